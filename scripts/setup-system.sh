@@ -17,6 +17,7 @@ PACKAGES=(
     qemu-system-x86=1:10 qemu-utils=1:10 qemu-block-extra=1:10
     libvirt-daemon=11 libvirt-daemon-driver-qemu=11 libvirt-daemon-driver-network=11
     libvirt-daemon-driver-storage=11 libvirt-clients=11 libvirt-dev=11 libvirt-l10n=11
+    ovmf swtpm swtpm-tools
     python3-venv python3-dev gcc libc6-dev pkg-config make
     busybox-static cpio kmod xz-utils syslinux mtools nftables iproute2 util-linux procps
     fuse3 libnbd-bin fio etcd-server

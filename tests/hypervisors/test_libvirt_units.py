@@ -36,12 +36,12 @@ GOLDEN = """\
   <metadata><vm xmlns='urn:lucos:vm:1'>{"lucos":1,"type":"VmSpec","value":{"id":"web.1","ve":"web",\
 "image":"mini","cpu":2,"memory_mib":128,"workload":"tick+cpu:20","constraints":[{"kind":"ban",\
 "vms":["web.1"],"nodes":["&lt;h&amp;1&gt;"]}],"leased":false,"heartbeat_s":0.0,"interface":null,"cloud_init":null,\
-"cpu_model":"","machine":"","adopted":null,"fresh":false,"disk_gib":0,"lan":null,"lan_address":"","disks":[],"durability":"host"}}</vm></metadata>
+"cpu_model":"","machine":"","adopted":null,"fresh":false,"disk_gib":0,"lan":null,"lan_address":"","disks":[],"durability":"host",\
+"hardware":{},"cdroms":[]}}</vm></metadata>
   <memory unit='MiB'>128</memory>
   <vcpu>2</vcpu>
   <os>
     <type arch='x86_64' machine='pc'>hvm</type>
-    <boot dev='hd'/>
     <smbios mode='sysinfo'/>
   </os>
   <sysinfo type='smbios'><system><entry name='serial'>luc.name=web.1 luc.workload=tick+cpu:20</entry>\
@@ -54,11 +54,9 @@ GOLDEN = """\
   <devices>
     <disk type='network' device='disk'>
       <driver name='qemu' type='raw' cache='none' discard='unmap' error_policy='stop' rerror_policy='stop'/>
-      <source protocol='nbd' name='8c6bdc1e-0c1f-4d1c-9c43-0d6b1d7c2f11'>
-        <host transport='unix' socket="/run/disks.sock"/>
-        <reconnect delay='300'/>
-      </source>
-      <target dev='vda' bus='virtio'/>
+      <source protocol='nbd' name="8c6bdc1e-0c1f-4d1c-9c43-0d6b1d7c2f11">\
+<host transport='unix' socket="/run/disks.sock"/><reconnect delay='300'/></source>
+      <target dev='vda' bus='virtio'/><boot order='1'/>
     </disk>
     <controller type='usb' model='none'/>
     <controller type='virtio-serial' index='0'/>
@@ -66,6 +64,9 @@ GOLDEN = """\
     <channel type='unix'><source mode='bind'/><target type='virtio' name='org.lucos.guest.0'/></channel>
     <panic model='isa'/>
     <channel type='unix'><source mode='bind'/><target type='virtio' name='org.qemu.guest_agent.0'/></channel>
+    <graphics type='vnc'><listen type='none'/></graphics>
+    <video><model type='vga' vram='8192'/></video>
+    <rng model='virtio'><backend model='random'>/dev/urandom</backend></rng>
     <memballoon model='virtio'><stats period='10'/></memballoon>
   </devices>
 </domain>

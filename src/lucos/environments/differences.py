@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Container
+from collections.abc import Container, Iterator
 from enum import Enum
 
 import msgspec
@@ -43,6 +43,8 @@ VM_FIELDS = {
     "lan_address": Changes.ELSEWHERE,
     "disks": Changes.ELSEWHERE,
     "durability": Changes.LIVE,
+    "hardware": Changes.RESTART,
+    "cdroms": Changes.LIVE,
 }
 
 
@@ -167,15 +169,25 @@ def _same_size(old: VmSpec, new: VmSpec) -> None:
         )
 
 
+def _set_at_start(old: VmSpec, new: VmSpec) -> Iterator[tuple[str, object, object]]:
+    """What the file asks for that only a start can change: field, value now, value wanted."""
+    for field, when in VM_FIELDS.items():
+        if when is Changes.RESTART and field != "hardware" and getattr(new, field):
+            yield field, getattr(old, field), getattr(new, field)
+    for field, wanted in new.hardware.chosen().items():
+        yield field, getattr(old.hardware.settled(), field), wanted
+    if new.cdroms and not old.cdroms:
+        yield "no", "CD drive", "cdrom"
+
+
 def _same_machine(old: VmSpec, new: VmSpec) -> None:
     _same_size(old, new)
-    for field in (field for field, when in VM_FIELDS.items() if when is Changes.RESTART):
-        was, wanted = getattr(old, field), getattr(new, field)
-        if was != wanted and wanted:
+    for field, was, wanted in _set_at_start(old, new):
+        if was != wanted:
             again = f"luc stop {old.id} and luc apply start it again with its disk"
             anew = f"luc rm {old.id} deletes it with its disk, and luc apply then begins with the other image"
             raise Refused(
-                f"{old.id} runs with {field} {was}, and the file says {wanted}",
+                f"{old.id} runs with {field} {_said(was)}, and the file says {_said(wanted)}",
                 hint=anew if field == "image" else again,
             )
 

@@ -1,56 +1,6 @@
 """VE files (`.luc`): TOML text -> `model.VirtualEnvironment`, with every error at its line.
 
-[ve]
-name = "shop"
-image = "mini"
-cpu_model = "EPYC-Rome" # by libvirt's name, or host; without it, the best that all hosts have
-durability = "every 5 min" # a lost host costs at most that; without it, all since the last start
-disk = "fresh"         # begins with the image each time; without it, VMs have theirs until luc rm
-
-[[vm]]                 # a group of equal VMs; its defaults are those of model.VmSpec
-name = "web"
-count = 3              # web1, web2, web3; without it, one VM named web
-cpu = 1                # virtual CPUs
-memory_mib = 96
-workload = "cpu:30"    # model.workload
-image = "mini"         # instead of the VE's, as cpu_model and disk
-disk_gib = 40          # instead of as much as the image has
-address = "10.1.0.9"   # in the network; with count, that of the first
-lan = "office"         # a LAN of the hosts, where DHCP gives addresses, or address = "192.0.2.9/24"
-gateway = "192.0.2.1"  # with such an address
-allow = ["tcp/22 from 192.0.2.0/24", "tcp/80"] # who may reach it; without it, as [network] says
-
-[[disk]]               # a data disk, which outlives VMs and VEs
-name = "data"
-vm = "db"              # which VM has it
-size_gib = 100         # or image = "seed"; without either, the disk is there already
-
-[constraints]
-plasma = '''spread(web[1..3]);'''
-
-[reliability]          # model.Reliability
-restart = "on-failure" # or never, always
-
-[job]                  # model.Vjob, for luc queue submit
-priority = 2
-deadline_s = 3600
-
-[network]              # without it VMs have none
-subnet = "10.1.0.0/24" # without it, one is chosen
-subnet6 = "fd01::/64"
-uplink = true          # to the outside, through the VMs' hosts
-allow = ["tcp/5432 from ve:shop"] # who may reach VMs; without it, their VE, and all what is published
-
-[[publish]]            # gives the VE a network, too
-port = 443             # of every host
-to = "web:8443"        # the VMs of a group, or one; without a port, the same
-check = "http:/health" # connections go to VMs that answer it; without it, to those that take connections
-address = "192.0.2.50" # the port is taken there, by one host at a time; without it, at those of every host
-
-[cloud-init]           # for images that have it
-user = "anna"          # instead of the image's own
-ssh_keys = ["~/.ssh/id_ed25519.pub"]
-user_data = "setup.yaml" # a file, or its text
+docs/ve-files.md describes the fields.
 """
 
 from __future__ import annotations
@@ -79,6 +29,7 @@ from lucos.model import (
     HOST_CPU,
     Constraint,
     DataDisk,
+    Hardware,
     Reliability,
     Restart,
     VirtualEnvironment,
@@ -89,6 +40,7 @@ from lucos.model.access import Allow
 from lucos.model.checked import LanName
 from lucos.model.datadisk import DISKS_MAX, DiskGib, DiskName
 from lucos.model.durability import HOST, Durability
+from lucos.model.hardware import CD_DRIVES
 from lucos.model.names import NAME_MAX, VE_NAME_RULE, VeName, VmName, host_name, is_ve_name
 from lucos.model.workload import check_workload, parse_workload
 from lucos.plasma import Source, compile_script, format_script
@@ -103,6 +55,14 @@ Image = Annotated[
         pattern=rf"^{_WORD}(@{_WORD})?\Z",
         description="an image: NAME, NAME@VERSION or NAME@TAG",
         examples=["mini"],
+    ),
+]
+Cd = Annotated[
+    str,
+    msgspec.Meta(
+        pattern=rf"^({_WORD}(@{_WORD})?)?\Z",
+        description="an image that luc image import made of an ISO file",
+        examples=["debian-iso"],
     ),
 ]
 Count = Annotated[int, msgspec.Meta(ge=1, le=1000)]
@@ -125,15 +85,15 @@ class DiskLife(StrEnum):
     FRESH = "fresh"
 
 
-class _Ve(msgspec.Struct, forbid_unknown_fields=True):
+class _Ve(Hardware, frozen=True, forbid_unknown_fields=True):
     name: VeName
-    image: Image
+    image: Image | None = None
     cpu_model: CpuModel | None = None
     disk: DiskLife = DiskLife.KEPT
     durability: Durability = HOST
 
 
-class _Group(msgspec.Struct, forbid_unknown_fields=True):
+class _Group(Hardware, frozen=True, forbid_unknown_fields=True):
     name: VmName
     count: Count | None = None
     cpu: Cpu = _DEFAULT.cpu
@@ -148,6 +108,7 @@ class _Group(msgspec.Struct, forbid_unknown_fields=True):
     lan: LanName | None = None
     gateway: str = ""
     allow: list[Allow] | None = None
+    cdrom: Cd | list[Cd] = []
 
     def names(self) -> list[str]:
         return [self.name] if self.count is None else [f"{self.name}{n}" for n in range(1, self.count + 1)]
@@ -208,7 +169,7 @@ def load_vjob(path: Path, name: str = "", reading: Reading | None = None) -> Vjo
     if name:
         if not is_ve_name(name):
             raise InputError(f"{name!r} is not a name", hint=VE_NAME_RULE)
-        content.ve.name = name
+        content.ve = msgspec.structs.replace(content.ve, name=name)
     if content.disk:
         raise places.error("VMs of jobs have no data disks", "disk")
     ve = _described(content, places, text, file, reading or Reading())
@@ -243,14 +204,15 @@ def _described(content: _File, places: Places, text: str, file: str, reading: Re
     wishes = (Wish(group.lan, group.address, group.gateway) for group in content.vm)
     lans = read_lans(list(wishes), ids, places)
     disks = _data_disks(content, ids, places)
+    machines = [_machine(content, number, places) for number in range(len(content.vm))]
     specs = []
     for full, number in ids.items():
-        group = content.vm[number]
+        group, (hardware, cdroms) = content.vm[number], machines[number]
         specs.append(
             VmSpec(
                 id=full,
                 ve=content.ve.name,
-                image=group.image or content.ve.image,
+                image=group.image or content.ve.image or "",
                 cpu=group.cpu,
                 memory_mib=group.memory_mib,
                 workload=group.workload,
@@ -264,6 +226,8 @@ def _described(content: _File, places: Places, text: str, file: str, reading: Re
                 lan=lans.get(full),
                 disks=tuple(disks.get(full, ())),
                 durability=group.durability or content.ve.durability,
+                hardware=hardware,
+                cdroms=cdroms,
             )
         )
     addresses = {
@@ -282,6 +246,26 @@ def _described(content: _File, places: Places, text: str, file: str, reading: Re
         network=network,
         publish=read_publish(content.publish, ids, [group.name for group in content.vm], network, places),
     )
+
+
+def _machine(content: _File, number: int, places: Places) -> tuple[Hardware, tuple[str, ...]]:
+    """The hardware of one [[vm]], and what its CD drives hold."""
+    group = content.vm[number]
+    hardware = msgspec.convert(content.ve.chosen() | group.chosen(), Hardware)
+    if (hardware.firmware, hardware.machine) == ("secure-boot", "pc"):
+        place = ("vm", number) if group.machine else ("ve", 0)
+        raise places.error("secure boot needs the machine q35", *place, "machine", hint="leave machine out")
+    cds = [group.cdrom] if isinstance(group.cdrom, str) else group.cdrom
+    if len(cds) > CD_DRIVES:
+        raise places.error(f"{len(cds)} CDs are too many: a VM has {CD_DRIVES} drives", "vm", number, "cdrom")
+    if not (group.image or content.ve.image):
+        if not cds:
+            hint = f'write image = "NAME", or give {group.name} a cdrom and disk_gib'
+            raise places.error("[ve] lacks image", "ve", hint=hint)
+        if not group.disk_gib:
+            hint = "disk_gib = 20 gives it an empty one"
+            raise places.error(f"{group.name} has a CD but no disk", "vm", number, "cdrom", hint=hint)
+    return hardware, (*cds, *[""] * (CD_DRIVES - len(cds))) if cds else ()
 
 
 def _data_disks(content: _File, ids: Collection[str], places: Places) -> dict[str, list[DataDisk]]:

@@ -7,6 +7,7 @@ description stays true when the VM moves.
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from string import ascii_lowercase
 from xml.etree import ElementTree
@@ -15,6 +16,7 @@ from xml.sax.saxutils import escape, quoteattr
 import msgspec
 
 from lucos.errors import InputError
+from lucos.hypervisors.devices import controllers_xml, loader_xml, machine_type
 from lucos.hypervisors.links import bridge_of
 from lucos.hypervisors.taps import lan_bridge, tap_of
 from lucos.images.serving.seeds import SEED
@@ -31,8 +33,8 @@ _TB_CACHE_MIB = 32
 _DISK_RETURNS_S = 300
 
 FIRST_DISK = "vda"
-_FURTHER = [f"vd{letter}" for letter in ascii_lowercase[2:]]
-"""Beside that and the disk that cloud-init reads."""
+_FURTHER = [f"vd{letter}" for letter in ascii_lowercase if letter not in "abef"]
+"""The letter is the place on the bus: b is for the disk that cloud-init reads, e and f are for CDs."""
 
 # How often guests report their memory.
 BALLOON_PERIOD_S = 10
@@ -45,23 +47,25 @@ _DOMAIN = """\
   <memory unit='MiB'>{memory_mib}</memory>
   <vcpu>{cpu}</vcpu>
   <os>
-    <type arch='x86_64' machine='{machine}'>hvm</type>
-    <boot dev='hd'/>
+    <type arch='x86_64' machine='{machine}'>hvm</type>{loader}
     <smbios mode='sysinfo'/>
   </os>
   <sysinfo type='smbios'><system><entry name='serial'>{words}</entry></system></sysinfo>
   <features><acpi/>{features}</features>
-{cpu_model}  <clock offset='utc'><timer name='hpet' present='no'/></clock>
+{cpu_model}  <clock offset='{clock}'><timer name='hpet' present='no'/></clock>
   <on_poweroff>destroy</on_poweroff>
   <on_reboot>restart</on_reboot>
   <on_crash>destroy</on_crash>
   <devices>
-{disks}{interface}    <controller type='usb' model='none'/>
+{disks}{interface}    {controllers}
     <controller type='virtio-serial' index='0'/>
     <serial type='pty'><log file={console_log} append='on'/></serial>
     <channel type='unix'><source mode='bind'/><target type='virtio' name='{port}'/></channel>
     <panic model='isa'/>
     <channel type='unix'><source mode='bind'/><target type='virtio' name='org.qemu.guest_agent.0'/></channel>
+    <graphics type='vnc'><listen type='none'/></graphics>
+    <video><model type='vga' vram='8192'/></video>
+    <rng model='virtio'><backend model='random'>/dev/urandom</backend></rng>
     <memballoon model='virtio'><stats period='{balloon_s}'/></memballoon>
   </devices>
 </domain>
@@ -70,32 +74,32 @@ _DOMAIN = """\
 _DISK = """\
     <disk type='network' device='disk'>
       <driver name='qemu' type='raw' cache='none' discard='unmap' error_policy='stop' rerror_policy='stop'/>
-      <source protocol='nbd' name='{name}'>
-        <host transport='unix' socket={socket}/>
-        <reconnect delay='{returns_s}'/>
-      </source>
-      <target dev='{device}' bus='virtio'/>{more}
+      {source}
+      <target dev='{device}' bus='{bus}'/>{more}
     </disk>
 """
 # Without its boot ROM, which would cost every boot a while.
 _INTERFACE = """\
     <interface type='bridge'>
       <source bridge='{bridge}'/><target dev='{tap}'/><mac address='{mac}'/>{mtu}
-      <model type='virtio'/><rom enabled='no'/>
+      <model type='{model}'/><rom enabled='no'/>
     </interface>
 """
 
 
 def domain_xml(spec: VmSpec, uuid: str, accel: str, console_log: Path, disks_socket: Path) -> str:
     """The domain that boots `spec` from the disk called `uuid`, as itself; `accel` is kvm or tcg."""
-    tcg, socket = accel != "kvm", quoteattr(str(disks_socket))
-    disks = _DISK.format(name=uuid, socket=socket, returns_s=_DISK_RETURNS_S, device=FIRST_DISK, more="")
+    tcg, hardware = accel != "kvm", spec.hardware.settled()
+    disks = [_disk_xml(uuid, FIRST_DISK, hardware.disk_bus, disks_socket, "<boot order='1'/>")]
     spec = msgspec.structs.replace(spec, lan_address="")  # it asks for one again
     if spec.cloud_init:
-        seed = {"name": f"{uuid}{SEED}", "device": "vdb", "more": "<readonly/>"}
-        disks += _DISK.format(socket=socket, returns_s=_DISK_RETURNS_S, **seed)
+        # SATA has no read-only disks.
+        disks.append(_disk_xml(f"{uuid}{SEED}", "vdb", "virtio", disks_socket, "<readonly/>"))
     for data, device in zip(spec.disks, _FURTHER, strict=False):
-        disks += data_disk_xml(data, device, disks_socket)
+        disks.append(data_disk_xml(data, device, disks_socket, hardware.disk_bus))
+    cards = list(_interfaces(spec))
+    features = f"<tcg><tb-cache unit='MiB'>{_TB_CACHE_MIB}</tb-cache></tcg>" if tcg else ""
+    features += "<smm state='on'/>" if hardware.firmware == "secure-boot" else ""
     return _DOMAIN.format(
         type=quoteattr("qemu" if tcg else "kvm"),
         name=escape(spec.id),
@@ -103,22 +107,33 @@ def domain_xml(spec: VmSpec, uuid: str, accel: str, console_log: Path, disks_soc
         metadata=metadata_xml(spec).replace("<vm>", f"<vm xmlns='{METADATA_URI}'>"),
         memory_mib=spec.memory_mib,
         cpu=spec.cpu,
-        machine=escape(spec.machine or "pc", {"'": ""}),
+        machine=escape(machine_type(hardware, spec.machine), {"'": ""}),
+        loader=loader_xml(hardware, uuid),
+        clock="localtime" if hardware.clock == "local" else "utc",
+        controllers="".join(controllers_xml(hardware, len(disks) + len(cards))),
         cpu_model=_cpu_xml(spec.cpu_model),
         words=escape(" ".join(_words(spec))),
-        disks=disks,
-        features=f"<tcg><tb-cache unit='MiB'>{_TB_CACHE_MIB}</tb-cache></tcg>" if tcg else "",
+        disks="".join(disks),
+        features=features,
         console_log=quoteattr(str(console_log)),
         port=GUEST_PORT,
-        interface="".join(_interfaces(spec)),
+        interface="".join(cards),
         balloon_s=BALLOON_PERIOD_S,
     )
 
 
-def data_disk_xml(disk: DataDisk, device: str, disks_socket: Path) -> str:
+def data_disk_xml(disk: DataDisk, device: str, disks_socket: Path, bus: str | None = None) -> str:
     """Guests find it by its name: /dev/disk/by-id/virtio-NAME."""
-    serial, socket = f"<serial>{escape(disk.name)}</serial>", quoteattr(str(disks_socket))
-    return _DISK.format(name=disk.life, socket=socket, returns_s=_DISK_RETURNS_S, device=device, more=serial)
+    return _disk_xml(disk.life, device, bus, disks_socket, f"<serial>{escape(disk.name)}</serial>")
+
+
+def _disk_xml(export: str, device: str, bus: str | None, socket: Path, more: str) -> str:
+    return _DISK.format(source=_source_xml(export, socket), device=device, bus=bus or "virtio", more=more)
+
+
+def _source_xml(export: str, socket: Path) -> str:
+    host = f"<host transport='unix' socket={quoteattr(str(socket))}/><reconnect delay='{_DISK_RETURNS_S}'/>"
+    return f"<source protocol='nbd' name={quoteattr(export)}>{host}</source>"
 
 
 def data_devices(xml: str) -> dict[str, ElementTree.Element]:
@@ -147,12 +162,13 @@ def _cpu_xml(model: str) -> str:
 
 
 def _interfaces(spec: VmSpec) -> Iterator[str]:
+    card = partial(_INTERFACE.format, model=spec.hardware.card_model or "virtio")
     if link := spec.interface:
         mtu = f"<mtu size='{link.mtu}'/>"
-        yield _INTERFACE.format(bridge=bridge_of(link.network), tap=tap_of(link.mac), mac=link.mac, mtu=mtu)
+        yield card(bridge=bridge_of(link.network), tap=tap_of(link.mac), mac=link.mac, mtu=mtu)
     if spec.lan:
         mac = spec.lan.mac
-        yield _INTERFACE.format(bridge=lan_bridge(spec.lan.lan), tap=tap_of(mac), mac=mac, mtu="")
+        yield card(bridge=lan_bridge(spec.lan.lan), tap=tap_of(mac), mac=mac, mtu="")
 
 
 def _words(spec: VmSpec) -> Iterator[str]:

@@ -291,7 +291,7 @@ class Domains:
         """Write another spec into the domain's metadata."""
         known = self.spec_of(vm)
         # Its machine is what it began with, and so is its place on a LAN.
-        kept = {field: getattr(known, field) for field in ("cpu_model", "machine", "lan")}
+        kept = {field: getattr(known, field) for field in ("cpu_model", "machine", "hardware", "lan")}
         address = spec.lan_address or known.lan_address
         self._describe(self.find(vm), msgspec.structs.replace(spec, **kept, lan_address=address))
 

@@ -38,6 +38,7 @@ from lucos.model.entities import (
     VirtualEnvironment,
     VmSpec,
 )
+from lucos.model.hardware import Hardware
 from lucos.model.lifecycle import (
     VE_LIFE,
     VM_LIFE,
@@ -72,6 +73,7 @@ __all__ = [
     "DataDisk",
     "Detail",
     "Event",
+    "Hardware",
     "Instance",
     "Interface",
     "Kill",

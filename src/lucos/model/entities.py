@@ -10,6 +10,7 @@ import msgspec
 from lucos.model.checked import Address, VmId
 from lucos.model.datadisk import DataDisk
 from lucos.model.durability import HOST
+from lucos.model.hardware import Hardware
 from lucos.model.lifecycle import Restart, RestartFrom, VeState, VmState
 from lucos.model.network import Interface, LanLink, Network, Publish
 from lucos.model.platform import Platform
@@ -103,7 +104,8 @@ class VmSpec(msgspec.Struct, frozen=True):
     with its image each time: nothing is kept of its disk when it ends. Its disk has `disk_gib` at least, 0
     for as much as its image. `lan` links it to a LAN of its hosts; `lan_address` is what DHCP gave it there,
     once that is known. `disks` are the data disks that it has.
-    `durability` says how much of what it writes may be lost with its host.
+    `durability` says how much of what it writes may be lost with its host. `cdroms` has the image in each CD
+    drive, "" for an empty drive. A VM without an `image` begins with an empty disk.
     """
 
     id: VmId
@@ -126,6 +128,8 @@ class VmSpec(msgspec.Struct, frozen=True):
     lan_address: Address = ""
     disks: tuple[DataDisk, ...] = ()
     durability: str = HOST
+    hardware: Hardware = Hardware()
+    cdroms: tuple[str, ...] = ()
 
     @property
     def lan_name(self) -> str:

@@ -1,0 +1,53 @@
+"""The firmware and devices of a VM. Its image decides what its VE file leaves open."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Literal
+
+import msgspec
+
+from lucos.model.ready import ready
+
+Firmware = Literal["bios", "uefi", "secure-boot"]
+Machine = Literal["pc", "q35"]
+DiskBus = Literal["virtio", "scsi", "sata"]
+CardModel = Literal["virtio", "e1000e"]
+Clock = Literal["utc", "local"]
+CD_DRIVES = 2
+
+
+@ready
+class Hardware(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
+    """The fields have the names that VE files use. None leaves the choice to the image."""
+
+    firmware: Firmware | None = None
+    tpm: bool | None = None
+    machine: Machine | None = None
+    disk_bus: DiskBus | None = None
+    card_model: CardModel | None = None
+    clock: Clock | None = None
+
+    def chosen(self) -> dict[str, str | bool]:
+        """The fields that have a value."""
+        return {name: value for name in FIELDS if (value := getattr(self, name)) is not None}
+
+    def settled(self, about: Mapping[str, str] = {}) -> Hardware:
+        """With a value in every field: its own, else the one in the image's `about`, else the default."""
+        wanted = msgspec.convert({**about, **self.chosen()}, Hardware, strict=False)
+        firmware = wanted.firmware or "bios"
+        if firmware == "secure-boot" and self.machine == "pc":
+            firmware = "uefi"  # only the image asked for it
+        disk_bus, card_model = wanted.disk_bus or "virtio", wanted.card_model or "virtio"
+        express = firmware != "bios" or disk_bus == "sata" or card_model == "e1000e"
+        return Hardware(
+            firmware=firmware,
+            tpm=bool(wanted.tpm),
+            machine=wanted.machine or ("q35" if express else "pc"),
+            disk_bus=disk_bus,
+            card_model=card_model,
+            clock=wanted.clock or "utc",
+        )
+
+
+FIELDS = Hardware.__struct_fields__
