@@ -26,6 +26,7 @@ Place = tuple[int, int]
 
 _HEADER = re.compile(r"\s*\[\[?\s*([\w.-]+)")
 _FIELD = re.compile(r"\s*([\w-]+)\s*=\s*")
+_INSIDE = re.compile(r"(.+)\.(\d+)\.([\w-]+)")
 _SYNTAX = re.compile(r"(.*) \(at (?:line (\d+), column (\d+)|end of document)\)")
 _QUANTITY = re.compile(r"\s*([0-9.]+)\s*([A-Za-z%/]+)\s*")
 _TIMES_S = {"ms": 0.001, "s": 1.0, "sec": 1.0, "m": 60.0, "min": 60.0, "h": 3600.0, "d": 86400.0}
@@ -54,11 +55,17 @@ class Places:
         self._texts: dict[tuple[str, int, str], Place] = {}
         self._lines = text.split("\n")
         table, index, counts, quote = "", 0, dict[str, int](), ""
+        arrays: set[str] = set()
         for number, line in enumerate(self._lines, 1):
             if quote:
                 quote = "" if quote in line else quote
             elif header := _HEADER.match(line):
                 table = header[1]
+                outer, _, inner = table.rpartition(".")
+                if outer in arrays:  # it belongs to the latest of these
+                    table = f"{outer}.{counts[outer]}.{inner}"
+                if line.lstrip().startswith("[["):
+                    arrays.add(table)
                 index = counts[table] = counts.get(table, -1) + 1
                 self._fields[table, index, ""] = (number, header.start(1) + 1)
             elif field := _FIELD.match(line):
@@ -76,6 +83,8 @@ class Places:
 
     def error(self, message: str, table: str, index: int = 0, key: str = "", *, hint: str = "") -> InputError:
         """An error at a field, or at its table when the field's place is not known."""
+        if (table, index, "") not in self._fields and (inline := _INSIDE.fullmatch(table)):
+            table, index, key = inline[1], int(inline[2]), inline[3]
         default = self._fields.get((table, index, ""), (0, 0))
         line, column = self._fields.get((table, index, key), default)
         return InputError(message, hint=hint, file=self._file, line=line, column=column)
@@ -153,7 +162,8 @@ class Document:
             if isinstance(at, list) and isinstance(step, int):
                 index, at = step, at[step]
             elif isinstance(inside, dict) or (n + 1 < len(steps) and _is_tables(inside)):
-                table, at, index = [*table, str(step)], inside, 0
+                which = [str(index)] if n and isinstance(steps[n - 1], int) else []
+                table, at, index = [*table, *which, str(step)], inside, 0
             else:
                 return ".".join(table), index, str(step)
         return ".".join(table), index, ""

@@ -84,7 +84,9 @@ def test_a_node_says_what_others_use_of_it() -> None:
 def test_a_vm_on_a_lan_is_known_by_its_address_there() -> None:
     link = Interface(7, "02:00:00:07:00:02", ("10.1.0.2/24",))
     fixed = msgspec.structs.replace(SPECS[0], interface=link, lan=LanLink("office", "192.0.2.50/24"))
-    given = msgspec.structs.replace(SPECS[1], lan=LanLink("office"), lan_address="192.0.2.60")
+    given = msgspec.structs.replace(
+        SPECS[1], lan=LanLink("office", mac=link.mac), leases=((link.mac, "192.0.2.60"),)
+    )
     shop = msgspec.structs.replace(SHOP, vms=(fixed, given, SPECS[2]))
     rows = vm_rows(survey(snapshot("h1", fixed, given), ves=(shop,)))
     assert [row.address for row in rows] == ["192.0.2.50", "192.0.2.60", ""]

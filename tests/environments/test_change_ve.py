@@ -185,7 +185,10 @@ def test_what_only_a_restart_can_change_is_refused(story: Story) -> None:
     answer = plan(story, environment("shop", "a", memory_mib=300))
     assert answer.kind == "Refused"
     assert answer.error == "shop.a runs with memory_mib 256, and the file says 300"
-    assert answer.hint == "luc stop shop.a and luc apply start it again with its disk"
+    assert answer.hint == (
+        "luc stop shop.a and luc apply start it again with its disk; "
+        "a VM with memory_max_mib grows while it runs"
+    )
 
 
 def test_a_plan_that_no_longer_holds_is_refused_and_nothing_is_done(story: Story) -> None:

@@ -107,3 +107,57 @@ def test_a_vm_keeps_its_mac_address_and_nobody_else_gets_its_address(offices: St
     assert mac() == before
     refused = offices.run(on("office", "other", "a", address="192.0.2.50/24"))
     assert refused.error == "other.a cannot have 192.0.2.50: shop.a has it"
+
+
+ROUTER = """
+[ve]
+name = "edge"
+image = "mini"
+
+[[vm]]
+name = "other"
+[[vm.card]]
+
+[[vm]]
+name = "router"
+mac = "00-50-56-AA-BB-01"
+[[vm.card]]
+lan = "office"
+[[vm.card]]
+mac = "0050.56aa.bb02"
+
+[network]
+"""
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "said"),
+    [
+        ("0050.56aa.bb02", "00:50:56", "16:1: '00:50:56' is no MAC address"),
+        ("0050.56aa.bb02", "01:00:5e:00:00:01", "16:1: 01:00:5e:00:00:01 is a multicast or reserved"),
+        ("bb02", "bb01", "16:1: 00:50:56:aa:bb:01 is for edge.router already"),
+        ('"router"', '"router"\ncount = 2', "13:1: 2 VMs cannot share a MAC address"),
+        ("[network]", "", "12:1: vm.mac needs a network"),
+        ('lan = "office"', 'address = "192.0.2.9/24"', "14:1: a card without a LAN has no address"),
+        ('lan = "office"', 'lam = "office"', "14:1: .* did you mean lan"),
+    ],
+)
+def test_an_error_in_a_card_is_at_its_line(old: str, new: str, said: str) -> None:
+    with pytest.raises(InputError, match=said):
+        parse_ve(ROUTER.replace(old, new), file="edge.luc")
+
+
+def test_a_vm_brings_its_mac_addresses_and_a_copy_of_it_is_refused(offices: Story) -> None:
+    def macs() -> list[str]:
+        spec = offices.luc.fleet.host(offices.where("edge.router")).domains["edge.router"].spec
+        return [spec.interface.card_mac, *(link.mac for link in spec.links)]
+
+    assert not offices.run(parse_ve(ROUTER)).error
+    first, given, last = macs()
+    assert (first, given[:3], last) == ("00:50:56:aa:bb:01", "06:", "00:50:56:aa:bb:02")
+    assert "lacks the LAN office" in offices.move("edge.router", "h3").error
+    assert not offices.manage("shutdown", "edge").error
+    assert not offices.run(parse_ve(ROUTER)).error
+    assert macs() == [first, given, last]
+    refused = offices.run(parse_ve(ROUTER.replace("edge", "copy")))
+    assert refused.error == f"copy.router cannot have the MAC address {last}: edge.router has {last}"

@@ -25,8 +25,8 @@ if __name__ == "__main__":
     from lucos.actors import Message
     from lucos.actors.links import Arrange, Arranged, FindLeases, LanGuest, Leases, Segment
     from lucos.hypervisors.links import LinuxLinks
-    from lucos.hypervisors.taps import link_local, tap_of
-    from lucos.model import lan_mac, mac_of
+    from lucos.hypervisors.taps import lan_tap, link_local, ve_tap
+    from lucos.model import lan_mac, mac_at, mac_of
 
     # Says to all: the first address is at the MAC address of this machine.
     CLAIM = """
@@ -98,13 +98,14 @@ with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as last:
             return answer.addresses
 
     def guest(stack: ExitStack, mac: str, bridge: str, address: str) -> int:
-        pid = machine(stack, tap_of(mac), address)
-        ip(f"link set {tap_of(mac)} master {bridge}\n")
+        tap = ve_tap(mac_at(7, address)) if bridge == "luc-7" else lan_tap(mac)
+        pid = machine(stack, tap, address)
+        ip(f"link set {tap} master {bridge}\n")
         ip(f"link set eth0 address {mac}\naddress add {link_local(mac)}/64 dev eth0 nodad\n", pid)
         return pid
 
     async def in_a_ve(stack: ExitStack, links: Links) -> None:
-        macs = [mac_of(7, number) for number in (2, 3, 4)]
+        macs = [mac_of(7, 2), "00:50:56:aa:bb:cc", mac_of(7, 4)]  # the second came from elsewhere
         own = {mac: (f"10.1.0.{n}/24", f"fd01::{n}/64") for n, mac in enumerate(macs, 2)}
         await links.arrange(Segment(7, 1450, own=own))
         one, two, sly = (guest(stack, mac, "luc-7", own[mac][0]) for mac in macs)
@@ -132,13 +133,15 @@ with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as last:
 
         ip(f"link set eth0 address {macs[1]}\n", sly)
         assert not reaches(sly, "10.1.0.2")
+        ip(f"link set eth0 address {macs[0]}\n", sly)
+        assert not reaches(sly, "10.1.0.3")
         assert reaches(one, "10.1.0.3")
 
     async def on_a_lan(stack: ExitStack, links: Links) -> None:
         ip("link add lucl-office type bridge forward_delay 0\nlink set lucl-office up\n")
         router = machine(stack, "office", "192.0.2.1/24")
         ip("link set office master lucl-office\n")
-        fixed, asking = lan_mac(1), lan_mac(2)
+        fixed, asking = lan_mac(1), "52:54:00:12:34:56"
         guests = (LanGuest(fixed, "192.0.2.50"), LanGuest(asking))
         await links.arrange(lan=guests)
         known = guest(stack, fixed, "lucl-office", "192.0.2.50/24")

@@ -43,6 +43,14 @@ class LanGuest(msgspec.Struct, frozen=True):
     address: str = ""
 
 
+class Rate(msgspec.Struct, frozen=True):
+    """A VM sends at most `mbps` over all its cards, and receives as much. `mac` is its `Interface.mac`."""
+
+    mbps: int
+    mac: str = ""
+    lan_macs: tuple[str, ...] = ()
+
+
 class Passing(msgspec.Struct, frozen=True):
     """TCP connections to `port` of this host go on to VMs, in turn: `ADDRESS:PORT` each.
 
@@ -70,6 +78,7 @@ class Arrange(Message, frozen=True):
     hosts: tuple[str, ...] = ()
     passing: tuple[Passing, ...] = ()
     lan_guests: tuple[LanGuest, ...] = ()
+    rates: tuple[Rate, ...] = ()
 
 
 class Arranged(Message, frozen=True):

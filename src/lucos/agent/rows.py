@@ -74,7 +74,7 @@ def _absent_row(spec: VmSpec, state: str, node: str) -> VmRow:
 
 def address_of(spec: VmSpec) -> str:
     """By which people know it: that on a LAN is known to all."""
-    on_lan = spec.lan_address or (spec.lan.address if spec.lan else "")
+    on_lan = next(filter(None, map(spec.address_on, spec.links)), "")
     inside = spec.interface.addresses[:1] if spec.interface else ()
     return "".join([on_lan] if on_lan else inside).partition("/")[0]
 

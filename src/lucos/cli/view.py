@@ -17,6 +17,7 @@ from lucos.cli.render import event_line, rows_for_people, show, show_rows, warn
 from lucos.cli.rows import COLUMNS, VM_COLUMNS
 from lucos.errors import InputError
 from lucos.model import Event
+from lucos.model.limits import NO_LIMITS
 from lucos.plain import one_line, plain
 
 app = typer.Typer()
@@ -66,14 +67,20 @@ def _info_lines(found: Info) -> list[str]:
     if found.spec:
         pairs |= {"cpu model": found.spec.cpu_model, "machine": found.spec.machine}
         if link := found.spec.interface:
-            pairs |= {"address": ", ".join(link.addresses), "mac address": link.mac}
+            pairs |= {"address": ", ".join(link.addresses), "mac address": link.card_mac}
         if found.spec.disk_gib:
             pairs["disk"] = f"at least {found.spec.disk_gib} GiB"
         if found.spec.disks:
             pairs["data disks"] = ", ".join(disk.name for disk in found.spec.disks)
-        if lan := found.spec.lan:
-            known = found.spec.lan_address or lan.address or "none by DHCP yet"
-            pairs |= {"lan": f"{lan.lan}: {known}", "mac on lan": lan.mac}
+        for number, card in enumerate(found.spec.links, 1 + bool(link)):
+            known = card.address or found.spec.address_on(card) or "no address by DHCP yet"
+            pairs[f"card {number}"] = (
+                f"{card.mac} on {card.lan}: {known}" if card.lan else f"{card.mac}, no LAN"
+            )
+        most = {"CPUs": found.spec.cpu_max, "MiB": found.spec.memory_max_mib}
+        pairs["can grow to"] = ", ".join(f"{amount} {unit}" for unit, amount in most.items() if amount)
+        if found.spec.limits != NO_LIMITS:
+            pairs["limits"] = str(found.spec.limits)
     pairs |= {key: fact(value) for key, value in found.facts.items()}
     if found.kind == "ve" and len(found.vms) == 1:
         pairs["its vm"] = f"luc info {found.vms[0].id} says more"

@@ -90,7 +90,8 @@ def with_addresses(ve: VirtualEnvironment, held: Mapping[str, Interface]) -> Vir
 
     def interface(vm: str) -> Interface:
         allow = within(network.allowed(vm), ve.name)
-        return msgspec.structs.replace(_interface(network, subnet, numbers[vm]), hosts=hosts, allow=allow)
+        link = _interface(network, subnet, numbers[vm])
+        return msgspec.structs.replace(link, hosts=hosts, allow=allow, own_mac=network.macs.get(vm, ""))
 
     vms = tuple(msgspec.structs.replace(vm, interface=interface(vm.id)) for vm in ve.vms)
     return msgspec.structs.replace(ve, vms=vms)

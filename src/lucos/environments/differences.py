@@ -11,12 +11,14 @@ from lucos.environments.messages import Surveyed
 from lucos.environments.survey import check_seen, find_ve
 from lucos.errors import Refused
 from lucos.model import Constraint, Reliability, VirtualEnvironment, VmSpec
+from lucos.model.limits import MEMORY_STEP_MIB
 
 
 class Changes(Enum):
     """When a VM gets what the file says of a field."""
 
     LIVE = "while it runs"
+    GROWS = "while it runs, if that is more and within the maximum with which it started"
     RESTART = "when it was stopped and starts again"
     FIRST_START = "when it first starts"
     ELSEWHERE = "the file says it of the VE as a whole, or not at all"
@@ -26,8 +28,8 @@ VM_FIELDS = {
     "id": Changes.ELSEWHERE,
     "ve": Changes.ELSEWHERE,
     "image": Changes.RESTART,
-    "cpu": Changes.RESTART,
-    "memory_mib": Changes.RESTART,
+    "cpu": Changes.GROWS,
+    "memory_mib": Changes.GROWS,
     "cpu_model": Changes.RESTART,
     "workload": Changes.LIVE,
     "constraints": Changes.ELSEWHERE,
@@ -40,11 +42,15 @@ VM_FIELDS = {
     "fresh": Changes.RESTART,
     "disk_gib": Changes.LIVE,
     "lan": Changes.RESTART,
-    "lan_address": Changes.ELSEWHERE,
     "disks": Changes.ELSEWHERE,
     "durability": Changes.LIVE,
     "hardware": Changes.RESTART,
     "cdroms": Changes.LIVE,
+    "cards": Changes.RESTART,
+    "leases": Changes.ELSEWHERE,
+    "cpu_max": Changes.RESTART,
+    "memory_max_mib": Changes.RESTART,
+    "limits": Changes.LIVE,
 }
 
 
@@ -85,7 +91,11 @@ def difference(survey: Surveyed, ve: VirtualEnvironment) -> Difference:
     old |= dict.fromkeys(rule for spec in before.values() for rule in spec.constraints)
     new = dict.fromkeys(ve.constraints)
     recorded_vms = {vm.id: vm for vm in record.vms} if record else {}
-    kept = {vm: (recorded_vms[vm], wanted[vm]) for vm in wanted if vm in before and vm in recorded_vms}
+    kept = {
+        vm: (_as_it_runs(recorded_vms[vm], before[vm]), wanted[vm])
+        for vm in wanted
+        if vm in before and vm in recorded_vms
+    }
     workloads = {vm: now.workload for vm, (was, now) in kept.items() if was.workload != now.workload}
     # Where in a file a rule is written changes nothing.
     known = {_unlabelled(rule) for rule in old}
@@ -99,6 +109,13 @@ def difference(survey: Surveyed, ve: VirtualEnvironment) -> Difference:
         tuple(rule for rule in old if _unlabelled(rule) not in asked),
         workloads,
         tuple(_settings(record, ve, kept)) if record else (),
+    )
+
+
+def _as_it_runs(recorded: VmSpec, running: VmSpec) -> VmSpec:
+    """After a change that failed, the record is ahead of the VM."""
+    return msgspec.structs.replace(
+        recorded, cpu=running.cpu, memory_mib=running.memory_mib, limits=running.limits
     )
 
 
@@ -138,7 +155,7 @@ def _settings(
         for field, when in VM_FIELDS.items():
             if getattr(was, field) == getattr(now, field):
                 continue
-            if when is Changes.LIVE:
+            if when in (Changes.LIVE, Changes.GROWS):
                 changed.append(f"{field} of {vm}: {getattr(was, field)} -> {getattr(now, field)}")
             elif when is Changes.FIRST_START:
                 changed.append(f"{field} of {vm}: it reads that only when it first starts")
@@ -171,6 +188,10 @@ def _same_size(old: VmSpec, new: VmSpec) -> None:
 
 def _set_at_start(old: VmSpec, new: VmSpec) -> Iterator[tuple[str, object, object]]:
     """What the file asks for that only a start can change: field, value now, value wanted."""
+    if old.links != new.links:
+        yield "the cards", _cards(old), _cards(new)
+    if old.interface and new.interface:
+        yield "mac", old.interface.card_mac, new.interface.card_mac
     for field, when in VM_FIELDS.items():
         if when is Changes.RESTART and field != "hardware" and getattr(new, field):
             yield field, getattr(old, field), getattr(new, field)
@@ -180,11 +201,32 @@ def _set_at_start(old: VmSpec, new: VmSpec) -> Iterator[tuple[str, object, objec
         yield "no", "CD drive", "cdrom"
 
 
+def _cards(vm: VmSpec) -> str:
+    return f"[{', '.join(f'{link} {link.mac}'.strip() for link in vm.links)}]"
+
+
+def _check_growth(old: VmSpec, new: VmSpec, again: str) -> None:
+    for field, maximum, step in (("cpu", "cpu_max", 1), ("memory_mib", "memory_max_mib", MEMORY_STEP_MIB)):
+        was, wanted, most = getattr(old, field), getattr(new, field), getattr(old, maximum)
+        if wanted == was:
+            continue
+        if wanted < was:
+            why = "a running VM cannot shrink"
+        elif wanted > most:
+            why = f"it started with {maximum} {most}" if most else f"a VM with {maximum} grows while it runs"
+        elif (wanted - was) % step:
+            why = f"a running VM grows in steps of {step} MiB"
+        else:
+            continue
+        raise Refused(f"{old.id} runs with {field} {was}, and the file says {wanted}", hint=f"{again}; {why}")
+
+
 def _same_machine(old: VmSpec, new: VmSpec) -> None:
     _same_size(old, new)
+    again = f"luc stop {old.id} and luc apply start it again with its disk"
+    _check_growth(old, new, again)
     for field, was, wanted in _set_at_start(old, new):
         if was != wanted:
-            again = f"luc stop {old.id} and luc apply start it again with its disk"
             anew = f"luc rm {old.id} deletes it with its disk, and luc apply then begins with the other image"
             raise Refused(
                 f"{old.id} runs with {field} {_said(was)}, and the file says {_said(wanted)}",

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 import msgspec
 
 from lucos.actors.world import Random
@@ -15,24 +17,57 @@ def with_lans(survey: Surveyed, ve: VirtualEnvironment, random: Random | None = 
 
     Raises `Refused` when a VM of another VE, or a host, has an address that the file gives.
     """
-    if not any(vm.lan for vm in ve.vms):
+    if not any(vm.links for vm in ve.vms) and not (ve.network and ve.network.macs):
         return ve
-    known = [vm for record in survey.ves for vm in record.vms if vm.lan]
+    _check_free(survey, ve)
+    known = (vm for record in survey.ves for vm in record.vms)
     running = (i.spec for snapshot in survey.snapshots.values() for i in snapshot.instances)
-    macs = {vm.id: vm.lan.mac for vm in (*known, *running) if vm.lan and vm.lan.mac}
-    taken = {member.address: member.node for member in survey.members}
-    others = {(vm.lan.lan, _plain(vm.lan)): vm.id for vm in known if vm.lan and vm.ve != ve.name}
+    held = {vm.id: vm.links for vm in (*known, *running) if vm.ve == ve.name}
+    asked = {mac for mac, _ in _macs(ve)}
 
     def linked(vm: VmSpec) -> VmSpec:
-        if vm.lan is None:
-            return vm
-        address = _plain(vm.lan)
-        if address and (other := taken.get(address) or others.get((vm.lan.lan, address))):
-            raise Refused(f"{vm.id} cannot have {address}: {other} has it", hint="choose another address")
-        mac = macs.get(vm.id) or vm.lan.mac or (lan_mac(random.randrange(2**40)) if random else "")
-        return msgspec.structs.replace(vm, lan=msgspec.structs.replace(vm.lan, mac=mac))
+        spare = [link for link in held.get(vm.id, ()) if link.mac and link.mac not in asked]
+
+        def with_mac(link: LanLink) -> LanLink:
+            if link.mac:
+                return link
+            # A card that goes to another LAN keeps its address, unless a card on its old LAN needs that.
+            others = {other.lan for other in vm.links} - {link.lan}
+            fitting = (old for old in spare if old.lan not in others)
+            if old := min(fitting, key=lambda old: old.lan != link.lan, default=None):
+                spare.remove(old)
+                return msgspec.structs.replace(link, mac=old.mac)
+            return msgspec.structs.replace(link, mac=lan_mac(random.randrange(2**40)) if random else "")
+
+        lan = with_mac(vm.lan) if vm.lan else None
+        return msgspec.structs.replace(vm, lan=lan, cards=tuple(map(with_mac, vm.cards)))
 
     return msgspec.structs.replace(ve, vms=tuple(map(linked, ve.vms)))
+
+
+def _check_free(survey: Surveyed, ve: VirtualEnvironment) -> None:
+    others = [record for record in survey.ves if record.name != ve.name]
+    hosts = {member.address: member.node for member in survey.members}
+    taken = {(link.lan, _plain(link)): vm.id for record in others for vm in record.vms for link in vm.links}
+    for vm in ve.vms:
+        for link in vm.links:
+            address = _plain(link)
+            if address and (other := hosts.get(address) or taken.get((link.lan, address))):
+                raise Refused(f"{vm.id} cannot have {address}: {other} has it", hint="choose another address")
+    # A host names its end of a card after the last five bytes.
+    owners = {mac[3:]: f"{owner} has {mac}" for record in others for mac, owner in _macs(record)}
+    for mac, owner in _macs(ve):
+        if mac[3:] in owners:
+            hint = "take mac out of the file, and the VM gets a new one"
+            raise Refused(f"{owner} cannot have the MAC address {mac}: {owners[mac[3:]]}", hint=hint)
+        owners[mac[3:]] = f"{owner} has {mac}"
+
+
+def _macs(ve: VirtualEnvironment) -> Iterator[tuple[str, str]]:
+    """The MAC addresses that do not follow from the VE's network, each with its VM."""
+    yield from ((link.mac, vm.id) for vm in ve.vms for link in vm.links if link.mac)
+    if ve.network:
+        yield from ((mac, vm) for vm, mac in ve.network.macs.items())
 
 
 def _plain(link: LanLink) -> str:

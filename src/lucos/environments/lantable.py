@@ -1,68 +1,130 @@
-"""What `lan`, `address` and `gateway` of a [[vm]] in a VE file mean, with every error at its line."""
+"""The network cards that a VE file gives VMs: LANs, addresses and MAC addresses, each error at its line."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+import re
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from ipaddress import IPv4Address, IPv4Interface
-from typing import NamedTuple
+from typing import Annotated
 
+import msgspec
+
+from lucos.errors import InputError
 from lucos.model import LanLink
+from lucos.model.checked import LanName
 from lucos.tomlfile import Places
 
+CARDS_MAX = 8
+# The networks of VEs number their VMs from the first. libvirt gives the second to the host's end of a card.
+_RESERVED = ("02:00:", "fe:")
 
-class Wish(NamedTuple):
-    """Of one [[vm]]; `lan` is None for a VM that is on none."""
-
-    lan: str | None
-    address: str
-    gateway: str
+Fault = Callable[[str, str, str], InputError]
+"""Makes the error of a field, a reason and a hint."""
 
 
-def read_lans(wishes: Sequence[Wish], vms: Mapping[str, int], places: Places) -> dict[str, LanLink]:
-    """The links of the VMs that are on a LAN. `vms` are all VMs by id, each with the number of its [[vm]]."""
-    found: dict[str, LanLink] = {}
-    taken: dict[tuple[str, str], str] = {}
-    for number, wish in enumerate(wishes):
-        _check_gateway(wish, number, places)
-        if wish.lan is None:
-            continue
-        first = _address(wish, number, places) if wish.address else None
-        for turn, vm in enumerate(vm for vm, group in vms.items() if group == number):
-            if first is None:
-                found[vm] = LanLink(wish.lan)
-                continue
+class CardTable(msgspec.Struct, forbid_unknown_fields=True):
+    lan: LanName | None = None
+    address: str = ""
+    gateway: str = ""
+    mac: str = ""
+
+
+FurtherCards = Annotated[list[CardTable], msgspec.Meta(max_length=CARDS_MAX)]
+
+
+class Cards:
+    """`groups` has the cards of each [[vm]], its own first. `vms` has the number of each VM's [[vm]].
+
+    By VM: `lan` has the card of the [[vm]] itself, `further` the others, and `macs` the MAC address in the
+    VE's own network, if there is a `network`.
+    """
+
+    def __init__(
+        self, groups: Sequence[Sequence[CardTable]], vms: Mapping[str, int], places: Places, *, network: bool
+    ) -> None:
+        self.lan: dict[str, LanLink] = {}
+        self.further: dict[str, list[LanLink]] = {}
+        self.macs: dict[str, str] = {}
+        self._owners: dict[tuple[str, str], str] = {}
+        members: dict[int, list[str]] = {}
+        for vm, number in vms.items():
+            members.setdefault(number, []).append(vm)
+
+        def fault_at(table: str, index: int, field: str, why: str, hint: str) -> InputError:
+            return places.error(why, table, index, field, hint=hint)
+
+        for number, (group, *further) in enumerate(groups):
+            fault = partial(fault_at, "vm", number)
+            _check_gateway(group, fault)
+            if group.lan:
+                self.lan |= self._links(group, members[number], fault)
+            elif group.mac and not network:
+                raise fault("mac", "vm.mac needs a network", "add [network], or give the VM a lan")
+            elif group.mac:
+                self.macs[members[number][0]] = self._mac(group.mac, members[number], fault)
+            for index, card in enumerate(further):
+                fault = partial(fault_at, f"vm.{number}.card", index)
+                if card.address and not card.lan:
+                    raise fault("address", "a card without a LAN has no address", 'add lan = "office"')
+                _check_gateway(card, fault)
+                for vm, link in self._links(card, members[number], fault).items():
+                    self.further.setdefault(vm, []).append(link)
+
+    def _links(self, card: CardTable, vms: Sequence[str], fault: Fault) -> dict[str, LanLink]:
+        lan, mac = card.lan or "", card.mac and self._mac(card.mac, vms, fault)
+        if not card.address:
+            return dict.fromkeys(vms, LanLink(lan, mac=mac))
+        first, found = _address(card, fault), {}
+        for turn, vm in enumerate(vms):
             address, hosts = first.ip + turn, first.network
             if address not in hosts or address in (hosts.network_address, hosts.broadcast_address):
-                why = f"{address}, for {vm}, is no address of a machine in {hosts}"
-                raise places.error(why, "vm", number, "address")
-            if other := taken.get((wish.lan, str(address))):
-                raise places.error(f"{address} is for {other} already", "vm", number, "address")
-            taken[wish.lan, str(address)] = vm
-            found[vm] = LanLink(wish.lan, f"{address}/{hosts.prefixlen}", wish.gateway)
-    return found
+                raise fault("address", f"{address}, for {vm}, is no address of a machine in {hosts}", "")
+            self._take("address", lan, str(address), vm, fault)
+            found[vm] = LanLink(lan, f"{address}/{hosts.prefixlen}", card.gateway, mac)
+        return found
+
+    def _mac(self, text: str, vms: Sequence[str], fault: Fault) -> str:
+        """Linux, Windows and switches each write one in their own way."""
+        digits, leave = re.sub(r"[-:.]", "", text.strip()), "without mac, each VM gets one"
+        if not re.fullmatch(r"[0-9A-Fa-f]{12}", digits):
+            raise fault("mac", f"{text!r} is no MAC address", 'one is like "52:54:00:12:34:56"')
+        octets = bytes.fromhex(digits)
+        mac = octets.hex(":")
+        if octets[0] & 1 or not any(octets) or mac.startswith(_RESERVED):
+            raise fault("mac", f"{mac} is a multicast or reserved address", leave)
+        if len(vms) > 1:
+            raise fault("mac", f"{len(vms)} VMs cannot share a MAC address", leave)
+        self._take("mac", "", mac, vms[0], fault)
+        return mac
+
+    def _take(self, field: str, lan: str, address: str, vm: str, fault: Fault) -> None:
+        if other := self._owners.get((lan, address)):
+            raise fault(field, f"{address} is for {other} already", "")
+        self._owners[lan, address] = vm
 
 
-def _address(wish: Wish, number: int, places: Places) -> IPv4Interface:
+def _address(card: CardTable, fault: Fault) -> IPv4Interface:
     try:
-        if "/" not in wish.address:
+        if "/" not in card.address:
             raise ValueError
-        return IPv4Interface(wish.address)
+        return IPv4Interface(card.address)
     except ValueError:
-        said = f"must be an IPv4 address with its prefix length, not {wish.address!r}"
+        said = f"must be an IPv4 address with its prefix length, not {card.address!r}"
         hint = 'on a LAN it is like address = "192.0.2.50/24"; without it DHCP gives one'
-        raise places.error(f"vm.address: {said}", "vm", number, "address", hint=hint) from None
+        raise fault("address", f"vm.address: {said}", hint) from None
 
 
-def _check_gateway(wish: Wish, number: int, places: Places) -> None:
-    if not wish.gateway:
+def _check_gateway(card: CardTable, fault: Fault) -> None:
+    if not card.gateway:
         return
-    if not (wish.lan and wish.address):
+    if not (card.lan and card.address):
         hint = "DHCP, or network.uplink, gives another"
-        raise places.error("a gateway goes with lan and address", "vm", number, "gateway", hint=hint)
-    hosts = _address(wish, number, places).network
+        raise fault("gateway", "a gateway goes with lan and address", hint)
+    hosts = _address(card, fault).network
     try:
-        known = IPv4Address(wish.gateway) in hosts
+        known = IPv4Address(card.gateway) in hosts
     except ValueError:
         known = False
     if not known:
-        raise places.error(f"{wish.gateway!r} is no address in {hosts}", "vm", number, "gateway")
+        raise fault("gateway", f"{card.gateway!r} is no address in {hosts}", "")

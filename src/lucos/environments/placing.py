@@ -218,6 +218,13 @@ def wake_problem(survey: Surveyed, ve: VirtualEnvironment, asleep: Sequence[str]
 def change_problem(survey: Surveyed, ve: VirtualEnvironment, removed: Sequence[str]) -> Problem:
     """Have `ve` as described. Others move only to make room; violations of others are left to their hosts."""
     configuration, rules = _known(survey, ve, any_trouble=False)
+    instances = dict(configuration.instances)
+    for vm in ve.vms:
+        if vm.memory_mib > (now := instances[vm.id]).spec.memory_mib:
+            instances[vm.id] = msgspec.structs.replace(
+                now, demand=Resources(now.demand.cpu_pct, vm.memory_mib)
+            )
+    configuration = Configuration(configuration.nodes, instances)
     return problem_of(configuration, rules, ended=removed, objective=STARTING)
 
 

@@ -158,7 +158,7 @@ def check_move(survey: Surveyed, vm: str, source: str, node: str) -> None:
     here, there = survey.snapshots[source], survey.snapshots[node].node
     spec = next(instance.spec for instance in here.instances if instance.spec.id == vm)
     processor = here.node.platform.processor
-    if why := there.platform.lacks(spec.cpu_model, spec.machine, processor, spec.lan_name):
+    if why := there.platform.lacks(spec.cpu_model, spec.machine, processor, spec.lan_names):
         hint = "a VM keeps its machine and its LAN until it is stopped"
         raise Refused(f"{vm} cannot move to {node}, which lacks {why}", hint=hint)
 
@@ -197,9 +197,9 @@ def check_placeable(survey: Surveyed, ve: VirtualEnvironment) -> None:
 def _check_platforms(ve: VirtualEnvironment, platforms: Sequence[Platform]) -> None:
     lans = {lan for each in platforms for lan in each.lans}
     for vm in ve.vms:
-        if platforms and vm.lan and vm.lan.lan not in lans:
+        if platforms and (absent := [lan for lan in vm.lan_names if lan not in lans]):
             hint = f"there are: {', '.join(sorted(lans))}" if lans else "luc init --lan gives a host one"
-            raise Refused(f"{vm.id} asks for the LAN {vm.lan.lan}, which no host has", hint=hint)
+            raise Refused(f"{vm.id} asks for the LAN {absent[0]}, which no host has", hint=hint)
         lacking = [why for each in platforms if (why := each.lacks(vm.cpu_model, vm.machine))]
         if platforms and len(lacking) == len(platforms):
             known = ", ".join(sorted({model for each in platforms for model in each.cpu_models}))

@@ -15,7 +15,7 @@ from typing import Annotated
 import msgspec
 
 from lucos.environments.cloudtable import CloudInitTable, read_cloud_init
-from lucos.environments.lantable import Wish, read_lans
+from lucos.environments.lantable import Cards, CardTable, FurtherCards
 from lucos.environments.reading import Reading
 from lucos.environments.vetables import (
     NetworkTable,
@@ -41,6 +41,7 @@ from lucos.model.checked import LanName
 from lucos.model.datadisk import DISKS_MAX, DiskGib, DiskName
 from lucos.model.durability import HOST, Durability
 from lucos.model.hardware import CD_DRIVES
+from lucos.model.limits import Limits
 from lucos.model.names import NAME_MAX, VE_NAME_RULE, VeName, VmName, host_name, is_ve_name
 from lucos.model.workload import check_workload, parse_workload
 from lucos.plasma import Source, compile_script, format_script
@@ -93,6 +94,10 @@ class _Ve(Hardware, frozen=True, forbid_unknown_fields=True):
     durability: Durability = HOST
 
 
+class _Limits(Limits, frozen=True, forbid_unknown_fields=True):
+    pass
+
+
 class _Group(Hardware, frozen=True, forbid_unknown_fields=True):
     name: VmName
     count: Count | None = None
@@ -109,6 +114,14 @@ class _Group(Hardware, frozen=True, forbid_unknown_fields=True):
     gateway: str = ""
     allow: list[Allow] | None = None
     cdrom: Cd | list[Cd] = []
+    mac: str = ""
+    card: FurtherCards = []
+    cpu_max: Cpu | None = None
+    memory_max_mib: MemoryMib | None = None
+    limits: _Limits = _Limits()
+
+    def cards(self) -> list[CardTable]:
+        return [CardTable(self.lan, self.address, self.gateway, self.mac), *self.card]
 
     def names(self) -> list[str]:
         return [self.name] if self.count is None else [f"{self.name}{n}" for n in range(1, self.count + 1)]
@@ -176,7 +189,7 @@ def load_vjob(path: Path, name: str = "", reading: Reading | None = None) -> Vjo
     # The queue begins vjobs anew by itself when VMs are lost.
     vms = tuple(msgspec.structs.replace(vm, leased=False) for vm in ve.vms)
     for number, group in enumerate(content.vm):
-        if group.lan:
+        if group.lan or group.card:
             raise places.error("VMs of batch jobs have no LAN", "vm", number, "lan")
     job = msgspec.structs.asdict(content.job)
     said_pct = float(max(parse_workload(vm.workload).cpu_pct for vm in vms))
@@ -201,8 +214,8 @@ def _described(content: _File, places: Places, text: str, file: str, reading: Re
             constraints = own_rules(constraints, ids, reading.notes)
         binding = by_vm(constraints, ids)
     cloud_init = read_cloud_init(content.cloud_init, len(vms), places, Path(file).parent, reading)
-    wishes = (Wish(group.lan, group.address, group.gateway) for group in content.vm)
-    lans = read_lans(list(wishes), ids, places)
+    table = content.network or (NetworkTable() if content.publish else None)
+    cards = Cards([group.cards() for group in content.vm], ids, places, network=table is not None)
     disks = _data_disks(content, ids, places)
     machines = [_machine(content, number, places) for number in range(len(content.vm))]
     specs = []
@@ -223,11 +236,15 @@ def _described(content: _File, places: Places, text: str, file: str, reading: Re
                 cpu_model=group.cpu_model or content.ve.cpu_model or "",
                 fresh=(group.disk or content.ve.disk) is DiskLife.FRESH,
                 disk_gib=group.disk_gib or 0,
-                lan=lans.get(full),
+                lan=cards.lan.get(full),
                 disks=tuple(disks.get(full, ())),
                 durability=group.durability or content.ve.durability,
                 hardware=hardware,
                 cdroms=cdroms,
+                cards=tuple(cards.further.get(full, ())),
+                cpu_max=group.cpu_max or 0,
+                memory_max_mib=group.memory_max_mib or 0,
+                limits=Limits(*msgspec.structs.astuple(group.limits)),
             )
         )
     addresses = {
@@ -235,7 +252,6 @@ def _described(content: _File, places: Places, text: str, file: str, reading: Re
     }
     allow = {index: group.allow for index, group in enumerate(content.vm) if group.allow is not None}
     reliability = Reliability(**msgspec.structs.asdict(content.reliability))
-    table = content.network or (NetworkTable() if content.publish else None)
     network = with_rules(read_network(table, ids, addresses, places), table, ids, allow, places)
     return VirtualEnvironment(
         content.ve.name,
@@ -243,7 +259,7 @@ def _described(content: _File, places: Places, text: str, file: str, reading: Re
         tuple(constraints),
         source=text,
         reliability=reliability,
-        network=network,
+        network=network and msgspec.structs.replace(network, macs=cards.macs),
         publish=read_publish(content.publish, ids, [group.name for group in content.vm], network, places),
     )
 
@@ -367,6 +383,9 @@ def _vm_names(groups: list[_Group], places: Places) -> dict[str, int]:
             check_workload(group.workload)
         except InputError as error:
             raise places.error(error.message, "vm", number, "workload", hint=error.hint) from None
+        for field, maximum in (("cpu", "cpu_max"), ("memory_mib", "memory_max_mib")):
+            if (amount := getattr(group, field)) > (most := getattr(group, maximum) or amount):
+                raise places.error(f"{field} {amount} is more than {maximum} {most}", "vm", number, field)
         for name in group.names():
             guest = host_name(name)
             if (other := guests.get(guest)) or len(name) > NAME_MAX:

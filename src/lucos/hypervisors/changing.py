@@ -1,29 +1,47 @@
-"""What of a VM changes while it runs: its description, what its guest does, its disks."""
+"""What of a VM changes while it runs: its description, what its guest does, its size, its disks."""
 
 from __future__ import annotations
 
 import asyncio
 import time
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from xml.etree import ElementTree
 
 import msgspec
 
-from lucos.actors.ports import SetSpec, SetWorkload
-from lucos.errors import Refused
+from lucos.actors.ports import RunCommand, SetSpec, SetWorkload
+from lucos.errors import LucError, Refused
+from lucos.hypervisors import sizing
 from lucos.hypervisors.checkpoints import Checkpoints
+from lucos.hypervisors.commands import run_command
 from lucos.hypervisors.connection import libvirt
 from lucos.hypervisors.disks import Disks
 from lucos.hypervisors.domain_xml import FIRST_DISK, data_devices, data_disk_xml, device_of, free_device
 from lucos.hypervisors.domains import Domains
 from lucos.hypervisors.migration import Call
-from lucos.model import DataDisk
+from lucos.model import DataDisk, VmSpec
 from lucos.model.workload import parse_workload
 
 _GUEST_S = 8.0
 _LETS_GO_S, _LOOK_S = 12.0, 0.2
 _KEEPING_S = 5.0
+# Debian leaves new CPUs and memory offline, and its kernel needs a moment to find them.
+_SWITCH_ON = """cd /sys/devices/system && for pause in 0 1 4 10; do
+    sleep $pause; for switch in cpu/cpu*/online memory/memory*/online; do echo 1 >$switch; done
+done"""
+
+
+def _enlarge(wanted: VmSpec, domains: Domains) -> VmSpec:
+    """Give a VM more CPUs and memory. Its record follows each step, as the next one may fail."""
+    for field, add in (("cpu", sizing.add_cpus), ("memory_mib", sizing.add_memory)):
+        known, amount = domains.spec_of(wanted.id), getattr(wanted, field)
+        if amount > getattr(known, field):
+            add(domains.find(wanted.id), amount)
+            domains.set_spec(wanted.id, msgspec.structs.replace(known, **{field: amount}))
+    return domains.spec_of(wanted.id)
 
 
 class Changing:
@@ -49,6 +67,11 @@ class Changing:
         known = await self._call(vm, lambda d: d.spec_of(vm))
         if request.only:
             spec = msgspec.structs.replace(known, **{field: getattr(spec, field) for field in request.only})
+        if not known.adopted and (spec.cpu > known.cpu or spec.memory_mib > known.memory_mib):
+            await self._check_runs(vm, "a VM grows")
+            known = await self._call(vm, partial(_enlarge, spec))
+            with suppress(LucError):  # the guest has no agent, or is no Linux
+                await run_command(self._call, RunCommand(0, vm, _SWITCH_ON, 0, 0.0))
         if spec.disk_gib > known.disk_gib:
             disk = await self._call(vm, lambda d: d.uuid(vm))
             await self._grow(vm, disk, FIRST_DISK, spec.disk_gib)
@@ -75,6 +98,8 @@ class Changing:
                 await self._grow(vm, disks[name].life, device, data.size_gib)
                 disks[name] = msgspec.structs.replace(disks[name], size_gib=data.size_gib)
         spec = msgspec.structs.replace(spec, disks=tuple(disks.values()))
+        if (spec.limits, spec.disks) != (known.limits, known.disks):
+            await self._call(vm, lambda d: sizing.limit(d.find(vm), known.limits, spec.limits))
         await self._call(vm, lambda d: d.set_spec(vm, spec))
 
     async def load(self, request: SetWorkload) -> None:

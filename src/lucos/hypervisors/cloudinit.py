@@ -43,8 +43,10 @@ def seed_files(spec: VmSpec) -> dict[str, str]:
 
 def _ethernets(spec: VmSpec) -> dict[str, Any]:
     found = {"net0": _ethernet(spec.interface)} if spec.interface else {}
-    if spec.lan:
-        found["lan0"] = {**_on_lan(spec.lan), "set-name": f"eth{len(found)}"}
+    for number, link in enumerate(spec.links):
+        if not link.lan:
+            continue
+        found[f"lan{number}"] = {**_on_lan(link), "set-name": f"eth{number + bool(spec.interface)}"}
         # What goes outside does so by the LAN, where the VM is known by its own address.
         for route in found.get("net0", {}).get("routes", ()):
             route["metric"] = 2000
@@ -64,7 +66,7 @@ def _on_lan(link: LanLink) -> dict[str, Any]:
 
 def _ethernet(link: Interface) -> dict[str, Any]:
     found: dict[str, Any] = {
-        "match": {"macaddress": link.mac},
+        "match": {"macaddress": link.card_mac},
         "set-name": "eth0",
         "addresses": link.addresses,
         "mtu": link.mtu,

@@ -18,7 +18,8 @@ import msgspec
 from lucos.errors import InputError
 from lucos.hypervisors.devices import controllers_xml, loader_xml, machine_type
 from lucos.hypervisors.links import bridge_of
-from lucos.hypervisors.taps import lan_bridge, tap_of
+from lucos.hypervisors.sizing import sized
+from lucos.hypervisors.taps import lan_bridge, lan_tap, ve_tap
 from lucos.images.serving.seeds import SEED
 from lucos.model import HOST_CPU, CloudInit, DataDisk, VmSpec, from_json, to_json
 from lucos.model.names import NAME_MAX, host_name
@@ -85,13 +86,18 @@ _INTERFACE = """\
       <model type='{model}'/><rom enabled='no'/>
     </interface>
 """
+_UNPLUGGED = """\
+    <interface type='ethernet'>
+      <mac address='{mac}'/><model type='{model}'/><rom enabled='no'/><link state='down'/>
+    </interface>
+"""
 
 
 def domain_xml(spec: VmSpec, uuid: str, accel: str, console_log: Path, disks_socket: Path) -> str:
     """The domain that boots `spec` from the disk called `uuid`, as itself; `accel` is kvm or tcg."""
     tcg, hardware = accel != "kvm", spec.hardware.settled()
     disks = [_disk_xml(uuid, FIRST_DISK, hardware.disk_bus, disks_socket, "<boot order='1'/>")]
-    spec = msgspec.structs.replace(spec, lan_address="")  # it asks for one again
+    spec = msgspec.structs.replace(spec, leases=())  # it asks again
     if spec.cloud_init:
         # SATA has no read-only disks.
         disks.append(_disk_xml(f"{uuid}{SEED}", "vdb", "virtio", disks_socket, "<readonly/>"))
@@ -100,7 +106,7 @@ def domain_xml(spec: VmSpec, uuid: str, accel: str, console_log: Path, disks_soc
     cards = list(_interfaces(spec))
     features = f"<tcg><tb-cache unit='MiB'>{_TB_CACHE_MIB}</tb-cache></tcg>" if tcg else ""
     features += "<smm state='on'/>" if hardware.firmware == "secure-boot" else ""
-    return _DOMAIN.format(
+    xml = _DOMAIN.format(
         type=quoteattr("qemu" if tcg else "kvm"),
         name=escape(spec.id),
         uuid=uuid,
@@ -120,6 +126,7 @@ def domain_xml(spec: VmSpec, uuid: str, accel: str, console_log: Path, disks_soc
         interface="".join(cards),
         balloon_s=BALLOON_PERIOD_S,
     )
+    return sized(xml, spec)
 
 
 def data_disk_xml(disk: DataDisk, device: str, disks_socket: Path, bus: str | None = None) -> str:
@@ -162,13 +169,16 @@ def _cpu_xml(model: str) -> str:
 
 
 def _interfaces(spec: VmSpec) -> Iterator[str]:
-    card = partial(_INTERFACE.format, model=spec.hardware.card_model or "virtio")
+    model = spec.hardware.card_model or "virtio"
+    card = partial(_INTERFACE.format, model=model)
     if link := spec.interface:
         mtu = f"<mtu size='{link.mtu}'/>"
-        yield card(bridge=bridge_of(link.network), tap=tap_of(link.mac), mac=link.mac, mtu=mtu)
-    if spec.lan:
-        mac = spec.lan.mac
-        yield card(bridge=lan_bridge(spec.lan.lan), tap=tap_of(mac), mac=mac, mtu="")
+        yield card(bridge=bridge_of(link.network), tap=ve_tap(link.mac), mac=link.card_mac, mtu=mtu)
+    for lan in spec.links:
+        if lan.lan:
+            yield card(bridge=lan_bridge(lan.lan), tap=lan_tap(lan.mac), mac=lan.mac, mtu="")
+        else:
+            yield _UNPLUGGED.format(mac=lan.mac, model=model)
 
 
 def _words(spec: VmSpec) -> Iterator[str]:

@@ -290,10 +290,10 @@ class Domains:
     def set_spec(self, vm: str, spec: VmSpec) -> None:
         """Write another spec into the domain's metadata."""
         known = self.spec_of(vm)
-        # Its machine is what it began with, and so is its place on a LAN.
-        kept = {field: getattr(known, field) for field in ("cpu_model", "machine", "hardware", "lan")}
-        address = spec.lan_address or known.lan_address
-        self._describe(self.find(vm), msgspec.structs.replace(spec, **kept, lan_address=address))
+        from_boot = ("cpu_model", "machine", "hardware", "lan", "cards", "cpu_max", "memory_max_mib")
+        kept = {field: getattr(known, field) for field in from_boot}
+        leases = spec.leases or known.leases
+        self._describe(self.find(vm), msgspec.structs.replace(spec, **kept, leases=leases))
 
     def _describe(self, domain: Any, spec: VmSpec) -> None:
         self.specs.write(domain, spec)

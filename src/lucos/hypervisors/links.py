@@ -47,6 +47,7 @@ from lucos.hypervisors.firewall import (
     rules_for,
 )
 from lucos.hypervisors.names import write_names
+from lucos.hypervisors.rates import rate_rules
 from lucos.hypervisors.reaching import answers, listeners
 from lucos.hypervisors.ruleset import TableWatch
 from lucos.hypervisors.tapguard import NO_TAP_RULES, leases, tap_rules
@@ -61,7 +62,7 @@ _OURS = re.compile(r"luc(vx|p)?-\d+h?\Z")
 _EVERYBODY = "00:00:00:00:00:00"
 _FORWARDING = Path("/proc/sys/net/ipv4/ip_forward")
 _TRIES = 3
-_NO_RULES = firewall.NO_RULES + access.NO_RULES + NO_TAP_RULES
+_NO_RULES = firewall.NO_RULES + access.NO_RULES + NO_TAP_RULES + rate_rules(())
 _DEVICES = ("bridge", "vxlan", "host")
 # By its gateway's address a host reaches only VMs that it has itself.
 _METRICS = {"host": 1000, "gateway": 2000}
@@ -238,7 +239,7 @@ class LinuxLinks:
                     passing=request.passing,
                 )
                 rules += access.access_rules(segments) + tap_rules(segments, request.lan_guests)
-                await self._protect(rules)
+                await self._protect(rules + rate_rules(request.rates))
                 if forward:
                     _FORWARDING.write_text("1")
                 await self._arrange(entries_of(request.address, segments))
@@ -255,7 +256,8 @@ class LinuxLinks:
         self._deliver(sender, Checked(request.call_id, ok))
 
     async def _find_leases(self, request: FindLeases, sender: str) -> None:
-        self._deliver(sender, Leases(request.call_id, await leases()))
+        guests = self._asked[0].lan_guests if self._asked else ()
+        self._deliver(sender, Leases(request.call_id, await leases(guests)))
 
     async def _find_listeners(self, request: FindListeners, sender: str) -> None:
         """None where `ss` says nothing: then nobody is in the way."""

@@ -11,14 +11,15 @@ usually do.
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from functools import partial
 from ipaddress import IPv4Address, IPv4Interface, IPv4Network, IPv6Address, ip_address
 from itertools import groupby
 
 from lucos.actors.links import LanGuest, Segment
-from lucos.hypervisors.taps import LAN_TAP, VE_TAP, link_local, tap_of
+from lucos.hypervisors.taps import LAN_TAP, VE_TAP, lan_tap, link_local, ve_tap
 from lucos.hypervisors.tools import run
-from lucos.model import lan_mac, mac_at
+from lucos.model import mac_at, mac_of
 
 _NO_VE = "table bridge luc_ve\ndelete table bridge luc_ve\n"
 _NO_LAN = "table bridge luc_lan\ndelete table bridge luc_lan\n"
@@ -37,9 +38,9 @@ _VE = """table bridge luc_ve {{
   }}
 }}
 """
-# MAC addresses and IPv6 addresses of a network's VMs differ in their last two bytes only.
+# MAC addresses and IPv6 addresses of a network's VMs differ in their last two bytes, unless VMs bring theirs.
 _NETWORK = """  chain net{number} {{
-    ether saddr & ff:ff:ff:ff:00:00 == {prefix}:00:00 iifname . ether saddr != {{ {macs} }} drop
+    ether saddr {{ {taken_macs} }} iifname . ether saddr != {{ {macs} }} drop
     arp saddr ip {{ {taken} }} iifname . arp saddr ip != {{ {ips} }} drop
     ip saddr {{ {taken} }} iifname . ip saddr != {{ {ips} }} drop
     ip6 saddr {{ {taken6} }} iifname . ip6 saddr != {{ {ips6} }} drop
@@ -109,20 +110,30 @@ def tap_rules(segments: Iterable[Segment], lan_guests: Iterable[LanGuest]) -> st
 def _network(segment: Segment) -> str:
     own = {mac: [ip_address(a.partition("/")[0]) for a in known] for mac, known in segment.own.items()}
     subnet = next(IPv4Interface(known[0]).network for known in segment.own.values())
+    prefix = mac_of(segment.network, 0)[:11]
+    numbered = {mac: mac_at(segment.network, known[0]) for mac, known in segment.own.items()}
+    for vm in segment.neighbours:
+        usual = vm.mac.startswith(prefix) or not vm.addresses
+        numbered[vm.mac] = (
+            vm.mac if usual else mac_at(segment.network, f"{vm.addresses[0]}/{subnet.prefixlen}")
+        )
+    brought = [mac for mac in numbered if not mac.startswith(prefix)]
+    pairs = partial(_pairs, tap_of=lambda mac: ve_tap(numbered[mac]))
     host = [mac_at(segment.network, segment.host)] if segment.host else []
     local = {mac: [*known, link_local(mac)] for mac, known in own.items()}
     ips6 = [(mac, a) for mac, known in local.items() for a in known if isinstance(a, IPv6Address)]
-    ranges6 = sorted({int(address) >> 16 for _, address in ips6})
+    theirs6 = map(link_local, (f"{prefix}:00:00", *brought))
+    ranges6 = sorted({int(address) >> 16 for address in (*(a for _, a in ips6), *theirs6)})
     return _NETWORK.format(
         number=segment.network,
-        prefix=next(iter(own))[:11],
-        macs=_pairs((mac, mac) for mac in own),
-        taken=", ".join(_taken(subnet, (*own, *host, *(vm.mac for vm in segment.neighbours)))),
-        ips=_pairs((mac, a) for mac, known in own.items() for a in known if isinstance(a, IPv4Address)),
+        taken_macs=", ".join([f"{prefix}:00:00-{prefix}:ff:ff", *brought]),
+        macs=pairs((mac, mac) for mac in own),
+        taken=", ".join(_taken(subnet, (*numbered.values(), *host))),
+        ips=pairs((mac, a) for mac, known in own.items() for a in known if isinstance(a, IPv4Address)),
         taken6=", ".join(f"{IPv6Address(top << 16)}/112" for top in ranges6),
-        ips6=_pairs(ips6),
+        ips6=pairs(ips6),
         targets=", ".join(f"0x{top:028x}" for top in ranges6),
-        own_targets=_pairs((mac, f"0x{int(address):032x}") for mac, address in ips6),
+        own_targets=pairs((mac, f"0x{int(address):032x}") for mac, address in ips6),
     )
 
 
@@ -151,13 +162,13 @@ def _lan(guests: Mapping[str, str]) -> str:
     )
 
 
-def _pairs(those: Iterable[tuple[str, object]]) -> str:
+def _pairs(those: Iterable[tuple[str, object]], tap_of: Callable[[str], str] = lan_tap) -> str:
     """Elements of a set: the device of the VM with a MAC address, and what it may have."""
     return ", ".join(f'"{tap_of(mac)}" . {value}' for mac, value in those)
 
 
-async def leases() -> dict[str, str]:
-    """What DHCP gave VMs of this host on LANs, by MAC address; of several addresses the latest."""
+async def leases(guests: Iterable[LanGuest]) -> dict[str, str]:
+    """What DHCP gave these, by MAC address; of several addresses the latest."""
     said = (await run("nft", "-j", "list", "set", "bridge", "luc_lan", "leased"))[0]
     found: dict[str, tuple[int, str]] = {}
     for entry in json.loads(said or "{}").get("nftables", ()):
@@ -165,4 +176,4 @@ async def leases() -> dict[str, str]:
             tap, address = element["elem"]["val"]["concat"]
             known = element["elem"].get("expires", 0), str(IPv4Address(address))
             found[tap] = max(known, found.get(tap, (0, "")))
-    return {lan_mac(int(tap.removeprefix(LAN_TAP), 16)): address for tap, (_, address) in found.items()}
+    return {guest.mac: found[tap][1] for guest in guests if (tap := lan_tap(guest.mac)) in found}

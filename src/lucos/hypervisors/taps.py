@@ -7,18 +7,20 @@ from __future__ import annotations
 
 from ipaddress import IPv6Address
 
-from lucos.model.network import LAN_MAC
-
 VE_TAP = "lucv"
 """Begins the names of devices of VMs in networks of VEs; six hexadecimal digits of the network follow."""
 LAN_TAP = "lucw"
 """The same for VMs on a LAN."""
 
 
-def tap_of(mac: str) -> str:
-    """The device of the VM's interface with that MAC address."""
-    first, *others = mac.split(":")
-    return (LAN_TAP if first == LAN_MAC else VE_TAP) + "".join(others)
+def ve_tap(mac: str) -> str:
+    """The device of the link with that `Interface.mac`."""
+    return VE_TAP + mac[3:].replace(":", "")
+
+
+def lan_tap(mac: str) -> str:
+    """The device of the card on a LAN with that MAC address."""
+    return LAN_TAP + mac[3:].replace(":", "")
 
 
 def lan_bridge(lan: str) -> str:

@@ -11,7 +11,9 @@ from msgspec import Meta
 
 VmId = Annotated[str, Meta(pattern=r"^[^/\x00-\x1f]*(?!\n)$", max_length=200)]
 """Files of a VM are called after it."""
-MacAddress = Annotated[str, Meta(pattern=r"^[0-9a-f]{2}(:[0-9a-f]{2}){5}(?!\n)$")]
+_MAC, _LAN = "[0-9a-f]{2}(:[0-9a-f]{2}){5}", "[a-z][a-z0-9-]{0,9}"
+MacAddress = Annotated[str, Meta(pattern=rf"^{_MAC}(?!\n)$")]
+MacOrNothing = Annotated[str, Meta(pattern=rf"^({_MAC})?(?!\n)$")]
 WithPrefix = Annotated[str, Meta(pattern=r"^([0-9A-Fa-f.:]+/[0-9]{1,3})?(?!\n)$")]
 """An IP address with its prefix length, or nothing."""
 Address = Annotated[str, Meta(pattern=r"^[0-9A-Fa-f.:]*(?!\n)$")]
@@ -19,9 +21,10 @@ Address = Annotated[str, Meta(pattern=r"^[0-9A-Fa-f.:]*(?!\n)$")]
 LanName = Annotated[
     str,
     Meta(
-        pattern=r"^[a-z][a-z0-9-]{0,9}(?!\n)$",
+        pattern=rf"^{_LAN}(?!\n)$",
         description="1 to 10 of a-z, digits and -, beginning with a letter",
         examples=["office"],
     ),
 ]
 """Of a LAN of hosts: devices are called after it."""
+LanOrNothing = Annotated[str, Meta(pattern=rf"^({_LAN})?(?!\n)$")]

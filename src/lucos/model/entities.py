@@ -7,11 +7,12 @@ from typing import Annotated
 
 import msgspec
 
-from lucos.model.checked import Address, VmId
+from lucos.model.checked import Address, MacAddress, VmId
 from lucos.model.datadisk import DataDisk
 from lucos.model.durability import HOST
 from lucos.model.hardware import Hardware
 from lucos.model.lifecycle import Restart, RestartFrom, VeState, VmState
+from lucos.model.limits import NO_LIMITS, Limits
 from lucos.model.network import Interface, LanLink, Network, Publish
 from lucos.model.platform import Platform
 
@@ -102,8 +103,8 @@ class VmSpec(msgspec.Struct, frozen=True):
     "host"; a VM without it or a `machine` type is given what all hosts have when it boots. One that was
     `adopted` keeps what libvirt knows of it: its disks, its networks, its definition. A `fresh` one begins
     with its image each time: nothing is kept of its disk when it ends. Its disk has `disk_gib` at least, 0
-    for as much as its image. `lan` links it to a LAN of its hosts; `lan_address` is what DHCP gave it there,
-    once that is known. `disks` are the data disks that it has.
+    for as much as its image. `lan` links it to a LAN of its hosts, and so do further `cards`; `leases` is
+    what DHCP gave these. `disks` are its data disks. It can grow to `cpu_max` and `memory_max_mib`.
     `durability` says how much of what it writes may be lost with its host. `cdroms` has the image in each CD
     drive, "" for an empty drive. A VM without an `image` begins with an empty disk.
     """
@@ -125,16 +126,29 @@ class VmSpec(msgspec.Struct, frozen=True):
     fresh: bool = False
     disk_gib: int = 0
     lan: LanLink | None = None
-    lan_address: Address = ""
     disks: tuple[DataDisk, ...] = ()
     durability: str = HOST
     hardware: Hardware = Hardware()
     cdroms: tuple[str, ...] = ()
+    cards: tuple[LanLink, ...] = ()
+    leases: tuple[tuple[MacAddress, Address], ...] = ()
+    cpu_max: int = 0
+    memory_max_mib: int = 0
+    limits: Limits = NO_LIMITS
 
     @property
-    def lan_name(self) -> str:
-        """Of the LAN that its host must have; "" for none."""
-        return self.lan.lan if self.lan else ""
+    def links(self) -> tuple[LanLink, ...]:
+        """Its cards outside the network of its VE."""
+        return (self.lan, *self.cards) if self.lan else self.cards
+
+    @property
+    def lan_names(self) -> tuple[str, ...]:
+        """The LANs that its host must have."""
+        return tuple(link.lan for link in self.links if link.lan) if self.lan or self.cards else ()
+
+    def address_on(self, link: LanLink) -> str:
+        """Without its prefix length; "" until DHCP has given one."""
+        return link.address.partition("/")[0] or dict(self.leases).get(link.mac, "")
 
 
 class Node(msgspec.Struct, frozen=True):

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from ipaddress import IPv4Interface
-from typing import Annotated, Literal
+from typing import Annotated
 
 import msgspec
 
 from lucos.model.access import Allow
-from lucos.model.checked import Address, LanName, MacAddress, WithPrefix
+from lucos.model.checked import Address, LanOrNothing, MacAddress, MacOrNothing, WithPrefix
 
 
 def mac_of(network: int, number: int) -> str:
@@ -22,13 +22,9 @@ def mac_at(network: int, address: str) -> str:
     return mac_of(network, int(link.ip) - int(link.network.network_address))
 
 
-LAN_MAC = "06"
-"""The first byte of the MAC addresses that VMs have on LANs."""
-
-
 def lan_mac(number: int) -> str:
     """A MAC address for a LAN, where others number their devices, too: `number` has 40 bits of chance."""
-    return f"{LAN_MAC}:{number.to_bytes(5, 'big').hex(':')}"
+    return f"06:{number.to_bytes(5, 'big').hex(':')}"
 
 
 TcpPort = Annotated[int, msgspec.Meta(ge=1, le=65535)]
@@ -50,7 +46,8 @@ class Interface(msgspec.Struct, frozen=True, omit_defaults=True):
     `network` is the network's number on the wire (VXLAN's 24 bits). `addresses` have a prefix length, IPv4
     comes first. `gateway`, with the same, leads outside if the network has an uplink. `mtu` in bytes.
     `hosts` are the VMs of the network by their short names, as of when this was described. `allow` says what
-    others in the network reach of the VM (None: all); hosts do, whose links are `of_host`.
+    others in the network reach of the VM (None: all); hosts do, whose links are `of_host`. Hosts know the
+    link by `mac`, also where its card has an `own_mac`.
     """
 
     network: Annotated[int, msgspec.Meta(ge=0, lt=2**24)]
@@ -61,22 +58,28 @@ class Interface(msgspec.Struct, frozen=True, omit_defaults=True):
     hosts: tuple[Row, ...] = ()
     allow: tuple[Allow, ...] | None = None
     of_host: bool = False
+    own_mac: MacOrNothing = ""
+
+    @property
+    def card_mac(self) -> str:
+        """The address in its frames."""
+        return self.own_mac or self.mac
 
 
 class LanLink(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A VM's link to the LAN that its hosts call `lan`.
+    """A VM's link to the LAN that its hosts call `lan`; "" is a card without a cable.
 
     `address` (IPv4, with its prefix length) and `gateway` are what its VE's file gives it; without them the
     LAN's own DHCP does. `mac` is given once and kept, "" until then.
     """
 
-    lan: LanName
+    lan: LanOrNothing
     address: WithPrefix = ""
     gateway: Address = ""
-    mac: MacAddress | Literal[""] = ""
+    mac: MacOrNothing = ""
 
     def __str__(self) -> str:
-        return f"{self.lan} ({self.address or 'DHCP'})"
+        return f"{self.lan} ({self.address or 'DHCP'})" if self.lan else "no LAN"
 
 
 class Publish(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -110,7 +113,7 @@ class Network(msgspec.Struct, frozen=True, omit_defaults=True):
     `subnet` is an IPv4 range, "" for any; `subnet6` one of IPv6, "" for none. With `uplink` hosts pass on
     what goes outside by IPv4. `fixed` holds the IPv4 addresses that VMs ask for, by id. `number` is 0 until
     one is given. `mtu` is that of the guests, in bytes. `allow` says who may reach a VM, by id, and
-    those that it does not name with "".
+    those that it does not name with "". `macs` holds the MAC addresses that VMs ask for.
     """
 
     subnet: str = ""
@@ -120,6 +123,7 @@ class Network(msgspec.Struct, frozen=True, omit_defaults=True):
     number: int = 0
     mtu: int = 1450
     allow: dict[str, tuple[Allow, ...]] = {}
+    macs: dict[str, MacAddress] = {}
 
     def allowed(self, vm: str) -> tuple[Allow, ...] | None:
         """The rules for that VM, None if there are none."""

@@ -31,13 +31,14 @@ class Platform(msgspec.Struct, frozen=True, omit_defaults=True):
     accel: str = ""
     lans: tuple[str, ...] = ()
 
-    def lacks(self, cpu_model: str, machine: str, processor: str = "", lan: str = "") -> str:
+    def lacks(self, cpu_model: str, machine: str, processor: str = "", lans: Iterable[str] = ()) -> str:
         """What a guest has that this host cannot show it, "" for nothing.
 
         `processor` is that of its host, which counts if the guest has the same.
         """
-        if lan and lan not in self.lans:
-            return f"the LAN {lan}"
+        for lan in lans:
+            if lan not in self.lans:
+                return f"the LAN {lan}"
         if not self.machine:
             return ""
         if cpu_model == HOST_CPU and processor not in ("", self.processor):

@@ -7,7 +7,7 @@ from functools import partial
 
 from lucos.actors import Calls
 from lucos.model import VmSpec
-from lucos.networks.lans import on_lan
+from lucos.networks.lans import on_lans
 from lucos.networks.messages import NETWORKS, Prepare, Prepared
 
 # Less than the source of a migration waits for its destination's word.
@@ -16,7 +16,7 @@ PREPARE_TIMEOUT_S = 2.5
 
 def connect(calls: Calls, spec: VmSpec | None, then: Callable[[str], None]) -> None:
     """Have the network of a VM reach this host; `then` gets why it does not, "" when it does."""
-    if spec is None or (spec.interface is None and spec.lan is None):
+    if spec is None or (spec.interface is None and not spec.lan_names):
         then("")
         return
 
@@ -25,5 +25,5 @@ def connect(calls: Calls, spec: VmSpec | None, then: Callable[[str], None]) -> N
         then(f"the network of {spec.ve}: {why}" if why else "")
 
     calls.ask(
-        NETWORKS, partial(Prepare, interface=spec.interface, lan=on_lan(spec)), PREPARE_TIMEOUT_S, prepared
+        NETWORKS, partial(Prepare, interface=spec.interface, lans=on_lans(spec)), PREPARE_TIMEOUT_S, prepared
     )

@@ -1,4 +1,4 @@
-"""The VMs of a host that are on LANs, and the addresses that DHCP gave them.
+"""The cards of a host's VMs: those on LANs, the addresses that DHCP gave them, and limits of their traffic.
 
 What DHCP gives is written into the VM's own record: people see it, and the next host lets the VM keep it.
 """
@@ -7,11 +7,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from functools import partial
+from itertools import chain
 
 import msgspec
 
 from lucos.actors import Calls, Message, Reminder, World
-from lucos.actors.links import FindLeases, LanGuest, Leases
+from lucos.actors.links import FindLeases, LanGuest, Leases, Rate
 from lucos.actors.ports import HYPERVISOR, LINKS, DomainChanged, Performed, SetSpec
 from lucos.model import VmSpec
 
@@ -25,15 +26,22 @@ class LeasesDue(Reminder, frozen=True):
     pass
 
 
-def on_lan(spec: VmSpec | None) -> LanGuest | None:
-    """How its host knows a VM that is on a LAN."""
-    if spec is None or spec.lan is None:
-        return None
-    return LanGuest(spec.lan.mac, spec.lan.address.partition("/")[0] or spec.lan_address)
+def on_lans(spec: VmSpec) -> tuple[LanGuest, ...]:
+    """How its host knows the cards that a VM has on LANs."""
+    return tuple(LanGuest(link.mac, spec.address_on(link)) for link in spec.links if link.lan)
+
+
+def _asking(spec: VmSpec) -> list[str]:
+    """The MAC addresses of its cards that ask DHCP."""
+    return [link.mac for link in spec.links if link.lan and not link.address]
+
+
+def _matters(spec: VmSpec) -> bool:
+    return bool(spec.links or spec.limits.network_mbps)
 
 
 class LanGuests:
-    """`changed` is called when `all` may have changed. The owner passes messages to `receive`."""
+    """`changed` is called when `all` or `rates` may have changed. The owner passes messages to `receive`."""
 
     def __init__(self, world: World, calls: Calls, changed: Callable[[], None]) -> None:
         self._world = world
@@ -47,17 +55,30 @@ class LanGuests:
         """Those that are here or will be."""
         now_s = self._world.now_s()
         self._expected = {guest: until_s for guest, until_s in self._expected.items() if until_s > now_s}
-        here = {guest.mac: guest for guest in (*self._expected, *map(on_lan, self._here.values())) if guest}
+        here = {guest.mac: guest for guest in chain(self._expected, *map(on_lans, self._here.values()))}
         return tuple(guest for _, guest in sorted(here.items()))
 
-    def expect(self, guest: LanGuest | None) -> None:
-        """One that is about to come, if it is on a LAN."""
-        if guest:
-            self._expected[guest] = self._world.now_s() + EXPECTED_S
+    def rates(self) -> tuple[Rate, ...]:
+        """Of the VMs here that have a limit."""
+        return tuple(
+            Rate(mbps, spec.interface.mac if spec.interface else "", tuple(link.mac for link in spec.links))
+            for _, spec in sorted(self._here.items())
+            if (mbps := spec.limits.network_mbps) and (spec.interface or spec.links)
+        )
+
+    def expect(self, guests: Iterable[LanGuest]) -> None:
+        """The cards of a VM that is about to come."""
+        self._expected |= dict.fromkeys(guests, self._world.now_s() + EXPECTED_S)
+
+    def described(self, spec: VmSpec) -> None:
+        """A VM here may have another limit."""
+        if spec.id in self._here or _matters(spec):
+            self._here[spec.id] = msgspec.structs.replace(self._here.get(spec.id, spec), limits=spec.limits)
+            self._changed()
 
     def sampled(self, here: Iterable[VmSpec]) -> None:
         """These VMs run here, and no others."""
-        self._here = {spec.id: spec for spec in here if spec.lan}
+        self._here = {spec.id: spec for spec in here if _matters(spec)}
         self._look()
 
     def receive(self, message: Message, gone: Iterable[str]) -> None:
@@ -69,9 +90,9 @@ class LanGuests:
         elif isinstance(message, DomainChanged) and message.change in gone:
             if self._here.pop(message.vm, None):
                 self._changed()
-        elif isinstance(message, DomainChanged) and message.spec and message.spec.lan:
+        elif isinstance(message, DomainChanged) and message.spec and _matters(message.spec):
             if message.change == "incoming":
-                self.expect(on_lan(message.spec))
+                self.expect(on_lans(message.spec))
             elif message.change != "migration-failed":
                 self._here[message.vm] = message.spec
                 self._look()
@@ -79,19 +100,19 @@ class LanGuests:
 
     def _look(self) -> None:
         """Ask from time to time while there are VMs that DHCP may give another address."""
-        if not self._due and any(spec.lan and not spec.lan.address for spec in self._here.values()):
+        if not self._due and any(map(_asking, self._here.values())):
             self._due = True
             self._world.after(LEASES_S, LeasesDue())
 
     def _leased(self, answer: Leases | None) -> None:
-        for vm, spec in self._here.items() if answer else ():
-            address = answer.addresses.get(spec.lan.mac, "") if answer and spec.lan else ""
-            if address and address != spec.lan_address and not (spec.lan and spec.lan.address):
-                known = msgspec.structs.replace(spec, lan_address=address)
-                write = partial(SetSpec, spec=known, only=("lan_address",))
-                self._calls.ask(HYPERVISOR, write, TIMEOUT_S, partial(self._written, vm, known))
+        given = answer.addresses if answer else {}
+        for vm, spec in self._here.items():
+            known = dict(spec.leases) | {mac: given[mac] for mac in _asking(spec) if mac in given}
+            if (leases := tuple(known.items())) != spec.leases:
+                write = partial(SetSpec, spec=msgspec.structs.replace(spec, leases=leases), only=("leases",))
+                self._calls.ask(HYPERVISOR, write, TIMEOUT_S, partial(self._written, vm, leases))
 
-    def _written(self, vm: str, spec: VmSpec, done: Performed | None) -> None:
+    def _written(self, vm: str, leases: tuple[tuple[str, str], ...], done: Performed | None) -> None:
         if done and done.ok and vm in self._here:
-            self._here[vm] = spec
+            self._here[vm] = msgspec.structs.replace(self._here[vm], leases=leases)
             self._changed()

@@ -8,7 +8,7 @@ import msgspec
 
 from lucos.actors import Message
 from lucos.actors.links import LanGuest
-from lucos.model import Interface
+from lucos.model import Interface, VmSpec
 from lucos.overlay.members import Member
 
 NETWORKS = "networks"
@@ -19,19 +19,18 @@ PORTS = "ports"
 class Prepare(Message, frozen=True):
     """A VM with this interface is about to come here: its network must be there first.
 
-    It may be on a `lan`, too, or only there. Answered by `Prepared`.
+    It may be on `lans`, too, or only there. Answered by `Prepared`.
     """
 
     call_id: int
     interface: Interface | None
-    lan: LanGuest | None = None
+    lans: tuple[LanGuest, ...] = ()
 
 
 class Described(Message, frozen=True):
-    """A VM of this host has another description, by which its link may be open to others than before."""
+    """A VM of this host has another description, with other rules or limits for its links."""
 
-    vm: str
-    interface: Interface
+    spec: VmSpec
 
 
 class Prepared(Message, frozen=True):

@@ -123,12 +123,14 @@ class Networks(Actor):
                 if any(self._hosts.get(member.node) != member.address for member in message.members):
                     self._hosts_changed()
                 self._compare(wrong, {network})
-            case Described(vm=vm, interface=interface) if vm in self._here:
-                self._attach({**self._here, vm: msgspec.structs.replace(interface, hosts=())})
-            case Prepare(call_id=call_id, interface=interface, lan=lan):
+            case Described(spec=spec):
+                self._lans.described(spec)
+                if spec.id in self._here and (link := _link(spec)):
+                    self._attach({**self._here, spec.id: link})
+            case Prepare(call_id=call_id, interface=interface, lans=lans):
                 if interface:
                     self._expected[interface.mac] = (interface, self.world.now_s() + EXPECTED_S)
-                self._lans.expect(lan)
+                self._lans.expect(lans)
                 self._waiting.append((call_id, sender))
                 self._follow()
             case Attached(network=network, interfaces=interfaces, silent=silent):
@@ -221,7 +223,7 @@ class Networks(Actor):
         for vm, guest in here.items():
             if guest.addresses:
                 told = guest.addresses[0], host_name(vm.partition(".")[2])
-                self._guests.setdefault(guest.network, {})[guest.mac] = told
+                self._guests.setdefault(guest.network, {})[guest.card_mac] = told
         for interface in here.values():
             self._expected.pop(interface.mac, None)
         self._announce({interface.network for _, interface in before.items() ^ here.items()})
@@ -351,7 +353,7 @@ class Networks(Actor):
             if network not in self._neighbours:
                 self._neighbours[network] = tuple(
                     Neighbour(
-                        vm.mac, tuple(a.partition("/")[0] for a in vm.addresses), self._address_of(node)
+                        vm.card_mac, tuple(a.partition("/")[0] for a in vm.addresses), self._address_of(node)
                     )
                     for node, vm in self._whereabouts.places(network)
                     if node != self.world.node
@@ -360,9 +362,9 @@ class Networks(Actor):
             host = mine.addresses[0] if mine else ""
             neighbours, guests = self._neighbours[network], self._guests.get(network, {})
             links = present.get(network, {}).values()
-            allow = {link.mac: link.allow for link in links if link.allow is not None}
+            allow = {link.card_mac: link.allow for link in links if link.allow is not None}
             hosts = self._hosts_in(network) if allow else ()
-            own = {link.mac: link.addresses for link in links}
+            own = {link.card_mac: link.addresses for link in links}
             found.append(
                 Segment(network, link.mtu, link.gateway, neighbours, host, guests, allow, hosts, own)
             )
@@ -385,7 +387,7 @@ class Networks(Actor):
             return
         segments = self._segments()
         hosts = self._addresses if segments else ()
-        wanted = Arrange(0, me, segments, hosts, self._passes(), self._lans.all())
+        wanted = Arrange(0, me, segments, hosts, self._passes(), self._lans.all(), self._lans.rates())
         if wanted == self._arranged:
             self._answer("")
             return

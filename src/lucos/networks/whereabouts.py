@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from operator import attrgetter
 
 from lucos.model import Interface
+
+_more = attrgetter("of_host", "own_mac")
 
 
 class Whereabouts:
@@ -28,7 +31,7 @@ class Whereabouts:
         claims = self._claims.setdefault(network, {})
         # A host that ran an older release did not say which link is its own.
         same = known == (*sorted(here), *silent) and silent == self.silent(node, network)
-        if same and all(claims[mac][node].of_host == link.of_host for mac, link in here.items()):
+        if same and all(_more(claims[mac][node]) == _more(link) for mac, link in here.items()):
             return False
         self._silent.pop((network, node), None)
         if silent:

@@ -124,6 +124,8 @@ class DemandTracker:
         waited = 100.0 * max(sample.run_delay_s - old.run_delay_s, 0.0) / elapsed_s
         # A vCPU cannot want more than a core; QEMU's own threads add little.
         wanted = min(used + waited, 100.0 * sample.spec.cpu) if sample.state is VmState.RUNNING else 0.0
+        # What its own limit holds back, no other host would give it.
+        wanted = min(wanted, sample.spec.limits.cpu_pct or wanted)
         share = self._smoothing if old.time_s > old.born_s else 1.0
         return Demand(
             share * wanted + (1 - share) * old.cpu_pct,

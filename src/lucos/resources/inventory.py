@@ -231,8 +231,9 @@ class Inventory:
     # --- admission ------------------------------------------------------------------------------------
 
     def no_memory(self, spec: VmSpec) -> str:
-        """Why a VM that was here before cannot go on; empty when it can."""
-        held_mib = sum(sample.spec.memory_mib for sample in self.here()) + self.reserved().memory_mib
+        """Why a VM that was here before cannot go on, or one that is here cannot grow; empty when it can."""
+        others = (sample.spec for sample in self.here() if sample.spec.id != spec.id)
+        held_mib = sum(other.memory_mib for other in others) + self.reserved().memory_mib
         free_mib = self.node.capacity.memory_mib - held_mib
         if spec.memory_mib <= free_mib:
             return ""
@@ -246,7 +247,7 @@ class Inventory:
             return f"{node.name} is draining"
         if not node.online:
             return f"{node.name} is in standby"
-        if lacking := node.platform.lacks(spec.cpu_model, spec.machine, lan=spec.lan_name):
+        if lacking := node.platform.lacks(spec.cpu_model, spec.machine, lans=spec.lan_names):
             return f"{node.name} lacks {lacking} of {spec.id}"
         promised = self._promised(now_s)
         newcomer = Instance(spec, node.name, VmState.RUNNING, demand)

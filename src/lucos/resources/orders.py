@@ -88,7 +88,10 @@ class Orders:
                 self._calls.ask(HYPERVISOR, question, timeout_s, done)
 
         question, timeout_s = _question(order)
-        if isinstance(order, Redescribe) and order.spec.leased and not sample.spec.leased:
+        spec = order.spec if isinstance(order, Redescribe) else sample.spec
+        if spec.memory_mib > sample.spec.memory_mib and (why := self._inventory.no_memory(spec)):
+            claimed(why)
+        elif spec.leased and not sample.spec.leased:
             # Without a claim it would be frozen.
             self._custody.begin(vm, claimed)
         else:
@@ -106,8 +109,8 @@ class Orders:
                 self._world.emit("vm.checkpoint", vm, f"version {version} of image {image}", version=version)
             case Redescribe(spec=spec):
                 self._inventory.redescribed(spec)
-                if spec.interface:
-                    self._world.send(NETWORKS, Described(spec.id, spec.interface))
+                if spec.interface or spec.links:
+                    self._world.send(NETWORKS, Described(spec))
             case GiveVmBack(vm=vm):
                 self._inventory.given_back(vm, self._world.now_s())
                 self._world.emit("vm.released", vm, "it runs on, as a VM of libvirt")

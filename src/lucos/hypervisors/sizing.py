@@ -1,0 +1,84 @@
+"""A domain's room to grow and its limits: in its description, and changed while it runs. Calls block.
+
+Memory comes as modules, not by a balloon, which a guest without its driver would ignore.
+Source: https://libvirt.org/formatdomain.html
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+from xml.etree import ElementTree
+from xml.etree.ElementTree import Element, SubElement
+
+from lucos.hypervisors.connection import libvirt
+from lucos.model import VmSpec
+from lucos.model.limits import MEMORY_STEP_MIB, NO_LIMITS, USUAL_SHARES, Limits
+
+_PERIOD_US = 100_000
+_SLOTS_MAX = 32
+_DISKS = "devices/disk[@device='disk']"
+
+
+def sized(xml: str, spec: VmSpec) -> str:
+    """The description of a domain with the VM's room to grow, and its limits."""
+    if not (spec.cpu_max or spec.memory_max_mib or spec.limits != NO_LIMITS):
+        return xml
+    domain = ElementTree.fromstring(xml)
+    cpus = max(spec.cpu, spec.cpu_max)
+    _part(domain, "vcpu").set("current", str(spec.cpu))
+    _part(domain, "vcpu").text = str(cpus)
+    if (steps := (spec.memory_max_mib - spec.memory_mib) // MEMORY_STEP_MIB) > 0:
+        slots = str(min(steps, _SLOTS_MAX))
+        SubElement(domain, "maxMemory", slots=slots, unit="MiB").text = str(spec.memory_max_mib)
+        numa = SubElement(_part(domain, "cpu"), "numa")
+        SubElement(numa, "cell", id="0", cpus=f"0-{cpus - 1}", memory=str(spec.memory_mib), unit="MiB")
+    for name, value in _cpu_changes(NO_LIMITS, spec.limits).items():
+        SubElement(_part(domain, "cputune"), name.removeprefix("cpu_")).text = str(value)
+    for disk in domain.iterfind(_DISKS):
+        for name, value in _disk_limits(spec.limits).items():
+            if value:
+                SubElement(_part(disk, "iotune"), name).text = str(value)
+    return ElementTree.tostring(domain, "unicode")
+
+
+def add_cpus(domain: Any, cpu: int) -> None:
+    domain.setVcpusFlags(cpu, libvirt().VIR_DOMAIN_AFFECT_LIVE)
+
+
+def add_memory(domain: Any, memory_mib: int) -> None:
+    """Plug in what the domain lacks of `memory_mib`."""
+    if (more_mib := memory_mib - domain.maxMemory() // 1024) > 0:
+        target = f"<target><size unit='MiB'>{more_mib}</size><node>0</node></target>"
+        domain.attachDeviceFlags(f"<memory model='dimm'>{target}</memory>", libvirt().VIR_DOMAIN_AFFECT_LIVE)
+
+
+def limit(domain: Any, was: Limits, now: Limits) -> None:
+    """Set other limits for CPU and disks, also for disks that are new."""
+    live = libvirt().VIR_DOMAIN_AFFECT_LIVE
+    if changes := _cpu_changes(was, now):
+        domain.setSchedulerParametersFlags(changes, live)
+    if any((*_disk_limits(was).values(), *_disk_limits(now).values())):
+        for target in ElementTree.fromstring(domain.XMLDesc()).iterfind(f"{_DISKS}/target"):
+            domain.setBlockIoTune(target.get("dev"), _disk_limits(now), live)
+
+
+def _cpu_changes(was: Limits, now: Limits) -> dict[str, int]:
+    """Only what changes: libvirt refuses any of it on a host where it has no control groups."""
+    changes = {}
+    if now.cpu_pct != was.cpu_pct:
+        changes = {"global_period": _PERIOD_US, "global_quota": now.cpu_pct * _PERIOD_US // 100 or -1}
+    if now.cpu_shares != was.cpu_shares:
+        # libvirt passes the number on, and the two versions of control groups have different defaults.
+        usual = 100 if Path("/sys/fs/cgroup/cgroup.controllers").exists() else 1024
+        changes["cpu_shares"] = now.cpu_shares * usual // USUAL_SHARES
+    return changes
+
+
+def _disk_limits(limits: Limits) -> dict[str, int]:
+    return {"total_iops_sec": limits.disk_iops, "total_bytes_sec": limits.disk_mibps << 20}
+
+
+def _part(parent: Element, name: str) -> Element:
+    found = parent.find(name)
+    return SubElement(parent, name) if found is None else found

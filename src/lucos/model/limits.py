@@ -1,0 +1,32 @@
+"""How much of its host a VM may use, so that it cannot starve its neighbours."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import msgspec
+
+USUAL_SHARES = 100
+MEMORY_STEP_MIB = 128
+"""Linux takes more memory in blocks of this size."""
+
+_Amount = Annotated[int, msgspec.Meta(ge=0, le=10_000_000)]
+
+
+class Limits(msgspec.Struct, frozen=True, omit_defaults=True):
+    """0 is no limit. Where CPU is short, VMs get it in proportion to their `cpu_shares`.
+
+    `cpu_pct` is in percent of one core. Limits of disks count for each disk, that of the network each way.
+    """
+
+    cpu_pct: Annotated[int, msgspec.Meta(ge=0, le=25_600)] = 0
+    cpu_shares: Annotated[int, msgspec.Meta(ge=2, le=10_000)] = USUAL_SHARES
+    disk_iops: _Amount = 0
+    disk_mibps: _Amount = 0
+    network_mbps: Annotated[int, msgspec.Meta(ge=0, le=100_000)] = 0
+
+    def __str__(self) -> str:
+        return ", ".join(f"{field} = {value}" for field, value in msgspec.to_builtins(self).items()) or "none"
+
+
+NO_LIMITS = Limits()
