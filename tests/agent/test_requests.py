@@ -12,7 +12,7 @@ from lucos.agent.requests import REQUESTS, read_request
 from lucos.errors import InputError
 
 
-@pytest.mark.parametrize("op", sorted(REQUESTS.keys() - {"connect", "console"}))
+@pytest.mark.parametrize("op", sorted(REQUESTS.keys() - {"connect", "console", "screen"}))
 def test_an_operation_takes_its_request_and_returns_its_result(op: str) -> None:
     hints = get_type_hints(getattr(AllOperations, op))
     assert next(iter(hints.values())) is REQUESTS[op]

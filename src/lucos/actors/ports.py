@@ -240,7 +240,7 @@ class VmSample(msgspec.Struct, frozen=True):
     `run_delay_s` is time its threads were runnable but not running: demand that a saturated host hides.
     `incoming` is a VM still being received: it does not run here yet. `migrating` is one being sent away.
     `wanted_pct` is what the guest wants now, in percent of a core, from a port that knows; below 0 it does
-    not, and the counters must tell.
+    not, and the counters must tell. `trouble` says why the guest does not come up.
     """
 
     spec: VmSpec
@@ -252,6 +252,7 @@ class VmSample(msgspec.Struct, frozen=True):
     migrating: bool = False
     workload: str = ""
     wanted_pct: float = -1.0
+    trouble: str = ""
 
 
 class Sampled(Message, frozen=True):
@@ -287,7 +288,8 @@ class DomainChanged(Message, frozen=True):
     `change`: started, incoming, arrived (a migration came in and runs), left (migrated away), stopped,
     crashed, paused, resumed, suspended, rebooted, migration-failed, connection-lost, connection-restored
     (the last two with an empty `vm`: the hypervisor itself went away or came back). `detail` says why, where
-    that is known: `SWITCHED_OFF` for a guest that stopped by itself.
+    that is known: `SWITCHED_OFF` for a guest that stopped by itself. A guest that does not come up is stuck,
+    and unstuck when it goes on.
     """
 
     vm: str

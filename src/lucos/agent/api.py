@@ -15,13 +15,13 @@ import msgspec
 
 from lucos.agent.calling import call_from, carry
 from lucos.agent.checkpoints import CheckpointOperations
-from lucos.agent.console import SocketStream, pump_console
+from lucos.agent.console import SocketStream, pump
 from lucos.agent.datadisks import DiskOperations
 from lucos.agent.entering import CallingOperations
 from lucos.agent.hosts import HostOperations
 from lucos.agent.protocol import REQUEST_BYTES_MAX
 from lucos.agent.queueing import QueueOperations
-from lucos.agent.requests import Connect, Console, Request, read_request
+from lucos.agent.requests import Connect, Console, Request, Screen, read_request
 from lucos.errors import InputError, LucError, Refused, UnknownObject
 from lucos.model import Event
 
@@ -106,9 +106,9 @@ class Api:
                 request = read_request(await asyncio.wait_for(reader.readline(), 10.0))
             except (ValueError, TimeoutError) as error:
                 raise InputError(f"not a request: {error}") from None
-            if isinstance(request, Console):
+            if isinstance(request, Console | Screen):
                 full, node = await self._in_any_case(request, lambda r: self._operations.locate(r.vm))
-                await pump_console(self._agent, full, node, reader, writer)
+                await pump(self._agent, request.op, full, node, SocketStream(reader, writer))
                 return
             if isinstance(request, Connect):
                 node, called = await self._in_any_case(request, self._operations.called)

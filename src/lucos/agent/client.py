@@ -15,7 +15,7 @@ import msgspec
 
 from lucos.agent.ending import read_ending
 from lucos.agent.protocol import API_VERSION, REQUEST_BYTES_MAX
-from lucos.agent.requests import Connect, Console, Request
+from lucos.agent.requests import Connect, Console, Request, Screen
 from lucos.errors import InputError, OperationFailed, Unreachable, from_wire
 from lucos.model import Event
 from lucos.model.ready import ready
@@ -76,6 +76,10 @@ class Client:
     def connect(self, vm: str, port: int) -> tuple[socket.socket, bytes]:
         """As `console`, for a TCP connection to a VM."""
         return self._stream(Connect(vm, port), CONNECT_TIMEOUT_S)
+
+    def screen(self, vm: str) -> tuple[socket.socket, bytes]:
+        """As `console`, for VNC."""
+        return self._stream(Screen(vm), CONNECT_TIMEOUT_S)
 
     def _stream(self, request: Request[None], timeout_s: float) -> tuple[socket.socket, bytes]:
         connection = _Connection(self.path, timeout_s)

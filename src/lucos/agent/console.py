@@ -1,15 +1,18 @@
-"""The serial line of a guest, carried raw between a client's socket and the host where the guest runs."""
+"""The serial line and the screen of a guest, carried raw between a client's socket and the guest's host."""
 
 from __future__ import annotations
 
 import asyncio
 import os
+from contextlib import suppress
 from typing import TYPE_CHECKING, Protocol
+
+from lucos.errors import LucError
 
 if TYPE_CHECKING:
     from lucos.agent.parts import Parts
 
-READ_BYTES = 4096
+READ_BYTES = 65536
 
 
 class ByteStream(Protocol):
@@ -99,18 +102,24 @@ async def join(one: ByteStream, other: ByteStream) -> None:
         await other.close()
 
 
-async def open_terminal(agent: Parts, vm: str) -> ByteStream:
-    return _Terminal(await agent.hypervisor.console(vm))
+async def open_line(agent: Parts, kind: str, vm: str) -> ByteStream:
+    """The `console` or the `screen` of a VM on this host."""
+    if kind == "console":
+        return _Terminal(await agent.hypervisor.console(vm))
+    return SocketStream(*await asyncio.open_unix_connection(sock=await agent.hypervisor.screen(vm)))
 
 
-async def pump_console(
-    agent: Parts, vm: str, node: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
-) -> None:
-    """Answer `console`: the line `ok`, then the raw serial line of `vm` on `node`."""
-    if node == agent.node:
-        line = await open_terminal(agent, vm)
-    else:
-        line = await agent.transport.tunnel(node, "console", vm)
-    client = SocketStream(reader, writer)
-    await client.write(b'{"ok": true, "result": null}\n')
-    await join(client, line)
+async def pump(agent: Parts, kind: str, vm: str, node: str, client: ByteStream) -> None:
+    """Answer `console` or `screen`: the line `ok`, then the raw bytes of `vm` on `node`."""
+    line = await (
+        open_line(agent, kind, vm) if node == agent.node else agent.transport.tunnel(node, kind, vm)
+    )
+    try:
+        # A VNC server speaks first, so a refusal of the other host arrives before the answer.
+        greeting = await line.read() if kind == "screen" else b""
+        await client.write(b'{"ok": true, "result": null}\n' + greeting)
+    except BaseException:
+        await line.close()
+        raise
+    with suppress(LucError, OSError):  # the client would take an error's JSON for the guest's bytes
+        await join(client, line)

@@ -3,9 +3,9 @@
 One connection, one request: a line of JSON `{"v": 1, "op": NAME, "args": {...}}`. The answer is any number of
 lines `{"item": ...}` and one last line `{"ok": true, "result": ...}` or
 `{"ok": false, "error": {"kind", "message", "hint"}}`. After the `ok` of `console` the socket carries the raw
-serial line both ways, after that of `connect` a TCP connection to a VM. Any agent answers
-for the whole LUC. `lucos.agent.requests` has the operations; many send events as items while they work, and
-`ps` and `nodes` send warnings.
+serial line both ways, after that of `connect` a TCP connection to a VM, after that of `screen` VNC.
+Any agent answers for the whole LUC. `lucos.agent.requests` has the operations; many send events as items
+while they work, and `ps` and `nodes` send warnings.
 """
 
 from __future__ import annotations
@@ -53,12 +53,13 @@ class VmRow(msgspec.Struct, frozen=True, tag="vm"):
     """A VM.
 
     `id`: full name, such as `shop.web1`.
-    `state`: `ready`, `running`, `paused`, `sleeping` (suspended) or `killed`.
+    `state`: `ready`, `running`, `stuck`, `paused`, `sleeping` (suspended) or `killed`.
     `cpu`: virtual CPUs.
     `cpu_demand_pct`: what the VM wants, in percent of a core.
     `cpu_used_pct`: what it gets.
     `migrating_to`: the host it is moving to.
     `address`: its IPv4 address in the network of its VE.
+    `trouble`: why a `stuck` guest does not come up.
     """
 
     id: str
@@ -73,6 +74,7 @@ class VmRow(msgspec.Struct, frozen=True, tag="vm"):
     workload: str
     migrating_to: str = ""
     address: str = ""
+    trouble: str = ""
 
 
 @ready

@@ -235,6 +235,12 @@ class Console(Request[None], frozen=True):
     vm: str
 
 
+class Screen(Request[None], frozen=True):
+    """After the answer the socket carries the VM's screen as VNC, until the VM leaves its host."""
+
+    vm: str
+
+
 class Connect(Request[None], frozen=True):
     """After the answer the socket carries a TCP connection to a port of the VM."""
 

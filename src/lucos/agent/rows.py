@@ -40,10 +40,11 @@ def vm_rows(survey: Surveyed, ve: str = "", *, stopped: bool = False) -> list[Vm
 
 def _present_row(view: VmView, node: str) -> VmRow:
     spec = view.instance.spec
+    trouble = view.trouble if view.instance.state is VmState.RUNNING else ""
     return VmRow(
         spec.id,
         spec.ve,
-        view.instance.state,
+        "stuck" if trouble else view.instance.state,
         node,
         spec.cpu,
         spec.memory_mib,
@@ -53,6 +54,7 @@ def _present_row(view: VmView, node: str) -> VmRow:
         "" if spec.adopted else view.workload,
         view.migrating_to,
         address_of(spec),
+        trouble,
     )
 
 
@@ -140,7 +142,12 @@ def ways_to(ve: VirtualEnvironment, host: str, vm: str = "") -> dict[str, Detail
 def ve_rows(survey: Surveyed, room: Mapping[str, int] | None = None) -> list[VeRow]:
     """`room` has the bytes that the disks of VMs take which are off."""
     where = locations(survey)
-    states = {i.spec.id: i.state for s in survey.snapshots.values() for i in s.instances}
+    states = {
+        v.instance.spec.id: v.instance.state
+        for s in survey.snapshots.values()
+        for v in s.vms
+        if not v.trouble
+    }
     return [
         VeRow(
             ve.name,

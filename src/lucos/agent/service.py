@@ -29,7 +29,7 @@ from lucos.agent.asking import all_hosts
 from lucos.agent.calling import CALL, answer_call
 from lucos.agent.capacity import capacity, machine
 from lucos.agent.config import AgentConfig
-from lucos.agent.console import join, open_terminal
+from lucos.agent.console import join, open_line
 from lucos.agent.description import AGENT, Describe, Description
 from lucos.agent.disks import STORAGE_TAG, DiskService, disks_dir, disks_socket, guard_file
 from lucos.agent.doctor.messages import DOCTOR
@@ -360,8 +360,8 @@ class Agent:
     async def _tunnel(self, kind: str, argument: str, tunnel: Tunnel) -> None:
         if kind == CALL:
             await answer_call(self, argument, tunnel)
-        elif kind == "console":
-            await join(tunnel, await open_terminal(self, argument))
+        elif kind in ("console", "screen"):
+            await join(tunnel, await open_line(self, kind, argument))
         else:
             raise UnknownObject(f"no tunnel of kind {kind}")
 

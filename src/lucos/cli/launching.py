@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import re
 from pathlib import Path
 from typing import Annotated
@@ -13,6 +12,7 @@ from lucos.cli.control import begin
 from lucos.cli.options import Format, Output, Socket, TimeoutS, Watch, examples
 from lucos.cli.render import say
 from lucos.cli.vefiles import read_as_typed
+from lucos.environments.writing import Table, toml_of
 from lucos.errors import AlreadyExists, InputError
 
 app = typer.Typer()
@@ -80,7 +80,7 @@ def _described(
     vm: dict[str, str | int] = {"name": name, "cpu": cpu, "memory_mib": memory_mib}
     vm |= {"disk_gib": disk_gib} if disk_gib else {}
     vm |= {"lan": lan} if lan else {}
-    tables: list[tuple[str, dict[str, str | int | bool | list[str]]]] = [
+    tables: list[Table] = [
         ("[ve]", {"name": name, "image": image}),
         ("[[vm]]", {**vm}),
     ]
@@ -93,13 +93,7 @@ def _described(
         tables.append(("[[publish]]", {"port": int(port), "to": f"{name}:{at or port}"}))
     if keys:
         tables.append(("[cloud-init]", {"ssh_keys": keys}))
-    # What JSON calls a string, a number, true or a list, TOML calls so, too.
-    return "\n".join(
-        "\n".join(
-            [title, *(f"{key} = {json.dumps(value, ensure_ascii=False)}" for key, value in rows.items()), ""]
-        )
-        for title, rows in tables
-    )
+    return toml_of(tables)
 
 
 def _is_port(text: str) -> bool:

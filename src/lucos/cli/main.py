@@ -31,6 +31,7 @@ _MODULES: dict[str, tuple[str, ...]] = {
         "console",
     ),
     "launching": ("launch",),
+    "screens": ("screen",),
     "executing": ("exec",),
     "reaching": ("ssh", "forward"),
     "adopting": ("adopt", "release"),

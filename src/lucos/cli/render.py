@@ -107,7 +107,7 @@ def say(line: str) -> None:
 
 # The last matching word of an event's kind decides: violation.start, migration.failed, node.dead.
 _EVENT_STYLES = {
-    "red": ("dead", "failed", "crashed", "lost", "start"),
+    "red": ("dead", "failed", "crashed", "lost", "start", "stuck"),
     "green": ("end", "ended", "alive", "done", "arrived", "solved"),
     "yellow": ("suspect", "grow", "cut", "refused"),
 }

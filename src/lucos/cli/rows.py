@@ -10,7 +10,7 @@ from lucos.cli.render import Column
 _STYLES = {
     "green": ("running", "alive", "up", "ok"),
     "yellow": ("paused", "suspect", "waiting", "restoring", "cut"),
-    "red": ("dead", "killed", "crashed", "failed"),
+    "red": ("dead", "killed", "crashed", "failed", "stuck"),
     "blue": ("sleeping",),
     "dim": ("ready", "left", "stopped", "terminated"),
 }

@@ -52,7 +52,7 @@ def _tell(reading: Reading) -> None:
 
 def read_as_typed(path: Path) -> str:
     """A VE file may come from anybody, so it names no file that only root may read to a user of sudo."""
-    typing = _user_of_sudo()
+    typing = user_of_sudo()
     if typing is None:
         return read_file(path)
     first, *rest = path.parts
@@ -66,7 +66,7 @@ def read_as_typed(path: Path) -> str:
             raise InputError(error.message, hint=hint) from None
 
 
-def _user_of_sudo() -> pwd.struct_passwd | None:
+def user_of_sudo() -> pwd.struct_passwd | None:
     """Who typed `sudo luc`; None for others, and for root's shells, which sudo may have started, too."""
     command = os.environ.get("SUDO_COMMAND", "").partition(" ")[0]
     if os.geteuid() != 0 or os.path.basename(command) != "luc":

@@ -11,7 +11,7 @@ import typer
 
 from lucos.agent import requests
 from lucos.agent.client import Client
-from lucos.agent.protocol import WARNING, Info
+from lucos.agent.protocol import WARNING, Info, VmRow
 from lucos.cli.options import Format, Output, Socket, examples
 from lucos.cli.render import event_line, rows_for_people, show, show_rows, warn
 from lucos.cli.rows import COLUMNS, VM_COLUMNS
@@ -36,6 +36,9 @@ def ps(
     rows = Client(socket).call(requests.Ps(ve, everything), on_event=warn)
     empty = "no VM" if everything else "no VM runs; luc ps -a lists those that are stopped, too"
     show_rows(rows, VM_COLUMNS, output, empty=f"{empty}; luc run FILE starts a virtual environment")
+    if output is Format.TABLE and (stuck := [row for row in rows if row.trouble]):
+        print("", *(one_line(f"{row.id}: {row.trouble}") for row in stuck), sep="\n")
+        print(f"luc screen {stuck[0].id} -o shot.png writes a picture of its screen")
 
 
 @app.command(epilog=examples("luc info shop.web1", "luc info shop --file > shop.luc", "luc info h2 -o yaml"))
@@ -64,6 +67,8 @@ def _info_lines(found: Info) -> list[str]:
         pairs = {column.title.lower(): column.cell(row) for column in COLUMNS[type(row)]}
     elif found.spec:
         pairs = {"image": found.spec.image, "workload": found.spec.workload}
+    if isinstance(row, VmRow):
+        pairs["trouble"] = row.trouble
     if found.spec:
         pairs |= {"cpu model": found.spec.cpu_model, "machine": found.spec.machine}
         if link := found.spec.interface:

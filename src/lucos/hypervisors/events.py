@@ -25,6 +25,8 @@ _CHANGES: dict[tuple[int, int | None], str] = {
 
 def reason(event: int, detail: int) -> str:
     """Why it happened, where that is worth telling."""
+    if (event, detail) in ((_CRASHED, 0), (_STOPPED, 2)):
+        return "kernel panic"
     return SWITCHED_OFF if (event, detail) == (_STOPPED, 0) else ""
 
 

@@ -7,6 +7,7 @@ must never wait behind them (samples, aborts, events).
 from __future__ import annotations
 
 import asyncio
+import socket
 import time
 from collections.abc import Callable, Coroutine
 from concurrent.futures import ThreadPoolExecutor
@@ -40,6 +41,7 @@ from lucos.actors.ports import (
 )
 from lucos.errors import EnvironmentMissing, InputError, LucError, OperationFailed, Refused, Unreachable
 from lucos.hypervisors import accel
+from lucos.hypervisors.boots import Boots
 from lucos.hypervisors.changing import Changing
 from lucos.hypervisors.checkpoints import Checkpoints
 from lucos.hypervisors.cloudinit import seed_files
@@ -55,19 +57,10 @@ from lucos.hypervisors.guest_channel import ask_guest, open_console
 from lucos.hypervisors.migration import Migrations
 from lucos.hypervisors.pace import MigrationProgress
 from lucos.hypervisors.saving import Savings
+from lucos.hypervisors.screens import open_screen
 from lucos.hypervisors.settings import HypervisorSettings
 from lucos.images.serving.access import QemuUser, admit
-from lucos.model import (
-    Boot,
-    Kill,
-    Migrate,
-    Pause,
-    Platform,
-    Resume,
-    Shutdown,
-    Suspend,
-    Unpause,
-)
+from lucos.model import Boot, Kill, Migrate, Pause, Platform, Resume, Shutdown, Suspend, Unpause
 from lucos.model.workload import parse_workload
 
 _TASKS_MAX = 256
@@ -107,6 +100,7 @@ class LibvirtHypervisor:
         self._endings = Endings(self._call, self._ask, self.disks)
         self._changing = Changing(self._call, self._ask, self.disks, self._checkpoints, config.disks_socket)
         self._changes = Changes()
+        self._boots = Boots(config, self._call, self._publish, self._busy)
         self._verdict = accel.Verdict("undecided", "not connected")
         self.platform = Platform()
         self._connection: Connection | None = None
@@ -134,6 +128,7 @@ class LibvirtHypervisor:
         here = await self._call("disks", lambda d: d.machines())
         await self._in(self._actions, lambda: self.disks.tend(here))
         self.savings.start()
+        self._boots.found(spec.id for _, spec in here)
 
     async def close(self) -> None:
         """Disconnect; guests keep running. Migrations under way are aborted: their VMs stay here."""
@@ -148,6 +143,7 @@ class LibvirtHypervisor:
             await self._in(self._event_thread, self._connection.close)
         self._migrations.close()
         self.savings.close()
+        self._boots.close()
         self._endings.close()
         for pool in (self._actions, self._quick, self._event_thread):
             pool.shutdown(wait=False, cancel_futures=True)
@@ -400,6 +396,9 @@ class LibvirtHypervisor:
         path = serial_pty(await self._call(vm, lambda d: d.xml(vm), self._quick))
         return open_console(self._config.seen_from_here(path), vm)
 
+    async def screen(self, vm: str) -> socket.socket:
+        return await self._call(vm, lambda d: open_screen(d, vm, self._config))
+
     async def migration_progress(self, vm: str) -> MigrationProgress | None:
         """How far the migration of `vm` away from here is; None when none is under way."""
         return await self._migrations.progress(vm)
@@ -415,7 +414,7 @@ class LibvirtHypervisor:
         except LucError as error:
             self._deliver(sender, Sampled(call_id, time_s, error=error.message))
         else:
-            took_s = time.monotonic() - time_s
+            took_s, reading = time.monotonic() - time_s, self._boots.marked(reading)
             self._deliver(sender, Sampled(call_id, time_s, took_s=took_s, **reading._asdict()))
 
     def _on_lifecycle(self, vm: str, uuid: str, event: int, detail: int) -> None:
@@ -442,5 +441,6 @@ class LibvirtHypervisor:
             self._publish(DomainChanged(vm, change, why, spec))
 
     def _publish(self, change: DomainChanged) -> None:
+        self._boots.changed(change.vm, change.change)
         for subscriber in self._subscribers:
             self._deliver(subscriber, change)

@@ -164,6 +164,7 @@ class Host(Actor):
                         flight.destination if flight else "",
                         self._monitor.is_parked(sample.spec.id),
                         sample.spec.leased and not self._custody.holds(sample.spec.id),
+                        sample.trouble,
                     )
                 )
         return Snapshot(

@@ -18,6 +18,8 @@ def tell_change(world: World, message: DomainChanged, *, here: bool, asked: bool
         world.emit("vm.off", vm, why)
     elif change == "rebooted":
         world.emit("vm.rebooted", vm, "its guest boots again")
+    elif change in ("stuck", "unstuck"):
+        world.emit(f"vm.{change}", vm, why)
     elif change == "migration-failed" and here and not asked:
         world.emit("migration.failed", vm, why)
     elif change.startswith("connection"):

@@ -92,7 +92,7 @@ class VmView(msgspec.Struct, frozen=True):
     """A VM for people: its instance, what it gets of what it wants, and where it is on its way to.
 
     `parked` says that a plan suspended it, to be resumed by the plan or by the next one, and `frozen` that
-    its host may not let it run now: others may have taken it over.
+    its host may not let it run now: others may have taken it over. `trouble` is that of `VmSample`.
     """
 
     instance: Instance
@@ -101,6 +101,7 @@ class VmView(msgspec.Struct, frozen=True):
     migrating_to: str = ""
     parked: bool = False
     frozen: bool = False
+    trouble: str = ""
 
 
 class Snapshot(Message, frozen=True):

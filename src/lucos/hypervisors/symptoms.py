@@ -1,0 +1,78 @@
+"""Why a guest does not come up, from what it printed last and from the state of its processor.
+
+A phrase counts only as the last thing printed. Those of firmware and boot loaders count only while no
+operating system runs, because they stay on the screen of a guest that does not use it.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import NamedTuple
+
+NO_BOOT_DEVICE, PANIC, LOADER = "no boot device", "kernel panic", "boot loader hangs"
+_ESCAPE = re.compile(r"\x1b\[[0-9;=?]*[A-Za-z]|[^\n -~]")
+_CURSOR_MOVE = re.compile(r"\x1b\[[0-9;]*H")
+_PANIC = re.compile(r"Kernel panic - not syncing: (.*)")
+_TAIL_MAX = 600
+# Linux goes on with its log after a prompt.
+_LOG = r"(\s*\[ *\d+\.\d+\].*+)*"
+_BEFORE_SYSTEM = {
+    "refused by secure boot": r"failed to load .*: (Access Denied|Security Violation)(\s+BdsDxe.*+)*",
+    NO_BOOT_DEVICE: r"No bootable device\..*|No bootable option or device was found\.(\s+BdsDxe.*)?"
+    r"|>>Start (PXE|HTTP Boot) over IPv\d\.*|Missing operating system\.?|This is not a bootable disk.*\s+.*",
+    "firmware shell": r"Shell>",
+    "boot loader prompt": r"grub( rescue)?>|^boot:",
+    "boot loader failed": r"Boot failed: please change disks.*|^Boot error|BOOTMGR is missing\s+.*",
+    LOADER: r"^(Booting from (Hard Disk|DVD/CD|0000:7c00)|GRUB|Welcome to GRUB"
+    r"|(SYS|ISO)LINUX \d|BdsDxe: starting).*",
+}
+_IN_SYSTEM = {
+    PANIC: rf"---\[ end Kernel panic - not syncing: (?P<why>.*?)( \]---)?${_LOG}",
+    "no root file system": rf"^(\(initramfs\)|dracut:/#){_LOG}",
+}
+
+
+class Symptom(NamedTuple):
+    """`words` are what the guest printed; `why` is the reason in them, if they give one."""
+
+    cause: str
+    words: str
+    why: str = ""
+
+    @property
+    def before_system(self) -> bool:
+        return self.cause in _BEFORE_SYSTEM
+
+    def __str__(self) -> str:
+        return f"{self.cause}: {self.why}" if self.why else self.cause
+
+
+def symptoms(*outputs: str) -> list[Symptom]:
+    """What the ends of a guest's outputs suggest, the most telling first."""
+    tails = [_readable(output)[-_TAIL_MAX:] for output in outputs]
+    return [
+        Symptom(cause, found[0], found.groupdict().get("why", ""))
+        for cause, phrase in (_IN_SYSTEM | _BEFORE_SYSTEM).items()
+        for tail in tails
+        if (found := re.search(rf"(?m)(?:{phrase})\Z", tail))
+    ]
+
+
+def panic_in(output: str) -> Symptom | None:
+    """Of a guest that has restarted since."""
+    found = _PANIC.search(_readable(output))
+    return Symptom(PANIC, found[0], found[1][:_TAIL_MAX]) if found else None
+
+
+def _readable(output: str) -> str:
+    return _ESCAPE.sub("", _CURSOR_MOVE.sub("\n", output)).strip()
+
+
+def runs_no_system(registers: str) -> bool:
+    """By QEMU's `info registers`.
+
+    A BIOS and its boot loaders run without paging. UEFI runs in 64 bits with its interrupt table below 4 GiB,
+    and 64-bit kernels keep theirs at the top of the address space.
+    """
+    first = registers.partition("CPU#1")[0]  # a system need not use the others
+    return bool(re.search(r"^CR0=[0-7]|^IDT= +0{8}[0-9a-f]{8} ", first, re.MULTILINE))

@@ -1,0 +1,58 @@
+"""A picture of a screen: as a PNG file, and as the text that it shows."""
+
+from __future__ import annotations
+
+import struct
+import zlib
+from functools import cache
+from pathlib import Path
+from typing import NamedTuple
+
+# The font of the guests' VGA BIOS. Linux draws the same letters on its framebuffer console.
+_VGA_BIOS = Path("/usr/share/seabios/vgabios-stdvga.bin")
+_ROWS = 16
+_FONT_START = bytes(_ROWS) + bytes.fromhex("00007e81a58181bd9981817e00000000")
+_TEXT_MODE_WIDTH = 720
+_LIT = b"0" * 128 + b"1" * 128
+
+
+class Picture(NamedTuple):
+    """Each pixel has four bytes: red, green, blue and an unused one."""
+
+    width: int
+    height: int
+    pixels: bytes
+
+    def png(self) -> bytes:
+        rgb, row_bytes = bytearray(self.pixels), 3 * self.width
+        del rgb[3::4]
+        rows = b"".join(b"\0" + rgb[at : at + row_bytes] for at in range(0, len(rgb), row_bytes))
+        head = struct.pack(">II5B", self.width, self.height, 8, 2, 0, 0, 0)
+        chunks = (b"IHDR" + head, b"IDAT" + zlib.compress(rows), b"IEND")
+        framed = ((len(chunk) - 4).to_bytes(4) + chunk + zlib.crc32(chunk).to_bytes(4) for chunk in chunks)
+        return b"\x89PNG\r\n\x1a\n" + b"".join(framed)
+
+    def text(self) -> str:
+        """Light letters in the VGA font. All else reads as a space. A full row goes on in the next one."""
+        bits, columns = bytearray(self.pixels[1::4].translate(_LIT)), self.width // 8
+        if self.width == _TEXT_MODE_WIDTH:
+            del bits[8::9]  # its letters are nine pixels wide
+            columns = self.width // 9
+        if self.width % 8 or not bits:
+            return ""
+        cells, font, lines = int(bits, 2).to_bytes(len(bits) // 8), _font(), []
+        for top in range(0, len(cells), _ROWS * columns):
+            row = cells[top : top + _ROWS * columns]
+            line = "".join(font.get(row[column::columns], " ") for column in range(columns))
+            lines.append(f"{line.rstrip()}\n" if line.endswith("  ") else line)
+        return "".join(lines).strip()
+
+
+@cache
+def _font() -> dict[bytes, str]:
+    try:
+        bios = _VGA_BIOS.read_bytes()
+        font = bios[bios.index(_FONT_START) :]
+    except (OSError, ValueError):
+        return {}
+    return {font[code * _ROWS : (code + 1) * _ROWS]: chr(code) for code in range(33, 127)}
