@@ -330,7 +330,7 @@ def test_a_vm_goes_back_to_a_host_that_has_yet_to_drop_it(story: Story) -> None:
     assert (outcome.ok, outcome.node, outcome.error) == (True, home, "")
 
 
-@pytest.mark.parametrize(("durability", "kept"), [("host", 0), ("every 1 min", 5)])
+@pytest.mark.parametrize(("durability", "kept"), [("host", 0), ("every 1 min", 5), ("replicated", 7)])
 def test_a_lost_host_costs_what_the_ve_file_allows(story: Story, durability: str, kept: int) -> None:
     story.started("shop", "web", restart=Restart.ON_FAILURE, durability=durability)
     story.disk("shop.web").written = 5

@@ -80,8 +80,8 @@ def test_a_count_of_one_is_numbered() -> None:
         (ONE + "count = true\n", "6:1: vm.count: must be a whole number, not true"),
         (ONE + 'disk_gib = "40G"\n', "6:1: vm.disk_gib: must be a whole number, not '40G'"),
         (
-            ONE + 'durability = "replicated"\n',
-            "6:1: vm.durability: must be host, or a time as in: every 5 min, not 'replicated'",
+            ONE + 'durability = "mirrored"\n',
+            "6:1: vm.durability: must be host, replicated, or a time as in: every 5 min, not 'mirrored'",
         ),
         (ONE + '[[disk]]\nname = "data"\nvm = "db"\n', "8:1: no VM is called 'db'"),
         (ONE + "count = 0\n", "6:1: vm.count: must be a whole number >= 1, not 0"),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from contextlib import closing
 from functools import partial
 from pathlib import Path
 from random import Random
@@ -12,6 +13,7 @@ import pytest
 from seeded import seeded
 
 from support.disk_history import History
+from support.disk_hosts import VmHistory
 
 MEMORY = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
 """Where files cost the least; `support.medium` decides what becomes of them."""
@@ -21,3 +23,13 @@ MEMORY = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
 def test_what_was_flushed_is_read_back_or_an_error(random: Random) -> None:
     with pytest.MonkeyPatch.context() as patch, TemporaryDirectory(dir=MEMORY) as folder:
         History(random, Path(folder), patch).run()
+
+
+@partial(seeded, quick_cases=25)
+def test_a_vm_keeps_what_its_durability_promises(random: Random) -> None:
+    with (
+        pytest.MonkeyPatch.context() as patch,
+        TemporaryDirectory(dir=MEMORY) as folder,
+        closing(VmHistory(random, Path(folder), patch)) as history,
+    ):
+        history.run()

@@ -11,7 +11,8 @@ from test_guests import hosts as hosts
 from lucos.errors import Refused, UnknownObject
 from lucos.images.blobs import CHUNK_BYTES, Blobs
 from lucos.images.blobs.catalogue import Catalogue
-from lucos.images.serving.saving import SAVED, Saving
+from lucos.images.serving.durability import Durability
+from lucos.images.serving.saving import SAVED
 
 GIB = 1 << 30
 DATA = "data+disk"
@@ -64,7 +65,7 @@ def test_the_store_gets_a_disk_in_the_background_and_keeps_the_last_of_these(
     hosts: Pair, blobs: Blobs
 ) -> None:
     h1, h2 = hosts
-    saving = Saving(h1.disks, blobs)
+    saving = Durability(h1.disks, blobs)
     attach(h1, "a")
     for byte in (2, 3, 4):
         h1.write("a", byte)

@@ -10,6 +10,7 @@ from __future__ import annotations
 import errno
 import os
 import random
+import shutil
 from pathlib import Path
 from threading import RLock
 
@@ -61,6 +62,14 @@ class Medium:
             content = self._written(path, half=True)
             (to / path.name).write_bytes(content)
             self._kept[to / path.name] = content
+
+    def replace(self, folder: Path, by: Path) -> None:
+        """Put what a crash has left in the place of a folder."""
+        shutil.rmtree(folder)
+        by.rename(folder)
+        for path in self._files(folder):
+            self._kept[path] = self._kept.pop(by / path.name)
+            self._unwritten.pop(path, None)
 
     def _files(self, folder: Path) -> list[Path]:
         return [folder / name for name in ("disk", "flushed", "masks", "states")]

@@ -163,7 +163,9 @@ class DiskService:
             control.ask(self._folder, "hand_over", object, alone=alone)
 
     def forget_host(self, node: str) -> None:
-        """Have others keep the images of a host that is gone for good; blocks."""
+        """Have others keep the images of a host that is gone for good, and give up its journals; blocks."""
+        with suppress(LucError):  # the store may have been on that host
+            control.ask(self._folder, "forget_journals", object, node=node)
         if self._shares:
             control.ask(self._folder, "forget_host", object, node=node)
 

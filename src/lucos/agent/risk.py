@@ -15,41 +15,45 @@ _ANSWER_S = 5.0
 
 
 class AskRisk(Message, frozen=True):
-    """To the agent of the host of a VM; answered by `Risk`."""
+    """To the agent of the host of a VM, about all its disks or one data `disk`; answered by `Risk`."""
 
     call_id: int
     vm: str
+    disk: str = ""
 
 
 class Risk(Message, frozen=True):
     """The image store lacks so many bytes of the VM's disks, the oldest since `since_s` (Unix time).
 
-    `known` is False when that cannot be said.
+    `known` is False when that cannot be said. `replicas` says which hosts have copies of its writes.
     """
 
     call_id: int
     size_bytes: int = 0
     since_s: float = 0.0
     known: bool = False
+    replicas: str = ""
 
     def __str__(self) -> str:
         if not self.size_bytes:
-            return "nothing"
+            return "nothing that its guest has flushed" if self.replicas else "nothing"
         since = f" of the last {max(time.time() - self.since_s, 0.0) / 60:.0f} min" if self.since_s else ""
         return f"{self.size_bytes / 2**20:.1f} MiB{since}"
 
 
 async def risk_of(hypervisor: LibvirtHypervisor, question: AskRisk) -> Risk:
     with suppress(LucError):  # it has just left
-        size_bytes, since_s = await hypervisor.savings.unsaved(question.vm)
-        return Risk(question.call_id, size_bytes, since_s, known=True)
+        size_bytes, since_s, replicas = await hypervisor.savings.unsaved(question.vm, question.disk)
+        return Risk(question.call_id, size_bytes, since_s, known=True, replicas=replicas)
     return Risk(question.call_id)
 
 
-async def tell_risk(runtime: RealRuntime, vm: str, node: str) -> dict[str, str]:
+async def tell_risk(runtime: RealRuntime, vm: str, node: str, disk: str = "") -> dict[str, str]:
     """What `luc info` says of it; nothing when that host does not say."""
     with suppress(LucError):  # an older release
-        risk = await runtime.ask(address(node, AGENT), lambda c: AskRisk(c, vm), _ANSWER_S)
+        risk = await runtime.ask(address(node, AGENT), lambda c: AskRisk(c, vm, disk), _ANSWER_S)
         if isinstance(risk, Risk) and risk.known:
-            return {"lost with its host": str(risk)}
+            return {"lost with its host": str(risk)} | (
+                {"replicated to": risk.replicas} if risk.replicas else {}
+            )
     return {}

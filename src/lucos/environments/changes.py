@@ -29,7 +29,7 @@ from lucos.environments.placing import (
 from lucos.environments.published import publish
 from lucos.environments.records import amend, create
 from lucos.environments.starting import undo
-from lucos.environments.survey import check_placeable, find_ve, locations
+from lucos.environments.survey import check_durability, check_placeable, find_ve, locations
 from lucos.errors import AlreadyExists, LucError, OperationFailed, Refused
 from lucos.model import (
     Boot,
@@ -246,6 +246,7 @@ UNSURE = "unsure"
 
 
 def _checked_difference(survey: Surveyed, ve: VirtualEnvironment) -> Difference:
+    check_durability(survey, ve)
     change = difference(survey, ve)
     added = tuple(vm for vm in ve.vms if vm.id in change.added)
     if added:

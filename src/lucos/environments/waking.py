@@ -29,6 +29,7 @@ from lucos.model import (
     VirtualEnvironment,
     VmState,
 )
+from lucos.model.durability import REPLICATED
 from lucos.resources import claims
 from lucos.resources.execution import nodes_of
 from lucos.resources.repair import why_not
@@ -90,6 +91,9 @@ class Waking:
         origins = await newest(self._luc.calls, ve) if asked else Origins({})
         # What the store had last of a disk may be a checkpoint with memory.
         whole = origins.asleep | (frozenset() if self._anew else origins.memory & gone)
+        if self._request.event != "resume":
+            # These may have flushed writes since any checkpoint.
+            whole -= {spec.id for spec in ve.vms if spec.durability == REPLICATED}
         images = {vm: image for vm, image in origins.images.items() if begins or vm in whole}
         self._with_memory = origins.memory & images.keys()
         self.images = {vm: images.get(vm) or self._own(vm) for vm in lost}

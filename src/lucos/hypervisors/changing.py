@@ -23,6 +23,7 @@ from lucos.hypervisors.domain_xml import FIRST_DISK, data_devices, data_disk_xml
 from lucos.hypervisors.domains import Domains
 from lucos.hypervisors.migration import Call
 from lucos.model import DataDisk, VmSpec
+from lucos.model.durability import REPLICATED
 from lucos.model.workload import parse_workload
 
 _GUEST_S = 8.0
@@ -75,6 +76,8 @@ class Changing:
         if spec.disk_gib > known.disk_gib:
             disk = await self._call(vm, lambda d: d.uuid(vm))
             await self._grow(vm, disk, FIRST_DISK, spec.disk_gib)
+        if spec.durability != known.durability and REPLICATED in (spec.durability, known.durability):
+            known = await self._replicate(known, spec.durability)
         disks = {disk.name: disk for disk in known.disks}
         wanted = {disk.name for disk in spec.disks}
         if disks.keys() != wanted:
@@ -91,7 +94,7 @@ class Changing:
         for data in spec.disks:
             name = data.name
             if name not in disks:
-                disks[name] = await self._plug(vm, data)
+                disks[name] = await self._plug(vm, data, spec.durability)
                 await note()
             elif data.size_gib > disks[name].size_gib:
                 device = device_of((await self._devices(vm))[name])
@@ -119,9 +122,20 @@ class Changing:
     async def _devices(self, vm: str) -> dict[str, ElementTree.Element]:
         return data_devices(await self._call(vm, lambda d: d.xml(vm)))
 
-    async def _plug(self, vm: str, disk: DataDisk) -> DataDisk:
+    async def _replicate(self, known: VmSpec, durability: str) -> VmSpec:
+        """Give all disks of a VM another durability, or none of them."""
+        vm, spec = known.id, msgspec.structs.replace(known, durability=durability)
+        try:
+            await self._call(vm, lambda d: self._disks.replicate(d.uuid(vm), spec))
+            await self._call(vm, lambda d: d.set_spec(vm, spec))
+        except LucError:
+            await self._call(vm, lambda d: self._disks.replicate(d.uuid(vm), known))
+            raise
+        return spec
+
+    async def _plug(self, vm: str, disk: DataDisk, durability: str) -> DataDisk:
         """Attach a data disk, or raise without having done so."""
-        here = await self._call(vm, lambda _: self._disks.plug(disk))
+        here = await self._call(vm, lambda _: self._disks.plug(disk, durability))
 
         def attach(domains: Domains) -> None:
             xml = data_disk_xml(here, free_device(domains.xml(vm)), self._socket)

@@ -16,6 +16,7 @@ from lucos.errors import LucError, Refused, Unreachable
 from lucos.images.serving import control
 from lucos.images.serving.tunnel import Way
 from lucos.model import DataDisk, VmSpec
+from lucos.model.durability import REPLICATED
 
 T = TypeVar("T")
 
@@ -27,6 +28,11 @@ def names_of(disk: str, spec: VmSpec) -> dict[str, tuple[str, str]]:
     if spec.adopted:
         return {}
     return {disk: (spec.id, spec.image)} | {data.life: (data.kept, data.kept) for data in spec.disks}
+
+
+def lasting(disk: str, spec: VmSpec) -> dict[str, tuple[str, str]]:
+    """Those of them that outlast the VM."""
+    return {name: whose for name, whose in names_of(disk, spec).items() if name != disk or not spec.fresh}
 
 
 class Disks:
@@ -46,13 +52,37 @@ class Disks:
         return self._ask("describe", dict[str, str], image=image)
 
     def attach(
-        self, disk: str, image: str, vm: str, seed: Mapping[str, str] | None = None, **how: str | int
+        self,
+        disk: str,
+        image: str,
+        vm: str,
+        seed: Mapping[str, str] | None = None,
+        durability: str = "",
+        **how: object,
     ) -> dict[str, str]:
         """Make the disk of `vm`, which boots from `image`; what that image says of itself.
 
         The files of a `seed` are served beside it as the disk `DISK.seed`.
         """
-        return self._ask("attach", dict[str, str], disk=disk, image=image, vm=vm, seed=seed, **how)
+        if replicated := durability == REPLICATED and not how.get("fresh"):
+            how["replicated"] = True
+        about = self._ask("attach", dict[str, str], disk=disk, image=image, vm=vm, seed=seed, **how)
+        try:
+            if replicated:
+                self._ask("replicate", object, disk=disk, vm=vm, image=image, on=True)
+        except LucError:
+            self._follow(disk, "stopped", vm, image)
+            raise
+        return about
+
+    def replicate(self, disk: str, spec: VmSpec) -> None:
+        """Begin or end the replication of all disks of the VM with that domain, as `spec` says."""
+        for name, (vm, image) in lasting(disk, spec).items():
+            self._ask("replicate", object, disk=name, vm=vm, image=image, on=spec.durability == REPLICATED)
+
+    def replicas(self, disks: list[str]) -> str:
+        """For people: which hosts have copies of the writes to these disks, or why none has."""
+        return self._ask("replicas", str, disks=disks)
 
     def equip(
         self, disk: str, spec: VmSpec, image: str, seed: Mapping[str, str] | None
@@ -66,19 +96,21 @@ class Disks:
         size = {"size_bytes": spec.disk_gib << 30} if spec.disk_gib else {}
         data: list[DataDisk] = []
         try:
-            data.extend(map(self.plug, spec.disks))  # as far as it comes
-            about = self.attach(disk, image, spec.id, seed, again=own, fresh=spec.fresh, **size)
+            data.extend(self.plug(each, spec.durability) for each in spec.disks)  # as far as it comes
+            about = self.attach(
+                disk, image, spec.id, seed, spec.durability, again=own, fresh=spec.fresh, **size
+            )
         except BaseException:
             self.follow("", "stopped", msgspec.structs.replace(spec, disks=tuple(data)))
             raise
         return about, msgspec.structs.replace(spec, disks=tuple(data))
 
-    def plug(self, disk: DataDisk) -> DataDisk:
+    def plug(self, disk: DataDisk, durability: str = "") -> DataDisk:
         """Serve a data disk as it was let go, or as the store has it if its `life` is `LAST`."""
         size, again = disk.size_gib << 30, "last" if disk.life == LAST else "left"
         self._ask("make", object, disk=disk.kept, size_bytes=size, image=disk.image)
         life = str(uuid4())
-        self.attach(life, disk.kept, disk.kept, again=again, size_bytes=size)
+        self.attach(life, disk.kept, disk.kept, None, durability, again=again, size_bytes=size)
         return msgspec.structs.replace(disk, life=life)
 
     def resize(self, disk: str, size_bytes: int) -> None:

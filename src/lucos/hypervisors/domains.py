@@ -278,7 +278,7 @@ class Domains:
             disks.recall(request.image, memory)
             disk = renew(memory, uuid_of_domain(self._saved_xml(memory)))
             try:
-                disks.attach(disk, request.image, vm, seed_files(spec))
+                disks.attach(disk, request.image, vm, seed_files(spec), spec.durability, fresh=spec.fresh)
                 self._raw.restoreFlags(str(memory), None, self._lv.VIR_DOMAIN_SAVE_RUNNING)
             except BaseException:
                 disks.follow(disk, "stopped", spec)

@@ -8,10 +8,10 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
 from lucos.errors import LucError, UnknownObject
-from lucos.hypervisors.disks import Disks, names_of
+from lucos.hypervisors.disks import Disks, lasting, names_of
 from lucos.hypervisors.migration import Call
 from lucos.model import VmSpec
-from lucos.model.durability import every_s
+from lucos.model.durability import REPLICATED, every_s
 
 LOOK_S, RETRY_S = 5.0, 30.0
 _AT_ONCE = 2
@@ -35,10 +35,17 @@ class Savings:
             self._task.cancel()
         self._threads.shutdown(wait=False, cancel_futures=True)
 
-    async def unsaved(self, vm: str) -> tuple[int, float]:
-        """How many bytes of its disks would be lost with this host, and since when (Unix time)."""
-        names = await self._call(vm, lambda d: [*names_of(d.uuid(vm), d.spec_of(vm))])
-        return await self._call(vm, lambda _: self._disks.unsaved(names))
+    async def unsaved(self, vm: str, data: str = "") -> tuple[int, float, str]:
+        """How many bytes of its disks, or of one `data` disk, would be lost with this host.
+
+        Also since when (Unix time), and in words where they are replicated to.
+        """
+        uuid, spec = await self._call(vm, lambda d: (d.uuid(vm), d.spec_of(vm)))
+        names = [disk.life for disk in spec.disks if disk.name == data] or [*names_of(uuid, spec)]
+        replicated, disks = spec.durability == REPLICATED, self._disks
+        return await self._call(
+            vm, lambda _: (*disks.unsaved(names), disks.replicas(names) if replicated else "")
+        )
 
     async def _run(self) -> None:
         while True:
@@ -57,9 +64,8 @@ class Savings:
             return
 
         def save() -> None:
-            for disk, (owner, image) in names_of(uuid, spec).items():
-                if owner != spec.id or not spec.fresh:
-                    self._disks.save(disk, owner, image)
+            for disk, (owner, image) in lasting(uuid, spec).items():
+                self._disks.save(disk, owner, image)
 
         try:
             await loop.run_in_executor(self._threads, save)

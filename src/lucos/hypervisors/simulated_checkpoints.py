@@ -13,7 +13,7 @@ from lucos.errors import LucError, OperationFailed, Refused, UnknownObject
 from lucos.hypervisors.simulated_guests import Guests
 from lucos.hypervisors.simulated_host import Disk, Domain, Host
 from lucos.model import VmSpec, VmState
-from lucos.model.durability import every_s
+from lucos.model.durability import REPLICATED, every_s
 
 HELD = "held"
 
@@ -64,7 +64,9 @@ class Checkpoints:
 
     def _save(self, spec: VmSpec, disk: Disk) -> None:
         """The store gets the disk every so often, if it is to, for as long as the VM has that."""
-        if (pause_s := every_s(spec.durability)) and self._lives.get(spec.id) is disk:
+        if spec.durability == REPLICATED:
+            self.disks[spec.id] = disk
+        elif (pause_s := every_s(spec.durability)) and self._lives.get(spec.id) is disk:
             self.disks[spec.id] = copy(disk)
             self._simulation.schedule(pause_s, lambda: self._save(spec, disk))
 
@@ -142,7 +144,7 @@ class Checkpoints:
             versions = self.versions.setdefault(vm, {})
             version = self._published[vm] = self._published[vm] + 1
             versions[version] = instant
-            self.disks[vm] = copy(domain.disk)
+            self.disks[vm] = domain.disk if domain.spec.durability == REPLICATED else copy(domain.disk)
             if saved:
                 self.memories[f"{vm}@{version}"] = saved
             done(version, None)

@@ -9,12 +9,17 @@ import msgspec
 
 HOST = "host"
 """All since its last start or checkpoint."""
+REPLICATED = "replicated"
+"""Nothing that its guest has flushed."""
 _EVERY = r"every ([1-9][0-9]{0,3}) (s|min|h)"
 _UNITS_S = {"s": 1.0, "min": 60.0, "h": 3600.0}
 LEAST_S = 10.0
 Durability = Annotated[
     str,
-    msgspec.Meta(pattern=rf"^({HOST}|{_EVERY})\Z", description="host, or a time as in: every 5 min"),
+    msgspec.Meta(
+        pattern=rf"^({HOST}|{REPLICATED}|{_EVERY})\Z",
+        description="host, replicated, or a time as in: every 5 min",
+    ),
 ]
 
 

@@ -217,10 +217,13 @@ class Blobs:
             self.versions.mark(version, dropped=False)
             raise Refused(f"version {number} of blob {blob} is in use by {pins[0].key.rpartition('/')[2]}")
 
-    def succeed(self, blob: str, source: Version, note: str = "") -> Version:
-        """Go on in `blob` with what a version of another has; who wrote to it before can commit no more."""
+    def succeed(self, blob: str, source: Version, note: str = "", after: int = 0) -> Version:
+        """Go on in `blob` with what a version of another has; who wrote to it before can commit no more.
+
+        Raises `Refused` unless the version `after`, if one is named, is the latest.
+        """
         with self.intents.held():
-            return self.versions.succeed(blob, source, note)
+            return self.versions.succeed(blob, source, note, after)
 
     def log(self, blob: str) -> list[Version]:
         """All versions, the latest first."""

@@ -99,10 +99,12 @@ class Versions:
         )
         return version if self._create(version, growth.nodes) else None
 
-    def succeed(self, blob: str, source: Version, note: str) -> Version:
+    def succeed(self, blob: str, source: Version, note: str, after: int = 0) -> Version:
         """Publish what a version of another blob has as the next one of `blob`, under a new epoch."""
         for _ in range(TRIES_MAX):
             latest = self.latest(blob)
+            if after not in (0, latest.number):
+                raise Refused(f"blob {blob}: another version came first", hint="try again")
             version = msgspec.structs.replace(
                 source,
                 blob=blob,

@@ -36,11 +36,9 @@ log = logging.getLogger(__name__)
 
 
 class MirrorSettings(msgspec.Struct, frozen=True):
-    """`fill_bytes_s` is the rate at which to fetch all that is missing though nobody asks for it; 0 for
-    never.
+    """`fill_bytes_s` is the rate at which to fetch what is missing and nobody asks for; 0 for never.
 
-    With `learn`, a new mirror fetches first what earlier boots of its image read first, and adds what it
-    sees.
+    With `learn`, a new mirror fetches first what earlier boots of its image read first, and adds to that.
     """
 
     fill_bytes_s: int = 0
@@ -178,14 +176,12 @@ class Mirror(LazyDisk):
     def commit(
         self, note: str = "", epoch: int | None = None, marked: Callable[[], object] | None = None
     ) -> Version:
-        """Publish the disk as it is at one instant, while its guest goes on writing; the base when nothing
-        changed.
+        """Publish the disk as it is at one instant, while its guest writes on; the base if nothing changed.
 
-        The version is what the disk would be after a loss of power at that instant. With `marked`, which is
-        called right after it, there is one also when nothing changed. `epoch` is the lease
-        under which the disk is held, by default the last one it was committed or made with. Raises `Refused`
-        when a later one has the disk, or somebody else wrote to the blob. After any failure all is as before,
-        and may be tried again.
+        The version is what a loss of power at that instant would leave. With `marked`, which is called right
+        after it, there is one also when nothing changed. `epoch` is the lease under which the disk is held,
+        by default the last one it was committed or made with. Raises `Refused` when a later one has the disk,
+        or somebody else wrote to the blob. After any failure all is as before, and may be tried again.
         """
         with self._changing:
             self._bring_modified()
@@ -234,10 +230,14 @@ class Mirror(LazyDisk):
         """Under which the disk is held."""
         return self._base.state.epoch
 
-    def rebase(self, version: Version) -> None:
-        """Go on in another blob, from a version that has what the base has, and under its epoch."""
+    def rebase(self, successor: Callable[[Version], Version]) -> None:
+        """Go on from the `successor` of the base, which has the same data, and under its epoch."""
         with self._changing:
-            self._base.move(version, version.epoch)
+            if (version := successor(self.base)) != self.base:
+                self._base.move(version, version.epoch)
+
+    def wrote(self, version: Version) -> bool:
+        return version.writer[:8].hex() == self._base.state.id
 
     def freeze(self) -> Handover:
         """Stop writes, which fail with ESHUTDOWN from here on, so that another host can take the disk over.

@@ -101,6 +101,10 @@ class Peers:
         """How many other hosts are known."""
         return len(self._links)
 
+    def nearest(self) -> list[Peer]:
+        """The other hosts, the nearest first."""
+        return sorted((link.peer for link in self._links.values()), key=lambda peer: peer.distance_s)
+
     def know(self, peers: Iterable[Peer]) -> None:
         """These are the other hosts there are, from now on; some tens of the nearest are enough."""
         links = {}

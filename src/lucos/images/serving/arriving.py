@@ -92,3 +92,7 @@ class ArrivingDisk:
             return self.mirror or self.take()
         except LucError as error:
             raise OSError(errno.EIO, error.message) from error
+
+
+def mirror_of(disk: Mirror | ArrivingDisk | None) -> Mirror | None:
+    return disk.mirror if isinstance(disk, ArrivingDisk) else disk

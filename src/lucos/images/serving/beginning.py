@@ -6,9 +6,10 @@ yet, and the store has not heard that this life of the VM began: it does before 
 
 from __future__ import annotations
 
+from contextlib import suppress
 from pathlib import Path
 
-from lucos.errors import Refused
+from lucos.errors import AlreadyExists, InputError, Refused, UnknownObject
 from lucos.images.blobs import Blobs, Version
 from lucos.images.blobs.catalogue import Catalogue, Reference
 from lucos.images.mirrors import Mirror, Source
@@ -38,18 +39,30 @@ class Beginnings:
             raise _no_copy(image, away) from None
 
     def make(
-        self, folder: Path, image: str, vm: str, *, fresh: bool = False, size_bytes: int = 0
+        self,
+        folder: Path,
+        image: str,
+        vm: str,
+        *,
+        fresh: bool = False,
+        size_bytes: int = 0,
+        alone: bool = True,
     ) -> tuple[dict[str, str], Mirror]:
-        """The disk of `vm` in a new folder, of that size at least, and what `image` says of itself."""
+        """The disk of `vm` in a new folder, of that size at least, and what `image` says of itself.
+
+        With `alone` it may begin from copies while the store is away.
+        """
         try:
             return self._make(folder, image, vm, fresh, size_bytes)
         except StoreAway as away:
+            if not alone:
+                raise
             return self._make_alone(folder, image, vm, fresh, size_bytes, away)
 
     def go_on(self, folder: Path, vm: str) -> None:
         """Another life of `vm` has the disk in that folder."""
         try:
-            self._lives.begin(vm, folder.name)
+            self._lives.begin(vm, folder.name, same=True)
         except StoreAway:
             folder.with_suffix(BEGUN).write_text(vm)
 
@@ -90,6 +103,32 @@ class Beginnings:
             said = begun.read_text()
             self._lives.begin(said.removesuffix(_FRESH), folder.name, fresh=said.endswith(_FRESH))
             begun.unlink()
+
+    def prepare(self, folder: Path, mirror: Mirror, vm: str, origin: str) -> None:
+        """Make the image called as the VM the one that the disk is committed to."""
+
+        def in_image(base: Version) -> Version:
+            if not self._catalogue.has(vm):
+                self._lives.check(vm, folder.name)
+                about = {}
+                with suppress(UnknownObject, InputError):  # removed since, or not known
+                    about = self._catalogue.resolve(origin).image.about
+                with suppress(AlreadyExists):
+                    self._catalogue.add(vm, base.blob, about={**about, "of": "vm"})
+            with self._blobs.records.surely():
+                latest = self._blobs.latest(self._catalogue.get(vm).blob)
+                # In this order: a life that begins after the check publishes a version after `latest`.
+                self._lives.check(vm, folder.name)
+            # The mirror may not have heard that its last commit succeeded.
+            if (latest.blob, latest.number) == (base.blob, base.number) or mirror.wrote(latest):
+                return base
+            # A former life wrote to the image while this one began.
+            return self._blobs.succeed(latest.blob, base, after=latest.number)
+
+        mirror.gather()
+        self.record(folder, mirror)
+        with self._blobs.keeping():
+            mirror.rebase(in_image)
 
     def _make(
         self, folder: Path, image: str, vm: str, fresh: bool, size_bytes: int

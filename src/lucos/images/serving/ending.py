@@ -9,11 +9,14 @@ import logging
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from pathlib import Path
 from threading import Event, Semaphore
 
 from lucos.errors import LucError, Refused
+from lucos.images.serving.beginning import BEGUN
 from lucos.images.serving.lives import Lives, said
+from lucos.images.stores import StoreAway
 from lucos.model.datadisk import OF_DISK
 
 ENDED = ".ended"
@@ -65,22 +68,29 @@ class Endings:
         over = self._over.get(disk)
         return over is None or over.wait(timeout_s)
 
-    def of(self, vm: str) -> str:
-        """The disk here that the VM left and that is not in the store yet; "" for none."""
-        marks = self._folder.glob(f"*{ENDED}")
-        return next(
-            (mark.name.removesuffix(ENDED) for mark in marks if mark.read_text().startswith(f"{vm}\n")), ""
-        )
+    def left_by(self, vm: str) -> str:
+        """The disk here that the VM left and that is not in the store yet. Without one, wait for others."""
+        for mark in self._folder.glob(f"*{ENDED}"):
+            with suppress(FileNotFoundError, Refused):  # it has just gone, or the VM had a later one
+                if mark.read_text().startswith(f"{vm}\n"):
+                    with suppress(StoreAway):
+                        if not mark.with_suffix(BEGUN).exists():
+                            self._lives.check(vm, mark.stem)
+                    return mark.stem
+        self._wait_elsewhere(vm)
+        return ""
 
     def undo(self, disk: str) -> None:
         """Its VM goes on with it."""
         self._mark(disk).unlink(missing_ok=True)
 
-    def wait_elsewhere(self, vm: str) -> None:
-        """Wait until all that the VM wrote is in the store. Raises `Refused` when that takes long."""
+    def _wait_elsewhere(self, vm: str) -> None:
+        """Wait until all that the VM wrote is in the store or a journal. Raises `Refused` if it is not."""
         until_s = time.monotonic() + ELSEWHERE_S
         while self._lives.is_open(vm):
             if time.monotonic() > until_s or self._closing.wait(LOOK_S):
+                if self._lives.has_journal(vm):
+                    return
                 hint = "try again when that host is back; luc restore goes back to a checkpoint instead"
                 if vm.endswith(OF_DISK):
                     hint = "try again in a moment, or when that host is back"

@@ -10,24 +10,27 @@ import logging
 import shutil
 from collections.abc import Callable, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import nullcontext, suppress
+from functools import partial
 from pathlib import Path
 from threading import Event, RLock
 
-from lucos.errors import AlreadyExists, InputError, LucError, OperationFailed, Refused, UnknownObject
+from lucos.actors.durable import write_durably
+from lucos.errors import LucError, OperationFailed, Refused, UnknownObject
 from lucos.images.blobs import Blobs, Version
-from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.mirrors import Mirror
 from lucos.images.mirrors.base import FILE as MIRROR_STATE
 from lucos.images.mirrors.base import Base
 from lucos.images.peers import Peers
-from lucos.images.serving.arriving import ArrivingDisk
+from lucos.images.serving.arriving import ArrivingDisk, mirror_of
 from lucos.images.serving.beginning import BEGUN, Beginnings
 from lucos.images.serving.ending import ENDED, Endings
+from lucos.images.serving.exports import REPLICATED, Exports
 from lucos.images.serving.lives import Lives
-from lucos.images.serving.moving import Expected, Frozen, RemoteDisk
-from lucos.images.serving.nbd import Export, NbdServer
-from lucos.images.serving.plainfile import PlainFile
+from lucos.images.serving.moving import Expected, Frozen, Hosts, RemoteDisk
+from lucos.images.serving.nbd import NbdServer
+from lucos.images.serving.replication import Holder, Replication
+from lucos.images.serving.saving import Saving
 from lucos.images.serving.seeds import SEED, seed_disk
 from lucos.images.serving.vmimages import VmImages
 from lucos.images.stores import StoreAway
@@ -35,6 +38,8 @@ from lucos.images.stores.wire import Dialler
 
 LEFT = "left"
 """A file in the folder of a disk that another host took over: it takes no writes, and goes once copied."""
+COMMITTED = b"committed"
+"""What that file says when the store had all of the disk by then."""
 SOURCE = ".source"
 """Ends the name of the file beside a disk that came from another host; it says where the rest of it is."""
 LEAVING_S = 4.0
@@ -66,30 +71,30 @@ class GuestDisks:
         folder.mkdir(parents=True, exist_ok=True)
         self._folder = folder
         self._blobs = blobs
-        self._catalogue = Catalogue(blobs)
         self._lives = Lives(blobs)
-        self.images = VmImages(blobs, self._lives)
+        self._hosts = Hosts(dial)
+        self.reach = self._hosts.reach
+        self.replication = Replication(folder, blobs, self._hosts, address, peers)
+        self.images = VmImages(blobs, self._lives, self.replication.recover)
+        self._saving = Saving(self.images, blobs)
         self._beginnings = Beginnings(blobs, self._lives, peers)
-        self._server = server
+        self.exports = Exports(folder, server, self._holder)
         self._address = address
-        self._dial = dial
         self._peers = peers
-        self._hosts: dict[str, Dialler] = {}
         self._lock = RLock()
         self._disks: dict[str, Mirror | ArrivingDisk] = {}
         self._unread: list[Path] = []
         """Disks that cannot be served before the store is back."""
         self._commits = ThreadPoolExecutor(COMMITS_MAX, "commit")
         self._marked: dict[str, Future[Version]] = {}
-        self._seeds: dict[str, PlainFile] = {}
         self._endings = Endings(folder, self._lives, self._keep, self._finish)
         for state in folder.glob(f"*/{MIRROR_STATE}"):
             self._reopen(state.parent)
         for path in folder.iterdir():
             if path.is_dir() and path.name not in self._disks and not (path / MIRROR_STATE).exists():
                 shutil.rmtree(path)  # it never came
-        for beside in (*folder.glob(f"*{SEED}"), *folder.glob(f"*{ENDED}")):
-            if not beside.with_suffix("").exists():
+        for beside in folder.iterdir():
+            if beside.suffix in (SEED, ENDED, REPLICATED) and not beside.with_suffix("").exists():
                 beside.unlink()
 
     # --- This host's agent ------------------------------------------------------------------------------
@@ -107,6 +112,7 @@ class GuestDisks:
         again: str = "",
         fresh: bool = False,
         size_bytes: int = 0,
+        replicated: bool = False,
     ) -> dict[str, str]:
         """Make and serve the disk of `vm`, which boots from `image`; what that image says of itself.
 
@@ -116,22 +122,28 @@ class GuestDisks:
         on a small disk of their own, read-only. The disk has `size_bytes` at least.
         """
         cidata = seed_disk(seed, self._folder) if seed else b""
-        left = self._endings.of(vm) if again == "left" else ""
-        if again == "left" and not left:
-            self._endings.wait_elsewhere(vm)
+        owner = f"{vm}\n{image}" if replicated else ""
+        left = self._endings.left_by(vm) if again == "left" else ""
         if again:
-            image = self.images.of(vm) or image
+            # A replicated disk never goes on from older copies while the store is away.
+            with self._blobs.records.surely() if replicated else nullcontext():
+                if not left:
+                    self.replication.recover(vm, surely=replicated)
+                image = self.images.of(vm) or image
         with self._lock:
             if left and (self._folder / left / MIRROR_STATE).exists():
                 self._revive(left, disk)
                 self._beginnings.go_on(self._folder / disk, vm)
-                self._serve(disk, self._open(self._folder / disk), cidata)
+                self._serve(disk, self._open(self._folder / disk), cidata, owner)
+                if self.exports.owner(disk) and not replicated:
+                    self.exports.retire(disk)
+                    self.exports.replace(disk, self.mirror(disk), "")
                 self.resize(disk, max(size_bytes, self.mirror(disk).size_bytes))
                 return self.describe(image)
             about, mirror = self._beginnings.make(
-                self._folder / disk, image, vm, fresh=fresh, size_bytes=size_bytes
+                self._folder / disk, image, vm, fresh=fresh, size_bytes=size_bytes, alone=not replicated
             )
-            self._serve(disk, mirror, cidata)
+            self._serve(disk, mirror, cidata, owner)
             return about
 
     def resize(self, disk: str, size_bytes: int) -> None:
@@ -170,24 +182,12 @@ class GuestDisks:
         `origin` is the image that the VM booted from, which tells how to boot its checkpoints. Raises
         `Refused` when the VM was started again since.
         """
-        mirror = self.mirror(disk)
-        mirror.gather()
-        self._beginnings.record(self._folder / disk, mirror)
-        with self._lock, self._blobs.keeping():
-            base = mirror.base
-            self._lives.check(vm, disk)
-            about = {}
-            with suppress(UnknownObject, InputError):  # removed since, or not known
-                about = self._catalogue.resolve(origin).image.about
-            try:
-                self._catalogue.add(vm, base.blob, about={**about, "of": "vm"})
-            except AlreadyExists:
-                latest = self._blobs.latest(self._catalogue.get(vm).blob)
-                if (latest.blob, latest.number) != (base.blob, base.number):
-                    # A former life made it, while this one began.
-                    mirror.rebase(self._blobs.succeed(latest.blob, base))
-            # Looked at again after the image is there: whoever begins another life from now on finds it.
-            self._lives.check(vm, disk)
+        self._beginnings.prepare(self._folder / disk, self.mirror(disk), vm, origin)
+
+    def save(self, disk: str, vm: str, origin: str, mirror: Mirror) -> None:
+        """Prepare and commit a disk whose guest runs on."""
+        self._beginnings.prepare(self._folder / disk, mirror, vm, origin)
+        self._saving.save(mirror, vm)
 
     def mark(self, disk: str, note: str = "") -> None:
         """Make a checkpoint of the disk as it is now, which `kept` tells the end of; the guest may go on."""
@@ -207,7 +207,7 @@ class GuestDisks:
     def names(self) -> list[str]:
         """The disks whose VMs are here, as far as is known here."""
         with self._lock:
-            here = [name for name, disk in self._disks.items() if _mirror_of(disk)]
+            here = [name for name, disk in self._disks.items() if mirror_of(disk)]
         gone = (name for name in here if (self._folder / name / LEFT).exists() or self._endings.has(name))
         return sorted({*here} - {*gone})
 
@@ -217,9 +217,10 @@ class GuestDisks:
         Its memory will arrive at the socket called `meeting`.
         """
         mirror = self.mirror(disk)
-        seed = self._seed(disk).read_bytes() if disk in self._seeds else b""
-        base = mirror.known_base
-        expected = Expected(self._address, mirror.size_bytes, seed, base=base, meeting=meeting)
+        seed, owner = self.exports.seed(disk), self.exports.owner(disk)
+        if owner:  # `freeze` commits it: that is short if most is done now
+            self._holder(disk, *owner.split("\n")).commit(mirror)
+        expected = Expected(self._address, mirror.size_bytes, seed, mirror.known_base, meeting, owner)
         RemoteDisk(self.reach(address), disk).expect(expected)
 
     def keep(self, disk: str, address: str, meeting: str = "") -> None:
@@ -239,13 +240,13 @@ class GuestDisks:
             for disk in list(self._disks):
                 self._stop(disk)
         self._endings.close()
-        for host in self._hosts.values():
-            host.close()
+        self.replication.close()
+        self._hosts.close()
 
     def catch_up(self) -> None:
         """The store is back: tell it what it has not heard, and serve disks that could not do without it."""
         for disk in [*self._disks.values()]:
-            if (mirror := _mirror_of(disk)) and not mirror.own:
+            if (mirror := mirror_of(disk)) and not mirror.own:
                 try:
                     mirror.settle()
                 except UnknownObject as error:  # what others wait for is not held up by this
@@ -258,12 +259,12 @@ class GuestDisks:
 
     def bases(self) -> list[Version]:
         """The versions that disks here are based on."""
-        mirrors = filter(None, map(_mirror_of, [*self._disks.values()]))
+        mirrors = filter(None, map(mirror_of, [*self._disks.values()]))
         return [base for mirror in mirrors if (base := mirror.known_base)]
 
     def busy(self) -> bool:
         """Whether a guest waits for data."""
-        return any(mirror.waited_for for mirror in map(_mirror_of, [*self._disks.values()]) if mirror)
+        return any(mirror.waited_for for mirror in map(mirror_of, [*self._disks.values()]) if mirror)
 
     # --- Other hosts ------------------------------------------------------------------------------------
 
@@ -280,7 +281,7 @@ class GuestDisks:
                 return self._take_over(folder, there, expected.source)
 
             arriving = ArrivingDisk(folder, expected.size_bytes, there.read, take_over, expected.meeting)
-            self._serve(disk, arriving, expected.seed)
+            self._serve(disk, arriving, expected.seed, expected.owner)
 
     def meeting(self, disk: str) -> str:
         """The socket's name at which the memory of the VM with that disk arrives; `Refused` for any other."""
@@ -295,9 +296,9 @@ class GuestDisks:
             arriving = self._disks.get(disk)
             if isinstance(arriving, ArrivingDisk) and meeting not in ("", arriving.meeting):
                 return  # word of an earlier try that was long on its way
-            if arriving and not _mirror_of(arriving):
+            if arriving and not mirror_of(arriving):
                 self._stop(disk)
-                self._seed(disk).unlink(missing_ok=True)
+                self.exports.forget(disk)
                 shutil.rmtree(self._folder / disk)
 
     def read(self, disk: str, offset: int, size_bytes: int) -> bytes:
@@ -311,15 +312,12 @@ class GuestDisks:
         """Another host takes the disk over; from now on it alone writes to it."""
         mirror = self.mirror(disk)
         begun = (self._folder / disk).with_suffix(BEGUN)
-        frozen = Frozen(
-            mirror.freeze(),
-            mirror.epoch,
-            mirror.known_base,
-            own=mirror.own,
-            begun=begun.read_text() if begun.exists() else "",
-        )
-        (self._folder / disk / LEFT).touch()
-        return frozen
+        if disk in self.exports.replicated:  # nothing of it may depend on this host afterwards
+            mirror.freeze()
+            self.exports.retire(disk)
+        handover, vm = mirror.freeze(), begun.read_text() if begun.exists() else ""
+        write_durably(self._folder / disk / LEFT, b"" if handover.modified else COMMITTED)
+        return Frozen(handover, mirror.epoch, mirror.known_base, own=mirror.own, begun=vm)
 
     def release(self, disk: str) -> None:
         """The other host has all of it. The QEMU that the guest left must end first: it flushes its disk, and
@@ -327,8 +325,7 @@ class GuestDisks:
         """
         if (self._folder / disk / LEFT).exists():
             left = self._disks.get(disk)
-            for name in (disk, self._seed(disk).name):
-                self._server.wait_left(name, LEAVING_S)
+            self.exports.wait_left(disk, LEAVING_S)
             with self._lock:
                 if self._disks.get(disk) is left:
                     self._delete(disk)
@@ -339,8 +336,9 @@ class GuestDisks:
         """Have all of a disk be in the image called as its VM, unless that has another disk by now."""
         if disk not in self._disks and (self._folder / disk / MIRROR_STATE).exists():
             self._serve(disk, self._open(self._folder / disk))  # the store was away
-        mirror = _mirror_of(self._disks.get(disk))
-        if mirror is None:  # the VM never came
+        mirror = mirror_of(self._disks.get(disk))
+        left = self._folder / disk / LEFT
+        if mirror is None or (left.exists() and left.read_bytes() == COMMITTED):  # it never came, or moved on
             return
         if (self._folder / disk).with_suffix(BEGUN).exists():
             self._beginnings.record(self._folder / disk, mirror)
@@ -349,6 +347,7 @@ class GuestDisks:
             if mirror.modified_bytes or self.images.of(vm):
                 self.prepare(disk, vm, image)
                 mirror.commit("as the VM left it")
+            self.exports.retire(disk)
 
     def _finish(self, disk: str, vm: str) -> None:
         """Forget a disk here, and on the host that it came from."""
@@ -366,10 +365,10 @@ class GuestDisks:
         """Have the disk that a VM left here be `disk`."""
         self._endings.undo(left)
         self._stop(left)
-        self._seed(left).unlink(missing_ok=True)
-        for name in (SOURCE, BEGUN):
+        for name in (SOURCE, BEGUN, REPLICATED):
             if (beside := (self._folder / left).with_suffix(name)).exists():
                 beside.rename((self._folder / disk).with_suffix(name))
+        self.exports.forget(left)
         (self._folder / left).rename(self._folder / disk)
 
     def _take_over(self, folder: Path, there: RemoteDisk, source: str) -> Mirror:
@@ -377,12 +376,8 @@ class GuestDisks:
         folder.with_suffix(SOURCE).write_text(source)
         return self._beginnings.take_over(folder, frozen, there)
 
-    def reach(self, address: str) -> Dialler:
-        """The disk service of the host at `address` (host:port)."""
-        with self._lock:
-            if address not in self._hosts:
-                self._hosts[address] = self._dial(address)
-            return self._hosts[address]
+    def _holder(self, disk: str, vm: str, origin: str) -> Holder:
+        return Holder(self.replication, vm, disk, partial(self.save, disk, vm, origin))
 
     def _open(self, folder: Path) -> Mirror:
         source = folder.with_suffix(SOURCE)
@@ -399,24 +394,18 @@ class GuestDisks:
             return
         if (folder / LEFT).exists():
             mirror.freeze()
+            folder.with_suffix(REPLICATED).unlink(missing_ok=True)
         self._serve(folder.name, mirror)
         if self._endings.has(folder.name):
             self._endings.begin(folder.name)
 
-    def _serve(self, name: str, disk: Mirror | ArrivingDisk, seed: bytes = b"") -> None:
-        """Serve a disk, and beside it the seed that it comes with or had before."""
+    def _serve(self, name: str, disk: Mirror | ArrivingDisk, seed: bytes = b"", owner: str = "") -> None:
         self._disks[name] = disk
-        self._server.add(Export(name, disk))
-        path = self._seed(name)
-        if seed:
-            path.write_bytes(seed)
-        if path.exists():
-            self._seeds[name] = PlainFile(path, read_only=True)
-            self._server.add(Export(path.name, self._seeds[name], read_only=True))
+        self.exports.add(name, disk, seed, owner)
 
     def _delete(self, name: str) -> None:
         if self._stop(name) or (self._folder / name / MIRROR_STATE).exists():
-            self._seed(name).unlink(missing_ok=True)
+            self.exports.forget(name)
             Mirror.delete(self._folder / name, self._blobs)
             for beside in (SOURCE, BEGUN):
                 (self._folder / name).with_suffix(beside).unlink(missing_ok=True)
@@ -426,25 +415,15 @@ class GuestDisks:
         disk = self._disks.pop(name, None)
         if disk is None:
             return False
-        self._server.remove(name)
+        self.exports.remove(name)
         try:
             disk.close()
         except OSError as error:  # its guest was told, and other disks are not held up
             log.error("not all of the disk %s could be kept: %s", name, error.strerror)
-        if seed := self._seeds.pop(name, None):
-            self._server.remove(self._seed(name).name)
-            seed.close()
         return True
 
-    def _seed(self, disk: str) -> Path:
-        return (self._folder / disk).with_suffix(SEED)
-
     def mirror(self, name: str) -> Mirror:
-        mirror = _mirror_of(self._disks.get(name))
+        mirror = mirror_of(self._disks.get(name))
         if mirror is None:
             raise UnknownObject(f"no disk {name} is on this host")
         return mirror
-
-
-def _mirror_of(disk: Mirror | ArrivingDisk | None) -> Mirror | None:
-    return disk.mirror if isinstance(disk, ArrivingDisk) else disk

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from threading import Lock
 from typing import Annotated, Protocol
 
 import msgspec
@@ -23,7 +24,8 @@ class Expected(msgspec.Struct, frozen=True):
     """A disk of `size_bytes` is to come from the host whose disk service is at `source` (host:port).
 
     `seed` comes with it: the disk that the guest's cloud-init reads. `base` is the version it is based on.
-    `meeting` names the socket at which QEMU will wait for the guest's memory.
+    `meeting` names the socket at which QEMU will wait for the guest's memory. A replicated disk has an
+    `owner`: see `exports.REPLICATED`.
     """
 
     source: _Address
@@ -31,6 +33,7 @@ class Expected(msgspec.Struct, frozen=True):
     seed: bytes = b""
     base: Version | None = None
     meeting: _FileName = ""
+    owner: Annotated[str, msgspec.Meta(max_length=1024)] = ""
 
 
 @ready
@@ -56,6 +59,26 @@ class Keeper(Protocol):
     def read(self, disk: str, offset: int, size_bytes: int) -> bytes: ...
     def freeze(self, disk: str) -> Frozen: ...
     def release(self, disk: str) -> None: ...
+
+
+class Hosts:
+    """The connections to other hosts' disk services."""
+
+    def __init__(self, dial: Callable[[str], Dialler]) -> None:
+        self._dial = dial
+        self._diallers: dict[str, Dialler] = {}
+        self._lock = Lock()
+
+    def reach(self, address: str) -> Dialler:
+        """The one at `address` (host:port)."""
+        with self._lock:
+            if address not in self._diallers:
+                self._diallers[address] = self._dial(address)
+            return self._diallers[address]
+
+    def close(self) -> None:
+        for dialler in self._diallers.values():
+            dialler.close()
 
 
 class RemoteDisk:

@@ -1,36 +1,49 @@
-"""What guests have written and the store has not: it would be lost with this host."""
+"""Commits of disks whose guests run on. Each replaces the one before, whose room is freed now and then."""
 
 from __future__ import annotations
 
-from lucos.errors import UnknownObject
-from lucos.images.blobs import Blobs
-from lucos.images.serving.guests import GuestDisks
+import logging
+from contextlib import suppress
+from threading import Lock, Thread
 
-SAVED = "saved in the background"
-"""The note of a version that goes when there is another such."""
+from lucos.errors import LucError, UnknownObject
+from lucos.images.blobs import Blobs
+from lucos.images.blobs.collect import collect
+from lucos.images.mirrors import Mirror
+from lucos.images.serving.vmimages import SAVED, VmImages
+
 BACK = 3
 """So many versions before a new one are looked at for the last of these; checkpoints may lie between."""
+COLLECT_BYTES = 4 << 30
+"""After this host has saved so much, it starts a collection."""
+
+log = logging.getLogger(__name__)
 
 
 class Saving:
-    def __init__(self, disks: GuestDisks, blobs: Blobs) -> None:
-        self._disks = disks
+    def __init__(self, images: VmImages, blobs: Blobs) -> None:
+        self._images = images
         self._blobs = blobs
+        self._saved_bytes = 0
+        self._collecting = Lock()
 
-    def save(self, disk: str, vm: str, image: str) -> None:
-        """Have the store get the disk of `vm`, which began with `image`, as it is now; its guest runs on."""
-        self._disks.prepare(disk, vm, image)
-        latest = self._disks.mirror(disk).commit(SAVED)
+    def save(self, mirror: Mirror, vm: str) -> None:
+        """Commit a disk that is prepared for checkpoints of `vm`."""
+        size_bytes = mirror.modified_bytes
+        latest = mirror.commit(SAVED)
         for number in range(max(latest.number - BACK, 1), latest.number):
-            try:
-                earlier = self._blobs.versions.get(latest.blob, number)
-            except UnknownObject:  # forgotten already
-                continue
-            if earlier.note == SAVED:
-                self._disks.images.forget([f"{vm}@{number}"])
+            with suppress(UnknownObject):  # forgotten already
+                if self._blobs.versions.get(latest.blob, number).note == SAVED:
+                    self._images.forget([f"{vm}@{number}"])
+        self._saved_bytes += size_bytes
+        if self._saved_bytes > COLLECT_BYTES and self._collecting.acquire(blocking=False):
+            self._saved_bytes = 0
+            Thread(target=self._collect, name="collect", daemon=True).start()
 
-    def unsaved(self, disks: list[str]) -> tuple[int, float]:
-        """How many bytes the store has not, and since when (Unix time, for people)."""
-        mirrors = [self._disks.mirror(disk) for disk in disks]
-        times_s = [mirror.base.time_s for mirror in mirrors if mirror.modified_bytes]
-        return sum(mirror.modified_bytes for mirror in mirrors), min(times_s, default=0.0)
+    def _collect(self) -> None:
+        try:
+            collect(self._blobs)
+        except LucError as error:
+            log.warning("the room of replaced versions was not freed: %s", error)
+        finally:
+            self._collecting.release()

@@ -25,12 +25,12 @@ from lucos.images.peers import Peer, Peers
 from lucos.images.serving import control
 from lucos.images.serving.access import known_user, open_way
 from lucos.images.serving.chunkserver import ChunkServer, Handler, store_handlers, taking_handlers
+from lucos.images.serving.durability import Durability
 from lucos.images.serving.guests import GuestDisks
 from lucos.images.serving.keepers import Keepers
 from lucos.images.serving.mending import Mending
 from lucos.images.serving.moving import disk_handlers
 from lucos.images.serving.nbd import NbdServer
-from lucos.images.serving.saving import Saving
 from lucos.images.serving.tunnel import Tunnel
 from lucos.images.serving.upkeep import SharedUpkeep, Upkeep
 from lucos.images.serving.voided import Voided
@@ -165,6 +165,7 @@ def serve(settings: ServiceSettings, ended: Event) -> None:
         disks = GuestDisks(settings.folder, blobs, server, address, dial, peers)
         stack.enter_context(closing(disks))
         handlers: dict[int, Handler] = {**disk_handlers(disks), **peers.handlers}
+        handlers |= disks.replication.journals.handlers
         offered = stack.enter_context(closing(FileStore(settings.offered))) if settings.offered else None
         upkeep: Upkeep | SharedUpkeep
         if keepers:
@@ -191,8 +192,11 @@ def serve(settings: ServiceSettings, ended: Event) -> None:
             name: getattr(disks.images, name)
             for name in ("remember", "recall", "forget", "discard", "room", "make", "revert")
         }
-        saving = Saving(disks, blobs)
-        operations |= {"save": saving.save, "unsaved": saving.unsaved}
+        durability = Durability(disks, blobs)
+        operations |= {
+            name: getattr(durability, name) for name in ("save", "unsaved", "replicate", "replicas")
+        }
+        operations["forget_journals"] = disks.replication.forget_host
         operations["detach"] = disks.end  # as agents of earlier releases call it
         operations["hold"] = upkeep.hold
         if isinstance(upkeep, SharedUpkeep):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import suppress
 from itertools import count
 from pathlib import Path
@@ -14,9 +15,15 @@ from lucos.images.formats.importing import DiskFile
 from lucos.images.serving.lives import Lives, said
 from lucos.images.stores import StoreAway
 
+SAVED = "saved in the background"
+"""The note of a version that goes when there is another such."""
+
 
 class VmImages:
-    def __init__(self, blobs: Blobs, lives: Lives) -> None:
+    """`recover(vm)` commits what the journal of a VM's disk has, if there is one."""
+
+    def __init__(self, blobs: Blobs, lives: Lives, recover: Callable[[str], None]) -> None:
+        self._recover = recover
         self._blobs = blobs
         self._catalogue = Catalogue(blobs)
         self._lives = lives
@@ -58,6 +65,8 @@ class VmImages:
         latest = self._blobs.latest(found.image.blob)
         if (latest.root, latest.size_bytes) != (found.version.root, found.version.size_bytes):
             latest = self._blobs.succeed(found.image.blob, found.version, f"as version {number}")
+        elif latest.note == SAVED:  # a snapshot has to outlast the next such version
+            latest = self._blobs.commit(latest.blob, (), base=latest.number, epoch=latest.epoch)
         return latest.number
 
     def discard(self, vms: list[str], *, keep: bool = False, earlier: bool = True) -> list[str]:
@@ -74,6 +83,7 @@ class VmImages:
         return kept
 
     def _copy(self, vm: str) -> str:
+        self._recover(vm)
         image = self._catalogue.get(vm)
         about = {key: value for key, value in image.about.items() if key != "of"}
         with self._blobs.keeping():

@@ -22,11 +22,12 @@ _PAYLOAD_BYTES: dict[int, int] = {
     Op.PEER_NEWS: WORDS_BYTES,
     Op.DISK_EXPECT: EXPECTED_BYTES,
     Op.DISK_CANCEL: WORDS_BYTES,
+    Op.JOURNAL_APPEND: READ_BYTES,
 }
 """The most that may come with each request."""
 _OF_DISKS = frozenset(
     (Op.DISK_EXPECT, Op.DISK_CANCEL, Op.DISK_READ, Op.DISK_FREEZE, Op.DISK_RELEASE, Op.LIBVIRT, Op.MEMORY)
-)
+) | {Op.JOURNAL_CREATE, Op.JOURNAL_APPEND, Op.JOURNAL_READ}
 # They name folders here. A dot would lead to the files beside another disk.
 _DISK = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,127}")
 

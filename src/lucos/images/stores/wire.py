@@ -55,6 +55,9 @@ class Op(IntEnum):
     DISK_RELEASE = 34
     LIBVIRT = 40
     MEMORY = 41
+    JOURNAL_CREATE = 50
+    JOURNAL_APPEND = 51
+    JOURNAL_READ = 52
 
 
 class Answer(IntEnum):

@@ -1,0 +1,286 @@
+"""What may happen to a VM with a data disk among three disk services, and a model of what its disks have."""
+
+from __future__ import annotations
+
+import shutil
+from contextlib import ExitStack, closing, suppress
+from itertools import count
+from pathlib import Path
+from random import Random
+
+import pytest
+
+from lucos.errors import LucError
+from lucos.images.blobs import Blobs
+from lucos.images.blobs.catalogue import Catalogue
+from lucos.images.disk import Disk
+from lucos.images.mirrors import mirror
+from lucos.images.peers import Peer, Peers
+from lucos.images.serving import ending, journals, replicated
+from lucos.images.serving.chunkserver import ChunkServer, Handler
+from lucos.images.serving.durability import Durability
+from lucos.images.serving.guests import GuestDisks
+from lucos.images.serving.moving import disk_handlers
+from lucos.images.serving.nbd import NbdServer
+from lucos.images.stores.wire import Dialler, Timeouts
+from lucos.lab.processes import wait_until
+from support.medium import Medium
+from support.memory_store import MemoryStore
+from support.mirrors import read
+
+CHUNK, CELL, CELLS = 4096, 512, 24
+ROOT, DATA = "shop.db", "data+disk"
+ACTIONS = {
+    "write": 30,
+    "flush": 15,
+    "write_on_a_full_disk": 2,
+    "flush_on_a_broken_disk": 2,
+    "checkpoint": 3,
+    "resize": 2,
+    "detach_or_attach": 2,
+    "stop_and_start": 2,
+    "migrate": 3,
+    "change_durability": 2,
+    "restart_service": 3,
+    "crash": 2,
+    "lose_other_host": 3,
+    "lose_host": 4,
+}
+
+
+class Host:
+    def __init__(self, folder: Path, blobs: Blobs) -> None:
+        self.name, self.folder, self._blobs = folder.name, folder, blobs
+        folder.mkdir()
+        self.start()
+
+    def start(self) -> None:
+        def dial(address: str) -> Dialler:
+            return Dialler("127.0.0.1", int(address.rpartition(":")[2]), None, Timeouts())
+
+        self._stack = stack = ExitStack()
+        handlers: dict[int, Handler] = {}
+        nbd = stack.enter_context(closing(NbdServer([], f"unix:{self.folder}/nbd")))
+        self.peers = stack.enter_context(closing(Peers(self.name)))
+        server = ChunkServer("127.0.0.1", 0, handlers)
+        self.peer, self.address = Peer(self.name, "127.0.0.1", server.port), f"127.0.0.1:{server.port}"
+        self.disks = GuestDisks(self.folder / "disks", self._blobs, nbd, self.address, dial, self.peers)
+        stack.callback(self.disks.close)
+        stack.callback(server.close)
+        handlers |= {
+            **disk_handlers(self.disks),
+            **self.disks.replication.journals.handlers,
+            **self.peers.handlers,
+        }
+        self.durability = Durability(self.disks, self._blobs)
+
+    def stop(self) -> None:
+        self._stack.close()
+
+    def served(self, disk: str) -> Disk:
+        return self.disks.exports.replicated.get(disk) or self.disks.mirror(disk)
+
+
+class Model:
+    """What each cell of a disk may hold: `now`, after a `crash` of its host, and after the `loss` of that."""
+
+    def __init__(self) -> None:
+        self.now, self.crash, self.loss = ([{255} for _ in range(CELLS)] for _ in range(3))
+
+    def copy(self) -> list[set[int]]:
+        return [set(cell) for cell in self.now]
+
+
+class VmHistory:
+    """`names` has the disks that the VM has now on `host`."""
+
+    def __init__(self, chance: Random, folder: Path, patch: pytest.MonkeyPatch) -> None:
+        self.chance, self.patch, self.medium = chance, patch, Medium(patch, chance)
+        patch.setattr(ending, "ELSEWHERE_S", 0.0)
+        patch.setattr(replicated, "PATIENCE_S", 0.0)
+        patch.setattr(replicated, "LOOK_S", 3600.0)  # same seed, same run
+        for module in (journals, replicated):
+            patch.setattr(module, "BATCH_BYTES", chance.choice((CELL, 1 << 20)))
+        patch.setattr(replicated, "JOURNAL_BYTES", CHUNK)
+        patch.setattr(replicated, "JOURNAL_BYTES_MAX", chance.choice((CHUNK, 1 << 20)))
+        self.blobs = Blobs([MemoryStore()])
+        blob = self.blobs.create(chunk_bytes=CHUNK)
+        self.blobs.write(blob, 0, b"\xff" * (CELLS * CELL))
+        Catalogue(self.blobs).add("base", blob)
+        self.hosts = [Host(folder / name, self.blobs) for name in ("h1", "h2", "h3")]
+        self.introduce()
+        self.host, self.replicated, self._numbers = self.hosts[0], True, count(1)
+        self.host.disks.images.make(DATA, 0, "base")
+        self.models = {ROOT: Model(), DATA: Model()}
+        self.names: dict[str, str] = {}
+        for vm in self.models:
+            self.attach(vm, "left")
+
+    def run(self) -> None:
+        for action in self.chance.choices([*ACTIONS], [*ACTIONS.values()], k=30):
+            getattr(self, action)()
+        self.lose_host()
+
+    def close(self) -> None:
+        for host in self.hosts:
+            host.stop()
+        self.blobs.close()
+
+    def introduce(self) -> None:
+        for host in self.hosts:
+            host.peers.know(other.peer for other in self.hosts if other is not host)
+
+    def other(self) -> Host:
+        return self.chance.choice([host for host in self.hosts if host is not self.host])
+
+    def attach(self, vm: str, again: str) -> None:
+        name = f"disk{next(self._numbers)}"
+        self.host.disks.attach(name, "base", vm, again=again, replicated=self.replicated)
+        self.host.durability.replicate(name, vm, "base", self.replicated)
+        self.names[vm], model = name, self.models[vm]
+        model.crash, model.loss = model.copy(), model.copy()
+        self.look(vm)
+
+    def end(self, host: Host, vm: str, name: str) -> None:
+        host.disks.end(name, vm, "base")
+        assert host.disks.ended(name, 30.0)
+
+    def look(self, vm: str) -> None:
+        data, now = read(self.host.disks.mirror(self.names[vm])), self.models[vm].now
+        assert len(data) == len(now) * CELL
+        for at, cell in enumerate(now):
+            assert {*data[at * CELL : (at + 1) * CELL]} <= cell, f"cell {at} of {vm}"
+
+    def write(self) -> None:
+        vm, name = self.chance.choice([*self.names.items()])
+        model, disk = self.models[vm], self.host.served(name)
+        first = self.chance.randrange(len(model.now))
+        cells = range(first, min(first + self.chance.choice((1, 3, 17)), len(model.now)))
+        value = next(self._numbers) % 255 if self.chance.random() < 0.85 else 0
+        for at in cells:
+            for may in (model.now, model.crash, model.loss):
+                may[at].add(value)
+        if value:
+            disk.write(first * CELL, memoryview(bytes([value]) * (len(cells) * CELL)))
+        else:
+            disk.zero(first * CELL, len(cells) * CELL)
+        for at in cells:
+            model.now[at] = {value}
+
+    def flush(self) -> None:
+        for vm, name in self.names.items():
+            self.host.served(name).flush()
+            model = self.models[vm]
+            model.crash = model.copy()
+            if self.replicated:
+                model.loss = model.copy()
+
+    def write_on_a_full_disk(self) -> None:
+        self.medium.full = True
+        with suppress(OSError):
+            self.write()
+        self.medium.full = False
+
+    def flush_on_a_broken_disk(self) -> None:
+        self.medium.broken = True
+        with pytest.raises(OSError):
+            self.flush()
+        self.medium.broken = False
+        self.flush()
+
+    def checkpoint(self) -> None:
+        for vm, name in self.names.items():
+            self.host.durability.save(name, vm, "base")
+            if not self.replicated:
+                self.models[vm].loss = self.models[vm].copy()
+
+    def resize(self) -> None:
+        vm, name = self.chance.choice([*self.names.items()])
+        model, more = self.models[vm], self.chance.choice((1, 9))
+        for may in (model.now, model.crash, model.loss):
+            may.extend({0} for _ in range(more))
+        self.host.disks.resize(name, len(model.now) * CELL)
+        self.look(vm)
+
+    def detach_or_attach(self) -> None:
+        if DATA in self.names:
+            self.end(self.host, DATA, self.names.pop(DATA))
+        else:
+            self.attach(DATA, "left")
+
+    def stop_and_start(self) -> None:
+        before, self.host = self.host, self.chance.choice(self.hosts)
+        for vm, name in self.names.items():
+            self.end(before, vm, name)
+            assert not before.disks.replication.lives.journals(vm)
+            self.attach(vm, "left")
+
+    def migrate(self) -> None:
+        source, target = self.host, self.other()
+        for name in self.names.values():
+            source.disks.send(name, target.address)
+        self.write()
+        self.host = target
+        for vm, name in self.names.items():
+            target.disks.take(name)
+            wait_until(lambda n=name: not (source.folder / "disks" / n).exists(), 30.0, "the release")  # type: ignore[misc]
+            self.look(vm)
+
+    def change_durability(self) -> None:
+        self.replicated = not self.replicated
+        for vm, name in self.names.items():
+            self.host.durability.replicate(name, vm, "base", self.replicated)
+            self.models[vm].loss = self.models[vm].copy()
+
+    def restart_service(self) -> None:
+        host = self.chance.choice(self.hosts)
+        host.stop()
+        host.start()
+        self.introduce()
+
+    def crash(self) -> None:
+        """The VM's host loses its power for a moment."""
+        folders = {vm: self.host.folder / "disks" / name for vm, name in self.names.items()}
+        for folder in folders.values():
+            self.medium.crash(folder, folder.with_suffix(".crashed"))
+        self.host.stop()
+        for folder in folders.values():
+            self.medium.replace(folder, folder.with_suffix(".crashed"))
+        self.patch.setattr(mirror, "boot_id", str(next(self._numbers)).lower)
+        self.host.start()
+        self.introduce()
+        for vm in folders:
+            model = self.models[vm]
+            model.now = [set(cell) for cell in model.crash]
+            model.loss = [a | b for a, b in zip(model.loss, model.now, strict=True)]
+            self.look(vm)
+
+    def burn(self, host: Host) -> None:
+        """An empty host takes its place."""
+        host.stop()
+        shutil.rmtree(host.folder)
+        host.folder.mkdir()
+        host.start()
+        self.introduce()
+
+    def lose_other_host(self) -> None:
+        self.burn(self.other())
+        for disk in self.host.disks.exports.replicated.values():
+            disk.look()
+
+    def lose_host(self, *, cut_off: bool | None = None) -> None:
+        """The VM starts elsewhere. On a host that is only `cut_off` it writes on, and ends later."""
+        lost, names, self.host = self.host, dict(self.names), self.other()
+        cut_off = self.chance.random() < 0.5 if cut_off is None else cut_off
+        if not cut_off:
+            self.burn(lost)
+        for vm, name in names.items():
+            self.models[vm].now = self.models[vm].loss
+            self.attach(vm, "last")
+            if cut_off:
+                with pytest.raises(OSError) if self.replicated else ExitStack():
+                    lost.served(name).write(0, memoryview(bytes(range(256))))
+                    lost.served(name).flush()
+                with pytest.raises(LucError):
+                    lost.durability.save(name, vm, "base")
+                self.end(lost, vm, name)
