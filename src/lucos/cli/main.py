@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import os
 import sys
 from importlib import import_module
@@ -35,6 +36,7 @@ _MODULES: dict[str, tuple[str, ...]] = {
     "executing": ("exec",),
     "reaching": ("ssh", "forward"),
     "adopting": ("adopt", "release"),
+    "importing": ("import",),
     "checkpoints": ("checkpoints", "restore"),
     "changes": ("plan", "apply"),
     "solving": ("solve", "check", "explain"),
@@ -114,6 +116,8 @@ def root(
 def main(arguments: list[str] | None = None) -> None:
     """Run `luc` and exit with the code of `lucos.errors` (see `EPILOG`)."""
     arguments = sys.argv[1:] if arguments is None else arguments
+    if isinstance(sys.stdout, io.TextIOWrapper) and sys.stdout.encoding.lower() != "utf-8":
+        sys.stdout.reconfigure(errors="backslashreplace")
     try:
         code = get_command(app)(arguments, prog_name="luc", standalone_mode=False)
         sys.stdout.flush()

@@ -20,8 +20,8 @@ _BEFORE_SYSTEM = {
     "refused by secure boot": r"failed to load .*: (Access Denied|Security Violation)(\s+BdsDxe.*+)*",
     NO_BOOT_DEVICE: r"No bootable device\..*|No bootable option or device was found\.(\s+BdsDxe.*)?"
     r"|>>Start (PXE|HTTP Boot) over IPv\d\.*|Missing operating system\.?|This is not a bootable disk.*\s+.*",
-    "firmware shell": r"Shell>",
-    "boot loader prompt": r"grub( rescue)?>|^boot:",
+    "firmware shell": r"Shell>.*",
+    "boot loader prompt": r"(grub( rescue)?>|^boot:).*",
     "boot loader failed": r"Boot failed: please change disks.*|^Boot error|BOOTMGR is missing\s+.*",
     LOADER: r"^(Booting from (Hard Disk|DVD/CD|0000:7c00)|GRUB|Welcome to GRUB"
     r"|(SYS|ISO)LINUX \d|BdsDxe: starting).*",

@@ -6,16 +6,18 @@ import hashlib
 import posixpath
 import re
 import tarfile
-from collections.abc import Container, Iterable
+from collections.abc import Container
 from itertools import islice
 from pathlib import Path
 from typing import NamedTuple
 from urllib.parse import unquote
-from xml.etree import ElementTree
+from xml.etree.ElementTree import Element
 
 from lucos.errors import InputError
+from lucos.images.formats.ovf import attribute, drives
 from lucos.images.formats.qemu import Progress
-from lucos.texts import size_of
+from lucos.images.formats.xmlfile import parse_xml
+from lucos.texts import read_bytes, size_of
 
 MAGIC = b"ustar"
 """Found at byte 257 of a tar archive, where a disk has boot code."""
@@ -24,7 +26,6 @@ DISKS_MAX = 256
 """As many as a VM of VMware's can have."""
 TEXT_BYTES_MAX = 16 * 1024 * 1024
 """Of the description, and of the manifest."""
-_DISK_DRIVE = "17"
 _CHECKSUM = re.compile(r"^[ \t]*(SHA1|SHA256|SHA512)[ \t]*\((.+)\)[ \t]*=[ \t]*([0-9a-fA-F]+)", re.MULTILINE)
 _BLOCK_BYTES = 4 * 1024 * 1024
 
@@ -45,31 +46,17 @@ def disk_members(path: Path, progress: Progress) -> list[Member]:
 
     Raises `InputError` naming what is missing or differs.
     """
-    try:
-        with tarfile.open(path, "r:") as archive:
-            files = list(islice(archive, FILES_MAX + 1))
-    except tarfile.TarError as error:
-        raise InputError(f"damaged or truncated: {error}", file=str(path)) from None
-    if len(files) > FILES_MAX:
-        raise InputError(f"too large: an OVA may have {FILES_MAX:,} files", file=str(path))
-    found = [
-        Member(info.name, info.offset_data, info.size, info.issparse()) for info in files if info.isreg()
-    ]
+    found = _members(path)
     if len(found) == 1 and not found[0].name.lower().endswith(".ovf"):
         return found
     members = {_plain(member.name): member for member in found if not member.sparse}
-    ovf = next((member for name, member in members.items() if name.lower().endswith(".ovf")), None)
-    if ovf is None:
-        raise InputError(
-            f"a tar archive with {len(found)} files and no OVF description: no OVA",
-            file=str(path),
-            hint="unpack it, and import the disk",
-        )
+    ovf = _description(path, found)
     # Names in the description and the manifest are meant from where it is.
     folder = posixpath.dirname(_plain(ovf.name))
     members = {posixpath.relpath(name, folder or "."): member for name, member in members.items()}
-    _verify(path, members, progress)
-    names = _disk_names(path, _read(path, ovf), members)
+    if manifest := next((member for name, member in members.items() if name.lower().endswith(".mf")), None):
+        _verify(path, _checksums(_read(path, manifest)), members, progress)
+    names = _disk_names(path, description_in(path), members)
     if len(names) > DISKS_MAX:
         raise InputError(f"too large: a VM may have {DISKS_MAX} disks", file=str(path))
     disks = []
@@ -78,6 +65,36 @@ def disk_members(path: Path, progress: Progress) -> list[Member]:
             raise InputError(f"its disk {name} is missing in it", file=str(path))
         disks.append(members[name])
     return disks
+
+
+def description_in(path: Path) -> Element:
+    """The OVF of an archive."""
+    ovf = _description(path, _members(path))
+    return parse_xml(_read(path, ovf), f"{path}, its {ovf.name}")
+
+
+def _members(path: Path) -> list[Member]:
+    try:
+        with tarfile.open(path, "r:") as archive:
+            files = list(islice(archive, FILES_MAX + 1))
+    except tarfile.TarError as error:
+        raise InputError(f"damaged or truncated: {error}", file=str(path)) from None
+    if len(files) > FILES_MAX:
+        raise InputError(f"too large: an OVA may have {FILES_MAX:,} files", file=str(path))
+    # The tar of macOS adds a file ._NAME for each file.
+    files = [info for info in files if info.isreg() and not posixpath.basename(info.name).startswith("._")]
+    return [Member(info.name, info.offset_data, info.size, info.issparse()) for info in files]
+
+
+def _description(path: Path, found: list[Member]) -> Member:
+    ovf = next((member for member in found if member.name.lower().endswith(".ovf")), None)
+    if ovf is None:
+        raise InputError(
+            f"a tar archive with {len(found)} files and no OVF description: no OVA",
+            file=str(path),
+            hint="unpack it, and import the disk",
+        )
+    return ovf
 
 
 def _plain(name: str) -> str:
@@ -95,94 +112,52 @@ def _read(path: Path, member: Member) -> bytes:
         return file.read(member.size_bytes)
 
 
-def _verify(path: Path, members: dict[str, Member], progress: Progress) -> None:
-    """Compare the members with the manifest, if there is one."""
-    manifest = next((member for name, member in members.items() if name.lower().endswith(".mf")), None)
-    if manifest is None:
-        return
-    lines = _CHECKSUM.findall(_read(path, manifest).decode(errors="replace"))
-    found = ((algorithm, _plain(name), checksum.lower()) for algorithm, name, checksum in lines)
-    checksums = dict.fromkeys(found)
+def verify_beside(ovf: Path, progress: Progress) -> None:
+    """Compare the files beside an OVF with its manifest, if it has one. People may edit the OVF itself."""
+    if (manifest := ovf.with_suffix(".mf")).is_file():
+        files = (file for file in ovf.parent.iterdir() if file.is_file() and file != ovf)
+        members = {file.name: Member(file.name, 0, file.stat().st_size) for file in files}
+        checksums = [each for each in _checksums(read_bytes(manifest, TEXT_BYTES_MAX)) if each[1] in members]
+        _verify(ovf.parent, checksums, members, progress)
+
+
+def _checksums(manifest: bytes) -> list[tuple[str, str, str]]:
+    """Algorithm, file and checksum."""
+    lines = _CHECKSUM.findall(manifest.decode("utf-8-sig", errors="replace"))
+    return list(dict.fromkeys((algorithm, _plain(name), value.lower()) for algorithm, name, value in lines))
+
+
+def _verify(
+    path: Path, checksums: list[tuple[str, str, str]], members: dict[str, Member], progress: Progress
+) -> None:
+    """`path` is the archive or the folder that has the members."""
     total = sum(members[name].size_bytes for _, name, _ in checksums if name in members)
     done = 0
-    with path.open("rb") as file:
-        for algorithm, name, checksum in checksums:
-            if name not in members:
-                raise InputError(f"{name}, which its manifest lists, is missing in it", file=str(path))
-            digest = hashlib.new(algorithm.lower())
+    for algorithm, name, checksum in checksums:
+        if name not in members:
+            raise InputError(f"{name}, which its manifest lists, is missing in it", file=str(path))
+        digest, left = hashlib.new(algorithm.lower()), members[name].size_bytes
+        with (path / name if path.is_dir() else path).open("rb") as file:
             file.seek(members[name].offset)
-            left = members[name].size_bytes
-            while left:
-                block = file.read(min(_BLOCK_BYTES, left))
+            while block := file.read(min(_BLOCK_BYTES, left)):
                 digest.update(block)
                 left -= len(block)
                 done += len(block)
                 progress("checking", done, total)
-            if digest.hexdigest() != checksum:
-                raise InputError(
-                    f"damaged: {name} in it differs from its {algorithm} checksum",
-                    file=str(path),
-                    hint="fetch it again",
-                )
+        if digest.hexdigest() != checksum:
+            why = f"damaged: {name} in it differs from its {algorithm} checksum"
+            raise InputError(why, file=str(path), hint="fetch it again")
 
 
-def _disk_names(path: Path, ovf: bytes, members: Container[str]) -> list[str]:
-    """The files of the disk drives, in the order of their places on the VM's controllers."""
-    if b"<!DOCTYPE" in ovf:
-        raise InputError("its OVF declares entities, which no OVF needs", file=str(path))
-    try:
-        root = ElementTree.fromstring(ovf)
-    except ElementTree.ParseError as error:
-        raise InputError(f"its OVF is no XML: {error}", file=str(path)) from None
+def _disk_names(path: Path, description: Element, members: Container[str]) -> list[str]:
     names = []
-    for file in _disk_files(root):
-        name = _plain(_attribute(file, "href"))
-        name = name if name in members else _plain(unquote(name))
-        if _attribute(file, "chunkSize"):
+    for drive in drives(description):
+        name = drive.href if drive.href in members else unquote(drive.href)
+        if attribute(drive.file, "chunkSize"):
             hint = "unpack the archive, join them with cat, and import that"
             raise InputError(f"its disk {name} is in pieces", file=str(path), hint=hint)
-        names.append(name)
+        if name:
+            names.append(name)
     if not names:
         raise InputError("its OVF names no disk with data", file=str(path))
     return names
-
-
-def _disk_files(root: ElementTree.Element) -> list[ElementTree.Element]:
-    files = {_attribute(file, "id"): file for file in root.iterfind(".//{*}References/{*}File")}
-    disks = {_attribute(disk, "diskId"): disk for disk in root.iterfind(".//{*}Disk")}
-    items = [item for section in root.iter() if _is_hardware(section) for item in section]
-    controllers = {_text(item, "InstanceID"): number for number, item in reversed(list(enumerate(items)))}
-    drives = [item for item in items if _text(item, "ResourceType") == _DISK_DRIVE]
-    drive_of = {_last(_text(drive, "HostResource")): drive for drive in drives}
-
-    def place(disk: str) -> tuple[bool, int, int]:
-        parent, address = (_text(drive_of[disk], name) for name in ("Parent", "AddressOnParent"))
-        boots = disk in disks and _attribute(disks[disk], "boot").lower() == "true"  # oVirt says so
-        return not boots, controllers.get(parent, 0), int(address) if address.isdecimal() else 0
-
-    def files_of(ids: Iterable[str]) -> list[ElementTree.Element]:
-        """What a drive names is a disk, or its file. An empty disk, made when the VM is, has none."""
-        names = (_attribute(disks[each], "fileRef") if each in disks else each for each in ids)
-        found = (files.get(name, files.get(_last(name))) for name in names)
-        return [file for file in found if file is not None]
-
-    return files_of(sorted(drive_of, key=place)) or files_of(disks)
-
-
-def _is_hardware(element: ElementTree.Element) -> bool:
-    """oVirt calls all sections the same, and names their kind beside."""
-    kind = _attribute(element, "type") if _last(element.tag, "}") == "Section" else element.tag
-    return kind.removesuffix("_Type").endswith("VirtualHardwareSection")
-
-
-def _last(name: str, after: str = "/") -> str:
-    return name.rpartition(after)[2]
-
-
-def _attribute(element: ElementTree.Element, name: str) -> str:
-    """An attribute, whatever its namespace."""
-    return next((value for key, value in element.items() if key.rpartition("}")[2] == name), "")
-
-
-def _text(element: ElementTree.Element, name: str) -> str:
-    return (element.findtext(f"{{*}}{name}") or "").strip()

@@ -1,0 +1,121 @@
+"""The VE file for a VM of another program, and all in which the two differ."""
+
+from __future__ import annotations
+
+import re
+import textwrap
+from collections.abc import Iterator, Mapping
+from itertools import count
+from typing import NamedTuple
+
+from lucos.environments.writing import Rows, Table, toml_of
+from lucos.errors import InputError
+from lucos.images.machines.machine import Card, Machine
+from lucos.model import HOST_CPU
+from lucos.plain import one_line
+
+# Guests of other controllers may have no virtio drivers, and nearly all have one for SATA.
+_BUSES = {"virtio": "virtio", "virtio-scsi": "scsi", "sata": "sata"}
+_DISK_NAME_MAX = 20
+
+
+class Converted(NamedTuple):
+    """`notes` are also in the comments of `text`."""
+
+    text: str
+    notes: list[str]
+
+
+def convert(machine: Machine, name: str, source: str, lans: Mapping[str, str]) -> Converted:
+    """The disks are the images `name`, `name-2` and so on.
+
+    `lans` has the LAN for each network of the description; that of "" is for all others.
+    """
+    networks = dict.fromkeys(card.network for card in machine.cards)
+    for network in lans.keys() - {"", *networks}:
+        hint = f"its cards are on: {', '.join(networks) or 'nothing'}"
+        raise InputError(f"--lan: the VM has no card on {network!r}", hint=hint)
+    first = next(disk for disk in machine.disks if disk.source)
+    bus = _BUSES.get(first.bus, "sata")
+    moved = dict.fromkeys(disk.bus for disk in machine.disks if _BUSES.get(disk.bus) != bus)
+    changed = [f"disks on {old} are now on {bus}" for old in moved]
+    chipset = machine.chipset
+    if (chipset, machine.firmware) == ("pc", "secure-boot"):
+        chipset = "q35"
+        changed.append("the machine is now q35, which secure boot needs")
+    vm: Rows = {
+        "name": name,
+        "cpu": machine.cpu,
+        "cpu_model": HOST_CPU if machine.host_cpu else None,
+        "memory_mib": machine.memory_mib,
+        "firmware": machine.firmware or None,
+        "machine": chipset or None,
+        "tpm": machine.tpm,
+        "clock": "local" if machine.local_time else "utc",
+        "disk_bus": bus,
+    }
+    tables: list[Table] = [("[ve]", {"name": name, "image": name}), ("[[vm]]", vm)]
+    tables += _cards(machine, vm, lans, changed)
+    tables += _data_disks(machine, name)
+    left_out = list(dict.fromkeys(machine.left_out))
+    if machine.firmware in ("uefi", "secure-boot"):
+        left_out.append("UEFI variables (boot entries, own keys)")
+    if machine.tpm:
+        left_out.append("the secrets in the TPM: BitLocker will ask for its recovery key")
+    notes = [one_line(f"changed: {note}") for note in changed]
+    notes += [one_line(f"left out: {note}") for note in left_out]
+    unused = one_line(", ".join(dict.fromkeys(machine.unused)))
+    head = _comment([one_line(f"Imported from {source}."), *notes])
+    foot = "\n" + _comment(textwrap.wrap(f"Settings that were not used: {unused}", 108)) if unused else ""
+    return Converted(f"{head}\n{toml_of(tables)}{foot}", notes)
+
+
+def _comment(lines: list[str]) -> str:
+    return "".join(f"# {line}\n" for line in lines)
+
+
+def _cards(machine: Machine, vm: Rows, lans: Mapping[str, str], changed: list[str]) -> list[Table]:
+    """The tables for the cards. The first card is described in `vm`."""
+    if not machine.cards:
+        return []
+    model = "virtio" if any("virtio" in card.model for card in machine.cards) else "e1000e"
+    vm["card_model"] = model
+    further: list[Table] = []
+    network: list[Table] = []
+    for number, card in enumerate(machine.cards, 1):
+        lan = lans.get(card.network, lans.get("")) if card.connected else None
+        rows: Rows = {"mac": _mac(card), "lan": lan}
+        was = f"card {number} was on {card.network or 'a network'}"
+        if model not in card.model:
+            changed.append(f"card {number} is now {model}, not {card.model or 'the default model'}")
+        if not rows["mac"]:
+            why = f"{card.mac!r} is not valid" if card.mac else "the description has none"
+            changed.append(f"card {number} gets a new MAC address: {why}")
+        if number == 1 and card.connected:
+            vm |= rows
+            if not lan:
+                network.append(("[network]", {"uplink": True}))
+                changed.append(f"{was}, and is now in the VE's own network (see --lan)")
+        else:
+            further.append(("[[vm.card]]", rows))
+            if card.connected and not lan:
+                changed.append(f"{was}, and is now unplugged (see --lan)")
+    return further + network
+
+
+def _mac(card: Card) -> str | None:
+    digits = re.sub("[:.-]", "", card.mac.lower())
+    unicast = re.fullmatch("[0-9a-f][02468ace][0-9a-f]{10}", digits) and int(digits, 16)
+    return bytes.fromhex(digits).hex(":") if unicast else None
+
+
+def _data_disks(machine: Machine, name: str) -> Iterator[Table]:
+    first, images = next(disk for disk in machine.disks if disk.source), count(2)
+    for number, disk in enumerate((disk for disk in machine.disks if disk is not first), 2):
+        # Long names differ at their ends more often: server01, server02.
+        rows: Rows = {"name": f"{name}-{number}"[-_DISK_NAME_MAX:].lstrip("-_"), "vm": name}
+        if disk.source:
+            rows["image"] = f"{name}-{next(images)}"
+        else:
+            rows["size_gib"] = -(-disk.size_bytes // 2**30)
+        yield "[[disk]]", rows

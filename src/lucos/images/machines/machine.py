@@ -1,0 +1,100 @@
+"""A VM as another program describes it, and what the readers of all formats share."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+
+from lucos.errors import InputError
+
+MIB = 2**20
+
+
+@dataclass
+class Disk:
+    """`source` is what the description calls it; an empty disk has only `size_bytes`.
+
+    `bus` is virtio, virtio-scsi, scsi (any other controller), sata, or the other program's word. `paths` are
+    the places where its file may be, if `source` is no path.
+    """
+
+    source: str
+    bus: str
+    format: str = ""
+    size_bytes: int = 0
+    paths: tuple[str, ...] = ()
+
+
+@dataclass
+class Card:
+    model: str
+    mac: str = ""
+    network: str = ""
+    connected: bool = True
+
+
+@dataclass
+class Machine:
+    """The VM boots from the first of `disks`. `firmware` and `chipset` are empty where the file does not say.
+
+    `left_out` names devices and state without a counterpart, `unused` all other settings that were not read.
+    """
+
+    name: str = ""
+    cpu: int = 1
+    host_cpu: bool = False
+    memory_mib: int = 0
+    firmware: str = ""
+    chipset: str = ""
+    tpm: bool = False
+    local_time: bool = False
+    disks: list[Disk] = field(default_factory=list)
+    cards: list[Card] = field(default_factory=list)
+    left_out: list[str] = field(default_factory=list)
+    unused: list[str] = field(default_factory=list)
+
+    def leave_out(self, what: str, *details: str) -> None:
+        detail = " ".join(filter(None, details))
+        self.left_out.append(f"{what} ({detail})" if detail else what)
+
+
+def number(text: str, what: str) -> int:
+    if not re.fullmatch(r"[0-9]{1,20}", text.strip()):
+        raise InputError(f"{what} must be a whole number, not {text[:40]!r}")
+    return int(text)
+
+
+def is_on(text: str, what: str) -> bool:
+    word = text.strip().lower()
+    if word not in ("1", "true", "yes", "on", "0", "false", "no", "off", ""):
+        raise InputError(f"{what} must be true or false, not {text[:40]!r}")
+    return word in ("1", "true", "yes", "on")
+
+
+def firmware(*, uefi: bool, secure: bool) -> str:
+    return "bios" if not uefi else "secure-boot" if secure else "uefi"
+
+
+def check_architecture(name: str) -> None:
+    if name not in ("", "x86_64", "i686"):
+        raise InputError(f"the VM is for {name} processors, and LUC OS runs x86 guests")
+
+
+def settings(lines: Iterable[str], form: re.Pattern[str], example: str) -> dict[str, str]:
+    """The key, in small letters, and the value of each line. The last group that matches is the value."""
+    found: dict[str, str] = {}
+    for index, line in enumerate(map(str.strip, lines), 1):
+        if not line or line.startswith("#"):
+            continue
+        if not (match := form.fullmatch(line)):
+            raise InputError(f"line {index} is not a setting such as {example}: {line[:60]!r}")
+        key, value = match[1].lower(), match[match.lastindex or 0].strip()
+        if found.setdefault(key, value).lower() != value.lower():
+            raise InputError(f"line {index} gives {match[1]} a second value", hint="remove one of the lines")
+    return found
+
+
+def in_order(names: Iterable[str]) -> list[str]:
+    """scsi2 comes before scsi10."""
+    return sorted(names, key=lambda name: re.sub(r"\d+", lambda digits: digits[0].zfill(4), name))

@@ -1,0 +1,118 @@
+"""The files of Proxmox VE in /etc/pve/qemu-server, and the output of `qm config`."""
+
+from __future__ import annotations
+
+import re
+
+from lucos.errors import InputError
+from lucos.images.machines.machine import (
+    Card,
+    Disk,
+    Machine,
+    check_architecture,
+    firmware,
+    in_order,
+    is_on,
+    number,
+    settings,
+)
+
+_LINE = re.compile(r"([A-Za-z][\w-]*)\s*:(.*)")
+_SECTION = re.compile(r"^[ \t]*\[(.+)\][ \t]*$", re.MULTILINE)
+_DRIVE = re.compile(r"(ide|scsi|virtio|sata)\d+")
+_BOOT_ORDER = ("ide", "scsi", "virtio", "sata")
+_MODEL = re.compile(r"virtio|e1000.*|i8255.*|ne2k_.*|pcnet|rtl8139|vmxnet3")
+_DEVICE = re.compile(
+    r"(hostpci|usb|audio|parallel|virtiofs|unused|ipconfig)\d+|serial[1-9]"
+    r"|args|hookscript|ivshmem|watchdog|vmstate|amd-sev|intel-tdx"
+)
+
+
+def read_proxmox(text: str) -> Machine:
+    present, *sections = _SECTION.split(text)
+    conf = settings(present.split("\n"), _LINE, "memory: 2048")
+    conf = {key: re.split(r"\s#", value)[0].strip("\"' \t") for key, value in conf.items()}
+    if "rootfs" in conf:
+        raise InputError("it describes a container, and LUC OS runs VMs")
+    check_architecture(conf.pop("arch", ""))
+    parts = {key: _options(value) for key, value in conf.items()}
+
+    def take(key: str, option: str = "", default: str = "") -> str:
+        """The main value of a setting, which may stand without its name."""
+        options = parts.get(key, {})
+        return options.pop(option, "") or options.pop("", "") or default
+
+    windows = take("ostype").lower().startswith("w")
+    cores = number(take("cores", default="1"), "cores") * number(take("sockets", default="1"), "sockets")
+    keys = is_on(parts.pop("efidisk0", {}).get("pre-enrolled-keys", ""), "pre-enrolled-keys")
+    if (bios := take("bios", default="seabios").lower()) not in ("seabios", "ovmf"):
+        raise InputError(f"bios must be seabios or ovmf, not {bios[:40]!r}")
+    model = take("cpu", "cputype")
+    machine = Machine(
+        name=take("name"),
+        cpu=number(take("vcpus", default="0"), "vcpus") or cores,
+        host_cpu=model.lower() in ("host", "max"),
+        memory_mib=number(take("memory", "current", "512"), "memory"),
+        firmware=firmware(uefi=bios == "ovmf", secure=keys),
+        chipset="q35" if "q35" in take("machine", "type").lower() else "pc",
+        tpm=bool(take("tpmstate0", "file")),
+        local_time=is_on(take("localtime", default=str(windows)), "localtime"),
+    )
+    if model and not machine.host_cpu:
+        machine.leave_out("CPU model", model)
+    scsi = "virtio-scsi" if take("scsihw").lower().startswith("virtio") else "scsi"
+    drives = [key for bus in _BOOT_ORDER for key in in_order(conf) if key.startswith(bus)]
+    for key in dict.fromkeys([*take("boot", "order").lower().split(";"), take("bootdisk").lower(), *drives]):
+        if key in conf and (drive := _DRIVE.fullmatch(key)):
+            volume = take(key, "file") or take(key, "volume", key)
+            _add_drive(machine, volume, scsi if drive[1] == "scsi" else drive[1], parts[key])
+    for key in in_order(conf):
+        if re.fullmatch(r"net\d+", key):
+            _add_card(machine, key, parts[key])
+        elif _DEVICE.fullmatch(key):
+            machine.leave_out(key, conf[key])
+            del parts[key]
+    for name in sections[::2]:
+        if not name.startswith("special:"):
+            machine.leave_out("pending changes" if name.upper() == "PENDING" else f"snapshot {name}")
+    for key, options in parts.items():
+        # Other values may be free text, such as a password.
+        named = _DRIVE.fullmatch(key) or re.fullmatch(r"net\d+|cpu|machine|tpmstate0", key)
+        machine.unused += [f"{key}.{option}" if named else key for option in options]
+    return machine
+
+
+def _options(value: str) -> dict[str, str]:
+    """Of `local:vm-1-disk-0,size=8G`. The part without a name has the key ""."""
+    pairs = (part.split("=", 1) if "=" in part else ("", part) for part in value.split(",") if part)
+    return {key.strip().lower(): text.strip() for key, text in pairs}
+
+
+def _add_drive(machine: Machine, volume: str, bus: str, options: dict[str, str]) -> None:
+    options.pop("size", "")
+    if options.pop("media", "").lower() == "cdrom" or volume.lower().endswith(".iso"):
+        machine.leave_out("cloud-init drive" if "cloudinit" in volume else "CD drive", volume)
+        return
+    storage, _, name = ("", "", volume) if volume.startswith("/") else volume.partition(":")
+    last = name.rpartition("/")[2]
+    # Where the installer of Proxmox VE puts its storages, and where it mounts others.
+    usual = {
+        "": name,
+        "local": f"/var/lib/vz/images/{name}",
+        "local-lvm": f"/dev/pve/{last}",
+        "local-zfs": f"/dev/zvol/rpool/data/{last}",
+    }.get(storage, f"/mnt/pve/{storage}/images/{name}")
+    copies = () if "." in last else (f"{last}.{ending}" for ending in ("raw", "img"))
+    format = options.pop("format", "" if last.endswith((".qcow2", ".vmdk")) else "raw")
+    machine.disks.append(Disk(volume, bus, format, paths=(usual, *copies)))
+
+
+def _add_card(machine: Machine, key: str, options: dict[str, str]) -> None:
+    model = next(filter(_MODEL.fullmatch, options), "") or options.pop("model", "") or options.pop("", "")
+    mac = options.pop(model, "") or options.pop("macaddr", "")
+    network = ".".join(filter(None, (options.pop("bridge", "nat"), options.pop("tag", ""))))
+    machine.cards.append(
+        Card(model.lower(), mac, network, not is_on(options.pop("link_down", ""), "link_down"))
+    )
+    if is_on(options.pop("firewall", ""), "firewall"):
+        machine.leave_out("firewall rules", key)

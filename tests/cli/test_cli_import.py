@@ -1,0 +1,151 @@
+"""`luc import`: what it reads, what it lists, and that a failure leaves nothing."""
+
+from __future__ import annotations
+
+import re
+import tomllib
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from support.foreign_vms import KINDS, MACS, foreign_vm
+
+Luc = Callable[..., Any]
+Described = Callable[..., Path]
+SYSTEM = b"system".ljust(2**21, b"\0")
+
+
+@pytest.fixture
+def described(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Described:
+    monkeypatch.chdir(tmp_path)
+
+    def write(kind: str, old: str = "", new: str = "") -> Path:
+        Path("system.raw").write_bytes(SYSTEM)
+        file = foreign_vm(kind, Path("old"), Path("system.raw"))
+        if old:
+            text, count = re.subn(old, lambda _: new, file.read_text("utf-8"))
+            assert count
+            file.write_text(text, "utf-8")
+        return file
+
+    return write
+
+
+def refusal(luc: Luc, *words: object) -> str:
+    ran = luc("import", *words)
+    assert (ran.code, ran.out) == (2, "")
+    assert not list(Path().glob("*.luc*"))
+    assert "no image" in luc("image", "ls").out
+    return str(ran.err)
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_a_vm_is_imported_whole(kind: str, luc: Luc, described: Described) -> None:
+    ran = luc("import", described(kind).parent, "--name", "web", "--lan", "back=office")
+    assert ran.code == 0, ran.err
+    text = Path("web.luc").read_text()
+    ve = tomllib.loads(text)
+    (vm,) = ve["vm"]
+    assert (vm["cpu"], vm["memory_mib"], vm["mac"]) == (2, 256, MACS[0])
+    assert vm["card"] == [{"mac": MACS[1], "lan": "office"}]
+    devices = ("virtio", "virtio") if kind in ("xml", "conf") else ("sata", "e1000e")
+    assert (vm["disk_bus"], vm["card_model"]) == devices
+    assert "left out: CD drive" in ran.out
+    assert re.search("left out: (sound|audio0)", ran.out)
+    assert "novelty" in text
+    for image, content in ((ve["ve"]["image"], SYSTEM), (ve["disk"][0]["image"], b"data")):
+        luc("image", "export", image, f"{image}.img")
+        assert Path(f"{image}.img").read_bytes().startswith(content)
+
+
+SECURE = {"firmware": "secure-boot"}
+BOX = "<Machine><Hardware><Firmware type='EFI'/><Network><Adapter enabled='true' MACAddress='080027000001'/>"
+
+
+@pytest.mark.parametrize(
+    ("kind", "old", "new", "fields"),
+    [
+        ("vmx", "novelty", 'firmware = "efi"\nuefi.secureBoot.enabled', SECURE),
+        ("vmx", "novelty", "vtpm.present", {"tpm": True}),
+        ("vmx", "debian12", "windows9", {"clock": "local"}),
+        ("vmx", "front", "a|0Acpu = 9|1B|22", {"cpu": 2}),
+        (
+            "conf",
+            "novelty: 1",
+            "bios: ovmf\nefidisk0: local:1,pre-enrolled-keys=1",
+            SECURE | {"machine": "q35"},
+        ),
+        ("conf", "novelty: 1", "bios: ovmf # new\ntpmstate0: local:2", {"firmware": "uefi", "tpm": True}),
+        ("conf", "boot: .*", "scsihw: virtio-scsi-single\nscsi0: a:b", {"disk_bus": "scsi"}),
+        ("conf", "memory: 256", "memory: current=300", {"memory_mib": 300}),
+        ("xml", "<os>", "<os firmware='efi'><nvram template='OVMF_VARS_4M.ms.fd'/>", SECURE),
+        ("xml", "<os>", "<os><loader secure='yes' type='pflash'/>", {"firmware": "uefi"}),
+        ("xml", "KiB'>262144", "GB'>1", {"memory_mib": 954}),
+        ("ovf", r"2\^20", "2^30", {"memory_mib": 262144}),
+        (
+            "ovf",
+            "novelty",
+            'firmware" v:value="efi"/><v:Config v:key="bootOptions.efiSecureBootEnabled',
+            SECURE,
+        ),
+        (
+            "ovf",
+            "(?=</VirtualSystem)",
+            f"{BOX}</Network></Hardware></Machine>",
+            {"firmware": "uefi", "mac": "08:00:27:00:00:01"},
+        ),
+    ],
+)
+def test_settings(
+    kind: str, old: str, new: str, fields: dict[str, object], luc: Luc, described: Described
+) -> None:
+    ve = tomllib.loads(luc("import", described(kind, old, new), "--dry-run").out)
+    assert set(ve) == {"ve", "vm", "network", "disk"}
+    assert {field: ve["vm"][0][field] for field in fields} == fields
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "windows-1252"])
+def test_a_folder_from_windows(encoding: str, luc: Luc, described: Described) -> None:
+    file = described("vmx", "system.vmdk", "D:\\VMs\\SYSTEM.vmdk")
+    file.write_text(file.read_text("utf-8").replace("UTF-8", "windows-1252"), encoding, newline="\r\n")
+    assert "imported web-cafe: 2 MiB" in luc("import", file).out
+
+
+@pytest.mark.parametrize(
+    ("kind", "old", "new", "said"),
+    [
+        ("vmx", "(?s).+", "Dear Anna", "not an OVA, OVF, .vmx"),
+        ("vmx", "data.vmdk", "gone.vmdk", "its disk gone.vmdk is missing"),
+        ("vmx", r"scsi0:.*", "", "no disk with data"),
+        ("vmx", '"2"', '"512"', "cannot run this VM: vm.cpu"),
+        ("vmx", '"256"', '"1,5"', "memsize must be a whole number"),
+        ("vmx", "novelty", "memsize", "line 30 gives memsize a second value"),
+        ("conf", "novelty", "rootfs", "a container"),
+        ("xml", "x86_64", "aarch64", "for aarch64 processors"),
+        ("xml", r"\.vmdk", ".iso", "no disk with data"),
+        ("xml", "vms/data", "other/system", "would both be old/system.vmdk"),
+        ("ovf", "(?=</Envelope)", "<VirtualSystem/>", "describes 2 VMs"),
+        ("ovf", 'o:id="f1"', "", "no file for its disk d1"),
+        ("ovf", "data.vmdk", "../system.raw", "outside the folder"),
+    ],
+)
+def test_refusals(kind: str, old: str, new: str, said: str, luc: Luc, described: Described) -> None:
+    assert said in refusal(luc, described(kind, old, new))
+
+
+def test_a_damaged_disk_leaves_nothing_and_can_be_replaced(luc: Luc, described: Described) -> None:
+    file = described("ovf")
+    Path("old/web.mf").write_text("SHA1(data.vmdk)= 00\n")
+    assert "differs from its SHA1 checksum" in refusal(luc, file)
+    Path("old/web.mf").unlink()
+    Path("old/data.vmdk").write_bytes(Path("old/data.vmdk").read_bytes()[:2048])
+    assert "truncated" in refusal(luc, file)
+    assert "luc image import" in refusal(luc, "system.raw")
+    assert "its cards are on: front, back" in refusal(luc, file, "--lan", "side=office")
+    assert "no disk other" in refusal(luc, file, "--disk", "other=data.raw")
+    assert luc("import", file, "--disk", "data.vmdk=data.raw").code == 0
+    assert "there is a file web.luc already" in luc("import", file).err
+    Path("web.luc").unlink()
+    assert "there is an image web already" in luc("import", file).err
