@@ -2,7 +2,7 @@
 SHELL := /bin/bash
 BIN := .venv/bin
 
-.PHONY: help setup image demo deb test fuzz test-servers campaign campaign-servers lint docs explore bench-placement bench-sim bench-images clean
+.PHONY: help setup image demo deb test fuzz test-guests test-servers campaign campaign-servers lint docs explore bench-placement bench-sim bench-images clean
 
 help:  ## this list
 	@sed -n 's/^\([a-z-]*\):.*## /  make \1\t/p' Makefile
@@ -26,6 +26,9 @@ fuzz: setup  ## random input for what reads other hosts' data and for the solver
 
 deb: setup  ## dist/luc_VERSION_amd64.deb, for servers with Debian 12 or 13
 	@scripts/build-deb.sh
+
+test-guests: setup  ## Debian by BIOS, UEFI and secure boot, with a TPM, and its installer (as root)
+	@$(BIN)/pytest -q tests/guests </dev/null
 
 test-servers: deb  ## the package on three stock Debian servers, as an administrator uses it (as root)
 	@$(BIN)/pytest -q tests/servers </dev/null

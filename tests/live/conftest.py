@@ -6,7 +6,6 @@ import os
 import time
 from collections.abc import Iterator
 from contextlib import closing
-from pathlib import Path
 
 import pytest
 from live_luc import LiveLuc, figure, figures
@@ -45,14 +44,6 @@ subnet6 = "fd01::/64"
 [constraints]
 plasma = "spread(a[1..2]); spread(b[1..2]);"
 """
-
-
-def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--cloud-image", action="store_true", help="build and boot a Debian with cloud-init too")
-
-
-def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    return True if "cloud_image" in collection_path.name and not config.getoption("--cloud-image") else None
 
 
 @pytest.fixture(scope="session")

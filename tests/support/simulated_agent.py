@@ -66,8 +66,9 @@ class SimulatedAgent:
     def present(self) -> list[str]:
         return self.luc.names
 
-    async def check_image(self, name: str) -> None:
+    async def check_image(self, name: str) -> dict[str, str]:
         if "@" in name:
             self.luc.fleet.checkpoints.check(name)
-        elif name != "mini":
+        elif name not in ("mini", "iso"):
             raise UnknownObject(f"there is no image {name}")
+        return {"cd": "yes"} if name == "iso" else {}

@@ -1,4 +1,4 @@
-"""What the local API can do with data disks."""
+"""What the local API can do with data disks and CDs."""
 
 from __future__ import annotations
 
@@ -8,10 +8,11 @@ from functools import partial
 from lucos.actors.ports import REGISTRY, RegistryGet, RegistryReply
 from lucos.agent import requests
 from lucos.agent.asking import Emit, explained
+from lucos.agent.media import check_cd
 from lucos.agent.operations import Operations
 from lucos.agent.protocol import DiskRow, Outcome
 from lucos.environments.diskclaims import DISKS, DiskRecord
-from lucos.environments.messages import ManageDisk
+from lucos.environments.messages import ChangeCd, ManageDisk
 from lucos.environments.survey import locations
 from lucos.errors import RegistryFailed
 from lucos.model import DataDisk
@@ -40,6 +41,11 @@ class DiskOperations(Operations):
             )
             for record in found
         ]
+
+    async def cdrom(self, request: requests.Cdrom, emit: Emit) -> Outcome:
+        await check_cd(self._agent, request.image)
+        question = partial(ChangeCd, vm=request.vm, image=request.image, drive=request.drive)
+        return (await self._managed(emit, question, 90.0, {request.vm}))[0]
 
     async def disk(self, request: requests.Disk, emit: Emit) -> Outcome:
         """Make a data disk, or do something else to one."""

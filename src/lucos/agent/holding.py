@@ -31,7 +31,7 @@ def images_to_hold(ves: Iterable[VirtualEnvironment], found: Sequence[VeCheckpoi
         last = checkpoints.last_with_each(own, ve)
         for vm in ve.vms:
             images[last[vm.id].disks[vm.id] if vm.id in last else vm.image] = None
-    return list(images)
+    return [image for image in images if image]
 
 
 async def keep_holding(runtime: RealRuntime, disks: DiskService, present: Callable[[], list[str]]) -> None:

@@ -19,6 +19,7 @@ from lucos.agent.asking import SURVEY_TIMEOUT_S, Emit, explained, glance_at, sur
 from lucos.agent.description import AGENT, Describe, Description
 from lucos.agent.executing import run_in_guests
 from lucos.agent.history import tell_events
+from lucos.agent.media import check_images
 from lucos.agent.moving import MIGRATION_S, tell_progress
 from lucos.agent.protocol import DrainReport, Finding, GuestRan, Info, NodeRow, Outcome, VeRow, VmRow
 from lucos.agent.queueing import vjobs_of
@@ -203,9 +204,8 @@ class Operations:
 
     async def _check(self, ve: VirtualEnvironment | None) -> None:
         """Raise when an image of the VE is not there, or its name a vjob's."""
-        for image in dict.fromkeys(vm.image for vm in ve.vms) if ve else ():
-            await self._agent.check_image(image)
         if ve:
+            await check_images(self._agent, ve.vms)
             await self._check_name(ve.name)
 
     async def _check_name(self, ve: str) -> None:

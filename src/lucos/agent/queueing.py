@@ -11,6 +11,7 @@ import msgspec
 from lucos.actors import Message
 from lucos.agent import requests
 from lucos.agent.asking import explained, survey_of
+from lucos.agent.media import check_images
 from lucos.environments.survey import check_placeable, find_ve, unknown
 from lucos.errors import AlreadyExists, Refused
 from lucos.model import VirtualEnvironment, VjobRow
@@ -60,8 +61,7 @@ class QueueOperations:
                 raise AlreadyExists(f"a VE called {vjob.name} exists already", hint=hint)
             rules = dict.fromkeys(rule for vm in vjob.vms for rule in vm.constraints)
             check_placeable(survey, VirtualEnvironment(vjob.name, vjob.vms, tuple(rules)))
-            for image in dict.fromkeys(vm.image for vm in vjob.vms):
-                await self._agent.check_image(image)
+            await check_images(self._agent, vjob.vms)
             if never_fits(vjob, nodes):
                 memory_mib = sum(vm.memory_mib for vm in vjob.vms)
                 raise Refused(

@@ -5,7 +5,7 @@ Its fields are the arguments. Most operations also send events while they work.
 
 from __future__ import annotations
 
-from typing import Any, Generic, TypeVar, get_args
+from typing import Annotated, Any, Generic, TypeVar, get_args
 
 import msgspec
 
@@ -25,6 +25,7 @@ from lucos.errors import InputError
 from lucos.model import Plan as PlanToApply
 from lucos.model import VirtualEnvironment, Vjob, VjobRow
 from lucos.model.datadisk import DiskName
+from lucos.model.hardware import CD_DRIVES
 from lucos.model.network import TcpPort
 
 R = TypeVar("R", covariant=True)
@@ -76,6 +77,14 @@ class Info(Request[protocol.Info], frozen=True):
     """`name`: a VM, VE, vjob or host. `@h1` is always a host."""
 
     name: str
+
+
+class Cdrom(Request[Outcome], frozen=True):
+    """Put an `image` into a CD drive of a VM; "" empties the drive."""
+
+    vm: str
+    image: str = ""
+    drive: Annotated[int, msgspec.Meta(ge=1, le=CD_DRIVES)] = 1
 
 
 class Disks(Request[list[DiskRow]], frozen=True):

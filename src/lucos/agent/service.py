@@ -296,9 +296,9 @@ class Agent:
         """Names of the members that are alive or only suspect, this node included."""
         return sorted({self.node, *(m.node for m in self.members() if m.present)})
 
-    async def check_image(self, name: str) -> None:
-        """Raise `UnknownObject` naming the images there are, unless `name` is one."""
-        await asyncio.to_thread(self.hypervisor.disks.describe, name)
+    async def check_image(self, name: str) -> dict[str, str]:
+        """The image's `about`. Raises `UnknownObject` naming the images there are."""
+        return await asyncio.to_thread(self.hypervisor.disks.describe, name)
 
     # --- wiring -----------------------------------------------------------------------------------------
 

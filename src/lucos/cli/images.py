@@ -68,7 +68,17 @@ def _notes(row: dict[str, Any]) -> list[str]:
     about = row["about"]
     needs = "memory_min_mib" in about and f"needs {about['memory_min_mib']} MiB of memory"
     kept = {"vm": "disk of a VM", "memory": "memory of a VM"}.get(about.get("of", ""), "")
-    return [note for note in (row["serving"] and "served", kept, needs, *tags) if note]
+    return [note for note in (row["serving"] and "served", kept, *_boots(about), needs, *tags) if note]
+
+
+def _boots(about: dict[str, str]) -> list[str]:
+    """What the import found, unless that is an ordinary disk for a BIOS."""
+    marks = {
+        "CD": "cd" in about,
+        "UEFI": about.get("firmware", "bios") != "bios",
+        "Windows": "clock" in about,
+    }
+    return [mark for mark, found in marks.items() if found]
 
 
 @image.command(epilog=examples("luc image build mini"))
@@ -98,7 +108,7 @@ def import_(
     file: Annotated[
         str,
         typer.Argument(
-            help="A raw, qcow2, vmdk, vdi, vhdx, VHD or OVA file, packed or not; its address; or a device."
+            help="A raw, qcow2, vmdk, vdi, vhdx, VHD, OVA or ISO file, packed or not; its URL; or a device."
         ),
     ],
     name: Annotated[str, typer.Option(help="The image's name. Default: the file's name.")] = "",
@@ -142,7 +152,8 @@ def import_(
         added = images.add(name, disks, codec=codec, note=note, progress=progress)
         for found in added:
             disk = images.open(found.name)
-            print(f"imported {found.name}: {size(disk.size_bytes)}, of it {size(_data_bytes(disk))} data")
+            sizes = f"{size(disk.size_bytes)}, of it {size(_data_bytes(disk))} data"
+            print(f"imported {found.name}: {sizes}", *_boots(found.about), sep=", ")
 
 
 def _name_of(file: Path) -> str:

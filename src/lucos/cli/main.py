@@ -44,6 +44,7 @@ _MODULES: dict[str, tuple[str, ...]] = {
     "view": ("ps", "top", "info", "events"),
     "nodes": ("node", "ve"),
     "datadisks": ("disk",),
+    "cdroms": ("cdrom",),
     "queue": ("queue",),
     "host": ("init", "join", "invite", "leave", "agent"),
     "doctor": ("doctor",),

@@ -70,7 +70,10 @@ def _info_lines(found: Info) -> list[str]:
     if isinstance(row, VmRow):
         pairs["trouble"] = row.trouble
     if found.spec:
+        chosen = found.spec.hardware.chosen().items()
+        pairs |= {key.replace("_", " "): "2.0" if value is True else value or "" for key, value in chosen}
         pairs |= {"cpu model": found.spec.cpu_model, "machine": found.spec.machine}
+        pairs |= {f"cd drive {drive}": cd or "empty" for drive, cd in enumerate(found.spec.cdroms, 1)}
         if link := found.spec.interface:
             pairs |= {"address": ", ".join(link.addresses), "mac address": link.card_mac}
         if found.spec.disk_gib:

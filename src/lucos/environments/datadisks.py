@@ -63,20 +63,20 @@ async def _attach(luc: Luc, request: ManageDisk, record: DiskRecord) -> Outcome:
     name = record.disk.name
     vm = resolve_vm(await luc.survey(request.vm.partition(".")[0]), request.vm)
     async with luc.turn(vm.partition(".")[0]):
-        survey, ve, spec = await _look(luc, vm)
+        survey, ve, spec = await look_up(luc, vm)
         if spec.adopted:
             raise Refused(f"{vm} was adopted from libvirt, which looks after its disks")
         if len(spec.disks) == DISKS_MAX:
             raise Refused(f"{vm} has {DISKS_MAX} data disks, and that is the most")
         disk = await claim_one(luc, record.disk, vm)
         disks = (*(each for each in spec.disks if each.name != name), disk)
-        await _write(luc, ve, vm, disks)
+        await record_change(luc, ve, vm, disks=disks)
         if request.from_store:
             disks = (*disks[:-1], msgspec.structs.replace(disk, life=LAST))
         node, answer = await _tell(luc, survey, ve, spec, disks)
         if answer and not answer.ok:
             if answer.kind not in UNSURE:
-                await _write(luc, ve, vm, spec.disks)
+                await record_change(luc, ve, vm, disks=spec.disks)
                 await let_go(luc, ve.name, ve.vms)
             raise from_wire(answer.kind, f"{vm} did not get the disk {name}: {answer.error}")
     luc.world.emit("vm.disk", vm, f"has the disk {name}")
@@ -96,7 +96,7 @@ async def _detach(luc: Luc, request: ManageDisk, record: DiskRecord) -> Outcome:
             node, answer = await _tell(luc, survey, ve, spec, disks)
             if answer and not answer.ok:
                 raise from_wire(answer.kind, f"{vm} still has the disk {name}: {answer.error}")
-            await _write(luc, ve, vm, disks)
+            await record_change(luc, ve, vm, disks=disks)
             spec = msgspec.structs.replace(spec, disks=disks)
         others = (each for each in (ve.vms if ve else ()) if each.id != vm)
         await let_go(luc, vm.partition(".")[0], (*others, *([spec] if spec else [])))
@@ -115,9 +115,9 @@ async def _resize(luc: Luc, request: ManageDisk, record: DiskRecord) -> Outcome:
     if not vm:
         return Outcome(name, True, note="it grows when a VM gets it")
     async with luc.turn(vm.partition(".")[0]):
-        survey, ve, spec = await _look(luc, vm)
+        survey, ve, spec = await look_up(luc, vm)
         disks = tuple(_sized(disk, size_gib) if disk.name == name else disk for disk in spec.disks)
-        await _write(luc, ve, vm, disks)
+        await record_change(luc, ve, vm, disks=disks)
         node, answer = await _tell(luc, survey, ve, spec, disks)
         if answer and not answer.ok:
             raise from_wire(answer.kind, f"the disk {name} has not grown yet: {answer.error}")
@@ -144,21 +144,21 @@ async def _snapshot(luc: Luc, request: ManageDisk, record: DiskRecord) -> Outcom
     return Outcome(disk.name, True, node=node, image=f"{disk.name}@{version}")
 
 
-async def _look(luc: Luc, vm: str) -> tuple[Surveyed, VirtualEnvironment, VmSpec]:
+async def look_up(luc: Luc, vm: str) -> tuple[Surveyed, VirtualEnvironment, VmSpec]:
     name = vm.partition(".")[0]
     survey = await luc.survey(name)
     ve = find_ve(survey, name)
     spec = next((each for each in ve.vms if each.id == vm), None) if ve else None
     if ve is None or spec is None:
-        raise Refused(f"{vm} belongs to no VE on record", hint="VMs of jobs have no data disks")
+        raise Refused(f"{vm} belongs to no VE on record", hint="disks and CDs of jobs do not change")
     return survey, ve, spec
 
 
-async def _write(luc: Luc, ve: VirtualEnvironment, vm: str, disks: tuple[DataDisk, ...]) -> None:
-    """Put on record with which disks the VM starts."""
+async def record_change(luc: Luc, ve: VirtualEnvironment, vm: str, **fields: object) -> None:
+    """Put on record with which disks or CDs the VM starts."""
 
     def changed(record: VirtualEnvironment) -> VirtualEnvironment:
-        vms = (msgspec.structs.replace(each, disks=disks) if each.id == vm else each for each in record.vms)
+        vms = (msgspec.structs.replace(each, **fields) if each.id == vm else each for each in record.vms)
         return msgspec.structs.replace(record, vms=tuple(vms))
 
     await amend(luc.calls, ve.name, changed, f"{vm}: ")

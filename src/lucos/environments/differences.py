@@ -129,7 +129,8 @@ def check_disks(known: VirtualEnvironment, ve: VirtualEnvironment, running: Cont
             continue
         if wanted[vm.id].image not in (vm.image, vm.id):
             raise Refused(
-                f"{vm.id} has a disk, which began with {vm.image}; the file says {wanted[vm.id].image}",
+                f"{vm.id} has a disk, which began with {vm.image or 'no image'}; "
+                f"the file says {wanted[vm.id].image or 'no image'}",
                 hint=f"luc rm {vm.id} deletes it, and luc apply then begins with the other image",
             )
 
@@ -156,7 +157,9 @@ def _settings(
             if getattr(was, field) == getattr(now, field):
                 continue
             if when in (Changes.LIVE, Changes.GROWS):
-                changed.append(f"{field} of {vm}: {getattr(was, field)} -> {getattr(now, field)}")
+                changed.append(
+                    f"{field} of {vm}: {_said(getattr(was, field))} -> {_said(getattr(now, field))}"
+                )
             elif when is Changes.FIRST_START:
                 changed.append(f"{field} of {vm}: it reads that only when it first starts")
         changed += _data_disks(was, now)
@@ -173,6 +176,8 @@ def _data_disks(was: VmSpec, now: VmSpec) -> list[str]:
 
 def _said(value: object) -> str:
     """As a VE file has it."""
+    if isinstance(value, tuple):
+        return msgspec.json.encode(value).decode()
     if isinstance(value, bool):
         return str(value).lower()
     return f"{value:g}" if isinstance(value, float) else str(value)

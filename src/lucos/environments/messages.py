@@ -130,6 +130,15 @@ class WakeVms(Message, frozen=True):
     vms: tuple[str, ...]
 
 
+class ChangeCd(Message, frozen=True):
+    """Put an `image` into CD drive 1 or 2 of a VM, "" for none; answered by `Managed`."""
+
+    call_id: int
+    vm: str
+    image: str
+    drive: int
+
+
 class ManageDisk(Message, frozen=True):
     """create, attach, detach, resize, snapshot, revert or rm a data disk; answered by `Managed`.
 

@@ -14,6 +14,7 @@ import msgspec
 
 from lucos.actors import Actor, Message, World, perform
 from lucos.environments.adopting import adopt, release
+from lucos.environments.cdroms import change_cd
 from lucos.environments.changes import apply, plan
 from lucos.environments.checkpointing import make_checkpoint, remove_checkpoint
 from lucos.environments.datadisks import manage_disk
@@ -23,6 +24,7 @@ from lucos.environments.managing import manage, move
 from lucos.environments.messages import (
     AdoptVm,
     ApplyVe,
+    ChangeCd,
     CheckpointVe,
     Evacuate,
     Managed,
@@ -53,6 +55,7 @@ Conversation = Callable[[Luc, Any], Coroutine[Any, Any, Any]]
 _CONVERSATIONS: dict[type[Message], Conversation] = {
     AdoptVm: adopt,
     ApplyVe: apply,
+    ChangeCd: change_cd,
     CheckpointVe: make_checkpoint,
     Evacuate: evacuate,
     ManageDisk: manage_disk,

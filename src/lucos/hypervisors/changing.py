@@ -19,7 +19,14 @@ from lucos.hypervisors.checkpoints import Checkpoints
 from lucos.hypervisors.commands import run_command
 from lucos.hypervisors.connection import libvirt
 from lucos.hypervisors.disks import Disks
-from lucos.hypervisors.domain_xml import FIRST_DISK, data_devices, data_disk_xml, device_of, free_device
+from lucos.hypervisors.domain_xml import (
+    FIRST_DISK,
+    cdrom_xml,
+    data_devices,
+    data_disk_xml,
+    device_of,
+    free_device,
+)
 from lucos.hypervisors.domains import Domains
 from lucos.hypervisors.migration import Call
 from lucos.model import DataDisk, VmSpec
@@ -68,6 +75,14 @@ class Changing:
         known = await self._call(vm, lambda d: d.spec_of(vm))
         if request.only:
             spec = msgspec.structs.replace(known, **{field: getattr(spec, field) for field in request.only})
+        if known.hardware.disk_bus == "sata" and {d.name for d in spec.disks} != {
+            d.name for d in known.disks
+        }:
+            raise Refused(
+                f"{vm} has SATA disks, which cannot come or go while it runs", hint=f"luc stop {vm}"
+            )
+        if spec.cdroms != known.cdroms:
+            known = await self._call(vm, partial(self._change_cds, spec))
         if not known.adopted and (spec.cpu > known.cpu or spec.memory_mib > known.memory_mib):
             await self._check_runs(vm, "a VM grows")
             known = await self._call(vm, partial(_enlarge, spec))
@@ -100,7 +115,7 @@ class Changing:
                 device = device_of((await self._devices(vm))[name])
                 await self._grow(vm, disks[name].life, device, data.size_gib)
                 disks[name] = msgspec.structs.replace(disks[name], size_gib=data.size_gib)
-        spec = msgspec.structs.replace(spec, disks=tuple(disks.values()))
+        spec = msgspec.structs.replace(spec, disks=tuple(disks.values()), cdroms=known.cdroms)
         if (spec.limits, spec.disks) != (known.limits, known.disks):
             await self._call(vm, lambda d: sizing.limit(d.find(vm), known.limits, spec.limits))
         await self._call(vm, lambda d: d.set_spec(vm, spec))
@@ -115,6 +130,18 @@ class Changing:
             domains.set_spec(vm, msgspec.structs.replace(domains.spec_of(vm), workload=request.workload))
 
         await self._call(vm, remember)
+
+    def _change_cds(self, wanted: VmSpec, domains: Domains) -> VmSpec:
+        """A drive that the description lacks is emptied. Returns the VM as it is then."""
+        vm, cds = wanted.id, [*domains.spec_of(wanted.id).cdroms]
+        flags = libvirt().VIR_DOMAIN_AFFECT_LIVE | libvirt().VIR_DOMAIN_DEVICE_MODIFY_FORCE
+        for drive, image in enumerate(wanted.cdroms[: len(cds)] or [""] * len(cds)):
+            if (cd := self._disks.cd(image)) != cds[drive]:
+                domain = domains.running(vm, "CDs change while a VM runs or is stopped")
+                domain.updateDeviceFlags(cdrom_xml(drive, cd, self._socket), flags)
+                cds[drive] = cd
+                domains.set_spec(vm, msgspec.structs.replace(domains.spec_of(vm), cdroms=tuple(cds)))
+        return domains.spec_of(vm)
 
     async def _check_runs(self, vm: str, what: str) -> None:
         await self._call(vm, lambda d: d.running(vm, f"{what} while it runs, or when it starts"))
@@ -138,7 +165,8 @@ class Changing:
         here = await self._call(vm, lambda _: self._disks.plug(disk, durability))
 
         def attach(domains: Domains) -> None:
-            xml = data_disk_xml(here, free_device(domains.xml(vm)), self._socket)
+            bus = domains.spec_of(vm).hardware.disk_bus
+            xml = data_disk_xml(here, free_device(domains.xml(vm)), self._socket, bus)
             domains.find(vm).attachDeviceFlags(xml, libvirt().VIR_DOMAIN_AFFECT_LIVE)
 
         try:

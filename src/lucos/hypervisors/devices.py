@@ -3,16 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from pathlib import Path
 
+from lucos.images.serving.nvram import places
+from lucos.images.uefi import FIRMWARE_FILES
 from lucos.model import Hardware
 
-OVMF = Path("/usr/share/OVMF")
-# Code and initial variables. They are named here because a VM's variables must fit the code on every host.
-FIRMWARE_FILES = {
-    "uefi": (OVMF / "OVMF_CODE_4M.fd", OVMF / "OVMF_VARS_4M.fd"),
-    "secure-boot": (OVMF / "OVMF_CODE_4M.secboot.fd", OVMF / "OVMF_VARS_4M.ms.fd"),
-}
 # q35 needs a port for each device: five that any VM may have, and four for disks that come while it runs.
 _PORTS = 5 + 4
 
@@ -29,7 +24,7 @@ def loader_xml(hardware: Hardware, uuid: str) -> str:
         return ""
     code, template = FIRMWARE_FILES[hardware.firmware]
     secure = "yes" if hardware.firmware == "secure-boot" else "no"
-    variables = f"/var/lib/libvirt/qemu/nvram/{uuid}.{hardware.firmware}"
+    variables = places(uuid)[hardware.firmware]
     return (
         f"<loader readonly='yes' secure='{secure}' type='pflash'>{code}</loader>"
         f"<nvram template='{template}'>{variables}</nvram>"

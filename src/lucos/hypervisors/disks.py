@@ -89,10 +89,13 @@ class Disks:
     ) -> tuple[dict[str, str], VmSpec]:
         """As `attach`, for a VM that boots from `image` as `ports.Perform` has it, with its data disks.
 
-        The VM is returned as it is with those.
+        The VM is returned as it is with those, with the versions of its CDs, and with its hardware settled.
         """
         own = {LEFT: "left", LAST: "last"}.get(image, "")
         image = spec.image if own else image or spec.image
+        if empty := not image:
+            image = self._ask("empty_disk", str, cd=next(iter(spec.cdroms), ""))
+        cdroms, attached = tuple(map(self.cd, spec.cdroms)), ""
         size = {"size_bytes": spec.disk_gib << 30} if spec.disk_gib else {}
         data: list[DataDisk] = []
         try:
@@ -100,10 +103,24 @@ class Disks:
             about = self.attach(
                 disk, image, spec.id, seed, spec.durability, again=own, fresh=spec.fresh, **size
             )
+            attached, hardware = disk, spec.hardware.settled(about)
+            if empty and not spec.fresh:  # its own image keeps the hardware when the CD is gone
+                self.prepare(disk, spec.id, image)
+            if hardware.has_nvram:
+                whence = {"image": image, "own": own and spec.id}
+                self._ask("restore_nvram", object, disk=disk, firmware=hardware.firmware, **whence)
         except BaseException:
-            self.follow("", "stopped", msgspec.structs.replace(spec, disks=tuple(data)))
+            self.follow(attached, "stopped", msgspec.structs.replace(spec, disks=tuple(data)))
             raise
-        return about, msgspec.structs.replace(spec, disks=tuple(data))
+        return about, msgspec.structs.replace(spec, disks=tuple(data), hardware=hardware, cdroms=cdroms)
+
+    def cd(self, image: str) -> str:
+        """`NAME@NUMBER` of a CD; "" for none, or for one that was removed."""
+        return image and self._ask("cd", str, image=image)
+
+    def save_nvram(self, disk: str, spec: VmSpec) -> None:
+        """Copy a VM's UEFI variables and TPM to the store if they have changed."""
+        self._ask("save_nvram", object, disk=disk, vm=spec.id, origin=spec.image)
 
     def plug(self, disk: DataDisk, durability: str = "") -> DataDisk:
         """Serve a data disk as it was let go, or as the store has it if its `life` is `LAST`."""

@@ -22,6 +22,7 @@ from lucos.hypervisors.sizing import sized
 from lucos.hypervisors.taps import lan_bridge, lan_tap, ve_tap
 from lucos.images.serving.seeds import SEED
 from lucos.model import HOST_CPU, CloudInit, DataDisk, VmSpec, from_json, to_json
+from lucos.model.hardware import CD_EXPORT
 from lucos.model.names import NAME_MAX, host_name
 
 METADATA_URI = "urn:lucos:vm:1"
@@ -79,6 +80,11 @@ _DISK = """\
       <target dev='{device}' bus='{bus}'/>{more}
     </disk>
 """
+_CDROM = """\
+    <disk type='{kind}' device='cdrom'>
+      <driver name='qemu' type='raw'/>{source}<target dev='{device}' bus='sata'/><readonly/>{boot}
+    </disk>
+"""
 # Without its boot ROM, which would cost every boot a while.
 _INTERFACE = """\
     <interface type='bridge'>
@@ -97,12 +103,14 @@ def domain_xml(spec: VmSpec, uuid: str, accel: str, console_log: Path, disks_soc
     """The domain that boots `spec` from the disk called `uuid`, as itself; `accel` is kvm or tcg."""
     tcg, hardware = accel != "kvm", spec.hardware.settled()
     disks = [_disk_xml(uuid, FIRST_DISK, hardware.disk_bus, disks_socket, "<boot order='1'/>")]
-    spec = msgspec.structs.replace(spec, leases=())  # it asks again
+    machine = machine_type(hardware, spec.machine)
+    spec = msgspec.structs.replace(spec, machine=spec.machine and machine, leases=())  # it asks DHCP again
     if spec.cloud_init:
         # SATA has no read-only disks.
         disks.append(_disk_xml(f"{uuid}{SEED}", "vdb", "virtio", disks_socket, "<readonly/>"))
     for data, device in zip(spec.disks, _FURTHER, strict=False):
         disks.append(data_disk_xml(data, device, disks_socket, hardware.disk_bus))
+    cds = [cdrom_xml(drive, image, disks_socket) for drive, image in enumerate(spec.cdroms)]
     cards = list(_interfaces(spec))
     features = f"<tcg><tb-cache unit='MiB'>{_TB_CACHE_MIB}</tb-cache></tcg>" if tcg else ""
     features += "<smm state='on'/>" if hardware.firmware == "secure-boot" else ""
@@ -113,13 +121,13 @@ def domain_xml(spec: VmSpec, uuid: str, accel: str, console_log: Path, disks_soc
         metadata=metadata_xml(spec).replace("<vm>", f"<vm xmlns='{METADATA_URI}'>"),
         memory_mib=spec.memory_mib,
         cpu=spec.cpu,
-        machine=escape(machine_type(hardware, spec.machine), {"'": ""}),
+        machine=escape(machine, {"'": ""}),
         loader=loader_xml(hardware, uuid),
         clock="localtime" if hardware.clock == "local" else "utc",
         controllers="".join(controllers_xml(hardware, len(disks) + len(cards))),
         cpu_model=_cpu_xml(spec.cpu_model),
         words=escape(" ".join(_words(spec))),
-        disks="".join(disks),
+        disks="".join(disks + cds),
         features=features,
         console_log=quoteattr(str(console_log)),
         port=GUEST_PORT,
@@ -132,6 +140,16 @@ def domain_xml(spec: VmSpec, uuid: str, accel: str, console_log: Path, disks_soc
 def data_disk_xml(disk: DataDisk, device: str, disks_socket: Path, bus: str | None = None) -> str:
     """Guests find it by its name: /dev/disk/by-id/virtio-NAME."""
     return _disk_xml(disk.life, device, bus, disks_socket, f"<serial>{escape(disk.name)}</serial>")
+
+
+def cdrom_xml(drive: int, image: str, disks_socket: Path) -> str:
+    """Drive 0 or 1. The firmware boots from the first when the disk has no system."""
+    return _CDROM.format(
+        kind="network" if image else "file",
+        source=_source_xml(CD_EXPORT + image, disks_socket) if image else "",
+        device=("sde", "sdf")[drive],
+        boot="" if drive else "<boot order='2'/>",
+    )
 
 
 def _disk_xml(export: str, device: str, bus: str | None, socket: Path, more: str) -> str:

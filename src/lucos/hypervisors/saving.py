@@ -1,4 +1,7 @@
-"""The store gets the disks of VMs every so often, if they are to lose no more than that with their host."""
+"""The store gets the disks of VMs every so often, if they are to lose no more than that with their host.
+
+It always gets UEFI variables and TPMs: they are small, and an encrypted disk is lost without them.
+"""
 
 from __future__ import annotations
 
@@ -9,6 +12,7 @@ from contextlib import suppress
 
 from lucos.errors import LucError, UnknownObject
 from lucos.hypervisors.disks import Disks, lasting, names_of
+from lucos.hypervisors.domains import Domains
 from lucos.hypervisors.migration import Call
 from lucos.model import VmSpec
 from lucos.model.durability import REPLICATED, every_s
@@ -25,14 +29,14 @@ class Savings:
         self._disks = disks
         self._threads = ThreadPoolExecutor(_AT_ONCE, "saving")
         self._due_s: dict[str, float] = {}
-        self._task: asyncio.Task[None] | None = None
+        self._tasks: list[asyncio.Task[None]] = []
 
     def start(self) -> None:
-        self._task = asyncio.get_running_loop().create_task(self._run())
+        self._tasks = [asyncio.create_task(self._run()), asyncio.create_task(self._save_nvram())]
 
     def close(self) -> None:
-        if self._task:
-            self._task.cancel()
+        for task in self._tasks:
+            task.cancel()
         self._threads.shutdown(wait=False, cancel_futures=True)
 
     async def unsaved(self, vm: str, data: str = "") -> tuple[int, float, str]:
@@ -56,6 +60,20 @@ class Savings:
                 # When one that has just come was saved last is not known here.
                 self._due_s = {uuid: self._due_s.get(uuid, 0.0) for uuid in wanted}
                 await asyncio.gather(*(self._save(uuid, spec) for uuid, spec in wanted.items()))
+
+    async def _save_nvram(self) -> None:
+        """Apart from the disks, which may take long."""
+
+        def save(domains: Domains) -> None:
+            for uuid, spec in domains.machines(asleep=False):
+                if spec.hardware.has_nvram and not spec.fresh:
+                    with suppress(LucError):  # it is moving, or the store is away: the next round tries again
+                        self._disks.save_nvram(uuid, spec)
+
+        while True:
+            await asyncio.sleep(LOOK_S)
+            with suppress(LucError):
+                await self._call("saving", save)
 
     async def _save(self, uuid: str, spec: VmSpec) -> None:
         loop = asyncio.get_running_loop()

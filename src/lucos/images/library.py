@@ -21,6 +21,7 @@ from lucos.errors import AlreadyExists, OperationFailed, Refused, UnknownObject,
 from lucos.images.blobs import CHUNK_BYTES, Blobs, Snapshot, Version
 from lucos.images.blobs.catalogue import Catalogue, Named, Reference
 from lucos.images.blobs.collect import Collected, collect
+from lucos.images.booting import CD, examine
 from lucos.images.formats.importing import DiskFile
 from lucos.images.formats.qemu import Progress
 from lucos.images.mirrors import Mirror
@@ -99,7 +100,7 @@ class Library:
             ]
             try:
                 for each, blob in zip(names, blobs, strict=True):
-                    added.append(self.catalogue.add(each, blob))
+                    added.append(self.catalogue.add(each, blob, about=examine(self.blobs.open(blob))))
             except BaseException:
                 for image in added:
                     self.catalogue.remove(image.name)
@@ -140,12 +141,14 @@ class Library:
         with self.blobs.keeping():
             chunks = disk.chunks(CHUNK_BYTES, progress)
             blob = self.blobs.create(disk.size_bytes, codec=codec, chunks=chunks, note=note)
-            version = self.blobs.latest(blob)
+            version, found = self.blobs.latest(blob), examine(self.blobs.open(blob))
             try:
                 named = self.catalogue.get(name)
             except UnknownObject:
-                self.catalogue.add(name, blob, about=about)
+                self.catalogue.add(name, blob, about=found | about)
                 return version
+            if (was := _kind(named.about)) and (now := _kind(found)) and was != now:
+                raise Refused(f"{name} is {was}, and this is {now}", hint="import it under another --name")
             return self.blobs.succeed(named.blob, version, note)
 
     def _check_no_vm_has(self, name: str) -> None:
@@ -295,6 +298,13 @@ class Library:
 
     def _disks(self) -> list[str]:
         return [path.parent.name for path in self._disks_dir.glob(f"*/{MIRROR_STATE}")]
+
+
+def _kind(about: dict[str, str]) -> str:
+    """What all versions of an image have in common, if it is known."""
+    if CD in about:
+        return "a CD"
+    return f"a disk for {about['firmware']}" if "firmware" in about else ""
 
 
 def _disk_name(found: Reference, *, fixed: bool) -> str:

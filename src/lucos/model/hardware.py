@@ -15,6 +15,8 @@ DiskBus = Literal["virtio", "scsi", "sata"]
 CardModel = Literal["virtio", "e1000e"]
 Clock = Literal["utc", "local"]
 CD_DRIVES = 2
+CD_EXPORT = "cd:"
+"""With the image after it, the name by which QEMU asks the disk service for a CD."""
 
 
 @ready
@@ -27,6 +29,11 @@ class Hardware(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
     disk_bus: DiskBus | None = None
     card_model: CardModel | None = None
     clock: Clock | None = None
+
+    @property
+    def has_nvram(self) -> bool:
+        """Whether it stores something beside its disks: UEFI variables, or a TPM."""
+        return bool(self.tpm) or self.firmware not in (None, "bios")
 
     def chosen(self) -> dict[str, str | bool]:
         """The fields that have a value."""

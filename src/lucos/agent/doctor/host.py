@@ -69,6 +69,7 @@ def _machine_checks(hypervisor: HypervisorConfig, state_dir: str) -> dict[str, C
         "root": machine.check_root,
         "libvirt": partial(software.check_libvirt, hypervisor.uri),
         "qemu": software.check_qemu,
+        "firmware": software.check_firmware,
         "kvm": partial(software.check_kvm, hypervisor.accel, Path(state_dir)),
         "memory": machine.check_memory,
         "disk": partial(machine.check_disk, Path(state_dir)),

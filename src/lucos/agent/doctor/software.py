@@ -6,6 +6,7 @@ import asyncio
 import os
 import platform
 import re
+import shutil
 import subprocess
 from pathlib import Path
 
@@ -14,6 +15,7 @@ from lucos.agent.protocol import Finding
 from lucos.hypervisors.accel import KVM_DEVICE, QEMU, Verdict, decide
 from lucos.hypervisors.connection import LIBVIRT_MIN, dotted, libvirt
 from lucos.images.serving.access import QemuUser, known_user
+from lucos.images.uefi import FIRMWARE_FILES
 
 # Earlier ones corrupt the memory of guests that write while they migrate.
 QEMU_MIN = 8
@@ -48,6 +50,15 @@ def check_qemu() -> list[Finding]:
     sources = [*Path("/etc/apt").glob("sources.list"), *Path("/etc/apt/sources.list.d").glob("*")]
     text = "\n".join(source.read_text(errors="replace") for source in sources)
     return judge_qemu(said, platform.freedesktop_os_release().get("VERSION_CODENAME", ""), text)
+
+
+def check_firmware() -> list[Finding]:
+    absent = [str(file) for files in FIRMWARE_FILES.values() for file in files if not file.exists()]
+    absent += [program for program in ("swtpm", "swtpm_setup") if not shutil.which(program)]
+    if absent:
+        text = f"VMs with UEFI or a TPM need {absent[0]}, which is absent"
+        return [warning(text, "apt install ovmf swtpm swtpm-tools")]
+    return [ok("UEFI, secure boot and TPM")]
 
 
 def judge_qemu(said: str, codename: str, sources: str) -> list[Finding]:

@@ -129,7 +129,7 @@ class _Collection:
         """Put out of the way what is not referred to."""
         reach, versions = self._reach, self._blobs.versions
         records = []
-        for prefix in ("blobs/", "tags/"):
+        for prefix in ("blobs/", "tags/", "nvram/"):
             for entry in self._home.list(prefix):
                 blob = _blob(entry.key)
                 new = blob not in reach.found and self._home.has([version_key(blob, 1)])
@@ -216,4 +216,4 @@ def _runs(record: _Record) -> bool:
 def _blob(key: str) -> str:
     """The blob a record belongs to; empty for chunks."""
     kind, _, rest = key.partition("/")
-    return rest.partition("/")[0] if kind in ("blobs", "tags") else ""
+    return rest.partition("/")[0] if kind in ("blobs", "tags", "nvram") else ""

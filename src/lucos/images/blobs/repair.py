@@ -19,7 +19,7 @@ from lucos.images.blobs.verify import Damage, check_object
 from lucos.images.stores.base import ChunkStore, NoObject, StoreFailed
 
 # Names and pins first: a collection deletes blobs that have none.
-RECORDS = ("names/", "pins/", "tags/", "lives/", "ended/", "journals/", "blobs/")
+RECORDS = ("names/", "pins/", "tags/", "lives/", "ended/", "journals/", "nvram/", "blobs/")
 REFILLING = "refilling"
 """A record that is at home as long as not all others were brought back."""
 OWNER = "owner"

@@ -29,6 +29,7 @@ from lucos.images.serving.exports import REPLICATED, Exports
 from lucos.images.serving.lives import Lives
 from lucos.images.serving.moving import Expected, Frozen, Hosts, RemoteDisk
 from lucos.images.serving.nbd import NbdServer
+from lucos.images.serving.nvram import Files
 from lucos.images.serving.replication import Holder, Replication
 from lucos.images.serving.saving import Saving
 from lucos.images.serving.seeds import SEED, seed_disk
@@ -76,6 +77,7 @@ class GuestDisks:
         self.reach = self._hosts.reach
         self.replication = Replication(folder, blobs, self._hosts, address, peers)
         self.images = VmImages(blobs, self._lives, self.replication.recover)
+        self._nvram = self.images.nvram
         self._saving = Saving(self.images, blobs)
         self._beginnings = Beginnings(blobs, self._lives, peers)
         self.exports = Exports(folder, server, self._holder)
@@ -86,13 +88,14 @@ class GuestDisks:
         self._unread: list[Path] = []
         """Disks that cannot be served before the store is back."""
         self._commits = ThreadPoolExecutor(COMMITS_MAX, "commit")
-        self._marked: dict[str, Future[Version]] = {}
+        self._marked: dict[str, tuple[Future[Version], Files]] = {}
         self._endings = Endings(folder, self._lives, self._keep, self._finish)
         for state in folder.glob(f"*/{MIRROR_STATE}"):
             self._reopen(state.parent)
         for path in folder.iterdir():
             if path.is_dir() and path.name not in self._disks and not (path / MIRROR_STATE).exists():
                 shutil.rmtree(path)  # it never came
+                self._nvram.delete(path.name)
         for beside in folder.iterdir():
             if beside.suffix in (SEED, ENDED, REPLICATED) and not beside.with_suffix("").exists():
                 beside.unlink()
@@ -189,19 +192,24 @@ class GuestDisks:
         self._beginnings.prepare(self._folder / disk, mirror, vm, origin)
         self._saving.save(mirror, vm)
 
+    def save_nvram(self, disk: str, vm: str, origin: str) -> None:
+        if not (self._folder / disk / LEFT).exists():
+            self._nvram.save(disk, vm, partial(self.prepare, disk, vm, origin))
+
     def mark(self, disk: str, note: str = "") -> None:
         """Make a checkpoint of the disk as it is now, which `kept` tells the end of; the guest may go on."""
         mirror, marked = self.mirror(disk), Event()
         commit = self._commits.submit(mirror.commit, note, marked=marked.set)
         commit.add_done_callback(lambda _: marked.set())
         marked.wait()
-        self._marked[disk] = commit
+        self._marked[disk] = commit, self._nvram.read(disk)
 
     def kept(self, disk: str) -> int:
         """Wait until the last checkpoint is in the store; its version of the image."""
-        commit = self._marked.pop(disk, None)
+        commit, nvram = self._marked.pop(disk, (None, {}))
         if commit is None:
             raise OperationFailed(f"no checkpoint of disk {disk} is under way")
+        self._nvram.keep(nvram, commit.result())
         return commit.result().number
 
     def names(self) -> list[str]:
@@ -220,7 +228,8 @@ class GuestDisks:
         seed, owner = self.exports.seed(disk), self.exports.owner(disk)
         if owner:  # `freeze` commits it: that is short if most is done now
             self._holder(disk, *owner.split("\n")).commit(mirror)
-        expected = Expected(self._address, mirror.size_bytes, seed, mirror.known_base, meeting, owner)
+        nvram = self._nvram.read(disk)
+        expected = Expected(self._address, mirror.size_bytes, seed, mirror.known_base, meeting, owner, nvram)
         RemoteDisk(self.reach(address), disk).expect(expected)
 
     def keep(self, disk: str, address: str, meeting: str = "") -> None:
@@ -280,6 +289,7 @@ class GuestDisks:
             def take_over() -> Mirror:
                 return self._take_over(folder, there, expected.source)
 
+            self._nvram.write(disk, expected.nvram)
             arriving = ArrivingDisk(folder, expected.size_bytes, there.read, take_over, expected.meeting)
             self._serve(disk, arriving, expected.seed, expected.owner)
 
@@ -299,6 +309,7 @@ class GuestDisks:
             if arriving and not mirror_of(arriving):
                 self._stop(disk)
                 self.exports.forget(disk)
+                self._nvram.delete(disk)
                 shutil.rmtree(self._folder / disk)
 
     def read(self, disk: str, offset: int, size_bytes: int) -> bytes:
@@ -344,6 +355,7 @@ class GuestDisks:
             self._beginnings.record(self._folder / disk, mirror)
         if self._lives.keeps(vm, disk):
             mirror.gather()
+            self._nvram.save(disk, vm, partial(self.prepare, disk, vm, image))
             if mirror.modified_bytes or self.images.of(vm):
                 self.prepare(disk, vm, image)
                 mirror.commit("as the VM left it")
@@ -369,6 +381,7 @@ class GuestDisks:
             if (beside := (self._folder / left).with_suffix(name)).exists():
                 beside.rename((self._folder / disk).with_suffix(name))
         self.exports.forget(left)
+        self._nvram.rename(left, disk)
         (self._folder / left).rename(self._folder / disk)
 
     def _take_over(self, folder: Path, there: RemoteDisk, source: str) -> Mirror:
@@ -406,6 +419,7 @@ class GuestDisks:
     def _delete(self, name: str) -> None:
         if self._stop(name) or (self._folder / name / MIRROR_STATE).exists():
             self.exports.forget(name)
+            self._nvram.delete(name)
             Mirror.delete(self._folder / name, self._blobs)
             for beside in (SOURCE, BEGUN):
                 (self._folder / name).with_suffix(beside).unlink(missing_ok=True)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import socket
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from struct import error as struct_error
 from struct import pack, unpack_from
 
@@ -23,7 +23,10 @@ _CAN_WRITE = Feature.FUA | Feature.TRIM | Feature.WRITE_ZEROES | Feature.FAST_ZE
 class Handshake:
     """One client's options; `run` ends with what serves it."""
 
-    def __init__(self, sock: socket.socket, exports: Mapping[str, Export]) -> None:
+    def __init__(
+        self, sock: socket.socket, exports: Mapping[str, Export], other: Callable[[str], Export | None]
+    ) -> None:
+        self._other = other
         self._sock = sock
         self._exports = exports
         self._structured = False
@@ -95,7 +98,7 @@ class Handshake:
         self._reply(Option.LIST, Reply.ACK)
 
     def _find(self, option: int, name: str) -> Export | None:
-        export = self._exports.get(name)
+        export = self._exports.get(name) or self._other(name)
         if export is None:
             self._reply(option, Reply.ERR_UNKNOWN, f"no export '{name}'".encode())
         return export

@@ -25,7 +25,8 @@ class Expected(msgspec.Struct, frozen=True):
 
     `seed` comes with it: the disk that the guest's cloud-init reads. `base` is the version it is based on.
     `meeting` names the socket at which QEMU will wait for the guest's memory. A replicated disk has an
-    `owner`: see `exports.REPLICATED`.
+    `owner`: see `exports.REPLICATED`. `nvram` is needed by a VM that arrives paused: QEMU writes the UEFI
+    variables only once it runs.
     """
 
     source: _Address
@@ -34,6 +35,7 @@ class Expected(msgspec.Struct, frozen=True):
     base: Version | None = None
     meeting: _FileName = ""
     owner: Annotated[str, msgspec.Meta(max_length=1024)] = ""
+    nvram: dict[str, bytes] = {}
 
 
 @ready

@@ -5,8 +5,8 @@ from __future__ import annotations
 import errno
 import logging
 import socket
-from collections.abc import Iterable
-from contextlib import suppress
+from collections.abc import Callable, Iterable
+from contextlib import AbstractContextManager, ExitStack, nullcontext, suppress
 from pathlib import Path
 from threading import Event, Lock, Thread
 from time import monotonic
@@ -34,10 +34,18 @@ class NbdServer:
     """Serves from when it is made until `close`, at `unix:PATH` or `tcp:HOST:PORT`; port 0 takes a free one.
 
     `uri` is for clients, without the name of an export. A unix socket is for `user` alone if one is given.
+    `lend` may have an export for a name that is not known here, for as long as the client stays.
     Raises `InputError` for an address that is none and `Refused` for one that cannot be had.
     """
 
-    def __init__(self, exports: Iterable[Export], address: str, user: QemuUser | None = None) -> None:
+    def __init__(
+        self,
+        exports: Iterable[Export],
+        address: str,
+        user: QemuUser | None = None,
+        lend: Callable[[str], AbstractContextManager[Export | None]] = lambda _: nullcontext(),
+    ) -> None:
+        self._lend = lend
         self._exports = {export.name: export for export in exports}
         self._clients: set[_Client] = set()
         self._lock = Lock()
@@ -134,14 +142,19 @@ class NbdServer:
 
     def _serve(self, client: _Client) -> None:
         """One client, from its handshake to its end."""
-        sock = client.sock
+        sock, loans = client.sock, ExitStack()
+
+        def borrow(name: str) -> Export | None:
+            client.borrowed = loans.enter_context(self._lend(name))
+            return client.borrowed
+
         try:
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, SOCKET_BUFFER_BYTES)
             if sock.family != socket.AF_UNIX:
                 sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
             sock.settimeout(HANDSHAKE_S)
-            transmission = Handshake(sock, self._exports).run()
+            transmission = Handshake(sock, self._exports, borrow).run()
             sock.settimeout(None)
             if transmission is not None and self._admit(client, transmission):
                 transmission.run()
@@ -151,13 +164,14 @@ class NbdServer:
             with self._lock:
                 client.transmission = None
             sock.close()
+            loans.close()
 
     def _admit(self, client: _Client, transmission: Transmission) -> bool:
         """Whether the export that a client has chosen is still there."""
         export = transmission.export
         with self._lock:
             client.transmission = transmission
-            return self._exports.get(export.name) is export and not self._closing.is_set()
+            return self._exports.get(export.name, client.borrowed) is export and not self._closing.is_set()
 
     def _end(self, clients: list[_Client], timeout_s: float) -> None:
         until_s = monotonic() + timeout_s
@@ -182,6 +196,7 @@ class _Client:
 
     def __init__(self, sock: socket.socket) -> None:
         self.sock = sock
+        self.borrowed: Export | None = None
         self.transmission: Transmission | None = None
 
     def uses(self, name: str) -> bool:

@@ -24,6 +24,7 @@ from lucos.images.blobs.standby import Standby
 from lucos.images.peers import Peer, Peers
 from lucos.images.serving import control
 from lucos.images.serving.access import known_user, open_way
+from lucos.images.serving.cds import Cds
 from lucos.images.serving.chunkserver import ChunkServer, Handler, store_handlers, taking_handlers
 from lucos.images.serving.durability import Durability
 from lucos.images.serving.guests import GuestDisks
@@ -159,8 +160,9 @@ def serve(settings: ServiceSettings, ended: Event) -> None:
                 take_in(blobs)
         open_way(settings.socket.parent)
         user = known_user(settings.folder)
-        server = stack.enter_context(closing(NbdServer([], f"unix:{settings.socket}", user)))
         peers = stack.enter_context(closing(Peers(settings.node, certificates, folder=settings.folder)))
+        cds = Cds(settings.folder.with_name("cds"), blobs, peers)
+        server = stack.enter_context(closing(NbdServer([], f"unix:{settings.socket}", user, cds.lend)))
         address = f"{settings.migration or settings.listen}:{settings.port}"
         disks = GuestDisks(settings.folder, blobs, server, address, dial, peers)
         stack.enter_context(closing(disks))
@@ -185,7 +187,7 @@ def serve(settings: ServiceSettings, ended: Event) -> None:
             name: getattr(disks, name)
             for name in (
                 *("describe", "attach", "end", "ended", "names", "send", "keep", "take"),
-                *("prepare", "mark", "kept", "resize"),
+                *("prepare", "mark", "kept", "resize", "save_nvram"),
             )
         }
         operations |= {
@@ -197,6 +199,8 @@ def serve(settings: ServiceSettings, ended: Event) -> None:
             name: getattr(durability, name) for name in ("save", "unsaved", "replicate", "replicas")
         }
         operations["forget_journals"] = disks.replication.forget_host
+        operations |= {"cd": cds.version, "empty_disk": cds.empty_disk}
+        operations["restore_nvram"] = disks.images.nvram.restore
         operations["detach"] = disks.end  # as agents of earlier releases call it
         operations["hold"] = upkeep.hold
         if isinstance(upkeep, SharedUpkeep):

@@ -13,6 +13,7 @@ from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.formats.exporting import export_disk
 from lucos.images.formats.importing import DiskFile
 from lucos.images.serving.lives import Lives, said
+from lucos.images.serving.nvram import Nvram
 from lucos.images.stores import StoreAway
 
 SAVED = "saved in the background"
@@ -27,6 +28,7 @@ class VmImages:
         self._blobs = blobs
         self._catalogue = Catalogue(blobs)
         self._lives = lives
+        self.nvram = Nvram(blobs)
 
     def of(self, vm: str) -> str:
         """The image that has what the store knows of a VM's disk, which is called as the VM; "" for none."""
@@ -88,6 +90,7 @@ class VmImages:
         about = {key: value for key, value in image.about.items() if key != "of"}
         with self._blobs.keeping():
             blob = self._blobs.clone(image.blob, note=f"the disk of {vm}")
+            self.nvram.copy(image.blob, blob)
             for number in count(1):
                 name = vm.replace(".", "-") + (f"-{number}" if number > 1 else "")
                 with suppress(AlreadyExists):
@@ -131,6 +134,7 @@ class VmImages:
                 for each in self._blobs.versions.with_handovers(blob, int(number)):
                     with suppress(UnknownObject, Refused):
                         self._blobs.drop(blob, each)
+                        self.nvram.forget(blob, each)
 
     def _forget_memory(self, image: str) -> None:
         with suppress(UnknownObject):

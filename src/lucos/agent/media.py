@@ -1,0 +1,27 @@
+"""Checks that the images of VMs are there, and that disks are disks and CDs are CDs."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+from lucos.errors import InputError
+from lucos.images.booting import CD
+from lucos.model import VmSpec
+
+if TYPE_CHECKING:
+    from lucos.agent.parts import Parts
+
+
+async def check_images(agent: Parts, vms: Sequence[VmSpec]) -> None:
+    for image in dict.fromkeys(vm.image for vm in vms if vm.image):
+        if CD in await agent.check_image(image):
+            hint = f'in [[vm]] of a VE file, write cdrom = "{image}" and disk_gib = 20, and no image'
+            raise InputError(f"{image} is a CD, and cannot be the disk of a VM", hint=hint)
+    for image in dict.fromkeys(cd for vm in vms for cd in vm.cdroms):
+        await check_cd(agent, image)
+
+
+async def check_cd(agent: Parts, image: str) -> None:
+    if image and CD not in await agent.check_image(image):
+        raise InputError(f"{image} is a disk, not a CD", hint="luc image import makes a CD of an ISO file")

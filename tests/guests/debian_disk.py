@@ -1,0 +1,100 @@
+"""Disks and a CD made of Debian's packages. Each is built once, as root, which takes some minutes."""
+
+from __future__ import annotations
+
+import subprocess
+import tempfile
+from collections.abc import Callable
+from functools import partial, wraps
+from hashlib import sha256
+from inspect import getsource
+from pathlib import Path
+
+CACHE = Path("/var/cache/luc-lab/guests")
+
+
+def _sh(work: Path, script: str) -> str:
+    """Its mounts and processes end with it."""
+    apart = ("unshare", "--mount-proc", "--pid", "--kill-child")
+    return subprocess.check_output([*apart, "sh", "-ec", script], cwd=work, text=True, timeout=3600)
+
+
+def cached(build: Callable[[Path, Callable[..., str]], None]) -> Callable[[], Path]:
+    """`build` writes `made` in an empty folder. It runs again when its source has changed."""
+
+    @wraps(build)
+    def made() -> Path:
+        path = CACHE / f"{build.__name__}-{sha256(getsource(build).encode()).hexdigest()[:12]}"
+        if not path.exists():
+            CACHE.mkdir(parents=True, exist_ok=True)
+            with tempfile.TemporaryDirectory(dir=CACHE) as name:
+                work = Path(name)
+                work.chmod(0o755)
+                build(work, partial(_sh, work))
+                (work / "made").rename(path)
+        return path
+
+    return made
+
+
+@cached
+def tree(work: Path, sh: Callable[..., str]) -> None:
+    """A small Debian with systemd and cloud-init. The cloud kernel would lack SATA and e1000e."""
+    initramfs = work / "own/etc/initramfs-tools"
+    (initramfs / "conf.d").mkdir(parents=True)
+    (initramfs / "conf.d/small").write_text("MODULES=list\n")
+    (initramfs / "modules").write_text("ahci\nsd_mod\nvirtio_pci\nvirtio_blk\nvirtio_scsi\next4\ncrc32c\n")
+    (work / "own/etc/fstab").write_text("LABEL=root / ext4 defaults 0 1\n")
+    sh("""mmdebstrap --variant=apt --essential-hook='cp -r own/etc "$1"' \
+        --include=cloud-init,dbus,e2fsprogs,efibootmgr,iproute2,iputils-ping,kmod,linux-image-amd64 \
+        --include=netplan.io,openssh-server,qemu-guest-agent,systemd-resolved,systemd-sysv,tpm2-tools,udev \
+        --customize-hook='chroot "$1" systemctl enable systemd-networkd' bookworm made""")
+
+
+@cached
+def bios_disk(work: Path, sh: Callable[..., str]) -> None:
+    (work / "syslinux.cfg").write_text("DEFAULT vmlinuz initrd=initrd.img root=LABEL=root console=ttyS0\n")
+    _partition(sh, "label: dos", "type=c, bootable")
+    _unpack(sh, "syslinux-common")
+    sh("""mcopy -i made@@1M syslinux.cfg ::
+        syslinux --offset 1048576 --install made
+        dd if=usr/lib/syslinux/mbr/mbr.bin of=made conv=notrunc""")
+
+
+@cached
+def uefi_disk(work: Path, sh: Callable[..., str]) -> None:
+    """With the signed boot loaders where Debian's installer puts them, and none in EFI/BOOT."""
+    (work / "grub.cfg").write_text("linux /vmlinuz root=LABEL=root console=ttyS0\ninitrd /initrd.img\nboot\n")
+    _partition(sh, "label: gpt", "type=uefi")
+    _unpack(sh, "shim-signed grub-efi-amd64-signed")
+    sh("""mkdir -p EFI/debian
+        cp usr/lib/shim/shimx64.efi.signed EFI/debian/shimx64.efi
+        cp usr/lib/grub/x86_64-efi-signed/grubx64.efi.signed EFI/debian/grubx64.efi
+        cp grub.cfg EFI/debian
+        mcopy -s -i made@@1M EFI ::""")
+
+
+@cached
+def installer_iso(work: Path, sh: Callable[..., str]) -> None:
+    """Debian's installer, in text mode so that a test can read the screen."""
+    _unpack(sh, "debian-installer-12-netboot-amd64 isolinux syslinux-common")
+    sh("""mkdir cd
+        from=usr/lib/debian-installer/images/12/amd64/text/debian-installer/amd64
+        cp $from/linux $from/initrd.gz usr/lib/ISOLINUX/isolinux.bin cd
+        cp usr/lib/syslinux/modules/bios/ldlinux.c32 cd
+        echo 'DEFAULT linux initrd=initrd.gz fb=false nomodeset quiet' >cd/isolinux.cfg
+        xorriso -as mkisofs -V INSTALLER -b isolinux.bin -no-emul-boot -boot-load-size 4 -boot-info-table \
+            -o made cd""")
+
+
+def _partition(sh: Callable[..., str], label: str, first: str) -> None:
+    """A FAT partition with the kernel, and one with the rest."""
+    sh(f"""truncate -s 1500M made
+        printf '%s\\n' '{label}' 'start=1MiB, size=96MiB, {first}' 'size=1400MiB' | sfdisk -q made
+        mformat -i made@@1M -T 196608 -h 64 -s 32 -H 2048 -c 32 ::
+        mcopy -i made@@1M {tree()}/vmlinuz {tree()}/initrd.img ::
+        mke2fs -qF -t ext4 -L root -E offset={97 << 20},nodiscard -d {tree()} made 1400M""")
+
+
+def _unpack(sh: Callable[..., str], packages: str) -> None:
+    sh(f"apt-get download -q {packages}; for each in *.deb; do dpkg -x $each .; done")

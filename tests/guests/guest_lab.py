@@ -1,0 +1,92 @@
+"""A lab with one VM at a time, called web."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+from contextlib import closing
+from pathlib import Path
+
+from lucos.images.library import Library
+from lucos.lab.host import STORE, libvirt_uri
+from lucos.lab.processes import run, wait_until
+from lucos.lab.record import read_record
+
+BOOT_S = 900.0
+
+
+class GuestLab:
+    def __init__(self, name: str, folder: Path) -> None:
+        self.name = self.ve = name
+        self.file = folder / "web.luc"
+        self._images: set[str] = set()
+        self._runs = 0
+
+    def attempt(self, *words: str) -> subprocess.CompletedProcess[str]:
+        command = [sys.executable, "-m", "lucos.cli", *words]
+        return subprocess.run(command, env=self.environment, capture_output=True, text=True, timeout=BOOT_S)
+
+    def luc(self, *words: str) -> str:
+        done = self.attempt(*words)
+        assert done.returncode == 0, done.stdout + done.stderr
+        return done.stdout
+
+    @property
+    def environment(self) -> dict[str, str]:
+        return {**os.environ, "LUC_SOCKET": str(read_record(self.name).host("h1").agent_socket)}
+
+    def image(self, file: Path) -> str:
+        name = f"{self.name}-{file.stem}"
+        if name not in self._images:
+            self.luc("image", "import", str(file), "--name", name)
+            self._images.add(name)
+        return name
+
+    def remove_images(self) -> None:
+        with closing(Library(STORE.parent)) as images:
+            for image in [*images.catalogue.all()]:
+                if image.name.startswith(f"{self.name}-"):
+                    images.catalogue.remove(image.name)
+
+    def run(self, more: str = "", **fields: object) -> None:
+        """Start a new VE. `fields` are those of its [[vm]], `more` has further tables."""
+        self._runs += 1
+        self.ve = f"{self.name}-{self._runs}"
+        vm = "".join(f"{field} = {json.dumps(value)}\n" for field, value in fields.items())
+        self.file.write_text(f'[ve]\nname = "{self.ve}"\n[[vm]]\nname = "web"\n{vm}{more}')
+        self.luc("run", str(self.file))
+
+    def sh(self, line: str) -> str:
+        """What a command prints in the guest, once that has booted."""
+        wait_until(lambda: not self.attempt("exec", "web", "true").returncode, BOOT_S, "boot", poll_s=5.0)
+        return self.luc("exec", "web", "--", line).strip()
+
+    @property
+    def host(self) -> str:
+        return str(json.loads(self.luc("ps", self.ve, "-o", "json"))[0]["node"])
+
+    def move(self) -> None:
+        self.luc("migrate", "web", "h2" if self.host == "h1" else "h1")
+
+    def elsewhere(self, end: str, begin: str) -> None:
+        """Stop and start, or suspend and resume, so that the VM goes on on the other host."""
+        host = self.host
+        self.luc(end, self.ve)
+        self.luc("node", "drain", host, "--no-wait")
+        try:
+            self.luc(begin, self.ve)
+        finally:
+            self.luc("node", "undrain", host)
+        assert self.host != host
+
+    def console(self) -> str:
+        logs = (
+            host.root_dir / f"var/lib/luc/console/{self.ve}.web.log" for host in read_record(self.name).hosts
+        )
+        return "".join(log.read_text(errors="replace") for log in logs if log.exists())
+
+    def virsh(self, command: str, *words: str) -> str:
+        uri = libvirt_uri(read_record(self.name).host(self.host))
+        return run(["virsh", "-q", "-c", uri, command, f"{self.ve}.web", *words])

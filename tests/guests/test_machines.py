@@ -1,0 +1,115 @@
+"""Debian boots on each kind of machine, and moves, sleeps and is restored there."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+import pytest
+from debian_disk import bios_disk, installer_iso, uefi_disk
+from guest_lab import BOOT_S, GuestLab
+
+from lucos.lab.processes import run, wait_until
+from lucos.lab.record import data_dir
+
+pytestmark = pytest.mark.lab
+
+SECURE_BOOT = "od -An -j4 -tu1 /sys/firmware/efi/efivars/SecureBoot-*"
+DRIVERS = "ls -l /sys/class/net/e*/device/driver; lsblk -dno TRAN,SUBSYSTEMS"
+SEAL = """cd /run && export TPM2TOOLS_TCTI=device:/dev/tpmrm0 && tpm2_createprimary -G ecc -c parent &&
+    echo sesame | tpm2_create -C parent -i- -c sealed && tpm2_evictcontrol -c sealed 0x81000007"""
+UNSEAL = "tpm2_unseal -T device:/dev/tpmrm0 -c 0x81000007"
+BOOT_ID = "cat /proc/sys/kernel/random/boot_id"
+
+
+def live_through(lab: GuestLab, question: str) -> None:
+    """The guest gives the same answer after each step, without another boot."""
+    question = f"echo 1 >/proc/sys/vm/drop_caches && cat /note && {BOOT_ID} && {question}"
+    answer = lab.sh(f"echo before >/note && sync && {question}")
+    lab.move()
+    assert lab.sh(question) == answer
+    lab.luc("suspend", lab.ve)
+    lab.luc("resume", lab.ve)
+    assert lab.sh(question) == answer
+    lab.luc("checkpoint", lab.ve, "--memory")
+    lab.sh("echo after >/note && sync")
+    lab.luc("restore", "-y", lab.ve)
+    assert lab.sh(question) == answer
+
+
+def test_bios_with_cds(lab: GuestLab, tmp_path: Path) -> None:
+    """The disk has a system, so the VM does not boot from its CD."""
+    lab.run(image=lab.image(bios_disk()), memory_mib=256, cdrom=lab.image(installer_iso()))
+    assert (
+        lab.sh("test ! -e /sys/firmware/efi && cat /sys/class/misc/hw_random/rng_current") == "virtio_rng.0"
+    )
+    (tmp_path / "cd").mkdir()
+    run(["xorriso", "-as", "mkisofs", "-V", "DRIVERS", "-o", f"{tmp_path}/drivers.iso", f"{tmp_path}/cd"])
+    drivers = lab.image(tmp_path / "drivers.iso")
+    lab.luc("cdrom", "insert", "web", drivers, "--drive", "2")
+    labels = "udevadm settle; for cd in /dev/sr*; do blkid -p -o value -s LABEL $cd; done | sort"
+    assert lab.sh(labels).split() == ["DRIVERS", "INSTALLER"]
+    live_through(lab, labels)
+    lab.sh("mount -r LABEL=INSTALLER /mnt")  # which locks the drive
+    lab.luc("cdrom", "eject", "web")
+    assert lab.sh(f"umount /mnt; {labels}") == "DRIVERS"
+    lab.luc("image", "rm", "-y", drivers)
+    lab.move()
+
+
+def test_uefi_with_scsi(lab: GuestLab) -> None:
+    lab.run(image=lab.image(uefi_disk()), memory_mib=384, disk_bus="scsi")
+    assert "block:scsi:virtio" in lab.sh("lsblk -dno SUBSYSTEMS")
+    assert "Timeout: 1 " in lab.sh("efibootmgr --timeout 1")
+    live_through(lab, "efibootmgr")
+    # QEMU writes the variables to the new host's file only when the guest runs there.
+    lab.luc("pause", "web")
+    lab.move()
+    lab.elsewhere("kill", "start")
+    assert "Timeout: 1 " in lab.sh("efibootmgr")
+
+
+def test_secure_boot_with_a_tpm(lab: GuestLab) -> None:
+    lab.run(image=lab.image(uefi_disk()), memory_mib=384, firmware="secure-boot", tpm=True)
+    lab.sh(f"{SEAL} && efibootmgr --create-only --disk /dev/vda --label mine")
+    question = f"{SECURE_BOOT} && {UNSEAL} && efibootmgr | grep -o mine"
+    live_through(lab, question)
+    lab.elsewhere("stop", "start")
+    assert lab.sh(question).split() == ["1", "sesame", "mine"]
+    lab.luc("checkpoint", lab.ve)
+    lab.sh(f"tpm2_clear -T device:/dev/tpmrm0 && ! {UNSEAL} && efibootmgr --delete-bootnum --label mine")
+    lab.luc("restore", "-y", lab.ve)
+    assert lab.sh(question).split() == ["1", "sesame", "mine"]
+    lab.luc("rm", "-y", lab.ve)
+    assert not [*data_dir(lab.name).glob("*/var/lib/libvirt/swtpm/*")]
+    assert not [*data_dir(lab.name).glob("*/var/lib/libvirt/qemu/nvram/*")]
+
+
+def test_sata_and_e1000e_only(lab: GuestLab) -> None:
+    network = '[network]\nsubnet = "10.9.0.0/24"\nuplink = true\n'
+    lab.run(network, image=lab.image(bios_disk()), memory_mib=256, disk_bus="sata", card_model="e1000e")
+    drivers = lab.sh(f"udevadm settle; {DRIVERS}")
+    assert re.findall("e1000e|sata|virtio", drivers) == ["e1000e", "sata"]
+    lab.sh("cd /sys/class/net; ip link set e* up; ip address add 10.9.0.2/24 dev e*")
+    live_through(lab, "until ping -c 1 10.9.0.1 >/dev/null; do :; done")
+
+
+def test_the_installer_asks_its_first_question(lab: GuestLab) -> None:
+    def shows(text: str) -> None:
+        def screen() -> bytes:
+            cells = lab.virsh("qemu-monitor-command", "--hmp", "xp /16384xh 0xb8000")  # VGA's text memory
+            return bytes.fromhex("".join(re.findall(r" 0x..(..)\b", cells)))
+
+        wait_until(lambda: text.encode() in screen(), BOOT_S, f"{text} on the screen", poll_s=5.0)
+
+    lab.run(cdrom=lab.image(installer_iso()), disk_gib=20, memory_mib=832)
+    shows("Select a language")
+    lab.move()
+    lab.luc("suspend", lab.ve)
+    lab.luc("resume", lab.ve)
+    lab.luc("checkpoint", lab.ve, "--memory")
+    lab.virsh("send-key", "KEY_ENTER")
+    shows("Select your location")
+    lab.luc("restore", "-y", lab.ve)
+    shows("Select a language")
+    assert str(20 << 30) in lab.virsh("domblkinfo", "vda")
