@@ -63,9 +63,12 @@ class Watch:
         self._seen_at_s = self._seen_at_cpu_s = 0.0
 
     def rebooted(self) -> None:
-        now_s, panic = time.monotonic(), panic_in(self._printed())
-        self._panics = [*self._panics, panic][-PANICS_MAX:] if panic else []
-        self._next_panic_by_s = now_s + 3 * (now_s - self.began_s) + PAUSE_STUCK_S
+        now_s = time.monotonic()
+        # SeaBIOS resets the machine a second time, and prints nothing before that.
+        if printed := self._printed():
+            panic = panic_in(printed)
+            self._panics = [*self._panics, panic][-PANICS_MAX:] if panic else []
+            self._next_panic_by_s = now_s + 3 * (now_s - self.began_s) + PAUSE_STUCK_S
         self.began_s, self._offset, self._booting, self._seen = now_s, self._log_bytes(), True, None
 
     def look(self, domains: Domains) -> None:
