@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import time
-from fnmatch import fnmatchcase
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -13,6 +12,7 @@ from lucos.agent.asking import survey_of
 from lucos.agent.protocol import GuestRan
 from lucos.environments.survey import locations, resolve_target
 from lucos.errors import LucError, OperationFailed, UnknownObject, Unreachable, from_wire
+from lucos.model.names import matches
 from lucos.resources.messages import HOST, Executed, RunInVm
 from lucos.resources.orders import COMMAND_MARGIN_S
 
@@ -32,7 +32,7 @@ async def run_in_guests(
     survey = await survey_of(agent)
     where = locations(survey)
     if set(target) & set("*?["):
-        vms = [vm for vm in sorted(where) if _matches(vm, target)]
+        vms = [vm for vm in sorted(where) if matches(vm, target)]
         if not vms:
             raise UnknownObject(f"no VM that runs is called {target}", hint="luc ps lists them")
     else:
@@ -50,10 +50,6 @@ async def run_in_guests(
         return GuestRan(vm, ran.code, out, err, "more was printed than can be shown" if ran.cut else "")
 
     return list(await asyncio.gather(*map(one, vms)))
-
-
-def _matches(vm: str, pattern: str) -> bool:
-    return fnmatchcase(vm, pattern) or fnmatchcase(vm.partition(".")[2], pattern)
 
 
 async def _run(agent: Surroundings, vm: str, node: str, line: str, timeout_s: float) -> Ran:

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import os
 import shlex
+import subprocess
 import sys
+import tempfile
 from collections.abc import Iterable
+from concurrent.futures import ThreadPoolExecutor
 from typing import Annotated
 
 import typer
@@ -13,14 +17,19 @@ from lucos.agent import requests
 from lucos.agent.client import Client
 from lucos.agent.protocol import GuestRan
 from lucos.cli.options import Format, Output, Socket, TimeoutS, examples
+from lucos.cli.reaching import ssh_command
 from lucos.cli.render import say, show
 from lucos.errors import OperationFailed
+from lucos.model.names import matches
 from lucos.plain import one_line, plain
 
 app = typer.Typer()
 
 GRACE_S = 30.0
 NAMED_MAX = 8
+# Each takes two processes here, and a connection to the agent.
+SSH_AT_ONCE = 32
+SSH_BYTES_MAX = 1024 * 1024
 
 
 @app.command(
@@ -36,6 +45,9 @@ def execute(
         list[str], typer.Argument(help="What to run there. A single word is a line of the shell.")
     ],
     parallel: Annotated[int, typer.Option(min=0, help="In so many VMs at a time; 0: in all.")] = 0,
+    ssh: Annotated[
+        bool, typer.Option("--ssh", help="Log in as luc ssh does; USER@TARGET names the user.")
+    ] = False,
     timeout_s: TimeoutS = 60.0,
     output: Output = Format.TABLE,
     socket: Socket = "",
@@ -46,8 +58,12 @@ def execute(
     """
     words = command[command[0] == "--" :]
     line = words[0] if len(words) == 1 else shlex.join(words)
-    request = requests.Exec(target, line, timeout_s, parallel)
-    results = Client(socket).call(request, answer_timeout_s=timeout_s + GRACE_S)
+    if ssh:
+        results = _by_ssh(Client(socket), target, line, timeout_s, parallel)
+    else:
+        # The time-out is that of each VM, and some wait for their turn.
+        request = requests.Exec(target, line, timeout_s, parallel)
+        results = Client(socket).call(request, answer_timeout_s=None if parallel else timeout_s + GRACE_S)
     if output is Format.TABLE and len(results) == 1:
         _print(results[0])
     else:
@@ -59,6 +75,33 @@ def execute(
         first = failed[0].error if failed[0].code is None else f"exit code {failed[0].code}"
         what = f"{len(failed)} of {len(results)} VMs, " if len(results) > 1 else ""
         raise OperationFailed(f"failed for {what}{failed[0].vm}: {first}")
+
+
+def _by_ssh(client: Client, target: str, line: str, timeout_s: float, parallel: int) -> list[GuestRan]:
+    user, _, name = target.rpartition("@")
+    rows = client.call(requests.Ps())
+    vms = [row.id for row in rows if row.ve == name or (set(name) & set("*?[") and matches(row.id, name))]
+
+    def one(vm: str) -> GuestRan:
+        command = [*ssh_command(client, vm, user, "BatchMode=yes"), line]
+        with tempfile.TemporaryFile() as out, tempfile.TemporaryFile() as err:
+            try:
+                ran = subprocess.run(
+                    command, stdin=subprocess.DEVNULL, stdout=out, stderr=err, timeout=timeout_s
+                )
+            except subprocess.TimeoutExpired:
+                return GuestRan(vm, error=f"it has not ended within {timeout_s:g} s")
+            cut = "more was printed than can be shown" if max(out.tell(), err.tell()) > SSH_BYTES_MAX else ""
+            said = [os.pread(file.fileno(), SSH_BYTES_MAX, 0).decode(errors="replace") for file in (out, err)]
+        return GuestRan(vm, ran.returncode, said[0], said[1], cut)
+
+    with ThreadPoolExecutor(min(parallel or SSH_AT_ONCE, SSH_AT_ONCE)) as pool:
+        return list(pool.map(one, vms or [client.call(requests.Login(name)).vm]))
+
+
+def named(vms: list[str]) -> str:
+    more = f" and {len(vms) - NAMED_MAX} more" if len(vms) > NAMED_MAX else ""
+    return ", ".join(vms[:NAMED_MAX]) + more
 
 
 def _print(ran: GuestRan) -> None:
@@ -76,9 +119,8 @@ def _folded(results: Iterable[GuestRan]) -> list[str]:
         alike.setdefault((ran.code, ran.out, ran.err, ran.error), []).append(ran.vm)
     lines = []
     for (code, out, err, error), vms in alike.items():
-        more = f" and {len(vms) - NAMED_MAX} more" if len(vms) > NAMED_MAX else ""
         ended = "" if code == 0 else f" (exit code {code})" if code is not None else " (failed)"
-        lines.append(f"{', '.join(vms[:NAMED_MAX])}{more}{ended}:")
+        lines.append(f"{named(vms)}{ended}:")
         lines += [
             f"  {line}" for text in (out, err, error) for line in plain(text).rstrip("\n").split("\n") if line
         ]

@@ -34,6 +34,7 @@ _MODULES: dict[str, tuple[str, ...]] = {
     "launching": ("launch",),
     "screens": ("screen",),
     "executing": ("exec",),
+    "copying": ("cp",),
     "reaching": ("ssh", "forward"),
     "adopting": ("adopt", "release"),
     "importing": ("import",),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import shlex
+import shutil
 import socket as sockets
 import sys
 import threading
@@ -40,22 +41,26 @@ def ssh(
     Without USER it is that of [cloud-init] in the VE file.
     """
     user, _, name = vm.rpartition("@")
-    client = Client(socket)
+    words = ssh_command(Client(socket), name, user)
+    sys.stdout.flush()
+    os.execvp("ssh", [*words, *(command or ())])
+
+
+def ssh_command(client: Client, name: str, user: str, *more: str) -> list[str]:
+    """What logs in to a VM, with `more` options."""
+    if not shutil.which("ssh"):
+        raise EnvironmentMissing("the program ssh is absent", hint="apt-get install openssh-client")
     login = client.call(requests.Login(name))
     proxy = shlex.join(
         [sys.executable, "-m", "lucos.cli", "forward", "--socket", client.path, "-", f"{login.vm}:22"]
     )
-    options = [f"ProxyCommand={proxy.replace('%', '%%')}", f"HostKeyAlias={login.vm}"]
+    options = [f"ProxyCommand={proxy.replace('%', '%%')}", f"HostKeyAlias={login.vm}", *more]
     if login.host_key:
         options += [f"KnownHostsCommand=/bin/echo {login.vm} {login.host_key}", "StrictHostKeyChecking=yes"]
     if user or login.user:
         options.append(f"User={user or login.user}")
     arguments = [word for option in options for word in ("-o", option)]
-    sys.stdout.flush()
-    try:
-        os.execvp("ssh", ["ssh", *arguments, "--", login.vm, *(command or ())])
-    except FileNotFoundError:
-        raise EnvironmentMissing("the program ssh is absent", hint="apt-get install openssh-client") from None
+    return ["ssh", *arguments, "--", login.vm]
 
 
 @app.command(

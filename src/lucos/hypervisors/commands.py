@@ -60,7 +60,7 @@ async def _ask(call: Call, vm: str, command: str, arguments: dict[str, Any]) -> 
                 why, hint = "its guest has no agent that answers", "install qemu-guest-agent in it"
             else:
                 why, hint = f"its guest's agent: {error.get_error_message()}", ""
-            other = f"luc ssh {vm} COMMAND needs none"
+            other = "luc exec --ssh needs none"
             raise OperationFailed(f"{vm}: {why}", hint=f"{hint}, or {other}" if hint else other) from None
 
     answer: dict[str, Any] = json.loads(await call(vm, ask))["return"]

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable
+from fnmatch import fnmatchcase
 from typing import Annotated
 
 from msgspec import Meta
@@ -27,6 +28,10 @@ def is_ve_name(name: str) -> bool:
 def host_name(vm: str) -> str:
     """What a VM's guest is called: DNS knows neither letter case nor _, and a point ends a name."""
     return re.sub("[._]", "-", vm.lower())
+
+
+def matches(vm: str, pattern: str) -> bool:
+    return fnmatchcase(vm, pattern) or fnmatchcase(vm.partition(".")[2], pattern)
 
 
 def spelled(name: str, known: Iterable[str]) -> str:

@@ -1,0 +1,58 @@
+"""`luc cp`, with this machine's shell in the place of a guest's."""
+
+from __future__ import annotations
+
+import random
+import subprocess
+import tarfile
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from lucos.agent.client import Client
+from lucos.agent.protocol import GuestRan
+from lucos.agent.requests import Exec
+from lucos.cli.copying import unpack
+
+Luc = Callable[..., Any]
+
+
+@pytest.fixture(autouse=True)
+def shell(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def call(_: Client, request: Exec, **__: object) -> list[GuestRan]:
+        line = request.line.replace("/var/tmp/luc-cp", f"{tmp_path}/luc-cp")
+        done = subprocess.run(["sh"], input=line, capture_output=True, text=True, check=False)
+        return [GuestRan("shop.db", done.returncode, done.stdout, done.stderr)]
+
+    monkeypatch.setattr(Client, "call", call)
+    monkeypatch.setenv("LUC_SOCKET", "none")
+    monkeypatch.chdir(tmp_path)
+
+
+def test_a_folder_goes_there_and_back(luc: Luc, tmp_path: Path) -> None:
+    folder, data = Path("it's $(here)"), random.Random(1).randbytes(600_000)
+    folder.mkdir()
+    (folder / "data").write_bytes(data)
+    (folder / "link").symlink_to("data")
+    assert luc("cp", folder, f"db:{tmp_path}/a b").out == "copied to shop.db\n"
+    assert "left out back/a b/link" in luc("cp", f"db:{tmp_path}/a b", "back/").err
+    assert Path("back/a b/data").read_bytes() == data
+    assert not list(tmp_path.glob("luc-cp*"))
+
+
+def test_mistakes(luc: Luc, tmp_path: Path) -> None:
+    assert "exactly one side" in luc("cp", "a", "b").err
+    assert "begins with /" in luc("cp", "a", "db:b").err
+    assert "gone: No such file" in luc("cp", "gone", f"db:{tmp_path}").err
+    ran = luc("cp", f"db:{tmp_path}/gone", ".")
+    assert (ran.code, "failed for shop.db: cp:" in ran.err) == (6, True)
+    assert not list(tmp_path.glob("luc-cp*"))
+
+
+def test_an_archive_of_a_guest_stays_in_its_place() -> None:
+    with tarfile.open("a.tar", "w") as archive:
+        archive.addfile(tarfile.TarInfo("copy/../beside"))
+    with tarfile.open("a.tar") as archive, pytest.raises(ValueError, match="outside"):
+        unpack(archive, Path("place"))
