@@ -79,6 +79,7 @@ BOX = "<Machine><Hardware><Firmware type='EFI'/><Network><Adapter enabled='true'
         ),
         ("conf", "novelty: 1", "bios: ovmf # new\ntpmstate0: local:2", {"firmware": "uefi", "tpm": True}),
         ("conf", "boot: .*", "scsihw: virtio-scsi-single\nscsi0: a:b", {"disk_bus": "scsi"}),
+        ("conf", "=00:50", "=FE:50", {"card": [{}]}),
         ("conf", "memory: 256", "memory: current=300", {"memory_mib": 300}),
         ("xml", "<os>", "<os firmware='efi'><nvram template='OVMF_VARS_4M.ms.fd'/>", SECURE),
         ("xml", "<os>", "<os><loader secure='yes' type='pflash'/>", {"firmware": "uefi"}),

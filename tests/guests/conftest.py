@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 from guest_lab import GuestLab
@@ -27,3 +28,12 @@ def lab(two_hosts: GuestLab) -> Iterator[GuestLab]:
     yield two_hosts
     print(two_hosts.console()[-3000:])
     two_hosts.attempt("rm", "-y", two_hosts.ve)
+
+
+@pytest.fixture(scope="session")
+def mini(two_hosts: GuestLab) -> Path:
+    """The raw disk of the mini guest."""
+    disk = two_hosts.file.with_name("mini.raw")
+    two_hosts.luc("image", "build", "mini")
+    two_hosts.luc("image", "export", "mini", str(disk))
+    return disk

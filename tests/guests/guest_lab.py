@@ -60,8 +60,8 @@ class GuestLab:
 
     def sh(self, line: str) -> str:
         """What a command prints in the guest, once that has booted."""
-        wait_until(lambda: not self.attempt("exec", "web", "true").returncode, BOOT_S, "boot", poll_s=5.0)
-        return self.luc("exec", "web", "--", line).strip()
+        wait_until(lambda: not self.attempt("exec", self.ve, "true").returncode, BOOT_S, "boot", poll_s=5.0)
+        return self.luc("exec", self.ve, "--", line).strip()
 
     @property
     def host(self) -> str:

@@ -17,7 +17,7 @@ from lucos.tomlfile import Places
 
 CARDS_MAX = 8
 # The networks of VEs number their VMs from the first. libvirt gives the second to the host's end of a card.
-_RESERVED = ("02:00:", "fe:")
+RESERVED_MACS = ("02:00:", "fe:")
 
 Fault = Callable[[str, str, str], InputError]
 """Makes the error of a field, a reason and a hint."""
@@ -91,7 +91,7 @@ class Cards:
             raise fault("mac", f"{text!r} is no MAC address", 'one is like "52:54:00:12:34:56"')
         octets = bytes.fromhex(digits)
         mac = octets.hex(":")
-        if octets[0] & 1 or not any(octets) or mac.startswith(_RESERVED):
+        if octets[0] & 1 or not any(octets) or mac.startswith(RESERVED_MACS):
             raise fault("mac", f"{mac} is a multicast or reserved address", leave)
         if len(vms) > 1:
             raise fault("mac", f"{len(vms)} VMs cannot share a MAC address", leave)

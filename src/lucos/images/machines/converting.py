@@ -8,6 +8,7 @@ from collections.abc import Iterator, Mapping
 from itertools import count
 from typing import NamedTuple
 
+from lucos.environments.lantable import RESERVED_MACS
 from lucos.environments.writing import Rows, Table, toml_of
 from lucos.errors import InputError
 from lucos.images.machines.machine import Card, Machine
@@ -89,7 +90,7 @@ def _cards(machine: Machine, vm: Rows, lans: Mapping[str, str], changed: list[st
         if model not in card.model:
             changed.append(f"card {number} is now {model}, not {card.model or 'the default model'}")
         if not rows["mac"]:
-            why = f"{card.mac!r} is not valid" if card.mac else "the description has none"
+            why = f"{card.mac!r} is reserved or not valid" if card.mac else "the description has none"
             changed.append(f"card {number} gets a new MAC address: {why}")
         if number == 1 and card.connected:
             vm |= rows
@@ -106,7 +107,8 @@ def _cards(machine: Machine, vm: Rows, lans: Mapping[str, str], changed: list[st
 def _mac(card: Card) -> str | None:
     digits = re.sub("[:.-]", "", card.mac.lower())
     unicast = re.fullmatch("[0-9a-f][02468ace][0-9a-f]{10}", digits) and int(digits, 16)
-    return bytes.fromhex(digits).hex(":") if unicast else None
+    mac = bytes.fromhex(digits).hex(":") if unicast else ""
+    return mac if mac and not mac.startswith(RESERVED_MACS) else None
 
 
 def _data_disks(machine: Machine, name: str) -> Iterator[Table]:
