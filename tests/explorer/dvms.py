@@ -19,7 +19,7 @@ from lucos.model import Resources, VmSpec
 from lucos.overlay import MEMBERSHIP
 from lucos.resources.host import Host
 from lucos.resources.host_settings import HostSettings
-from lucos.resources.messages import HOST, SCHEDULER, SetDraining
+from lucos.resources.messages import HOST, SCHEDULER, RemindMe, SetDraining
 from lucos.resources.schedulers.dvms import Dvms, DvmsSettings
 from lucos.resources.schedulers.dvms.messages import HandOver
 
@@ -67,7 +67,7 @@ class DvmsCase(Case):
     With `solvable` False there may be no way to do that: partitions must end, violations need not.
     """
 
-    inert = (Warm,)
+    inert = (Warm, RemindMe)
 
     def __init__(
         self,

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from lucos.model import Resources
 from lucos.simulator.cluster import SimulatedLuc
+from lucos.simulator.experiment import load_scenario, scenario_path
 from lucos.simulator.platform import HostPlan, Platform, SitePlan, VmPlan
+from lucos.simulator.run import run_one
 
 HOSTS = 48
 
@@ -46,3 +48,12 @@ def test_hosts_that_fill_up_one_after_the_other_do_not_all_ask() -> None:
         luc.simulation.run(5.0 * (turn + 1))
     started = [event for event in luc.simulation.events if event.kind == "partition.started"]
     assert 0 < len(started) < HOSTS // 4
+
+
+def test_a_full_data_centre_moves_vms_into_room_that_appears_and_seldom_asks_the_solver() -> None:
+    sets = ["hosts=80", "duration_s=150", "load.mean_pct=85", "vms.cpu_pct=79.2"]
+    summary = run_one(load_scenario(scenario_path("seed-10k"), sets), 1)
+    assert summary["laws_broken"] == summary["actors_failed"] == []
+    assert summary["migrations"]["count"] > 5
+    assert summary["solver"]["calls"] < 10
+    assert summary["messages"]["per_host_per_s"] < 1.0

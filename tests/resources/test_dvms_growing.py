@@ -155,3 +155,10 @@ def test_a_rising_load_is_relieved_before_it_is_an_overload() -> None:
     assert early[0] < late[0] - 5.0
     assert early[1] < late[1]
     assert early[1] == 0.0
+
+
+def test_the_solver_makes_room_where_no_direct_move_helps() -> None:
+    luc = spread_luc({"h0": [70.0] * 3, "h1": [90.0, 40.0], "h2": [90.0, 40.0]}, DvmsSettings(), PROMPT)
+    luc.simulation.run(60.0)
+    assert len(events(luc, "migration.end")) == 2
+    Laws(luc).check_relieved()

@@ -92,13 +92,13 @@ def test_two_blocked_partitions_merge() -> None:
 def test_a_partition_is_skipped_in_one_hop() -> None:
     """h1's ISP meets one node of another partition, still migrating, and goes on behind all of it."""
     first: Wants = {
-        "h2": [(60, 1500), (60, 1500)],
+        "h2": [(60, 1200), (60, 1200), (60, 1200)],
         "h3": [(20, 256)],
-        "h5": [(80, 256)],
+        "h5": [(20, 256)],
     }
     second: Wants = {"h1": [(60, 256), (60, 256)], "h4": [(10, 256)], "h6": [(80, 256)]}
     tell(
         "shortcut",
-        ("h2 becomes overloaded; h5 cannot help, h3 can; the VM is large and its migration long", first, 9.0),
+        ("h2 becomes overloaded; h5 and h3 each take a large VM, which takes long", first, 9.0),
         ("while it lasts h1 becomes overloaded too; its neighbours h2, h5 and h3 are taken", second, 25.0),
     )

@@ -18,10 +18,11 @@ class Power(StrEnum):
 
 def watts_at(table: Sequence[float], load: float) -> float:
     """Watts at `load` (0 idle to 1 full): linear between the evenly spaced points of `table`."""
-    place = min(max(load, 0.0), 1.0) * (len(table) - 1)
-    below = min(int(place), len(table) - 2) if len(table) > 1 else 0
-    above = min(below + 1, len(table) - 1)
-    return table[below] + (table[above] - table[below]) * (place - below)
+    place = load * (last := len(table) - 1)
+    if not 0.0 < place < last:
+        return table[last if place > 0.0 else 0]
+    below = int(place)
+    return table[below] + (table[below + 1] - table[below]) * (place - below)
 
 
 class Meter:

@@ -190,7 +190,8 @@ class SimulatedFleet:
 
     def set_demand(self, vm: str, cpu_pct: float) -> None:
         """What the guest wants from now on, in percent of a core, at most its virtual CPUs."""
-        self.set_demands([(vm, cpu_pct)])
+        for domain in self._guests.lives(vm):
+            self._guests.want(domain, cpu_pct)
 
     def set_demands(self, demands: Iterable[tuple[str, float]]) -> None:
         """The same for many VMs at one instant: no host is ever asked for a part of it."""

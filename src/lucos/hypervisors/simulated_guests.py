@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Sequence
 
 from lucos.actors.simulated import Simulation
+from lucos.actors.world import Timer
 from lucos.hypervisors.power import Power
 from lucos.hypervisors.program import Program, Run, program_of
 from lucos.hypervisors.simulated_host import Domain, Host
@@ -30,6 +31,7 @@ class Guests:
         self.on_end: list[Callable[[str], None]] = []
         self.programs: dict[str, Program] = {}
         self.ended: Callable[[Domain], None] = lambda _domain: None
+        self._freezes: dict[Host, Timer] = {}
         self._lives: dict[str, list[Domain]] = {}
 
     def lives(self, vm: str) -> Sequence[Domain]:
@@ -78,7 +80,11 @@ class Guests:
         """Freeze the leased VMs of `host` but `vms`, and all at `until_s`; others go on."""
         host.guard_until_s, host.guarded = until_s, frozenset(vms)
         self._freeze(host)
-        self.simulation.schedule(max(0.0, until_s - self.simulation.now_s), lambda: self._freeze(host))
+        if host in self._freezes:
+            self._freezes[host].cancel()
+        self._freezes[host] = self.simulation.schedule(
+            until_s - self.simulation.now_s, self._freeze, None, (host,)
+        )
 
     def _freeze(self, host: Host) -> None:
         now_s = self.simulation.now_s
@@ -129,7 +135,9 @@ class Guests:
 
     def want(self, domain: Domain, cpu_pct: float) -> None:
         """The guest wants that much from now on, in percent of a core, at most its virtual CPUs."""
-        self.want_all([(domain, cpu_pct)])
+        if self._wants(domain, cpu_pct):
+            self._loaded(domain.host)
+            domain.host.changed(domain, load=True)
 
     def want_all(self, demands: Iterable[tuple[Domain, float]]) -> None:
         """The same for many at one instant: a host's load is that of after all of them."""

@@ -122,7 +122,8 @@ class Domain:
 
     def demand_of(self, cpu_pct: float) -> float:
         """What the guest can want: at most its virtual CPUs."""
-        return min(round(cpu_pct / _QUANTUM_PCT) * _QUANTUM_PCT, 100.0 * self.spec.cpu)
+        wanted_pct, most_pct = round(cpu_pct / _QUANTUM_PCT) * _QUANTUM_PCT, 100.0 * self.spec.cpu
+        return wanted_pct if wanted_pct < most_pct else most_pct
 
     def copy_to(self, host: Host, state: VmState = VmState.READY) -> Domain:
         """Another life of the same guest: it goes on with what it did."""

@@ -23,8 +23,9 @@ def ring_distance(start: int, end: int) -> int:
 
 def successor_order(names: Iterable[str], start: str) -> list[str]:
     """The names other than `start`, without repeats, in the order met when going round the ring from it."""
-    ring = Ring(set(names) - {start})
-    return ring.after(ring_position(start), len(ring), start)
+    order = sorted(sorted({start, *names}), key=ring_position)
+    index = order.index(start)
+    return order[index + 1 :] + order[:index]
 
 
 class Ring:

@@ -92,7 +92,7 @@ def problem_of(
         elif part.blind:
             stays.update(dict.fromkeys(rule.members))
         wanted[rule] = None
-    owned = Owned(_cluster(configuration, floors), now)
+    owned = Owned(_cluster(configuration, floors) if floors else now.cluster, now)
     rules = dict.fromkeys(plain for rule in wanted for plain in owned.plain(rule))
     rules |= dict.fromkeys(_unfit(configuration))
     for vm, instance in known.items():
@@ -191,6 +191,8 @@ def _cluster(configuration: Configuration, floors: Mapping[str, Quantities]) -> 
 
 def _demand(instance: Instance, floor: Quantities) -> Quantities:
     measured = _amounts(instance.demand.cpu_pct, instance.demand.memory_mib)
+    if not floor:
+        return measured
     return {resource: max(amount, floor.get(resource, 0.0)) for resource, amount in measured.items()}
 
 

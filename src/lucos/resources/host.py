@@ -10,7 +10,7 @@ from collections.abc import Callable
 
 import msgspec
 
-from lucos.actors import Actor, Calls, Message, Reminder, UnderWay, World, address
+from lucos.actors import Actor, Calls, Message, UnderWay, World, address
 from lucos.actors.ports import (
     HYPERVISOR,
     DomainChanged,
@@ -49,6 +49,7 @@ from lucos.resources.messages import (
     Granted,
     InFlight,
     LetVmGo,
+    RemindMe,
     Reserve,
     Reserved,
     SetDraining,
@@ -62,16 +63,13 @@ from lucos.resources.messages import (
 from lucos.resources.monitor import Monitor
 from lucos.resources.orders import Order, Orders
 from lucos.resources.platforms import Platforms
+from lucos.resources.ticks import Tick, Ticks
 
 # Time for the parts of an action that are not the action: admission, libvirt's own calls, an abort.
 MARGIN_S = 30.0
 # How long room is kept for a VM whose arrival the hypervisor has not begun to see.
 RESERVATION_S = 20.0
 _ENDINGS = ("kill", "shutdown")
-
-
-class _Tick(Reminder, frozen=True):
-    pass
 
 
 class Host(Actor):
@@ -91,9 +89,8 @@ class Host(Actor):
         self._admission = Admission(world, self._calls, self._inventory, self._flights, self._custody)
         self._asked = Sample(0)
         self._reading = False
-        self._ticking = True
         world.send(HYPERVISOR, Subscribe())
-        world.after(0.0, _Tick())
+        self._ticks = Ticks(world, settings.period_s)
 
     def receive(self, message: Message, sender: str) -> None:
         if self._calls.settle(message):
@@ -102,17 +99,24 @@ class Host(Actor):
             case Sampled(call_id=call_id) if call_id == self._asked.call_id:
                 self._sampled(message)
                 self._wait()
-            case _Tick() if self._settings.notices:
-                self._ticking = False
+            case Tick() if self._settings.notices:
+                self._ticks.came()
                 self._inventory.expire(self.world.now_s())
                 self._look()
                 self._tell_flights()
                 self._wait()
-            case _Tick():
-                self.world.after(self._settings.period_s, _Tick())
+            case Tick():
+                self.world.after(self._settings.period_s, Tick())
                 if not self._reading:
                     self._reading = True
                     self._calls.ask(HYPERVISOR, Sample, 10.0, self._read)
+            case RemindMe(after_s=after_s):
+                if self._settings.notices and self._monitor.steady and not self._inventory.awaited():
+                    self._ticks.after(after_s)
+            case Granted(partition=partition):
+                self._admission.granted = partition
+            case DomainChanged():
+                self._domain_changed(message)
             case Beat():
                 self._custody.beat()
             case Pulse(vm=vm):
@@ -135,10 +139,6 @@ class Host(Actor):
                 self._orders.take(message, sender)
             case LetVmGo(vm=vm, hold=hold):
                 self.world.send(HYPERVISOR, LetGo(vm, hold))
-            case Granted(partition=partition):
-                self._admission.granted = partition
-            case DomainChanged():
-                self._domain_changed(message)
             case _:
                 pass
 
@@ -206,9 +206,8 @@ class Host(Actor):
         if question != self._asked:
             self._asked = question
             self.world.send(HYPERVISOR, question)
-        if not self._ticking and not (self._monitor.calm and not self._inventory.reservations):
-            self._ticking = True
-            self.world.after(self._settings.period_s, _Tick())
+        if not self._monitor.calm or self._inventory.awaited():
+            self._ticks.after()
 
     def _look(self) -> None:
         self._monitor.look(self._flights, bool(self._admission.granted))

@@ -63,7 +63,8 @@ class Inventory:
         wanted, _ = self.demands.of(sample.spec.id, now_s)
         if sample.state is VmState.SLEEPING:
             wanted = expected_cpu_pct(sample.workload or sample.spec.workload)
-        wanted = min(wanted * self.outlook, max(wanted, 100.0 * sample.spec.cpu))
+        if self.outlook != 1.0:
+            wanted = min(wanted * self.outlook, max(wanted, 100.0 * sample.spec.cpu))
         demand = Resources(wanted, sample.spec.memory_mib)
         return Instance(sample.spec, self.node.name, sample.state, demand)
 
@@ -112,8 +113,8 @@ class Inventory:
 
     def update(self, reading: Sampled, now_s: float) -> None:
         """Take a reading, but for VMs of which something newer is known; drop reservations that are over."""
-        self.others.read(reading)
-        self._resize()
+        if self.others.read(reading) or not reading.partial:
+            self._resize()
         if reading.partial:
             self._update_part(reading)
             return
@@ -163,10 +164,14 @@ class Inventory:
             self._samples.pop(vm, None)
             self.demands.forget(vm)
 
+    def awaited(self) -> list[str]:
+        """The VMs with a reservation whose arrival has not begun."""
+        return [vm for vm in self.reservations if vm not in self._samples]
+
     def expire(self, now_s: float) -> None:
         """Drop the reservations of VMs whose arrival has not begun in time."""
-        for vm, reservation in list(self.reservations.items()):
-            if reservation.expires_s < now_s and vm not in self._samples:
+        for vm in self.awaited():
+            if self.reservations[vm].expires_s < now_s:
                 del self.reservations[vm]
 
     def gone(self, vm: str, now_s: float) -> None:
@@ -261,9 +266,11 @@ class Inventory:
                 f"{node.name} has no room: {load.cpu_pct:.0f} of {capacity.cpu_pct:.0f} % CPU and "
                 f"{load.memory_mib:.0f} of {capacity.memory_mib:.0f} MiB with {spec.id}"
             )
+        if not (rules := judged(_rules(after))):
+            return ""
         before = moment_of(promised)
         moment = moment_of(after, before)
-        for rule in judged(_rules(after)):
+        for rule in rules:
             # A rule that the newcomer has no part in and that is broken already does not keep it out.
             why = broken(rule, moment) if rule.continuous else ""
             if why and (speaks_of(rule, spec.id) or not broken(rule, before)):

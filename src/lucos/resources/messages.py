@@ -245,7 +245,7 @@ class Relief(Message, frozen=True):
 
 
 class Rising(Message, frozen=True):
-    """The load has just gone above what the node has: a violation begins if it stays."""
+    """The load of a node with rules has just gone above its capacity: a solver may soon be needed."""
 
 
 class InFlight(Message, frozen=True):
@@ -264,6 +264,12 @@ class Underload(Message, frozen=True):
 
 
 # --- from the scheduler to the host actor of its node -------------------------------------------------
+
+
+class RemindMe(Message, frozen=True):
+    """The host need not repeat an unchanged `Violation` for so long."""
+
+    after_s: float
 
 
 class Granted(Message, frozen=True):

@@ -59,6 +59,7 @@ class Monitor:
         )
         self._ahead_s = settings.ahead_s
         self._predictor = make_predictor(settings.prediction)
+        self._underload = settings.underload
         self._since_s = 0.0
         self.violation = ""
         self._closing = self._drained = False
@@ -74,7 +75,7 @@ class Monitor:
         capacity = inventory.capacity() if ruled else inventory.node.capacity
         reason = overload = self._detector.update(load, capacity, now_s)
         spare = self._detector.underload(load, capacity, now_s)
-        if self._detector.rising:
+        if ruled and self._detector.rising:
             world.send(SCHEDULER, Rising())
         if inventory.node.draining and not self._closing and (here := inventory.here()):
             reason = f"draining with {len(here)} VMs"
@@ -111,6 +112,11 @@ class Monitor:
     def calm(self) -> bool:
         """Whether time alone changes nothing in the verdict."""
         return not (self.violation or self._parked or self._ahead_s) and self._detector.calm
+
+    @property
+    def steady(self) -> bool:
+        """Whether the node is overloaded, and time alone changes nothing in that verdict."""
+        return self._detector.since_s is not None and not (self._ahead_s or self._underload)
 
     @property
     def calm_pct(self) -> tuple[float, float] | None:

@@ -21,11 +21,15 @@ class Others:
         """Whether a VM that the hypervisor calls so has its room on this node already."""
         return any(vm.spec.id == name and vm.state is not VmState.READY for vm in self.vms)
 
-    def read(self, reading: Sampled) -> None:
+    def read(self, reading: Sampled) -> bool:
+        """Whether anything may have changed."""
+        if not (reading.others or self.vms) and reading.set_aside_mib == self._set_aside.memory_mib:
+            return False
         time_s = reading.time_s + reading.took_s
         self._demands.update(tuple(vm for vm in reading.others if vm.wanted_pct < 0.0), time_s)
         self.vms = tuple(self._instance(vm, time_s) for vm in reading.others)
         self._set_aside = Resources(0.0, reading.set_aside_mib)
+        return True
 
     def take(self, name: str) -> None:
         """One of them has become ours."""

@@ -61,9 +61,7 @@ def repair_problem(
     resumed: list[str] = []
     for name in sorted(snapshots):
         snapshot = snapshots[name]
-        room = snapshot.node.capacity - snapshot.reserved
-        if snapshot.violation:
-            room = Resources(room.cpu_pct * policy.relief, room.memory_mib)
+        room = room_of(snapshot, policy)
         draining = snapshot.node.draining or name == emptied
         nodes[name] = msgspec.structs.replace(snapshot.node, capacity=room, draining=draining)
         for view in snapshot.vms:
@@ -80,9 +78,15 @@ def repair_problem(
     return problem_of(configuration, known, headroom=headroom, resumed=resumed, partly=partly)
 
 
+def room_of(snapshot: Snapshot, policy: RepairPolicy) -> Resources:
+    """What the node's VMs may use after a repair."""
+    room = snapshot.node.capacity - snapshot.reserved
+    return Resources(room.cpu_pct * policy.relief, room.memory_mib) if snapshot.violation else room
+
+
 def short_of(snapshots: Mapping[str, Snapshot], policy: RepairPolicy = POLICY) -> str:
     """What these nodes together have too little of for a repair, in words: no solver need be asked."""
-    if any(map(_bound, snapshots.values())):
+    if any(map(ruled, snapshots.values())):
         return ""
     wanted = sum((holding(s.instances) + s.reserved for s in snapshots.values()), Resources())
     room = sum((s.node.capacity for s in snapshots.values() if s.node.online), Resources())
@@ -90,7 +94,7 @@ def short_of(snapshots: Mapping[str, Snapshot], policy: RepairPolicy = POLICY) -
         return f"{len(snapshots)} nodes have {room.cpu_pct:.0f} % CPU for {wanted.cpu_pct:.0f}"
     if wanted.memory_mib > room.memory_mib:
         return f"{len(snapshots)} nodes have {room.memory_mib:.0f} MiB for {wanted.memory_mib:.0f}"
-    lacking_pct = -sum(spare_pct(snapshot, policy) for snapshot in snapshots.values())
+    lacking_pct = -sum(_spare_pct(snapshot, policy) for snapshot in snapshots.values())
     if lacking_pct <= 0.0:
         return ""
     return f"{len(snapshots)} nodes may take {lacking_pct:.0f} % CPU less than must leave those in need"
@@ -99,23 +103,22 @@ def short_of(snapshots: Mapping[str, Snapshot], policy: RepairPolicy = POLICY) -
 def searchable(snapshots: Mapping[str, Snapshot]) -> bool:
     """Whether a search may find more than a first try: these nodes are few, or rules make it hard."""
     pairs = len(snapshots) * sum(len(snapshot.vms) for snapshot in snapshots.values())
-    return pairs <= PAIRS_MAX or any(map(_bound, snapshots.values()))
+    return pairs <= PAIRS_MAX or any(map(ruled, snapshots.values()))
 
 
-def _bound(snapshot: Snapshot) -> bool:
+def ruled(snapshot: Snapshot) -> bool:
     """Whether its VMs have rules, which may overbook a node: sums show nothing then."""
     return any(view.instance.spec.constraints for view in snapshot.vms)
 
 
-def spare_pct(snapshot: Snapshot, policy: RepairPolicy = POLICY) -> float:
+def _spare_pct(snapshot: Snapshot, policy: RepairPolicy = POLICY) -> float:
     """The CPU that the node may take at most, or, below 0, what must leave it, however VMs are exchanged.
 
     It ends with what it had or less, or it receives VMs and keeps its headroom. Endless if sums show nothing.
     """
-    if _bound(snapshot) or not snapshot.node.online:
+    if ruled(snapshot) or not snapshot.node.online:
         return inf
-    room_pct = (snapshot.node.capacity - snapshot.reserved).cpu_pct
-    room_pct *= policy.relief if snapshot.violation else 1.0
+    room_pct = room_of(snapshot, policy).cpu_pct
     least_pct = room_pct * (1.0 - policy.headroom)
     # One that wants more than a node can give counts as that much; a tenth is what measuring can tell.
     load_pct = sum(

@@ -6,7 +6,7 @@ all strategies meet the same load. A `Driver` feeds it to the fleet with one pen
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from random import Random
 
@@ -118,44 +118,42 @@ class Driver:
         self._fleet = fleet
         self.names = names
         self._cpus = np.array(cpus, float)
-        self._stream = stream
         self._around = around
         self._begin_s = simulation.now_s
-        self._times_s: list[float] = []
-        self._vms: list[int] = []
-        self._values_pct: list[float] = []
-        self._next = 0
+        self._instants = self._by_instant(stream)
         self._wait()
 
-    def _coming(self) -> bool:
-        """Whether there is another change, in the next chunk if this one is over."""
-        while self._next == len(self._times_s):
-            chunk = next(self._stream, None)
-            if chunk is None:
-                return False
-            self._next = 0
-            self._times_s = (chunk.times_s + self._begin_s).tolist()
-            self._vms = chunk.vms.tolist()
-            self._values_pct = (chunk.values_pct * self._cpus[chunk.vms]).tolist()
-        return True
+    def _by_instant(self, stream: Stream) -> Iterator[tuple[float, dict[str, float], int]]:
+        """Each instant, what VMs want from then on, and how many changes say so. A VM's last one counts."""
+        at_s, wanted_pct, count = 0.0, dict[str, float](), 0
+        for chunk in stream:
+            times_s = (chunk.times_s + self._begin_s).tolist()
+            vms = [self.names[vm] for vm in chunk.vms.tolist()]
+            values_pct = (chunk.values_pct * self._cpus[chunk.vms]).tolist()
+            for time_s, vm, value_pct in zip(times_s, vms, values_pct, strict=True):
+                if count and time_s > at_s:
+                    yield at_s, wanted_pct, count
+                    wanted_pct, count = {}, 0
+                at_s, wanted_pct[vm] = time_s, value_pct
+                count += 1
+        if count:
+            yield at_s, wanted_pct, count
 
     def _wait(self) -> None:
         """Have the next change come at its time."""
-        if self._coming():
-            self._simulation.schedule(self._times_s[self._next] - self._simulation.now_s, self._change)
+        if instant := next(self._instants, None):
+            self._simulation.schedule(instant[0] - self._simulation.now_s, self._change, None, instant[1:])
 
-    def _change(self) -> None:
+    def _change(self, wanted_pct: dict[str, float], count: int) -> None:
         """Make all changes of this instant, as one."""
-        at_s = self._times_s[self._next]
-        wanted_pct: dict[str, float] = {}
-        while self._coming() and self._times_s[self._next] <= at_s:
-            # A VM that is there twice wants the last.
-            wanted_pct[self.names[self._vms[self._next]]] = self._values_pct[self._next]
-            self._next += 1
-            self.changes += 1
+        self.changes += count
         self.wanted_pct |= wanted_pct
         self._around(True)
-        self._fleet.set_demands(wanted_pct.items())
+        if count == 1:
+            ((vm, cpu_pct),) = wanted_pct.items()
+            self._fleet.set_demand(vm, cpu_pct)
+        else:
+            self._fleet.set_demands(wanted_pct.items())
         self._around(False)
         for hear in self.hears:
             hear(wanted_pct)

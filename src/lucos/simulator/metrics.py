@@ -14,6 +14,7 @@ from typing import Any
 
 import numpy as np
 
+from lucos.hypervisors.power import Power
 from lucos.hypervisors.simulated_host import Host
 from lucos.model import Event
 from lucos.simulator.cluster import SimulatedLuc
@@ -53,7 +54,6 @@ class Metrics:
         self._requests_before = luc.registry.requests
         self._energy_before_j = self._energy_j()
         self._loading = False
-        self._limits_pct = {name: luc.fleet.host(name).capacity.cpu_pct * _SLACK for name in luc.names}
         self.service = Service(luc)
         self._violated: dict[str, _Violation] = {}
         self._last: dict[str, _Violation] = {}  # of each host, as it may go on at the same instant
@@ -95,7 +95,7 @@ class Metrics:
 
     def _load_changed(self, host: Host) -> None:
         name, now_s = host.name, self._simulation.now_s
-        on = host.up and not host.standby
+        on = host.power is Power.ON
         demand_pct = host.demand_pct if on else 0.0
         self._demanded.add(demand_pct - self._demand_pct.get(name, 0.0), now_s)
         self._demand_pct[name] = demand_pct
@@ -103,7 +103,7 @@ class Metrics:
             self._active_hosts.add(1.0 if on else -1.0, now_s)
             (self._active.add if on else self._active.discard)(name)
         self.service.loaded(host)
-        if demand_pct > self._limits_pct[name]:
+        if demand_pct > host.capacity.cpu_pct * _SLACK:
             if name not in self._violated:
                 self._violated[name] = self._violation(name, now_s)
         elif name in self._violated:
@@ -235,7 +235,7 @@ class Metrics:
         return sum(map(self._luc.fleet.energy_j, self._luc.names))
 
     def _capacity_pct_s(self, elapsed_s: float) -> float:
-        return sum(self._limits_pct.values()) / _SLACK * elapsed_s or 1.0
+        return sum(host.capacity.cpu_pct for host in self._luc.fleet.hosts) * elapsed_s or 1.0
 
 
 def _number(event: Event, key: str) -> float:

@@ -249,14 +249,15 @@ def _run_luc(
 ) -> dict[str, Any]:
     started_s, duration_s = time.perf_counter(), scenario.duration_s
     with ExitStack() as stack:
+        gc.collect()
         stack.callback(gc.set_threshold, *gc.get_threshold())
-        gc.set_threshold(_COLLECT_AFTER)
+        gc.set_threshold(0)
         run = LucRun(scenario, seed, laws=laws)
         if out_dir is not None:
             _export(run, out_dir, stack)
         # What was built stays: the collector need not look at it again.
-        gc.collect()
         gc.freeze()
+        gc.set_threshold(_COLLECT_AFTER)
         stack.callback(gc.unfreeze)
         try:
             for n in range(1, _SLICES + 1):

@@ -135,7 +135,7 @@ class ScheduleStates:
         partition.members -= set(left)
         partition.leader = event.node
         partition.merges += what == "merged"
-        applying = what == "solved"
+        applying = what in ("solved", "shrunk")
         turned, partition.applying = applying != partition.applying, applying
         for node in left:
             del self._member_of[node]

@@ -13,6 +13,9 @@ from collections import deque
 from collections.abc import Callable
 from functools import cached_property
 from random import Random
+from typing import Any
+
+import msgspec
 
 from lucos.actors.message import Datagram, Message, actor_of, address, encode_frame, node_of
 from lucos.actors.simulated.network import Network
@@ -24,18 +27,15 @@ from lucos.model import Detail, Event
 HERE = "."
 
 
-class Scheduled:
-    """A callback in the heap; cancelling leaves it there, inert."""
+class Scheduled(msgspec.Struct, eq=False):
+    """A call in the heap. A cancelled one has no `callback`, and stays until the heap is swept."""
 
-    __slots__ = ("callback", "cancelled", "node")
-
-    def __init__(self, callback: Callable[[], None], node: SimulatedNode | None) -> None:
-        self.callback = callback
-        self.node = node
-        self.cancelled = False
+    callback: Callable[..., None] | None
+    node: SimulatedNode | None
+    arguments: tuple[Any, ...]
 
     def cancel(self) -> None:
-        self.cancelled = True
+        self.callback, self.arguments = None, ()
 
 
 class _Cell:
@@ -61,7 +61,6 @@ class SimulatedWorld:
         self.name = name
         self._host = host
         self._simulation = host.simulation
-        self._generation = host.generation
         host.births += 1
         self._birth = host.births
         self._address = address(host.name, name)
@@ -80,17 +79,17 @@ class SimulatedWorld:
             self._simulation.transmit(self.node, self.name, to, message)
 
     def after(self, delay_s: float, message: Message) -> Timer:
-        def fire() -> None:
-            if self.live:
-                self._host.deliver(self.name, self._address, message)
+        return self._simulation.schedule(delay_s, SimulatedWorld._remind, self._host, (self, message))
 
-        return self._simulation.schedule(delay_s, fire, node=self._host)
+    def _remind(self, message: Message) -> None:
+        if self.live:
+            self._host.deliver(self.name, self._address, message)
 
     def spawn(self, name: str, factory: ActorFactory) -> None:
         self._host.spawn(name, factory, parent=self.name)
 
     def emit(self, kind: str, subject: str, text: str, **data: Detail) -> None:
-        self._simulation.record(Event(self._simulation.now_s, self.node, kind, subject, text, dict(data)))
+        self._simulation.record(Event(self._simulation.now_s, self.node, kind, subject, text, data))
 
     def load(self) -> bytes | None:
         return self._host.durable.get(self.name)
@@ -153,7 +152,10 @@ class SimulatedNode:
         cell.actor = cell.factory(cell.world)
         cell.alive = True
 
-    def deliver(self, name: str, sender: str, message: Message) -> None:
+    def deliver(self, name: str, sender: str, message: Message, generation: int | None = None) -> None:
+        """A message for one `generation` of the agent is not delivered to its successor."""
+        if generation != self.generation and generation is not None:
+            return
         before = self.before.get(name)
         if before is not None:
             before(sender)
@@ -233,6 +235,7 @@ class Simulation:
         self._places: dict[str, tuple[str, str]] = {}
         self._held: dict[tuple[str, str], deque[tuple[float, int, str, str, Message]]] = {}
         self._sequence = 0
+        self._swept = 0
 
     def add_node(self, name: str, boot: Callable[[SimulatedNode], None], site: str = "") -> SimulatedNode:
         self.network.place(name, site)
@@ -240,10 +243,14 @@ class Simulation:
         return node
 
     def schedule(
-        self, delay_s: float, callback: Callable[[], None], node: SimulatedNode | None = None
+        self,
+        delay_s: float,
+        callback: Callable[..., None],
+        node: SimulatedNode | None = None,
+        arguments: tuple[Any, ...] = (),
     ) -> Scheduled:
         """Run `callback` after `delay_s`; with `node`, not while that node is stalled."""
-        entry = Scheduled(callback, node)
+        entry = Scheduled(callback, node, arguments)
         at_s = self.now_s + delay_s
         if at_s > self.now_s:
             self._sequence += 1
@@ -260,7 +267,7 @@ class Simulation:
         if node is None:
             return
         if node.name == source:
-            self._arrive(node, 0.0, name, sender, message)
+            self._now.append(Scheduled(node.deliver, node, (name, sender, message, node.generation)))
             return
         target = node.name
         self.messages_sent += 1
@@ -307,14 +314,7 @@ class Simulation:
             self.schedule(0.5, lambda: self._pump(source, node))
 
     def _arrive(self, node: SimulatedNode, delay_s: float, name: str, sender: str, message: Message) -> None:
-        generation = node.generation
-
-        def arrive() -> None:
-            # Bytes for a process that died are not delivered to its successor.
-            if node.up and node.generation == generation:
-                node.deliver(name, sender, message)
-
-        self.schedule(delay_s, arrive, node=node)
+        self.schedule(delay_s, node.deliver, node, (name, sender, message, node.generation))
 
     def observe(self, node: str, name: str, sender: str, message: Message) -> None:
         for observer in self.observers:
@@ -338,21 +338,26 @@ class Simulation:
             return True
         budget = events_max
         heap, due = self._heap, self._now
+        if len(heap) > 2 * self._swept:
+            # Most deadlines are cancelled long before they are due.
+            heap[:] = [item for item in heap if item[2].callback is not None]
+            heapq.heapify(heap)
+            self._swept = len(heap)
         while due or (heap and heap[0][0] <= until_s):
             if due and not (heap and heap[0][0] <= self.now_s):
                 entry = due.popleft()
             else:
                 at_s, _, entry = heapq.heappop(heap)
-                if at_s > self.now_s and not entry.cancelled:
+                if at_s > self.now_s and entry.callback is not None:
                     self.now_s = at_s
-            if entry.cancelled:
+            if entry.callback is None:
                 continue
             node = entry.node
             if node is not None and node.stalled_until_s > self.now_s:
                 self._sequence += 1
                 heapq.heappush(heap, (node.stalled_until_s, self._sequence, entry))
                 continue
-            entry.callback()
+            entry.callback(*entry.arguments)
             self.events_processed += 1
             for check in self.after_each:
                 check()

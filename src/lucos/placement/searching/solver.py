@@ -18,7 +18,6 @@ from lucos.placement.searching.fitting import crowd, relieve
 from lucos.placement.searching.repair import Style, repair
 from lucos.placement.searching.search import JOINT_MAX, Progress, Search
 from lucos.placement.searching.shaping import shape
-from lucos.placement.searching.single import single_move
 from lucos.placement.searching.state import State
 from lucos.placement.validation import validate
 
@@ -36,8 +35,6 @@ def solve(problem: Problem, budget: Budget = PLAIN, on_progress: Progress | None
     Raises `InputError` for names, amounts and rules that make no sense.
     """
     validate(problem)
-    if budget.work == 0.0 and (moved := single_move(problem)) is not None:
-        return moved
     search = Search(problem, budget, on_progress)
     if not search.arrays.clashes and search.has_room:
         _repair(search)

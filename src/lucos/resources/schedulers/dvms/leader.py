@@ -5,27 +5,21 @@ collecting --all States--> solving --plan--> agreeing --all Applying--> executin
 solving --no plan--> visiting        nobody left: visiting --> blocked (others in the way) or dissolved
 blocked --Freed--> visiting          blocked --HandOver from a higher ISP--> collecting
 blocked --Blocked by a lower ISP--> (handed over)
-executing --failure--> pausing --> collecting, to plan anew
+executing --failure--> pausing --> collecting, to plan again
 """
 
 from __future__ import annotations
 
 from lucos.actors import Message, address
-from lucos.actors.ports import SOLVER, Solve, Solved, Warm
+from lucos.actors.ports import SOLVER, Solve, Solved
+from lucos.actors.world import Timer
 from lucos.model import Plan
 from lucos.overlay.neighbours import Spiral
-from lucos.placement.problem import Budget
-from lucos.resources.execution import Execution, beyond_hosts
+from lucos.resources.execution import Execution, beyond_hosts, nodes_of
 from lucos.resources.messages import SCHEDULER, Snapshot
-from lucos.resources.repair import (
-    ANSWER_MARGIN_S,
-    overloaded,
-    repair_problem,
-    searchable,
-    short_of,
-    spare_pct,
-    why_not,
-)
+from lucos.resources.repair import ANSWER_MARGIN_S, overloaded, ruled, short_of, why_not
+from lucos.resources.schedulers.dvms.attempts import Attempts
+from lucos.resources.schedulers.dvms.direct import direct_moves, free_pct
 from lucos.resources.schedulers.dvms.messages import (
     Apply,
     Applying,
@@ -44,9 +38,6 @@ from lucos.resources.schedulers.dvms.messages import (
 )
 from lucos.resources.schedulers.dvms.steps import Deadline, Step, Tracker, between_tries, in_words, refuse
 
-# More hosts that find no plan are too full for a search for one that barely relieves them.
-FEW = 8
-
 
 class Leading:
     """One node's leadership of one ISP; dropped when a newcomer takes over or the partition ends."""
@@ -64,7 +55,7 @@ class Leading:
         replans: int = 0,
         purpose: Purpose = Purpose.RELIEVE,
         spiral: Spiral | None = None,
-        lacking_pct: float = 0.0,
+        needed_pct: float = 0.0,
     ) -> None:
         self._tracker = tracker
         self._world = tracker.world
@@ -72,6 +63,7 @@ class Leading:
         self.isp = isp
         self.version = version
         self.members = members
+        self.gathered: tuple[str, ...] = ()  # the members before some were freed
         self.reason = reason
         self.purpose = purpose
         self._spiral = tracker.neighbours.widened(spiral)
@@ -82,16 +74,14 @@ class Leading:
         self._target = ""
         self._turn = 0
         self._waits = 0
-        self._snapshots: dict[str, Snapshot] = {}
+        self._tried = Attempts(self._settings)
+        self._deadline: Timer | None = None
         self._agreed: set[str] = set()
         self._plan = Plan()
         self._rivals: dict[Isp, str] = {}
         self._reasons = ""
-        self._woken = self._thorough = False
-        self._lacking_pct = lacking_pct  # above 0, sums show that there is no plan with these members
+        self._needed_pct = needed_pct
         self._nowhere = False
-        self._stuck = ""  # why not all VMs can leave a draining node, once some are to
-        self._barely = ""  # why hosts cannot be relieved as far as they should, once barely is enough
         self._gone: dict[str, None] = {}
         self.execution: Execution | None = None
 
@@ -109,17 +99,16 @@ class Leading:
         most = self._settings.members_max if relieving else self._settings.empty_members_max
         full = len(self.members) >= most
         target = None if full else self._next()
-        if target is None and relieving and not self._snapshots and len(self.members) > 1:
+        if target is not None:
+            self._visit(target)
+        elif relieving and not self._tried.snapshots and len(self.members) > 1:
             self.collect()
-        elif target is None and relieving and self._snapshots and not (self._thorough or self._lacking_pct):
-            self._thorough = True
-            self._ask_solver(self._snapshots)
+        elif self._tried.for_others.actions:
+            self._agree(self._tried.for_others)
         elif full:
             self._give_up(f"no solution among {most} nodes: {self._reasons}")
-        elif target is None:
-            self._nobody_left()
         else:
-            self._visit(target)
+            self._nobody_left()
 
     def _visit(self, target: str) -> None:
         self._target = target
@@ -133,7 +122,7 @@ class Leading:
             self._replans,
             self.purpose,
             self._spiral,
-            self._lacking_pct,
+            self._needed_pct,
         )
         self._world.send(address(target, SCHEDULER), visit)
         self._arm(self._settings.visit_timeout_s)
@@ -167,6 +156,11 @@ class Leading:
             self._nowhere = True
             self._give_up(f"no solution anywhere: {reasons}")
             return
+        in_the_way = {h.isp: h.leader for h in self._holders.values() if h.isp is not None}
+        if not in_the_way and self._tried.search():
+            # Hosts may be busy with actions of their own for long. Partitions end or merge.
+            self._ask_solver()
+            return
         self._waits += 1
         if self._waits > self._settings.waits_max:
             self.dissolve(False, "others were in the way every time")
@@ -176,7 +170,6 @@ class Leading:
         self._tracker.report(
             "partition.blocked", self.isp, f"waits for {', '.join(others)}", members=list(self.members)
         )
-        in_the_way = {h.isp: h.leader for h in self._holders.values() if h.isp is not None}
         for isp, leader in (*in_the_way.items(), *self._rivals.items()):
             self._send_blocked(leader, isp)
         self._arm(self._settings.blocked_timeout_s * (1 + self._world.random.random()))
@@ -219,7 +212,7 @@ class Leading:
     def take_over(self, before: str) -> None:
         """Lead from now on: pass on at once while more are needed for a try, or for what these lack."""
         early = self.purpose is Purpose.RELIEVE and between_tries(len(self.members))
-        if not self._lacking_pct and not early:
+        if not self._needed_pct and not early:
             self.collect()
             return
         self.step = Step.COLLECTING
@@ -228,14 +221,14 @@ class Leading:
         def look(snapshot: Snapshot) -> None:
             if self._tracker.leading is not self or self.step is not Step.COLLECTING:
                 return
-            if self._lacking_pct:
-                self._lacking_pct = max(self._lacking_pct - spare_pct(snapshot, self._settings.repair), 0.0)
-            if not (self._lacking_pct or early) or len(self.members) >= self._settings.members_max:
-                self._world.send(SOLVER, Warm())
+            if free_pct(snapshot, self._settings.repair) >= self._needed_pct:
+                self._needed_pct = 0.0
+            if not (self._needed_pct or early) or len(self.members) >= self._settings.members_max:
                 self.collect()
                 return
             self._tracker.regrant(self)
-            self._tell((before,), Joined(self.isp, self.version, self._world.node, self.members))
+            joined = Joined(self.isp, self.version, self._world.node, self.members, passing=True)
+            self._tell((before,), joined)
             self.advance()
 
         self._tracker.ask_snapshot(look)
@@ -245,10 +238,7 @@ class Leading:
     def collect(self, absorbed: Isp | None = None) -> None:
         """Present oneself to all members and gather their states."""
         self.step = Step.COLLECTING
-        self._snapshots = {}
-        self._woken = self._thorough = False
-        self._lacking_pct = 0.0
-        self._stuck = self._barely = ""
+        self._tried, self._needed_pct = Attempts(self._settings), 0.0
         self._tracker.regrant(self)
         self._tracker.attend(self.members)
         self._tell(self.members, Joined(self.isp, self.version, self._world.node, self.members, absorbed))
@@ -261,68 +251,62 @@ class Leading:
 
     def on_state(self, node: str, message: State) -> None:
         if self.step is Step.COLLECTING and message.version == self.version:
-            self._snapshots[node] = message.snapshot
-            if len(self._snapshots) == len(self.members):
+            self._tried.snapshots[node] = message.snapshot
+            if len(self._tried.snapshots) == len(self.members):
                 self._solve()
 
     def _solve(self) -> None:
-        if not {self.isp.initiator, self._world.node} <= self._snapshots.keys():
+        snapshots, policy, initiator = self._tried.snapshots, self._settings.repair, self.isp.initiator
+        if initiator not in snapshots or self._world.node not in snapshots:
             self.dissolve(False, "the initiator is silent")
             return
-        silent = [m for m in self.members if m not in self._snapshots]
+        silent = [m for m in self.members if m not in snapshots]
         if silent:
             # Left out: their VMs cannot move and they cannot receive. Their grants end with their lease.
-            self.members = tuple(m for m in self.members if m in self._snapshots)
+            self.members = tuple(m for m in self.members if m in snapshots)
             self._visited.update(dict.fromkeys(silent))
         self.step = Step.SOLVING
-        awake = {name: s for name, s in self._snapshots.items() if s.node.online}
-        self._reasons = short_of(awake, self._settings.repair)
-        if self._reasons:
-            spare = (spare_pct(snapshot, self._settings.repair) for snapshot in self._snapshots.values())
-            self._lacking_pct = max(-sum(spare), 0.0) if self.purpose is Purpose.RELIEVE else 0.0
-            self._without_plan()
-        elif self.purpose is Purpose.RELIEVE and between_tries(len(self.members)):
-            self._reasons = f"{len(self.members)} nodes are to be more"
+        relieving = self.purpose is Purpose.RELIEVE
+        direct = direct_moves(snapshots, policy, initiator) if relieving else None
+        if direct is not None and direct.needed_pct:
+            self._tried.for_others, self._needed_pct = direct
+            self._reasons = f"{len(snapshots)} nodes have no room for enough VMs of {initiator}"
+            self.advance()
+        elif direct is not None and direct.plan.actions:
+            self._agree(direct.plan)
+        elif direct is not None:
+            self.dissolve(True, "the violation is already over")
+        elif why := short_of(self._tried.usable, policy):
+            self._without_plan(why)
+        elif relieving and between_tries(len(self.members)):
+            self._reasons = f"{len(self.members)} nodes are too few"
             self.advance()
         else:
-            self._ask_solver(awake)
+            self._ask_solver()
 
-    def _without_plan(self) -> None:
+    def _without_plan(self, why: str) -> None:
         """No plan with these nodes: wake those in standby if there are any, else grow."""
-        asleep = any(not s.node.online for s in self._snapshots.values())
-        if asleep and self.purpose is Purpose.RELIEVE and not self._woken:
-            self._woken = True
-            self._ask_solver(self._snapshots)
+        self._reasons = why
+        if self.purpose is Purpose.RELIEVE and self._tried.wake():
+            self._ask_solver()
         else:
             self.advance()
 
     def _give_up(self, why: str) -> None:
-        """No plan does all: end overloads if only just, and have those VMs leave a draining node that can."""
-        relieving = self.purpose is Purpose.RELIEVE
-        drained = any(snapshot.node.draining for snapshot in self._snapshots.values())
-        lax = relieving and 0 < len(self._snapshots) <= FEW and not self._barely
-        if lax and not short_of(self._snapshots, self._settings.repair.barely):
-            self._barely = why
-            self._ask_solver(self._snapshots)
-        elif self._stuck or not drained or not relieving:
-            self.dissolve(False, self._stuck or self._barely or why)
+        if self.purpose is Purpose.RELIEVE and self._tried.try_harder(why):
+            self._ask_solver()
         else:
-            self._stuck = why
-            self._ask_solver(self._snapshots)
+            self.dissolve(False, self._tried.stuck or self._tried.barely or why, full=self._needed_pct > 0.0)
 
-    def _ask_solver(self, snapshots: dict[str, Snapshot]) -> None:
-        """A first try at first, since one more node makes most problems easy; the last try is thorough."""
+    def _ask_solver(self) -> None:
         self.step = Step.SOLVING
-        self._turn += 1
-        work = self._settings.solve_work if self._thorough and searchable(snapshots) else 0.0
-        self._thorough |= not searchable(snapshots)
-        emptied = self.isp.initiator if self.purpose is Purpose.EMPTY else ""
-        policy = self._settings.repair.barely if self._barely else self._settings.repair
-        problem = repair_problem(snapshots, policy=policy, emptied=emptied, partly=bool(self._stuck))
+        self.disarm()
+        self._tracker.warm_ahead(1)
+        problem, budget = self._tried.question(self.isp.initiator if self.purpose is Purpose.EMPTY else "")
         turn, limit_s = self._turn, self._settings.solve_timeout_s
         self._tracker.calls.ask(
             SOLVER,
-            lambda call_id: Solve(call_id, problem, Budget(work=work), limit_s),
+            lambda call_id: Solve(call_id, problem, budget, limit_s),
             limit_s + ANSWER_MARGIN_S,
             lambda answer: self._solved(turn, answer),
         )
@@ -334,28 +318,41 @@ class Leading:
         why = why_not(answer)
         if solution is not None and not why:
             why = beyond_hosts(solution.plan)
-        self._reasons = why
-        if self._stuck and (why or solution is None or not solution.plan.actions):
-            self.dissolve(False, self._stuck)
+        tried = self._tried
+        if tried.stuck and (why or solution is None or not solution.plan.actions):
+            self.dissolve(False, tried.stuck)
         elif why or solution is None:
-            self._without_plan()
+            self._without_plan(why)
         elif not solution.plan.actions:
-            worst = next((name for name, snapshot in self._snapshots.items() if overloaded(snapshot)), "")
-            why = f"{worst} is overloaded whoever moves" if worst else self._barely
+            worst = next((name for name, snapshot in tried.snapshots.items() if overloaded(snapshot)), "")
+            why = f"{worst} is overloaded whoever moves" if worst else tried.barely
             self.dissolve(not why, why or "the violation is already over")
         else:
-            self._plan = solution.plan
-            moves = ", ".join(in_words(step) for step in solution.plan.actions)
-            self._tracker.report("partition.solved", self.isp, moves, members=list(self.members))
-            self._agree()
+            self._agree(solution.plan)
 
     # --- applying -------------------------------------------------------------------------------------
 
-    def _agree(self) -> None:
+    def _spare(self) -> None:
+        """Free the members that the plan does not need. With rules it may rely on where any VM is."""
+        needed = {self._world.node, self.isp.initiator}.union(*map(nodes_of, self._plan.actions))
+        spared = tuple(m for m in self.members if m not in needed)
+        if spared and not any(map(ruled, self._tried.snapshots.values())):
+            self.gathered += self.members
+            self.members = tuple(m for m in self.members if m in needed)
+            self._tracker.regrant(self)
+            self._tell(spared, Dissolve(self.isp, self.version, False, "not needed", spared=True))
+            text = f"frees {', '.join(spared)}"
+            self._tracker.report("partition.shrunk", self.isp, text, members=list(self.members))
+
+    def _agree(self, plan: Plan) -> None:
+        self._plan, self._nowhere = plan, False
+        moves = ", ".join(map(in_words, plan.actions))
+        self._tracker.report("partition.solved", self.isp, moves, members=list(self.members))
+        self._spare()
         self.step = Step.AGREEING
         self._agreed = set()
         self._arm(self._settings.state_timeout_s)
-        self._tell(self.members, Apply(self.isp, self.version))
+        self._tell(self.members, Apply(self.isp, self.version, self.members))
         self._tracker.enter_applying()
         self.on_applying(self._world.node, Applying(self.isp, self.version, True))
 
@@ -368,14 +365,9 @@ class Leading:
         self._agreed.add(node)
         if len(self._agreed) == len(self.members):
             self.step = Step.EXECUTING
-            self._turn += 1
-            self.execution = Execution(
-                self._plan,
-                str(self.isp),
-                self._tracker.calls,
-                self._settings.action_timeout_s,
-                self._executed,
-            )
+            self.disarm()
+            calls, timeout_s = self._tracker.calls, self._settings.action_timeout_s
+            self.execution = Execution(self._plan, str(self.isp), calls, timeout_s, self._executed)
             self.execution.start()
 
     def _executed(self, failures: dict[str, str]) -> None:
@@ -434,8 +426,7 @@ class Leading:
     def renew(self) -> None:
         self._tell(self.members, Renew(self.isp, self.version))
 
-    def dissolve(self, solved: bool, outcome: str) -> None:
-        full = not solved and self._lacking_pct > 0.0
+    def dissolve(self, solved: bool, outcome: str, *, full: bool = False) -> None:
         message = Dissolve(self.isp, self.version, solved, outcome, self.purpose, self._nowhere, full)
         self._tell(self.members, message)
         self._tracker.ended(self, message)
@@ -445,6 +436,12 @@ class Leading:
             if member != self._world.node:
                 self._world.send(address(member, SCHEDULER), message)
 
-    def _arm(self, delay_s: float) -> None:
+    def disarm(self) -> None:
         self._turn += 1
-        self._world.after(delay_s, Deadline(self.isp, self._turn))
+        if self._deadline is not None:
+            self._deadline.cancel()
+            self._deadline = None
+
+    def _arm(self, delay_s: float) -> None:
+        self.disarm()
+        self._deadline = self._world.after(delay_s, Deadline(self.isp, self._turn))

@@ -40,8 +40,8 @@ class Purpose(StrEnum):
 class Visit(Message, frozen=True):
     """The leader asks a node to join and take over the lead.
 
-    In the locality variant it carries what the leaders so far know of the nodes around the initiator. Of CPU,
-    `lacking_pct` more must leave members in need than others may take; 0 if that is not known.
+    In the locality variant it carries what the leaders so far know of the nodes around the initiator.
+    A node with less free CPU than `needed_pct` can take no VM of the initiator; 0 if that is not known.
     """
 
     isp: Isp
@@ -53,7 +53,7 @@ class Visit(Message, frozen=True):
     replans: int
     purpose: Purpose = Purpose.RELIEVE
     spiral: Spiral | None = None
-    lacking_pct: float = 0.0
+    needed_pct: float = 0.0
 
 
 class Busy(Message, frozen=True):
@@ -71,13 +71,17 @@ class Freed(Message, frozen=True):
 
 
 class Joined(Message, frozen=True):
-    """The new leader presents itself; members answer with `State`. `absorbed` is an ISP handed over to it."""
+    """The new leader presents itself. `absorbed` is an ISP handed over to it.
+
+    Members answer with `State`, unless the leader is only `passing` the lead on.
+    """
 
     isp: Isp
     version: int
     leader: str
     members: tuple[str, ...]
     absorbed: Isp | None = None
+    passing: bool = False
 
 
 class State(Message, frozen=True):
@@ -106,6 +110,7 @@ class Apply(Message, frozen=True):
 
     isp: Isp
     version: int
+    members: tuple[str, ...] = ()
 
 
 class Applying(Message, frozen=True):
@@ -117,8 +122,8 @@ class Applying(Message, frozen=True):
 class Dissolve(Message, frozen=True):
     """The partition ends. `solved` says whether the violation was resolved, `outcome` how, in words.
 
-    `nowhere`: no host that can be reached would help. `full`: sums show that the members have no room, for
-    none of those in need.
+    `nowhere`: no host that can be reached would help. `full`: the members have room for none of those in
+    need. `spared`: it ends only for the receiver, which the plan does not need.
     """
 
     isp: Isp
@@ -128,6 +133,7 @@ class Dissolve(Message, frozen=True):
     purpose: Purpose = Purpose.RELIEVE
     nowhere: bool = False
     full: bool = False
+    spared: bool = False
 
 
 class Blocked(Message, frozen=True):

@@ -43,9 +43,9 @@ class Neighbours:
         return gone
 
     def unseen(self, nodes: Iterable[str]) -> tuple[str, ...]:
-        """Those of `nodes` that are not among the others present in the view."""
-        present = {member.node for member in self._others}
-        return tuple(node for node in nodes if node not in present)
+        """Those of `nodes` that are not present in the view."""
+        present = self.outwards(None)
+        return tuple(node for node in nodes if node != self._node and node not in present)
 
     def spiral(self) -> Spiral | None:
         """The start of a partition by locality; None where it goes along the ring."""

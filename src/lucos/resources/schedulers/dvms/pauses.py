@@ -15,10 +15,10 @@ class Pauses:
         self._settled_s = 0.0
         self._failures = 0
 
-    def over(self, *, measured: bool = False) -> bool:
-        """Whether the node may ask; with `measured` for a load that it has just measured."""
+    def left_s(self, *, measured: bool = False) -> float:
+        """How long until the node may ask; with `measured` for a load that it has just measured."""
         not_before_s = max(self._not_before_s, self._settled_s if measured else 0.0)
-        return self._world.now_s() >= not_before_s
+        return max(not_before_s - self._world.now_s(), 0.0)
 
     def relieved(self) -> None:
         self._failures = 0
@@ -44,12 +44,17 @@ class Pauses:
         self._world.emit("violation.unresolved", self._world.node, how.outcome, **data)
         self._not_before_s = now_s + wait_s
 
+    def after_search(self, members: int) -> None:
+        """Another node's partition has just looked for room on so many hosts, for this node's VMs too."""
+        wait_s = min(self._least_s(members), self._settings.backoff_max_s)
+        self._settled_s = max(self._settled_s, self._world.now_s() + wait_s)
+
     def after_full(self, how: Dissolve, members: int, *, violated: bool) -> None:
         """The partition of another had no room, be this node `violated` or not."""
         now_s, longest_s = self._world.now_s(), self._settings.backoff_max_s
         if not violated:
             # Nor has it room for what this node may soon have too much of.
-            self._settled_s = max(self._settled_s, now_s + min(self._least_s(members), longest_s))
+            self.after_search(members)
             return
         # It would have relieved this node, too: the other one tries again for both.
         wait_s = longest_s * (1.0 + self._world.random.random())

@@ -18,6 +18,7 @@ from collections.abc import Callable
 
 from lucos.actors import Actor, Calls, Message, World, address, node_of
 from lucos.actors.ports import SOLVER, Warm
+from lucos.actors.world import Timer
 from lucos.model import Detail, ShutdownNode
 from lucos.overlay.messages import MEMBERSHIP, Attend, MembersChanged, Watch
 from lucos.resources.messages import (
@@ -27,6 +28,7 @@ from lucos.resources.messages import (
     Granted,
     InFlight,
     Relief,
+    RemindMe,
     Rising,
     Snapshot,
     TakeSnapshot,
@@ -72,7 +74,7 @@ class Dvms(Actor):
         self.leading: Leading | None = None
         self._sequence = int(world.load() or 0)
         self.neighbours = Neighbours(world.node, self.settings.variant)
-        self._renewing = False
+        self._renewal: Timer | None = None
         self._violated = False
         self._attended: tuple[str, ...] = ()
         self._in_flight: dict[str, int] | None = None
@@ -85,6 +87,13 @@ class Dvms(Actor):
         if self.calls.settle(message):
             return
         match message:
+            case Renew():
+                self._renewed(message, sender)
+            case Renewal():
+                self._expire()
+                if self.leading is not None:
+                    self.leading.renew()
+                self._renew_later()
             case Violation():
                 self._violated = True
                 self._violation(message)
@@ -94,27 +103,19 @@ class Dvms(Actor):
             case Underload() if self.settings.consolidate:
                 self._underload(message)
             case Rising():
-                self._warm_ahead(2)
+                self.warm_ahead(2)
             case InFlight(counts=counts):
                 self._in_flight = counts
                 self._expire()
                 self._notify_waiters()
             case MembersChanged():
                 self._members_changed(message)
-            case Renewal():
-                self._renewing = False
-                self._expire()
-                if self.leading is not None:
-                    self.leading.renew()
-                self._renew_later()
             case StandBy():
                 self._stand_by()
             case Visit():
                 self._visit(message, node_of(sender))
             case Joined():
                 self._joined(message)
-            case Renew():
-                self._renewed(message, sender)
             case Apply():
                 self._apply(message, node_of(sender))
             case Dissolve():
@@ -179,7 +180,8 @@ class Dvms(Actor):
     def ended(self, leading: Led, how: Dissolve) -> None:
         """The partition this node led is over."""
         kind = "partition.dissolved" if how.solved else "partition.failed"
-        self.report(kind, leading.isp, how.outcome, members=list(leading.members), reason=leading.reason)
+        members = list(dict.fromkeys((*leading.gathered, *leading.members)))
+        self.report(kind, leading.isp, how.outcome, members=members, reason=leading.reason)
         # Whoever leads it ends it, also after others took it for over.
         self._seen.pop(leading.isp, None)
         self._dissolved(how)
@@ -189,18 +191,22 @@ class Dvms(Actor):
     def _free(self) -> bool:
         return self.grant is None and self._in_flight is not None and not self._in_flight
 
-    def _warm_ahead(self, count: int) -> None:
+    def warm_ahead(self, count: int) -> None:
         """Who is visited next leads and solves, and its solver takes a moment to start."""
         neighbours = self.neighbours
         for node in neighbours.outwards(neighbours.widened(neighbours.spiral()))[:count]:
             self.world.send(address(node, SOLVER), Warm())
 
     def _violation(self, message: Violation) -> None:
-        if self._free() and self._pauses.over(measured=message.measured):
+        if not self._free():
+            self.world.send(HOST, RemindMe(self.settings.backoff_max_s))
+        elif left_s := self._pauses.left_s(measured=message.measured):
+            self.world.send(HOST, RemindMe(left_s))
+        else:
             self._begin(message.reason, Purpose.RELIEVE)
 
     def _underload(self, message: Underload) -> None:
-        if self._free() and not self._violated and self._pauses.over():
+        if self._free() and not self._violated and not self._pauses.left_s():
             self._begin(message.reason, Purpose.EMPTY)
 
     def _begin(self, reason: str, purpose: Purpose) -> None:
@@ -238,15 +244,20 @@ class Dvms(Actor):
     def _set_grant(self, grant: Grant) -> None:
         if self.grant is not None and self.grant.phase is Phase.APPLYING:
             self.world.send(HOST, Granted(""))
+        renews = self.grant is not None and self.grant.leader == grant.leader
         self.grant = grant
         self._remember(grant.isp, grant.version)
-        self._renew_later()
+        if not renews:
+            self._renew_later()
 
     def _renew_later(self) -> None:
-        """Leases are looked after while there is one: nodes that are free have nothing to do."""
-        if self.grant is not None and not self._renewing:
-            self._renewing = True
-            self.world.after(self.settings.renew_s, Renewal())
+        """A leader wakes to renew leases, a member when its lease may be over, a free node never."""
+        if self._renewal is not None:
+            self._renewal.cancel()
+            self._renewal = None
+        if self.grant is not None:
+            left_s = 0.0 if self.leading else self.grant.expires_s - self.world.now_s()
+            self._renewal = self.world.after(max(left_s, self.settings.renew_s), Renewal())
 
     def _remember(self, isp: Isp, version: int) -> None:
         self._seen[isp] = max(version, self._seen.pop(isp, 0))
@@ -277,9 +288,6 @@ class Dvms(Actor):
             self.world.send(address(leader, SCHEDULER), Busy(message.isp, message.version, holder))
             return
         members = (*message.members, self.world.node)
-        if not message.lacking_pct:
-            self.world.send(SOLVER, Warm())
-            self._warm_ahead(1)
         self.leading = Leading(
             self,
             message.isp,
@@ -291,7 +299,7 @@ class Dvms(Actor):
             replans=message.replans,
             purpose=message.purpose,
             spiral=message.spiral,
-            lacking_pct=message.lacking_pct,
+            needed_pct=message.needed_pct,
         )
         self.report(
             "partition.grown", message.isp, f"{self.world.node} joins and leads", members=list(members)
@@ -309,6 +317,8 @@ class Dvms(Actor):
             return
         if absorbed:
             self._remember(grant.isp, ENDED)
+        if self.leading is not None:
+            self.leading.disarm()
         self.leading = None
         now_s = self.world.now_s()
         until_s, since_s = now_s + self.settings.lease_s, grant.since_s if ours else now_s
@@ -320,7 +330,8 @@ class Dvms(Actor):
                 state = State(message.isp, message.version, snapshot)
                 self.world.send(address(message.leader, SCHEDULER), state)
 
-        self.ask_snapshot(answer)
+        if not message.passing:
+            self.ask_snapshot(answer)
 
     def _renewed(self, message: Renew, sender: str) -> None:
         grant = self.grant
@@ -337,6 +348,7 @@ class Dvms(Actor):
         if ok:
             assert grant is not None
             grant.expires_s = self.world.now_s() + self.settings.lease_s
+            grant.members = message.members or grant.members
             self.enter_applying()
         self.world.send(address(leader, SCHEDULER), Applying(message.isp, message.version, ok))
 
@@ -356,7 +368,7 @@ class Dvms(Actor):
     def _dissolved(self, message: Dissolve) -> None:
         if self._stale(message.isp, message.version):
             return
-        self._remember(message.isp, ENDED)
+        self._remember(message.isp, message.version + 1 if message.spared else ENDED)
         if message.isp.initiator == self.world.node and message.isp.sequence == self._sequence:
             self._pause_before_next(message)
         grant = self.grant
@@ -364,6 +376,8 @@ class Dvms(Actor):
             return
         if message.full and message.isp.initiator != self.world.node:
             self._pauses.after_full(message, len(grant.members), violated=self._violated)
+        if message.spared:
+            self._pauses.after_search(len(grant.members))
         if message.solved:
             self._pauses.settle()
         if self._moving(grant.isp):
@@ -389,11 +403,14 @@ class Dvms(Actor):
             self.world.send(HOST, Granted(""))
         self.grant = None
         self.leading = None
+        self._renew_later()
         self.attend(())
         self._notify_waiters()
 
     def _notify_waiters(self) -> None:
-        if self._waiters and self._free():
+        if self._free():
+            if self._violated:
+                self.world.send(HOST, RemindMe(0.0))
             for leader in self._waiters:
                 self.world.send(address(leader, SCHEDULER), Freed(self.world.node))
             self._waiters.clear()

@@ -1,0 +1,63 @@
+"""What a leader has tried with the loads that it collected last, and what it asks the solver next."""
+
+from __future__ import annotations
+
+import msgspec
+
+from lucos.model import Plan
+from lucos.placement.problem import Budget, Problem
+from lucos.resources.messages import Snapshot
+from lucos.resources.repair import repair_problem, searchable, short_of
+from lucos.resources.schedulers.dvms.settings import DvmsSettings
+
+# More hosts that find no plan are too full for a search for one that barely relieves them.
+FEW = 8
+
+
+class Attempts(msgspec.Struct):
+    """The solver only makes first tries while a partition can grow: one more host solves most problems."""
+
+    settings: DvmsSettings
+    snapshots: dict[str, Snapshot] = {}
+    for_others: Plan = Plan()  # direct moves that relieve other members, but not the initiator
+    woken: bool = False  # hosts in standby may be used
+    thorough: bool = False
+    barely: str = ""  # why hosts cannot be relieved as far as they should, once barely is enough
+    stuck: str = ""  # why not all VMs can leave a draining host, once some are enough
+
+    @property
+    def usable(self) -> dict[str, Snapshot]:
+        return {name: s for name, s in self.snapshots.items() if self.woken or s.node.online}
+
+    def wake(self) -> bool:
+        """Use hosts in standby from now on; False if that changes nothing."""
+        asleep, self.woken = len(self.usable) < len(self.snapshots), True
+        return asleep
+
+    def search(self) -> bool:
+        """Search thoroughly from now on; False if that was done, or if sums show that it is in vain."""
+        first, self.thorough, self.woken = not self.thorough, True, True
+        asleep = not all(snapshot.node.online for snapshot in self.snapshots.values())
+        return (
+            first and bool(self.snapshots) and (asleep or not short_of(self.snapshots, self.settings.repair))
+        )
+
+    def try_harder(self, why: str) -> bool:
+        """Search thoroughly, then end overloads only just, then drain partly. False when all was tried."""
+        snapshots, policy = self.snapshots, self.settings.repair
+        if self.search():
+            return True
+        if 0 < len(snapshots) <= FEW and not self.barely and not short_of(snapshots, policy.barely):
+            self.barely = why
+            return True
+        if not self.stuck and any(snapshot.node.draining for snapshot in snapshots.values()):
+            self.stuck = why
+            return True
+        return False
+
+    def question(self, emptied: str) -> tuple[Problem, Budget]:
+        snapshots, settings = self.usable, self.settings
+        policy = settings.repair.barely if self.barely else settings.repair
+        work = settings.solve_work if self.thorough and searchable(snapshots) else 0.0
+        problem = repair_problem(snapshots, policy=policy, emptied=emptied, partly=bool(self.stuck))
+        return problem, Budget(work=work)

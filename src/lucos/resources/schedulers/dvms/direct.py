@@ -1,0 +1,116 @@
+"""Most overloads need no solver: VMs without rules move straight to hosts that have room for them."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from math import inf
+from typing import NamedTuple
+
+from lucos.model import Instance, Migrate, Plan, PlannedAction, VmState
+from lucos.resources.messages import Snapshot
+from lucos.resources.repair import RepairPolicy, room_of
+
+# Sums of loads that are equal on paper may differ by this.
+_ROUNDING_PCT = 1e-3
+
+
+class Direct(NamedTuple):
+    """`plan` relieves each host that direct moves can relieve. All its moves can start at once.
+
+    `needed_pct` is 0 if the initiator is among them. Otherwise one more host helps only with so much room.
+    """
+
+    plan: Plan
+    needed_pct: float
+
+
+class _Host:
+    """A member, with the moves planned so far. It is `plain` if only its CPU can be a reason to move VMs."""
+
+    def __init__(self, snapshot: Snapshot, policy: RepairPolicy) -> None:
+        self.node, room = snapshot.node, room_of(snapshot, policy)
+        self.room_pct, self.most_pct = room.cpu_pct, room.cpu_pct * (1.0 - policy.headroom)
+        self.load_pct, self.free_mib = 0.0, room.memory_mib
+        self.plain = self.node.online and not self.node.draining and room.cpu_pct > 0.0
+        self.vms: list[Instance] = []
+        for view in snapshot.vms:
+            vm = view.instance
+            if vm.spec.constraints or view.parked:
+                self.plain = False
+            elif vm.state is VmState.RUNNING:
+                self.vms.append(vm)
+                self.take(vm)
+            elif vm.state is VmState.PAUSED:
+                self.take(vm)
+        self.plain &= self.free_mib >= 0.0
+
+    def take(self, vm: Instance, times: int = 1) -> None:
+        self.load_pct += times * vm.demand.cpu_pct
+        self.free_mib -= times * vm.demand.memory_mib
+
+    @property
+    def free_pct(self) -> float:
+        return self.most_pct - self.load_pct + _ROUNDING_PCT
+
+    def suits(self, vm: Instance, source: _Host) -> bool:
+        spec, processor = vm.spec, source.node.platform.processor
+        fits = vm.demand.memory_mib <= self.free_mib
+        return fits and not self.node.platform.lacks(spec.cpu_model, spec.machine, processor, spec.lan_names)
+
+
+def free_pct(snapshot: Snapshot, policy: RepairPolicy) -> float:
+    """The CPU that a host has for newcomers; infinite if only the solver can tell."""
+    host = _Host(snapshot, policy)
+    return host.free_pct if host.plain else inf
+
+
+def direct_moves(snapshots: Mapping[str, Snapshot], policy: RepairPolicy, initiator: str) -> Direct | None:
+    """Relieve `initiator`, then the other hosts. None if this is a problem for the solver."""
+    hosts = [_Host(snapshots[name], policy) for name in sorted(snapshots, key=lambda n: (n != initiator, n))]
+    if not all(host.plain for host in hosts):
+        return None
+    sources = [host for host in hosts if host.load_pct > host.room_pct + _ROUNDING_PCT]
+    goals = [host for host in hosts if host not in sources]
+    largest_pct = max(host.most_pct for host in hosts)
+    if any(vm.demand.cpu_pct > largest_pct for host in sources for vm in host.vms):
+        return None
+    actions: list[PlannedAction] = []
+    needed_pct = 0.0
+    for source in sources:
+        name = source.node.name
+        lacked = f"{name} lacked {round(source.load_pct - source.room_pct, 1):g} % CPU"
+        moves = _relieve(source, goals)
+        if not moves and name == initiator:
+            needed_pct = min((vm.demand.cpu_pct for vm in source.vms), default=source.room_pct)
+        for vm, goal in moves:
+            move = Migrate(vm.spec.id, name, goal.node.name)
+            actions.append(PlannedAction(len(actions), move, (), f"{lacked}; {goal.node.name} had room"))
+    return Direct(Plan(tuple(actions)), needed_pct)
+
+
+def _relieve(source: _Host, goals: list[_Host]) -> list[tuple[Instance, _Host]]:
+    """Enough moves, or none. The VMs that found no place stay in `source.vms`."""
+    source.vms = [vm for vm in source.vms if vm.demand.cpu_pct > 0.0]
+    moves: list[tuple[Instance, _Host]] = []
+
+    def cost(move: tuple[Instance, _Host]) -> tuple[float, float, float]:
+        """What is still too much after the move, what it copies, and how uneven both hosts are then."""
+        demand, goal = move[0].demand, move[1]
+        left_pct = source.load_pct - demand.cpu_pct
+        uneven = (left_pct / source.room_pct) ** 2 + ((goal.load_pct + demand.cpu_pct) / goal.room_pct) ** 2
+        return max(left_pct - source.room_pct, _ROUNDING_PCT), demand.memory_mib, uneven
+
+    while source.load_pct > source.room_pct + _ROUNDING_PCT:
+        rooms = [(goal, goal.free_pct) for goal in goals]
+        fitting = [(vm, goal) for goal, free in rooms for vm in source.vms if vm.demand.cpu_pct <= free]
+        best = next(((vm, goal) for vm, goal in sorted(fitting, key=cost) if goal.suits(vm, source)), None)
+        if best is None:
+            for vm, goal in moves:
+                goal.take(vm, -1)
+            return []
+        vm, goal = best
+        source.vms.remove(vm)
+        source.take(vm, -1)
+        goal.take(vm)
+        moves.append(best)
+    return moves
