@@ -90,3 +90,10 @@ def test_what_cannot_be_says_why(hosts: SimulatedAgent, luc: Luc) -> None:
     why = fails(luc, 5, "restore", "shop", "--yes")
     assert "checkpoint 1 of shop is not whole any more: image shop.db has no version 1" in why
     assert luc("ps", "shop").out.count("running") == len(VMS)
+
+
+@pytest.mark.usefixtures("hosts")
+def test_nobody_is_asked_about_what_is_not_there(luc: Luc) -> None:
+    assert "did you mean shop" in luc("rm", "shpo").err
+    assert "no disk is called shop" in luc("disk", "rm", "shop").err
+    assert "no terminal to ask" in luc("rm", "shop").err

@@ -11,7 +11,16 @@ import pytest
 from ve_stories import Story, environment
 
 from lucos.environments.diskclaims import DISKS, DiskRecord
-from lucos.environments.messages import ENVIRONMENTS, ApplyVe, Managed, ManageDisk, Planned, PlanVe
+from lucos.environments.messages import (
+    ENVIRONMENTS,
+    ApplyVe,
+    CheckpointVe,
+    Managed,
+    ManageDisk,
+    Planned,
+    PlanVe,
+    RestoreVe,
+)
 from lucos.model import DataDisk, Restart, VirtualEnvironment
 
 DATA = DataDisk("data", 10)
@@ -110,6 +119,59 @@ def test_a_disk_is_where_its_vm_starts_again(story: Story) -> None:
     story.pass_time(30.0)
     assert owner(story) == "shop.a"
     story.check()
+
+
+def checkpoint(story: Story, *, memory: bool = False) -> None:
+    ask = partial(CheckpointVe, ve="shop", memory=memory)
+    assert not story.wait(story.client.tell("h1", ENVIRONMENTS, ask)).error
+
+
+def restore(story: Story) -> str:
+    return story.wait(story.client.tell("h1", ENVIRONMENTS, lambda c: RestoreVe(c, "shop", 0))).error
+
+
+def test_a_restore_gives_vms_the_disks_of_the_checkpoint(story: Story) -> None:
+    assert not story.run(having(environment("shop", "a"), "shop.a", DATA)).error
+    checkpoint(story)
+    story.started("bank", "a")
+    do(story, "detach")
+    do(story, "attach", vm="bank.a")
+    do(story, "resize", DataDisk("data", 20))
+    do(story, "create", DataDisk("logs", 1))
+    do(story, "attach", DataDisk("logs"), vm="shop.a")
+    assert restore(story) == "bank.a has the disk data"
+    assert owner(story, "logs") == "shop.a"
+    do(story, "detach")
+    assert not restore(story)
+    (domain,) = story.luc.fleet.lives("shop.a")
+    assert domain.spec.disks == (DataDisk("data", 20, life="data+disk@1"),)
+    assert (owner(story), owner(story, "logs")) == ("shop.a", "")
+    assert not story.manage("remove", "shop").error
+    story.check()
+
+
+def test_a_checkpoint_knows_no_new_disk_of_an_old_name(story: Story) -> None:
+    assert not story.run(having(environment("shop", "a"), "shop.a", DATA)).error
+    checkpoint(story, memory=True)
+    for verb in ("detach", "rm", "create"):
+        assert not do(story, verb).error
+    assert not restore(story)
+    assert owner(story) == ""
+
+
+def test_a_replicated_vm_does_not_go_back_to_the_memory_of_a_checkpoint(story: Story) -> None:
+    story.started("shop", "a", restart=Restart.ON_FAILURE, durability="replicated")
+    checkpoint(story, memory=True)
+    home = story.where("shop.a")
+    story.luc.crash_host(home)
+    story.until(lambda: story.where("shop.a") not in ("", home))
+    assert "@" not in story.luc.fleet.lives("shop.a")[0].image
+
+
+def test_one_host_cannot_replicate() -> None:
+    story = Story(nodes=1)
+    assert "needs a second host" in story.run(environment("shop", "a", durability="replicated")).error
+    assert story.nothing_remains()
 
 
 @pytest.mark.parametrize("seed", range(4))

@@ -204,7 +204,7 @@ class LetGo(Message, frozen=True):
 class Checkpoint(Message, frozen=True):
     """Keep the VM's disk as it is now, as the next version of the image that is called as the VM.
 
-    With the name of a data disk, `disk`, that one alone is kept.
+    Its data disks are kept too, and their versions are the answer's `images`; with `disk`, that one alone.
 
     The memory of one that sleeps is kept beside it, and with `memory` that of others, too.
 

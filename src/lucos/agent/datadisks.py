@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
 from functools import partial
 
 from lucos.actors.ports import REGISTRY, RegistryGet, RegistryReply
@@ -10,23 +11,29 @@ from lucos.agent import requests
 from lucos.agent.asking import Emit, explained
 from lucos.agent.media import check_cd
 from lucos.agent.operations import Operations
-from lucos.agent.protocol import DiskRow, Outcome
+from lucos.agent.protocol import DiskRow, Info, Outcome
+from lucos.agent.risk import tell_risk
 from lucos.environments.diskclaims import DISKS, DiskRecord
 from lucos.environments.messages import ChangeCd, ManageDisk
-from lucos.environments.survey import locations
-from lucos.errors import RegistryFailed
-from lucos.model import DataDisk
+from lucos.environments.survey import locations, unknown
+from lucos.errors import RegistryFailed, UnknownObject
+from lucos.model import DataDisk, Detail
+from lucos.model.datadisk import OF_DISK
 from lucos.resources.orders import CHECKPOINT_S
 from lucos.resources.records import TIMEOUT_S, decode
 
 
 class DiskOperations(Operations):
-    async def disks(self, _: requests.Disks) -> list[DiskRow]:
+    async def _records(self) -> Sequence[DiskRecord]:
         reply = await self._agent.runtime.ask(REGISTRY, lambda c: RegistryGet(c, DISKS), TIMEOUT_S)
         assert isinstance(reply, RegistryReply)
         found, error = decode(reply, DiskRecord)
         if error:
             raise await explained(self._agent, RegistryFailed.__name__, error)
+        return found
+
+    async def disks(self, _: requests.Disks) -> list[DiskRow]:
+        found = await self._records()
         where = locations(await self._survey()) if any(record.vm for record in found) else {}
         kept = [record.disk.kept for record in found]
         room = await asyncio.to_thread(self._agent.hypervisor.disks.room, kept) if kept else {}
@@ -46,6 +53,29 @@ class DiskOperations(Operations):
         await check_cd(self._agent, request.image)
         question = partial(ChangeCd, vm=request.vm, image=request.image, drive=request.drive)
         return (await self._managed(emit, question, 90.0, {request.vm}))[0]
+
+    async def info(self, request: requests.Info) -> Info:
+        """A data disk is meant when nothing else has its name, or by `NAME+disk`."""
+        name = request.name.removesuffix(OF_DISK)
+        try:
+            return await super().info(request)
+        except UnknownObject:
+            if name not in (known := [record.disk.name for record in await self._records()]):
+                if name == request.name:
+                    raise
+                raise unknown("disk", name, known) from None
+        facts: dict[str, Detail] = {}
+        for row in await self.disks(requests.Disks()):
+            if row.name == name:
+                facts = {
+                    "size": f"{row.size_gib} GiB" if row.size_gib else "",
+                    "image": row.image,
+                    "vm": row.vm or "none",
+                }
+                facts |= {"node": row.node, "in store": f"{row.room_mib:.1f} MiB"}
+                if row.node:
+                    facts |= await tell_risk(self._agent.runtime, row.vm, row.node, name)
+        return Info("disk", name, facts=facts)
 
     async def disk(self, request: requests.Disk, emit: Emit) -> Outcome:
         """Make a data disk, or do something else to one."""

@@ -127,7 +127,7 @@ class CheckpointRow(msgspec.Struct, frozen=True):
     """A checkpoint of a VE.
 
     `time_s`: Unix time.
-    `images`: the version that each VM's disk became.
+    `images`: the version that each VM's disk and each data disk became.
     `memory`: whether memory was kept too.
     """
 
@@ -160,8 +160,8 @@ class DiskRow(msgspec.Struct, frozen=True):
 class Info(msgspec.Struct, frozen=True):
     """Everything known of one object.
 
-    `kind`: `vm`, `ve`, `vjob` or `node`. It says which of the optional fields are there. `file` is the text
-    of the VE file.
+    `kind`: `vm`, `ve`, `vjob`, `node` or `disk`. It says which of the optional fields are there. `file` is
+    the text of the VE file.
     """
 
     kind: str

@@ -74,7 +74,7 @@ class Ves(Request[list[VeRow]], frozen=True):
 
 
 class Info(Request[protocol.Info], frozen=True):
-    """`name`: a VM, VE, vjob or host. `@h1` is always a host."""
+    """`name`: a VM, VE, vjob, host or data disk. `@h1` is always a host, `data+disk` a disk."""
 
     name: str
 

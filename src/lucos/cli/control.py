@@ -141,6 +141,8 @@ def rm(
     socket: Socket = "",
 ) -> None:
     """Delete a VE or a VM, with its disks and checkpoints. Data disks stay: luc disk ls."""
+    if not yes:
+        _check_target(target, socket)
     what = "and make images of its disks" if keep_disks else "with its disks"
     confirm(f"delete {target} {what}? its checkpoints go, too", yes)
     _each(requests.Delete(target, keep_disks), "deleting", target, watch, output, socket, SWITCH_TIMEOUT_S)
@@ -161,6 +163,8 @@ def reset(
     socket: Socket = "",
 ) -> None:
     """Have VMs boot again at once, as their reset button would. For those that hang."""
+    if not yes:
+        _check_target(target, socket)
     confirm(f"reset {target}? what it has not written to its disk yet is lost", yes)
     _each(requests.Reboot(target, hard=True), "resetting", target, watch, output, socket)
 
@@ -284,3 +288,8 @@ def report(outcomes: list[Outcome], output: Format) -> None:
         first = f"{failed[0].vm}: {failed[0].error or 'no reason given'}"
         what = f"{len(failed)} of {len(outcomes)} VMs, {first}" if len(outcomes) > 1 else first
         raise OperationFailed(f"failed for {what}", hint=f"luc events and luc info {failed[0].vm} say more")
+
+
+def _check_target(target: str, socket: str) -> None:
+    """Raise `UnknownObject` before anybody is asked about a name that nothing has."""
+    Client(socket).call(requests.Info(target))

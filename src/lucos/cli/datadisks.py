@@ -14,7 +14,7 @@ from lucos.cli.options import Format, Output, Socket, Yes, confirm, examples, gr
 from lucos.cli.render import show, show_rows, working
 from lucos.cli.rows import DISK_COLUMNS
 from lucos.errors import InputError
-from lucos.model.datadisk import DISK_NAME_RULE, DiskName
+from lucos.model.datadisk import DISK_NAME_RULE, OF_DISK, DiskName
 
 app = typer.Typer()
 disk = group("Data disks, which outlive VMs.", "luc disk ls")
@@ -103,15 +103,26 @@ def revert(
     name, _, number = saved.partition("@")
     if not number.isdecimal():
         raise InputError(f"{saved} names no snapshot", hint=f"luc disk revert {name or 'data'}@3")
-    confirm(f"take the disk {name} back to snapshot {number}? what was written since stays a snapshot", yes)
+    _confirm(
+        name,
+        socket,
+        f"take the disk {name} back to snapshot {number}? what was written since stays a snapshot",
+        yes,
+    )
     _do("revert", name, output, socket, f"{name} is as it was in {saved}", version=int(number))
 
 
 @disk.command(epilog=examples("luc disk rm data --yes"))
 def rm(name: Name, yes: Yes = False, output: Output = Format.TABLE, socket: Socket = "") -> None:
     """Delete a data disk that no VM has, with its snapshots."""
-    confirm(f"delete the disk {name} with all that was written to it?", yes)
+    _confirm(name, socket, f"delete the disk {name} with all that was written to it?", yes)
     _do("rm", name, output, socket, f"deleted {name}")
+
+
+def _confirm(name: str, socket: str, question: str, yes: bool) -> None:
+    if not yes:
+        Client(socket).call(requests.Info(name + OF_DISK))  # no question about a disk that is not there
+    confirm(question, yes)
 
 
 def _do(verb: str, name: str, output: Format, socket: str, done: str, **what: Any) -> None:

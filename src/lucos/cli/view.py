@@ -43,14 +43,14 @@ def ps(
 
 @app.command(epilog=examples("luc info shop.web1", "luc info shop --file > shop.luc", "luc info h2 -o yaml"))
 def info(
-    name: Annotated[str, typer.Argument(help="A VM, a VE, a vjob or a node; @h1 is always a node.")],
+    name: Annotated[str, typer.Argument(help="A VM, VE, vjob, node or data disk; @h1 is always a node.")],
     file: Annotated[
         bool, typer.Option("--file", help="Print the VE file that a VE was started with.")
     ] = False,
     output: Output = Format.TABLE,
     socket: Socket = "",
 ) -> None:
-    """Show everything known of one VM, VE, vjob or node."""
+    """Show everything known of one VM, VE, vjob, node or data disk."""
     found = Client(socket).call(requests.Info(name))
     if file:
         if not found.file:

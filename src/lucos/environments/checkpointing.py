@@ -52,11 +52,11 @@ async def make_checkpoint(luc: Luc, request: CheckpointVe) -> tuple[Outcome, ...
         checkpoint = VeCheckpoint(number, ve, max(times_s), request.note, disks, memory=request.memory)
         await _record(luc, checkpoint)
         skew_ms = 1000.0 * (max(times_s) - min(times_s))
-        text = f"checkpoint {number}: {len(disks)} VMs, stopped within {skew_ms:.0f} ms"
+        text = f"checkpoint {number}: {len(ve.vms)} VMs, stopped within {skew_ms:.0f} ms"
         luc.world.emit("ve.checkpoint", name, text, number=number, skew_ms=skew_ms)
         with suppress(LucError):  # what is left of them goes the next time
             await forget(luc.calls, surplus((*found, checkpoint), ve))
-    return tuple(Outcome(vm, True, node=where[vm], image=image) for vm, image in disks.items())
+    return tuple(Outcome(vm.id, True, node=where[vm.id], image=disks[vm.id]) for vm in ve.vms)
 
 
 async def _keep(
@@ -84,7 +84,8 @@ async def _keep(
             luc.world.send(address(where[vm.id], HOST), LetVmGo(vm.id, hold))
         raise
     times_s = [answer.time_s for answer in stood.values()]
-    return times_s, {vm: f"{vm}@{answer.version}" for vm, answer in kept.items()}
+    data = {image.partition("@")[0]: image for answer in kept.values() for image in answer.images}
+    return times_s, {vm: f"{vm}@{answer.version}" for vm, answer in kept.items()} | data
 
 
 async def _record(luc: Luc, checkpoint: VeCheckpoint) -> None:

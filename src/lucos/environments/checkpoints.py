@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import NamedTuple
@@ -13,7 +13,7 @@ from lucos.actors import Calls, perform
 from lucos.actors.keeping import Forget
 from lucos.actors.ports import HYPERVISOR
 from lucos.errors import LucError, OperationFailed, UnknownObject, Unreachable
-from lucos.model import VeCheckpoint, VeState, VirtualEnvironment
+from lucos.model import VeCheckpoint, VeState, VirtualEnvironment, VmSpec
 from lucos.resources import records
 from lucos.resources.records import TRIES_MAX
 
@@ -56,12 +56,13 @@ def next_number(found: tuple[VeCheckpoint, ...]) -> int:
 class Origins(NamedTuple):
     """The images from which VMs go on; those with their `memory` do so where they were.
 
-    Of these, some are `asleep`: they have not run since.
+    Of these, some are `asleep`: they have not run since. `data` has the versions of their data disks.
     """
 
     images: dict[str, str]
     memory: frozenset[str] = frozenset()
     asleep: frozenset[str] = frozenset()
+    data: Mapping[str, str] = {}
 
 
 def last_with_each(found: Sequence[VeCheckpoint], ve: VirtualEnvironment) -> dict[str, VeCheckpoint]:
@@ -97,10 +98,31 @@ async def newest(calls: Calls, ve: VirtualEnvironment) -> Origins:
             perform(_drop(calls, [each for each in found if each.void]))
             last = last_with_each(found, ve)
             images = {vm: checkpoint.disks[vm] for vm, checkpoint in last.items()}
-            memory = frozenset(vm for vm, checkpoint in last.items() if checkpoint.memory)
-            asleep = frozenset(vm for vm, checkpoint in last.items() if _of_sleep(checkpoint, ve))
-            return Origins(images, memory | asleep, asleep)
+            whole = {vm.id: last[vm.id] for vm in ve.vms if vm.id in last and has_all_disks(last[vm.id], vm)}
+            memory = frozenset(vm for vm, checkpoint in whole.items() if checkpoint.memory)
+            asleep = frozenset(vm for vm, checkpoint in whole.items() if _of_sleep(checkpoint, ve))
+            had = ((disk.kept, last[vm.id].disks) for vm in ve.vms if vm.id in last for disk in vm.disks)
+            data = {image: versions[image] for image, versions in had if image in versions}
+            return Origins(images, memory | asleep, asleep, data)
     raise Unreachable(f"others make checkpoints of {ve.name} all the time", hint="try again")
+
+
+def has_all_disks(checkpoint: VeCheckpoint, vm: VmSpec) -> bool:
+    """Whether the VM had the same data disks then, and the checkpoint has them. Its memory needs that."""
+    then = {disk.kept for each in checkpoint.ve.vms if each.id == vm.id for disk in each.disks}
+    return then == {disk.kept for disk in vm.disks} and then <= checkpoint.disks.keys()
+
+
+async def leave_out(calls: Calls, image: str) -> None:
+    """Take a data disk that is deleted out of all checkpoints: another one may get its name."""
+
+    def without(before: VeCheckpoint | None) -> VeCheckpoint | None:
+        disks = {name: version for name, version in before.disks.items() if name != image} if before else {}
+        return before and msgspec.structs.replace(before, disks=disks)
+
+    for record in await records.records(calls, PREFIX):
+        if image in records.value_of(record, VeCheckpoint).disks:
+            await records.amended(calls, record.key, VeCheckpoint, without)
 
 
 def _of_sleep(checkpoint: VeCheckpoint, ve: VirtualEnvironment) -> bool:

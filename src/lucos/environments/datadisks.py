@@ -11,6 +11,7 @@ import msgspec
 from lucos.actors import address
 from lucos.actors.keeping import Revert
 from lucos.actors.ports import HYPERVISOR, LAST, Performed
+from lucos.environments.checkpoints import leave_out
 from lucos.environments.diskclaims import (
     DISKS,
     DiskRecord,
@@ -197,12 +198,13 @@ async def _revert(luc: Luc, request: ManageDisk, record: DiskRecord) -> Outcome:
         await _in_store(luc, partial(Revert, image=image))
     finally:
         await amended(luc.calls, DISKS + disk.name, DiskRecord, undone)
-    return Outcome(disk.name, True, note=f"it is as in version {request.version}")
+    return Outcome(disk.name, True)
 
 
 async def _remove(luc: Luc, request: ManageDisk, record: DiskRecord) -> Outcome:  # noqa: ARG001
     disk = record.disk
     await _undisturbed(luc, record, "rm")
+    await leave_out(luc.calls, disk.kept)
     await discard(luc, (disk.kept,), keep=False)
     await amended(luc.calls, DISKS + disk.name, DiskRecord, lambda _: None)
     return Outcome(disk.name, True)

@@ -7,13 +7,14 @@ on. Until all that can refuse it was asked, nothing is changed.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from functools import partial
 
 import msgspec
 
 from lucos.environments.addressing import check_range
-from lucos.environments.checkpoints import choose, read
-from lucos.environments.diskclaims import has_disks, let_go
+from lucos.environments.checkpoints import choose, has_all_disks, read
+from lucos.environments.diskclaims import DiskRecord, claim, has_disks, let_go, read_disks
 from lucos.environments.luc import Luc
 from lucos.environments.messages import RestoreVe
 from lucos.environments.placing import solution_of, start_problem
@@ -22,6 +23,7 @@ from lucos.environments.records import amend, create
 from lucos.environments.survey import check_seen, check_still, find_ve, locations, without
 from lucos.environments.switching import bring_about
 from lucos.environments.waking import GOES_ON, end_vms, go_on_plan, starts_of
+from lucos.errors import LucError
 from lucos.model import Outcome, VeCheckpoint, VeState, VirtualEnvironment, after_ve_event
 from lucos.resources import claims
 
@@ -38,14 +40,21 @@ async def restore(luc: Luc, request: RestoreVe) -> tuple[Outcome, ...]:
         # Nothing says that a VM without a lease has ended with its host.
         check_seen(survey.lost, (vm.id for vm in missing if not vm.leased))
         check_still(survey, name)
-        ve = _as_it_was(checkpoint, before, life=luc.calls.number())
+        disks = await read_disks(luc) if has_disks(checkpoint.ve) else {}
+        ve = _as_it_was(checkpoint, disks, life=luc.calls.number())
         check_range(luc, survey, ve)
         posed = await luc.placer.place(without(survey, ending), partial(start_problem, ve=ve), ve)
         plan = solution_of(*posed, f"{name} cannot be placed").plan
-        await publish(luc, ve)
-        for vm in missing:
-            if vm.leased:
-                await claims.free(luc.calls, vm.id)
+        try:
+            await claim(luc, ve)
+            await publish(luc, ve)
+            for vm in missing:
+                if vm.leased:
+                    await claims.free(luc.calls, vm.id)
+        except LucError:
+            if has_disks(ve):
+                await let_go(luc, name, before.vms if before else ())
+            raise
 
         # From here on it will be restored.
         shall = msgspec.structs.replace(
@@ -60,12 +69,15 @@ async def restore(luc: Luc, request: RestoreVe) -> tuple[Outcome, ...]:
             # Only now that it is on record can there be a turn.
             luc.turns.release(name)
             await luc.turns.take(name)
+            await claim(luc, ve)  # others may take the disks of a VE that is not on record
         else:
             await amend(luc.calls, name, lambda _: shall)
         luc.world.emit("ve.restoring", name, f"to checkpoint {checkpoint.number}")
         await end_vms(luc, ending, "its VE is restored")
         await amend(luc.calls, name, lambda _: ve, f"{name}: ", GOES_ON)
-        starts = starts_of(plan, checkpoint.disks if checkpoint.memory else ())
+        starts = starts_of(
+            plan, {vm.id for vm in ve.vms if checkpoint.memory and has_all_disks(checkpoint, vm)}
+        )
         lost = {vm.id for vm in missing}
         outcomes, _ = await bring_about(
             luc, ve, go_on_plan({}, starts), checkpoint.disks, whole=True, lost=lost
@@ -75,14 +87,14 @@ async def restore(luc: Luc, request: RestoreVe) -> tuple[Outcome, ...]:
     return outcomes
 
 
-def _as_it_was(checkpoint: VeCheckpoint, before: VirtualEnvironment | None, life: int) -> VirtualEnvironment:
-    """The VE in the checkpoint, which begins another life from there. Data disks stay as they are now."""
+def _as_it_was(checkpoint: VeCheckpoint, known: Mapping[str, DiskRecord], life: int) -> VirtualEnvironment:
+    """The VE in the checkpoint, which begins another life from there. Data disks keep their size."""
     was = checkpoint.ve
-    disks = {vm.id: vm.disks for vm in before.vms} if before else {}
+    disks = {name: record.disk for name, record in known.items() if record.disk.kept in checkpoint.disks}
     return msgspec.structs.replace(
         was,
         vms=tuple(
-            msgspec.structs.replace(vm, disks=disks.get(vm.id, ()))
+            msgspec.structs.replace(vm, disks=tuple(disks[d.name] for d in vm.disks if d.name in disks))
             for vm in was.vms
             if vm.id not in was.leaving
         ),

@@ -69,7 +69,7 @@ async def switch(luc: Luc, request: SwitchVe) -> tuple[Outcome, ...]:
         if _WANTED[ve.state] is VmState.RUNNING:
             waking = Waking(luc, ve, survey, here, request)
             plan = await waking.plan(lost)
-            images, whole = waking.images, whole and waking.whole
+            images, whole = waking.images | waking.data, whole and waking.whole
             if LEFT in images.values():
                 # Checkpoints of before are older than the disks that VMs go on with.
                 ve = msgspec.structs.replace(ve, life=luc.calls.number())
@@ -150,11 +150,12 @@ async def bring_about(
 ) -> tuple[tuple[Outcome, ...], bool]:
     """Carry out a plan after which the VE is as it shall be, and note whether it is (if `whole`).
 
-    VMs in `images` boot from those. The data disks of VMs in `lost` were on a host that is gone.
+    VMs in `images` boot from those. It has the versions of data disks, too. Those of VMs in `lost` were on a
+    host that is gone.
     """
     wanted = _WANTED[ve.state]
     plan = _explained(plan, f"{ve.name} is to be {ve.state}")
-    specs = {vm.id: _from_store(vm) if vm.id in lost else vm for vm in ve.vms}
+    specs = {vm.id: _with_origins(vm, images, lost=vm.id in lost) for vm in ve.vms}
     answers = await luc.carry_out(plan, specs, images=images, rest=True)
     outcomes = _outcomes(plan, answers, images, wanted)
     done = whole and all(outcome.ok for outcome in outcomes)
@@ -175,9 +176,12 @@ async def bring_about(
     return outcomes, done
 
 
-def _from_store(vm: VmSpec) -> VmSpec:
-    """With its data disks as the store has them."""
-    disks = tuple(msgspec.structs.replace(disk, life=LAST) for disk in vm.disks)
+def _with_origins(vm: VmSpec, images: Mapping[str, str], *, lost: bool) -> VmSpec:
+    """Its data disks go on from a checkpoint if the VM does, else as the store has them if it was `lost`."""
+    versions = images if images.get(vm.id, "") not in ("", LEFT, LAST) else {}
+    disks = tuple(
+        msgspec.structs.replace(disk, life=versions.get(disk.kept, LAST if lost else "")) for disk in vm.disks
+    )
     return msgspec.structs.replace(vm, disks=disks)
 
 

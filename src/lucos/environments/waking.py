@@ -29,7 +29,7 @@ from lucos.model import (
     VirtualEnvironment,
     VmState,
 )
-from lucos.model.durability import REPLICATED
+from lucos.model.durability import HOST, REPLICATED
 from lucos.resources import claims
 from lucos.resources.execution import nodes_of
 from lucos.resources.repair import why_not
@@ -38,7 +38,10 @@ GOES_ON = "it goes on by itself: luc ve ls shows when it runs"
 
 
 class Waking:
-    """One try. `images` says from which image each VM boots ("": its own), `whole` whether all have room."""
+    """One try. `images` says from which image each VM boots ("": its own), `whole` whether all have room.
+
+    `data` has the versions of data disks for VMs that go on from a checkpoint.
+    """
 
     def __init__(
         self,
@@ -49,6 +52,7 @@ class Waking:
         request: SwitchVe,
     ) -> None:
         self.images: dict[str, str] = {}
+        self.data: dict[str, str] = {}
         self.whole = True
         self._luc = luc
         self._ve = ve
@@ -89,10 +93,12 @@ class Waking:
         begins = ve.state is VeState.WAITING
         asked = lost and (begins or ve.sleep or (gone and not self._anew))
         origins = await newest(self._luc.calls, ve) if asked else Origins({})
-        # What the store had last of a disk may be a checkpoint with memory.
-        whole = origins.asleep | (frozenset() if self._anew else origins.memory & gone)
+        self.data |= origins.data
+        # What the store had last of a disk may be a checkpoint with memory, unless it gets disks in between.
+        plain = {spec.id for spec in ve.vms if spec.durability == HOST and not spec.disks}
+        whole = origins.asleep | (frozenset() if self._anew else origins.memory & gone & plain)
         if self._request.event != "resume":
-            # These may have flushed writes since any checkpoint.
+            # These may have woken and flushed writes before they were lost.
             whole -= {spec.id for spec in ve.vms if spec.durability == REPLICATED}
         images = {vm: image for vm, image in origins.images.items() if begins or vm in whole}
         self._with_memory = origins.memory & images.keys()
@@ -120,6 +126,7 @@ class Waking:
                 # There is no room for all where they sleep: those whose sleep was kept may go on elsewhere.
                 origins = await newest(self._luc.calls, self._ve)
                 self._leaving = {vm: node for vm, node in self._asleep.items() if vm in origins.asleep}
+                self.data |= origins.data
                 self._with_memory |= self._leaving.keys()
                 self.images |= {vm: origins.images[vm] for vm in self._leaving}
             elif self._leaving:

@@ -18,7 +18,7 @@ import msgspec
 from lucos.actors.keeping import Forget
 from lucos.actors.ports import Checkpoint, Hold
 from lucos.errors import LucError, Refused, UnknownObject, Unreachable
-from lucos.hypervisors.disks import Disks
+from lucos.hypervisors.disks import Disks, names_of
 from lucos.hypervisors.domains import Domains
 from lucos.hypervisors.guest_agent import freeze, thaw
 from lucos.hypervisors.migration import Call
@@ -95,8 +95,8 @@ class Checkpoints:
         self._steps.shutdown(wait=False, cancel_futures=True)
         self._uploads.shutdown(wait=False, cancel_futures=True)
 
-    async def take(self, request: Hold | Checkpoint | Forget) -> int:
-        """Do what is asked; the version, if a checkpoint was made."""
+    async def take(self, request: Hold | Checkpoint | Forget) -> tuple[int, tuple[str, ...]]:
+        """Do what is asked; of a checkpoint, its version and those of the data disks (`NAME@NUMBER`)."""
         match request:
             case Hold():
                 await self._hold(request)
@@ -104,7 +104,7 @@ class Checkpoints:
                 return await self._keep(request)
             case Forget(images=images):
                 await self._call(images[0], lambda _: self._disks.forget(images), self._uploads)
-        return 0
+        return 0, ()
 
     async def _hold(self, request: Hold) -> None:
         vm, number = request.vm, request.hold
@@ -136,12 +136,14 @@ class Checkpoints:
         await self._hold(Hold(0, vm, _ALONE, _ALONE_S, still=True))
         await self.let_go(vm, _ALONE)
 
-    async def _keep(self, request: Checkpoint) -> int:
-        """The version that the disk is now; whether it worked or not, the VM goes on."""
+    async def _keep(self, request: Checkpoint) -> tuple[int, tuple[str, ...]]:
+        """The versions that the disks are now; whether it worked or not, the VM goes on."""
         vm, number = request.vm, request.hold or _ALONE
-        disk = await self._call(vm, lambda d: _disk_of(d, vm, request.disk), self._quick)
+        disks = await self._call(vm, lambda d: _disks_of(d, vm, request.disk), self._quick)
         if not request.hold:
             await self._hold(Hold(0, vm, number, _ALONE_S))
+            if len(disks) > 1:  # all at one instant
+                await self._hold(Hold(0, vm, number, _ALONE_S, still=True))
         held = self._held.get(vm)
         if held is None or held.number != number or not (held.still or number == _ALONE):
             raise Refused(f"{vm} went on before its disk was saved", hint="try again")
@@ -150,26 +152,25 @@ class Checkpoints:
         try:
             try:
                 memory = await self._call(vm, lambda d: _memory(d, vm, request.memory, copy), self._steps)
-                if request.disk:
-                    kept = f"{request.disk}{OF_DISK}"
-                    await self._call(vm, lambda _: self._disks.prepare(disk, kept, kept), self._steps)
-                await self._call(vm, lambda _: self._disks.mark(disk, request.note), self._steps)
+                await self._call(vm, lambda _: self._disks.mark(disks, request.note), self._steps)
             finally:
                 await self.let_go(vm, number)
-            return await self._call(vm, lambda _: self._finish(vm, disk, memory), self._uploads)
+            return await self._call(vm, lambda _: self._finish(vm, disks, memory), self._uploads)
         finally:
             copy.unlink(missing_ok=True)
 
-    def _finish(self, vm: str, disk: str, memory: Path | None) -> int:
-        version = self._disks.kept(disk)
+    def _finish(self, vm: str, disks: dict[str, str], memory: Path | None) -> tuple[int, tuple[str, ...]]:
+        first, *others = disks
+        version = self._disks.kept(first)
         if memory:
             self._disks.remember(f"{vm}@{version}", memory)
-        return version
+        return version, tuple(f"{disks[disk]}@{self._disks.kept(disk)}" for disk in others)
 
     def _prepare(self, domains: Domains, vm: str) -> None:
         """Have the disk ready to be kept, and its guest leave it in order if it can be asked to."""
         running = domains.state(vm) is VmState.RUNNING
-        self._disks.prepare(domains.uuid(vm), vm, domains.spec_of(vm).image)
+        for disk, whose in names_of(domains.uuid(vm), domains.spec_of(vm)).items():
+            self._disks.prepare(disk, *whose)
         if running:
             domains.next_state(Pause(vm, ""))  # raises when it cannot be
             self._mark(vm).write_text(_FROZEN)
@@ -225,12 +226,13 @@ class Checkpoints:
         return self._folder / f"{vm}{MARK}"
 
 
-def _disk_of(domains: Domains, vm: str, data: str) -> str:
-    """The name of the VM's disk, or of one of its data disks."""
-    names = {disk.name: disk.life for disk in domains.spec_of(vm).disks}
-    if data and data not in names:
+def _disks_of(domains: Domains, vm: str, data: str) -> dict[str, str]:
+    """The images of all disks of the VM, its own first, or of one `data` disk; by the names of the disks."""
+    names = names_of(domains.uuid(vm), domains.spec_of(vm))
+    found = {disk: image for disk, (image, _) in names.items() if not data or image == data + OF_DISK}
+    if not found:
         raise UnknownObject(f"{vm} has no disk {data}", hint="luc disk ls shows who has it")
-    return names[data] if data else domains.uuid(vm)
+    return found
 
 
 def _memory(domains: Domains, vm: str, wanted: bool, copy: Path) -> Path | None:

@@ -123,11 +123,14 @@ class Disks:
         self._ask("save_nvram", object, disk=disk, vm=spec.id, origin=spec.image)
 
     def plug(self, disk: DataDisk, durability: str = "") -> DataDisk:
-        """Serve a data disk as it was let go, or as the store has it if its `life` is `LAST`."""
+        """Serve a data disk as it was let go, or as its `life` says."""
         size, again = disk.size_gib << 30, "last" if disk.life == LAST else "left"
+        image = disk.kept
+        if disk.life.startswith(f"{image}@"):
+            image, again = disk.life, ""
         self._ask("make", object, disk=disk.kept, size_bytes=size, image=disk.image)
         life = str(uuid4())
-        self.attach(life, disk.kept, disk.kept, None, durability, again=again, size_bytes=size)
+        self.attach(life, image, disk.kept, None, durability, again=again, size_bytes=size)
         return msgspec.structs.replace(disk, life=life)
 
     def resize(self, disk: str, size_bytes: int) -> None:
@@ -161,9 +164,10 @@ class Disks:
         """Have checkpoints of the disk be versions of the image called as the VM, booted from `origin`."""
         self._ask("prepare", object, disk=disk, vm=vm, origin=origin)
 
-    def mark(self, disk: str, note: str) -> None:
-        """Make a checkpoint of the disk as it is now; when this returns, the guest may go on."""
-        self._ask("mark", object, disk=disk, note=note)
+    def mark(self, disks: Iterable[str], note: str) -> None:
+        """Make a checkpoint of each disk as it is now; when this returns, the guest may go on."""
+        for disk in disks:
+            self._ask("mark", object, disk=disk, note=note)
 
     def kept(self, disk: str) -> int:
         """Wait until that checkpoint is in the store; which version of the image it is."""

@@ -12,6 +12,7 @@ from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 from urllib.parse import quote
+from uuid import uuid4
 
 import msgspec
 
@@ -272,13 +273,13 @@ class Domains:
         if spec is None or spec.id != vm:
             raise InputError(f"resume of {vm} from {request.image} without its specification")
         self.check_new(vm)
-        memory = self._saved(vm).with_suffix(".partial")
+        memory, disk = self._saved(vm).with_suffix(".partial"), str(uuid4())
         self._saving[vm] = spec
         try:
             disks.recall(request.image, memory)
-            disk = renew(memory, uuid_of_domain(self._saved_xml(memory)))
+            _, spec = disks.equip(disk, spec, request.image, seed_files(spec))
             try:
-                disks.attach(disk, request.image, vm, seed_files(spec), spec.durability, fresh=spec.fresh)
+                renew(memory, self._saved_xml(memory), disk, spec)
                 self._raw.restoreFlags(str(memory), None, self._lv.VIR_DOMAIN_SAVE_RUNNING)
             except BaseException:
                 disks.follow(disk, "stopped", spec)
@@ -353,9 +354,7 @@ class Domains:
     # --- Statistics ---------------------------------------------------------------------------------
 
     def sample(self, leaving: set[str], stopped: set[str]) -> Reading:
-        """All VMs here; `leaving` names those that this agent is migrating away, `stopped` those that it lets
-        go on in a moment.
-        """
+        """All VMs here; this agent migrates those `leaving`, and lets those `stopped` go on in a moment."""
         lv = self._lv
         wanted = lv.VIR_DOMAIN_STATS_STATE | lv.VIR_DOMAIN_STATS_CPU_TOTAL
         now_s = time.monotonic()

@@ -337,9 +337,6 @@ class LibvirtHypervisor:
                 await self._call(vm, lambda d: d.unpause(vm))
             case Suspend():
                 await self._call(vm, lambda d: d.suspend(vm))
-            case Resume() if request.image and request.spec and request.spec.disks:
-                # Its memory knows what was on its data disks then.
-                await self._boot(request)
             case Resume() if request.image:
                 await self._call(vm, lambda d: d.wake(request, self.disks))
             case Resume():
@@ -371,7 +368,8 @@ class LibvirtHypervisor:
             raise
 
     async def _checkpoint(self, request: Hold | Checkpoint | Forget) -> _Done:
-        return _Done(version=await self._checkpoints.take(request))
+        version, images = await self._checkpoints.take(request)
+        return _Done(version=version, images=images)
 
     async def _revert(self, image: str) -> _Done:
         return _Done(version=await self._in(self._actions, lambda: self.disks.revert(image)))

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 from pathlib import Path
 from struct import Struct
-from uuid import uuid4
 from xml.etree import ElementTree
 from xml.sax.saxutils import quoteattr
+
+from lucos.errors import Refused
+from lucos.hypervisors.domain_xml import spec_of_domain, uuid_of_domain
+from lucos.model import VmSpec
 
 # Magic, version, length of the texts that follow the header, and other numbers (`virQEMUSaveHeader`).
 _HEADER = Struct("<16s2I17I")
@@ -20,15 +23,19 @@ def snapshot_xml(domain: str, path: Path) -> str:
     return f"<domainsnapshot>{memory}<disks>{disks}</disks></domainsnapshot>"
 
 
-def renew(path: Path, uuid: str) -> str:
-    """Have the VM in a file, which had that UUID, go on under a new one; which that is.
+def renew(path: Path, xml: str, uuid: str, spec: VmSpec) -> None:
+    """Give the VM in a file, which has the description `xml`, a new UUID and the data disks of `spec`.
 
     Its former life may still be on another host: the disks of both must not have the same name.
     """
-    new = str(uuid4())
+    was, lives = spec_of_domain(xml) or spec, {disk.name: disk.life for disk in spec.disks}
+    if lives.keys() != {disk.name for disk in was.disks}:
+        raise Refused(f"{spec.id} had other data disks when its memory was saved", hint=f"luc stop {spec.ve}")
+    names = {uuid_of_domain(xml): uuid} | {disk.life: lives[disk.name] for disk in was.disks}
     with path.open("r+b") as file:
         texts_bytes = _HEADER.unpack(file.read(_HEADER.size))[2]
         texts = file.read(texts_bytes)
+        for old, new in names.items():
+            texts = texts.replace(old.encode(), new.encode())
         file.seek(_HEADER.size)
-        file.write(texts.replace(uuid.encode(), new.encode()))
-    return new
+        file.write(texts)

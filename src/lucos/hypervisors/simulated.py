@@ -156,9 +156,9 @@ class SimulatedHypervisor(Actor):
         else:
             self._answer(call_id, sender)
 
-    def _answer(self, call_id: int, sender: str, error: LucError | None = None, version: int = 0) -> None:
+    def _answer(self, call_id: int, sender: str, error: LucError | None = None) -> None:
         why = (error.message, error.kind) if error else ("", "")
-        done = Performed(call_id, error is None, *why, version=version, time_s=self.world.now_s())
+        done = Performed(call_id, error is None, *why, time_s=self.world.now_s())
         self.world.send(sender, done)
 
     def _hold(self, request: Hold) -> None:
@@ -169,8 +169,14 @@ class SimulatedHypervisor(Actor):
         self._holds[vm] = self.world.after(request.for_s, SimulatedHoldOver(vm, hold))
 
     def _checkpoint(self, request: Checkpoint, sender: str) -> None:
-        def kept(version: int, error: LucError | None) -> None:
-            self._answer(request.call_id, sender, error, version)
+        def kept(version: int, images: tuple[str, ...], error: LucError | None) -> None:
+            if error:
+                self._answer(request.call_id, sender, error)
+            else:
+                now_s = self.world.now_s()
+                self.world.send(
+                    sender, Performed(request.call_id, True, version=version, time_s=now_s, images=images)
+                )
 
         try:
             self._fleet.checkpoints.keep(self._host, request.vm, request.hold, kept, memory=request.memory)

@@ -118,11 +118,11 @@ class Checkpoints:
         host: Host,
         vm: str,
         number: int,
-        done: Callable[[int, LucError | None], None],
+        done: Callable[[int, tuple[str, ...], LucError | None], None],
         *,
         memory: bool = False,
     ) -> None:
-        """Publish the disk as it is now; `done` gets the version, or why there is none. Raises as `hold`."""
+        """Publish the disks as they are now; `done` gets what `Performed` says. Raises as `hold`."""
         now_s = self._simulation.now_s
         domain = host.domain(vm) if number else host.idle_domain(vm)
         instant = Instant(now_s, now_s)
@@ -138,18 +138,22 @@ class Checkpoints:
 
         def published() -> None:
             if host.domains.get(vm) is not domain:
-                done(0, OperationFailed(f"{vm} ended on {host.name} during its checkpoint"))
+                done(0, (), OperationFailed(f"{vm} ended on {host.name} during its checkpoint"))
                 return
             domain.busy = ""
-            versions = self.versions.setdefault(vm, {})
-            version = self._published[vm] = self._published[vm] + 1
-            versions[version] = instant
+            version = self._publish(vm, instant)
+            data = tuple(f"{disk.kept}@{self._publish(disk.kept, instant)}" for disk in domain.spec.disks)
             self.disks[vm] = domain.disk if domain.spec.durability == REPLICATED else copy(domain.disk)
             if saved:
                 self.memories[f"{vm}@{version}"] = saved
-            done(version, None)
+            done(version, data, None)
 
         self._simulation.schedule(self._upload_s, published)
+
+    def _publish(self, image: str, instant: Instant) -> int:
+        self._published[image] += 1
+        self.versions.setdefault(image, {})[self._published[image]] = instant
+        return self._published[image]
 
     def check(self, image: str) -> None:
         """Raise `UnknownObject` unless the version is in the store."""

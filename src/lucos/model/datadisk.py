@@ -22,7 +22,8 @@ DISKS_MAX = 16
 class DataDisk(msgspec.Struct, frozen=True, omit_defaults=True):
     """A data disk as a VM has it, of `size_gib` at least. It began as `image`, or empty.
 
-    `life` is its name on the host where the VM runs, another each time that it is attached.
+    `life` is its name on the host where the VM runs, another each time that it is attached. Before that
+    it may say what the disk goes on from: `ports.LAST`, or a version of its image (`NAME+disk@NUMBER`).
     """
 
     name: DiskName

@@ -242,6 +242,7 @@ class VeCheckpoint(msgspec.Struct, frozen=True):
     `ve` is what it was then, `disks` has the version of an image (`NAME@N`) for each VM, `time_s` is Unix
     time, for people. One that is `void` is no checkpoint: it keeps its number from being used.
     The memory of VMs that slept is kept beside their disks, with `memory` that of all.
+    Data disks are in `disks` under the names of their images.
     """
 
     number: int

@@ -52,6 +52,7 @@ class Executed(Message, frozen=True):
     version: int = 0
     time_s: float = 0.0
     ran: Ran | None = None
+    images: tuple[str, ...] = ()
 
 
 class Reserve(Message, frozen=True):

@@ -78,6 +78,7 @@ class Orders:
                 version=answer.version,
                 time_s=answer.time_s,
                 ran=answer.ran,
+                images=answer.images,
             )
             self._world.send(sender, executed)
 

@@ -33,7 +33,7 @@ from lucos.images.serving.nvram import Files
 from lucos.images.serving.replication import Holder, Replication
 from lucos.images.serving.saving import Saving
 from lucos.images.serving.seeds import SEED, seed_disk
-from lucos.images.serving.vmimages import VmImages
+from lucos.images.serving.vmimages import AS_LEFT, VmImages
 from lucos.images.stores import StoreAway
 from lucos.images.stores.wire import Dialler
 
@@ -358,7 +358,7 @@ class GuestDisks:
             self._nvram.save(disk, vm, partial(self.prepare, disk, vm, image))
             if mirror.modified_bytes or self.images.of(vm):
                 self.prepare(disk, vm, image)
-                mirror.commit("as the VM left it")
+                mirror.commit(AS_LEFT)
             self.exports.retire(disk)
 
     def _finish(self, disk: str, vm: str) -> None:

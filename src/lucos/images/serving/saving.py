@@ -10,8 +10,10 @@ from lucos.errors import LucError, UnknownObject
 from lucos.images.blobs import Blobs
 from lucos.images.blobs.collect import collect
 from lucos.images.mirrors import Mirror
-from lucos.images.serving.vmimages import SAVED, VmImages
+from lucos.images.serving.vmimages import VmImages
 
+SAVED = "saved in the background"
+"""The note of a version that goes when there is another such."""
 BACK = 3
 """So many versions before a new one are looked at for the last of these; checkpoints may lie between."""
 COLLECT_BYTES = 4 << 30

@@ -16,8 +16,8 @@ from lucos.images.serving.lives import Lives, said
 from lucos.images.serving.nvram import Nvram
 from lucos.images.stores import StoreAway
 
-SAVED = "saved in the background"
-"""The note of a version that goes when there is another such."""
+AS_LEFT, SNAPSHOT = "as the VM left it", "snapshot"
+"""Notes of versions that stay until somebody removes them."""
 
 
 class VmImages:
@@ -56,7 +56,7 @@ class VmImages:
     def revert(self, image: str) -> int:
         """Have the image of a VM or data disk that is off be what it was as `NAME@VERSION`.
 
-        Returns the version that it is then, also for `NAME` alone, which changes nothing.
+        Returns the version that it is then, also for `NAME` alone, which changes no data.
         """
         found = self._catalogue.resolve(image)
         name, number = found.image.name, found.version.number
@@ -67,8 +67,10 @@ class VmImages:
         latest = self._blobs.latest(found.image.blob)
         if (latest.root, latest.size_bytes) != (found.version.root, found.version.size_bytes):
             latest = self._blobs.succeed(found.image.blob, found.version, f"as version {number}")
-        elif latest.note == SAVED:  # a snapshot has to outlast the next such version
-            latest = self._blobs.commit(latest.blob, (), base=latest.number, epoch=latest.epoch)
+        elif image == name and latest.note not in (AS_LEFT, SNAPSHOT):  # others go when newer ones come
+            latest = self._blobs.commit(
+                latest.blob, (), base=latest.number, epoch=latest.epoch, note=SNAPSHOT
+            )
         return latest.number
 
     def discard(self, vms: list[str], *, keep: bool = False, earlier: bool = True) -> list[str]:
