@@ -7,6 +7,7 @@ from ve_stories import Story
 
 from lucos.environments.messages import ENVIRONMENTS, SwitchVe
 from lucos.model import Constraint, Restart, RestartFrom, VeState
+from lucos.resources.messages import HOST, SetDraining
 
 VMS = ("web", "db")
 IDS = [f"shop.{vm}" for vm in VMS]
@@ -45,6 +46,14 @@ def test_vms_of_a_dead_host_go_on_where_they_were_on_another(asleep: Story) -> N
     record = asleep.records["ve/shop"]
     assert (record.state, record.settled, record.sleep) == (VeState.RUNNING, True, 0)
     asleep.check()
+
+
+def test_vms_of_a_drained_host_wake_on_another(asleep: Story) -> None:
+    home, work_s = asleep.luc.fleet.where("shop.web"), asleep.left_s("shop.web")
+    assert asleep.client.ask(home, HOST, lambda c: SetDraining(c, True))
+    assert [outcome.state for outcome in asleep.switch("resume", "shop").outcomes] == ["running"] * 2
+    assert asleep.where("shop.web") != home
+    assert asleep.left_s("shop.web") <= work_s
 
 
 def test_a_host_that_comes_back_gives_up_what_woke_elsewhere(asleep: Story) -> None:

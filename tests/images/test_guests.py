@@ -159,7 +159,8 @@ def test_what_only_forgotten_checkpoints_need_is_collected(
     assert len(set(kept)) == 4, "each has its own, so that any may be forgotten"
     h2.disks.images.forget([f"vm@{number}" for number in (*kept[:2], 99)] + ["gone@1"])
     image = Catalogue(blobs).get("vm").blob
-    assert [version.number for version in blobs.log(image)] == kept[:1:-1]
+    assert [version.number for version in blobs.log(image)] == [kept[3], kept[2], 1]
+    assert h2.disks.images.room(["vm"]) == {"vm": CHUNK}
     chunks = h1.keys("chunks/")
     collect(blobs)
     assert len(chunks) - len(h1.keys("chunks/")) == 2

@@ -218,6 +218,7 @@ class VmHistory:
     def migrate(self) -> None:
         source, target = self.host, self.other()
         for name in self.names.values():
+            self.medium.deleted(target.folder / "disks" / name)
             source.disks.send(name, target.address)
         self.write()
         self.host = target

@@ -66,9 +66,15 @@ class Medium:
     def replace(self, folder: Path, by: Path) -> None:
         """Put what a crash has left in the place of a folder."""
         shutil.rmtree(folder)
+        self.deleted(folder)
         by.rename(folder)
         for path in self._files(folder):
             self._kept[path] = self._kept.pop(by / path.name)
+
+    def deleted(self, folder: Path) -> None:
+        """A later folder of that name has nothing of this one."""
+        for path in self._files(folder):
+            self._kept.pop(path, None)
             self._unwritten.pop(path, None)
 
     def _files(self, folder: Path) -> list[Path]:

@@ -119,16 +119,13 @@ class Waking:
 
     async def _place_all(self) -> Plan:
         """Find places, for some of the VMs if there are none for all."""
+        if any(self._survey.snapshots[node].node.draining for node in self._asleep.values()):
+            await self._let_leave()
         while why_not((posed := await self._place()).answer):
             if self._survey.partial:
                 self._survey = await self._luc.survey()
             elif self._leaving is None and self._asleep:
-                # There is no room for all where they sleep: those whose sleep was kept may go on elsewhere.
-                origins = await newest(self._luc.calls, self._ve)
-                self._leaving = {vm: node for vm, node in self._asleep.items() if vm in origins.asleep}
-                self.data |= origins.data
-                self._with_memory |= self._leaving.keys()
-                self.images |= {vm: origins.images[vm] for vm in self._leaving}
+                await self._let_leave()  # there is no room for all where they sleep
             elif self._leaving:
                 # Nor is there elsewhere.
                 self.images = {vm: image for vm, image in self.images.items() if vm not in self._leaving}
@@ -138,6 +135,14 @@ class Waking:
                     posed = await self._place_some()
                 break
         return solution_of(*posed, f"{self._ve.name} cannot be placed").plan
+
+    async def _let_leave(self) -> None:
+        """VMs whose sleep is in the store may go on elsewhere."""
+        origins = await newest(self._luc.calls, self._ve)
+        self._leaving = {vm: node for vm, node in self._asleep.items() if vm in origins.asleep}
+        self._with_memory |= self._leaving.keys()
+        self.images |= {vm: origins.images[vm] for vm in self._leaving}
+        self.data |= origins.data
 
     async def _place_some(self) -> Posed:
         """Better some than none; the guardian comes back to the others.

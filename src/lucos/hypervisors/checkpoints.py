@@ -152,12 +152,16 @@ class Checkpoints:
         try:
             try:
                 memory = await self._call(vm, lambda d: _memory(d, vm, request.memory, copy), self._steps)
-                await self._call(vm, lambda _: self._disks.mark(disks, request.note), self._steps)
+                await self._call(vm, lambda _: self._mark_disks(disks, request.note), self._steps)
             finally:
                 await self.let_go(vm, number)
             return await self._call(vm, lambda _: self._finish(vm, disks, memory), self._uploads)
         finally:
             copy.unlink(missing_ok=True)
+
+    def _mark_disks(self, disks: dict[str, str], note: str) -> None:
+        for disk in disks:
+            self._disks.mark(disk, note)
 
     def _finish(self, vm: str, disks: dict[str, str], memory: Path | None) -> tuple[int, tuple[str, ...]]:
         first, *others = disks

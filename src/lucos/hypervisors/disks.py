@@ -164,10 +164,9 @@ class Disks:
         """Have checkpoints of the disk be versions of the image called as the VM, booted from `origin`."""
         self._ask("prepare", object, disk=disk, vm=vm, origin=origin)
 
-    def mark(self, disks: Iterable[str], note: str) -> None:
-        """Make a checkpoint of each disk as it is now; when this returns, the guest may go on."""
-        for disk in disks:
-            self._ask("mark", object, disk=disk, note=note)
+    def mark(self, disk: str, note: str) -> None:
+        """Make a checkpoint of the disk as it is now; when this returns, the guest may go on."""
+        self._ask("mark", object, disk=disk, note=note)
 
     def kept(self, disk: str) -> int:
         """Wait until that checkpoint is in the store; which version of the image it is."""

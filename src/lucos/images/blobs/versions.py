@@ -124,12 +124,12 @@ class Versions:
     def with_handovers(self, blob: str, number: int) -> list[int]:
         """A version, and those next to it by which a later epoch took the blob over, which changed nothing.
 
-        Raises `UnknownObject`.
+        The first is not among these: the room that a disk takes is counted from it. Raises `UnknownObject`.
         """
 
         def took_over(number: int) -> bool:
             try:
-                before = self.header(blob, number - 1).epoch if number > 1 else -1
+                before = self.header(blob, number - 1).epoch
                 return self.header(blob, number).epoch > before
             except NoObject:  # nobody can tell any more
                 return False
@@ -137,7 +137,7 @@ class Versions:
         latest, found = self.latest(blob).number, [number]
         for step in (-1, 1):
             at = number + step
-            while 0 < at < latest and took_over(at):
+            while 1 < at < latest and took_over(at):
                 found.append(at)
                 at += step
         return found

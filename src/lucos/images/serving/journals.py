@@ -27,7 +27,6 @@ BATCH_BYTES = 4 << 20
 
 _SCHEMA = """
 PRAGMA locking_mode = EXCLUSIVE;
-PRAGMA page_size = 16384;
 PRAGMA journal_mode = WAL;
 PRAGMA synchronous = FULL;
 PRAGMA secure_delete = OFF;
