@@ -384,6 +384,8 @@ def rm(reference: Reference, yes: Yes = False) -> None:
             confirm(f"remove {name} with all its versions{lost}?", yes)
             images.remove(name)
             print(f"removed {name}")
+            if not yes:  # scripts expect no other output
+                say("luc image gc frees its room")
 
 
 @image.command(epilog=examples("luc image gc"))
