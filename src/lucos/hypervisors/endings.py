@@ -108,7 +108,8 @@ class Endings:
                 try:
                     await self._ask(vm, "poweroff", _GUEST_S)
                 except (Unreachable, InputError):
-                    await self._call(vm, lambda d: d.press_power_button(vm))
+                    with suppress(UnknownObject):  # it was off before its answer came
+                        await self._call(vm, lambda d: d.press_power_button(vm))
                 await ended.wait()
         except TimeoutError:
             with suppress(UnknownObject):  # it ended at the last moment

@@ -53,6 +53,7 @@ from lucos.hypervisors.domains import Domains
 from lucos.hypervisors.endings import Endings
 from lucos.hypervisors.events import Changes, reason
 from lucos.hypervisors.guarding import heed
+from lucos.hypervisors.guest_agent import thaw_restored
 from lucos.hypervisors.guest_channel import ask_guest, open_console
 from lucos.hypervisors.migration import Migrations
 from lucos.hypervisors.pace import MigrationProgress
@@ -339,6 +340,7 @@ class LibvirtHypervisor:
                 await self._call(vm, lambda d: d.suspend(vm))
             case Resume() if request.image:
                 await self._call(vm, lambda d: d.wake(request, self.disks))
+                await self._call(vm, lambda d: thaw_restored(d.find(vm)))
             case Resume():
                 await self._call(vm, lambda d: d.resume(vm, self._verdict.accel))
             case Migrate():
