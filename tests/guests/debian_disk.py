@@ -75,6 +75,41 @@ def uefi_disk(work: Path, sh: Callable[..., str]) -> None:
 
 
 @cached
+def quick_disks(work: Path, sh: Callable[..., str]) -> None:
+    """`bios` and `uefi`: these disks, starting only the guest agent. Emulated, systemd takes minutes."""
+    (work / "init").write_text("""#!/busybox sh
+        for module in /*.ko; do /busybox insmod $module; done
+        /busybox mkdir -p /dev /proc /root
+        /busybox mount -t proc proc /proc
+        /busybox mount -t devtmpfs dev /dev
+        until mount -t ext4 /dev/?da2 /root; do sleep 1; done
+        cd /root
+        for each in devtmpfs:dev proc:proc tmpfs:run sysfs:sys efivarfs:sys/firmware/efi/efivars; do
+            mount -t ${each%:*} none ${each#*:}
+        done
+        export PATH=/usr/sbin:/usr/bin
+        chroot . qemu-ga --path /dev/vport*p2 &
+        exec <>$(echo /dev/vport*p1) >&0
+        until [ "$order" = poweroff ]; do read -r order && echo ok || sleep 1; done
+        poweroff -f""")
+    options = "console=ttyS0 quiet mitigations=off norandmaps tsc=reliable no_timer_check cryptomgr.notests"
+    (work / "syslinux.cfg").write_text(f"DEFAULT vmlinuz initrd=quick {options}\n")
+    (work / "grub.cfg").write_text(f"linux /vmlinuz {options}\ninitrd /quick\nboot\n")
+    sh(f"""modprobe -d {tree()} -S $(ls {tree()}/lib/modules) -aD crc32c_generic ext4 efivarfs virtio_pci \
+            virtio_blk virtio_scsi virtio_console virtio_rng sd_mod sr_mod ahci |
+            awk '$1 == "insmod" && !seen[$2]++ {{ print $2, 100 + NR ".ko" }}' | xargs -L 1 cp
+        cp /bin/busybox .
+        chmod +x init
+        ls init busybox *.ko | cpio -o -H newc >quick
+        mkdir made
+        cp {bios_disk()} made/bios
+        cp {uefi_disk()} made/uefi
+        mcopy -o -i made/bios@@1M quick syslinux.cfg ::
+        mcopy -i made/uefi@@1M quick ::
+        mcopy -o -i made/uefi@@1M grub.cfg ::EFI/debian""")
+
+
+@cached
 def installer_iso(work: Path, sh: Callable[..., str]) -> None:
     """Debian's installer, in text mode so that a test can read the screen."""
     _unpack(sh, "debian-installer-12-netboot-amd64 isolinux syslinux-common")

@@ -9,6 +9,9 @@ import sys
 from contextlib import closing
 from pathlib import Path
 
+from lucos.agent import requests
+from lucos.agent.client import Client
+from lucos.agent.protocol import GuestRan
 from lucos.images.library import Library
 from lucos.lab.host import STORE, libvirt_uri
 from lucos.lab.processes import run, wait_until
@@ -60,12 +63,19 @@ class GuestLab:
 
     def sh(self, line: str) -> str:
         """What a command prints in the guest, once that has booted."""
-        wait_until(lambda: not self.attempt("exec", self.ve, "true").returncode, BOOT_S, "boot", poll_s=5.0)
-        return self.luc("exec", self.ve, "--", line).strip()
+        client = Client(self.environment["LUC_SOCKET"])
+
+        def answer(line: str) -> GuestRan:
+            return client.call(requests.Exec(self.ve, line, BOOT_S), answer_timeout_s=BOOT_S)[0]
+
+        wait_until(lambda: answer("true").code == 0, BOOT_S, "the guest's boot", poll_s=2.0)
+        ran = answer(line)
+        assert ran.code == 0, ran
+        return ran.out.strip()
 
     @property
     def host(self) -> str:
-        return str(json.loads(self.luc("ps", self.ve, "-o", "json"))[0]["node"])
+        return Client(self.environment["LUC_SOCKET"]).call(requests.Ps(self.ve))[0].node
 
     def move(self) -> None:
         self.luc("migrate", "web", "h2" if self.host == "h1" else "h1")

@@ -6,7 +6,7 @@ import re
 from pathlib import Path
 
 import pytest
-from debian_disk import bios_disk, installer_iso, uefi_disk
+from debian_disk import installer_iso, quick_disks
 from guest_lab import BOOT_S, GuestLab
 
 from lucos.lab.processes import run, wait_until
@@ -39,7 +39,7 @@ def live_through(lab: GuestLab, question: str) -> None:
 
 def test_bios_with_cds(lab: GuestLab, tmp_path: Path) -> None:
     """The disk has a system, so the VM does not boot from its CD."""
-    lab.run(image=lab.image(bios_disk()), memory_mib=256, cdrom=lab.image(installer_iso()))
+    lab.run(image=lab.image(quick_disks() / "bios"), memory_mib=256, cdrom=lab.image(installer_iso()))
     assert (
         lab.sh("test ! -e /sys/firmware/efi && cat /sys/class/misc/hw_random/rng_current") == "virtio_rng.0"
     )
@@ -47,10 +47,10 @@ def test_bios_with_cds(lab: GuestLab, tmp_path: Path) -> None:
     run(["xorriso", "-as", "mkisofs", "-V", "DRIVERS", "-o", f"{tmp_path}/drivers.iso", f"{tmp_path}/cd"])
     drivers = lab.image(tmp_path / "drivers.iso")
     lab.luc("cdrom", "insert", "web", drivers, "--drive", "2")
-    labels = "udevadm settle; for cd in /dev/sr*; do blkid -p -o value -s LABEL $cd; done | sort"
+    labels = "for cd in /dev/sr*; do blkid -p -o value -s LABEL $cd; done | sort"
     assert lab.sh(labels).split() == ["DRIVERS", "INSTALLER"]
     live_through(lab, labels)
-    lab.sh("mount -r LABEL=INSTALLER /mnt")  # which locks the drive
+    lab.sh("modprobe isofs; mount -r LABEL=INSTALLER /mnt")  # which locks the drive
     lab.luc("cdrom", "eject", "web")
     assert lab.sh(f"umount /mnt; {labels}") == "DRIVERS"
     lab.luc("image", "rm", "-y", drivers)
@@ -58,7 +58,7 @@ def test_bios_with_cds(lab: GuestLab, tmp_path: Path) -> None:
 
 
 def test_uefi_with_scsi(lab: GuestLab) -> None:
-    lab.run(image=lab.image(uefi_disk()), memory_mib=384, disk_bus="scsi")
+    lab.run(image=lab.image(quick_disks() / "uefi"), memory_mib=384, disk_bus="scsi")
     assert "block:scsi:virtio" in lab.sh("lsblk -dno SUBSYSTEMS")
     assert "Timeout: 1 " in lab.sh("efibootmgr --timeout 1")
     live_through(lab, "efibootmgr")
@@ -70,7 +70,7 @@ def test_uefi_with_scsi(lab: GuestLab) -> None:
 
 
 def test_secure_boot_with_a_tpm(lab: GuestLab) -> None:
-    lab.run(image=lab.image(uefi_disk()), memory_mib=384, firmware="secure-boot", tpm=True)
+    lab.run(image=lab.image(quick_disks() / "uefi"), memory_mib=384, firmware="secure-boot", tpm=True)
     lab.sh(f"{SEAL} && efibootmgr --create-only --disk /dev/vda --label mine")
     question = f"{SECURE_BOOT} && {UNSEAL} && efibootmgr | grep -o mine"
     live_through(lab, question)
@@ -87,8 +87,10 @@ def test_secure_boot_with_a_tpm(lab: GuestLab) -> None:
 
 def test_sata_and_e1000e_only(lab: GuestLab) -> None:
     network = '[network]\nsubnet = "10.9.0.0/24"\nuplink = true\n'
-    lab.run(network, image=lab.image(bios_disk()), memory_mib=256, disk_bus="sata", card_model="e1000e")
-    drivers = lab.sh(f"udevadm settle; {DRIVERS}")
+    lab.run(
+        network, image=lab.image(quick_disks() / "bios"), memory_mib=256, disk_bus="sata", card_model="e1000e"
+    )
+    drivers = lab.sh(f"modprobe e1000e; {DRIVERS}")
     assert re.findall("e1000e|sata|virtio", drivers) == ["e1000e", "sata"]
     lab.sh("cd /sys/class/net; ip link set e* up; ip address add 10.9.0.2/24 dev e*")
     live_through(lab, "until ping -c 1 10.9.0.1 >/dev/null; do :; done")

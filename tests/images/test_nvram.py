@@ -1,0 +1,70 @@
+"""A VM's TPM follows its disk. The tests write the file that swtpm would; tests/guests has real ones."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+from uuid import uuid4
+
+import pytest
+from test_guests import SIZE, HostOfDisks
+
+from lucos.errors import Refused
+from lucos.images.blobs import Blobs
+from lucos.images.blobs.catalogue import Catalogue
+from lucos.images.blobs.collect import collect
+from lucos.images.serving import nvram
+from support.memory_store import MemoryStore
+
+VM = "shop.db"
+
+
+@pytest.fixture
+def host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[HostOfDisks]:
+    monkeypatch.setattr(nvram, "LIBVIRT", tmp_path / "libvirt")
+    with closing(Blobs([MemoryStore()])) as blobs:
+        with blobs.keeping():
+            Catalogue(blobs).add("base", blobs.create(SIZE))
+        host = HostOfDisks(tmp_path / "h1", blobs)
+        yield host
+        host.stop()
+
+
+def boot(host: HostOfDisks, image: str = "base", again: str = "") -> tuple[str, Path]:
+    """The VM's disk, and the file of its TPM."""
+    disk = str(uuid4())
+    host.disks.attach(disk, image, VM, again=again)
+    host.disks.images.nvram.restore(disk, image, "bios", again and VM)
+    tpm = nvram.places(disk)["tpm"]
+    tpm.parent.mkdir(parents=True, exist_ok=True)
+    return disk, tpm
+
+
+def test_it_is_kept_restored_and_collected(host: HostOfDisks) -> None:
+    disk, tpm = boot(host)
+    tpm.write_text("first")
+    number = host.checkpoint(disk, VM)
+    tpm.write_text("second")
+    host.end(disk, VM)
+    assert not tpm.parent.exists()
+    for image, again, expected in (("base", "left", "second"), (f"{VM}@{number}", "", "first")):
+        disk, tpm = boot(host, image, again)
+        assert tpm.read_text() == expected
+        host.end(disk, VM)
+    (kept,) = host.disks.images.discard([VM], keep=True)
+    collect(host.blobs)
+    assert len(host.keys("nvram/")) == 1
+    assert not boot(host)[1].exists()
+    assert boot(host, kept)[1].read_text() == "first"
+
+
+def test_it_outlives_a_host_which_then_cannot_overwrite_it(host: HostOfDisks) -> None:
+    lost, tpm = boot(host)
+    tpm.write_text("sealed")
+    host.disks.save_nvram(lost, VM, "base")
+    assert boot(host, again="last")[1].read_text() == "sealed"
+    tpm.write_text("stale")
+    with pytest.raises(Refused, match="began again elsewhere"):
+        host.disks.save_nvram(lost, VM, "base")
+    assert boot(host, again="last")[1].read_text() == "sealed"
