@@ -83,8 +83,10 @@ def difference(survey: Surveyed, ve: VirtualEnvironment) -> Difference:
     recorded = {vm.id for vm in record.vms} if record else set()
     off = set(record.off) if record else set()
     check_seen(survey.silent, recorded - before.keys() - off)
+    emulating = (host for host in survey.snapshots.values() if host.node.platform.accel == "tcg")
+    emulated = {instance.spec.id for host in emulating for instance in host.instances}
     for vm in sorted(wanted.keys() & before.keys()):
-        _same_machine(before[vm], wanted[vm])
+        _same_machine(before[vm], wanted[vm], vm in emulated)
     if record:
         check_disks(record, ve, before)
     old = dict.fromkeys(record.constraints if record else ())
@@ -210,13 +212,15 @@ def _cards(vm: VmSpec) -> str:
     return f"[{', '.join(f'{link} {link.mac}'.strip() for link in vm.links)}]"
 
 
-def _check_growth(old: VmSpec, new: VmSpec, again: str) -> None:
+def _check_growth(old: VmSpec, new: VmSpec, emulated: bool, again: str) -> None:
     for field, maximum, step in (("cpu", "cpu_max", 1), ("memory_mib", "memory_max_mib", MEMORY_STEP_MIB)):
         was, wanted, most = getattr(old, field), getattr(new, field), getattr(old, maximum)
         if wanted == was:
             continue
         if wanted < was:
             why = "a running VM cannot shrink"
+        elif field == "cpu" and emulated:
+            why = "without KVM, a running VM gets no more CPUs"
         elif wanted > most:
             why = f"it started with {maximum} {most}" if most else f"a VM with {maximum} grows while it runs"
         elif (wanted - was) % step:
@@ -226,10 +230,10 @@ def _check_growth(old: VmSpec, new: VmSpec, again: str) -> None:
         raise Refused(f"{old.id} runs with {field} {was}, and the file says {wanted}", hint=f"{again}; {why}")
 
 
-def _same_machine(old: VmSpec, new: VmSpec) -> None:
+def _same_machine(old: VmSpec, new: VmSpec, emulated: bool) -> None:
     _same_size(old, new)
     again = f"luc stop {old.id} and luc apply start it again with its disk"
-    _check_growth(old, new, again)
+    _check_growth(old, new, emulated, again)
     for field, was, wanted in _set_at_start(old, new):
         if was != wanted:
             anew = f"luc rm {old.id} deletes it with its disk, and luc apply then begins with the other image"

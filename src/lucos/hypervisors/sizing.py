@@ -11,6 +11,7 @@ from typing import Any
 from xml.etree import ElementTree
 from xml.etree.ElementTree import Element, SubElement
 
+from lucos.errors import Refused
 from lucos.hypervisors.connection import libvirt
 from lucos.model import VmSpec
 from lucos.model.limits import MEMORY_STEP_MIB, NO_LIMITS, USUAL_SHARES, Limits
@@ -43,6 +44,9 @@ def sized(xml: str, spec: VmSpec) -> str:
 
 
 def add_cpus(domain: Any, cpu: int) -> None:
+    # QEMU aborts when a new emulated CPU finds its cache of translated code full (tcg/region.c).
+    if ElementTree.fromstring(domain.XMLDesc()).get("type") != "kvm":
+        raise Refused(f"{domain.name()} is emulated, so it gets more CPUs only when it starts")
     domain.setVcpusFlags(cpu, libvirt().VIR_DOMAIN_AFFECT_LIVE)
 
 
