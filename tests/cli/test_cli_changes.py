@@ -17,7 +17,7 @@ import yaml
 from fake_agent import ANSWERS, PLAN, PROPOSAL, FakeAgent
 
 from lucos.agent import requests
-from lucos.agent.protocol import Outcome
+from lucos.agent.protocol import NodeRow, Outcome
 from lucos.errors import Refused
 from lucos.model import Plan
 from lucos.model.proposal import Proposal
@@ -216,3 +216,12 @@ def test_what_cannot_be_placed_is_refused_with_its_conflict(agent: FakeAgent, lu
     ran = luc("plan", file)
     assert ran.code == 5
     assert "4 VMs of 900 MiB must run" in ran.err
+
+
+def test_more_cpus_than_any_host_has_get_a_warning(agent: FakeAgent, luc: Luc, file: Path) -> None:
+    agent.answers["plan"] = PROPOSAL
+    agent.answers["nodes"] = [NodeRow("h1", "", "alive", "192.0.2.1", cpu_capacity_pct=350.0)]
+    for cpu, warned in ((4, False), (64, True)):
+        file.write_text(f'[ve]\nname = "shop"\nimage = "mini"\n[[vm]]\nname = "db"\ncpu = {cpu}\n')
+        said = luc("plan", str(file)).err
+        assert (f"shop.db asks for {cpu} CPUs, and the largest host has 4" in said) is warned

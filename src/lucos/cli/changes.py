@@ -16,7 +16,7 @@ from lucos.cli.control import GRACE_S, report
 from lucos.cli.options import ForAll, Format, Output, Socket, TimeoutS, Watch, Yes, confirm, examples
 from lucos.cli.render import Column, colours_on, rows_for_people, say, show, width_of, working
 from lucos.cli.rows import seconds
-from lucos.cli.vefiles import Described, described_by
+from lucos.cli.vefiles import Described, described_by, warn_of_cpus
 from lucos.errors import OperationFailed, Refused
 from lucos.placement import gantt
 from lucos.placement.judging.timeline import kind_of
@@ -90,6 +90,8 @@ def apply(
 
 def _proposed(client: Client, described: Described | None) -> Proposal:
     ve, files = (described.ve, described.files) if described else (None, ())
+    if ve:
+        warn_of_cpus(client, ve)
     with working("planning"):
         proposal = client.call(requests.Plan(ve), answer_timeout_s=PLANNING_TIMEOUT_S)
     return msgspec.structs.replace(proposal, files=files)

@@ -14,7 +14,7 @@ from lucos.agent.requests import Request
 from lucos.cli.options import ForAll, Format, Output, Socket, TimeoutS, Watch, Yes, confirm, examples
 from lucos.cli.render import say, show_rows, working
 from lucos.cli.rows import OUTCOME_COLUMNS, VE_COLUMNS, VM_COLUMNS
-from lucos.cli.vefiles import described_by
+from lucos.cli.vefiles import described_by, warn_of_cpus
 from lucos.cli.view import fact
 from lucos.errors import OperationFailed
 from lucos.model import VirtualEnvironment
@@ -53,6 +53,7 @@ def run(
 def begin(ve: VirtualEnvironment, watch: bool, timeout_s: float, output: Format, socket: str) -> None:
     """Start it, and show how to reach it."""
     client = Client(socket)
+    warn_of_cpus(client, ve)
     with working(f"starting {ve.name}", watch=watch) as tell:
         row = client.call(requests.Run(ve, timeout_s), on_event=tell, answer_timeout_s=timeout_s + GRACE_S)
     if output is Format.TABLE:

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import math
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
+from lucos.agent import requests
+from lucos.agent.client import Client
 from lucos.cli.render import say
 from lucos.environments.reading import Reading, read_file
 from lucos.errors import InputError
@@ -43,6 +46,17 @@ def job_of(file: Path, name: str, *, for_all: bool = False) -> Vjob:
     vjob = load_vjob(file, name, reading)
     _tell(reading)
     return vjob
+
+
+def warn_of_cpus(client: Client, ve: VirtualEnvironment) -> None:
+    """Say so when a VM has more CPUs than any host. Such a VM runs, so its file stays valid."""
+    largest = max(ve.vms, key=lambda vm: vm.cpu)
+    if largest.cpu > 1:
+        rows = client.call(requests.Nodes())
+        most = math.ceil(max((row.cpu_capacity_pct + row.cpu_others_pct for row in rows), default=0) / 100)
+        if 0 < most < largest.cpu:
+            slow = f"it runs more slowly than with cpu = {most}"
+            say(f"warning: {largest.id} asks for {largest.cpu} CPUs, and the largest host has {most}; {slow}")
 
 
 def _tell(reading: Reading) -> None:
