@@ -207,6 +207,8 @@ class Machine:
             _overlay(self.bed.layers, self._folder / "up", self.root)
         with suppress(RuntimeError):  # that of a machine that was switched off may last for a moment
             run("ip", "-n", self.bed.network, "link", "del", self._cable)
+        # systemd-nspawn ends where an earlier run left its group in one hierarchy and not in the other.
+        self._remove_groups()
         for group in self._groups():
             group.mkdir(exist_ok=True)
             for name in ("cpuset.cpus", "cpuset.mems"):
@@ -232,7 +234,7 @@ class Machine:
 
         def booted() -> bool:
             if self._runner() is None:
-                # On a busy machine systemd-nspawn may find its new control groups gone, and ends.
+                # A control group of the last run may have had a process that was still ending.
                 if next(tries, None) is None:
                     raise RuntimeError(f"{self.name} does not come up: {self.console.read_text()[-2000:]}")
                 self.start()
@@ -297,6 +299,9 @@ class Machine:
         self.cut()
         # What ran there may take a moment to end.
         wait_until(self._unmounted, 30.0, f"the disk of {self.name} free")
+        self._remove_groups()
+
+    def _remove_groups(self) -> None:
         for top in self._groups():
             groups = sorted(top.rglob("*"), reverse=True) if top.exists() else []
             for group in (*(g for g in groups if g.is_dir()), top):
