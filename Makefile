@@ -2,7 +2,7 @@
 SHELL := /bin/bash
 BIN := .venv/bin
 
-.PHONY: help setup image demo deb test fuzz test-guests test-servers campaign campaign-servers lint docs explore bench-placement bench-sim bench-images clean
+.PHONY: help setup image demo deb test fuzz test-guests test-servers test-servers-debian campaign campaign-servers lint docs explore bench-placement bench-sim bench-images clean
 
 help:  ## this list
 	@sed -n 's/^\([a-z-]*\):.*## /  make \1\t/p' Makefile
@@ -32,6 +32,9 @@ test-guests: setup  ## Debian by BIOS, UEFI and secure boot, with a TPM, and its
 
 test-servers: deb  ## the package on three stock Debian servers, as an administrator uses it (as root)
 	@$(BIN)/pytest -q tests/servers </dev/null
+
+test-servers-debian: deb  ## a client outside three stock servers reaches a real Debian guest (as root, ten minutes)
+	@$(BIN)/pytest -q tests/servers/debian_guest.py </dev/null
 
 campaign: image  ## 60 real faults while VEs run (as root, half an hour); SEED=N: another order; campaign-report.json
 	@$(BIN)/luc lab campaign --faults $(or $(FAULTS),60) --seed $(or $(SEED),1) --report campaign-report.json

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import subprocess
 import time
-from contextlib import closing, suppress
+from collections.abc import Iterator
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 
 from machines import Bed, Machine
@@ -64,6 +66,23 @@ class Servers:
         assert code.strip() in ("2", "3", "4", "5", "6"), said
         assert "Traceback" not in said, said
         return said
+
+    def outside(self, *argv: str) -> list[str]:
+        """What runs `argv` on the switch, as a client that is none of the servers."""
+        return ["nsenter", f"--net=/run/netns/{self.bed.network}", *argv]
+
+    @contextmanager
+    def listening(self) -> Iterator[Path]:
+        """A file with all that crosses the switch meanwhile."""
+        capture = self.bed.folder / "capture"
+        listen = self.outside("tcpdump", "-i", "br0", "-U", "-w", str(capture))
+        with subprocess.Popen(listen, stderr=subprocess.PIPE, text=True) as tcpdump:
+            try:
+                assert tcpdump.stderr
+                assert "listening" in tcpdump.stderr.readline()
+                yield capture
+            finally:
+                tcpdump.terminate()
 
     def wait_calm(self, asked: str = "h1", hosts: int = 3, timeout_s: float = 90.0) -> None:
         """Wait until so many hosts are alive, none is in violation, and all guests run and count."""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import subprocess
 import time
 
 import pytest
@@ -60,27 +59,11 @@ def test_five_commands_lead_from_three_servers_to_a_running_ve(servers: Servers)
 
 def test_nothing_is_to_be_read_on_the_wire(servers: Servers) -> None:
     """A VM moves, and a host is invited, while somebody listens on the switch."""
-    capture = servers.bed.folder / "capture"
-    listen = [
-        "nsenter",
-        f"--net=/run/netns/{servers.bed.network}",
-        "tcpdump",
-        "-i",
-        "br0",
-        "-U",
-        "-w",
-        capture,
-    ]
-    with subprocess.Popen(listen, stderr=subprocess.PIPE, text=True) as tcpdump:
-        try:
-            assert tcpdump.stderr
-            assert "listening" in tcpdump.stderr.readline()
-            vm, node = "shop.web3", servers.where()["shop.web3"]
-            other = next(name for name in servers.machines if name != node)
-            token = servers.luc("h1", "invite").split()[-1]
-            servers.luc("h1", "migrate", vm, other)
-        finally:
-            tcpdump.terminate()
+    with servers.listening() as capture:
+        vm, node = "shop.web3", servers.where()["shop.web3"]
+        other = next(name for name in servers.machines if name != node)
+        token = servers.luc("h1", "invite").split()[-1]
+        servers.luc("h1", "migrate", vm, other)
     heard = capture.read_bytes()
     assert len(heard) > 20e6, "the memory of the guest is not in the capture"
     # What the guest's console says, and what its kernel begins with, is all over its memory.
