@@ -122,6 +122,18 @@ def test_a_disk_that_has_moved_needs_nothing_of_its_former_host(vm: VmHistory) -
     start_on_h3(vm)
 
 
+def test_a_host_is_lost_before_it_hands_a_disk_over(vm: VmHistory) -> None:
+    h1, h2, _ = vm.hosts
+    name = vm.names[ROOT]
+    h1.disks.send(name, h2.address)
+    h1.served(name).zero(0, CELL)
+    h1.served(name).flush()
+    vm.models[ROOT].now[0] = {0}
+    vm.burn(h1)
+    vm.end(h2, ROOT, name)
+    start_on_h3(vm, "left")
+
+
 def test_a_restore_leaves_the_journal_out(vm: VmHistory) -> None:
     vm.hosts[1].disks.attach("restored", "base", ROOT)
     vm.models[ROOT].now[0] = {255}

@@ -368,6 +368,7 @@ class GuestDisks:
         with self._lock:
             if vm:
                 self._lives.end(vm, disk)
+            self.cancel(disk)  # if it never came
             self._delete(disk)
         if came_from:
             with suppress(LucError):  # it may be waiting to be copied still, or not be there any more

@@ -58,8 +58,11 @@ class VmImages:
 
         Returns the version that it is then, also for `NAME` alone, which changes no data.
         """
+        name = image.partition("@")[0]
+        if not self._catalogue.has(name):
+            raise UnknownObject(f"{said(name)} has no versions yet, as no VM has run with it")
         found = self._catalogue.resolve(image)
-        name, number = found.image.name, found.version.number
+        number = found.version.number
         if self._lives.is_open(name):
             raise Refused(
                 f"the host that had {said(name)} last has yet to hand it over", hint="try again in a moment"

@@ -1,0 +1,103 @@
+"""What a real guest wrote to its disk and its data disk: through checkpoints, a sleep, and killed hosts."""
+
+from __future__ import annotations
+
+import os
+import signal
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from guest_lab import GuestLab
+
+from lucos.lab import cgroups, lab_down, lab_kill, lab_revive, lab_together, lab_up
+from lucos.lab.host import disks_group, libvirt_uri
+from lucos.lab.processes import run, wait_until
+from lucos.lab.record import read_record
+
+pytestmark = pytest.mark.lab
+
+
+@pytest.fixture
+def three(tmp_path: Path) -> Iterator[GuestLab]:
+    """The VM runs on h2 or h3, as h1 answers the commands."""
+    lab = GuestLab(f"d{os.getpid()}", tmp_path)
+    try:
+        lab_together(lab_up(lab.name, nodes=3, cpus=1.0))
+        lab.luc("image", "build", "mini")
+        lab.luc("node", "drain", "h1")
+        disk = f'[[disk]]\nname = "{lab.name}-data"\nvm = "web"\nsize_gib = 1\n'
+        lab.run(f'{disk}[reliability]\nrestart = "on-failure"\n', image="mini")
+        yield lab
+        lab.luc("rm", "-y", lab.ve)
+        lab.luc("disk", "rm", "-y", f"{lab.name}-data")
+    finally:
+        lab_down(lab.name)
+        lab.remove_images()
+
+
+def write(lab: GuestLab, word: str) -> None:
+    lab.sh(f"echo {word} | dd of=/disk/word conv=fsync && echo {word} | dd of=/dev/vdb conv=fsync && sync")
+
+
+def words(lab: GuestLab) -> list[str]:
+    return lab.sh("echo 3 >/proc/sys/vm/drop_caches; cat /disk/word; head -n 1 /dev/vdb").split()
+
+
+def replicate(lab: GuestLab) -> None:
+    lab.file.write_text(lab.file.read_text().replace("[[vm]]", 'durability = "replicated"\n[[vm]]'))
+    lab.luc("apply", str(lab.file), "-y")
+
+
+def boot(lab: GuestLab) -> str:
+    return lab.sh("cat /proc/sys/kernel/random/boot_id")
+
+
+def test_data_disks_go_back_and_wake_with_their_vm(three: GuestLab) -> None:
+    write(three, "one")
+    first = boot(three)
+    three.luc("checkpoint", three.ve, "--memory")
+    write(three, "two")
+    three.luc("checkpoint", f"{three.ve}.web")
+    three.elsewhere("suspend", "resume")
+    assert (words(three), boot(three)) == (["two", "two"], first)
+    three.luc("restore", three.ve, "--checkpoint", "1", "-y")
+    assert (words(three), boot(three)) == (["one", "one"], first)
+
+
+def test_a_killed_host_costs_a_replicated_vm_nothing(three: GuestLab) -> None:
+    write(three, "one")
+    replicate(three)
+    write(three, "two")
+    three.luc("migrate", "web", "h2" if three.host == "h3" else "h3")
+    assert words(three) == ["two", "two"]
+    for word in ("three", "four"):
+        write(three, word)
+        for name in ("web", f"{three.name}-data"):
+            assert "nothing that its guest has flushed" in three.luc("info", name)
+        host = three.host
+        lab_kill(three.name, host)
+        assert words(three) == [word, word]
+        lab_revive(three.name, host)
+    three.elsewhere("stop", "start")
+    assert words(three) == ["four", "four"]
+
+
+def test_a_replicated_vm_waits_for_another_host(three: GuestLab) -> None:
+    first, host = boot(three), three.host
+    replicate(three)
+    (service,) = cgroups.pids(disks_group(read_record(three.name).host(host)))
+    os.kill(service, signal.SIGKILL)
+    write(three, "one")
+    three.sh("(while sleep 1; do echo x | dd of=/disk/x conv=fsync; done) >/dev/null 2>&1 &")
+    others = {"h1", "h2", "h3"} - {host}
+    for other in others:
+        lab_kill(three.name, other)
+    state = ["virsh", "-c", libvirt_uri(read_record(three.name).host(host)), "domstate", f"{three.ve}.web"]
+    wait_until(lambda: "paused" in run(state), 120.0, "a pause", poll_s=0.5)
+    for other in others:
+        lab_revive(three.name, other)
+    write(three, "two")
+    assert boot(three) == first
+    lab_kill(three.name, host)
+    assert words(three) == ["two", "two"]
