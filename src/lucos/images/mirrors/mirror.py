@@ -230,11 +230,11 @@ class Mirror(LazyDisk):
         """Under which the disk is held."""
         return self._base.state.epoch
 
-    def rebase(self, successor: Callable[[Version], Version]) -> None:
-        """Go on from the `successor` of the base, which has the same data, and under its epoch."""
+    def rebase(self, version: Version | Callable[[Version], Version]) -> None:
+        """Go on from a version with the base's data, under its epoch; a function makes it of the base."""
         with self._changing:
-            if (version := successor(self.base)) != self.base:
-                self._base.move(version, version.epoch)
+            if (successor := version(self.base) if callable(version) else version) != self.base:
+                self._base.move(successor, successor.epoch)
 
     def wrote(self, version: Version) -> bool:
         return version.writer[:8].hex() == self._base.state.id
