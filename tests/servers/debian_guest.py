@@ -247,8 +247,35 @@ def test_the_guest_grows_and_its_limits_move_with_it(servers: Servers) -> None:
 
 
 def test_another_server_takes_the_address_of_one_without_power(servers: Servers) -> None:
+    servers.luc("h1", "kill web --yes")
     (holder,) = (m for m in servers.machines.values() if f"{STAYING}/" in m.sh("ip -br address"))
     if servers.where()["site.echo"] == holder.name:
         move(servers, "site.echo")
     holder.cut()
     figures.append(f"{holder.name} lost power: reached after {seconds_until_reached(servers, STAYING):.1f} s")
+    holder.start()
+    holder.wait()
+    servers.wait_calm()
+
+
+def test_the_first_server_is_lost_for_good_and_takes_nothing_with_it(servers: Servers) -> None:
+    def on_disk() -> str:
+        return h2.sh("luc exec db cat /disk/note || true")
+
+    h2 = servers.machines["h2"]
+    text = '[ve]\nname = "safe"\nimage = "mini"\ndurability = "replicated"\n[[vm]]\nname = "db"\n'
+    (h2.root / "root/safe.luc").write_text(text + '[reliability]\nrestart = "on-failure"\n')
+    servers.luc("h2", "run safe.luc")
+    h2.sh("until luc exec db true; do :; done")
+    if servers.where()["safe.db"] != "h1":
+        servers.luc("h2", "migrate db h1")
+    servers.luc("h2", "exec db 'echo flushed >/disk/note && sync'")
+    cut_s = time.monotonic()
+    servers.machines["h1"].cut()
+    wait_until(lambda: "flushed" in on_disk(), 180.0, "db with its data on another server")
+    figures.append(f"h1 lost power: a replicated disk was read {time.monotonic() - cut_s:.0f} s later")
+    for line in ("stop safe", "start safe", "image export mini other.qcow2", "image import other.qcow2"):
+        servers.luc("h2", line)
+    for line in ("image clone other third", "launch third new --memory 96m", "checkpoint new"):
+        servers.luc("h3", line)
+    wait_until(lambda: "flushed" in on_disk(), 180.0, "db with its data after a stop")
