@@ -269,7 +269,7 @@ def test_the_first_server_is_lost_for_good_and_takes_nothing_with_it(servers: Se
     h2.sh("until luc exec db true; do :; done")
     if servers.where()["safe.db"] != "h1":
         servers.luc("h2", "migrate db h1")
-    servers.luc("h2", "exec db 'echo flushed >/disk/note && sync'")
+    servers.luc("h2", "exec db 'echo flushed >/disk/note && sync /disk/note /disk'")
     cut_s = time.monotonic()
     servers.machines["h1"].cut()
     wait_until(lambda: "flushed" in on_disk(), 180.0, "db with its data on another server")
