@@ -29,9 +29,11 @@ from lucos.plain import one_line
 
 app = typer.Typer()
 
-# Pieces grow while guests take them within `QUICK_S`: the mini guest reads byte by byte.
+# Pieces grow while guests pass them within `QUICK_S`: the agent of a slow guest must still answer in time.
 PIECE_MIN_BYTES, PIECE_MAX_BYTES = 4 * 1024, 512 * 1024
-QUICK_S = 1.5
+QUICK_S = 1.0
+# With twice as much, a command gets stuck between libvirt and qemu-guest-agent.
+SEND_MAX_BYTES = 64 * 1024
 ARCHIVE_BYTES_MAX = 2**30
 _TOO_LARGE = "too large: luc cp copies up to 1 GiB; luc forward --help shows how scp reaches VMs"
 _IN_GUEST = re.compile(r"([^/:]+):(.*)", re.DOTALL)
@@ -45,6 +47,7 @@ class _Guests:
         self._client, self._target, self._timeout_s = client, target, timeout_s
         self.folder = f"/var/tmp/luc-cp-{secrets.token_hex(8)}"
         self.archive = f"{self.folder}/archive"
+        self.piece_bytes = PIECE_MIN_BYTES
         self.failed: dict[str, str] = {}
 
     def run(self, line: str, vm: str = "") -> dict[str, str]:
@@ -55,6 +58,16 @@ class _Guests:
             if ran.code != 0:
                 self.failed.setdefault(ran.vm, ran.error or ran.err.strip().partition("\n")[0][:200])
         return {ran.vm: ran.out for ran in results if ran.vm not in self.failed}
+
+    def pass_piece(self, line: str, vm: str = "") -> dict[str, str]:
+        began_s = time.monotonic()
+        printed = self.run(line, vm)
+        took_s = time.monotonic() - began_s
+        if took_s < QUICK_S:
+            self.piece_bytes = min(2 * self.piece_bytes, PIECE_MAX_BYTES)
+        elif took_s > 3 * QUICK_S:
+            self.piece_bytes = max(self.piece_bytes // 2, PIECE_MIN_BYTES)
+        return printed
 
 
 @app.command(epilog=examples("luc cp site/ 'shop.web*:/var/www'", "luc cp shop:/var/log/syslog logs"))
@@ -108,15 +121,12 @@ def _send(guests: _Guests, source: Path, path: str, progress: Progress) -> list[
 
         with tarfile.open(fileobj=file, mode="w:gz", compresslevel=1, format=tarfile.GNU_FORMAT) as archive:
             archive.add(source.resolve(), f"files/{name}", filter=bounded)
-        total, digest, piece_bytes = file.tell(), hashlib.sha256(), PIECE_MIN_BYTES
+        total, digest = file.tell(), hashlib.sha256()
         file.seek(0)
-        while piece := file.read(piece_bytes):
+        while piece := file.read(min(guests.piece_bytes, SEND_MAX_BYTES)):
             digest.update(piece)
-            began_s = time.monotonic()
-            if not guests.run(f"base64 -d >>{guests.archive} <<'.'\n{encodebytes(piece).decode()}.\n"):
+            if not guests.pass_piece(f"base64 -d >>{guests.archive} <<'.'\n{encodebytes(piece).decode()}.\n"):
                 return []
-            quick = time.monotonic() - began_s < QUICK_S
-            piece_bytes = min(2 * piece_bytes, PIECE_MAX_BYTES) if quick else piece_bytes
             progress("sending", file.tell(), total)
     whole = f"cd {guests.folder} && echo '{digest.hexdigest()}  archive' | sha256sum -c"
     return list(guests.run(f"{whole} && tar -xzof archive && cp -R files/{quote(name)} {quote(path)}"))
@@ -145,10 +155,13 @@ def _receive(guests: _Guests, vm: str, total: int, place: Path, progress: Progre
     if total > ARCHIVE_BYTES_MAX:
         raise ValueError(_TOO_LARGE)
     with tempfile.TemporaryFile() as file:
-        for number in range(-(-total // PIECE_MAX_BYTES)):
-            line = f"dd if={guests.archive} bs={PIECE_MAX_BYTES} skip={number} count=1 | base64"
-            file.write(b64decode(guests.run(line, vm).get(vm, "")))
-            if file.tell() != min((number + 1) * PIECE_MAX_BYTES, total):
+        guests.piece_bytes = PIECE_MIN_BYTES
+        while file.tell() < total:
+            end = min(file.tell() + guests.piece_bytes, total)
+            skip, count = file.tell() // PIECE_MIN_BYTES, guests.piece_bytes // PIECE_MIN_BYTES
+            line = f"dd if={guests.archive} bs={PIECE_MIN_BYTES} skip={skip} count={count} | base64"
+            file.write(b64decode(guests.pass_piece(line, vm).get(vm, "")))
+            if file.tell() != end:
                 raise ValueError("a piece is missing")
             progress(f"fetching from {vm}", file.tell(), total)
         file.seek(0)
