@@ -51,7 +51,9 @@ def test_debian(lab: GuestLab, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
     network = '[network]\nsubnet = "10.1.0.0/24"'
     lab.run(network, image=lab.image(quick_disks() / "bios"), memory_mib=256, address="10.1.0.9")
-    lab.sh("modprobe -a virtio_net pvpanic-mmio && ip address add 10.1.0.9/24 dev eth0 && ip link set eth0 up")
+    lab.sh(
+        "modprobe -a virtio_net pvpanic-mmio && ip address add 10.1.0.9/24 dev eth0 && ip link set eth0 up"
+    )
     lab.luc("cp", f"{tmp_path}/key.pub", "web:/etc/keys")
     lab.sh("mkdir /run/sshd && /usr/sbin/sshd -o AuthorizedKeysFile=/etc/keys -o UsePAM=no")
     done = lab.attempt("exec", "--ssh", "root@w*", "whoami; exit 3")

@@ -16,6 +16,7 @@ PANIC = "[ 1.2] ---[ end Kernel panic - not syncing: No working init found. ]---
         ("\x1b[1m\x1b[33mShell> \x1b[0m\x1b[07;08H", "firmware shell"),
         ("error: no such partition.\ngrub rescue> ", "boot loader prompt"),
         ("Booting from Hard Disk...\nGRUB ", "boot loader hangs"),
+        ("failed to load Boot0001: Access Denied\nBdsDxe: Press any key\n", "refused by secure boot"),
         (PANIC, "kernel panic: No working init found."),
         ("\n(initramfs) \x1b[6n[  40.1] random: crng init done\r\n", "no root file system"),
     ],

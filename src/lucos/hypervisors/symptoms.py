@@ -13,16 +13,17 @@ NO_BOOT_DEVICE, PANIC, LOADER = "no boot device", "kernel panic", "boot loader h
 _ESCAPE = re.compile(r"\x1b\[[0-9;=?]*[A-Za-z]|[^\n -~]")
 _CURSOR_MOVE = re.compile(r"\x1b\[[0-9;]*H")
 _PANIC = re.compile(r"Kernel panic - not syncing: (.*)")
-_TAIL_MAX = 600
+_TAIL_MAX, _WHY_MAX = 4096, 200
 # Linux goes on with its log after a prompt.
 _LOG = r"(\s*\[ *\d+\.\d+\].*+)*"
 _BEFORE_SYSTEM = {
-    "refused by secure boot": r"failed to load .*: (Access Denied|Security Violation)(\s+BdsDxe.*+)*",
+    "refused by secure boot": r"failed to load .*: Access Denied(\s+BdsDxe.*+)*\s+BdsDxe: Press any key.*",
     NO_BOOT_DEVICE: r"No bootable device\..*|No bootable option or device was found\.(\s+BdsDxe.*)?"
-    r"|>>Start (PXE|HTTP Boot) over IPv\d\.*|Missing operating system\.?|This is not a bootable disk.*\s+.*",
-    "firmware shell": r"Shell>.*",
-    "boot loader prompt": r"(grub( rescue)?>|^boot:).*",
-    "boot loader failed": r"Boot failed: please change disks.*|^Boot error|BOOTMGR is missing\s+.*",
+    r"|>>Start (PXE|HTTP Boot) over IPv\d\.*|Missing operating system\.?"
+    r"|This is not a bootable disk.*+\s*+.*+",
+    "firmware shell": r"(?P<prompt>Shell>).*",
+    "boot loader prompt": r"(?P<prompt>grub( rescue)?>|^boot:).*",
+    "boot loader failed": r"Boot failed: please change disks.*|^Boot error|BOOTMGR is missing\s++.*+",
     LOADER: r"^(Booting from (Hard Disk|DVD/CD|0000:7c00)|GRUB|Welcome to GRUB"
     r"|(SYS|ISO)LINUX \d|BdsDxe: starting).*",
 }
@@ -33,7 +34,7 @@ _IN_SYSTEM = {
 
 
 class Symptom(NamedTuple):
-    """`words` are what the guest printed; `why` is the reason in them, if they give one."""
+    """`words` are what the guest printed, without what a user typed; `why` is the reason in them."""
 
     cause: str
     words: str
@@ -51,7 +52,9 @@ def symptoms(*outputs: str) -> list[Symptom]:
     """What the ends of a guest's outputs suggest, the most telling first."""
     tails = [_readable(output)[-_TAIL_MAX:] for output in outputs]
     return [
-        Symptom(cause, found[0], found.groupdict().get("why", ""))
+        Symptom(
+            cause, found.groupdict().get("prompt") or found[0], found.groupdict().get("why", "")[:_WHY_MAX]
+        )
         for cause, phrase in (_IN_SYSTEM | _BEFORE_SYSTEM).items()
         for tail in tails
         if (found := re.search(rf"(?m)(?:{phrase})\Z", tail))
@@ -61,7 +64,7 @@ def symptoms(*outputs: str) -> list[Symptom]:
 def panic_in(output: str) -> Symptom | None:
     """Of a guest that has restarted since."""
     found = _PANIC.search(_readable(output))
-    return Symptom(PANIC, found[0], found[1][:_TAIL_MAX]) if found else None
+    return Symptom(PANIC, found[0], found[1][:_WHY_MAX]) if found else None
 
 
 def _readable(output: str) -> str:

@@ -8,8 +8,14 @@ from functools import cache
 from pathlib import Path
 from typing import NamedTuple
 
-# The font of the guests' VGA BIOS. Linux draws the same letters on its framebuffer console.
+# The font of the guests' VGA BIOS.
 _VGA_BIOS = Path("/usr/share/seabios/vgabios-stdvga.bin")
+# The CRC-32 of the letters that Linux draws differently on its framebuffer console.
+_LINUX = {
+    0xDE89F66B: "0", 0xDFF71B76: "M", 0x1C7E4674: "T", 0x5B5E9615: "V", 0x2C99F14E: "W", 0x4A1170B6: "X",
+    0x5C50B043: "Y", 0xD74A4D96: "Z", 0xEF4D7125: "`", 0xFCC16853: "f", 0x025F5501: "m", 0xE6B87125: "v",
+    0xCC2040F2: "w", 0x2F525AF5: "x", 0x2E6E27C3: "|", 0x4690F059: "~",
+}  # fmt: skip
 _ROWS = 16
 _FONT_START = bytes(_ROWS) + bytes.fromhex("00007e81a58181bd9981817e00000000")
 _TEXT_MODE_WIDTH = 720
@@ -43,16 +49,16 @@ class Picture(NamedTuple):
         cells, font, lines = int(bits, 2).to_bytes(len(bits) // 8), _font(), []
         for top in range(0, len(cells), _ROWS * columns):
             row = cells[top : top + _ROWS * columns]
-            line = "".join(font.get(row[column::columns], " ") for column in range(columns))
+            line = "".join(font.get(zlib.crc32(row[column::columns]), " ") for column in range(columns))
             lines.append(f"{line.rstrip()}\n" if line.endswith("  ") else line)
         return "".join(lines).strip()
 
 
 @cache
-def _font() -> dict[bytes, str]:
+def _font() -> dict[int, str]:
     try:
         bios = _VGA_BIOS.read_bytes()
         font = bios[bios.index(_FONT_START) :]
     except (OSError, ValueError):
         return {}
-    return {font[code * _ROWS : (code + 1) * _ROWS]: chr(code) for code in range(33, 127)}
+    return _LINUX | {zlib.crc32(font[code * _ROWS :][:_ROWS]): chr(code) for code in range(33, 127)}
