@@ -209,3 +209,12 @@ def test_rules_bind_vms_group_by_group(small: Small) -> None:
 
 def test_a_constant_load_is_there_from_the_beginning(small: Small) -> None:
     assert {vm.cpu_pct for vm in platform_of(small("load.kind=constant", "mean_pct=45"), 1).vms} == {45.0}
+
+
+def test_a_trace_for_a_shipped_scenario_is_found_in_the_current_folder(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("mine.csv").write_text("time_s,vm,cpu_pct\n0,sim.vm1,50\n")
+    scenario = load_scenario(scenario_path("demo"), ["load.kind=csv", "load.trace=mine.csv"])
+    assert Path(scenario.load.trace).samefile("mine.csv")

@@ -249,7 +249,8 @@ class Host:
 
     def admit(self, domain: Domain) -> None:
         """Take in `domain`; raises `AlreadyExists`, or `Refused` without memory for it or in standby."""
-        vm, held = domain.spec.id, (d for d in self.domains.values() if d.state is not VmState.SLEEPING)
+        vm, asleep = domain.spec.id, VmState.SLEEPING
+        held = (d for d in self.domains.values() if d.state is not asleep)
         if vm in self.domains:
             raise AlreadyExists(f"{vm} is already on {self.name}")
         if self.power is not Power.ON:

@@ -8,6 +8,7 @@ until it was given so many seconds of a core, wanting all of it or PERCENT, and 
 from __future__ import annotations
 
 import re
+from functools import lru_cache
 
 import msgspec
 
@@ -52,6 +53,7 @@ def check_workload(text: str) -> None:
     parse_workload(text)
 
 
+@lru_cache(maxsize=256)
 def parse_workload(text: str) -> Workload:
     """The workload of `text`; raises `InputError` naming the part at fault."""
     found: dict[str, int] = {}

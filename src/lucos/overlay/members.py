@@ -20,6 +20,7 @@ class Status(StrEnum):
     LEFT = "left"
 
 
+_PRESENT = frozenset((Status.ALIVE, Status.SUSPECT))
 _RANK = {status: rank for rank, status in enumerate(Status)}
 
 
@@ -63,7 +64,7 @@ class Member(msgspec.Struct, frozen=True, array_like=True):
     @property
     def present(self) -> bool:
         """Whether it counts as running: alive or only suspect."""
-        return self.status in (Status.ALIVE, Status.SUSPECT)
+        return self.status in _PRESENT
 
 
 class Change(msgspec.Struct, frozen=True):

@@ -145,12 +145,8 @@ class SimulatedLuc:
     def _oracle(self, seed: int) -> OraclePlatform:
         def tell(node: str, delay_s: float, message: Message) -> None:
             there = self.simulation.nodes[node]
-
-            def arrive() -> None:
-                if there.up:
-                    there.deliver(MEMBERSHIP, address(node, MEMBERSHIP), message)
-
-            self.simulation.schedule(delay_s, arrive, node=there)
+            arguments = (MEMBERSHIP, address(node, MEMBERSHIP), message)
+            self.simulation.schedule(delay_s, there.deliver, there, arguments)
 
         places = coordinates_of(self.platform)
         members = {

@@ -299,7 +299,8 @@ def _file(name: str, field: str, document: Document, path: Path) -> Path:
 
 
 def _folders(path: Path) -> list[Path]:
-    return [path.parent, *(Path(data) for data in (os.environ.get("LUC_DATA"),) if data)]
+    data = [Path(data) for data in (os.environ.get("LUC_DATA"),) if data]
+    return list(dict.fromkeys([path.parent, *data, Path()]))
 
 
 def _found(trace: str, path: Path) -> Path | None:

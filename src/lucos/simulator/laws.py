@@ -148,8 +148,8 @@ class Laws:
         """Law 1 for one move: those of its ends that DVMS schedules are granted to who ordered it."""
         if not order.partition:
             return
-        for node, same in zip(order.ends, self._same_agents(order), strict=True):
-            dvms = self._luc.dvms(node) if same else None
+        for node, born in zip(order.ends, order.born, strict=True):
+            dvms = self._luc.dvms(node) if self._simulation.nodes[node].generation == born else None
             if dvms is not None and (dvms.grant is None or str(dvms.grant.isp) != order.partition):
                 held = f"granted to {dvms.grant.isp}" if dvms.grant else "free"
                 text = f"{vm} moves {' -> '.join(order.ends)} for {order.partition}, {node} is {held}"

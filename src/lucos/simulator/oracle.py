@@ -86,7 +86,8 @@ class OraclePlatform:
 
     def holders(self, key: str, watcher: str) -> tuple[Member, ...]:
         """Those that a lookup of `key` finds."""
-        order = self._order.after(ring_position(key), len(self._ring))
+        ring, first = self._ring, self._rank[self._order.after(ring_position(key), 1)[0]]
+        order = (ring[rank] for rank in range(first - len(ring), first))
         up = (name for name in order if self.status(name, watcher) is Status.ALIVE)
         return tuple(self.members[name] for name in islice(up, HOLDERS))
 
@@ -189,8 +190,12 @@ class OracleMembership(Actor):
     def members(self) -> dict[str, Member]:
         """This node's view, itself first."""
         mine = self.world.node
-        names = dict.fromkeys((mine, *self._view, *(n for a in self._attended.values() for n in a)))
-        return {name: self._record(name) for name in names}
+        names = (mine, *self._view, *(n for a in self._attended.values() for n in a))
+        known = self._platform.members
+        members = {name: known[name] for name in names}
+        for name in self._absent.keys() & members.keys():
+            members[name] = msgspec.structs.replace(known[name], status=self._absent[name])
+        return members
 
     def receive(self, message: Message, sender: str) -> None:
         match message:
@@ -207,11 +212,6 @@ class OracleMembership(Actor):
                 self._platform.left(self.world.node)
             case _:
                 pass
-
-    def _record(self, name: str) -> Member:
-        member = self._platform.members[name]
-        status = self._absent.get(name)
-        return msgspec.structs.replace(member, status=status) if status else member
 
     def _attend(self, sender: str, nodes: tuple[str, ...]) -> None:
         here = self.world.node

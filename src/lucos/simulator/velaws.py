@@ -37,6 +37,7 @@ class VeLaws:
         self._fail = fail
         self._wishes: dict[str, Wish] = {}
         self._since_s: dict[tuple[int, str], float] = {}  # by law and VE
+        self._reached: dict[str, object] = {}  # by VE, how things were when law 7 last held
         self._took_s = {6: array("d"), 7: array("d")}
         luc.simulation.schedule(LOOK_S, self._look)
 
@@ -52,7 +53,7 @@ class VeLaws:
                 self._since_s.pop((6, name), None)
             places = self._places(wish)
             self._note(6, name, LATE_S, self._missing(wish, places))
-            self._note(7, name, CUT_OFF_S, self._unreached(places))
+            self._note(7, name, CUT_OFF_S, self._unreached(name, places))
 
     def _note(self, law: int, name: str, patience_s: float, wrong: Iterator[str]) -> None:
         now_s, first = self._luc.simulation.now_s, next(wrong, None)
@@ -82,8 +83,11 @@ class VeLaws:
         if (record is None) is not (wish.state is VeState.TERMINATED):
             yield f"it is {'not ' if record is None else ''}on record"
 
-    def _unreached(self, places: dict[str, Domain]) -> Iterator[str]:
-        """VMs whose host does not know where another of their VE is."""
+    def _unreached(self, name: str, places: dict[str, Domain]) -> Iterator[str]:
+        """The first VM whose host does not know where another of their VE is."""
+        things = [(life, life.spec, self._luc.segments.get(life.host.name)) for life in places.values()]
+        if things == self._reached.get(name):
+            return
         hosts = {life.host.name for life in places.values()}
         links = {vm: life.spec.interface for vm, life in places.items()}
         networks = {link.network for link in links.values() if link}
@@ -95,3 +99,5 @@ class VeLaws:
                     continue
                 if known.get(link.mac) != there:
                     yield f"{host} takes {vm} to be on {known.get(link.mac, 'no host')}, not on {there}"
+                    return
+        self._reached[name] = things

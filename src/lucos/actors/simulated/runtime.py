@@ -25,6 +25,8 @@ from lucos.actors.world import Random as WorldRandom
 from lucos.model import Detail, Event
 
 HERE = "."
+# Most events are due this soon, and few of those are pending: they have a small heap of their own.
+_SOON_S = 0.05
 
 
 class Scheduled(msgspec.Struct, eq=False):
@@ -230,7 +232,8 @@ class Simulation:
         self.after_each: list[Callable[[], None]] = []
         self.observers: list[Callable[[float, str, str, Message], None]] = []
         self._heap: list[tuple[float, int, Scheduled]] = []
-        # What is due at once: it comes after all that the heap has for this instant.
+        self._soon: list[tuple[float, int, Scheduled]] = []
+        # What is due at once: it comes after all that the heaps have for this instant.
         self._now: deque[Scheduled] = deque()
         self._places: dict[str, tuple[str, str]] = {}
         self._held: dict[tuple[str, str], deque[tuple[float, int, str, str, Message]]] = {}
@@ -254,7 +257,7 @@ class Simulation:
         at_s = self.now_s + delay_s
         if at_s > self.now_s:
             self._sequence += 1
-            heapq.heappush(self._heap, (at_s, self._sequence, entry))
+            heapq.heappush(self._soon if delay_s < _SOON_S else self._heap, (at_s, self._sequence, entry))
         else:
             self._now.append(entry)
         return entry
@@ -266,7 +269,7 @@ class Simulation:
         node = self.nodes.get(source if target is HERE else target)
         if node is None:
             return
-        if node.name == source:
+        if target is HERE or target == source:
             self._now.append(Scheduled(node.deliver, node, (name, sender, message, node.generation)))
             return
         target = node.name
@@ -337,19 +340,22 @@ class Simulation:
         if stop is not None and stop():
             return True
         budget = events_max
-        heap, due = self._heap, self._now
+        heap, soon, due = self._heap, self._soon, self._now
         if len(heap) > 2 * self._swept:
             # Most deadlines are cancelled long before they are due.
             heap[:] = [item for item in heap if item[2].callback is not None]
             heapq.heapify(heap)
             self._swept = len(heap)
-        while due or (heap and heap[0][0] <= until_s):
-            if due and not (heap and heap[0][0] <= self.now_s):
-                entry = due.popleft()
-            else:
-                at_s, _, entry = heapq.heappop(heap)
+        while True:
+            first = soon if soon and not (heap and heap[0] < soon[0]) else heap
+            if first and first[0][0] <= (self.now_s if due else until_s):
+                at_s, _, entry = heapq.heappop(first)
                 if at_s > self.now_s and entry.callback is not None:
                     self.now_s = at_s
+            elif due:
+                entry = due.popleft()
+            else:
+                break
             if entry.callback is None:
                 continue
             node = entry.node
