@@ -102,7 +102,4 @@ def test_a_spiral_goes_outwards(told: list[Spot], outside: set[str]) -> None:
     spiral = Spiral(Coordinate()).merged(told)
     away = [distance_s(spiral.origin, spot.coordinate) for spot in spiral.spots]
     assert away == sorted(away)
-    following = spiral.next_outside(outside)
-    free = [spot.node for spot in spiral.spots if spot.node not in outside]
-    assert following == (free[0] if free else None)
     assert all(s.node not in outside for s in spiral.merged([], outside).spots)

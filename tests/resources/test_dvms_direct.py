@@ -49,23 +49,44 @@ def test_vms_stay_off_hosts_without_their_memory_or_their_cpu_model() -> None:
     "other",
     [
         host("b", 1, constraints=(Constraint("lonely", ("b.v0",)),)),
+        replace(host("b", 1, constraints=(Constraint("ban", ("b.v0",), ("b",)),)), violation="banned"),
         host("b", 95, 95),
         host("b", *[1] * 7),
         replace(host("b"), node=replace(host("b").node, draining=True)),
         replace(host("b"), node=replace(host("b").node, online=False)),
     ],
-    ids=["a rule", "VMs too large for any host", "too little memory", "draining", "standby"],
+    ids=[
+        "a rule about others",
+        "a broken rule",
+        "VMs too large for any host",
+        "too little memory",
+        "draining",
+        "standby",
+    ],
 )
 def test_all_else_is_left_to_the_solver(other: Snapshot) -> None:
     assert moves(host("a", 60, 50), other) is None
 
 
+def with_rules(one: Snapshot, rules: list[Constraint]) -> Snapshot:
+    def bound(vm: Instance) -> Instance:
+        own = tuple(rule for rule in rules if vm.spec.id in rule.vms)
+        return replace(vm, spec=replace(vm.spec, constraints=own))
+
+    return replace(one, vms=tuple(replace(view, instance=bound(view.instance)) for view in one.vms))
+
+
 def test_the_checker_accepts_random_plans() -> None:
     random, sizes = Random(1), set()
+    rules = [
+        Constraint("spread", ("a.v0", "b.v0", "c.v0")),
+        Constraint("fence", ("a.v1",), ("a", "b")),
+        Constraint("ban", ("a.v2",), ("c",)),
+        Constraint("gather", ("d.v0", "d.v1")),
+    ]
     for _ in range(200):
-        hosts = {
-            n: host(n, *(random.randint(1, 500) / 10 for _ in range(random.randint(0, 6)))) for n in "abcd"
-        }
+        loads = {n: [random.randint(1, 500) / 10 for _ in range(random.randint(0, 6))] for n in "abcd"}
+        hosts = {name: with_rules(host(name, *loads[name]), rules) for name in loads}
         direct = direct_moves(hosts, POLICY, "a")
         assert direct is not None
         sources = {step.action.vm[0] for step in direct.plan.actions}

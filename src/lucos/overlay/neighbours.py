@@ -66,7 +66,3 @@ class Spiral(msgspec.Struct, frozen=True, array_like=True):
     def _key(entry: tuple[float, str, Spot]) -> tuple[float, str, float, float, float, float]:
         where = entry[2].coordinate
         return (entry[0], entry[1], where.x_s, where.y_s, where.height_s, where.error)
-
-    def next_outside(self, outside: Container[str]) -> str | None:
-        """The nearest node not in `outside`, None when the table has no more."""
-        return next((spot.node for spot in self.spots if spot.node not in outside), None)

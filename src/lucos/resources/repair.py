@@ -101,9 +101,9 @@ def short_of(snapshots: Mapping[str, Snapshot], policy: RepairPolicy = POLICY) -
 
 
 def searchable(snapshots: Mapping[str, Snapshot]) -> bool:
-    """Whether a search may find more than a first try: these nodes are few, or rules make it hard."""
+    """Whether a search may find more than a first try, even without rules: these nodes are few."""
     pairs = len(snapshots) * sum(len(snapshot.vms) for snapshot in snapshots.values())
-    return pairs <= PAIRS_MAX or any(map(ruled, snapshots.values()))
+    return pairs <= PAIRS_MAX
 
 
 def ruled(snapshot: Snapshot) -> bool:

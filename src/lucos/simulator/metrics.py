@@ -66,7 +66,7 @@ class Metrics:
         self._crashed_s: dict[str, float] = {}
         self._detections_s = array("d")
         self._migrations_s = array("d")
-        self._intra = self._migrated_mib = self._unserved_pct_s = 0.0
+        self._intra = self._unserved_pct_s = 0.0
         self._sizes = array("d")
         self._counts: Counter[str] = Counter()
         self._failed: set[str] = set()  # VMs whose last migration failed

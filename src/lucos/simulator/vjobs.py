@@ -179,7 +179,6 @@ class _Guests:
 
     def __init__(self, luc: SimulatedLuc, jobs: list[Job]) -> None:
         self._luc = luc
-        self._jobs = {job.vjob.name: job for job in jobs}
         self._computing: dict[str, tuple[Job, int]] = {}
         self._done: dict[str, set[int]] = {job.vjob.name: set() for job in jobs}
         self._apart = {vm: job.spread for job in jobs for vm in job.spread}

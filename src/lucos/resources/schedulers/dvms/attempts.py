@@ -7,7 +7,7 @@ import msgspec
 from lucos.model import Plan
 from lucos.placement.problem import Budget, Problem
 from lucos.resources.messages import Snapshot
-from lucos.resources.repair import repair_problem, searchable, short_of
+from lucos.resources.repair import repair_problem, ruled, searchable, short_of
 from lucos.resources.schedulers.dvms.settings import DvmsSettings
 
 # More hosts that find no plan are too full for a search for one that barely relieves them.
@@ -20,6 +20,7 @@ class Attempts(msgspec.Struct):
     settings: DvmsSettings
     snapshots: dict[str, Snapshot] = {}
     for_others: Plan = Plan()  # direct moves that relieve other members, but not the initiator
+    direct: bool = False  # the rules of these VMs allow direct moves
     woken: bool = False  # hosts in standby may be used
     thorough: bool = False
     barely: str = ""  # why hosts cannot be relieved as far as they should, once barely is enough
@@ -28,6 +29,11 @@ class Attempts(msgspec.Struct):
     @property
     def usable(self) -> dict[str, Snapshot]:
         return {name: s for name, s in self.snapshots.items() if self.woken or s.node.online}
+
+    @property
+    def intricate(self) -> bool:
+        """Whether rules make the problem hard, and a plan may rely on where any VM is."""
+        return not self.direct and any(map(ruled, self.snapshots.values()))
 
     def wake(self) -> bool:
         """Use hosts in standby from now on; False if that changes nothing."""
@@ -58,6 +64,6 @@ class Attempts(msgspec.Struct):
     def question(self, emptied: str) -> tuple[Problem, Budget]:
         snapshots, settings = self.usable, self.settings
         policy = settings.repair.barely if self.barely else settings.repair
-        work = settings.solve_work if self.thorough and searchable(snapshots) else 0.0
+        work = settings.solve_work if self.thorough and (self.intricate or searchable(snapshots)) else 0.0
         problem = repair_problem(snapshots, policy=policy, emptied=emptied, partly=bool(self.stuck))
         return problem, Budget(work=work)

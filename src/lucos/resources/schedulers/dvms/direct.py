@@ -1,17 +1,26 @@
-"""Most overloads need no solver: VMs without rules move straight to hosts that have room for them."""
+"""Most overloads need no solver: VMs move straight to hosts that have room for them."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from math import inf
 from typing import NamedTuple
 
-from lucos.model import Instance, Migrate, Plan, PlannedAction, VmState
+from lucos.model import Constraint, Instance, Migrate, Node, Plan, PlannedAction, VmState
 from lucos.resources.messages import Snapshot
-from lucos.resources.repair import RepairPolicy, room_of
+from lucos.resources.repair import RepairPolicy, overloaded, room_of
 
+_HOLDING = (VmState.RUNNING, VmState.PAUSED)
 # Sums of loads that are equal on paper may differ by this.
 _ROUNDING_PCT = 1e-3
+# Rules that the destination alone decides: whether they let a VM go there.
+_ALLOWS: dict[str, Callable[[Constraint, _Host], bool]] = {
+    "spread": lambda rule, host: host.guests.isdisjoint(rule.vms),
+    "fence": lambda rule, host: host.node.name in rule.nodes,
+    "ban": lambda rule, host: host.node.name not in rule.nodes,
+}
+# With these a VM moves only by the solver, but other VMs may come and go beside it.
+_PRIVATE = {*_ALLOWS, "gather", "among", "root", "split", "splitAmong", "latency"}
 
 
 class Direct(NamedTuple):
@@ -28,25 +37,38 @@ class _Host:
     """A member, with the moves planned so far. It is `plain` if only its CPU can be a reason to move VMs."""
 
     def __init__(self, snapshot: Snapshot, policy: RepairPolicy) -> None:
-        self.node, room = snapshot.node, room_of(snapshot, policy)
+        self.node: Node = snapshot.node
+        room = room_of(snapshot, policy)
         self.room_pct, self.most_pct = room.cpu_pct, room.cpu_pct * (1.0 - policy.headroom)
         self.load_pct, self.free_mib = 0.0, room.memory_mib
         self.plain = self.node.online and not self.node.draining and room.cpu_pct > 0.0
         self.vms: list[Instance] = []
+        self.guests: set[str] = set()
+        self.kinds: set[str] = set()  # of the rules of its VMs
         for view in snapshot.vms:
-            vm = view.instance
-            if vm.spec.constraints or view.parked:
-                self.plain = False
-            elif vm.state is VmState.RUNNING:
+            vm, movable = view.instance, True
+            for rule in vm.spec.constraints:
+                self.kinds.add(rule.kind)
+                movable &= rule.kind in _ALLOWS
+            self.plain &= not view.parked
+            if movable and vm.state is VmState.RUNNING:
                 self.vms.append(vm)
+            if vm.state in _HOLDING:
                 self.take(vm)
-            elif vm.state is VmState.PAUSED:
-                self.take(vm)
-        self.plain &= self.free_mib >= 0.0
+        self.overloaded = self.load_pct > self.room_pct + _ROUNDING_PCT
+        # Another violation than an overload may be a broken rule.
+        breaks_rule = self.kinds and snapshot.violation and not overloaded(snapshot)
+        self.plain &= self.free_mib >= 0.0 and self.kinds <= _PRIVATE and not breaks_rule
 
-    def take(self, vm: Instance, times: int = 1) -> None:
-        self.load_pct += times * vm.demand.cpu_pct
-        self.free_mib -= times * vm.demand.memory_mib
+    def take(self, vm: Instance) -> None:
+        self.load_pct += vm.demand.cpu_pct
+        self.free_mib -= vm.demand.memory_mib
+        self.guests.add(vm.spec.id)
+
+    def lose(self, vm: Instance) -> None:
+        self.load_pct -= vm.demand.cpu_pct
+        self.free_mib += vm.demand.memory_mib
+        self.guests.remove(vm.spec.id)
 
     @property
     def free_pct(self) -> float:
@@ -55,6 +77,7 @@ class _Host:
     def suits(self, vm: Instance, source: _Host) -> bool:
         spec, processor = vm.spec, source.node.platform.processor
         fits = vm.demand.memory_mib <= self.free_mib
+        fits = fits and all(_ALLOWS[rule.kind](rule, self) for rule in spec.constraints)
         return fits and not self.node.platform.lacks(spec.cpu_model, spec.machine, processor, spec.lan_names)
 
 
@@ -69,8 +92,8 @@ def direct_moves(snapshots: Mapping[str, Snapshot], policy: RepairPolicy, initia
     hosts = [_Host(snapshots[name], policy) for name in sorted(snapshots, key=lambda n: (n != initiator, n))]
     if not all(host.plain for host in hosts):
         return None
-    sources = [host for host in hosts if host.load_pct > host.room_pct + _ROUNDING_PCT]
-    goals = [host for host in hosts if host not in sources]
+    sources = [host for host in hosts if host.overloaded]
+    goals = [host for host in hosts if not host.overloaded]
     largest_pct = max(host.most_pct for host in hosts)
     if any(vm.demand.cpu_pct > largest_pct for host in sources for vm in host.vms):
         return None
@@ -81,6 +104,8 @@ def direct_moves(snapshots: Mapping[str, Snapshot], policy: RepairPolicy, initia
         lacked = f"{name} lacked {round(source.load_pct - source.room_pct, 1):g} % CPU"
         moves = _relieve(source, goals)
         if not moves and name == initiator:
+            if source.kinds - _ALLOWS.keys():
+                return None
             needed_pct = min((vm.demand.cpu_pct for vm in source.vms), default=source.room_pct)
         for vm, goal in moves:
             move = Migrate(vm.spec.id, name, goal.node.name)
@@ -106,11 +131,11 @@ def _relieve(source: _Host, goals: list[_Host]) -> list[tuple[Instance, _Host]]:
         best = next(((vm, goal) for vm, goal in sorted(fitting, key=cost) if goal.suits(vm, source)), None)
         if best is None:
             for vm, goal in moves:
-                goal.take(vm, -1)
+                goal.lose(vm)
             return []
         vm, goal = best
         source.vms.remove(vm)
-        source.take(vm, -1)
+        source.lose(vm)
         goal.take(vm)
         moves.append(best)
     return moves

@@ -17,7 +17,7 @@ from lucos.model import Plan
 from lucos.overlay.neighbours import Spiral
 from lucos.resources.execution import Execution, beyond_hosts, nodes_of
 from lucos.resources.messages import SCHEDULER, Snapshot
-from lucos.resources.repair import ANSWER_MARGIN_S, overloaded, ruled, short_of, why_not
+from lucos.resources.repair import ANSWER_MARGIN_S, overloaded, short_of, why_not
 from lucos.resources.schedulers.dvms.attempts import Attempts
 from lucos.resources.schedulers.dvms.direct import direct_moves, free_pct
 from lucos.resources.schedulers.dvms.messages import (
@@ -167,9 +167,8 @@ class Leading:
             return
         self.step = Step.BLOCKED
         others = sorted({str(h.isp) if h.isp else h.node for h in self._holders.values()})
-        self._tracker.report(
-            "partition.blocked", self.isp, f"waits for {', '.join(others)}", members=list(self.members)
-        )
+        text = f"waits for {', '.join(others)}"
+        self._tracker.report("partition.blocked", self.isp, text, members=list(self.members))
         for isp, leader in (*in_the_way.items(), *self._rivals.items()):
             self._send_blocked(leader, isp)
         self._arm(self._settings.blocked_timeout_s * (1 + self._world.random.random()))
@@ -268,6 +267,7 @@ class Leading:
         self.step = Step.SOLVING
         relieving = self.purpose is Purpose.RELIEVE
         direct = direct_moves(snapshots, policy, initiator) if relieving else None
+        self._tried.direct = direct is not None
         if direct is not None and direct.needed_pct:
             self._tried.for_others, self._needed_pct = direct
             self._reasons = f"{len(snapshots)} nodes have no room for enough VMs of {initiator}"
@@ -333,10 +333,10 @@ class Leading:
     # --- applying -------------------------------------------------------------------------------------
 
     def _spare(self) -> None:
-        """Free the members that the plan does not need. With rules it may rely on where any VM is."""
+        """Free the members that the plan does not need."""
         needed = {self._world.node, self.isp.initiator}.union(*map(nodes_of, self._plan.actions))
         spared = tuple(m for m in self.members if m not in needed)
-        if spared and not any(map(ruled, self._tried.snapshots.values())):
+        if spared and not self._tried.intricate:
             self.gathered += self.members
             self.members = tuple(m for m in self.members if m in needed)
             self._tracker.regrant(self)
