@@ -269,6 +269,8 @@ def kill_host(host: Host) -> None:
     cgroups.kill_all(disks_group(host))
     cgroups.kill_all(guests_group(host))
     cgroups.kill_all(watchdog_group(host))
+    with suppress(LucError):  # its namespace may be gone
+        run(inside(host, "nft", "delete table inet luc"))  # the kernel would go on to serve published ports
 
 
 def revive_host(record: LabRecord, host: Host) -> None:
