@@ -52,6 +52,13 @@ def _enlarge(wanted: VmSpec, domains: Domains) -> VmSpec:
     return domains.spec_of(wanted.id)
 
 
+def _limit(wanted: VmSpec, domains: Domains) -> VmSpec:
+    known = domains.spec_of(wanted.id)
+    sizing.limit(domains.find(wanted.id), known.limits, wanted.limits)
+    domains.set_spec(wanted.id, msgspec.structs.replace(known, limits=wanted.limits))
+    return domains.spec_of(wanted.id)
+
+
 class Changing:
     """`ask` sends a guest a command. QEMU finds disks at `socket`."""
 
@@ -81,6 +88,8 @@ class Changing:
             raise Refused(
                 f"{vm} has SATA disks, which cannot come or go while it runs", hint=f"luc stop {vm}"
             )
+        if spec.limits != known.limits:  # first, as a host may refuse them
+            known = await self._call(vm, partial(_limit, spec))
         if spec.cdroms != known.cdroms:
             known = await self._call(vm, partial(self._change_cds, spec))
         if not known.adopted and (spec.cpu > known.cpu or spec.memory_mib > known.memory_mib):
@@ -116,8 +125,8 @@ class Changing:
                 await self._grow(vm, disks[name].life, device, data.size_gib)
                 disks[name] = msgspec.structs.replace(disks[name], size_gib=data.size_gib)
         spec = msgspec.structs.replace(spec, disks=tuple(disks.values()), cdroms=known.cdroms)
-        if (spec.limits, spec.disks) != (known.limits, known.disks):
-            await self._call(vm, lambda d: sizing.limit(d.find(vm), known.limits, spec.limits))
+        if spec.disks != known.disks:
+            await self._call(vm, partial(_limit, spec))
         await self._call(vm, lambda d: d.set_spec(vm, spec))
 
     async def load(self, request: SetWorkload) -> None:

@@ -61,7 +61,11 @@ def limit(domain: Any, was: Limits, now: Limits) -> None:
     """Set other limits for CPU and disks, also for disks that are new."""
     live = libvirt().VIR_DOMAIN_AFFECT_LIVE
     if changes := _cpu_changes(was, now):
-        domain.setSchedulerParametersFlags(changes, live)
+        try:
+            domain.setSchedulerParametersFlags(changes, live)
+        except libvirt().libvirtError as error:
+            why = f"its host cannot limit CPU ({error.get_error_message()})"
+            raise Refused(f"{why}; take cpu_pct and cpu_shares out of limits") from None
     if any((*_disk_limits(was).values(), *_disk_limits(now).values())):
         for target in ElementTree.fromstring(domain.XMLDesc()).iterfind(f"{_DISKS}/target"):
             domain.setBlockIoTune(target.get("dev"), _disk_limits(now), live)
