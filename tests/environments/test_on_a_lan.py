@@ -161,3 +161,12 @@ def test_a_vm_brings_its_mac_addresses_and_a_copy_of_it_is_refused(offices: Stor
     assert macs() == [first, given, last]
     refused = offices.run(parse_ve(ROUTER.replace("edge", "copy")))
     assert refused.error == f"copy.router cannot have the MAC address {last}: edge.router has {last}"
+
+
+def test_rules_count_on_a_lan_where_callers_have_no_ve() -> None:
+    ruled = FILE.replace('"db"', '"db"\nallow = ["tcp/22", "tcp/5432 from ve:shop"]')
+    vms = parse_ve(f"{ruled}[network]\nallow = []").vms
+    assert [vm.lan_allow for vm in vms] == [(), (), ("tcp/22",), None]
+    assert parse_ve(ruled.replace(" from ve:shop", "")).vms[2].lan_allow == ("tcp/22", "tcp/5432")
+    with pytest.raises(InputError, match="needs a network"):
+        parse_ve(ruled)

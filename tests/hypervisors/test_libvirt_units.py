@@ -37,7 +37,8 @@ GOLDEN = """\
 "image":"mini","cpu":2,"memory_mib":128,"workload":"tick+cpu:20","constraints":[{"kind":"ban",\
 "vms":["web.1"],"nodes":["&lt;h&amp;1&gt;"]}],"leased":false,"heartbeat_s":0.0,"interface":null,"cloud_init":null,\
 "cpu_model":"","machine":"","adopted":null,"fresh":false,"disk_gib":0,"lan":null,"disks":[],"durability":"host",\
-"hardware":{},"cdroms":[],"cards":[],"leases":[],"cpu_max":0,"memory_max_mib":0,"limits":{}}}</vm></metadata>
+"hardware":{},"cdroms":[],"cards":[],"leases":[],"cpu_max":0,"memory_max_mib":0,"limits":{},\
+"lan_allow":null,"uuid":""}}</vm></metadata>
   <memory unit='MiB'>128</memory>
   <vcpu>2</vcpu>
   <os>

@@ -73,6 +73,29 @@ with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as last:
     last.sendto(b"that was all", ("255.255.255.255", 69))
 """
 
+    ECHO = """
+import socket
+server = socket.socket(type=socket.SOCK_DGRAM)
+server.bind(("", 7))
+print("listening", flush=True)
+server.sendto(*server.recvfrom(9))
+"""
+    # A refusal comes from the machine itself, so the packet got there.
+    KNOCK = """
+import socket, sys
+protocol, port = sys.argv[1].split("/")
+peer = socket.socket(type=socket.SOCK_STREAM if protocol == "tcp" else socket.SOCK_DGRAM)
+peer.settimeout(1)
+try:
+    peer.connect((sys.argv[2], int(port))), peer.send(b"?"), peer.recv(1)
+except (ConnectionRefusedError, TimeoutError) as error:
+    sys.exit(isinstance(error, TimeoutError))
+"""
+
+    def is_open(pid: int, port: str, address: str) -> bool:
+        with python(pid, KNOCK, port, address) as knocking:
+            return knocking.wait(10) == 0
+
     def say(pid: int, program: str, *words: str) -> None:
         with python(pid, program, *words) as saying:
             assert saying.wait(10) == 0
@@ -142,7 +165,7 @@ with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as last:
         router = machine(stack, "office", "192.0.2.1/24")
         ip("link set office master lucl-office\n")
         fixed, asking = lan_mac(1), "52:54:00:12:34:56"
-        guests = (LanGuest(fixed, "192.0.2.50"), LanGuest(asking))
+        guests = (LanGuest(fixed, "192.0.2.50"), LanGuest(asking, allow=("tcp/80 from 192.0.2.1",)))
         await links.arrange(lan=guests)
         known = guest(stack, fixed, "lucl-office", "192.0.2.50/24")
         client = guest(stack, asking, "lucl-office", "192.0.2.66/24")
@@ -166,6 +189,13 @@ with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as last:
         knows(client, f"busybox udhcpc -q -n -i eth0 -t 20 -T 1 -s {folder}/script")
         assert reaches(client, "192.0.2.1")
         assert await links.leases() == {asking: "192.0.2.100"}
+        assert [is_open(router, port, "192.0.2.100") for port in ("tcp/80", "tcp/81")] == [True, False]
+        assert not is_open(known, "tcp/80", "192.0.2.100")
+        assert not is_open(router, "udp/80", "192.0.2.100")
+        echo = stack.enter_context(python(router, ECHO))
+        stack.callback(echo.kill)
+        assert echo.stdout.readline() == "listening\n"
+        assert is_open(client, "udp/7", "192.0.2.1"), "the answer to its own question passes its rules"
         # The set is kept when others come, and the record tells the next host, or this one after a flush.
         await links.arrange(lan=(*guests, LanGuest(lan_mac(3))))
         assert reaches(client, "192.0.2.1")

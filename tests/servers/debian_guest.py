@@ -23,6 +23,7 @@ from lucos.agent import requests
 from servers import Servers, figures
 
 STAYING, WEB, ECHO = (f"{NETWORK}.{number}" for number in (50, 60, 61))
+UUID = "8c6bdc1e-0c1f-4d1c-9c43-0d6b1d7c2f11"
 VE = f"""
 [ve]
 name = "site"
@@ -37,6 +38,7 @@ memory_mib = 512
 memory_max_mib = 1024
 limits = {{ cpu_shares = 200, disk_iops = 5000 }}
 mac = "00:50:56:aa:bb:01"
+uuid = "{UUID}"
 
 [[vm.card]]
 lan = "office"
@@ -121,6 +123,11 @@ def serve(servers: Servers, port: int, command: str) -> None:
     in_web(servers, f"until ss -ltn | grep -q :{port}; do sleep 0.2; done")
 
 
+def apply(servers: Servers, text: str) -> None:
+    (servers.machines["h1"].root / "root/site.luc").write_text(text)
+    servers.luc("h1", "apply site.luc --yes")
+
+
 def move(servers: Servers, vm: str) -> None:
     to = next(name for name in servers.machines if name != servers.where()[vm])
     servers.luc("h1", "migrate", vm, to, timeout_s=400.0)
@@ -163,6 +170,7 @@ def test_servers_offer_the_lan_by_which_they_talk(servers: Servers) -> None:
     seconds_until_reached(servers, STAYING, ECHO)
     console = servers.machines[servers.where()["site.web"]].root / "var/lib/luc/console/site.web.log"
     wait_until(lambda: bool(re.search(rb"Cloud-init .* finished", console.read_bytes())), 900.0, "cloud-init")
+    assert UUID in in_web(servers, "cat /sys/class/dmi/id/product_uuid")
     cards = in_web(servers, "ip -br link")
     assert re.search(r"eth0 +UP +00:50:56:aa:bb:01.*eth1 +UP +00:50:56:aa:bb:02.*DOWN +06:", cards, re.DOTALL)
 
@@ -211,11 +219,13 @@ def test_the_doctor_names_the_line_that_opens_a_firewall(servers: Servers) -> No
     seconds_until_reached(servers, STAYING, ECHO)
 
 
-def test_the_guest_grows_and_its_limits_move_with_it(servers: Servers) -> None:
-    def apply(text: str) -> None:
-        (servers.machines["h1"].root / "root/site.luc").write_text(text)
-        servers.luc("h1", "apply site.luc --yes")
+def test_rules_close_a_vm_to_its_lan(servers: Servers) -> None:
+    for rule, reached in ((f"tcp/7 from {WEB}", False), (f"tcp/7 from {NETWORK}.254", True)):
+        apply(servers, VE.replace('name = "echo"', f'name = "echo"\nallow = ["{rule}"]'))
+        wait_until(lambda: answers(servers, ECHO) is reached, 30.0, rule)  # noqa: B023
 
+
+def test_the_guest_grows_and_its_limits_move_with_it(servers: Servers) -> None:
     def grown() -> bool:
         cpus, memory_kib = re.findall(r"\d+", in_web(servers, "nproc; grep MemTotal /proc/meminfo"))
         return f"cpu = {cpus}" in larger and int(memory_kib) > 640 * 1024
@@ -226,9 +236,9 @@ def test_the_guest_grows_and_its_limits_move_with_it(servers: Servers) -> None:
     larger = VE.replace("cpu = 1", "cpu = 2").replace("512", "768")
     if "type='kvm'" not in host("virsh dumpxml site.web"):
         with pytest.raises(RuntimeError, match="without KVM, a running VM gets no more CPUs"):
-            apply(larger)
+            apply(servers, larger)
         larger = VE.replace("512", "768")
-    apply(larger.replace("disk_iops = 5000", "cpu_pct = 80, disk_mibps = 2, network_mbps = 8"))
+    apply(servers, larger.replace("disk_iops = 5000", "cpu_pct = 80, disk_mibps = 2, network_mbps = 8"))
     wait_until(grown, 90.0, "more CPUs and memory in the guest")
     move(servers, "site.web")
     assert grown()
@@ -240,7 +250,7 @@ def test_the_guest_grows_and_its_limits_move_with_it(servers: Servers) -> None:
     began_s = time.monotonic()
     mbps = 8e-6 * len(run(*fetch(servers, WEB, 8001), timeout=200)) / (time.monotonic() - began_s)
     figures.append(f"with limits of 2 MiB/s and 8 Mbit/s: {read.strip()}, {mbps:.1f} Mbit/s")
-    apply(larger.replace("cpu_shares = 200, disk_iops = 5000", ""))
+    apply(servers, larger.replace("cpu_shares = 200, disk_iops = 5000", ""))
     assert "80000" not in host("virsh schedinfo site.web")
     assert "2097152" not in host("virsh blkdeviotune site.web vda")
     wait_until(lambda: "luc_rate" not in host("nft list tables"), 30.0, "no limit of the network")

@@ -41,6 +41,7 @@ class LanGuest(msgspec.Struct, frozen=True):
 
     mac: str
     address: str = ""
+    allow: tuple[str, ...] | None = None
 
 
 class Rate(msgspec.Struct, frozen=True):

@@ -136,6 +136,9 @@ def ways_to(ve: VirtualEnvironment, host: str, vm: str = "") -> dict[str, Detail
     allow = ve.network.allowed(vm) if ve.network and vm else None
     if allow is not None:
         facts["allowed"] = [*allow, "the LUC's hosts"]
+    for spec in ve.vms:
+        if spec.id == vm and spec.lan_allow is not None:
+            facts["allowed on LANs"] = list(spec.lan_allow) or "nobody"
     return facts
 
 

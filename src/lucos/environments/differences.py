@@ -51,6 +51,8 @@ VM_FIELDS = {
     "cpu_max": Changes.RESTART,
     "memory_max_mib": Changes.RESTART,
     "limits": Changes.LIVE,
+    "lan_allow": Changes.ELSEWHERE,
+    "uuid": Changes.RESTART,
 }
 
 
@@ -152,8 +154,7 @@ def _settings(
         was_allowed, allowed = record.network.allow, ve.network.allow
         for vm in sorted(was_allowed.keys() | allowed.keys()):
             if was_allowed.get(vm) != allowed.get(vm):
-                who = ", ".join(allowed[vm]) or "nobody" if vm in allowed else "as without rules"
-                changed.append(f"who may reach {vm or 'its VMs'}: {who}")
+                changed.append(f"who may reach {vm or 'its VMs'}: {_who(allowed.get(vm))}")
     for vm, (was, now) in kept.items():
         for field, when in VM_FIELDS.items():
             if getattr(was, field) == getattr(now, field):
@@ -165,7 +166,13 @@ def _settings(
             elif when is Changes.FIRST_START:
                 changed.append(f"{field} of {vm}: it reads that only when it first starts")
         changed += _data_disks(was, now)
+        if was.lan_allow != now.lan_allow:
+            changed.append(f"who may reach {vm} on LANs: {_who(now.lan_allow)}")
     return changed
+
+
+def _who(allow: tuple[str, ...] | None) -> str:
+    return "as without rules" if allow is None else ", ".join(allow) or "nobody"
 
 
 def _data_disks(was: VmSpec, now: VmSpec) -> list[str]:

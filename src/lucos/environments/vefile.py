@@ -22,6 +22,7 @@ from lucos.environments.vetables import (
     PublishTable,
     read_network,
     read_publish,
+    with_lan_rules,
     with_rules,
 )
 from lucos.errors import InputError
@@ -37,7 +38,7 @@ from lucos.model import (
     VmSpec,
 )
 from lucos.model.access import Allow
-from lucos.model.checked import LanName
+from lucos.model.checked import LanName, Uuid
 from lucos.model.datadisk import DISKS_MAX, DiskGib, DiskName
 from lucos.model.durability import HOST, Durability
 from lucos.model.hardware import CD_DRIVES
@@ -74,7 +75,7 @@ CpuModel = Annotated[
         description="host, or a name as virsh cpu-models x86_64 lists them",
     ),
 ]
-Cpu = Annotated[int, msgspec.Meta(ge=1, le=256)]
+Cpu = Annotated[int, msgspec.Meta(ge=1, le=255)]
 MemoryMib = Annotated[int, msgspec.Meta(ge=1, le=16 * 1024 * 1024)]
 _DEFAULT = VmSpec("", "", "")
 
@@ -115,6 +116,7 @@ class _Group(Hardware, frozen=True, forbid_unknown_fields=True):
     allow: list[Allow] | None = None
     cdrom: Cd | list[Cd] = []
     mac: str = ""
+    uuid: Uuid = ""
     card: FurtherCards = []
     cpu_max: Cpu | None = None
     memory_max_mib: MemoryMib | None = None
@@ -245,6 +247,7 @@ def _described(content: _File, places: Places, text: str, file: str, reading: Re
                 cpu_max=group.cpu_max or 0,
                 memory_max_mib=group.memory_max_mib or 0,
                 limits=Limits(*msgspec.structs.astuple(group.limits)),
+                uuid=group.uuid.lower(),
             )
         )
     addresses = {
@@ -255,7 +258,7 @@ def _described(content: _File, places: Places, text: str, file: str, reading: Re
     network = with_rules(read_network(table, ids, addresses, places), table, ids, allow, places)
     return VirtualEnvironment(
         content.ve.name,
-        tuple(specs),
+        tuple(with_lan_rules(vm, network, ids[vm.id], allow, places) for vm in specs),
         tuple(constraints),
         source=text,
         reliability=reliability,
@@ -386,6 +389,8 @@ def _vm_names(groups: list[_Group], places: Places) -> dict[str, int]:
         for field, maximum in (("cpu", "cpu_max"), ("memory_mib", "memory_max_mib")):
             if (amount := getattr(group, field)) > (most := getattr(group, maximum) or amount):
                 raise places.error(f"{field} {amount} is more than {maximum} {most}", "vm", number, field)
+        if group.uuid and (group.count or 1) > 1:
+            raise places.error(f"{group.count} VMs cannot share a UUID", "vm", number, "uuid")
         for name in group.names():
             guest = host_name(name)
             if (other := guests.get(guest)) or len(name) > NAME_MAX:

@@ -10,7 +10,7 @@ import msgspec
 
 from lucos.environments.addressing import NUMBER_BITS, NoAddress, number_vms
 from lucos.errors import InputError
-from lucos.model import Network, Publish
+from lucos.model import Network, Publish, VmSpec
 from lucos.model.access import Allow, callers, rule_of
 from lucos.model.network import TCP, TcpPort
 from lucos.tomlfile import Places
@@ -84,12 +84,27 @@ def with_rules(
     if table is not None and table.allow is not None:
         found[""] = _rules(table.allow, ("network", 0, "allow"), places)
     for index, rules in allow.items():
-        if network is None:
-            hint = "add [network]: without one nobody reaches the VM"
-            raise places.error("vm.allow needs a network", "vm", index, "allow", hint=hint)
         checked = _rules(rules, ("vm", index, "allow"), places)
         found.update((vm, checked) for vm, number in vms.items() if number == index)
     return msgspec.structs.replace(network, allow=found) if network and found else network
+
+
+def with_lan_rules(
+    vm: VmSpec, network: Network | None, index: int, allow: Mapping[int, list[str]], places: Places
+) -> VmSpec:
+    """The VM of that [[vm]], with those of its rules that count on LANs, where callers belong to no VE."""
+    rules = network.allowed(vm.id) if network else allow.get(index)
+    if rules is None or (network and not vm.lan_names):
+        return vm
+    on_lans = tuple(rule for rule in rules if not rule_of(rule).ve)
+    if network is None and not (vm.lan_names and len(on_lans) == len(rules)):
+        why = (
+            "on a LAN, rules name addresses and no VE"
+            if vm.lan_names
+            else "without one nobody reaches the VM"
+        )
+        raise places.error("vm.allow needs a network", "vm", index, "allow", hint=f"add [network]: {why}")
+    return msgspec.structs.replace(vm, lan_allow=on_lans)
 
 
 def _rules(allow: Sequence[str], place: tuple[str, int, str], places: Places) -> tuple[str, ...]:

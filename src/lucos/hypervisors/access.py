@@ -8,11 +8,19 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
-from lucos.actors.links import Segment
+from lucos.actors.links import LanGuest, Segment
+from lucos.hypervisors.taps import lan_tap
 from lucos.model.access import rule_of
 
 NO_RULES = "table bridge luc_allow\ndelete table bridge luc_allow\n"
+NO_LAN_RULES = "table bridge luc_lan_allow\ndelete table bridge luc_lan_allow\n"
 
+# Linux takes a frame with the VLAN tag 0 as one without a tag.
+_PASSING = """    ether type != { ip, ip6, 8021q, 8021ad } accept
+    meta l4proto { icmp, ipv6-icmp } accept
+    ip frag-off & 0x1fff != 0 accept
+    tcp flags & (syn | ack) != syn accept
+"""
 _TABLE = """table bridge luc_allow {{
   set asked {{
     type ether_addr . inet_service . ether_addr . inet_service
@@ -21,11 +29,7 @@ _TABLE = """table bridge luc_allow {{
     size 65535
   }}
 {chains}  chain judged {{
-    ether type != {{ ip, ip6 }} accept
-    meta l4proto {{ icmp, ipv6-icmp }} accept
-    ip frag-off & 0x1fff != 0 accept
-    tcp flags & (syn | ack) != syn accept
-    ether saddr . th sport . ether daddr . th dport @asked accept
+{passing}    ether saddr . th sport . ether daddr . th dport @asked accept
     ether daddr vmap {{ {guests} }}
   }}
   chain asking {{
@@ -38,6 +42,40 @@ _TABLE = """table bridge luc_allow {{
   }}
 }}
 """
+# On a LAN all that is behind a router has one MAC address, so answers are known by IP address.
+_LAN_TABLE = """table bridge luc_lan_allow {{
+  set asked {{ type ifname . ipv4_addr . inet_service . inet_service; flags dynamic; timeout 2m; }}
+  set asked6 {{ type ifname . ipv6_addr . inet_service . inet_service; flags dynamic; timeout 2m; }}
+{chains}  chain judged {{
+{passing}    udp sport . udp dport {{ 67 . 68, 547 . 546 }} accept
+    oifname . ip saddr . udp sport . udp dport @asked accept
+    oifname . ip6 saddr . udp sport . udp dport @asked6 accept
+    oifname vmap {{ {guests} }}
+  }}
+  chain asking {{
+    type filter hook prerouting priority filter
+    iifname {{ {taps} }} update @asked {{ iifname . ip daddr . udp dport . udp sport }}
+    iifname {{ {taps} }} update @asked6 {{ iifname . ip6 daddr . udp dport . udp sport }}
+  }}
+  chain coming {{
+    type filter hook postrouting priority filter
+    oifname {{ {taps} }} jump judged
+  }}
+}}
+"""
+
+
+def lan_access_rules(guests: Iterable[LanGuest]) -> str:
+    """The table for cards on LANs."""
+    ruled = {lan_tap(guest.mac): guest.allow for guest in guests if guest.allow is not None}
+    if not ruled:
+        return NO_LAN_RULES
+    return NO_LAN_RULES + _LAN_TABLE.format(
+        passing=_PASSING,
+        chains="".join(_chain(tap, map(_accept, allow)) for tap, allow in ruled.items()),
+        guests=", ".join(f'"{tap}" : jump {tap}' for tap in ruled),
+        taps=", ".join(f'"{tap}"' for tap in ruled),
+    )
 
 
 def access_rules(segments: Iterable[Segment]) -> str:
@@ -51,6 +89,7 @@ def access_rules(segments: Iterable[Segment]) -> str:
     if not guests:
         return NO_RULES
     return NO_RULES + _TABLE.format(
+        passing=_PASSING,
         chains="".join(_chain(name, rules) for rules, name in chains.items()),
         guests=", ".join(f"{mac} : jump {name}" for mac, name in guests.items()),
         macs=", ".join(guests),

@@ -70,7 +70,13 @@ _DOMAIN = """\
     <rng model='virtio'><backend model='random'>/dev/urandom</backend></rng>
     <memballoon model='virtio'><stats period='{balloon_s}'/></memballoon>
   </devices>
-</domain>
+{board}</domain>
+"""
+# libvirt would show the domain's UUID, which names the disk and is new at each start.
+_BOARD = """\
+  <commandline xmlns='http://libvirt.org/schemas/domain/qemu/1.0'>
+    <arg value='-smbios'/><arg value='type=1,uuid={}'/>
+  </commandline>
 """
 
 _DISK = """\
@@ -130,6 +136,7 @@ def domain_xml(spec: VmSpec, uuid: str, accel: str, console_log: Path, disks_soc
         disks="".join(disks + cds),
         features=features,
         console_log=quoteattr(str(console_log)),
+        board=spec.uuid and _BOARD.format(spec.uuid),
         port=GUEST_PORT,
         interface="".join(cards),
         balloon_s=BALLOON_PERIOD_S,

@@ -62,7 +62,7 @@ _OURS = re.compile(r"luc(vx|p)?-\d+h?\Z")
 _EVERYBODY = "00:00:00:00:00:00"
 _FORWARDING = Path("/proc/sys/net/ipv4/ip_forward")
 _TRIES = 3
-_NO_RULES = firewall.NO_RULES + access.NO_RULES + NO_TAP_RULES + rate_rules(())
+_NO_RULES = firewall.NO_RULES + access.NO_RULES + NO_TAP_RULES + access.NO_LAN_RULES + rate_rules(())
 _DEVICES = ("bridge", "vxlan", "host")
 # By its gateway's address a host reaches only VMs that it has itself.
 _METRICS = {"host": 1000, "gateway": 2000}
@@ -239,7 +239,8 @@ class LinuxLinks:
                     passing=request.passing,
                 )
                 rules += access.access_rules(segments) + tap_rules(segments, request.lan_guests)
-                await self._protect(rules + rate_rules(request.rates))
+                rules += access.lan_access_rules(request.lan_guests) + rate_rules(request.rates)
+                await self._protect(rules)
                 if forward:
                     _FORWARDING.write_text("1")
                 await self._arrange(entries_of(request.address, segments))

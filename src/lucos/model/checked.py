@@ -14,6 +14,14 @@ VmId = Annotated[str, Meta(pattern=r"^[^/\x00-\x1f]*(?!\n)$", max_length=200)]
 _MAC, _LAN = "[0-9a-f]{2}(:[0-9a-f]{2}){5}", "[a-z][a-z0-9-]{0,9}"
 MacAddress = Annotated[str, Meta(pattern=rf"^{_MAC}(?!\n)$")]
 MacOrNothing = Annotated[str, Meta(pattern=rf"^({_MAC})?(?!\n)$")]
+Uuid = Annotated[
+    str,
+    Meta(
+        pattern=r"^([0-9A-Fa-f]{8}-([0-9A-Fa-f]{4}-){3}[0-9A-Fa-f]{12})?(?!\n)$",
+        description="a UUID",
+        examples=["8c6bdc1e-0c1f-4d1c-9c43-0d6b1d7c2f11"],
+    ),
+]
 WithPrefix = Annotated[str, Meta(pattern=r"^([0-9A-Fa-f.:]+/[0-9]{1,3})?(?!\n)$")]
 """An IP address with its prefix length, or nothing."""
 Address = Annotated[str, Meta(pattern=r"^[0-9A-Fa-f.:]*(?!\n)$")]

@@ -7,7 +7,8 @@ from typing import Annotated
 
 import msgspec
 
-from lucos.model.checked import Address, MacAddress, VmId
+from lucos.model.access import Allow
+from lucos.model.checked import Address, MacAddress, Uuid, VmId
 from lucos.model.datadisk import DataDisk
 from lucos.model.durability import HOST
 from lucos.model.hardware import Hardware
@@ -105,6 +106,7 @@ class VmSpec(msgspec.Struct, frozen=True):
     with its image each time: nothing is kept of its disk when it ends. Its disk has `disk_gib` at least, 0
     for as much as its image. `lan` links it to a LAN of its hosts, and so do further `cards`; `leases` is
     what DHCP gave these. `disks` are its data disks. It can grow to `cpu_max` and `memory_max_mib`.
+    `lan_allow` says who may reach it on LANs (None: all). Its guest reads `uuid` from the mainboard.
     `durability` says how much of what it writes may be lost with its host. `cdroms` has the image in each CD
     drive, "" for an empty drive. A VM without an `image` begins with an empty disk.
     """
@@ -135,6 +137,8 @@ class VmSpec(msgspec.Struct, frozen=True):
     cpu_max: int = 0
     memory_max_mib: int = 0
     limits: Limits = NO_LIMITS
+    lan_allow: tuple[Allow, ...] | None = None
+    uuid: Uuid = ""
 
     @property
     def links(self) -> tuple[LanLink, ...]:

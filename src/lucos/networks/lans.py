@@ -28,7 +28,7 @@ class LeasesDue(Reminder, frozen=True):
 
 def on_lans(spec: VmSpec) -> tuple[LanGuest, ...]:
     """How its host knows the cards that a VM has on LANs."""
-    return tuple(LanGuest(link.mac, spec.address_on(link)) for link in spec.links if link.lan)
+    return tuple(LanGuest(link.mac, spec.address_on(link), spec.lan_allow) for link in spec.links if link.lan)
 
 
 def _asking(spec: VmSpec) -> list[str]:
@@ -71,9 +71,10 @@ class LanGuests:
         self._expected |= dict.fromkeys(guests, self._world.now_s() + EXPECTED_S)
 
     def described(self, spec: VmSpec) -> None:
-        """A VM here may have another limit."""
+        """A VM here may have other limits and rules."""
         if spec.id in self._here or _matters(spec):
-            self._here[spec.id] = msgspec.structs.replace(self._here.get(spec.id, spec), limits=spec.limits)
+            known = self._here.get(spec.id, spec)
+            self._here[spec.id] = msgspec.structs.replace(known, limits=spec.limits, lan_allow=spec.lan_allow)
             self._changed()
 
     def sampled(self, here: Iterable[VmSpec]) -> None:
