@@ -18,3 +18,8 @@ def plain(text: str) -> str:
 def one_line(text: str) -> str:
     """The same for what is only a part of a line, such as a name."""
     return text if text.isprintable() else plain(text).replace("\n", "\ufffd").replace("\t", " ")
+
+
+def counted(number: int, noun: str) -> str:
+    """1 VM, 2 VMs."""
+    return f"{number} {noun}{'' if number == 1 else 's'}"

@@ -65,7 +65,10 @@ ANSWERS: dict[str, Any] = {
     "ps": [WEB1, WEB2, DB],
     "nodes": [H1, H2],
     "ves": [SHOP],
-    "disks": [DiskRow("data", 100, "shop.db", "h2", room_mib=1536.0), DiskRow("seed", 0, image="debian")],
+    "disks": [
+        DiskRow("data", 100, "shop.db", "h2", room_mib=1536.0, size_mib=102400.0),
+        DiskRow("seed", 0, image="debian"),
+    ],
     "disk": Outcome("data", True, node="h2", note="shop.db has it"),
     "info": Info(
         "vm",

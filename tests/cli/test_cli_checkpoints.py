@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import msgspec
@@ -56,13 +57,13 @@ def fails(luc: Luc, code: int, *words: object) -> str:
 def test_checkpoints_are_listed_restored_and_removed(hosts: SimulatedAgent, luc: Luc) -> None:
     assert luc("checkpoints", "shop").out == "no checkpoint; luc checkpoint shop makes one\n"
     assert luc("checkpoint", "shop", "--note", "before the upgrade").code == 0
-    assert luc("checkpoint", "shop").code == 0
+    assert "luc restore shop --checkpoint 2 " in luc("checkpoint", "shop").out
     first, second = rows(luc, "shop")
     assert (first.ve, first.number, first.note, second.number) == ("shop", 1, "before the upgrade", 2)
     assert first.images == {vm: f"{vm}@1" for vm in VMS}
     table = luc("checkpoints").out
     assert "before the upgrade" in table
-    assert max(map(len, table.splitlines())) <= 100
+    assert "shop.web8@1" in table
 
     assert "--yes" in fails(luc, 2, "restore", "shop")
     ran = luc("restore", "shop", "--checkpoint", 1, "--yes", "-o", "json")
@@ -97,3 +98,18 @@ def test_nobody_is_asked_about_what_is_not_there(luc: Luc) -> None:
     assert "did you mean shop" in luc("rm", "shpo").err
     assert "no disk is called shop" in luc("disk", "rm", "shop").err
     assert "no terminal to ask" in luc("rm", "shop").err
+
+
+def test_commands_say_what_happened_and_what_to_type(hosts: SimulatedAgent, luc: Luc) -> None:
+    assert "shop.db is started already" in luc("start", "shop.db").out
+    assert " stopped " in luc("stop", "shop.db").out
+    assert "luc image import day.iso " in fails(luc, 2, "cdrom", "insert", "shop.db", "day.iso")
+
+
+def test_a_disk_is_as_large_as_its_image(hosts: Any, luc: Luc) -> None:
+    disks = SimpleNamespace(room=lambda _: {}, sizes=lambda _: {"mini": 64 * 2**20})
+    hosts.hypervisor = SimpleNamespace(disks=disks)
+    luc("disk", "create", "seed", "--image", "mini")
+    assert "64 MiB" in luc("disk", "ls").out
+    luc("disk", "resize", "seed", "2g")
+    assert "2 GiB" in luc("disk", "ls").out

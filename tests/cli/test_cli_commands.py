@@ -12,9 +12,14 @@ import msgspec
 import pytest
 import yaml
 from fake_agent import ANSWERS, DB, EVENTS, H1, SHOP, WEB1, WEB2, FakeAgent
+from rich.markup import render
+from typer.main import get_command
 
 from lucos.agent import requests
 from lucos.agent.protocol import DrainReport, GuestRan, Info, Outcome
+from lucos.cli.main import app
+from lucos.cli.render import table
+from lucos.cli.rows import VM_COLUMNS
 from lucos.environments.vefile import parse_ve
 from lucos.errors import Refused, UnknownObject
 from lucos.model import VmSpec
@@ -49,7 +54,7 @@ def test_programs_get_the_protocols_structs(agent: FakeAgent, luc: Luc, command:
 
 
 @pytest.mark.parametrize("command", LISTINGS, ids=" ".join)
-def test_tables_fit_and_have_no_colour_codes(agent: FakeAgent, luc: Luc, command: tuple[str, ...]) -> None:
+def test_pipes_get_whole_cells_and_no_colour(agent: FakeAgent, luc: Luc, command: tuple[str, ...]) -> None:
     long = "x" * 60
     agent.answers["ps"] = [WEB1, msgspec.structs.replace(WEB2, id=f"shop.{long}", workload=long)]
     agent.answers["nodes"] = [msgspec.structs.replace(H1, violation=long)]
@@ -57,8 +62,13 @@ def test_tables_fit_and_have_no_colour_codes(agent: FakeAgent, luc: Luc, command
     ran = luc(*command)
     assert ran.code == 0
     assert "\033" not in ran.out
-    if command[0] != "info":
-        assert max(map(len, ran.out.splitlines())) <= 100
+    assert "…" not in ran.out
+
+
+def test_a_terminal_keeps_state_and_address_beside_a_long_name() -> None:
+    row = msgspec.structs.replace(WEB1, id="x" * 53, address="192.0.2.100")
+    _, line = table([row], VM_COLUMNS, width=100, colour=False)
+    assert (len(line) <= 100, line.split()[1:4]) == (True, ["running", "h1", "192.0.2.100"])
 
 
 def test_ps_shows_states_units_and_migrations(agent: FakeAgent, luc: Luc) -> None:
@@ -342,3 +352,23 @@ def test_what_many_guests_say_alike_is_shown_once(agent: FakeAgent, luc: Luc) ->
         "  why",
     ]
     assert (ran.code, "failed for 2 of 11 VMs, shop.db: exit code 1" in ran.err) == (6, True)
+
+
+def test_sizes_of_disks_may_have_units(agent: FakeAgent, luc: Luc) -> None:
+    sizes = ("3", "2g", "1 TiB", "512m", "0", "17t", "big")
+    assert [luc("disk", "resize", "data", size).code for size in sizes] == [0, 0, 0, 0, 2, 2, 2]
+    assert [request.size_gib for request in agent.asked(requests.Disk)] == [3, 2, 1024, 1]
+
+
+def test_exec_names_the_vm_once(agent: FakeAgent, luc: Luc) -> None:
+    agent.answers["exec"] = [GuestRan("shop.db", error="shop.db: no agent")]
+    assert luc("exec", "db", "true").err == "error: failed for shop.db: no agent\n"
+
+
+def test_help_loses_no_word_to_markup() -> None:
+    commands: list[Any] = [get_command(app)]
+    for command in commands:
+        if hasattr(command, "list_commands"):
+            commands.extend(command.get_command(None, name) for name in command.list_commands(None))
+        for text in filter(None, (command.help, command.epilog, *(each.help for each in command.params))):
+            assert render(text).plain == text.replace("\b", "")

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from fake_agent import FakeAgent
 
 from support.foreign_vms import KINDS, MACS, foreign_vm
 
@@ -61,6 +62,9 @@ def test_a_vm_is_imported_whole(kind: str, luc: Luc, described: Described) -> No
 
 
 SECURE = {"firmware": "secure-boot"}
+UUID = {"uuid": "00112233-4455-6677-8899-aabbccddeeff"}
+SWAPPED = {"uuid": "33221100-5544-7766-8899-aabbccddeeff"}
+BIOS = 'uuid.bios = "00 11 22 33 44 55 66 77-88 99 aa bb cc dd ee ff"\nvirtualHW.version = '
 BOX = "<Machine><Hardware><Firmware type='EFI'/><Network><Adapter enabled='true' MACAddress='080027000001'/>"
 
 
@@ -69,6 +73,11 @@ BOX = "<Machine><Hardware><Firmware type='EFI'/><Network><Adapter enabled='true'
     [
         ("vmx", "novelty", 'firmware = "efi"\nuefi.secureBoot.enabled', SECURE),
         ("vmx", "novelty", "vtpm.present", {"tpm": True}),
+        ("vmx", "novelty.*", f"{BIOS}11", UUID),
+        ("vmx", "novelty.*", f"{BIOS}13", SWAPPED),
+        ("vmx", "debian12.*", f'windows9"\n{BIOS}11', SWAPPED),
+        ("xml", "<os>", f"<uuid>{UUID['uuid'].upper()}</uuid><os>", UUID),
+        ("conf", "novelty: 1", f"smbios1: uuid={UUID['uuid']}", UUID),
         ("vmx", "debian12", "windows9", {"clock": "local"}),
         ("vmx", "front", "a|0Acpu = 9|1B|22", {"cpu": 2}),
         (
@@ -123,6 +132,8 @@ def test_a_folder_from_windows(encoding: str, luc: Luc, described: Described) ->
         ("vmx", '"2"', '"512"', "cannot run this VM: vm.cpu"),
         ("vmx", '"256"', '"1,5"', "memsize must be a whole number"),
         ("vmx", "novelty", "memsize", "line 30 gives memsize a second value"),
+        ("conf", "novelty: 1", "cpulimit: 0,5", "cpulimit must be a number"),
+        ("conf", "novelty: 1", "smbios1: uuid=12", "smbios1 must be a UUID"),
         ("conf", "novelty", "rootfs", "a container"),
         ("xml", "x86_64", "aarch64", "for aarch64 processors"),
         ("xml", r"\.vmdk", ".iso", "no disk with data"),
@@ -147,6 +158,43 @@ def test_a_damaged_disk_leaves_nothing_and_can_be_replaced(luc: Luc, described: 
     assert "its cards are on: front, back" in refusal(luc, file, "--lan", "side=office")
     assert "no disk other" in refusal(luc, file, "--disk", "other=data.raw")
     assert luc("import", file, "--disk", "data.vmdk=data.raw").code == 0
-    assert "there is a file web.luc already" in luc("import", file).err
-    Path("web.luc").unlink()
-    assert "there is an image web already" in luc("import", file).err
+
+
+def test_long_names_get_data_disks_of_their_own(luc: Luc, described: Described) -> None:
+    file, long = described("vmx"), "-of-the-head-office-"
+    names = (f"mail{long}a{long}1", f"web{long}a{long}1", f"web{long}b{long}1", f"web{long}b{long}2")
+    texts = (luc("import", file, "--dry-run", "--name", name).out for name in names)
+    disks = [tomllib.loads(text)["disk"][0]["name"] for text in texts]
+    assert len(set(disks)) == len(names)
+    assert disks[0].startswith("mail-of-the-")
+
+
+def test_one_refusal_names_all_of_a_rehearsal(luc: Luc, described: Described, agent: FakeAgent) -> None:
+    command = ("import", described("vmx"), "--name", "shop")
+    ves, agent.answers["ves"] = agent.answers["ves"], []
+    assert luc(*command).code == 0
+    agent.answers["ves"] = ves
+    assert luc("image", "clone", "shop-2", "shop-2+disk").code == 0
+    said, *lines = luc(*command).err.strip().split("\n  ")
+    assert "the data disk shop-2" in said
+    assert lines == [
+        "luc rm shop",
+        "luc disk rm shop-2",
+        "luc image rm shop",
+        "luc image rm shop-2",
+        "rm shop.luc",
+    ]
+
+
+def test_limits_of_proxmox_make_no_device_slower(luc: Luc, tmp_path: Path) -> None:
+    (file := tmp_path / "100.conf").write_text(
+        "memory: 256\ncpulimit: 1.1\ncpuunits: 200\nide2: none,media=cdrom\n"
+        "scsi0: a:b,mbps=50,iops=900\nscsi1: a:c,mbps=70.5\n"
+        "net0: virtio,rate=10\nnet1: virtio,rate=2.5\nnet2: virtio,bridge=vmbr1,link_down=1\n"
+    )
+    text = luc("import", file, "--dry-run").out
+    limits = {"cpu_pct": 110, "cpu_shares": 200, "disk_mibps": 71, "network_mbps": 105}
+    assert tomllib.loads(text)["vm"][0]["limits"] == limits
+    assert "left out: iops of scsi0 (limits.disk_iops would limit scsi1, too)" in text
+    assert "card 3 was on vmbr1 with its link down" in text
+    assert "not used" not in text

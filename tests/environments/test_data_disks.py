@@ -208,3 +208,17 @@ def test_no_disk_is_with_two_vms_whatever_fails(seed: int) -> None:
     assert owner(story) == "shop.a"
     assert most == 1
     story.check()
+
+
+def test_a_disk_that_began_with_another_image_is_refused(story: Story) -> None:
+    def shop(image: str) -> VirtualEnvironment:
+        return having(environment("shop", "a"), "shop.a", DataDisk("data", image=image))
+
+    assert not do(story, "create", DataDisk("data", image="mail")).error
+    assert "began with mail; the file says web" in story.run(shop("web")).error
+    assert owner(story) == ""
+    assert not story.run(shop("")).error
+    assert apply(story, shop("mail")) == ("disk data of shop.a: must have begun with mail",)
+    with pytest.raises(AssertionError, match="there is a disk data already"):
+        apply(story, shop("web"))
+    assert owner(story) == "shop.a"

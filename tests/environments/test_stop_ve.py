@@ -11,6 +11,7 @@ from ve_stories import Story, environment
 from lucos.actors.ports import SWITCHED_OFF
 from lucos.environments.messages import ENVIRONMENTS, Managed, ManageVms, SwitchVe
 from lucos.model import Restart, RestartFrom, VeState, VirtualEnvironment
+from lucos.overlay.messages import MEMBERSHIP, Remove
 
 WEB, DB = "shop.web", "shop.db"
 
@@ -156,3 +157,16 @@ def test_disks_are_deleted_with_the_ve_or_stay_as_images(shop: Story) -> None:
     assert shop.nothing_remains()
     shop.started("shop", "web", "db")
     assert written(shop) == {"web": 0, "db": 0}
+
+
+def test_the_hint_for_a_lost_vm_without_restart_starts_it() -> None:
+    story = Story()
+    story.started("shop", "db")
+    home = story.where(DB)
+    other = next(name for name in story.luc.names if name != home)
+    story.luc.crash_host(home)
+    story.pass_time(30.0)
+    assert start(story, at=other).hint.endswith(f"luc node remove {home}, then luc start {DB} --from-store")
+    story.client.ask(other, MEMBERSHIP, lambda call: Remove(call, home))
+    assert not start(story, DB, at=other, lost=True).error
+    assert story.where(DB) != home

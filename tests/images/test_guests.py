@@ -161,6 +161,7 @@ def test_what_only_forgotten_checkpoints_need_is_collected(
     image = Catalogue(blobs).get("vm").blob
     assert [version.number for version in blobs.log(image)] == [kept[3], kept[2], 1]
     assert h2.disks.images.room(["vm"]) == {"vm": CHUNK}
+    assert h2.disks.images.sizes(["base@1", "none"]) == {"base@1": SIZE}
     chunks = h1.keys("chunks/")
     collect(blobs)
     assert len(chunks) - len(h1.keys("chunks/")) == 2

@@ -37,6 +37,12 @@ class DiskOperations(Operations):
         where = locations(await self._survey()) if any(record.vm for record in found) else {}
         kept = [record.disk.kept for record in found]
         room = await asyncio.to_thread(self._agent.hypervisor.disks.room, kept) if kept else {}
+        images = [name for each in found if each.disk.image for name in (each.disk.kept, each.disk.image)]
+        sizes = await asyncio.to_thread(self._agent.hypervisor.disks.sizes, images) if images else {}
+
+        def size_mib(disk: DataDisk) -> float:
+            return max(1024.0 * disk.size_gib, sizes.get(disk.kept, sizes.get(disk.image, 0)) / 2**20)
+
         return [
             DiskRow(
                 record.disk.name,
@@ -45,6 +51,7 @@ class DiskOperations(Operations):
                 where.get(record.vm, ""),
                 record.disk.image,
                 room.get(record.disk.kept, 0) / 2**20,
+                size_mib(record.disk),
             )
             for record in found
         ]
@@ -68,7 +75,7 @@ class DiskOperations(Operations):
         for row in await self.disks(requests.Disks()):
             if row.name == name:
                 facts = {
-                    "size": f"{row.size_gib} GiB" if row.size_gib else "",
+                    "size": f"{round(row.size_mib / 1024, 3):g} GiB" if row.size_mib else "",
                     "image": row.image,
                     "vm": row.vm or "none",
                 }

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from lucos.errors import InputError
+from lucos.errors import InputError, UnknownObject
 from lucos.images.booting import CD
 from lucos.model import VmSpec
 
@@ -23,5 +24,11 @@ async def check_images(agent: Parts, vms: Sequence[VmSpec]) -> None:
 
 
 async def check_cd(agent: Parts, image: str) -> None:
-    if image and CD not in await agent.check_image(image):
+    try:
+        is_disk = image and CD not in await agent.check_image(image)
+    except (InputError, UnknownObject) as error:
+        if image.lower().endswith(".iso"):
+            error.hint = f"luc image import {shlex.quote(image)} makes an image of the file; name that image"
+        raise
+    if is_disk:
         raise InputError(f"{image} is a disk, not a CD", hint="luc image import makes a CD of an ISO file")

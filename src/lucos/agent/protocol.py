@@ -146,6 +146,7 @@ class DiskRow(msgspec.Struct, frozen=True):
     `size_gib`: at least; 0 for as much as the `image` that it began as.
     `vm`: who has it, on `node` if that runs.
     `room_mib`: what it takes in the image store.
+    `size_mib`: its size as a guest sees it.
     """
 
     name: str
@@ -154,6 +155,7 @@ class DiskRow(msgspec.Struct, frozen=True):
     node: str = ""
     image: str = ""
     room_mib: float = 0.0
+    size_mib: float = 0.0
 
 
 @ready

@@ -127,7 +127,8 @@ def start(
 ) -> None:
     """Start VMs that were stopped, or have failed, with their disks. Any host can."""
     request = requests.Start(target, from_store)
-    _each(request, "starting", target, watch, output, socket, answer_timeout_s=SWITCH_TIMEOUT_S)
+    empty = f"{target} is started already; luc ps shows its state"
+    _each(request, "starting", target, watch, output, socket, SWITCH_TIMEOUT_S, empty)
 
 
 @app.command(epilog=examples("luc rm shop", "luc rm shop --keep-disks", "luc rm shop.db2 --yes"))
@@ -205,7 +206,11 @@ def checkpoint(
 
     luc restore goes back to it. Other VMs can boot from it: image = "shop.db1@2".
     """
-    _each(requests.Checkpoint(target, note, memory), "keeping", target, watch, output, socket)
+    kept = _each(requests.Checkpoint(target, note, memory), "keeping", target, watch, output, socket)
+    if output is Format.TABLE and kept and kept[0].vm.startswith(f"{target}."):
+        rows = Client(socket).call(requests.Checkpoints(target))
+        if number := max((row.number for row in rows if kept[0].image in row.images.values()), default=0):
+            print(f"checkpoint {number}: luc restore {target} --checkpoint {number} goes back to it")
 
 
 @app.command(epilog=examples("luc migrate shop.web1 h3"))
@@ -275,15 +280,17 @@ def _each(
     output: Format,
     socket: str,
     answer_timeout_s: float = ACTION_TIMEOUT_S,
-) -> None:
+    empty: str = "nothing",
+) -> list[Outcome]:
     with working(f"{doing} {target}", watch=watch) as tell:
         outcomes = Client(socket).call(request, on_event=tell, answer_timeout_s=answer_timeout_s)
-    report(outcomes, output)
+    report(outcomes, output, empty)
+    return outcomes
 
 
-def report(outcomes: list[Outcome], output: Format) -> None:
+def report(outcomes: list[Outcome], output: Format, empty: str = "nothing") -> None:
     """Print how each action ended; raises `OperationFailed` when one failed."""
-    show_rows(outcomes, OUTCOME_COLUMNS, output)
+    show_rows(outcomes, OUTCOME_COLUMNS, output, empty=empty)
     failed = [outcome for outcome in outcomes if not outcome.ok]
     if failed:
         first = f"{failed[0].vm}: {failed[0].error or 'no reason given'}"

@@ -10,7 +10,7 @@ import typer
 from lucos.agent import requests
 from lucos.agent.client import Client
 from lucos.cli.control import ACTION_TIMEOUT_S, Vm
-from lucos.cli.options import Format, Output, Socket, Yes, confirm, examples, group
+from lucos.cli.options import Format, Output, Socket, Yes, confirm, examples, group, mib_of
 from lucos.cli.render import show, show_rows, working
 from lucos.cli.rows import DISK_COLUMNS
 from lucos.errors import InputError
@@ -21,7 +21,8 @@ disk = group("Data disks, which outlive VMs.", "luc disk ls")
 app.add_typer(disk, name="disk")
 
 Name = Annotated[str, typer.Argument(help="The disk.")]
-SizeGib = Annotated[int, typer.Argument(min=1, max=16384, metavar="GIB", help="Its size in GiB.")]
+_SIZE = "Its size, such as 100g or 2t, rounded up to whole GiB. A plain number means GiB."
+Size = Annotated[str, typer.Argument(help=_SIZE)]
 
 
 @disk.command("ls", epilog=examples("luc disk ls", "luc disk ls -o json"))
@@ -34,9 +35,7 @@ def disk_ls(output: Output = Format.TABLE, socket: Socket = "") -> None:
 @disk.command(epilog=examples("luc disk create data --size 100", "luc disk create seed --image debian"))
 def create(
     name: Name,
-    size_gib: Annotated[
-        int, typer.Option("--size", min=0, max=16384, metavar="GIB", help="Its size in GiB.")
-    ] = 0,
+    size: Annotated[str, typer.Option(help=_SIZE, show_default=False)] = "0",
     image: Annotated[str, typer.Option(help="Begin as this image.", show_default=False)] = "",
     output: Output = Format.TABLE,
     socket: Socket = "",
@@ -46,14 +45,16 @@ def create(
         msgspec.convert(name, DiskName)
     except msgspec.ValidationError:
         raise InputError(f"a disk cannot be called {name!r}", hint=f"use {DISK_NAME_RULE}") from None
+    size_gib = _gib(size, "--size", least=0)
     if not size_gib and not image:
         raise InputError("how large?", hint=f"luc disk create {name} --size 100")
     _do("create", name, output, socket, f"made {name}", size_gib=size_gib, image=image)
 
 
 @disk.command(epilog=examples("luc disk resize data 200"))
-def resize(name: Name, size_gib: SizeGib, output: Output = Format.TABLE, socket: Socket = "") -> None:
+def resize(name: Name, size: Size, output: Output = Format.TABLE, socket: Socket = "") -> None:
     """Enlarge a data disk, also while a VM runs with it."""
+    size_gib = _gib(size, "SIZE", least=1)
     _do("resize", name, output, socket, f"{name} has {size_gib} GiB", size_gib=size_gib)
 
 
@@ -117,6 +118,13 @@ def rm(name: Name, yes: Yes = False, output: Output = Format.TABLE, socket: Sock
     """Delete a data disk that no VM has, with its snapshots."""
     _confirm(name, socket, f"delete the disk {name} with all that was written to it?", yes)
     _do("rm", name, output, socket, f"deleted {name}")
+
+
+def _gib(size: str, option: str, least: int) -> int:
+    size_gib = -(-mib_of(f"{size}g" if size.isdecimal() else size, option) // 1024)
+    if not least <= size_gib <= 16384:
+        raise InputError(f"{option}: a disk has 1 to 16384 GiB, not {size_gib}")
+    return size_gib
 
 
 def _confirm(name: str, socket: str, question: str, yes: bool) -> None:

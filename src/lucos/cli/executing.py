@@ -55,6 +55,7 @@ def execute(
     """Run a command in the guests of VMs, and print what it says when it has ended.
 
     It needs no network, but qemu-guest-agent in the guest. Of one VM luc exits as the command did.
+    The command gets no standard input.
     """
     words = command[command[0] == "--" :]
     line = words[0] if len(words) == 1 else shlex.join(words)
@@ -73,6 +74,7 @@ def execute(
         raise typer.Exit(failed[0].code)
     if failed:
         first = failed[0].error if failed[0].code is None else f"exit code {failed[0].code}"
+        first = first.removeprefix(f"{failed[0].vm}: ")
         what = f"{len(failed)} of {len(results)} VMs, " if len(results) > 1 else ""
         raise OperationFailed(f"failed for {what}{failed[0].vm}: {first}")
 

@@ -11,11 +11,13 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from lucos.agent import requests
+from lucos.agent.client import Client
 from lucos.cli.disks import library
 from lucos.cli.options import Yes, confirm, examples
 from lucos.cli.render import byte_bar
 from lucos.cli.rows import size
-from lucos.errors import AlreadyExists, InputError, UnknownObject
+from lucos.errors import AlreadyExists, InputError, LucError
 from lucos.model.names import VE_NAME_RULE
 from lucos.plain import one_line
 
@@ -23,6 +25,7 @@ if TYPE_CHECKING:
     from lucos.images.formats import DiskFile
     from lucos.images.formats.qemu import Progress
     from lucos.images.machines.machine import Machine
+    from lucos.model import VmSpec
 
 app = typer.Typer()
 
@@ -71,12 +74,8 @@ def import_(
         print(text, end="")
         return
     files, target = _files(machine, file, disk or [], yes), Path(f"{name}.luc")
+    _check_free(vm, target)
     with library() as images, byte_bar(file.name) as progress, _new_file(target, text):
-        # The VM would get a data disk that has its disk's name, with the data of another VM.
-        for taken in filter(None, (name, *(each for data in vm.disks for each in (data.image, data.kept)))):
-            with suppress(UnknownObject):
-                images.catalogue.get(taken)
-                raise AlreadyExists(f"there is an image {taken} already", hint="choose another --name")
         disks = _opened(file, files, progress)
         added = images.add(name, disks, codec="none", note=one_line(f"from {file.name}"), progress=progress)
     sources = (each.source for each in machine.disks if each.source)
@@ -94,6 +93,26 @@ def _name(own: str, asked: str) -> str:
         return ve_name(own, asked)
     except InputError as error:
         raise InputError(error.message, hint=f"--name gives it one: {VE_NAME_RULE}") from None
+
+
+def _check_free(vm: VmSpec, target: Path) -> None:
+    """Name all that is in the way. With a VE or data disk of the same name the VM would get old data."""
+    taken = {}
+    with suppress(LucError):  # importing needs no agent
+        ves = Client("").call(requests.Ves())
+        taken = {f"the VE {ve.name}": f"luc rm {ve.name}" for ve in ves if ve.name.lower() == vm.ve.lower()}
+    with library() as images:
+        for disk in vm.disks:
+            if images.catalogue.has(disk.kept):
+                taken[f"the data disk {disk.name}"] = f"luc disk rm {disk.name}"
+        for image in (vm.image, *(disk.image for disk in vm.disks)):
+            if image and images.catalogue.has(image):
+                taken[f"the image {image}"] = f"luc image rm {image}"
+    if target.exists():
+        taken[f"the file {target}"] = f"rm {target}"
+    if taken:
+        hint = "\n  ".join(("choose another --name, or delete the old data for good:", *taken.values()))
+        raise AlreadyExists(f"the name {vm.ve} is in use by {', '.join(taken)}", hint=hint)
 
 
 def _files(machine: Machine, file: Path, pairs: Sequence[str], yes: bool) -> dict[Path, str]:
@@ -135,8 +154,6 @@ def _opened(file: Path, files: dict[Path, str], progress: Progress) -> list[Disk
 @contextmanager
 def _new_file(path: Path, text: str) -> Iterator[None]:
     """The file appears when the block has ended well. It is written first, so a full disk fails early."""
-    if path.exists():
-        raise AlreadyExists(f"there is a file {path} already", hint="choose another --name")
     partial = path.with_name(f".{path.name}.partial")
     try:
         try:

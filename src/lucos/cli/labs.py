@@ -74,7 +74,7 @@ def up(
     registry: Annotated[
         Registry, typer.Option(help="Records in one SQLite file, or in etcd on the first three hosts.")
     ] = Registry.SQLITE,
-    scheduler: Annotated[str, typer.Option(help="The scheduler, as in [scheduler] strategy.")] = "dvms",
+    scheduler: Annotated[str, typer.Option(help="The scheduler, as scheduler.strategy names it.")] = "dvms",
     name: Name = "lab",
     output: Output = Format.TABLE,
 ) -> None:
@@ -160,7 +160,7 @@ def kill(
 
     if only is None:
         lab_kill(name, host)
-        print(f"{host} is dead; luc lab revive {host}{_same(name)} starts it again, without its guests")
+        print(f"{host} is dead; luc lab revive {host}{_same(name)} starts it again, with the VMs left on it")
     else:
         {Part.AGENT: kill_agent, Part.LIBVIRTD: kill_libvirtd, Part.ETCD: kill_etcd}[only](name, host)
         print(f"{only.value} of {host} is dead; luc lab revive {host}{_same(name)} starts it again")

@@ -9,7 +9,7 @@ from typing import Annotated
 import typer
 
 from lucos.cli.control import begin
-from lucos.cli.options import Format, Output, Socket, TimeoutS, Watch, examples
+from lucos.cli.options import Format, Output, Socket, TimeoutS, Watch, examples, mib_of
 from lucos.cli.render import say
 from lucos.cli.vefiles import read_as_typed
 from lucos.environments.writing import Table, toml_of
@@ -17,7 +17,6 @@ from lucos.errors import AlreadyExists, InputError
 
 app = typer.Typer()
 
-_MIB = {"m": 1, "g": 1024, "t": 1024 * 1024}
 _KEYS = ("id_ed25519.pub", "id_ecdsa.pub", "id_rsa.pub", "authorized_keys")
 
 
@@ -50,7 +49,7 @@ def launch(
     """
     from lucos.environments.vefile import parse_ve
 
-    memory_mib, disk_mib = _mib(memory, "--memory"), _mib(disk, "--disk") if disk else 0
+    memory_mib, disk_mib = mib_of(memory, "--memory"), mib_of(disk, "--disk") if disk else 0
     keys = _own_keys()
     text = _described(image, name, cpu, memory_mib, -(-disk_mib // 1024), publish or [], lan, keys)
     try:
@@ -98,13 +97,6 @@ def _described(
 
 def _is_port(text: str) -> bool:
     return text.isdecimal() and 0 < int(text) < 65536
-
-
-def _mib(text: str, option: str) -> int:
-    found = re.fullmatch(r"(\d+(?:\.\d+)?)\s*([mgt])(?:i?b)?", text.strip(), re.IGNORECASE)
-    if found is None:
-        raise InputError(f"{option}: {text!r} is not a size", hint="write 512m or 2g")
-    return round(float(found[1]) * _MIB[found[2].lower()])
 
 
 def _own_keys() -> list[str]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import sys
 from enum import StrEnum
 from pathlib import Path
@@ -13,6 +14,7 @@ from typer.core import TyperGroup
 from lucos.errors import InputError
 
 DIRECTORY = Path("/etc/luc")
+_MIB = {"m": 1, "g": 1024, "t": 1024 * 1024}
 
 
 class Format(StrEnum):
@@ -49,6 +51,13 @@ def group(summary: str, example: str) -> typer.Typer:
 def examples(*lines: str) -> str:
     """The end of a command's help: lines to copy."""
     return "\b\nExample:\n" + "\n".join(f"  {line}" for line in lines)
+
+
+def mib_of(text: str, option: str) -> int:
+    found = re.fullmatch(r"(\d+(?:\.\d+)?)\s*([mgt])(?:i?b)?", text.strip(), re.IGNORECASE)
+    if found is None:
+        raise InputError(f"{option}: {text!r} is not a size", hint="write 512m or 2g")
+    return round(float(found[1]) * _MIB[found[2].lower()])
 
 
 def confirm(question: str, yes: bool) -> None:

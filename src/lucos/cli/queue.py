@@ -49,7 +49,7 @@ def submit(
     output: Output = Format.TABLE,
     socket: Socket = "",
 ) -> None:
-    """Add jobs to the queue, all or none. Options replace what the files say under [job]."""
+    """Add jobs to the queue, all or none. Options replace the job tables of the files."""
     if name and len(files) > 1:
         raise InputError(f"--name {name} is for one file, and there are {len(files)}")
     said: dict[str, float] = {} if priority is None else {"priority": priority}

@@ -38,7 +38,7 @@ def ssh(
 ) -> None:
     """Log in to a VM with ssh, also where the VM has no way outside. The VM may move meanwhile.
 
-    Without USER it is that of [cloud-init] in the VE file.
+    Without USER it is cloud-init.user of the VE file.
     """
     user, _, name = vm.rpartition("@")
     words = ssh_command(Client(socket), name, user)

@@ -49,7 +49,7 @@ def width_of(stream: TextIO) -> int:
 def table(rows: Sequence[Any], columns: Sequence[Column], *, width: int, colour: bool) -> list[str]:
     """The lines of a table at most `width` wide, its titles first. Columns empty in all rows are left out."""
     texts = [[one_line(column.cell(row)) for row in rows] for column in columns]
-    shown = [i for i, column in enumerate(columns) if column.keep or any(texts[i])]
+    shown = [i for i, column in enumerate(columns) if any(texts[i]) or (column.keep and not rows)]
     widths = {i: max(map(len, [columns[i].title, *texts[i]])) for i in shown}
     _fit(widths, [i for i in shown if not columns[i].keep], shown, width)
 
@@ -97,7 +97,9 @@ def show_rows(
 
 
 def rows_for_people(rows: Sequence[Any], columns: Sequence[Column]) -> list[str]:
-    return table(rows, columns, width=width_of(sys.stdout), colour=colours_on(sys.stdout))
+    """Pipes and files get whole cells."""
+    width = width_of(sys.stdout) if sys.stdout.isatty() else sys.maxsize
+    return table(rows, columns, width=width, colour=colours_on(sys.stdout))
 
 
 def say(line: str) -> None:

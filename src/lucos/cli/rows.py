@@ -83,9 +83,10 @@ VM_COLUMNS = (
         "STATE",
         lambda r: f"migrating to {r.migrating_to}" if r.migrating_to else state_word(r.state),
         lambda r: "cyan" if r.migrating_to else state_style(r.state),
+        keep=True,
     ),
     Column("NODE", lambda r: r.node or "-"),
-    Column("ADDRESS", lambda r: r.address),
+    Column("ADDRESS", lambda r: r.address, keep=True),
     Column("CPUS", lambda r: str(r.cpu), right=True),
     Column("CPU USED", lambda r: f"{r.cpu_used_pct:.0f} %", right=True),
     Column(
@@ -149,7 +150,7 @@ VJOB_COLUMNS = (
 
 DISK_COLUMNS = (
     Column("DISK", lambda r: r.name, keep=True),
-    Column("SIZE", lambda r: mib(r.size_gib * 1024) if r.size_gib else "", right=True),
+    Column("SIZE", lambda r: mib(r.size_mib) if r.size_mib else "", right=True),
     Column("VM", lambda r: r.vm or "-", keep=True),
     Column("NODE", lambda r: r.node),
     Column("IN STORE", lambda r: mib(r.room_mib), right=True),
@@ -168,7 +169,11 @@ CHECKPOINT_COLUMNS = (
 OUTCOME_COLUMNS = (
     Column("VM", lambda r: r.vm, keep=True),
     Column("RESULT", lambda r: "ok" if r.ok else "failed", lambda r: state_style("ok" if r.ok else "failed")),
-    Column("STATE", lambda r: state_word(r.state), lambda r: state_style(r.state)),
+    Column(
+        "STATE",
+        lambda r: "stopped" if r.state == "ready" else state_word(r.state),
+        lambda r: state_style(r.state),
+    ),
     Column("NODE", lambda r: r.node),
     Column("IMAGE", lambda r: r.image),
     Column("TOOK", lambda r: seconds(r.duration_s) if r.duration_s else "", right=True),

@@ -47,6 +47,7 @@ from lucos.model import (
 from lucos.model.proposal import Proposal
 from lucos.placement.judging.checker import check
 from lucos.placement.problem import Problem
+from lucos.plain import counted
 from lucos.resources.execution import beyond_hosts, nodes_of
 from lucos.resources.messages import Executed, Redescribe, SetLoad
 from lucos.resources.repair import repair_problem
@@ -127,7 +128,7 @@ async def apply(luc: Luc, request: ApplyVe) -> tuple[Outcome, ...]:
         settled=False,
         leaving=tuple(vm.id for vm in leaving),
     )
-    submitted = f"{len(request.plan.actions)} actions"
+    submitted = counted(len(request.plan.actions), "action")
     if known is None:
         luc.world.emit("ve.submitted", ve.name, submitted)
         try:
@@ -206,7 +207,7 @@ async def _change(
         orders = {vm: partial(SetLoad, vm=vm, workload=load) for vm, load in change.workloads.items()}
         await _tell(luc, orders, where, "workload")
     await amend(luc.calls, ve.name, partial(_done, ve), f"{ve.name} is as described, but ", _AGAIN)
-    luc.world.emit("ve.running", ve.name, f"{len(ve.vms)} VMs as described")
+    luc.world.emit("ve.running", ve.name, f"{counted(len(ve.vms), 'VM')} as described")
     return outcomes
 
 

@@ -19,6 +19,7 @@ from lucos.environments.messages import CheckpointVe, RemoveCheckpoint
 from lucos.environments.survey import find_ve, locations, unknown, with_machines
 from lucos.errors import LucError, OperationFailed, Refused, from_wire
 from lucos.model import Outcome, VeCheckpoint, VeState, VirtualEnvironment
+from lucos.plain import counted
 from lucos.resources.messages import HOST, Executed, HoldVm, LetVmGo, TakeCheckpoint
 from lucos.resources.orders import CHECKPOINT_S
 
@@ -52,7 +53,7 @@ async def make_checkpoint(luc: Luc, request: CheckpointVe) -> tuple[Outcome, ...
         checkpoint = VeCheckpoint(number, ve, max(times_s), request.note, disks, memory=request.memory)
         await _record(luc, checkpoint)
         skew_ms = 1000.0 * (max(times_s) - min(times_s))
-        text = f"checkpoint {number}: {len(ve.vms)} VMs, stopped within {skew_ms:.0f} ms"
+        text = f"checkpoint {number}: {counted(len(ve.vms), 'VM')}, stopped within {skew_ms:.0f} ms"
         luc.world.emit("ve.checkpoint", name, text, number=number, skew_ms=skew_ms)
         with suppress(LucError):  # what is left of them goes the next time
             await forget(luc.calls, surplus((*found, checkpoint), ve))

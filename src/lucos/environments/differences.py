@@ -179,6 +179,10 @@ def _data_disks(was: VmSpec, now: VmSpec) -> list[str]:
     had, wants = ({disk.name: disk.size_gib for disk in vm.disks} for vm in (was, now))
     changed = [f"disk {name} of {now.id}: attached" for name in wants if name not in had]
     changed += [f"disk {name} of {now.id}: detached" for name in had if name not in wants]
+    began = {disk.name: disk.image for disk in was.disks}
+    for disk in now.disks:
+        if disk.image not in ("", began.get(disk.name, disk.image)):
+            changed.append(f"disk {disk.name} of {now.id}: must have begun with {disk.image}")
     larger = [name for name in wants if wants[name] > had.get(name, wants[name])]
     return changed + [f"disk {name} of {now.id}: {had[name]} -> {wants[name]} GiB" for name in larger]
 

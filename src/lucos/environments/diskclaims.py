@@ -108,6 +108,12 @@ def _claimed(disk: DataDisk, vm: str, before: DiskRecord | None) -> DiskRecord:
         again = "rm" if before.done == "create" else before.done
         hint = f"if that failed: luc disk {again} {disk.name}"
         raise Refused(f"somebody does this to the disk {disk.name}: {before.done}", hint=hint)
+    if disk.image not in ("", before.disk.image):
+        began = f"with {before.disk.image}" if before.disk.image else "empty"
+        raise Refused(
+            f"there is a disk {disk.name} already, which began {began}; the file says {disk.image}",
+            hint="give the [[disk]] another name for a new disk, or leave out its image to use this one",
+        )
     check_growth(before.disk, disk.size_gib)
     size_gib = max(before.disk.size_gib, disk.size_gib)
     return DiskRecord(msgspec.structs.replace(before.disk, size_gib=size_gib), vm)

@@ -20,6 +20,7 @@ from lucos.environments.survey import check_placeable, find_ve, locations
 from lucos.environments.switching import switch
 from lucos.errors import AlreadyExists, LucError, OperationFailed, Refused, from_wire
 from lucos.model import Boot, Kill, Outcome, VeState, VirtualEnvironment, VmState, after_ve_event
+from lucos.plain import counted
 from lucos.resources.repair import why_not
 
 PLACEMENTS_MAX = 3
@@ -36,7 +37,7 @@ async def run(luc: Luc, request: RunVe) -> tuple[Outcome, ...]:
     check_placeable(survey, ve)
     ve = await give_addresses(luc, survey, ve)
     await create(luc.calls, ve)
-    luc.world.emit("ve.submitted", ve.name, f"{len(ve.vms)} VMs")
+    luc.world.emit("ve.submitted", ve.name, counted(len(ve.vms), "VM"))
     async with luc.turn(ve.name):
         where: dict[str, str] = {}
         try:
@@ -48,7 +49,7 @@ async def run(luc: Luc, request: RunVe) -> tuple[Outcome, ...]:
             if left := await undo(luc, ve.name, where, error.message):
                 error.hint = f"luc rm {ve.name} once {', '.join(left)} answers"
             raise
-        luc.world.emit("ve.running", ve.name, f"{len(ve.vms)} VMs run")
+        luc.world.emit("ve.running", ve.name, f"{counted(len(ve.vms), 'VM')} running")
     return tuple(Outcome(vm, True, VmState.RUNNING, node) for vm, node in where.items())
 
 

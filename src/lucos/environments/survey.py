@@ -102,10 +102,11 @@ def unknown(what: str, name: str, known: Iterable[str]) -> UnknownObject:
     return UnknownObject(f"no {what} is called {name}", hint=hint)
 
 
-def check_seen(silent: Sequence[str], missing: Iterable[str]) -> None:
+def check_seen(silent: Sequence[str], missing: Iterable[str], then: str = "try again") -> None:
     """Raise `Refused` when one of the `missing` VMs may be on one of the hosts that do not answer."""
     if silent and (vm := min(missing, default="")):
-        hint = "wait until it is back; luc node remove says that it will not be"
+        remove = " and ".join(f"luc node remove {node}" for node in silent)
+        hint = f"wait until it is back; if it is off for good: {remove}, then {then}"
         raise Refused(f"{vm} may run on {' or '.join(silent)}, which does not answer", hint=hint)
 
 

@@ -34,6 +34,7 @@ from lucos.model import (
     VmState,
     after_ve_event,
 )
+from lucos.plain import counted
 from lucos.resources.admission import NO_SLEEP
 from lucos.resources.execution import nodes_of
 from lucos.resources.messages import Executed
@@ -90,7 +91,7 @@ async def _start(
         after_ve_event(ve.state, "start")
     for vm in ve.vms:
         if vm.id in wanted - set(here) and not (vm.leased or vm.id in ve.off):
-            check_seen((*survey.silent, *survey.lost), [vm.id])
+            check_seen((*survey.silent, *survey.lost), [vm.id], f"luc start {vm.id} --from-store")
     off = tuple(vm.id for vm in ve.vms if vm.id in ve.off and vm.id not in wanted)
     shall = msgspec.structs.replace(ve, state=VeState.RUNNING, settled=False, off=off)
     await amend(luc.calls, ve.name, lambda _: shall, f"{ve.name}: ")
@@ -171,7 +172,7 @@ async def bring_about(
     await amend(luc.calls, ve.name, after, f"{ve.name}: done on its hosts, but ")
     if done or outcomes:  # else a guardian looked again whether its hosts are back
         failures = (outcome.error for outcome in outcomes if not outcome.ok)
-        text = f"{len(outcomes)} VMs" if done else next(failures, "not all of its hosts answer")
+        text = counted(len(outcomes), "VM") if done else next(failures, "not all of its hosts answer")
         luc.world.emit(f"ve.{wanted}" if done else "ve.unfinished", ve.name, text)
     return outcomes, done
 

@@ -57,7 +57,8 @@ async def _ask(call: Call, vm: str, command: str, arguments: dict[str, Any]) -> 
             return str(libvirt_qemu.qemuAgentCommand(domain, question, _ANSWER_S, 0))
         except lv.libvirtError as error:
             if error.get_error_code() == lv.VIR_ERR_AGENT_UNRESPONSIVE:
-                why, hint = "its guest has no agent that answers", "install qemu-guest-agent in it"
+                why = "its guest has no agent that answers"
+                hint = "it may still be booting; if not, install qemu-guest-agent in it"
             else:
                 why, hint = f"its guest's agent: {error.get_error_message()}", ""
             other = "luc exec --ssh needs none"

@@ -160,6 +160,10 @@ class Disks:
         """How many bytes the disks of VMs take in the store."""
         return self._ask("room", dict[str, int], vms=vms)
 
+    def sizes(self, images: list[str]) -> dict[str, int]:
+        """The size in bytes of each image that exists."""
+        return self._ask("sizes", dict[str, int], images=images)
+
     def prepare(self, disk: str, vm: str, origin: str) -> None:
         """Have checkpoints of the disk be versions of the image called as the VM, booted from `origin`."""
         self._ask("prepare", object, disk=disk, vm=vm, origin=origin)

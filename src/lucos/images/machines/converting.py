@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import textwrap
 from collections.abc import Iterator, Mapping
+from hashlib import sha256
 from itertools import count
 from typing import NamedTuple
 
@@ -39,7 +40,7 @@ def convert(machine: Machine, name: str, source: str, lans: Mapping[str, str]) -
     first = next(disk for disk in machine.disks if disk.source)
     bus = _BUSES.get(first.bus, "sata")
     moved = dict.fromkeys(disk.bus for disk in machine.disks if _BUSES.get(disk.bus) != bus)
-    changed = [f"disks on {old} are now on {bus}" for old in moved]
+    changed = [f"disks on {old} are now on {bus}" for old in moved] + machine.changed
     chipset = machine.chipset
     if (chipset, machine.firmware) == ("pc", "secure-boot"):
         chipset = "q35"
@@ -54,6 +55,8 @@ def convert(machine: Machine, name: str, source: str, lans: Mapping[str, str]) -
         "tpm": machine.tpm,
         "clock": "local" if machine.local_time else "utc",
         "disk_bus": bus,
+        "uuid": machine.uuid or None,
+        **{f"limits.{field}": amount for field, amount in machine.limits.items() if amount},
     }
     tables: list[Table] = [("[ve]", {"name": name, "image": name}), ("[[vm]]", vm)]
     tables += _cards(machine, vm, lans, changed)
@@ -99,7 +102,11 @@ def _cards(machine: Machine, vm: Rows, lans: Mapping[str, str], changed: list[st
                 changed.append(f"{was}, and is now in the VE's own network (see --lan)")
         else:
             further.append(("[[vm.card]]", rows))
-            if card.connected and not lan:
+            if not card.connected:
+                changed.append(
+                    f"{was} with its link down, and is now unplugged (write lan in its [[vm.card]])"
+                )
+            elif not lan:
                 changed.append(f"{was}, and is now unplugged (see --lan)")
     return further + network
 
@@ -114,10 +121,17 @@ def _mac(card: Card) -> str | None:
 def _data_disks(machine: Machine, name: str) -> Iterator[Table]:
     first, images = next(disk for disk in machine.disks if disk.source), count(2)
     for number, disk in enumerate((disk for disk in machine.disks if disk is not first), 2):
-        # Long names differ at their ends more often: server01, server02.
-        rows: Rows = {"name": f"{name}-{number}"[-_DISK_NAME_MAX:].lstrip("-_"), "vm": name}
+        rows: Rows = {"name": _disk_name(name, number), "vm": name}
         if disk.source:
             rows["image"] = f"{name}-{next(images)}"
         else:
             rows["size_gib"] = -(-disk.size_bytes // 2**30)
         yield "[[disk]]", rows
+
+
+def _disk_name(vm: str, number: int) -> str:
+    """A hash stands for what does not fit, since all VEs share the names of data disks."""
+    if len(whole := f"{vm}-{number}") <= _DISK_NAME_MAX:
+        return whole
+    end = f"-{sha256(vm.encode()).hexdigest()[:6]}-{number}"
+    return vm[: _DISK_NAME_MAX - len(end)].rstrip("-_") + end

@@ -7,9 +7,18 @@ from xml.etree.ElementTree import Element
 
 from lucos.errors import InputError
 from lucos.images.formats.ovf import attribute, kind_of
-from lucos.images.machines.machine import MIB, Card, Disk, Machine, check_architecture, firmware, number
+from lucos.images.machines.machine import (
+    MIB,
+    Card,
+    Disk,
+    Machine,
+    check_architecture,
+    firmware,
+    number,
+    uuid_of,
+)
 
-_READ = ("name", "memory", "vcpu", "os", "cpu", "clock", "features", "devices")
+_READ = ("name", "uuid", "hwuuid", "memory", "vcpu", "os", "cpu", "clock", "features", "devices")
 # Every VM of LUC OS has its own of these.
 _BUILT_IN = ("emulator", "controller", "console", "input", "graphics", "video", "memballoon", "rng", "panic")
 _NO_BOOT_ORDER = "1000"
@@ -21,6 +30,7 @@ def read_domain(root: Element) -> Machine:
         raise InputError(f"it describes a container or a paravirtual guest ({kind}), and no whole machine")
     machine = Machine(
         name=root.findtext("name", "").strip(),
+        uuid=uuid_of(root.findtext("hwuuid") or root.findtext("uuid") or "", "uuid"),
         cpu=number(_at(root, "vcpu", "current") or root.findtext("vcpu", "1"), "vcpu"),
         host_cpu=_at(root, "cpu", "mode") in ("host-passthrough", "maximum"),
         memory_mib=_memory_mib(root),

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable
 from dataclasses import dataclass, field
+from uuid import UUID
 
 from lucos.errors import InputError
 
@@ -38,6 +39,7 @@ class Card:
 class Machine:
     """The VM boots from the first of `disks`. `firmware` and `chipset` are empty where the file does not say.
 
+    `uuid` is the SMBIOS UUID as the guest reads it. `limits` has fields of `Limits`.
     `left_out` names devices and state without a counterpart, `unused` all other settings that were not read.
     """
 
@@ -49,8 +51,11 @@ class Machine:
     chipset: str = ""
     tpm: bool = False
     local_time: bool = False
+    uuid: str = ""
+    limits: dict[str, int] = field(default_factory=dict)
     disks: list[Disk] = field(default_factory=list)
     cards: list[Card] = field(default_factory=list)
+    changed: list[str] = field(default_factory=list)
     left_out: list[str] = field(default_factory=list)
     unused: list[str] = field(default_factory=list)
 
@@ -63,6 +68,16 @@ def number(text: str, what: str) -> int:
     if not re.fullmatch(r"[0-9]{1,20}", text.strip()):
         raise InputError(f"{what} must be a whole number, not {text[:40]!r}")
     return int(text)
+
+
+def uuid_of(text: str, what: str, *, little_endian: bool = False) -> str:
+    if not (digits := "".join(text.split())):
+        return ""
+    try:
+        found = UUID(digits)
+    except ValueError:
+        raise InputError(f"{what} must be a UUID of 32 hexadecimal digits, not {text[:60]!r}") from None
+    return str(UUID(bytes_le=found.bytes) if little_endian else found) if found.int else ""
 
 
 def is_on(text: str, what: str) -> bool:

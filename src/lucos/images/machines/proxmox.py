@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import re
+from fractions import Fraction
+from math import ceil
 
 from lucos.errors import InputError
 from lucos.images.machines.machine import (
+    MIB,
     Card,
     Disk,
     Machine,
@@ -15,6 +18,7 @@ from lucos.images.machines.machine import (
     is_on,
     number,
     settings,
+    uuid_of,
 )
 
 _LINE = re.compile(r"([A-Za-z][\w-]*)\s*:(.*)")
@@ -50,6 +54,7 @@ def read_proxmox(text: str) -> Machine:
     model = take("cpu", "cputype")
     machine = Machine(
         name=take("name"),
+        uuid=uuid_of(take("smbios1", "uuid"), "smbios1"),
         cpu=number(take("vcpus", default="0"), "vcpus") or cores,
         host_cpu=model.lower() in ("host", "max"),
         memory_mib=number(take("memory", "current", "512"), "memory"),
@@ -60,24 +65,37 @@ def read_proxmox(text: str) -> Machine:
     )
     if model and not machine.host_cpu:
         machine.leave_out("CPU model", model)
+    if take("cpulimit"):  # its whole text, or 0,5 would count as 5
+        machine.limits["cpu_pct"] = ceil(100 * _amount(conf["cpulimit"], "cpulimit"))
+    if shares := number(take("cpuunits", default="0"), "cpuunits"):
+        machine.limits["cpu_shares"] = min(max(shares, 2), 10_000)
+    disks: dict[str, dict[str, str]] = {}
+    cards: dict[str, dict[str, str]] = {}
     scsi = "virtio-scsi" if take("scsihw").lower().startswith("virtio") else "scsi"
     drives = [key for bus in _BOOT_ORDER for key in in_order(conf) if key.startswith(bus)]
     for key in dict.fromkeys([*take("boot", "order").lower().split(";"), take("bootdisk").lower(), *drives]):
         if key in conf and (drive := _DRIVE.fullmatch(key)):
             volume = take(key, "file") or take(key, "volume", key)
             _add_drive(machine, volume, scsi if drive[1] == "scsi" else drive[1], parts[key])
+            if len(machine.disks) > len(disks):
+                disks[key] = parts[key]
     for key in in_order(conf):
         if re.fullmatch(r"net\d+", key):
             _add_card(machine, key, parts[key])
+            if machine.cards[-1].connected:
+                cards[key] = parts[key]
         elif _DEVICE.fullmatch(key):
             machine.leave_out(key, conf[key])
             del parts[key]
+    _add_limit(machine, "disk_iops", "iops", disks)
+    _add_limit(machine, "disk_mibps", "mbps", disks)
+    _add_limit(machine, "network_mbps", "rate", cards)
     for name in sections[::2]:
         if not name.startswith("special:"):
             machine.leave_out("pending changes" if name.upper() == "PENDING" else f"snapshot {name}")
     for key, options in parts.items():
         # Other values may be free text, such as a password.
-        named = _DRIVE.fullmatch(key) or re.fullmatch(r"net\d+|cpu|machine|tpmstate0", key)
+        named = _DRIVE.fullmatch(key) or re.fullmatch(r"net\d+|cpu|machine|tpmstate0|smbios1", key)
         machine.unused += [f"{key}.{option}" if named else key for option in options]
     return machine
 
@@ -86,6 +104,26 @@ def _options(value: str) -> dict[str, str]:
     """Of `local:vm-1-disk-0,size=8G`. The part without a name has the key ""."""
     pairs = (part.split("=", 1) if "=" in part else ("", part) for part in value.split(",") if part)
     return {key.strip().lower(): text.strip() for key, text in pairs}
+
+
+def _amount(text: str, what: str) -> Fraction:
+    if not re.fullmatch(r"[0-9]{0,20}(\.[0-9]{1,20})?", text):
+        raise InputError(f"{what} must be a number such as 1.5, not {text[:40]!r}")
+    return Fraction(text or 0)
+
+
+def _add_limit(machine: Machine, field: str, option: str, devices: dict[str, dict[str, str]]) -> None:
+    """Proxmox VE limits each device, in MiB/s. One limit for all of them must make none slower."""
+    amounts = {key: _amount(each.pop(option, ""), f"{option} of {key}") for key, each in devices.items()}
+    if not (limited := ", ".join(key for key in amounts if amounts[key])):
+        return
+    if free := ", ".join(key for key in amounts if not amounts[key]):
+        machine.leave_out(f"{option} of {limited}", f"limits.{field} would limit {free}, too")
+        return
+    most = sum(amounts.values()) * Fraction(8 * MIB, 10**6) if option == "rate" else max(amounts.values())
+    machine.limits[field] = ceil(most)
+    if len(amounts) > 1:
+        machine.changed.append(f"{option} of {limited} is now one setting, limits.{field} = {ceil(most)}")
 
 
 def _add_drive(machine: Machine, volume: str, bus: str, options: dict[str, str]) -> None:

@@ -16,6 +16,7 @@ from lucos.images.machines.machine import (
     is_on,
     number,
     settings,
+    uuid_of,
 )
 
 _LINE = re.compile(r'([\w.:/-]+)\s*+=\s*+(?:"([^"]*)"|([^"“”\'#]*+))\s*(?:#.*)?')
@@ -42,6 +43,7 @@ def read_vmx(text: str) -> Machine:
         raise InputError("the VM is encrypted", hint="remove the encryption in VMware first")
     system = vmx.text("guestos").lower()
     check_architecture("ARM" if system.startswith("arm-") else "")
+    windows = system.startswith(("win", "longhorn"))
     machine = Machine(
         name=vmx.text("displayname"),
         cpu=number(vmx.text("numvcpus", "1"), "numvcpus"),
@@ -50,8 +52,13 @@ def read_vmx(text: str) -> Machine:
             uefi="efi" in vmx.text("firmware").lower(), secure=vmx.on("uefi.secureboot.enabled")
         ),
         tpm=vmx.on("vtpm.present"),
-        local_time=system.startswith(("win", "longhorn")),
+        local_time=windows,
     )
+    # uuid.bios has the bytes of the SMBIOS table. Windows reads its first three fields as little-endian.
+    # Linux does from SMBIOS 2.6 on, and VMware gives older machines 2.4.
+    recent = number(vmx.text("virtualhw.version", "0"), "virtualHW.version") >= 12
+    swapped = vmx.on("acpi.smbiosversion2.7", str(recent or machine.firmware != "bios"))
+    machine.uuid = uuid_of(vmx.text("uuid.bios"), "uuid.bios", little_endian=windows or swapped)
     if state := vmx.text("checkpoint.vmstate"):
         machine.leave_out("the memory of the suspended VM", state)
     present = {key.removesuffix(".present"): vmx.on(key) for key in in_order(vmx) if key.endswith(".present")}

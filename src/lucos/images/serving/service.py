@@ -192,7 +192,7 @@ def serve(settings: ServiceSettings, ended: Event) -> None:
         }
         operations |= {
             name: getattr(disks.images, name)
-            for name in ("remember", "recall", "forget", "discard", "room", "make", "revert")
+            for name in ("remember", "recall", "forget", "discard", "room", "sizes", "make", "revert")
         }
         durability = Durability(disks, blobs)
         operations |= {

@@ -112,6 +112,14 @@ class VmImages:
                 found[vm] = sum(size_bytes for _, size_bytes in self._blobs.diff(before, after))
         return found
 
+    def sizes(self, images: list[str]) -> dict[str, int]:
+        """The size in bytes of each image that exists."""
+        found = {}
+        for image in images:
+            with suppress(UnknownObject):
+                found[image] = self._catalogue.resolve(image).version.size_bytes
+        return found
+
     def remember(self, image: str, path: str) -> None:
         """Keep a file, the memory of a VM, beside the version (`NAME@NUMBER`) that its disk was then."""
         memory = DiskFile(Path(path), "raw", Path(path).stat().st_size)
