@@ -83,7 +83,7 @@ class GuestLab:
     def elsewhere(self, end: str, begin: str) -> None:
         """Stop and start, or suspend and resume, so that the VM goes on on the other host."""
         host = self.host
-        self.luc(end, self.ve)
+        self.luc(*end.split(), self.ve)
         self.luc("node", "drain", host, "--no-wait")
         try:
             self.luc(begin, self.ve)

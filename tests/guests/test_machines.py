@@ -47,6 +47,8 @@ def test_bios_with_cds(lab: GuestLab, tmp_path: Path) -> None:
     run(["xorriso", "-as", "mkisofs", "-V", "DRIVERS", "-o", f"{tmp_path}/drivers.iso", f"{tmp_path}/cd"])
     drivers = lab.image(tmp_path / "drivers.iso")
     lab.luc("cdrom", "insert", "web", drivers, "--drive", "2")
+    # Without udev, the guest notices a new CD only when it tries to read.
+    lab.sh("for cd in /dev/sr*; do head -c 1 $cd || head -c 1 $cd || head -c 1 $cd; done >/dev/null")
     labels = "for cd in /dev/sr*; do blkid -p -o value -s LABEL $cd; done | sort"
     assert lab.sh(labels).split() == ["DRIVERS", "INSTALLER"]
     live_through(lab, labels)
@@ -60,24 +62,21 @@ def test_bios_with_cds(lab: GuestLab, tmp_path: Path) -> None:
 def test_uefi_with_scsi(lab: GuestLab) -> None:
     lab.run(image=lab.image(quick_disks() / "uefi"), memory_mib=384, disk_bus="scsi")
     assert "block:scsi:virtio" in lab.sh("lsblk -dno SUBSYSTEMS")
-    assert "Timeout: 1 " in lab.sh("efibootmgr --timeout 1")
+    lab.sh("efibootmgr --create-only --label mine")
     live_through(lab, "efibootmgr")
-    # QEMU writes the variables to the new host's file only when the guest runs there.
-    lab.luc("pause", "web")
-    lab.move()
-    lab.elsewhere("kill", "start")
-    assert "Timeout: 1 " in lab.sh("efibootmgr")
+    lab.elsewhere("kill -y", "start")
+    assert "mine" in lab.sh("efibootmgr")
 
 
 def test_secure_boot_with_a_tpm(lab: GuestLab) -> None:
     lab.run(image=lab.image(quick_disks() / "uefi"), memory_mib=384, firmware="secure-boot", tpm=True)
-    lab.sh(f"{SEAL} && efibootmgr --create-only --disk /dev/vda --label mine")
+    lab.sh(f"{SEAL} && efibootmgr --create-only -b 7777 --disk /dev/vda --label mine")
     question = f"{SECURE_BOOT} && {UNSEAL} && efibootmgr | grep -o mine"
     live_through(lab, question)
     lab.elsewhere("stop", "start")
     assert lab.sh(question).split() == ["1", "sesame", "mine"]
     lab.luc("checkpoint", lab.ve)
-    lab.sh(f"tpm2_clear -T device:/dev/tpmrm0 && ! {UNSEAL} && efibootmgr --delete-bootnum --label mine")
+    lab.sh(f"tpm2_clear -T device:/dev/tpmrm0 && ! {UNSEAL} && efibootmgr --delete-bootnum --bootnum 7777")
     lab.luc("restore", "-y", lab.ve)
     assert lab.sh(question).split() == ["1", "sesame", "mine"]
     lab.luc("rm", "-y", lab.ve)
