@@ -70,7 +70,8 @@ def _info_lines(found: Info) -> list[str]:
     if isinstance(row, VmRow):
         pairs["trouble"] = row.trouble
     if found.spec:
-        chosen = found.spec.hardware.chosen().items()
+        hardware = found.spec.hardware
+        chosen = (hardware.settled() if found.spec.machine else hardware).chosen().items()
         pairs |= {key.replace("_", " "): "2.0" if value is True else value or "" for key, value in chosen}
         pairs |= {"cpu model": found.spec.cpu_model, "machine": found.spec.machine}
         pairs |= {f"cd drive {drive}": cd or "empty" for drive, cd in enumerate(found.spec.cdroms, 1)}

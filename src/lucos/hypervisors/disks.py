@@ -89,7 +89,7 @@ class Disks:
     ) -> tuple[dict[str, str], VmSpec]:
         """As `attach`, for a VM that boots from `image` as `ports.Perform` has it, with its data disks.
 
-        The VM is returned as it is with those, with the versions of its CDs, and with its hardware settled.
+        The VM is returned as it is with those, with the versions of its CDs, and with its image's hardware.
         """
         own = {LEFT: "left", LAST: "last"}.get(image, "")
         image = spec.image if own else image or spec.image
@@ -104,11 +104,13 @@ class Disks:
                 disk, image, spec.id, seed, spec.durability, again=own, fresh=spec.fresh, **size
             )
             attached, hardware = disk, spec.hardware.settled(about)
+            if hardware == spec.hardware.settled():  # the image adds nothing
+                hardware = spec.hardware
             if empty and not spec.fresh:  # its own image keeps the hardware when the CD is gone
                 self.prepare(disk, spec.id, image)
             if hardware.has_nvram:
                 whence = {"image": image, "own": own and spec.id}
-                self._ask("restore_nvram", object, disk=disk, firmware=hardware.firmware, **whence)
+                self._ask("restore_nvram", object, disk=disk, firmware=hardware.firmware or "bios", **whence)
         except BaseException:
             self.follow(attached, "stopped", msgspec.structs.replace(spec, disks=tuple(data)))
             raise

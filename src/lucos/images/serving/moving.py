@@ -25,7 +25,7 @@ class Expected(msgspec.Struct, frozen=True):
 
     `seed` comes with it: the disk that the guest's cloud-init reads. `base` is the version it is based on.
     `meeting` names the socket at which QEMU will wait for the guest's memory. A replicated disk has an
-    `owner`: see `exports.REPLICATED`. `nvram` comes ahead, so that libvirt makes no new TPM or UEFI variables.
+    `owner`: see `exports.REPLICATED`. `nvram` comes ahead, so libvirt makes no new TPM or UEFI variables.
     """
 
     source: _Address
