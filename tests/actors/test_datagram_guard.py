@@ -57,7 +57,7 @@ def test_only_news_of_who_is_there_may_come_by_datagram() -> None:
 
 def test_an_actors_own_timers_come_from_no_other_node() -> None:
     """Each would begin another chain of rounds, without end."""
-    assert {"_Tick", "SwimTick", "Pulse"} < {kind.__name__ for kind in all_below(Reminder)}
+    assert {"Tick", "SwimTick", "Pulse"} < {kind.__name__ for kind in all_below(Reminder)}
     for kind in all_below(Reminder):
         frame = msgspec.msgpack.encode((1, "b/host", "a/host", {"type": kind.__name__}))
         with pytest.raises(WireError, match="Invalid value"):
