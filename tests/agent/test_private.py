@@ -84,7 +84,7 @@ def use(host: Path) -> None:
 
 def test_what_is_made_is_for_root_alone(host: Path) -> None:
     config = fill(host)
-    found(host / "joined", Wishes("h1", "192.0.2.1"))
+    found(host / "joined", Wishes("h1", "192.0.2.1", state_dir=str(host / "state")))
     keep_private(config)
     assert readable(host) == ["run"]  # systemd makes that one, and lets nobody list it
 
