@@ -43,6 +43,11 @@ class MigrationProgress(msgspec.Struct, frozen=True):
         gained_mibps = self.rate_mibps - self.dirty_mibps
         return self.memory_remaining_mib / gained_mibps if gained_mibps > self.rate_mibps / 4 else None
 
+    @property
+    def wants_post_copy(self) -> bool:
+        """Whether sending all of the memory first takes too long."""
+        return self.rounds >= ROUNDS_MIN and (self.left_s is None or self.left_s > HOPE_S)
+
 
 class Pace:
     """Judges one migration, looked at about once a second; it may take `limit_s` (0: as long as it moves)."""
@@ -72,10 +77,7 @@ class Pace:
 
     @property
     def wants_post_copy(self) -> bool:
-        """Whether sending all of the memory first takes too long."""
-        if self._last is None or self._last.rounds < ROUNDS_MIN:
-            return False
-        return self._last.left_s is None or self._last.left_s > HOPE_S
+        return self._last is not None and self._last.wants_post_copy
 
 
 def _amounts(progress: MigrationProgress) -> tuple[float, float, int]:

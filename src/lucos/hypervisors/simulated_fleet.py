@@ -20,6 +20,7 @@ from lucos.hypervisors.simulated_checkpoints import HELD, Checkpoints
 from lucos.hypervisors.simulated_guests import Guests
 from lucos.hypervisors.simulated_host import Domain, FleetSettings, Host, Listener
 from lucos.hypervisors.simulated_migration import Finish, Migrations
+from lucos.hypervisors.simulated_work import Boots, SharedWork, cores_each
 from lucos.model import (
     AnyAction,
     Boot,
@@ -47,7 +48,9 @@ class SimulatedFleet:
         self.simulation = simulation
         self.settings = settings or FleetSettings()
         self._guests = Guests(simulation)
-        self._migrations = Migrations(self._guests, self.settings)
+        cpu = SharedWork(self._guests, cores_each)
+        self._migrations = Migrations(self._guests, self.settings, cpu)
+        self._boots = Boots(self._guests, self.settings, cpu)
         self._hosts = self._guests.hosts
         self._hung: set[Domain] = set()
         self.checkpoints = Checkpoints(self._guests, self.settings.checkpoint_s)
@@ -268,7 +271,7 @@ class SimulatedFleet:
     def answers(self, host: str, vm: str) -> bool:
         """Whether the guest is there, runs, and gives signs of life."""
         domain = self._hosts[host].domains.get(vm)
-        if domain is None or domain in self._hung:
+        if domain is None or domain in self._hung or domain in self._boots.booting:
             return False
         return domain.state is VmState.RUNNING or domain.busy == HELD
 
@@ -343,6 +346,7 @@ class SimulatedFleet:
                 self._guests.remove(domain, change)
             elif change == "started":
                 domain.cold = False
+                self._boots.start(domain)
                 self._start(domain)
             else:
                 self._guests.enter(domain, goal)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from copy import copy, deepcopy
+from typing import Annotated
 
 import msgspec
 
@@ -16,6 +17,7 @@ from lucos.model import Resources, VmSpec, VmState
 from lucos.model.workload import parse_workload
 
 Listener = Callable[[DomainChanged], None]
+_Amount = Annotated[float, msgspec.Meta(ge=0, le=1e9)]
 
 # Multiples of this (in percent of a core) add up without rounding, so that loads kept as running sums stay
 # exact and do not depend on the order of changes.
@@ -31,6 +33,8 @@ class FleetSettings(msgspec.Struct, frozen=True):
     at once and their memory follows. A host goes to standby in `sleep_s` and is back in `wake_s`. With
     `disks_stay` VMs that a power cut ended can be resumed afterwards, which boots them from their disks;
     without, they are gone.
+
+    The terms from `setup_s` on change nothing by default. docs/simulator.md explains them.
     """
 
     call_s: float = 0.005
@@ -49,6 +53,16 @@ class FleetSettings(msgspec.Struct, frozen=True):
     disks_stay: bool = False
     sleep_s: float = 10.0
     wake_s: float = 300.0
+    setup_s: _Amount = 0.0
+    setup_cpu_s: _Amount = 0.0
+    copy_mibps: _Amount = 0.0
+    used_base_mib: _Amount = 0.0
+    used_share: _Amount = 1.0
+    dirty_set_mib: _Amount = 0.0
+    disk_dirty_share: _Amount = 0.0
+    boot_cpu_s: _Amount = 0.0
+    boot_read_mib: _Amount = 0.0
+    disk_mibps: Annotated[float, msgspec.Meta(gt=0, le=1e9)] = 200.0
 
 
 class Disk(msgspec.Struct):

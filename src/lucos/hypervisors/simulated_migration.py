@@ -7,16 +7,20 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from enum import Enum, auto
+from functools import partial
 
 from lucos.actors.ports import Perform
 from lucos.actors.simulated.runtime import Scheduled
 from lucos.errors import LucError, OperationFailed, Unreachable
 from lucos.hypervisors.flows import Flow, Flows, Link
+from lucos.hypervisors.pace import MigrationProgress
 from lucos.hypervisors.precopy_rounds import PreCopy
 from lucos.hypervisors.simulated_guests import Guests
 from lucos.hypervisors.simulated_host import Domain, FleetSettings, Host
+from lucos.hypervisors.simulated_work import SharedWork, cores_each
 from lucos.model import Migrate, VmState, after_vm_event
 from lucos.model.moving import COPIES_MAX
+from lucos.model.workload import parse_workload
 
 # Called once at the end of an action: why it failed (None: done), downtime in milliseconds.
 Finish = Callable[[LucError | None, float], None]
@@ -42,7 +46,10 @@ class _Migration(Flow):
         "finish",
         "leaving",
         "pace_mibps",
+        "post_copy",
+        "prepared",
         "request",
+        "round_s",
         "sent_max_mib",
         "sent_mib",
         "settled_s",
@@ -62,7 +69,8 @@ class _Migration(Flow):
         self.finish = finish
         self.copy: PreCopy
         self.stage = _Stage.COPY
-        self.connected = False
+        self.connected = self.prepared = self.post_copy = False
+        self.round_s = 0.0
         self.pace_mibps = 0.0
         self.sent_mib = 0.0
         self.sent_max_mib = COPIES_MAX * leaving.spec.memory_mib
@@ -83,10 +91,18 @@ class _Migration(Flow):
         return self.arriving.host
 
 
+def _progress(m: _Migration, round_s: float) -> MigrationProgress:
+    """What QEMU would say when a round that took `round_s` has ended."""
+    left_mib, memory_mib = m.copy.remaining_mib, m.leaving.spec.memory_mib
+    return MigrationProgress(
+        0.0, memory_mib, left_mib, m.pace_mibps, m.copy.rounds + 1, 0.0, left_mib / round_s
+    )
+
+
 class Migrations:
     """The migrations under way. `sent_mib` is all the memory that was sent since the beginning."""
 
-    def __init__(self, guests: Guests, settings: FleetSettings) -> None:
+    def __init__(self, guests: Guests, settings: FleetSettings, cpu: SharedWork) -> None:
         self.sent_mib = 0.0
         self._guests = guests
         self._simulation = guests.simulation
@@ -96,6 +112,11 @@ class Migrations:
         self._backbones: dict[str, tuple[Link, Link]] = {}
         self._under_way: dict[Domain, _Migration] = {}
         self._simulation.network.listeners.append(self.look)
+        self._cpu = cpu
+        # What a host's CPU can copy is shared like a link.
+        self._copiers: dict[Host, Link] = {}
+        if settings.copy_mibps:
+            guests.on_load.append(self._share_cpu)
 
     def ends(self) -> list[tuple[str, str, str]]:
         """The moves under way: (vm, source, destination)."""
@@ -128,7 +149,7 @@ class Migrations:
         leaving.settle(self._simulation.now_s)
         m = _Migration(arriving, leaving, self._way(host, destination), request, finish)
         m.settled_s, m.connected = self._simulation.now_s, True
-        m.copy = PreCopy(leaving.used_mib, self._settings.dirty_share_max * leaving.spec.memory_mib)
+        m.copy = self._memory(leaving)
         self._under_way[leaving] = m
         leaving.busy = "migrate"
         leaving.gone = lambda: self._fail(m, f"{vm} died at its source")
@@ -136,9 +157,31 @@ class Migrations:
         host.changed(leaving)
         destination.notify(arriving, "incoming", host.name)
         m.deadline = self._simulation.schedule(request.timeout_s, lambda: self._late(m))
-        if self._settings.post_copy:
-            self._stop(m)
-            self._begin_switch(m)
+        prepare = partial(self._cpu.start, destination, self._settings.setup_cpu_s, lambda: self._prepared(m))
+        if self._settings.setup_s:
+            self._simulation.schedule(self._settings.setup_s, prepare)
+        else:
+            prepare()
+
+    def _memory(self, domain: Domain) -> PreCopy:
+        settings, memory_mib = self._settings, domain.spec.memory_mib
+        used_mib = settings.used_base_mib + settings.used_share * domain.used_mib
+        used_mib += settings.dirty_set_mib if domain.dirty_mibps else 0.0
+        dirty_max_mib = min(settings.dirty_set_mib or memory_mib, settings.dirty_share_max * memory_mib)
+        return PreCopy(min(used_mib, memory_mib), dirty_max_mib)
+
+    def _prepared(self, m: _Migration) -> None:
+        """QEMU waits at the destination."""
+        if self._under_way.get(m.leaving) is not m:
+            return
+        self.settle(m.leaving)
+        m.prepared, m.copy.dirtied_mib, m.round_s = True, 0.0, self._simulation.now_s
+        if m.connected:
+            self._go_on(m)
+
+    def _go_on(self, m: _Migration) -> None:
+        if m.stage is _Stage.COPY and self._settings.post_copy:
+            self._begin_post_copy(m)
         else:
             self._send(m)
 
@@ -147,6 +190,10 @@ class Migrations:
         if source.site != destination.site:
             ends = ((source.site, 0), (destination.site, 1))
             links += [self._backbones[site][way] for site, way in ends if site in self._backbones]
+        if self._settings.copy_mibps:
+            links += [
+                self._copiers.setdefault(h, Link(self._settings.copy_mibps)) for h in (source, destination)
+            ]
         return links
 
     def abort(self, host: Host, vm: str) -> None:
@@ -228,8 +275,8 @@ class Migrations:
             self._fail(m, f"{m.destination.name} lost it")
         elif m.stage is _Stage.SWITCH:
             self._begin_switch(m)
-        else:
-            self._send(m)
+        elif m.prepared:
+            self._go_on(m)
 
     # --- Copying --------------------------------------------------------------------------------------
 
@@ -246,18 +293,26 @@ class Migrations:
             used_s = leaving.cpu_time_s - m.cpu_time_s
             m.cpu_time_s = leaving.cpu_time_s
             dirtied_mib = leaving.dirty_mibps * elapsed_s + leaving.dirty_intensity * used_s * m.pace_mibps
+            if share := self._settings.disk_dirty_share:
+                dirtied_mib += share * parse_workload(leaving.workload).disk_mib_per_s * elapsed_s
         m.copy.advance(sent_mib, dirtied_mib)
         m.sent_mib += sent_mib
         self.sent_mib += sent_mib
 
     def _send(self, m: _Migration) -> None:
         self._flows.start(m)
+        self._share_cpu(m.source, m.destination)
+
+    def _share_cpu(self, *hosts: Host) -> None:
+        for host in hosts:
+            if (link := self._copiers.get(host)) and (copies := len(link.flows)):
+                self._flows.resize(link, self._settings.copy_mibps * copies * cores_each(host, copies))
         self._touch()
 
     def _halt(self, m: _Migration) -> None:
         """Send no more; what is due at the end of the sending is off."""
         self._flows.stop(m)
-        self._touch()
+        self._share_cpu(m.source, m.destination)
         m.pace_mibps = 0.0
         if m.timer is not None:
             m.timer.cancel()
@@ -289,12 +344,16 @@ class Migrations:
             self._fetched(m)
             return
         m.copy.next_round()
+        lasted_s, m.round_s = self._simulation.now_s - m.round_s, self._simulation.now_s
         if m.stage is _Stage.STOP:
             self._halt(m)
             self._begin_switch(m)
         elif m.copy.remaining_mib <= m.pace_mibps * self._settings.downtime_max_s:
             self._stop(m)
             self._pace(m)
+        elif m.request.post_copy and _progress(m, lasted_s).wants_post_copy:
+            self._halt(m)
+            self._begin_post_copy(m)
         elif m.copy.rounds >= self._settings.rounds_max or m.sent_mib > m.sent_max_mib:
             self._fail(m, f"not done after {m.copy.rounds} rounds: dirtied too fast")
         else:
@@ -306,6 +365,11 @@ class Migrations:
         m.stage, m.stopped_at_s = _Stage.STOP, self._simulation.now_s
         self._guests.enter(m.leaving, VmState.PAUSED)
 
+    def _begin_post_copy(self, m: _Migration) -> None:
+        m.post_copy = True
+        self._stop(m)
+        self._begin_switch(m)
+
     def _begin_switch(self, m: _Migration) -> None:
         m.stage = _Stage.SWITCH
         m.timer = self._simulation.schedule(self._settings.switch_s, lambda: self._switch(m))
@@ -316,7 +380,7 @@ class Migrations:
         m.downtime_s = self._simulation.now_s - m.stopped_at_s
         leaving.hand_over(arriving)
         arriving.incoming = False
-        if self._settings.post_copy:
+        if m.post_copy:
             m.stage, leaving.busy, arriving.busy = _Stage.FETCH, "post-copy", "post-copy"
             leaving.host.changed(leaving)
         else:

@@ -1,5 +1,5 @@
-"""The grammar of guest workloads: `idle`, `cpu:PERCENT`, `dirty:MIB_PER_S`, `tick`, `ping:PEER`, `talk:PEER`
-and a job, joined by `+`.
+"""The grammar of guest workloads: `idle`, `cpu:PERCENT`, `dirty:MIB_PER_S`, `disk:MIB_PER_S`, `tick`,
+`ping:PEER`, `talk:PEER` and a job, joined by `+`.
 
 A job is made of steps, joined by commas, after which the guest ends: `work:SECONDS` or `work:SECONDS@PERCENT`
 until it was given so many seconds of a core, wanting all of it or PERCENT, and `rest:SECONDS`.
@@ -15,12 +15,13 @@ import msgspec
 from lucos.errors import InputError
 
 GRAMMAR = (
-    "idle | cpu:PERCENT | dirty:MIB_PER_S | tick | ping:PEER | talk:PEER, "
+    "idle | cpu:PERCENT | dirty:MIB_PER_S | disk:MIB_PER_S | tick | ping:PEER | talk:PEER, "
     "joined by + (for example tick+cpu:20), "
     "and jobs such as rest:5,work:60@25"
 )
 CPU_PCT_MAX = 100
 DIRTY_MIB_PER_S_MAX = 10_000
+DISK_MIB_PER_S_MAX = 100
 # A name or an address of another VM, for workloads that may be there once for each.
 _PEER = re.compile(r"(ping|talk):[A-Za-z0-9][A-Za-z0-9.:-]{0,99}")
 
@@ -46,6 +47,7 @@ class Workload(msgspec.Struct, frozen=True):
     dirty_mib_per_s: int = 0
     tick: bool = False
     steps: tuple[Step, ...] = ()
+    disk_mib_per_s: int = 0
 
 
 def check_workload(text: str) -> None:
@@ -65,7 +67,7 @@ def parse_workload(text: str) -> Workload:
             steps = tuple(_step(text, step) for step in part.split(","))
             continue
         kind, colon, amount = (part, "", "") if _PEER.fullmatch(part) else part.partition(":")
-        highest = {"cpu": CPU_PCT_MAX, "dirty": DIRTY_MIB_PER_S_MAX}.get(kind)
+        highest = {"cpu": CPU_PCT_MAX, "dirty": DIRTY_MIB_PER_S_MAX, "disk": DISK_MIB_PER_S_MAX}.get(kind)
         if highest is None and (colon or (kind not in ("idle", "tick") and not _PEER.fullmatch(kind))):
             raise InputError(
                 f"workload {text!r}: {part!r} is not a workload", hint=f"workloads are {GRAMMAR}"
@@ -81,7 +83,7 @@ def parse_workload(text: str) -> Workload:
             raise InputError(f"workload {text!r}: {kind} is there twice")
         found[kind] = int(amount or 1)
     cpu_pct = max([found.get("cpu", 0), *(step.cpu_pct for step in steps)])
-    return Workload(cpu_pct, found.get("dirty", 0), "tick" in found, steps)
+    return Workload(cpu_pct, found.get("dirty", 0), "tick" in found, steps, found.get("disk", 0))
 
 
 def _step(workload: str, text: str) -> Step:

@@ -92,6 +92,15 @@ work_dirty() { # MiB per second
     done
 }
 
+work_disk() { # MiB per second: rewrites a file of 1 MiB, down to the disk
+    clock; first_cs=$now_cs count=0
+    while :; do
+        dd if=/bin/busybox of=/disk/load bs=64k count=16 conv=notrunc,fsync 2>/dev/null
+        count=$((count + 1))
+        until_cs $((first_cs + 100 * count / $1)) || first_cs=$now_cs count=0
+    done
+}
+
 work_tick() {
     count=0
     clock; next_cs=$now_cs
@@ -126,6 +135,7 @@ check() { # the parts of a workload: true when all are known, else `why` says wh
             idle | tick) ;;
             cpu:*) number "${part#*:}" 1 100 || { why="cpu takes 1 to 100 percent, not ${part#*:}"; return 1; } ;;
             dirty:*) number "${part#*:}" 1 10000 || { why="dirty takes 1 to 10000 MiB/s, not ${part#*:}"; return 1; } ;;
+            disk:*) number "${part#*:}" 1 100 || { why="disk takes 1 to 100 MiB/s, not ${part#*:}"; return 1; } ;;
             ping:?* | talk:?*) [ -n "$address$lan" ] || { why="$part needs a network"; return 1; } ;;
             work:* | rest:*) check_steps "$part" || { why="not a job: $part"; return 1; } ;;
             *) why="unknown workload $part"; return 1 ;;
@@ -150,6 +160,7 @@ run() { # a workload: parts joined by +
             idle | tick) continue ;;
             cpu:*) work_cpu "${part#*:}" -1 & ;;
             dirty:*) work_dirty "${part#*:}" & ;;
+            disk:*) work_disk "${part#*:}" & ;;
             ping:*) work_ping "${part#*:}" & ;;
             talk:*) work_talk "${part#*:}" & ;;
             *) work_steps "$part" & ;;
