@@ -76,7 +76,7 @@ def boot_all(folder: Path, blob: str, origin: Host, others: list[Host]) -> tuple
     sent_before = origin.sent_bytes()
     began_s = time.monotonic()
     for host in others:
-        host.begin(boot, folder / host.address, blob)
+        host.begin(boot, folder / host.address, blob, working_set())
     elapsed_s = max(host.end() for host in others) - began_s
     sent_mib = (origin.sent_bytes() - sent_before) / 1024**2
     for host in others:
@@ -157,14 +157,14 @@ def prepare(here: str, origin: str, everybody: list[str]) -> None:
     ]
 
 
-def boot(folder: Path, blob: str) -> float:
+def boot(folder: Path, blob: str, offsets: list[int]) -> float:
     """Make a mirror and read what a boot reads, one chunk after the other; when that was done."""
     _server, peers, blobs = _kept
     assert isinstance(peers, Peers)
     assert isinstance(blobs, Blobs)
     mirror = Mirror.create(folder, blobs, blobs.open(blob), peers=peers)
     _kept.append(mirror)
-    for offset in working_set():
+    for offset in offsets:
         mirror.ready(offset, 64 * 1024)
     return time.monotonic()
 

@@ -7,7 +7,7 @@ import socket
 import subprocess
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TypeVar
 
@@ -53,6 +53,7 @@ class Client:
 
     def __init__(self, path: str = "") -> None:
         self.path = path or find_socket()
+        self._latest: socket.socket | None = None
 
     def call(
         self,
@@ -67,7 +68,14 @@ class Client:
         agent raised.
         """
         with _Connection(self.path, answer_timeout_s) as connection:
+            self._latest = connection.socket
             return connection.ask(request, on_event)
+
+    def hang_up(self) -> None:
+        """End the latest call, for which another thread may wait: it raises `Unreachable`."""
+        if self._latest is not None:
+            with suppress(OSError):  # it has ended
+                self._latest.shutdown(socket.SHUT_RDWR)
 
     def console(self, vm: str) -> tuple[socket.socket, bytes]:
         """The open line to a VM's console, and what it said already. The caller closes it."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterable
+from pathlib import Path
 
 from lucos.errors import OperationFailed
 from lucos.lab import cgroups
@@ -69,6 +70,20 @@ def connect_host(host: Host) -> None:
     run(_inside(holder_pid(host.lab, "switch"), "ip", "-batch", "-"), port)
     address = f"addr add {host.address}/16 brd + dev eth0\nlink set eth0 up\n"
     run(_inside(pid, "ip", "-batch", "-"), address)
+
+
+def limit_link(host: Host, mibps: float) -> None:
+    """Let the host's `eth0` carry at most so much each way."""
+    # A short queue: probes of membership wait in it too.
+    limit = ("root", "tbf", "rate", f"{round(mibps * 2**23)}bit", "burst", "256kb", "latency", "50ms")
+    for holder, device in ((host.name, "eth0"), ("switch", host.name)):
+        run(_inside(holder_pid(host.lab, holder), "tc", "qdisc", "replace", "dev", device, *limit))
+
+
+def sent_bytes(host: Host) -> int:
+    """All that has left the host's `eth0`, with headers."""
+    counters = Path(f"/proc/{holder_pid(host.lab, host.name)}/net/dev").read_text()
+    return int(counters.partition(" eth0:")[2].split()[8])
 
 
 def plan_cut(

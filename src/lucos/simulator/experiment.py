@@ -19,7 +19,7 @@ from lucos.errors import InputError
 from lucos.simulator.injectors import stream_of
 from lucos.simulator.inventory import read_inventory
 from lucos.simulator.mistakes import problems
-from lucos.simulator.scenario import TABLES, Scenario, guests_of
+from lucos.simulator.scenario import TABLES, Scenario, guests_of, settings_of
 from lucos.simulator.traces.columns import Trace
 from lucos.simulator.traces.drawing import there
 from lucos.texts import suggestion
@@ -72,10 +72,22 @@ class Run(msgspec.Struct, frozen=True):
         return self.scenario.seed
 
     @property
+    def name(self) -> str:
+        return self.scenario.name
+
+    @property
+    def settings(self) -> dict[str, Any]:
+        return settings_of(self.scenario)
+
+    @property
     def folder(self) -> str:
-        """Where its results go, relative to those of the sweep."""
-        keys = ",".join(f"{key}={_plain(value)}" for key, value in self.keys.items())
-        return f"{keys or 'all'}/seed-{self.seed}"
+        return folder_of(self.keys, self.seed)
+
+
+def folder_of(keys: Mapping[str, Any], seed: int) -> str:
+    """Where the results of a run go, relative to those of its sweep."""
+    name = ",".join(f"{key}={_plain(value)}" for key, value in keys.items())
+    return f"{name or 'all'}/seed-{seed}"
 
 
 def _plain(value: object) -> str:

@@ -14,6 +14,26 @@ from lucos.simulator.rows import Row
 GROUP_ROWS = 100_000
 
 
+def _pyarrow(instead: str = "") -> tuple[Any, Any]:
+    try:
+        return import_module("pyarrow"), import_module("pyarrow.parquet")
+    except ImportError:
+        hint = f'pip install "lucos[parquet]"{instead}'
+        raise EnvironmentMissing("Parquet needs pyarrow, which is not installed", hint=hint) from None
+
+
+def write_table(path: Path, rows: list[dict[str, Any]]) -> None:
+    """Any rows with the same keys. A column of mixed types becomes text."""
+    pa, parquet = _pyarrow()
+    columns = {}
+    for name in rows[0]:
+        try:
+            columns[name] = pa.array([row[name] for row in rows])
+        except pa.ArrowException:
+            columns[name] = pa.array([str(row[name]) for row in rows])
+    parquet.write_table(pa.table(columns), path, compression="zstd")
+
+
 class ParquetRows:
     """Rows in groups of GROUP_ROWS. `value` holds words and `number` numbers; `data` is JSON.
 
@@ -21,12 +41,7 @@ class ParquetRows:
     """
 
     def __init__(self, path: Path) -> None:
-        try:
-            self._pa: Any = import_module("pyarrow")
-            parquet: Any = import_module("pyarrow.parquet")
-        except ImportError:
-            hint = 'pip install "lucos[parquet]", or choose the format jsonl'
-            raise EnvironmentMissing("Parquet needs pyarrow, which is not installed", hint=hint) from None
+        self._pa, parquet = _pyarrow(", or choose the format jsonl")
         pa = self._pa
         word = pa.dictionary(pa.int32(), pa.string())
         self._schema = pa.schema(

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from lucos.errors import EnvironmentMissing, InputError
-from lucos.simulator.compare import FIGURES, Configuration
+from lucos.simulator.compare import FIGURES, Configuration, Spread
 from lucos.simulator.digest import Digest
 
 # Legible on white and on black alike.
@@ -57,7 +57,7 @@ def _matplotlib() -> Any:
     return matplotlib
 
 
-def _draw(name: str, columns: int, paint: Callable[..., None], height_in: float = 2.9, rows: int = 1) -> str:
+def draw(name: str, columns: int, paint: Callable[..., None], height_in: float = 2.9, rows: int = 1) -> str:
     """SVG of `rows` of `columns` axes, which `paint` fills. The same data make the same text."""
     out = io.BytesIO()
     _save(out, name, columns, paint, height_in, rows, format="svg", transparent=True, metadata={"Date": None})
@@ -118,7 +118,7 @@ def _violations(digest: Digest) -> str:
         _cumulative(each, digest.violations_s, RED)
         each.set(title="How long a violation lasts", xlabel="seconds", ylabel="share of violations")
 
-    return _draw("violations", 2, paint)
+    return draw("violations", 2, paint)
 
 
 def _cumulative(axes: Any, values: Sequence[float], colour: str) -> None:
@@ -165,7 +165,7 @@ def _migrations(digest: Digest) -> str:
         _cumulative(durations, [m.duration_s for m in digest.moves if m.outcome == "done"], BLUE)
         durations.set(title="How long a migration takes", xlabel="seconds", ylabel="share of migrations")
 
-    return _draw("migrations", 2, paint)
+    return draw("migrations", 2, paint)
 
 
 def _partitions(digest: Digest) -> str:
@@ -184,7 +184,7 @@ def _partitions(digest: Digest) -> str:
         _cumulative(durations, [group.duration_s for group in digest.groups], PURPLE)
         durations.set(title="How long a partition lives", xlabel="seconds", ylabel="share of partitions")
 
-    return _draw("partitions", 2, paint)
+    return draw("partitions", 2, paint)
 
 
 def _load(digest: Digest) -> str:
@@ -208,7 +208,7 @@ def _load(digest: Digest) -> str:
         _from_zero(cores)
         cores.legend()
 
-    return _draw("load", 2, paint)
+    return draw("load", 2, paint)
 
 
 def _energy(digest: Digest) -> str:
@@ -234,7 +234,7 @@ def _energy(digest: Digest) -> str:
             hosts.grid(visible=False)
             _from_zero(hosts)
 
-    return _draw("energy", 2, paint)
+    return draw("energy", 2, paint)
 
 
 def _talk(digest: Digest) -> str:
@@ -250,7 +250,7 @@ def _talk(digest: Digest) -> str:
             distance.bar(labels, [count for _, count in hops], color=PURPLE)
             distance.set(title="By distance on the ring", xlabel="places apart", ylabel="messages")
 
-    return _draw("talk", 2 * len(planes), paint, 3.4)
+    return draw("talk", 2 * len(planes), paint, 3.4)
 
 
 def _matrix(axes: Any, pairs: dict[tuple[str, str], int], title: str) -> None:
@@ -277,7 +277,7 @@ def comparison(rows: Sequence[Configuration], view: View | None = None) -> str:
     Bars are 95 % confidence intervals.
     """
     drawn = _Comparison(rows, view or View())
-    return _draw("comparison", drawn.columns, drawn.paint, 3.4, drawn.rows)
+    return draw("comparison", drawn.columns, drawn.paint, 3.4, drawn.rows)
 
 
 def save_comparison(rows: Sequence[Configuration], path: Path, view: View | None = None) -> None:
@@ -349,25 +349,32 @@ _TITLES = {
 
 
 def _lines(axes: Any, rows: Sequence[Configuration], field: str, view: View) -> None:
-    places = _places([row.keys[view.x] for row in rows if view.x in row.keys])
-    series: dict[str, list[tuple[float, float, float]]] = {}
+    points = []
     for row in rows:
-        spread = getattr(row, field)
-        if spread.mean is not None and view.x in row.keys:
+        if view.x in row.keys:
             others = {key: value for key, value in row.keys.items() if key not in (view.x, view.facets)}
             strategy = others.pop("strategy", "")
             if len({other.hosts for other in rows}) < 2:
                 others.pop("hosts", None)
             name = " ".join(filter(None, (strategy, *(f"{key}={value}" for key, value in others.items()))))
-            point = places[row.keys[view.x]], spread.mean, spread.ci95 or 0.0
-            series.setdefault(name, []).append(point)
+            points.append((name, row.keys[view.x], getattr(row, field)))
+    draw_series(axes, points, doubling=view.x == "hosts")
+
+
+def draw_series(axes: Any, values: Sequence[tuple[str, str, Spread]], *, doubling: bool = False) -> None:
+    """Means with their confidence intervals, each given with the name of its line and its x."""
+    places = _places([x for _, x, _ in values])
+    series: dict[str, list[tuple[float, float, float]]] = {}
+    for name, x, spread in values:
+        if spread.mean is not None:
+            series.setdefault(name, []).append((places[x], spread.mean, spread.ci95 or 0.0))
     line = "-" if _are_numbers(places) else ""  # there is nothing between two words
     for (name, points), colour in zip(series.items(), COLOURS * len(series), strict=False):
         at, means, intervals = zip(*sorted(points), strict=True)
         axes.errorbar(
             at, means, yerr=intervals, color=colour, ls=line, marker="o", ms=4, capsize=3, label=name
         )
-    if view.x == "hosts" and len(places) > 1:
+    if doubling and len(places) > 1:
         axes.set_xscale("log", base=2)
     axes.set_xticks(list(places.values()), list(places))
     axes.minorticks_off()

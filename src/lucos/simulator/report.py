@@ -105,11 +105,11 @@ def run_page(run: Run) -> str:
     parts = [_cards(run.summary)]
     broken = run.summary.get("laws_broken") or []
     if broken:
-        parts.append(_section("Laws broken", f"<pre>{escape(chr(10).join(map(str, broken)))}</pre>"))
+        parts.append(section("Laws broken", f"<pre>{escape(chr(10).join(map(str, broken)))}</pre>"))
     if (run.folder / EVENTS).exists():
         digest = Digest.of(run.folder / EVENTS)
         parts += [
-            _section(title, f'<div class="plot">{svg}</div>') for title, svg in run_plots(digest).items()
+            section(title, f'<div class="plot">{svg}</div>') for title, svg in run_plots(digest).items()
         ]
         parts.append(_timeline(run.folder, digest))
     else:
@@ -122,16 +122,16 @@ def run_page(run: Run) -> str:
     title = (
         f"{told.get('scenario', run.folder.name)}: {told.get('strategy', '')}, seed {told.get('seed', '?')}"
     )
-    return _document(title, str(told.get("fidelity", "")), parts)
+    return document(title, str(told.get("fidelity", "")), parts)
 
 
 def sweep_page(folder: Path, runs: Sequence[Run], beside: Path) -> str:
     """The page of a sweep: its configurations compared, and links to the pages of its runs."""
     rows = compare([folder])
     notes = "".join(f'<p class="soft">{escape(note)}</p>' for note in remarks(rows))
-    parts = [_section("Comparison", f'<div class="wide">{_table(rows)}</div>{notes}')]
+    parts = [section("Comparison", f'<div class="wide">{_table(rows)}</div>{notes}')]
     parts += [
-        _section(
+        section(
             f"By {_SETTINGS.get(key, key)}", f'<div class="plot">{comparison(rows, View(key, _DRAWN))}</div>'
         )
         for key in _varied(rows)
@@ -140,22 +140,22 @@ def sweep_page(folder: Path, runs: Sequence[Run], beside: Path) -> str:
     if len(strategies) > 1:
         base = "none" if "none" in strategies else strategies[0]
         table = _statistics(differences([folder], base))
-        parts.append(_section(f"Minus {base}, seed by seed", f'<div class="wide">{table}</div>'))
-    parts.append(_section("Means, medians, 95 % confidence", f'<div class="wide">{_statistics(rows)}</div>'))
+        parts.append(section(f"Minus {base}, seed by seed", f'<div class="wide">{table}</div>'))
+    parts.append(section("Means, medians, 95 % confidence", f'<div class="wide">{_statistics(rows)}</div>'))
     links = "".join(
         f'<li><a href="{escape(relpath(run.folder / REPORT, beside))}">'
         f"{escape(relpath(run.folder, folder))}</a></li>"
         for run in runs
     )
-    parts.append(_section("Runs", f"<ul>{links}</ul>"))
-    return _document(
+    parts.append(section("Runs", f"<ul>{links}</ul>"))
+    return document(
         f"{folder.name}: {len(runs)} runs",
         "± is one standard deviation over seeds. Bars and brackets are 95 % confidence intervals.",
         parts,
     )
 
 
-def _document(title: str, below: str, parts: Sequence[str]) -> str:
+def document(title: str, below: str, parts: Sequence[str]) -> str:
     style = (_PAGE / "report.css").read_text(encoding="utf-8")
     return (
         '<!doctype html>\n<html lang="en">\n<head>\n<meta charset="utf-8">\n'
@@ -166,7 +166,7 @@ def _document(title: str, below: str, parts: Sequence[str]) -> str:
     )
 
 
-def _section(title: str, body: str) -> str:
+def section(title: str, body: str) -> str:
     return f"\n<section>\n<h2>{escape(title)}</h2>\n{body}\n</section>"
 
 
@@ -203,7 +203,7 @@ def _timeline(folder: Path, digest: Digest) -> str:
     script = (_PAGE / "timeline.js").read_text(encoding="utf-8")
     whole = len(hosts) == len(digest.sites)
     which = "all hosts" if whole else f"the {len(hosts)} hosts longest in violation, of {len(digest.sites)}"
-    return _section(
+    return section(
         "Timeline",
         f'<p class="soft">Each host has its state above and its scheduler\'s below; {which}. '
         "Shift and the wheel zoom, dragging moves. "
@@ -228,7 +228,7 @@ def _settings(run: Run) -> str:
         f"<tr><td>{escape(name)}</td><td>{escape(value)}</td></tr>" for name, value in _flat(run.settings, "")
     )
     summary = escape(msgspec.json.format(msgspec.json.encode(run.summary), indent=2).decode())
-    return _section(
+    return section(
         "Settings",
         f'<div class="wide"><table>{rows}</table></div>\n'
         f"<details><summary>{SUMMARY}</summary><pre>{summary}</pre></details>",

@@ -17,14 +17,13 @@ from importlib import import_module
 from multiprocessing.connection import wait
 from multiprocessing.context import SpawnProcess
 from pathlib import Path
-from typing import Any
+from typing import Any, Generic, Protocol, TypeVar
 
 import msgspec
 
 from lucos.errors import EnvironmentMissing, InputError, LucError, OperationFailed, Unreachable
 from lucos.simulator.experiment import Run
 from lucos.simulator.run import SUMMARY, LawsMode, Progress, run_one, write_atomically
-from lucos.simulator.scenario import settings_of
 
 INDEX = "sweep.json"
 FAILURE = "failure.json"
@@ -38,27 +37,37 @@ class State(StrEnum):
     FAILED = "failed"
 
 
-class Sweep:
+class Swept(Protocol):
+    """A run of the simulator or of an experiment."""
+
+    @property
+    def name(self) -> str: ...
+    @property
+    def keys(self) -> dict[str, Any]: ...
+    @property
+    def seed(self) -> int: ...
+    @property
+    def settings(self) -> dict[str, Any]: ...
+    @property
+    def folder(self) -> str: ...
+
+
+R = TypeVar("R", bound=Swept)
+
+
+class SweepIndex(Generic[R]):
     """The runs, their folders under `out_dir` and their states; `changed` is told each change of a state.
 
     Raises `InputError` when two runs would share a folder, or the folder cannot be written to.
     """
 
-    def __init__(
-        self,
-        runs: Sequence[Run],
-        out_dir: Path,
-        *,
-        laws: LawsMode = "light",
-        changed: Callable[[Sweep], None],
-    ) -> None:
+    def __init__(self, runs: Sequence[R], out_dir: Path, *, changed: Callable[[Any], None]) -> None:
         self.runs = {run.folder: run for run in runs}
         if len(self.runs) < len(runs):
             raise InputError("two runs of the sweep are the same", hint="a value or a seed is there twice")
         self.out_dir = out_dir
         self.states = dict.fromkeys(self.runs, State.TODO)
         self.reasons: dict[str, str] = {}
-        self._laws: LawsMode = laws
         self._changed = changed
         for folder, run in self.runs.items():
             if _is_done(out_dir / folder, run):
@@ -98,10 +107,35 @@ class Sweep:
             }
             for folder, run in self.runs.items()
         ]
-        name = next(iter(self.runs.values())).scenario.name
+        name = next(iter(self.runs.values())).name
         index = msgspec.json.encode({"scenario": name, "runs": rows})
         write_atomically(self.out_dir / INDEX, msgspec.json.format(index, indent=2))
         self._changed(self)
+
+    def raise_failed(self) -> None:
+        """Raises `OperationFailed` when runs failed."""
+        failed = [folder for folder, state in self.states.items() if state is State.FAILED]
+        if failed:
+            first = failed[0]
+            raise OperationFailed(
+                f"{len(failed)} of {len(self.runs)} runs failed; {first}: {self.reasons[first]}",
+                hint="when its cause is mended, the same command does what is not done yet",
+            )
+
+
+class Sweep(SweepIndex[Run]):
+    """Runs of the simulator."""
+
+    def __init__(
+        self,
+        runs: Sequence[Run],
+        out_dir: Path,
+        *,
+        laws: LawsMode = "light",
+        changed: Callable[[Sweep], None],
+    ) -> None:
+        self._laws: LawsMode = laws
+        super().__init__(runs, out_dir, changed=changed)
 
     # --- On this machine ----------------------------------------------------------------------------------
 
@@ -183,23 +217,13 @@ class Sweep:
             write_atomically(path / name, files[name])
         self.enter(folder, State.DONE)
 
-    def raise_failed(self) -> None:
-        """Raises `OperationFailed` when runs failed."""
-        failed = [folder for folder, state in self.states.items() if state is State.FAILED]
-        if failed:
-            first = failed[0]
-            raise OperationFailed(
-                f"{len(failed)} of {len(self.runs)} runs failed; {first}: {self.reasons[first]}",
-                hint="when its cause is mended, the same command does what is not done yet",
-            )
 
-
-def _is_done(path: Path, run: Run) -> bool:
+def _is_done(path: Path, run: Swept) -> bool:
     try:
         summary = json.loads((path / SUMMARY).read_bytes())
     except (OSError, ValueError):
         return False
-    settings = json.loads(msgspec.json.encode(settings_of(run.scenario)))
+    settings = json.loads(msgspec.json.encode(run.settings))
     return bool(summary.get("settings") == settings and summary.get("seed") == run.seed)
 
 

@@ -1,0 +1,116 @@
+"""The agent's local API over a simulated LUC: the real operations, on an asyncio loop in virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+import selectors
+from collections.abc import Callable, Coroutine
+from itertools import count
+from types import SimpleNamespace
+from typing import Any, TypeVar
+
+from lucos.actors import Actor, Message, World
+from lucos.actors.simulated import Simulation
+from lucos.agent.api import AllOperations
+from lucos.agent.requests import Request
+from lucos.errors import Unreachable
+from lucos.model import Event
+from lucos.overlay import Member
+from lucos.simulator.cluster import MEMBERSHIP_PORT, SimulatedLuc
+
+_API = "api"
+_SLICE_S = 10.0
+T = TypeVar("T")
+
+
+class _Selector(selectors.SelectSelector):
+    """Runs the simulation where a real loop would sleep, until the time is over or an answer has come."""
+
+    def __init__(self, simulation: Simulation) -> None:
+        super().__init__()
+        self.simulation = simulation
+        self.answered = False
+
+    def select(self, timeout: float | None = None) -> list[Any]:
+        if timeout != 0:
+            self.answered = False
+            until_s = self.simulation.now_s + min(timeout or _SLICE_S, _SLICE_S)
+            self.simulation.run(until_s, stop=lambda: self.answered)
+        return []
+
+
+class _Loop(asyncio.SelectorEventLoop):
+    def __init__(self, selector: _Selector) -> None:
+        super().__init__(selector)
+        self._simulation = selector.simulation
+
+    def time(self) -> float:
+        return self._simulation.now_s
+
+
+class _Receiver(Actor):
+    def __init__(self, world: World, received: Callable[[Message], None]) -> None:
+        super().__init__(world)
+        self._received = received
+
+    def receive(self, message: Message, _sender: str) -> None:
+        self._received(message)
+
+
+class SimulatedAgent:
+    """The agent of one host. Coroutines given to `run` may `call` it, sleep and time out in virtual time."""
+
+    whole = True
+
+    def __init__(self, luc: SimulatedLuc, node: str) -> None:
+        self.luc, self.node, self.runtime = luc, node, self
+        self.config = SimpleNamespace(scheduler=luc.scheduler, agent=SimpleNamespace(listen="192.0.2.1:7410"))
+        self.events = SimpleNamespace(follow=asyncio.Queue, unfollow=lambda _: None, ask_peers=lambda _: None)
+        self._operations = AllOperations(self)  # type: ignore[arg-type]
+        self._selector = _Selector(luc.simulation)
+        self._calls = count(1)
+        self._waiting: dict[int, asyncio.Future[Message]] = {}
+        luc.simulation.nodes[node].spawn(_API, lambda world: _Receiver(world, self._received))
+
+    def run(self, work: Coroutine[Any, Any, T]) -> T:
+        with asyncio.Runner(loop_factory=lambda: _Loop(self._selector)) as runner:
+            return runner.run(work)
+
+    async def call(self, request: Request[T]) -> T:
+        """As `Client.call`, without events."""
+
+        async def emit(_: Event) -> None:
+            pass
+
+        operation = getattr(self._operations, request.op)
+        result: T = await operation(request, *[emit] * ("emit" in operation.__annotations__))
+        return result
+
+    def _received(self, message: Message) -> None:
+        answer = self._waiting.get(getattr(message, "call_id", 0))
+        if answer is not None and not answer.done():
+            answer.set_result(message)
+            self._selector.answered = True
+
+    # --- What operations ask ------------------------------------------------------------------------------
+
+    async def ask(self, to: str, question: Callable[[int], Message], timeout_s: float) -> Message:
+        call = next(self._calls)
+        self._waiting[call] = asyncio.get_running_loop().create_future()
+        self.luc.simulation.transmit(self.node, _API, to, question(call))
+        try:
+            async with asyncio.timeout(timeout_s):
+                return await self._waiting[call]
+        except TimeoutError:
+            raise Unreachable(f"{to} did not answer within {timeout_s:g} s") from None
+        finally:
+            del self._waiting[call]
+
+    def members(self) -> list[Member]:
+        return [Member(h.name, h.name, 7410, MEMBERSHIP_PORT, h.site) for h in self.luc.platform.hosts]
+
+    def present(self) -> list[str]:
+        return self.luc.names
+
+    async def check_image(self, _name: str) -> dict[str, str]:
+        return {}
