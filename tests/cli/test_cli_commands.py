@@ -351,7 +351,8 @@ def test_what_many_guests_say_alike_is_shown_once(agent: FakeAgent, luc: Luc) ->
         "old.a (failed):",
         "  why",
     ]
-    assert (ran.code, "failed for 2 of 11 VMs, shop.db: exit code 1" in ran.err) == (6, True)
+    assert (ran.code, "2 of 11 VMs: 9 with exit code 0, 1 with exit code 1" in ran.err) == (6, True)
+    assert "options come first" in luc("exec", "shop", "--each", "true").err
 
 
 def test_sizes_of_disks_may_have_units(agent: FakeAgent, luc: Luc) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 import subprocess
 import tarfile
+from base64 import b64encode
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -12,9 +13,9 @@ from typing import Any
 import pytest
 
 from lucos.agent.client import Client
+from lucos.agent.copying import unpack
 from lucos.agent.protocol import GuestRan
 from lucos.agent.requests import Exec
-from lucos.cli.copying import unpack
 
 Luc = Callable[..., Any]
 
@@ -23,8 +24,8 @@ Luc = Callable[..., Any]
 def shell(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def call(_: Client, request: Exec, **__: object) -> list[GuestRan]:
         line = request.line.replace("/var/tmp/luc-cp", f"{tmp_path}/luc-cp")
-        done = subprocess.run(["sh"], input=line, capture_output=True, text=True, check=False)
-        return [GuestRan("shop.db", done.returncode, done.stdout, done.stderr)]
+        done = subprocess.run(["sh", "-c", line], input=request.data, capture_output=True, check=False)
+        return [GuestRan("shop.db", done.returncode, b64encode(done.stdout).decode(), done.stderr.decode())]
 
     monkeypatch.setattr(Client, "call", call)
     monkeypatch.setenv("LUC_SOCKET", "none")

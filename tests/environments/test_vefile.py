@@ -85,7 +85,7 @@ def test_a_count_of_one_is_numbered() -> None:
         ),
         (ONE + '[[disk]]\nname = "data"\nvm = "db"\n', "8:1: no VM is called 'db'"),
         (ONE + "count = 0\n", "6:1: vm.count: must be a whole number >= 1, not 0"),
-        (ONE + "count = 1001\n", "6:1: vm.count: must be a whole number <= 1000, not 1001"),
+        (ONE + "count = 20001\n", "6:1: vm.count: must be a whole number <= 20000, not 20001"),
         (ONE + "memory_mib = 9.5\n", "6:1: vm.memory_mib: must be a whole number, not 9.5"),
         (ONE + "cpu = 0\n", "6:1: vm.cpu: must be a whole number >= 1, not 0"),
         (ONE + '[[vm]]\nname = "Web"\n', "7:1: web and Web are one name for a guest: web"),

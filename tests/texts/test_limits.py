@@ -23,7 +23,7 @@ PAGE = Path(__file__).parents[2] / "docs/limits.md"
 def test_the_page_states_the_limits_that_are_kept() -> None:
     stated = {
         "VE file, script": f"{size_of(TEXT_BYTES_MAX)}; tables and lists {TOML_DEPTH_MAX} deep",
-        "VMs of a VE file": f"a `count` of 1,000 in each `[[vm]]`, {vefile.VMS_MAX:,} in all",
+        "VMs of a VE file": f"{vefile.VMS_MAX:,}",
         "VE, each VM with": size_of(protocol.REQUEST_BYTES_MAX),
         "VE, packed": f"{packing.VALUE_BYTES_MAX:,} bytes",
         "`[cloud-init]`": f"{size_of(cloudtable.TOLD_BYTES_MAX)} for a VM, "

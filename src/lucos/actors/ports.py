@@ -17,7 +17,7 @@ from __future__ import annotations
 import msgspec
 
 from lucos.actors.message import Message
-from lucos.model import AnyAction, VmSpec, VmState
+from lucos.model import AnyAction, Resume, VmSpec, VmState
 from lucos.placement.problem import Budget, Problem, Solution
 
 HYPERVISOR = "hypervisor"
@@ -39,6 +39,7 @@ class Perform(Message, frozen=True):
     `spec` goes with boot, and `image` when its disk shall be that of another image than `spec` names, or
     `LEFT` or `LAST`. When a VM has ended, the store keeps its disk unless its `spec` says `fresh`. Both
     go with the resume of a VM that slept elsewhere: `image` is the checkpoint of its sleep.
+    With the checkpoint of another VM it `clones` that.
     To boot a VM that is `adopted` is to take it over as it runs, and to start it if it is off.
     `destination_address` (the peer's migration address) goes with migrate, and `bandwidth_mibps` 0 means no
     cap. Migrations end by `timeout_s` at the latest: converged, or aborted with
@@ -55,6 +56,10 @@ class Perform(Message, frozen=True):
     force: bool = False
     image: str = ""
     post_copy: bool = False
+
+    @property
+    def clones(self) -> bool:
+        return isinstance(self.action, Resume) and self.image.partition("@")[0] not in ("", self.action.vm)
 
 
 class Ran(msgspec.Struct, frozen=True):
@@ -116,7 +121,7 @@ class Reboot(Message, frozen=True):
 
 
 class RunCommand(Message, frozen=True):
-    """Have a VM's guest run a line of its shell, or wait for the one with that `pid`.
+    """Have a VM's guest run a line of its shell with `data` as input, or wait for the one with that `pid`.
 
     Answered by `Performed` with what it `ran`: when that has ended, and after `for_s` at the latest.
     """
@@ -126,6 +131,7 @@ class RunCommand(Message, frozen=True):
     line: str = ""
     pid: int = 0
     for_s: float = 5.0
+    data: bytes = b""
 
 
 class SetSpec(Message, frozen=True):

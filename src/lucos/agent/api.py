@@ -17,6 +17,7 @@ from lucos.agent.calling import call_from, carry
 from lucos.agent.checkpoints import CheckpointOperations
 from lucos.agent.console import SocketStream, pump
 from lucos.agent.datadisks import DiskOperations
+from lucos.agent.deploying import FleetOperations
 from lucos.agent.entering import CallingOperations
 from lucos.agent.hosts import HostOperations
 from lucos.agent.protocol import REQUEST_BYTES_MAX
@@ -36,7 +37,9 @@ T = TypeVar("T")
 log = logging.getLogger("lucos.api")
 
 
-class AllOperations(HostOperations, CheckpointOperations, DiskOperations, QueueOperations, CallingOperations):
+class AllOperations(
+    HostOperations, CheckpointOperations, DiskOperations, QueueOperations, CallingOperations, FleetOperations
+):
     """Whatever a client can ask."""
 
 

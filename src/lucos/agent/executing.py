@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import asyncio
-import time
+from base64 import b64encode
+from collections import defaultdict
+from contextlib import nullcontext
 from functools import partial
 from typing import TYPE_CHECKING
+
+import msgspec
 
 from lucos.actors import address
 from lucos.agent.asking import survey_of
 from lucos.agent.protocol import GuestRan
-from lucos.environments.survey import locations, resolve_target
+from lucos.environments.survey import known_vms, locations, resolve_target
 from lucos.errors import LucError, OperationFailed, UnknownObject, Unreachable, from_wire
 from lucos.model.names import matches
 from lucos.resources.messages import HOST, Executed, RunInVm
@@ -18,58 +22,91 @@ from lucos.resources.orders import COMMAND_MARGIN_S
 
 if TYPE_CHECKING:
     from lucos.actors.ports import Ran
+    from lucos.agent.requests import Exec
     from lucos.agent.surroundings import Surroundings
 
-# For one answer; longer commands are asked after again.
-PART_S = 5.0
+# For one answer; longer commands are asked after again. It is short while others may wait for their turn.
+PART_S, SHORT_PART_S = 5.0, 0.5
 MOVING_S = 1.0
+# Guests of one host that are asked at a time. More would wait there, and miss their time for an answer.
+PER_HOST, PER_HOST_WITH_DATA = 24, 4
+# What all guests together may print: the answer is one line of the API.
+PRINTED_BYTES_MAX = 48 * 1024 * 1024
+CUT = "more was printed than can be shown"
 
 
-async def run_in_guests(
-    agent: Surroundings, target: str, line: str, timeout_s: float, parallel: int
-) -> list[GuestRan]:
+async def run_in_guests(agent: Surroundings, request: Exec) -> list[GuestRan]:
     """What a line of the shell came to in each of the VMs meant by `target`, which may have `*` and `?`."""
-    survey = await survey_of(agent)
+    survey, target = await survey_of(agent), request.target
     where = locations(survey)
-    if set(target) & set("*?["):
-        vms = [vm for vm in sorted(where) if matches(vm, target)]
+    # VMs of hosts that do not answer are reported; those that were stopped are not meant.
+    awake = {*known_vms(survey)} - {vm for ve in survey.ves for vm in ve.off}
+    if request.vms:
+        vms = list(request.vms)
+    elif set(target) & set("*?["):
+        vms = [vm for vm in known_vms(survey) if vm in awake and matches(vm, target)]
         if not vms:
             raise UnknownObject(f"no VM that runs is called {target}", hint="luc ps lists them")
     else:
         known = resolve_target(survey, target)
-        vms = [vm for vm in known if vm in where] or known
-    places = asyncio.Semaphore(parallel or len(vms))
+        vms = [vm for vm in known if vm in awake] or known
+    places = asyncio.Semaphore(request.parallel or len(vms))
+    bulky = request.data or request.binary
+    hosts: dict[str, asyncio.Semaphore] = defaultdict(
+        lambda: asyncio.Semaphore(PER_HOST_WITH_DATA if bulky else PER_HOST)
+    )
+    room_bytes = PRINTED_BYTES_MAX
 
     async def one(vm: str) -> GuestRan:
+        nonlocal room_bytes
+        node = where.get(vm, "")
         async with places:
             try:
-                ran = await _run(agent, vm, where.get(vm, ""), line, timeout_s)
+                ran = await run_in_guest(
+                    agent, vm, node, request.line, request.timeout_s, request.data, hosts[node]
+                )
             except LucError as error:
                 return GuestRan(vm, error=error.in_full)
-        out, err = (data.decode(errors="replace") for data in (ran.out, ran.err))
-        return GuestRan(vm, ran.code, out, err, "more was printed than can be shown" if ran.cut else "")
+        printed = b64encode(ran.out) if request.binary else ran.out
+        out, err = (data.decode(errors="replace") for data in (printed, ran.err))
+        room_bytes -= len(msgspec.json.encode((out, err)))
+        if room_bytes < 0:
+            return GuestRan(vm, ran.code, error=CUT)
+        return GuestRan(vm, ran.code, out, err, CUT if ran.cut else "")
 
     return list(await asyncio.gather(*map(one, vms)))
 
 
-async def _run(agent: Surroundings, vm: str, node: str, line: str, timeout_s: float) -> Ran:
-    until_s, pid = time.monotonic() + timeout_s, 0
+async def run_in_guest(
+    agent: Surroundings,
+    vm: str,
+    node: str,
+    line: str,
+    timeout_s: float,
+    data: bytes = b"",
+    turn: asyncio.Semaphore | None = None,
+) -> Ran:
+    """Run a line with `data` as its input, and wait for its end. Each question to the host takes a `turn`."""
+    now_s, until_s, pid = asyncio.get_running_loop().time, 0.0, 0
     while True:
         if not node:
             raise OperationFailed(f"{vm} runs on no host that answers", hint="luc ps shows where it is")
-        for_s = min(PART_S, max(until_s - time.monotonic(), 0.0))
-        question = partial(RunInVm, vm=vm, line="" if pid else line, pid=pid, for_s=for_s)
-        answer = await agent.runtime.ask(address(node, HOST), question, for_s + 2 * COMMAND_MARGIN_S)
+        async with turn or nullcontext():
+            until_s = until_s or now_s() + timeout_s
+            part_s = PART_S if pid and not (turn and turn.locked()) else SHORT_PART_S
+            for_s = min(part_s, max(until_s - now_s(), 0.0))
+            question = partial(RunInVm, vm=vm, line=line, pid=pid, for_s=for_s, data=data)
+            answer = await agent.runtime.ask(address(node, HOST), question, for_s + 2 * COMMAND_MARGIN_S)
         assert isinstance(answer, Executed)
         if answer.ran is None:
-            if not pid or time.monotonic() > until_s:
+            if not pid or now_s() > until_s:
                 raise from_wire(answer.kind, answer.error)
             # The VM may just move: the command goes on there.
             await asyncio.sleep(MOVING_S)
             node = locations(await survey_of(agent)).get(vm, node)
         elif answer.ran.code is not None:
             return answer.ran
-        elif time.monotonic() > until_s:
+        elif now_s() > until_s:
             raise Unreachable(f"it has not ended within {timeout_s:g} s, and goes on in the guest")
         else:
-            pid = answer.ran.pid
+            pid, line, data = answer.ran.pid, "", b""

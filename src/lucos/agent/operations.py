@@ -308,8 +308,7 @@ class Operations:
         return [msgspec.structs.replace(o, state=VmState.RUNNING if o.ok else "") for o in outcomes]
 
     async def exec(self, request: requests.Exec) -> list[GuestRan]:
-        line, timeout_s = request.line, request.timeout_s
-        return await run_in_guests(self._agent, request.target, line, timeout_s, request.parallel)
+        return await run_in_guests(self._agent, request)
 
     async def _each(
         self,

@@ -25,6 +25,7 @@ from lucos.errors import InputError
 from lucos.model import Plan as PlanToApply
 from lucos.model import VirtualEnvironment, Vjob, VjobRow
 from lucos.model.datadisk import DiskName
+from lucos.model.fleet import Fleet
 from lucos.model.hardware import CD_DRIVES
 from lucos.model.network import TcpPort
 
@@ -121,6 +122,12 @@ class Run(Request[VeRow], frozen=True):
     timeout_s: float = 300.0
 
 
+class Deploy(Request[list[Outcome]], frozen=True):
+    """When the client goes away, no more VMs start."""
+
+    fleet: Fleet
+
+
 class Plan(Request[protocol.Proposal], frozen=True):
     """Without a VE: a plan that ends all violations."""
 
@@ -163,13 +170,17 @@ class Reboot(Request[list[Outcome]], frozen=True):
 class Exec(Request[list[protocol.GuestRan]], frozen=True):
     """Run a `line` of the shell in guests. `target` may be a pattern, such as `shop.web*`.
 
-    `parallel`: in so many at a time; 0: in all.
+    `parallel`: in so many at a time; 0: in all. `data`: its standard input. `binary`: `out` is in base64.
+    `vms`: exactly these, instead of `target`.
     """
 
     target: str
     line: str
     timeout_s: float = 60.0
     parallel: int = 0
+    data: Annotated[bytes, msgspec.Meta(max_length=2**20)] = b""
+    binary: bool = False
+    vms: tuple[str, ...] = ()
 
 
 class Start(Request[list[Outcome]], frozen=True):

@@ -7,6 +7,7 @@ import shlex
 import subprocess
 import sys
 import tempfile
+from collections import Counter
 from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Annotated
@@ -19,14 +20,14 @@ from lucos.agent.protocol import GuestRan
 from lucos.cli.options import Format, Output, Socket, TimeoutS, examples
 from lucos.cli.reaching import ssh_command
 from lucos.cli.render import say, show
-from lucos.errors import OperationFailed
+from lucos.errors import InputError, OperationFailed
 from lucos.model.names import matches
 from lucos.plain import one_line, plain
 
 app = typer.Typer()
 
-GRACE_S = 30.0
 NAMED_MAX = 8
+NOT_FOUND = 127
 # Each takes two processes here, and a connection to the agent.
 SSH_AT_ONCE = 32
 SSH_BYTES_MAX = 1024 * 1024
@@ -48,6 +49,9 @@ def execute(
     ssh: Annotated[
         bool, typer.Option("--ssh", help="Log in as luc ssh does; USER@TARGET names the user.")
     ] = False,
+    each: Annotated[
+        bool, typer.Option("--each", help="Show every VM's lines after its name, also equal ones.")
+    ] = False,
     timeout_s: TimeoutS = 60.0,
     output: Output = Format.TABLE,
     socket: Socket = "",
@@ -58,25 +62,31 @@ def execute(
     The command gets no standard input.
     """
     words = command[command[0] == "--" :]
+    if not words or (command[0] != "--" and words[0].startswith("-")):
+        hint = f"options come first: luc exec --parallel 10 {shlex.quote(target)} -- COMMAND"
+        raise InputError("a command must follow the VMs", hint=hint)
     line = words[0] if len(words) == 1 else shlex.join(words)
     if ssh:
         results = _by_ssh(Client(socket), target, line, timeout_s, parallel)
     else:
         # The time-out is that of each VM, and some wait for their turn.
         request = requests.Exec(target, line, timeout_s, parallel)
-        results = Client(socket).call(request, answer_timeout_s=None if parallel else timeout_s + GRACE_S)
-    if output is Format.TABLE and len(results) == 1:
+        results = Client(socket).call(request, answer_timeout_s=None)
+    if output is Format.TABLE and len(results) == 1 and not each:
         _print(results[0])
     else:
-        show(results, output, lambda: _folded(results))
+        show(results, output, lambda: _by_guest(results) if each else _folded(results))
     failed = [ran for ran in results if ran.code != 0]
     if len(results) == 1 and failed and failed[0].code is not None:
         raise typer.Exit(failed[0].code)
+    if len(results) == 1 and failed:
+        raise OperationFailed(f"failed for {failed[0].vm}: {_error(failed[0])}")
     if failed:
-        first = failed[0].error if failed[0].code is None else f"exit code {failed[0].code}"
-        first = first.removeprefix(f"{failed[0].vm}: ")
-        what = f"{len(failed)} of {len(results)} VMs, " if len(results) > 1 else ""
-        raise OperationFailed(f"failed for {what}{failed[0].vm}: {first}")
+        codes = Counter(_ending(ran.code) for ran in results)
+        summed = ", ".join(f"{count} with {ending}" for ending, count in codes.most_common())
+        absent = all(ran.code == NOT_FOUND for ran in results)
+        hint = "no guest has that command; luc cp copies programs to them" if absent else ""
+        raise OperationFailed(f"failed for {len(failed)} of {len(results)} VMs: {summed}", hint=hint)
 
 
 def _by_ssh(client: Client, target: str, line: str, timeout_s: float, parallel: int) -> list[GuestRan]:
@@ -114,16 +124,33 @@ def _print(ran: GuestRan) -> None:
         say(one_line(ran.error))
 
 
+def _error(ran: GuestRan) -> str:
+    return ran.error.removeprefix(f"{ran.vm}: ").replace(f"{ran.vm} ", "it ", ran.error.startswith(ran.vm))
+
+
+def _ending(code: int | None) -> str:
+    return "no result" if code is None else f"exit code {code}"
+
+
+def _lines(ran: GuestRan) -> tuple[str, ...]:
+    return tuple(line for text in (ran.out, ran.err, _error(ran)) for line in plain(text).splitlines())
+
+
+def _by_guest(results: Iterable[GuestRan]) -> list[str]:
+    return [
+        f"{ran.vm}: {line}"
+        for ran in results
+        for line in (*_lines(ran), *([f"({_ending(ran.code)})"] if ran.code else ()))
+    ]
+
+
 def _folded(results: Iterable[GuestRan]) -> list[str]:
     """What several VMs say alike is shown once."""
-    alike: dict[tuple[int | None, str, str, str], list[str]] = {}
+    alike: dict[tuple[int | None, tuple[str, ...]], list[str]] = {}
     for ran in results:
-        alike.setdefault((ran.code, ran.out, ran.err, ran.error), []).append(ran.vm)
+        alike.setdefault((ran.code, _lines(ran)), []).append(ran.vm)
     lines = []
-    for (code, out, err, error), vms in alike.items():
+    for (code, said), vms in alike.items():
         ended = "" if code == 0 else f" (exit code {code})" if code is not None else " (failed)"
-        lines.append(f"{named(vms)}{ended}:")
-        lines += [
-            f"  {line}" for text in (out, err, error) for line in plain(text).rstrip("\n").split("\n") if line
-        ]
+        lines += [f"{named(vms)}{ended}:", *(f"  {line}" for line in said)]
     return lines

@@ -32,6 +32,7 @@ _MODULES: dict[str, tuple[str, ...]] = {
         "console",
     ),
     "launching": ("launch",),
+    "deploying": ("deploy",),
     "screens": ("screen",),
     "executing": ("exec",),
     "copying": ("cp",),

@@ -41,6 +41,7 @@ class Luc:
         self.gone: set[str] = set()  # hosts that have died or left
         self.left: set[str] = set()  # of these, hosts that said goodbye: their VMs run on
         self.surveyor = Surveyor(world, self.calls)
+        self.deploying: set[str] = set()
         self._attended: tuple[str, ...] = ()
         self._asked: dict[int, str] = {}
         self._executions: list[Execution] = []

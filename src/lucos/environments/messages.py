@@ -6,6 +6,7 @@ import msgspec
 
 from lucos.actors import Message
 from lucos.model import DataDisk, Outcome, Plan, VirtualEnvironment
+from lucos.model.fleet import Fleet
 from lucos.model.proposal import Proposal
 from lucos.overlay.members import Member
 from lucos.resources.messages import Snapshot
@@ -18,6 +19,19 @@ class RunVe(Message, frozen=True):
 
     call_id: int
     ve: VirtualEnvironment
+
+
+class DeployFleet(Message, frozen=True):
+    """Start as many VMs of a new VE as can be, and wait for their guests; answered by `Managed`."""
+
+    call_id: int
+    fleet: Fleet
+
+
+class InterruptFleet(Message, frozen=True):
+    """Start no more VMs of a fleet that the receiver deploys."""
+
+    ve: str
 
 
 class ManageVms(Message, frozen=True):

@@ -18,6 +18,7 @@ from lucos.environments.cdroms import change_cd
 from lucos.environments.changes import apply, plan
 from lucos.environments.checkpointing import make_checkpoint, remove_checkpoint
 from lucos.environments.datadisks import manage_disk
+from lucos.environments.deploying import deploy
 from lucos.environments.evacuating import evacuate
 from lucos.environments.luc import Luc
 from lucos.environments.managing import manage, move
@@ -26,7 +27,9 @@ from lucos.environments.messages import (
     ApplyVe,
     ChangeCd,
     CheckpointVe,
+    DeployFleet,
     Evacuate,
+    InterruptFleet,
     Managed,
     ManageDisk,
     ManageVms,
@@ -57,6 +60,7 @@ _CONVERSATIONS: dict[type[Message], Conversation] = {
     ApplyVe: apply,
     ChangeCd: change_cd,
     CheckpointVe: make_checkpoint,
+    DeployFleet: deploy,
     Evacuate: evacuate,
     ManageDisk: manage_disk,
     ManageVms: manage,
@@ -85,6 +89,8 @@ class Environments(Actor):
                 self._luc.members_changed(message)
             case TurnsBeat():
                 self._luc.turns.beat()
+            case InterruptFleet(ve=ve):
+                self._luc.deploying.discard(ve)
             case Survey():
                 perform(self._survey(message, sender))
             case SurveyPart():

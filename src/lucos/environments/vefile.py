@@ -41,6 +41,7 @@ from lucos.model.access import Allow
 from lucos.model.checked import LanName, Uuid
 from lucos.model.datadisk import DISKS_MAX, DiskGib, DiskName
 from lucos.model.durability import HOST, Durability
+from lucos.model.fleet import Fleet, Rollout
 from lucos.model.hardware import CD_DRIVES
 from lucos.model.limits import Limits
 from lucos.model.names import NAME_MAX, VE_NAME_RULE, VeName, VmName, host_name, is_ve_name
@@ -67,7 +68,7 @@ Cd = Annotated[
         examples=["debian-iso"],
     ),
 ]
-Count = Annotated[int, msgspec.Meta(ge=1, le=1000)]
+Count = Annotated[int, msgspec.Meta(ge=1, le=VMS_MAX)]
 CpuModel = Annotated[
     str,
     msgspec.Meta(
@@ -157,6 +158,7 @@ class _File(msgspec.Struct, forbid_unknown_fields=True):
     constraints: _Constraints = msgspec.field(default_factory=_Constraints)
     reliability: _Reliability = _Reliability()
     job: _Job = msgspec.field(default_factory=_Job)
+    fleet: Rollout = Rollout()
     network: NetworkTable | None = None
     publish: list[PublishTable] = []
     disk: list[_Disk] = []
@@ -202,6 +204,19 @@ def load_vjob(path: Path, name: str = "", reading: Reading | None = None) -> Vjo
 def parse_ve(text: str, *, file: str = "", reading: Reading | None = None) -> VirtualEnvironment:
     """The VE described by a text; `file` is what errors call it."""
     return _described(*_decode(text, file), text, file, reading or Reading())
+
+
+def parse_fleet(text: str, *, file: str = "", reading: Reading | None = None, count: int = 0) -> Fleet:
+    """As `parse_ve`, with [fleet]. A `count` replaces those in the text."""
+    content, places = _decode(text, file)
+    if count:
+        if not any(group.count for group in content.vm):
+            raise places.error("no [[vm]] has a count to replace", "vm", 0, hint="write count = 1 there")
+        content.vm = [msgspec.structs.replace(group, count=group.count and count) for group in content.vm]
+    fleet = Fleet(_described(content, places, text, file, reading or Reading()), content.fleet)
+    if why := fleet.why_no_clones():
+        raise places.error(why, "fleet", 0, "start", hint='write start = "boot"')
+    return fleet
 
 
 def _described(content: _File, places: Places, text: str, file: str, reading: Reading) -> VirtualEnvironment:

@@ -16,7 +16,7 @@ from lucos.actors.ports import RunCommand, SetSpec, SetWorkload
 from lucos.errors import LucError, Refused
 from lucos.hypervisors import sizing
 from lucos.hypervisors.checkpoints import Checkpoints
-from lucos.hypervisors.commands import run_command
+from lucos.hypervisors.commands import Commands
 from lucos.hypervisors.connection import libvirt
 from lucos.hypervisors.disks import Disks
 from lucos.hypervisors.domain_xml import (
@@ -69,12 +69,14 @@ class Changing:
         disks: Disks,
         checkpoints: Checkpoints,
         socket: Path,
+        commands: Commands,
     ) -> None:
         self._call = call
         self._ask = ask
         self._disks = disks
         self._checkpoints = checkpoints
         self._socket = socket
+        self._commands = commands
 
     async def describe(self, request: SetSpec) -> None:
         """Have a VM be as described; what it cannot become while it runs stays."""
@@ -96,7 +98,7 @@ class Changing:
             await self._check_runs(vm, "a VM grows")
             known = await self._call(vm, partial(_enlarge, spec))
             with suppress(LucError):  # the guest has no agent, or is no Linux
-                await run_command(self._call, RunCommand(0, vm, _SWITCH_ON, 0, 0.0))
+                await self._commands.run(RunCommand(0, vm, _SWITCH_ON, 0, 0.0))
         if spec.disk_gib > known.disk_gib:
             disk = await self._call(vm, lambda d: d.uuid(vm))
             await self._grow(vm, disk, FIRST_DISK, spec.disk_gib)

@@ -4,65 +4,104 @@ from __future__ import annotations
 
 import asyncio
 import json
+import secrets
 import time
 from base64 import b64decode, b64encode
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from threading import local
 from typing import Any
 
 from lucos.actors.ports import Ran, RunCommand
-from lucos.errors import OperationFailed
+from lucos.errors import InputError, LucError, OperationFailed
 from lucos.hypervisors.connection import libvirt
 from lucos.hypervisors.domains import Domains
 from lucos.hypervisors.migration import Call
 
 # An answer with both streams, in base64, is a message between agents.
 STREAM_BYTES_MAX = 1024 * 1024
+# With twice as much, a request gets stuck between libvirt and qemu-guest-agent.
+SEND_BYTES_MAX = 90 * 1024
 _ANSWER_S = 10
+# Of libvirtd's 20 workers. A guest that hangs holds one for seconds.
+_THREADS = 12
 _FIRST_S, _LAST_S = 0.05, 1.0
 """Between two questions whether it has ended; the guest's agent tells nobody by itself."""
-# The line comes by standard input, so that no shell's quotes are needed; the command itself has none.
+# The line comes by standard input, so that no shell's quotes are needed.
 _SHELL = 'line=$(cat); exec </dev/null; eval "$line"'
 
 
-async def run_command(call: Call, request: RunCommand) -> Ran:
-    """Run the line, or wait for the process of an earlier one, for `for_s` at most."""
-    vm, until_s = request.vm, time.monotonic() + request.for_s
-    pid = request.pid
-    if not pid:
+class Commands:
+    """Each thread has its own connection, as libvirtd carries out only five calls of a client at once."""
+
+    def __init__(self, uri: str, call: Call) -> None:
+        self._uri, self._call = uri, call
+        self._threads = ThreadPoolExecutor(_THREADS, "hypervisor-command")
+        self._thread = local()
+
+    def close(self) -> None:
+        self._threads.shutdown(wait=False, cancel_futures=True)
+
+    async def run(self, request: RunCommand) -> Ran:
+        """Run the line, or wait for the process of an earlier one, for `for_s` at most."""
+        vm, until_s = request.vm, time.monotonic() + request.for_s
+        pid, pause_s = request.pid or await self._begin(request), _FIRST_S
+        while True:
+            await asyncio.sleep(pause_s)
+            status = await self._ask(vm, "guest-exec-status", {"pid": pid})
+            if status["exited"]:
+                out, err = (b64decode(status.get(name, "")) for name in ("out-data", "err-data"))
+                # A signal ends it as shells say it.
+                code = status.get("exitcode", 128 + status.get("signal", 0))
+                cut = max(len(out), len(err)) > STREAM_BYTES_MAX
+                return Ran(pid, code, out[:STREAM_BYTES_MAX], err[:STREAM_BYTES_MAX], cut)
+            pause_s = min(1.5 * pause_s, _LAST_S)
+            if time.monotonic() + pause_s > until_s:
+                return Ran(pid)
+
+    async def _begin(self, request: RunCommand) -> int:
+        line = request.line.encode()
+        if len(line) > SEND_BYTES_MAX:
+            hint = "luc cp copies a script to the guest"
+            raise InputError(f"a command has {SEND_BYTES_MAX >> 10} KiB at most", hint=hint)
+        if request.data:
+            # The agent makes files that all may read and write, so this one is where only root gets.
+            path = f"/root/.luc-input-{secrets.token_hex(8)}"
+            await self._write(request.vm, path, request.data)
+            line = f"exec <{path}; rm {path}\n".encode() + line
         shell = {"path": "/bin/sh", "arg": ["-c", _SHELL], "capture-output": True}
-        line = b64encode(request.line.encode()).decode()
-        pid = (await _ask(call, vm, "guest-exec", {**shell, "input-data": line}))["pid"]
-    pause_s = _FIRST_S
-    while True:
-        status = await _ask(call, vm, "guest-exec-status", {"pid": pid})
-        if status["exited"]:
-            out, err = (b64decode(status.get(name, "")) for name in ("out-data", "err-data"))
-            # A signal ends it as shells say it.
-            code = status.get("exitcode", 128 + status.get("signal", 0))
-            cut = max(len(out), len(err)) > STREAM_BYTES_MAX
-            return Ran(pid, code, out[:STREAM_BYTES_MAX], err[:STREAM_BYTES_MAX], cut)
-        if time.monotonic() + pause_s > until_s:
-            return Ran(pid)
-        await asyncio.sleep(pause_s)
-        pause_s = min(1.5 * pause_s, _LAST_S)
+        begun = await self._ask(request.vm, "guest-exec", {**shell, "input-data": b64encode(line).decode()})
+        return int(begun["pid"])
 
-
-async def _ask(call: Call, vm: str, command: str, arguments: dict[str, Any]) -> dict[str, Any]:
-    import libvirt_qemu
-
-    lv, question = libvirt(), json.dumps({"execute": command, "arguments": arguments})
-
-    def ask(domains: Domains) -> str:
-        domain = domains.running(vm, "only running guests take commands")
+    async def _write(self, vm: str, path: str, data: bytes) -> None:
+        file = {"handle": await self._ask(vm, "guest-file-open", {"path": path, "mode": "w"})}
         try:
-            return str(libvirt_qemu.qemuAgentCommand(domain, question, _ANSWER_S, 0))
-        except lv.libvirtError as error:
-            if error.get_error_code() == lv.VIR_ERR_AGENT_UNRESPONSIVE:
-                why = "its guest has no agent that answers"
-                hint = "it may still be booting; if not, install qemu-guest-agent in it"
-            else:
-                why, hint = f"its guest's agent: {error.get_error_message()}", ""
-            other = "luc exec --ssh needs none"
-            raise OperationFailed(f"{vm}: {why}", hint=f"{hint}, or {other}" if hint else other) from None
+            for at in range(0, len(data), SEND_BYTES_MAX):
+                piece = b64encode(data[at : at + SEND_BYTES_MAX]).decode()
+                await self._ask(vm, "guest-file-write", {**file, "buf-b64": piece})
+            await self._ask(vm, "guest-file-close", file)
+        except LucError:
+            with suppress(LucError):
+                await self._begin(RunCommand(0, vm, f"rm {path}"))
+                await self._ask(vm, "guest-file-close", file)
+            raise
 
-    answer: dict[str, Any] = json.loads(await call(vm, ask))["return"]
-    return answer
+    async def _ask(self, vm: str, command: str, arguments: dict[str, Any]) -> Any:
+        import libvirt_qemu
+
+        lv, question = libvirt(), json.dumps({"execute": command, "arguments": arguments})
+
+        def ask(domains: Domains) -> str:
+            if getattr(self._thread, "domains", None) is not domains:  # libvirtd was restarted
+                self._thread.connection, self._thread.domains = lv.open(self._uri), domains
+            uuid = domains.running(vm, "only running guests take commands").UUIDString()
+            domain = self._thread.connection.lookupByUUIDString(uuid)
+            try:
+                return str(libvirt_qemu.qemuAgentCommand(domain, question, _ANSWER_S, 0))
+            except lv.libvirtError as error:
+                if error.get_error_code() != lv.VIR_ERR_AGENT_UNRESPONSIVE:
+                    raise OperationFailed(f"{vm}: its guest's agent: {error.get_error_message()}") from None
+                hint = "it may boot or hang; if it lacks qemu-guest-agent, luc exec --ssh needs none"
+                raise OperationFailed(f"{vm}: its guest has no agent that answers", hint=hint) from None
+
+        return json.loads(await self._call(vm, ask, self._threads))["return"]

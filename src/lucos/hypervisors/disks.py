@@ -182,9 +182,9 @@ class Disks:
         """Keep the saved memory of a VM beside the version (`NAME@NUMBER`) of its disk."""
         self._ask("remember", object, image=image, path=str(path))
 
-    def recall(self, image: str, path: Path) -> None:
-        """Have that memory in a file again."""
-        self._ask("recall", object, image=image, path=str(path))
+    def recall(self, image: str, path: Path, *, shared: bool = False) -> None:
+        """Have that memory in a file again. Hosts keep what is `shared` for a while, and pass it on."""
+        self._ask("recall_shared" if shared else "recall", object, image=image, path=str(path))
 
     def forget(self, images: tuple[str, ...]) -> None:
         """Drop versions (`NAME@NUMBER`) that checkpoints made, unless they are in use."""

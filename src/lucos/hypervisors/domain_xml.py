@@ -132,7 +132,7 @@ def domain_xml(spec: VmSpec, uuid: str, accel: str, console_log: Path, disks_soc
         clock="localtime" if hardware.clock == "local" else "utc",
         controllers="".join(controllers_xml(hardware, len(disks) + len(cards))),
         cpu_model=_cpu_xml(spec.cpu_model),
-        words=escape(" ".join(_words(spec))),
+        words=escape(" ".join(words_of(spec))),
         disks="".join(disks + cds),
         features=features,
         console_log=quoteattr(str(console_log)),
@@ -206,7 +206,7 @@ def _interfaces(spec: VmSpec) -> Iterator[str]:
             yield _UNPLUGGED.format(mac=lan.mac, model=model)
 
 
-def _words(spec: VmSpec) -> Iterator[str]:
+def words_of(spec: VmSpec) -> Iterator[str]:
     """What a guest is told of itself."""
     # It becomes the guest's host name, which may be as long as the name of a VM.
     yield f"luc.name={spec.id if len(spec.id) <= NAME_MAX else host_name(spec.id.partition('.')[2])}"

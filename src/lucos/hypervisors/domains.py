@@ -103,9 +103,8 @@ class Domains:
         """Our domain of that name; raises libvirtError (no such domain) or `UnknownObject` (not ours)."""
         domain = self._raw.lookupByName(self.specs.name_of(vm))
         if self.specs.of(domain) is None:
-            raise UnknownObject(
-                f"{vm} on this host is not a VM of LUC OS", hint="luc adopt takes over VMs of libvirt"
-            )
+            hint = "luc adopt takes over VMs of libvirt"
+            raise UnknownObject(f"{vm} on this host is not a VM of LUC OS", hint=hint)
         return domain
 
     def spec_of(self, vm: str) -> VmSpec:
@@ -146,9 +145,8 @@ class Domains:
     def next_state(self, action: AnyAction) -> VmState:
         """What `action` makes of its VM; raises `Refused` where it cannot, and as `state`."""
         if isinstance(action, BootNode | ShutdownNode):
-            raise Refused(
-                f"{action.node} cannot be switched on or off by its hypervisor", hint="drain it instead"
-            )
+            hint = "drain it instead"
+            raise Refused(f"{action.node} cannot be switched on or off by its hypervisor", hint=hint)
         state = self.state(action.vm)
         awake = state is not VmState.SLEEPING and not isinstance(action, Kill)
         if awake and self._processes.is_frozen(self.find(action.vm)):
@@ -280,13 +278,16 @@ class Domains:
             _, spec = disks.equip(disk, spec, request.image, seed_files(spec))
             try:
                 renew(memory, self._saved_xml(memory), disk, spec)
-                self._raw.restoreFlags(str(memory), None, self._lv.VIR_DOMAIN_SAVE_RUNNING)
+                self.restore(memory)
             except BaseException:
                 disks.follow(disk, "stopped", spec)
                 raise
         finally:
             del self._saving[vm]
             memory.unlink(missing_ok=True)
+
+    def restore(self, memory: Path) -> None:
+        self._raw.restoreFlags(str(memory), None, self._lv.VIR_DOMAIN_SAVE_RUNNING)
 
     def set_spec(self, vm: str, spec: VmSpec) -> None:
         """Write another spec into the domain's metadata."""

@@ -44,8 +44,9 @@ from lucos.hypervisors import accel
 from lucos.hypervisors.boots import Boots
 from lucos.hypervisors.changing import Changing
 from lucos.hypervisors.checkpoints import Checkpoints
+from lucos.hypervisors.cloning import clone
 from lucos.hypervisors.cloudinit import seed_files
-from lucos.hypervisors.commands import run_command
+from lucos.hypervisors.commands import Commands
 from lucos.hypervisors.connection import Connection, dotted, explain, libvirt
 from lucos.hypervisors.disks import Disks
 from lucos.hypervisors.domain_xml import guest_socket, serial_pty
@@ -99,7 +100,9 @@ class LibvirtHypervisor:
         self._checkpoints = Checkpoints(config.saved_dir, self._call, self.disks, self._quick)
         self.savings = Savings(self._call, self.disks)
         self._endings = Endings(self._call, self._ask, self.disks)
-        self._changing = Changing(self._call, self._ask, self.disks, self._checkpoints, config.disks_socket)
+        self._commands = Commands(config.uri, self._call)
+        parts = self.disks, self._checkpoints, config.disks_socket, self._commands
+        self._changing = Changing(self._call, self._ask, *parts)
         self._changes = Changes()
         self._boots = Boots(config, self._call, self._publish, self._busy)
         self._verdict = accel.Verdict("undecided", "not connected")
@@ -142,10 +145,8 @@ class LibvirtHypervisor:
         await self._checkpoints.close()
         if self._connection is not None:
             await self._in(self._event_thread, self._connection.close)
-        self._migrations.close()
-        self.savings.close()
-        self._boots.close()
-        self._endings.close()
+        for part in (self._migrations, self.savings, self._boots, self._endings, self._commands):
+            part.close()
         for pool in (self._actions, self._quick, self._event_thread):
             pool.shutdown(wait=False, cancel_futures=True)
 
@@ -244,10 +245,8 @@ class LibvirtHypervisor:
             case RunCommand(call_id=call_id, vm=vm):
                 about = f"command {call_id} in {vm}"  # the VM itself stays free for all else
                 self._answer(call_id, sender, about, "run", lambda: self._run_command(message))
-            case SetWorkload():
-                self._answer(
-                    message.call_id, sender, message.vm, "load", lambda: self._changing.load(message)
-                )
+            case SetWorkload(call_id=call_id, vm=vm):
+                self._answer(call_id, sender, vm, "load", lambda: self._changing.load(message))
             case LetGo(vm=vm, hold=hold):
                 self._spawn(self._checkpoints.let_go(vm, hold))
             case Hold(call_id=call_id, vm=vm, hold=hold) | Checkpoint(call_id=call_id, vm=vm, hold=hold):
@@ -338,6 +337,8 @@ class LibvirtHypervisor:
                 await self._call(vm, lambda d: d.unpause(vm))
             case Suspend():
                 await self._call(vm, lambda d: d.suspend(vm))
+            case Resume() if request.clones and request.spec:
+                await clone(request.spec, request.image, self._config, self._call, self.disks, self._commands)
             case Resume() if request.image:
                 await self._call(vm, lambda d: d.wake(request, self.disks))
                 await self._call(vm, lambda d: thaw_restored(d.find(vm)))
@@ -377,7 +378,7 @@ class LibvirtHypervisor:
         return _Done(version=await self._in(self._actions, lambda: self.disks.revert(image)))
 
     async def _run_command(self, request: RunCommand) -> _Done:
-        return _Done(ran=await run_command(self._call, request))
+        return _Done(ran=await self._commands.run(request))
 
     async def _discard(self, vms: tuple[str, ...], keep: bool) -> _Done:
         return _Done(images=tuple(await self._in(self._actions, lambda: self.disks.discard(vms, keep=keep))))

@@ -13,6 +13,7 @@ from lucos.model import VmSpec
 
 # Magic, version, length of the texts that follow the header, and other numbers (`virQEMUSaveHeader`).
 _HEADER = Struct("<16s2I17I")
+_COOKIE_AT = 5
 
 
 def snapshot_xml(domain: str, path: Path) -> str:
@@ -21,6 +22,24 @@ def snapshot_xml(domain: str, path: Path) -> str:
     disks = "".join(f"<disk name={quoteattr(target.get('dev', ''))} snapshot='no'/>" for target in targets)
     memory = f"<memory snapshot='external' file={quoteattr(str(path))}/>"
     return f"<domainsnapshot>{memory}<disks>{disks}</disks></domainsnapshot>"
+
+
+def description(path: Path) -> str:
+    with path.open("rb") as file:
+        return file.read(_HEADER.unpack(file.read(_HEADER.size))[2]).partition(b"\0")[0].decode()
+
+
+def redescribe(path: Path, xml: str) -> None:
+    """Replace the description. libvirt leaves room for that, but itself refuses another name or UUID."""
+    with path.open("r+b") as file:
+        header = list(_HEADER.unpack(file.read(_HEADER.size)))
+        texts, first = file.read(header[2]), xml.encode() + b"\0"
+        cookie = texts[header[_COOKIE_AT] :].rstrip(b"\0") if header[_COOKIE_AT] else b""
+        if len(first + cookie) >= len(texts):
+            raise Refused(f"{path} has no room for a description of {len(first)} bytes")
+        header[_COOKIE_AT] = len(first) if cookie else 0
+        file.seek(0)
+        file.write(_HEADER.pack(*header) + (first + cookie).ljust(len(texts), b"\0"))
 
 
 def renew(path: Path, xml: str, uuid: str, spec: VmSpec) -> None:

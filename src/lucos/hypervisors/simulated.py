@@ -23,6 +23,7 @@ from lucos.actors.ports import (
     Perform,
     Performed,
     Ping,
+    Ran,
     Reboot,
     RunCommand,
     Sample,
@@ -108,8 +109,10 @@ class SimulatedHypervisor(Actor):
                 )
             case Reboot(call_id=call_id, vm=vm):
                 self._attempt(call_id, sender, lambda: self._fleet.reboot(self.world.node, vm))
-            case RunCommand(call_id=call_id):
-                self._answer(call_id, sender, Refused("simulated guests run no commands"))
+            case RunCommand(call_id=call_id, vm=vm) if self._fleet.answers(self.world.node, vm):
+                self.world.send(sender, Performed(call_id, True, ran=Ran(1, 0)))  # it does nothing
+            case RunCommand(call_id=call_id, vm=vm):
+                self._answer(call_id, sender, Refused(f"{vm}: its guest has no agent that answers"))
             case SetSpec(call_id=call_id, spec=spec, only=only):
                 self._attempt(call_id, sender, lambda: self._fleet.set_spec(self.world.node, spec, only))
             case GiveBack(call_id=call_id, vm=vm):

@@ -321,6 +321,8 @@ class SimulatedFleet:
             self.checkpoints.begin(domain)
         elif isinstance(action, Resume) and request.image:
             domain = self.checkpoints.wake(request.image, host)
+            if request.clones and request.spec:
+                domain.spec = request.spec
             domain.image = request.image
             self._guests.admit(domain)
             self.checkpoints.begin(domain)
@@ -344,7 +346,7 @@ class SimulatedFleet:
             domain.busy = ""
             if change == "stopped":
                 self._guests.remove(domain, change)
-            elif change == "started":
+            elif change == "started" or request.clones:
                 domain.cold = False
                 self._boots.start(domain)
                 self._start(domain)

@@ -27,19 +27,21 @@ META_PACKAGE = "linux-image-cloud-amd64"
 BUSYBOX = Path("/bin/busybox")
 TOOLS = {"mformat": "mtools", "mcopy": "mtools", "syslinux": "syslinux"}
 """What else it takes, and the Debian package that has it."""
-GUEST_SCRIPTS = tuple(Path(__file__).with_name("guest") / name for name in ("init.sh", "peers.sh"))
+GUEST_SCRIPTS = tuple(
+    Path(__file__).with_name("guest") / name for name in ("init.sh", "peers.sh", "agent.awk")
+)
 MEMORY_MIN_MIB = 80
 READY = "lucos-guest up"
 """What its serial console says once it is up."""
 
 DISK_MIB = 64
 
-_MODULES_BASE = ("virtio_pci", "virtio_console", "virtio_balloon", "button", "evdev")
+_MODULES_BASE = ("virtio_pci", "virtio_console", "virtio_balloon", "virtio-rng", "button", "evdev")
 _MODULES_DISK = ("virtio_blk", "vfat", "nls_cp437", "nls_ascii")
 _MODULES_NETWORK = ("virtio_net",)
 _APPLETS_START = (
     "cat", "chmod", "dd", "hostname", "insmod", "ip", "mkfifo", "mount", "nc", "ping", "poweroff", "rm",
-    "setsid", "sh", "sync", "udhcpc"
+    "awk", "setsid", "sh", "sleep", "sync", "udhcpc"
 )  # fmt: skip
 _APPLETS_CONSOLE = ("cttyhack", "dmesg", "free", "kill", "ls", "mkdir", "ps", "top")
 
@@ -151,16 +153,18 @@ def _run(*command: str, cwd: Path) -> str:
 
 def _initramfs(busybox: bytes, tree: Path) -> bytes:
     archive = Cpio()
-    for name in ("bin", "dev", "disk", "etc", "modules", "proc", "run", "run/peers", "sys"):
+    for name in ("bin", "dev", "disk", "etc", "modules", "proc", "root", "run", "run/peers", "sys"):
         archive.directory(name)
     archive.character_device("dev/console", 5, 1)
     archive.fifo("never")
     archive.file("bin/busybox", busybox, executable=True)
     for applet in _APPLETS_START + _APPLETS_CONSOLE:
         archive.link(f"bin/{applet}", "busybox")
-    init, peers = (path.read_bytes() for path in GUEST_SCRIPTS)
+    init, peers, agent = (path.read_bytes() for path in GUEST_SCRIPTS)
     archive.file("init", init, executable=True)
     archive.file("peers.sh", peers)
+    archive.file("agent.awk", agent)
+    archive.file("bin/luc-reseed", _reseed(), executable=True)
     packed: list[str] = []
     for group, wanted in (("base", _MODULES_BASE + _MODULES_DISK), ("network", _MODULES_NETWORK)):
         order = [name for module in wanted for name in _with_dependencies(tree, module)]
@@ -170,6 +174,15 @@ def _initramfs(busybox: bytes, tree: Path) -> bytes:
         archive.file(f"modules/{group}", "".join(f"{name}.ko\n" for name in fresh).encode())
         packed += fresh
     return archive.finish()
+
+
+def _reseed() -> bytes:
+    """A program for what busybox cannot do and a clone needs: exit(ioctl(0, RNDRESEEDCRNG))."""
+    # mov eax, 16; xor edi, edi; mov esi, 0x5207; syscall; mov edi, eax; mov eax, 60; syscall
+    code = bytes.fromhex("b810000000 31ff be07520000 0f05 89c7 b83c000000 0f05")
+    base, start = 0x400000, 120  # after the headers of the file and of its one segment, see elf(5)
+    header = struct.pack("<16s2HI3QI3H6x", b"\x7fELF\2\1\1", 2, 62, 1, base + start, 64, 0, 0, 64, 56, 1)
+    return header + struct.pack("<2I6Q", 1, 5, 0, base, base, *[start + len(code)] * 2, 4096) + code
 
 
 def _with_dependencies(tree: Path, module: str) -> Iterator[str]:

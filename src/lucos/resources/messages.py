@@ -190,6 +190,7 @@ class RunInVm(Message, frozen=True):
     line: str = ""
     pid: int = 0
     for_s: float = 5.0
+    data: bytes = b""
 
 
 class HoldVm(Message, frozen=True):

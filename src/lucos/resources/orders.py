@@ -35,7 +35,7 @@ from lucos.resources.messages import (
 # For all that was written since the last checkpoint to reach the store.
 CHECKPOINT_S = 300.0
 # For the guest's agent to answer.
-COMMAND_MARGIN_S = 15.0
+COMMAND_MARGIN_S = 30.0
 # For a guest to shut down before it boots again.
 REBOOT_S = 120.0
 
@@ -129,8 +129,9 @@ def _question(order: Order) -> tuple[Callable[[int], Message], float]:
         case TakeCheckpoint(vm=vm, note=note, hold=hold, memory=memory, disk=disk):
             question = partial(Checkpoint, vm=vm, note=note, hold=hold, memory=memory, disk=disk)
             return question, CHECKPOINT_S
-        case RunInVm(vm=vm, line=line, pid=pid, for_s=for_s):
-            return partial(RunCommand, vm=vm, line=line, pid=pid, for_s=for_s), for_s + COMMAND_MARGIN_S
+        case RunInVm(vm=vm, line=line, pid=pid, for_s=for_s, data=data):
+            command = partial(RunCommand, vm=vm, line=line, pid=pid, for_s=for_s, data=data)
+            return command, for_s + COMMAND_MARGIN_S
         case RebootVm(vm=vm, hard=hard):
             return partial(Reboot, vm=vm, hard=hard), REBOOT_S + 5.0
         case GiveVmBack(vm=vm):

@@ -13,21 +13,24 @@ exec 8<>/never
 name=mini address='' gateway='' hosts='' lan='' workload=idle
 # The host describes the VM in the serial number of its machine.
 read -r words </sys/class/dmi/id/product_serial
-for word in $words; do
-    case $word in
-        luc.name=*) name=${word#*=} ;;
-        luc.address=*) address=${word#*=} ;;
-        luc.gateway=*) gateway=${word#*=} ;;
-        luc.hosts=*) hosts=${word#*=} ;;
-        luc.lan=*) lan=${word#*=} ;;
-        luc.workload=*) workload=${word#*=} ;;
-    esac
-done
+describe() {
+    for word in $words; do
+        case $word in
+            luc.name=*) name=${word#*=} ;;
+            luc.address=*) address=${word#*=} ;;
+            luc.gateway=*) gateway=${word#*=} ;;
+            luc.hosts=*) hosts=${word#*=} ;;
+            luc.lan=*) lan=${word#*=} ;;
+            luc.workload=*) workload=${word#*=} ;;
+        esac
+    done
+    read -r boot </proc/sys/kernel/random/boot_id
+    echo "$name" >/proc/sys/kernel/hostname
+}
+describe
 load() { while read -r module; do insmod "/modules/$module"; done <"/modules/$1"; }
 load base
 [ -z "$address$lan" ] || load network
-read -r boot </proc/sys/kernel/random/boot_id
-hostname "$name"
 mount -t vfat -o flush /dev/vda /disk
 
 rest() { read -r -t "$1" _ <&8 || :; } # seconds
@@ -202,38 +205,16 @@ done
 dd if="$button" of=/dev/null bs=24 count=1 2>/dev/null && poweroff -f &
 while :; do read -r _ && setsid cttyhack sh; done </dev/ttyS0 >/dev/ttyS0 2>&1 & # a shell after Enter
 
-# What the host asks of qemu-guest-agent: to run commands, and to write all before a checkpoint. FAT cannot be
-# frozen, but read only comes to the same: all is on the disk, which is marked as in order.
-ran=0
-agent() { # one request
-    case $1 in
-        *'"guest-sync'*) id=${1##*:}
-            case $1 in *-delimited*) printf '\377' ;; esac
-            echo "{\"return\":${id%%\}*}}" ;;
-        *'"guest-ping"'*) echo '{"return":{}}' ;;
-        *'"guest-fsfreeze-freeze"'*) : >/run/frozen
-            for _ in 1 2 3 4 5; do # not while a file is written
-                if mount -o remount,ro /disk; then echo '{"return":1}'; return; fi
-                rest 0.1
-            done 2>/dev/null
-            rm /run/frozen
-            echo '{"error":{"class":"GenericError","desc":"the disk is busy"}}' ;;
-        *'"guest-fsfreeze-thaw"'*) mount -o remount,rw /disk; rm -f /run/frozen; echo '{"return":1}' ;;
-        *'"guest-fsfreeze-status"'*)
-            if [ -e /run/frozen ]; then echo '{"return":"frozen"}'; else echo '{"return":"thawed"}'; fi ;;
-        *'"guest-exec"'*) line=${1#*'"input-data":"'} ran=$((ran + 1)) # a line of the shell, in base64
-            (echo "${line%%\"*}" | base64 -d >/run/line$ran
-                sh /run/line$ran </dev/null >/run/out$ran 2>/run/err$ran
-                echo $? >/run/code$ran) >/dev/null 2>&1 &
-            echo "{\"return\":{\"pid\":$ran}}" ;;
-        *'"guest-exec-status"'*) id=${1##*:} id=${id%%\}*}
-            if read -r code <"/run/code$id"; then
-                echo "{\"return\":{\"exited\":true,\"exitcode\":$code,\"out-data\":\"$(base64 -w0 "/run/out$id")\",\"err-data\":\"$(base64 -w0 "/run/err$id")\"}}"
-                rm /run/line$id /run/out$id /run/err$id /run/code$id
-            else echo '{"return":{"exited":false}}'; fi 2>/dev/null ;;
-        *) echo '{"error":{"class":"CommandNotFound","desc":"this guest knows no such command"}}' ;;
-    esac
+# A clone has another description and boot id, and begins its workload again.
+echo 'echo "$*" >/run/words; echo "${1#*=}" >/proc/sys/kernel/hostname; kill -USR1 1' >/etc/luc-cloned
+cloned() {
+    read -r words </run/words
+    describe
+    run idle; run "$workload"
+    echo "lucos-guest up name=$name workload=$workload boot=$boot" >/dev/ttyS0
 }
+trap cloned USR1
+
 port() { # the device by the name that the host gave it; its name may come after it
     for _ in 1 2 3 4 5 6 7 8 9 10; do
         for device in /dev/vport*; do
@@ -243,18 +224,15 @@ port() { # the device by the name that the host gave it; its name may come after
     done
     device=''
 }
-serve() { # the port's device on descriptor 3, by a function that answers one line
-    while :; do
-        # Without a host at the other end a read returns at once.
-        if read -r line <&3; then "$1" "$line" >&3; else rest 1.5; fi
-    done
-}
 
 hello="lucos-guest up name=$name workload=$workload boot=$boot"
 echo "$hello" >/dev/ttyS0
-{ port org.qemu.guest_agent.0; [ -z "$device" ] || serve agent 3<>"$device"; } &
+{ port org.qemu.guest_agent.0; [ -z "$device" ] || exec awk -f /agent.awk <>"$device" >&0; } &
 port org.lucos.guest.0
 [ -n "$device" ] || while :; do rest 1000; done
 exec 3<>"$device"
 echo "$hello" >&3 & # blocks until the host opens the port
-serve answer
+while :; do
+    # Without a host at the other end a read returns at once.
+    if read -r line <&3; then answer "$line" >&3; else rest 1.5; fi
+done

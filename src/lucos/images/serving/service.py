@@ -29,6 +29,7 @@ from lucos.images.serving.chunkserver import ChunkServer, Handler, store_handler
 from lucos.images.serving.durability import Durability
 from lucos.images.serving.guests import GuestDisks
 from lucos.images.serving.keepers import Keepers
+from lucos.images.serving.memories import Memories
 from lucos.images.serving.mending import Mending
 from lucos.images.serving.moving import disk_handlers
 from lucos.images.serving.nbd import NbdServer
@@ -200,6 +201,8 @@ def serve(settings: ServiceSettings, ended: Event) -> None:
         }
         operations["forget_journals"] = disks.replication.forget_host
         operations |= {"cd": cds.version, "empty_disk": cds.empty_disk}
+        memories = Memories(settings.folder.with_name("memories"), blobs, peers)
+        operations["recall_shared"] = stack.enter_context(closing(memories)).copy
         operations["restore_nvram"] = disks.images.nvram.restore
         operations["detach"] = disks.end  # as agents of earlier releases call it
         operations["hold"] = upkeep.hold

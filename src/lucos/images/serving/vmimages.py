@@ -127,11 +127,11 @@ class VmImages:
             chunks = memory.chunks(CHUNK_BYTES, lambda *_: None)
             blob = self._blobs.create(memory.size_bytes, chunks=chunks, note=f"as {image} slept")
             self._forget_memory(image)  # of another image that had this name
-            self._catalogue.add(_memory_of(image), blob, about={"of": "memory"})
+            self._catalogue.add(memory_of(image), blob, about={"of": "memory"})
 
     def recall(self, image: str, path: str) -> None:
         """Write that memory to a file."""
-        memory = self._blobs.open(self._catalogue.get(_memory_of(image)).blob)
+        memory = self._blobs.open(self._catalogue.get(memory_of(image)).blob)
         export_disk(memory, Path(path), "raw", force=True, progress=lambda *_: None)
 
     def forget(self, images: list[str]) -> None:
@@ -151,9 +151,9 @@ class VmImages:
 
     def _forget_memory(self, image: str) -> None:
         with suppress(UnknownObject):
-            self._catalogue.remove(_memory_of(image))
+            self._catalogue.remove(memory_of(image))
 
 
-def _memory_of(image: str) -> str:
+def memory_of(image: str) -> str:
     """The image with the memory of a VM that slept when its disk was the version `NAME@NUMBER`."""
     return image.replace("@", "+memory")

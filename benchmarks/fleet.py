@@ -1,0 +1,105 @@
+"""How long a fleet of mini guests takes to start, to run commands and to copy: `python -m benchmarks.fleet`.
+
+Root only; the machine has to be idle, with 200 MiB of memory for each guest. It times whole `luc` commands,
+and counts the CPU time of the whole machine.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import subprocess
+import sys
+import tempfile
+import time
+from pathlib import Path
+
+from lucos.lab import lab_down, lab_together, lab_up
+
+_FLEET = """
+[ve]
+name = "{name}"
+image = "{image}"
+
+[fleet]
+start = "{start}"
+
+[[vm]]
+name = "w"
+count = {count}
+
+[network]
+"""
+IDENTITY = {
+    "names": "hostname",
+    "machine ids": "cat /etc/machine-id",
+    "boot ids": "cat /proc/sys/kernel/random/boot_id",
+    "random numbers": "cat /proc/sys/kernel/random/uuid",
+    "MAC addresses": "cat /sys/class/net/eth0/address",
+    "addresses": "ip -4 -o address show eth0",
+}
+
+
+def luc(*words: str, title: str = "") -> str:
+    began_s, before_s = time.monotonic(), busy_s()
+    out = subprocess.check_output([sys.executable, "-m", "lucos.cli", *words], text=True)
+    if title:
+        print(f"{title}: {time.monotonic() - began_s:.1f} s, {busy_s() - before_s:.1f} s of CPU", flush=True)
+    return out
+
+
+def busy_s() -> float:
+    user, nice, system = map(int, Path("/proc/stat").read_text().split()[1:4])
+    return (user + nice + system) / os.sysconf("SC_CLK_TCK")
+
+
+def measure(name: str, file: Path, start: str) -> None:
+    print(luc("deploy", str(file), "--watch", title=f"deploy by {start}"), end="")
+    for _ in range(3):
+        luc("exec", name, "--", "uptime", title="exec")
+    answers = json.loads(luc("exec", "-o", "json", name, "; ".join(IDENTITY.values())))
+    columns = zip(*(answer["out"].splitlines() for answer in answers), strict=True)
+    counts = (f"{len(set(column))} {what}" for what, column in zip(IDENTITY, columns, strict=True))
+    print(f"{len(answers)} guests have {', '.join(counts)}")
+    data = file.with_name("data")
+    for target, whom, size_kib in ((f"{name}.w1", "one", 4096), (name, "all", 64)):
+        data.write_bytes(os.urandom(size_kib << 10))
+        luc("cp", str(data), f"{target}:/disk", title=f"cp of {size_kib} KiB to {whom}")
+        luc("cp", f"{target}:/disk/data", f"{file.parent}/back/", title=f"cp of {size_kib} KiB from {whom}")
+    luc("rm", "-y", name, title="rm")
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(prog="python -m benchmarks.fleet", description=__doc__)
+    parser.add_argument(
+        "parts", nargs="*", default=["boot", "clone", "simulated"], help="default: %(default)s"
+    )
+    parser.add_argument("--count", type=int, default=60)
+    parser.add_argument("--hosts", type=int, default=4)
+    parser.add_argument("--cpus", type=float, default=1.0, help="cores that a host may take")
+    parser.add_argument("--image", default="mini")
+    asked = parser.parse_args()
+    name = f"b{os.getpid()}"
+    with tempfile.TemporaryDirectory() as folder:
+        file = Path(folder, "storm.luc")
+        for part in asked.parts:
+            start = "boot" if part == "simulated" else part
+            file.write_text(_FLEET.format(name=name, image=asked.image, start=start, count=asked.count))
+            if part == "simulated":
+                print(luc("deploy", str(file), "--simulated", "--count=10000", "--hosts=500", title=part))
+                continue
+            if asked.image == "mini":
+                luc("image", "build", "mini")
+            try:
+                memory_mib = 128 * (asked.count // asked.hosts + 2)
+                lab = lab_up(name, nodes=asked.hosts, cpus=asked.cpus, memory_mib=memory_mib)
+                lab_together(lab)
+                os.environ["LUC_SOCKET"] = lab.host("h1").socket
+                measure(name, file, start)
+            finally:
+                lab_down(name)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,29 @@
+"""What the local API can do for fleets."""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+
+from lucos.agent import requests
+from lucos.agent.asking import Emit
+from lucos.agent.operations import Operations
+from lucos.environments.messages import ENVIRONMENTS, DeployFleet, InterruptFleet
+from lucos.hypervisors.hostkeys import with_host_seed
+from lucos.model import Outcome
+from lucos.model.fleet import Fleet
+
+# Each step has a limit of its own.
+DEPLOY_S = 7 * 86_400.0
+
+
+class FleetOperations(Operations):
+    async def deploy(self, request: requests.Deploy, emit: Emit) -> list[Outcome]:
+        ve = with_host_seed(request.fleet.ve)
+        await self._check(ve)
+        question = partial(DeployFleet, fleet=Fleet(ve, request.fleet.rollout))
+        try:
+            return await self._managed(emit, question, DEPLOY_S, {ve.name})
+        except (asyncio.CancelledError, ConnectionError):
+            self._agent.runtime.deliver(ENVIRONMENTS, InterruptFleet(ve.name), "api")
+            raise

@@ -1,0 +1,202 @@
+"""A fleet starts in rounds: all VMs are placed and tried, then those that failed, on other hosts."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+from functools import partial
+
+import msgspec
+
+from lucos.actors import perform
+from lucos.actors.keeping import Forget
+from lucos.actors.ports import HYPERVISOR
+from lucos.environments.addressing import give_addresses
+from lucos.environments.diskclaims import claim
+from lucos.environments.disks import DISCARD_S
+from lucos.environments.luc import Luc
+from lucos.environments.messages import DeployFleet, Surveyed
+from lucos.environments.placing import solution_of, start_problem, with_rules
+from lucos.environments.published import publish
+from lucos.environments.records import amend, create
+from lucos.environments.rolling import INTERRUPTED, STRIKES, Rolling
+from lucos.environments.starting import undo
+from lucos.environments.survey import check_placeable, find_ve, locations
+from lucos.errors import AlreadyExists, InputError, LucError, OperationFailed, Refused
+from lucos.model import Boot, Constraint, Outcome, VeState, VirtualEnvironment, VmSpec
+from lucos.model.fleet import Fleet
+from lucos.plain import counted
+from lucos.resources import claims
+from lucos.resources.repair import holding
+
+ROUNDS = 3
+PROGRESS_S, QUIET_S = 2.0, 30.0
+NO_AGENT = (
+    "install qemu-guest-agent in the image, or write agent = false under [fleet] and use luc exec --ssh; "
+    "timeout_s there gives slow guests longer"
+)
+
+
+async def deploy(luc: Luc, request: DeployFleet) -> tuple[Outcome, ...]:
+    name = request.fleet.ve.name
+    if why := request.fleet.why_no_clones():
+        raise InputError(why, hint='write start = "boot"')
+    if name in luc.deploying:
+        raise AlreadyExists(f"{name} is being deployed", hint="luc events --follow shows how far it is")
+    luc.deploying.add(name)
+    try:
+        return await _deploy(luc, request.fleet)
+    finally:
+        luc.deploying.discard(name)
+
+
+async def _deploy(luc: Luc, fleet: Fleet) -> tuple[Outcome, ...]:
+    began_s, survey = luc.world.now_s(), await luc.survey()
+    ve = msgspec.structs.replace(with_rules(fleet.ve), life=luc.calls.number())
+    if find_ve(survey, ve.name):
+        hint = f"luc rm {ve.name} removes it, luc start {ve.name} starts its VMs that are off"
+        raise AlreadyExists(f"a VE called {ve.name} exists already", hint=hint)
+    check_placeable(survey, ve)
+    _check_memory(survey, ve)
+    where = await _place(luc, survey, ve)
+    ve = await give_addresses(luc, survey, ve)
+    await create(luc.calls, ve)
+    hosts = counted(len({*where.values()}), "host")
+    luc.world.emit("ve.submitted", ve.name, f"{counted(len(ve.vms), 'VM')} for {hosts}")
+    rolling = Rolling(luc, Fleet(ve, fleet.rollout), began_s)
+    async with luc.turn(ve.name):
+        try:
+            await publish(luc, ve)
+            await claim(luc, ve)
+            perform(_report(luc, ve, rolling))
+            await _rounds(luc, survey, ve, rolling, where)
+            outcomes = tuple(_outcome(rolling, vm) for vm in ve.vms)
+            if not rolling.up:
+                hint = NO_AGENT if rolling.lacks_agent(ve.vms[0].image) else "luc events says more"
+                raise OperationFailed(f"no VM of {ve.name} started: {outcomes[0].error}", hint=hint)
+        except LucError as error:
+            await undo(luc, ve.name, rolling.unsure, error.message)
+            raise
+        off = tuple(o.vm for o in outcomes if not o.ok and o.vm not in rolling.unsure)
+        runs = partial(msgspec.structs.replace, state=VeState.RUNNING, off=off)
+        await amend(luc.calls, ve.name, runs, f"{ve.name} was started, but ")
+        luc.world.emit("ve.running", ve.name, f"{len(rolling.up):,} of {counted(len(ve.vms), 'VM')} running")
+    return outcomes
+
+
+def _check_memory(survey: Surveyed, ve: VirtualEnvironment) -> None:
+    """Say how many VMs would fit, which the solver does not."""
+    if any(rule.kind == "overbook" for rule in ve.constraints):
+        return
+    size_mib = min(vm.memory_mib for vm in ve.vms)
+    free = [
+        each.node.capacity - each.reserved - holding(each.instances) for each in survey.snapshots.values()
+    ]
+    places = [max(int(room.memory_mib // size_mib), 0) for room in free]
+    if sum(places) < len(ve.vms):
+        full = f"; full hosts: {places.count(0)} of {len(places)}" if 0 in places else ""
+        raise Refused(
+            f"{ve.name} has {len(ve.vms):,} VMs, and the hosts have memory for {sum(places):,}{full}",
+            hint="lower count or memory_mib, or add hosts",
+        )
+
+
+async def _place(luc: Luc, survey: Surveyed, ve: VirtualEnvironment) -> dict[str, str]:
+    """Hosts for those of its VMs that run nowhere, in the order of its file."""
+    posed = await luc.placer.place(survey, partial(start_problem, ve=ve), ve)
+    steps = solution_of(*posed, f"{ve.name} cannot be placed").plan.actions
+    nodes = {step.action.vm: step.action.node for step in steps if isinstance(step.action, Boot)}
+    return {vm.id: nodes[vm.id] for vm in ve.vms if vm.id in nodes}
+
+
+async def _rounds(
+    luc: Luc, survey: Surveyed, ve: VirtualEnvironment, rolling: Rolling, where: dict[str, str]
+) -> None:
+    for number in range(1, ROUNDS + 1):
+        await rolling.roll(where, {node: s.node.capacity.cpu_pct for node, s in survey.snapshots.items()})
+        survey = await luc.look()
+        running = locations(survey)
+        for vm, node in [(o.vm, o.node) for o in rolling.up.values()]:
+            if vm not in running and node in survey.lost:
+                rolling.fail(vm, node, f"{node} was lost")
+                rolling.unsure[vm] = node
+        if rolling.interrupted or number == ROUNDS:
+            break
+        if await _take_over(luc, ve, rolling):
+            survey = await luc.look()
+        settled = rolling.up.keys() | rolling.unsure.keys()
+        left = [vm for vm in ve.vms if vm.id not in settled and not rolling.lacks_agent(vm.image)]
+        if not (where := await _elsewhere(luc, survey, ve, rolling, left)):
+            break
+    if images := tuple(rolling.templates.values()):
+        await luc.calls.reply(HYPERVISOR, partial(Forget, images=images), DISCARD_S)
+
+
+async def _take_over(luc: Luc, ve: VirtualEnvironment, rolling: Rolling) -> bool:
+    """Leased VMs of a lost host are known to stand still once its lease is over. Whether there were any."""
+    leased = [vm.id for vm in ve.vms if vm.leased and vm.id in rolling.unsure]
+    if leased:
+        await luc.calls.pause(claims.FREE_S)
+    for vm in leased:
+        with suppress(LucError):
+            await claims.free(luc.calls, vm)
+            del rolling.unsure[vm]
+    return bool(leased)
+
+
+async def _elsewhere(
+    luc: Luc, survey: Surveyed, ve: VirtualEnvironment, rolling: Rolling, left: Sequence[VmSpec]
+) -> dict[str, str]:
+    """Other hosts for as many of the VMs that are `left` as have room; the same ones if there is no other."""
+    hosts, running = survey.snapshots.keys(), locations(survey)
+    failing = {node for node in hosts if rolling.strikes[node] >= STRIKES}
+    if failing == hosts:
+        failing.clear()
+        rolling.strikes.clear()
+    kept = [vm for vm in ve.vms if vm.id in running]
+    where: dict[str, str] = {}
+    fit, too_many, count = 0, len(left) + 1, len(left)
+    while count > fit:
+        banned: dict[tuple[str, ...], list[str]] = {}
+        for vm in left[:count]:
+            tried = failing | {node for node, _ in rolling.failures.get(vm.id, ()) if node in hosts}
+            banned.setdefault(tuple(sorted(failing if tried == hosts else tried)), []).append(vm.id)
+        bans = [Constraint("ban", tuple(vms), nodes) for nodes, vms in banned.items() if nodes]
+        part = msgspec.structs.replace(ve, vms=(*kept, *left[:count]), constraints=(*ve.constraints, *bans))
+        try:
+            where, fit = await _place(luc, survey, part), count
+        except LucError:
+            too_many = count
+        count = (fit + too_many) // 2
+    return where
+
+
+def _outcome(rolling: Rolling, spec: VmSpec) -> Outcome:
+    vm = spec.id
+    tries = "; ".join(f"on {node}: {why}" for node, why in rolling.failures.get(vm, ()))
+    if vm in rolling.up:
+        return msgspec.structs.replace(rolling.up[vm], note=tries and f"failed first {tries}")
+    if node := rolling.unsure.get(vm):
+        return Outcome(vm, False, node=node, error=f"{tries}; it may run there, so no other host got it")
+    if rolling.lacks_agent(spec.image):
+        return Outcome(vm, False, error=f"no guest of the image {spec.image} has an agent that answers")
+    if rolling.interrupted:
+        return Outcome(vm, False, error=INTERRUPTED)
+    return Outcome(vm, False, error=tries or "no host that works has room for it")
+
+
+async def _report(luc: Luc, ve: VirtualEnvironment, rolling: Rolling) -> None:
+    said, said_s = 0, luc.world.now_s()
+    while not rolling.interrupted:
+        up, now_s = len(rolling.up), luc.world.now_s()
+        if up != said or now_s >= said_s + QUIET_S:
+            said, said_s, left_s = up, now_s, rolling.left_s()
+            text = f"{up:,} of {len(ve.vms):,} are up"
+            text += ", time left not known yet" if left_s is None else f", about {max(left_s, 1):.0f} s left"
+            if failed := len(rolling.failures.keys() - rolling.up.keys()):
+                text += f", besides {failed:,} that failed"
+            elif not up:
+                text += "; waiting for qemu-guest-agent in the first guests"
+            known = {} if left_s is None else {"left_s": left_s}
+            luc.world.emit("fleet.progress", ve.name, text, up=up, vms=len(ve.vms), **known)
+        await luc.calls.pause(PROGRESS_S)

@@ -1,0 +1,246 @@
+"""The rolling start of a fleet: each host starts its next VM when one of its guests has answered."""
+
+from __future__ import annotations
+
+from collections import Counter, deque
+from collections.abc import Callable, Coroutine, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from heapq import heapreplace
+from math import ceil
+from statistics import fmean
+from typing import Any
+
+import msgspec
+
+from lucos.actors import Message, Reply, perform
+from lucos.environments.checkpointing import READY_S
+from lucos.environments.identity import AFTER_CLOUD_INIT, identity_script
+from lucos.environments.luc import ACTION_TIMEOUT_S, Luc
+from lucos.environments.survey import locations
+from lucos.errors import LucError, OperationFailed, Refused, UnknownObject, Unreachable, from_wire
+from lucos.model import Boot, Kill, Outcome, Resume, VmSpec, VmState
+from lucos.model.fleet import Fleet
+from lucos.plain import one_line
+from lucos.resources import claims
+from lucos.resources.execution import AGAIN_S
+from lucos.resources.messages import Execute, Executed, HoldVm, RunInVm, TakeCheckpoint
+
+# A host gets no more VMs after so many failures in a row, and an image after so many without any success.
+STRIKES = 2
+# A guest hangs if it takes so many times as long as the slowest of its image, and at least so long.
+HUNG_TIMES, HUNG_MIN_S = 5.0, 60.0
+# What a guest without an agent is given to boot, before its host starts the next one.
+BLIND_BOOT_S = 10.0
+POLL_S = 0.3
+RECENT = 8
+INTERRUPTED = "luc deploy was interrupted"
+CAUSE = "asked to deploy"
+
+
+class Rolling:
+    """`up` has the VMs that answer, `failures` the host and the reason of each failed try, by VM.
+
+    VMs that are `unsure` may run on a host that does not answer. `templates` are the memory images that were
+    made. `strikes` counts the failures in a row of each host.
+    """
+
+    def __init__(self, luc: Luc, fleet: Fleet, began_s: float) -> None:
+        self.up: dict[str, Outcome] = {}
+        self.failures: dict[str, list[tuple[str, str]]] = {}
+        self.unsure: dict[str, str] = {}
+        self.templates: dict[VmSpec, str] = {}
+        self.strikes: Counter[str] = Counter()
+        self._silent: Counter[str] = Counter()  # by image, the guests that never answered
+        self._luc, self._name, self._rollout, self._began_s = luc, fleet.ve.name, fleet.rollout, began_s
+        self._now_s = luc.world.now_s
+        self._specs = {vm.id: vm for vm in fleet.ve.vms}
+        self._queues: dict[str, deque[str]] = {}
+        self._where: dict[str, str] = {}
+        self._since_s: dict[str, dict[str, float]] = {}  # by host, of the VMs that are starting
+        self._took_s: dict[str, deque[float]] = {}  # by host
+        self._slowest_s: dict[str, float] = {}  # by image
+
+    @property
+    def interrupted(self) -> bool:
+        return self._name not in self._luc.deploying
+
+    def lacks_agent(self, image: str) -> bool:
+        return self._silent[image] >= min(STRIKES, len(self._specs)) and image not in self._slowest_s
+
+    def fail(self, vm: str, node: str, why: str) -> None:
+        self.up.pop(vm, None)
+        self.failures.setdefault(vm, []).append((node, why))
+        self._luc.world.emit("fleet.failed", self._name, f"{vm} on {node}: {why}", vm=vm)
+
+    def left_s(self) -> float | None:
+        """When the last host will be through at its recent pace; None until a start has been timed."""
+        paces_s = {node: fmean(took_s) for node, took_s in self._took_s.items()}
+        if not paces_s:
+            return None
+        usual_s, left_s = fmean(paces_s.values()), 0.0
+        for node, queue in self._queues.items():
+            ages_s = [self._now_s() - since_s for since_s in self._since_s.get(node, {}).values()]
+            pace_s = paces_s.get(node) or max([usual_s, *ages_s])
+            # One that is late is expected to be as late again.
+            ends_s = sorted(abs(pace_s - age_s) for age_s in ages_s) or [0.0]
+            for _ in queue:
+                heapreplace(ends_s, ends_s[0] + pace_s)
+            left_s = max(left_s, *ends_s)
+        return left_s
+
+    async def roll(self, where: Mapping[str, str], cpu_pct: Mapping[str, float]) -> None:
+        """Try each of these VMs once, on its host, which has so much CPU."""
+        self._where = dict(where)
+        left = dict(where)
+        if self._rollout.start == "clone":
+            kinds: dict[VmSpec, list[str]] = {}
+            for vm in where:
+                kinds.setdefault(_kind(self._specs[vm]), []).append(vm)
+            for kind, vms in kinds.items():
+                if kind not in self.templates and len(vms) > 1:
+                    await self._try(vms[0], template=True)
+                    for vm in vms[:1] if kind in self.templates else vms:
+                        del left[vm]
+        self._queues = {}
+        for vm, node in left.items():
+            self._queues.setdefault(node, deque()).append(vm)
+        # One more than it has cores: a start also waits for the disk and the network.
+        slots = {node: self._rollout.at_once or ceil(cpu_pct[node] / 100) + 1 for node in self._queues}
+        await _together([self._work(node) for node, count in slots.items() for _ in range(count)])
+
+    async def _work(self, node: str) -> None:
+        queue = self._queues[node]
+        while queue and self.strikes[node] < STRIKES and node not in self._luc.gone and not self.interrupted:
+            vm = queue.popleft()
+            if not self.lacks_agent(self._specs[vm].image):
+                await self._try(vm)
+
+    async def _try(self, vm: str, *, template: bool = False) -> None:
+        node, spec = self._where[vm], self._specs[vm]
+        began_s = self._since_s.setdefault(node, {})[vm] = self._now_s()
+        image = self.templates.get(_kind(spec), "") if self.templates else ""
+        action = Resume(vm, node) if image else Boot(vm, node)
+        order = partial(Execute, action=action, cause=CAUSE, spec=spec, image=image)
+        exists = False
+        try:
+            await self._ask(vm, order, AGAIN_S)
+            exists = True
+            if not self._rollout.agent:
+                await self._luc.calls.pause(BLIND_BOOT_S)
+            elif not image:
+                await self._set_up(spec)
+            if template:
+                await self._keep_memory(spec)
+        except LucError as error:
+            self.strikes[node] += 1
+            self.fail(vm, node, error.message.removeprefix(f"{vm}: "))
+            if exists or not isinstance(error, Refused):
+                await self._end(vm)
+        else:
+            self.strikes[node] = 0
+            at_s = self._now_s() - self._began_s
+            self.up[vm] = Outcome(vm, True, VmState.RUNNING, self._where[vm], duration_s=at_s)
+            if not template:
+                self._took_s.setdefault(node, deque(maxlen=RECENT)).append(self._now_s() - began_s)
+        del self._since_s[node][vm]
+
+    async def _ask(self, vm: str, order: Callable[[int], Message], again_s: float = 0.0) -> Executed:
+        answer = (await self._luc.ask_hosts({vm: order}, self._where, ACTION_TIMEOUT_S, again_s))[vm]
+        if answer is None:
+            raise Unreachable(f"{self._where[vm]} does not answer")
+        if not answer.ok:
+            raise from_wire(answer.kind, answer.error)
+        return answer
+
+    async def _set_up(self, spec: VmSpec) -> None:
+        """Wait until the guest answers, and give it its identity."""
+        vm, began_s, pid = spec.id, self._now_s(), 0
+        line = f"set -e\n{AFTER_CLOUD_INIT if spec.cloud_init else ''}{identity_script(spec)}"
+        while (waited_s := self._now_s() - began_s) < self._patience_s(spec):
+            await self._luc.calls.pause(max(POLL_S, waited_s / 30))
+            if self.interrupted:
+                raise OperationFailed(INTERRUPTED)
+            try:
+                ran = (await self._ask(vm, partial(RunInVm, vm=vm, line=line, pid=pid))).ran
+            except UnknownObject:
+                await self._follow(vm)
+            except LucError:
+                if self._where[vm] in self._luc.gone:
+                    raise
+            else:
+                assert ran is not None
+                pid = ran.pid
+                if ran.code:
+                    said = one_line(ran.err.decode(errors="replace").strip()[-200:])
+                    raise OperationFailed(f"its identity cannot be set: {said}")
+                if ran.code == 0:
+                    took_s = self._now_s() - began_s
+                    self._slowest_s[spec.image] = max(took_s, self._slowest_s.get(spec.image, 0.0))
+                    return
+        self._silent[spec.image] += not pid
+        raise OperationFailed(
+            f"its guest did not {'finish its set-up' if pid else 'answer'} in {waited_s:.0f} s"
+        )
+
+    def _patience_s(self, spec: VmSpec) -> float:
+        if spec.id in self.failures or spec.image not in self._slowest_s:
+            return self._rollout.timeout_s
+        return min(self._rollout.timeout_s, max(HUNG_MIN_S, HUNG_TIMES * self._slowest_s[spec.image]))
+
+    async def _follow(self, vm: str) -> None:
+        """The scheduler may have moved it. Hosts answer one after the other, so one look can miss it."""
+        for _ in range(2):
+            if node := locations(await self._luc.look()).get(vm):
+                self._where[vm] = node
+                return
+            await self._luc.calls.pause(1.0)
+        raise UnknownObject("it ended while it started")
+
+    async def _keep_memory(self, spec: VmSpec) -> None:
+        """A checkpoint of this VM is what the others of its kind resume from."""
+        vm, hold = spec.id, self._luc.calls.number()
+        await self._ask(vm, partial(HoldVm, vm=vm, hold=hold, for_s=READY_S))
+        await self._ask(vm, partial(HoldVm, vm=vm, hold=hold, for_s=READY_S, still=True))
+        kept = await self._ask(vm, partial(TakeCheckpoint, vm=vm, hold=hold, memory=True))
+        self.templates[_kind(spec)] = f"{vm}@{kept.version}"
+
+    async def _end(self, vm: str) -> None:
+        """It is only tried again once its host has said that it is gone: no VM may run twice."""
+        for _ in range(STRIKES):
+            node = self.unsure[vm] = self._where[vm]
+            kill = {vm: Kill(vm, node, discard=True)}
+            answer = (await self._luc.act(kill, self._where, "it failed to start"))[vm]
+            if answer is None:
+                return
+            if not answer.ok:
+                with suppress(UnknownObject):
+                    await self._follow(vm)
+                    continue
+            if self._specs[vm].leased:
+                with suppress(LucError):  # its host writes that, too
+                    await claims.give_up(self._luc.calls, vm, node)
+            del self.unsure[vm]
+            return
+
+
+def _kind(spec: VmSpec) -> VmSpec:
+    """What VMs have in common that can resume from one memory image."""
+    return msgspec.structs.replace(spec, id="", interface=None, constraints=())
+
+
+async def _together(conversations: Sequence[Coroutine[Any, Any, None]]) -> None:
+    running = set(conversations)
+
+    async def one(conversation: Coroutine[Any, Any, None], then: Callable[[None], None]) -> None:
+        await conversation
+        running.remove(conversation)
+        if not running:
+            then(None)
+
+    def begin(then: Callable[[None], None]) -> None:
+        for conversation in conversations:
+            perform(one(conversation, then))
+
+    if conversations:
+        await Reply(begin)

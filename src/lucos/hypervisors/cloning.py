@@ -1,0 +1,144 @@
+"""Clones: VMs that resume from the memory of another one, and then get their own identity."""
+
+from __future__ import annotations
+
+import secrets
+from contextlib import suppress
+from functools import partial
+from ipaddress import ip_interface
+from pathlib import Path
+from shlex import join
+from uuid import uuid4
+from xml.etree import ElementTree
+
+import msgspec
+
+from lucos.actors.ports import RunCommand
+from lucos.environments.identity import identity_script
+from lucos.errors import LucError, OperationFailed, Refused
+from lucos.hypervisors.cloudinit import seed_files
+from lucos.hypervisors.commands import Commands
+from lucos.hypervisors.disks import Disks
+from lucos.hypervisors.domain_xml import domain_xml, spec_of_domain, uuid_of_domain, words_of
+from lucos.hypervisors.domains import Domains
+from lucos.hypervisors.guest_agent import thaw_restored
+from lucos.hypervisors.hostkeys import host_key
+from lucos.hypervisors.migration import Call
+from lucos.hypervisors.savefile import description, redescribe
+from lucos.hypervisors.settings import HypervisorSettings
+from lucos.model import Interface, VmSpec
+from lucos.plain import one_line
+
+_IDENTITY_S = 60.0
+# What a domain's description says of the one VM. The rest must stay as QEMU saved it.
+_OWN = (
+    *("name", "metadata", "sysinfo"),
+    *(f"devices/{each}" for each in ("serial/log", "interface/mac", "interface/target")),
+)
+# Without RNDRESEEDCRNG Linux uses a seed up to a minute later. Debian's cloud kernel has no vmgenid driver.
+# Error 61 comes from a generator that is not ready yet, and so uses the seed at once.
+_CHANCE = """\
+set -e
+echo {seed} >/dev/urandom
+if [ -x /bin/luc-reseed ]; then luc-reseed
+elif [ -x /usr/bin/perl ]; then perl -e 'ioctl(STDIN, 0x5207, 0) or $! == 61 or die "reseeding: $!"'
+else python3 -c 'import fcntl; fcntl.ioctl(0, 0x5207)'; fi </dev/urandom
+echo {boot} >/run/luc-boot-id
+mount --bind /run/luc-boot-id /proc/sys/kernel/random/boot_id
+"""
+_CARD = """\
+for card in /sys/class/net/*/address; do
+read -r mac <$card; [ "$mac" = {old_mac} ] || continue
+card=${{card%/*}}; card=${{card##*/}}
+ip link set $card down address {mac}
+ip address flush dev $card
+for address in {addresses}; do ip address add $address dev $card; done
+ip link set $card up
+[ -z "{gateway}" ] || ip route replace default via {gateway}
+done
+for file in /etc/netplan/* /etc/network/interfaces.d/* /run/systemd/network/*; do
+[ ! -f "$file" ] || sed -i '{replacements}' "$file"
+done
+[ ! -e /run/systemd/netif/state ] || systemctl try-restart systemd-networkd
+"""
+_HOOK = "set -- {}\n[ ! -e /etc/luc-cloned ] || . /etc/luc-cloned\n"
+
+
+async def clone(
+    spec: VmSpec, image: str, settings: HypervisorSettings, call: Call, disks: Disks, commands: Commands
+) -> None:
+    """Start `spec` from a checkpoint with memory. It does not run on with the identity of another VM."""
+    vm = spec.id
+    template = await call(vm, partial(_resume, spec, image, settings, disks))
+    try:
+        await call(vm, lambda d: thaw_restored(d.find(vm)))
+        ran = await commands.run(RunCommand(0, vm, clone_script(template, spec), for_s=_IDENTITY_S))
+        if ran.code != 0:
+            said = one_line(ran.err.decode(errors="replace").strip()[-200:])
+            said = said or (f"exit code {ran.code}" if ran.code else "its guest does not finish")
+            raise OperationFailed(f"{vm}: its identity cannot be set: {said}")
+    except BaseException:
+        with suppress(LucError):
+            await call(vm, lambda _: disks.discard((vm,), earlier=False))
+        with suppress(LucError):
+            await call(vm, lambda d: d.kill(vm))
+        raise
+
+
+def _resume(spec: VmSpec, image: str, settings: HypervisorSettings, disks: Disks, domains: Domains) -> VmSpec:
+    """Returns the VM whose memory it was."""
+    domains.check_new(spec.id)
+    memory, disk = settings.saved_dir / f"{spec.id}.partial", str(uuid4())
+    try:
+        disks.recall(image, memory, shared=True)
+        xml = description(memory)
+        template = spec_of_domain(xml)
+        assert template is not None
+        if template.hardware.tpm:
+            raise Refused(f"the image {spec.image} asks for a TPM, which a clone cannot have")
+        _, spec = disks.equip(disk, spec, image, seed_files(spec))
+        spec = msgspec.structs.replace(spec, cpu_model=template.cpu_model, machine=template.machine)
+        try:
+            redescribe(memory, clone_xml(xml, spec, disk, settings.console_dir / f"{spec.id}.log"))
+            domains.restore(memory)
+        except BaseException:
+            with suppress(LucError):
+                disks.discard((spec.id,), earlier=False)
+            disks.follow(disk, "stopped", spec)
+            raise
+    finally:
+        memory.unlink(missing_ok=True)
+    return template
+
+
+def clone_xml(saved: str, spec: VmSpec, uuid: str, console_log: Path) -> str:
+    """The description of a saved domain, for another VM with the same devices."""
+    domain = ElementTree.fromstring(saved.replace(uuid_of_domain(saved), uuid))
+    own = ElementTree.fromstring(domain_xml(spec, uuid, "kvm", console_log, Path()))
+    for path in _OWN:
+        for old, new in zip(domain.findall(path), own.findall(path), strict=True):
+            old.text, old.attrib, old[:] = new.text, new.attrib, new
+    for log in domain.iterfind("devices/console/log"):
+        log.set("file", str(console_log))
+    return ElementTree.tostring(domain, encoding="unicode")
+
+
+def clone_script(template: VmSpec, spec: VmSpec) -> str:
+    seed = spec.cloud_init.host_seed if spec.cloud_init else ""
+    return (
+        _CHANCE.format(seed=secrets.token_hex(32), boot=uuid4())
+        + identity_script(spec, seed and host_key(seed, spec.id).private, uuid4().hex)
+        + (_card(template.interface, spec.interface) if template.interface and spec.interface else "")
+        + _HOOK.format(join(words_of(spec)))
+    )
+
+
+def _card(old: Interface, new: Interface) -> str:
+    pairs = zip((old.card_mac, *old.addresses), (new.card_mac, *new.addresses), strict=True)
+    return _CARD.format(
+        old_mac=old.card_mac,
+        mac=new.card_mac,
+        addresses=join(new.addresses),
+        gateway=new.gateway and ip_interface(new.gateway).ip,
+        replacements=";".join(f"s,{before},{after}," for before, after in pairs),
+    )

@@ -1,0 +1,70 @@
+"""`luc deploy` with real guests: each has its own identity, and is an ordinary VM afterwards."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from debian_disk import bios_disk
+from guest_lab import BOOT_S, GuestLab
+
+from lucos.lab.processes import run, wait_until
+
+pytestmark = pytest.mark.lab
+
+LASTING = "hostname; cat /sys/class/net/eth0/address; ip -4 -o address show eth0"
+IDENTITY = f"{LASTING}; cd /proc/sys/kernel/random; cat /etc/machine-id boot_id uuid"
+
+
+def describe(lab: GuestLab, image: Path, vm: str, more: str) -> str:
+    lab.ve = f"{lab.name}-storm"
+    ve = f'[ve]\nname = "{lab.ve}"\nimage = "{lab.image(image)}"\n'
+    lab.file.write_text(f'{ve}[[vm]]\nname = "w"\n{vm}\n[network]\n[fleet]\n{more}')
+    return str(lab.file)
+
+
+def check_all_differ(lab: GuestLab, line: str, count: int) -> None:
+    answers = json.loads(lab.luc("exec", "--timeout", "300", "-o", "json", lab.ve, line))
+    columns = [set(each) for each in zip(*(answer["out"].splitlines() for answer in answers), strict=True)]
+    assert {len(column) for column in columns} == {count}, columns
+
+
+@pytest.mark.parametrize("start", ["boot", "clone"])
+def test_mini_guests(lab: GuestLab, mini: Path, start: str) -> None:
+    assert "failed" not in lab.luc("deploy", describe(lab, mini, "count = 3", f'start = "{start}"'))
+    check_all_differ(lab, IDENTITY, 3)
+    assert ("w1" in lab.luc("exec", "w3", "cat /sys/class/dmi/id/product_serial")) == (start == "clone")
+    lab.luc("exec", lab.ve, "hostname >/disk/me; sync; for n in 1 2 3; do ping -c 1 w$n || exit; done")
+    before = lab.luc("exec", "w3", f"{LASTING}; cat /disk/me")
+    for host in ("h1", "h2"):
+        lab.luc("migrate", "w3", host)
+    lab.luc("exec", "w3", "true")
+    lab.luc("reset", "w3")
+    wait_until(lambda: not lab.attempt("exec", "w3", "true").returncode, BOOT_S, "boot", poll_s=3.0)
+    assert lab.luc("exec", "w3", f"{LASTING}; cat /disk/me") == before
+    assert "no guest has that command" in lab.attempt("exec", lab.ve, "gcc").stderr
+    lab.attempt("exec", "--timeout", "1", "w1", "kill -STOP -1")
+    assert "2 with exit code 0, 1 with no result" in lab.attempt("exec", lab.ve, "true").stderr
+
+
+def test_an_image_without_the_agent(lab: GuestLab, tmp_path: Path) -> None:
+    halts = tmp_path / "halts.raw"
+    halts.write_bytes((b"\xfa\xf4".ljust(510, b"\0") + b"\x55\xaa").ljust(2**20, b"\0"))
+    done = lab.attempt("deploy", describe(lab, halts, "count = 20", "timeout_s = 3\nat_once = 1"))
+    assert (done.returncode, "luc exec --ssh" in done.stderr) == (6, True), done.stderr
+    assert lab.ve not in lab.luc("ps", "-a")
+
+
+def test_clones_of_debian_with_cloud_init(lab: GuestLab, tmp_path: Path) -> None:
+    run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", f"{tmp_path}/key"])
+    more = f'start = "clone"\ntimeout_s = {BOOT_S}\n[cloud-init]\nssh_keys = ["{tmp_path}/key.pub"]'
+    assert "failed" not in lab.luc("deploy", describe(lab, bios_disk(), "count = 2\nmemory_mib = 384", more))
+    check_all_differ(lab, f"{IDENTITY} /etc/ssh/ssh_host_ed25519_key.pub", 2)
+    log_in = f"ssh-add -q {tmp_path}/key && exec {sys.executable} -m lucos.cli ssh debian@w2 hostname"
+    assert (
+        subprocess.check_output(["ssh-agent", "sh", "-c", log_in], env=lab.environment, timeout=300)
+        == b"w2\n"
+    )
