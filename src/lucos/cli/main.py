@@ -53,6 +53,7 @@ _MODULES: dict[str, tuple[str, ...]] = {
     "registry": ("recover",),
     "images": ("image",),
     "labs": ("lab", "demo"),
+    "experiments": ("experiment",),
     "sim": ("sim",),
     "traces": ("trace",),
 }

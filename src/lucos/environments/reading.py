@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from pathlib import Path
+from typing import Any
 
 import msgspec
 
@@ -19,9 +20,11 @@ class Reading(msgspec.Struct):
     """`read` reads the files that a VE file names. `for_all` has its rules bind the VMs of other VEs, too.
 
     `files` are those whose text VMs are told, `notes` what those who wrote rules should know.
+    `tables` stand in for those of the text: an experiment has filled its parameters in.
     """
 
     read: Callable[[Path], str] = read_file
     for_all: bool = False
     files: list[Path] = []
     notes: list[str] = []
+    tables: dict[str, Any] | None = None

@@ -182,7 +182,7 @@ def load_vjob(path: Path, name: str = "", reading: Reading | None = None) -> Vjo
     virtual CPUs.
     """
     text, file = read_text(path), str(path)
-    content, places = _decode(text, file)
+    content, places = _decode(text, file, reading)
     if name:
         if not is_ve_name(name):
             raise InputError(f"{name!r} is not a name", hint=VE_NAME_RULE)
@@ -203,12 +203,12 @@ def load_vjob(path: Path, name: str = "", reading: Reading | None = None) -> Vjo
 
 def parse_ve(text: str, *, file: str = "", reading: Reading | None = None) -> VirtualEnvironment:
     """The VE described by a text; `file` is what errors call it."""
-    return _described(*_decode(text, file), text, file, reading or Reading())
+    return _described(*_decode(text, file, reading), text, file, reading or Reading())
 
 
 def parse_fleet(text: str, *, file: str = "", reading: Reading | None = None, count: int = 0) -> Fleet:
     """As `parse_ve`, with [fleet]. A `count` replaces those in the text."""
-    content, places = _decode(text, file)
+    content, places = _decode(text, file, reading)
     if count:
         if not any(group.count for group in content.vm):
             raise places.error("no [[vm]] has a count to replace", "vm", 0, hint="write count = 1 there")
@@ -380,8 +380,10 @@ def format_ve(text: str, *, file: str = "") -> str:
     return laid
 
 
-def _decode(text: str, file: str) -> tuple[_File, Places]:
+def _decode(text: str, file: str, reading: Reading | None = None) -> tuple[_File, Places]:
     document = Document(text, file)
+    if reading and reading.tables is not None:
+        document.data = reading.tables
     groups = document.data.get("vm")
     for group in groups if isinstance(groups, list) else ():
         if isinstance(group, dict) and group.get("cpu") == HOST_CPU:

@@ -1,0 +1,11 @@
+"""Experiments: deploy a fleet, do steps, measure, and repeat for each combination of parameters.
+
+`Experiment(file).run(folder)` gives `Results`; `write_report` and `fit` take them. See docs/experiments.md.
+"""
+
+from lucos.experiments.fitting import fit
+from lucos.experiments.report import write_report
+from lucos.experiments.results import Results
+from lucos.experiments.running import Experiment
+
+__all__ = ["Experiment", "Results", "fit", "write_report"]

@@ -1,0 +1,135 @@
+"""The report of an experiment: one HTML file with tables and plots, and the data as CSV and Parquet."""
+
+from __future__ import annotations
+
+import csv
+from collections.abc import Iterable, Mapping, Sequence
+from html import escape
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from lucos.errors import InputError
+from lucos.experiments.file import Published, Value, label_of
+from lucos.experiments.results import Results
+from lucos.simulator.compare import Spread
+from lucos.simulator.parquet import write_table
+from lucos.simulator.plots import RED, draw, draw_series
+from lucos.simulator.report import REPORT, document, section
+
+Points = Sequence[tuple[dict[str, Value], Spread]]
+INTERVALS = "Means over repetitions, ± half of their 95 % confidence interval."
+
+
+def write_report(results: Results, *, parquet: bool = False) -> list[Path]:
+    """Write into the folder of the results; the files. Plots need matplotlib, Parquet needs pyarrow."""
+    folder = results.directory
+    written = [folder / REPORT, folder / "runs.csv", folder / "means.csv"]
+    means = [
+        {**row.keys, "figure": name, "runs": row.runs, **msgspec.structs.asdict(spread)}
+        for row in results.combinations()
+        for name, spread in row.figures.items()
+    ]
+    try:
+        _write_csv(written[1], results.rows())
+        _write_csv(written[2], means)
+        if parquet:
+            written.append(folder / "runs.parquet")
+            write_table(written[3], results.rows())
+        written[0].write_text(_page(results), encoding="utf-8")
+    except OSError as error:
+        raise InputError(f"cannot write to {folder}: {error.strerror}") from None
+    return written
+
+
+def _write_csv(path: Path, rows: Sequence[Mapping[str, Any]]) -> None:
+    with path.open("w", encoding="utf-8", newline="") as file:
+        writer = csv.DictWriter(file, list(rows[0]) if rows else [])
+        writer.writeheader()
+        writer.writerows(rows)
+
+
+def figures_by_step(results: Results) -> dict[str, list[str]]:
+    steps: dict[str, list[str]] = {}
+    for name in results.figures:
+        steps.setdefault(name.partition(".")[0], []).append(name)
+    return steps
+
+
+def cells_of(results: Results, figures: Sequence[str]) -> list[list[str]]:
+    """A table of the combinations, with its head."""
+    rows = results.combinations()
+    head = [*rows[0].keys, "runs", *(name.partition(".")[2] for name in figures)]
+    return [
+        head,
+        *(
+            [*(str(r.keys[k]) for k in rows[0].keys), str(r.runs), *(r.figures[f].interval for f in figures)]
+            for r in rows
+        ),
+    ]
+
+
+def measure_of(results: Results, published: Published) -> str:
+    """What is set beside a published result, in words."""
+    of = f" with {label_of(published.of)}" if published.of else ""
+    over = f", divided by that with {label_of(published.over)}" if published.over else ""
+    return f"{published.figure}{of}{over}; testbed: {results.heading.testbed}"
+
+
+def _page(results: Results) -> str:
+    about, rows = results.heading.about, results.combinations()
+    parts = [f"<p>{escape(about.description)}</p>"]
+    if results.missing:
+        parts.append(f"<p><b>{results.missing} runs failed or are not done. sweep.json lists them.</b></p>")
+    for published in results.heading.published:
+        ours = results.ours(published)
+        body = f'<p class="soft">{escape(published.source)}</p>'
+        body += f"<p>Ours: {escape(measure_of(results, published))}.</p>"
+        if ours:
+            theirs = "" if published.value is None else f"{published.value:g}"
+            cells = [[label_of(keys), spread.interval, theirs] for keys, spread in ours]
+            body += _table([["", "ours", "published"], *cells])
+            body += _plot({"ratio" if published.over else published.figure: ours}, published.value)
+        else:
+            body += "<p>No run has measured it.</p>"
+        parts.append(section(f"Published: {published.claim}", body))
+    for step, names in figures_by_step(results).items():
+        plots = {name: [(row.keys, row.figures[name]) for row in rows] for name in names}
+        parts.append(section(f"Step {step}", _table(cells_of(results, names)) + _plot(plots)))
+    return document(
+        about.name, f"{len(results.runs)} runs; testbed: {results.heading.testbed}. {INTERVALS}", parts
+    )
+
+
+def _table(rows: Iterable[Sequence[str]]) -> str:
+    lines = []
+    for n, row in enumerate(rows):
+        tag = "td" if n else "th"
+        lines.append("".join(f'<{tag} class="number">{escape(cell)}</{tag}>' for cell in row))
+    return f'<div class="wide"><table><tr>{"</tr><tr>".join(lines)}</tr></table></div>'
+
+
+def _plot(plots: Mapping[str, Points], published: float | None = None) -> str:
+    """The first parameter with several values is along the x axis. The others make the lines."""
+    first = next(iter(plots.values()))
+    varied = [key for key in first[0][0] if len({keys[key] for keys, _ in first}) > 1]
+    shown = {title: points for title, points in plots.items() if any(spread.mean for _, spread in points)}
+    if not (varied and shown):
+        return ""
+    x, *others = varied
+
+    def paint(*all_axes: Any) -> None:
+        for axes, (title, points) in zip(all_axes, shown.items(), strict=False):
+            draw_series(
+                axes, [(label_of({k: keys[k] for k in others}), str(keys[x]), s) for keys, s in points]
+            )
+            axes.set(title=title, xlabel=x)
+            if published is not None:
+                axes.axhline(published, color=RED, ls="--", label="published")
+                axes.set_ylim(top=max(axes.get_ylim()[1], 1.1 * published))
+                axes.legend()
+        for axes in all_axes[len(shown) :]:
+            axes.remove()
+
+    return f'<div class="plot">{draw(" ".join(shown), 2, paint, 3.2, (len(shown) + 1) // 2)}</div>'

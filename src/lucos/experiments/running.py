@@ -1,0 +1,131 @@
+"""An experiment from its first run to its last. Runs that are finished are not repeated."""
+
+from __future__ import annotations
+
+import fcntl
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import msgspec
+from msgspec.structs import replace
+
+from lucos.environments.reading import Reading
+from lucos.errors import InputError, LucError, Refused
+from lucos.experiments.file import Run, label_of
+from lucos.experiments.reading import read_runs
+from lucos.experiments.real import Lab, RunningLuc, clean_up
+from lucos.experiments.results import HEADING, Heading, Results, finished
+from lucos.experiments.steps import Steps
+from lucos.experiments.testbeds import Simulator, Testbed
+from lucos.simulator.run import SUMMARY, write_atomically
+from lucos.simulator.sweep import State, SweepIndex
+
+
+class Experiment:
+    """The `runs` of a file. Raises `InputError` at what is wrong in any of them.
+
+    `sets` gives parameters of [sweep] another value or list of values, and may set `repeat`. `model` is a
+    file that `luc experiment fit` wrote.
+    """
+
+    def __init__(
+        self,
+        file: Path | str,
+        sets: Mapping[str, Any] | None = None,
+        *,
+        model: Path | str | None = None,
+        reading: Reading | None = None,
+    ) -> None:
+        self.runs = read_runs(Path(file), sets or {}, Path(model) if model else None, reading or Reading())
+
+    def run(
+        self,
+        directory: Path | str,
+        *,
+        simulated: bool = False,
+        socket: str = "",
+        say: Callable[[str], None] = lambda _: None,
+    ) -> Results:
+        """Do the runs that `directory` lacks. Raises `OperationFailed` at the end if some failed."""
+        directory, first = Path(directory), self.runs[0]
+        testbed = _testbed(first, directory, simulated, socket)
+        settings = {**first.settings, "testbed": testbed.title}
+        runs = [replace(run, settings=settings) for run in self.runs]
+        with _locked(directory):
+            clean_up(directory)
+            _check_folder(directory, settings)
+            index = SweepIndex(runs, directory, changed=lambda _: None)
+            todo = [index.runs[folder] for folder in index.todo()]
+            for label, run in {label_of(run.keys): run for run in todo}.items():
+                try:
+                    testbed.check(run)
+                except Refused as error:
+                    raise Refused(f"with {label}: " * bool(label) + error.message, hint=error.hint) from None
+            heading = Heading(first.tables.experiment, first.tables.published, testbed.title, (*index.runs,))
+            write_atomically(directory / HEADING, msgspec.json.encode(heading))
+            if len(todo) < len(runs):
+                say(f"{len(runs) - len(todo)} of {len(runs)} runs are done already")
+            for number, run in enumerate(todo, len(runs) - len(todo) + 1):
+                say(f"run {number} of {len(runs)}: {label_of({**run.keys, 'repeat': run.seed})}")
+                _perform(run, testbed, index, say)
+        index.raise_failed()
+        return Results(directory)
+
+
+def _testbed(run: Run, directory: Path, simulated: bool, socket: str) -> Testbed:
+    if simulated and socket:
+        raise InputError("--simulated asks no agent", hint="leave out --socket")
+    if simulated:
+        return Simulator()
+    if not run.vms:
+        return Testbed()
+    if socket or run.tables.hosts is None:
+        if "scheduler" in run.settings or "{{" in repr(run.settings.get("hosts")):
+            hint = "remove [scheduler] and the parameters in [hosts]; a lab needs [hosts] and no --socket"
+            raise InputError("an experiment cannot choose the hosts or scheduler of a running LUC", hint=hint)
+        return RunningLuc(directory, socket)
+    return Lab(directory)
+
+
+def _perform(run: Run, testbed: Testbed, index: SweepIndex[Run], say: Callable[[str], None]) -> None:
+    path = index.out_dir / run.folder
+    path.mkdir(parents=True, exist_ok=True)
+
+    async def work() -> None:
+        # Before the cleaning up, which takes a while and may be interrupted.
+        result = await Steps(run, testbed, say).perform()
+        write_atomically(path / SUMMARY, msgspec.json.format(msgspec.json.encode(result)))
+
+    index.enter(run.folder, State.RUNNING)
+    try:
+        testbed.perform(run, work)
+    except LucError as error:
+        say(f"  failed: {error.in_full}")
+        index.enter(run.folder, State.FAILED, error.message)
+    else:
+        index.enter(run.folder, State.DONE)
+
+
+def _check_folder(directory: Path, settings: dict[str, Any]) -> None:
+    """Results may have taken hours, so they are neither overwritten nor mixed with others."""
+    for result in finished(directory):
+        if other := [k for k in settings | result.settings if settings.get(k) != result.settings.get(k)]:
+            hint = "choose another folder with -o, or remove this one"
+            raise InputError(f"{directory} has results with other settings: {', '.join(other)}", hint=hint)
+
+
+@contextmanager
+def _locked(directory: Path) -> Iterator[None]:
+    try:
+        directory.mkdir(parents=True, exist_ok=True)
+        lock = (directory / ".lock").open("w")
+    except OSError as error:
+        raise InputError(f"cannot write to {directory}: {error.strerror}", hint="choose another -o") from None
+    with lock:
+        try:
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            raise Refused(f"another experiment is running in {directory}", hint="wait for its end") from None
+        yield

@@ -1,0 +1,132 @@
+"""Where a run takes place: on this machine alone, or in the simulator. `real.py` has the real hosts."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine, Mapping
+from functools import partial
+from typing import Any, TypeVar
+
+from msgspec.structs import replace
+
+from lucos.agent.requests import Request
+from lucos.errors import InputError, Refused
+from lucos.experiments.file import Run
+from lucos.model import Resources
+from lucos.resources.host_settings import HostSettings
+from lucos.simulator import SimulatedLuc
+from lucos.simulator.agent import SimulatedAgent
+from lucos.simulator.platform import HostPlan, Platform, SitePlan
+
+T = TypeVar("T")
+Repair = Callable[[], None]
+
+
+class Testbed:
+    """This one has no hosts. `described` says that the hosts are those of [hosts]."""
+
+    title = "this machine"
+    simulated = False
+    described = False
+
+    def check(self, run: Run) -> None:
+        """Raise `LucError` if the run cannot succeed here."""
+
+    def perform(self, run: Run, work: Callable[[], Coroutine[Any, Any, T]]) -> T:  # noqa: ARG002
+        """Make the hosts, do the work, and remove all that was made."""
+        return asyncio.run(work())
+
+    async def call(self, request: Request[T]) -> T:
+        raise NotImplementedError
+
+    async def blocking(self, call: Callable[[], T]) -> T:
+        return call()
+
+    def inflict(self, kind: str, host: str) -> Repair:
+        raise NotImplementedError
+
+    def sent_mib(self) -> float | None:
+        """All that hosts have sent each other; None where it is not known."""
+        return None
+
+    def room_mib(self, images: list[str]) -> float | None:  # noqa: ARG002
+        """What these versions changed of their disks; None where it is not known."""
+        return None
+
+
+def check_hosts(run: Run, free_mib: Mapping[str, float]) -> None:
+    """Refuse a run that needs more hosts or memory than there is."""
+    for size_mib in sorted({vm.memory_mib for vm in run.vms}):
+        large = [vm.memory_mib for vm in run.vms if vm.memory_mib >= size_mib]
+        places = sum(int(free // size_mib) for free in free_mib.values())
+        if len(large) > places or sum(large) > sum(free_mib.values()):
+            raise Refused(
+                f"{len(large)} VMs need {sum(large):,} MiB of memory, and {len(free_mib)} hosts with "
+                f"{sum(free_mib.values()):,.0f} MiB free have room for {places} VMs of {size_mib} MiB",
+                hint="take more or larger hosts, or leave the value out with --set",
+            )
+    for step in run.tables.step:
+        if step.do == "migrate" and len(free_mib) < 2:
+            raise Refused("migrate needs two hosts, and there is one")
+        if step.to and step.to not in free_mib:
+            raise InputError(f"migrate: there is no host {step.to}", hint=f"the first is {min(free_mib)}")
+
+
+def check_described(run: Run) -> None:
+    check_hosts(run, dict.fromkeys(run.hosts.names, run.hosts.memory_mib))
+    if run.vjobs and run.tables.scheduler.strategy != "queue":
+        raise InputError("submit needs a queue", hint='write strategy = "queue" under [scheduler]')
+
+
+class Simulator(Testbed):
+    title = "the simulator"
+    simulated = described = True
+    _agent: SimulatedAgent
+
+    def check(self, run: Run) -> None:
+        for step in run.tables.step:
+            if step.do == "local":
+                raise InputError("a local step cannot be simulated", hint="leave out --simulated")
+            if step.command and step.simulated_s is None:
+                hint = "simulated_s = 5 in that step lets 5 s pass in its place"
+                raise InputError(f"simulated guests run no commands, such as {step.command!r}", hint=hint)
+        check_described(run)
+
+    def perform(self, run: Run, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
+        hosts, model = run.hosts, run.tables.hypervisor
+        room, link_mibps = (
+            Resources(100.0 * hosts.cpus, hosts.memory_mib),
+            hosts.link_mibps or model.link_mibps,
+        )
+        plans = tuple(HostPlan(name, "s1", room, link_mibps=link_mibps) for name in hosts.names)
+        luc = SimulatedLuc(
+            run.seed,
+            Platform((SitePlan("s1"),), plans),
+            scheduler=run.tables.scheduler,
+            overlay="full" if run.spared != hosts.names else "oracle",
+            host=HostSettings(room, post_copy=hosts.post_copy, notices=True),
+            fleet=replace(model, disks_stay=True),
+            keep_events=False,
+        )
+        if luc.oracle is None:
+            luc.settle()
+        luc.simulation.run(luc.simulation.now_s + 2.0)
+        self._agent = SimulatedAgent(luc, run.spared[0])
+        return self._agent.run(work())
+
+    async def call(self, request: Request[T]) -> T:
+        return await self._agent.call(request)
+
+    def inflict(self, kind: str, host: str) -> Repair:
+        luc = self._agent.luc
+        if kind == "host killed":
+            luc.crash_host(host)
+            return partial(luc.repair_host, host)
+        if kind == "agent killed":
+            luc.simulation.nodes[host].crash()
+            return partial(luc.start_agent, host)
+        luc.cut([host])
+        return luc.heal
+
+    def sent_mib(self) -> float:
+        return self._agent.luc.fleet.migrated_mib

@@ -1,0 +1,214 @@
+"""Experiments in the simulator and with local steps: results, interruptions, reports, bad input, the fit."""
+
+from __future__ import annotations
+
+import csv
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from pyarrow import parquet
+
+from lucos.cli.main import main
+from lucos.errors import InputError, LucError, OperationFailed, Refused
+from lucos.experiments import Experiment, Results, fit
+
+ROOT = Path(__file__).parents[2]
+MOVES = """\
+[experiment]
+name = "moves"
+[sweep]
+guests = [1, 2, 4]
+size = [100, 200]
+link = [50, 100]
+[hosts]
+count = 2
+link_mibps = "{{link}}"
+[ve]
+name = "x"
+image = "mini"
+[[vm]]
+name = "w"
+count = "{{guests}}"
+memory_mib = "{{size}}"
+[[step]]
+do = "migrate"
+to = "h1"
+[[step]]
+name = "move"
+do = "migrate"
+at_once = 4
+"""
+ONE = {"guests": 2, "size": 100, "link": 100}
+LOCAL = """\
+[experiment]
+name = "sums"
+description = "<b>"
+repeat = 2
+[sweep]
+n = [1, 3]
+sign = ["*", "/"]
+[[step]]
+name = "sum"
+do = "local"
+command = "test ! -e broken{{n}} && echo >>calls && echo $((6 {{sign}} {{n}}))"
+[[step]]
+name = "calls"
+do = "local"
+command = "wc -l <calls"
+[[published]]
+claim = "products are larger"
+source = "a textbook"
+figure = "sum.value"
+of = { sign = "*" }
+over = { sign = "/" }
+"""
+KILLED_IN_THE_SIXTH_RUN = """
+import os, sys
+from lucos.cli.main import main
+from lucos.experiments.steps import Steps
+keep = Steps._keep
+def dying(self, *moves):
+    if self._run.keys == {"guests": 2, "size": 100, "link": 100}:
+        os.kill(os.getpid(), 9)
+    keep(self, *moves)
+Steps._keep = dying
+main(sys.argv[1:])
+"""
+
+
+@pytest.fixture(autouse=True)
+def _in_a_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+
+
+def written(text: str, *steps: str) -> Path:
+    Path("x.toml").write_text(text + "".join(f"[[step]]\n{step}\n".replace("; ", "\n") for step in steps))
+    return Path("x.toml")
+
+
+def luc(line: str) -> object:
+    with pytest.raises(SystemExit) as end:
+        main(["experiment", *line.split()])
+    return end.value.code
+
+
+def test_after_kill_9_it_ends_as_if_undisturbed_and_repeats_nothing() -> None:
+    undisturbed = Experiment(written(MOVES)).run("calm", simulated=True)
+    assert len(undisturbed.runs) == 12
+    for row in undisturbed.rows():
+        assert row["move.mean_s"] == pytest.approx(row["guests"] * row["size"] / row["link"], abs=0.05)
+    line = "run x.toml --simulated -o killed"
+    killed = subprocess.run([sys.executable, "-c", KILLED_IN_THE_SIXTH_RUN, "experiment", *line.split()])
+    assert killed.returncode == -9
+    before = {path: path.stat().st_mtime_ns for path in Path("killed").rglob("summary.json")}
+    assert (len(before), Results("killed").missing) == (5, 7)
+    assert luc(line) == 0
+    assert Results("killed").runs == undisturbed.runs
+    assert before == {path: path.stat().st_mtime_ns for path in before}
+
+
+def test_a_fleet_restarts_after_a_fault_and_resumes_elsewhere() -> None:
+    file = written(
+        MOVES + '[reliability]\nrestart = "on-failure"\n',
+        'do = "checkpoint"',
+        'do = "fault"; kind = "host killed"; hosts = "h2"; for_s = 40; background = true',
+        'do = "wait"; until = "running"; name = "back"',
+        'do = "wait"; for_s = 50',
+        'do = "suspend"',
+        'do = "drain"; hosts = "h1"',
+        'do = "resume"; name = "resume"',
+    )
+    (row,) = Experiment(file, ONE).run("out", simulated=True).rows()
+    assert 3 < row["back.duration_s"] < 40
+    assert row["resume.moved"] == 2
+
+
+def test_only_a_scheduler_ends_an_overload() -> None:
+    text = MOVES.replace("[hosts]", 'by = ["none", "dvms"]\n[scheduler]\nstrategy = "{{by}}"\n[hosts]')
+    steps = (
+        'do = "load"; workload = "cpu:35"',
+        'do = "wait"; for_s = 5',
+        'do = "wait"; until = "relieved"; timeout_s = 60',
+    )
+    with pytest.raises(OperationFailed, match=r"1 of 2 runs failed.*by=none.*step wait: not done within"):
+        Experiment(written(text, *steps), ONE).run("out", simulated=True)
+
+
+def test_only_failed_runs_are_done_again() -> None:
+    experiment = Experiment(written(LOCAL))
+    Path("broken1").touch()
+    with pytest.raises(OperationFailed, match=r"4 of 8 runs failed.*exit code 1"):
+        experiment.run("out")
+    Path("broken1").unlink()
+    assert sorted(row["calls.value"] for row in experiment.run("out").rows()) == list(range(1, 9))
+    with pytest.raises(Refused, match="another experiment is running"):
+        experiment.run("out", say=lambda _: experiment.run("out"))
+    with pytest.raises(InputError, match="other settings: step"):
+        Experiment(written(LOCAL.replace("6", "7"))).run("out")
+
+
+def test_the_report_has_intervals_and_published_results(capsys: pytest.CaptureFixture[str]) -> None:
+    results = Experiment(written(LOCAL)).run("out")
+    assert luc("report out --parquet") == 0
+    assert "9  n = 3" in capsys.readouterr().out
+    assert parquet.read_table("out/runs.parquet").to_pylist() == results.rows()
+    means = csv.DictReader(Path("out/means.csv").read_text().splitlines())
+    first = next(row for row in means if row["figure"] == "calls.value")
+    assert (float(first["mean"]), float(first["ci95"])) == pytest.approx((3, 2 * 12.706))  # of 1 and 5
+    page = Path("out/report.html").read_text()
+    assert all(part in page for part in ("&lt;b&gt;", "a textbook", "<svg", "3±25"))
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "message"),
+    [
+        ("[1, 2, 4]", "[1, 11]", "with guests = 11, size = 200, link = 50: 11 VMs need 2,200 MiB"),
+        ("[100, 200]", "[100, 2000]", "room for 0 VMs of 2000 MiB"),
+        ("[1, 2, 4]", "[1, 0]", r"x.toml:15:1: vm.count.*with guests = 0"),
+        ("[1, 2, 4]", "4", "x.toml:4:1: guests: must be a list"),
+        ("[1, 2, 4]", "[1, 1]", "twice"),
+        ('"moves"', '"moves"\nrepeat = 100', "1,200 runs"),
+        ("{{size}}", "{{sise}}", "x.toml:16:1: .* did you mean size"),
+        ('"{{size}}"', "100", "nothing uses size"),
+        ("[hosts]", "[host]", "did you mean hosts"),
+        ('"h1"', '"h3"', "no host h3"),
+        ("at_once = 4", 'vms = "db*"', "x.toml:23:1: no VM is called db"),
+        ("at_once = 4", "for_s = 4", "migrate has no field for_s"),
+        ('"move"', '"deploy"', "two steps"),
+        ('"migrate"\nat_once = 4', '"deploy"', "migrate needs a fleet"),
+        ('"migrate"\nat_once = 4', '"wait"', "exactly one of"),
+        ('"migrate"\nat_once = 4', '"load"\nworkload = "disk:0"', "disk needs a whole number"),
+        ('"migrate"\nat_once = 4', '"exec"\ncommand = "true"', "simulated guests run no commands"),
+        ('"migrate"\nat_once = 4', '"fault"\nkind = "host killed"\nhosts = "*"', "every host"),
+        ("at_once = 4", '[[published]]\nclaim = "x"\nfigure = "move.mean_s"', "lacks source"),
+    ],
+)
+def test_bad_input_is_refused_before_the_first_run(old: str, new: str, message: str) -> None:
+    with pytest.raises(LucError, match=message):
+        Experiment(written(MOVES.replace(old, new))).run("out", simulated=True, say=pytest.fail)
+
+
+def test_shipped_and_shown_files_load() -> None:
+    shown = re.findall(r"```toml experiment\n(.*?)```", (ROOT / "docs/experiments.md").read_text(), re.DOTALL)
+    Path("shown.toml").write_text("".join(shown), encoding="utf-8-sig", newline="\r\n")
+    for file in ("shown.toml", *(ROOT / "experiments").glob("*.toml")):
+        assert len(Experiment(file).runs) > 1
+
+
+def test_the_fit_finds_known_terms_and_cannot_see_held_out_runs() -> None:
+    text = MOVES + "[hypervisor]\nsetup_s = 2\nsetup_cpu_s = 0.2\nused_base_mib = 30\nused_share = 0.3\n"
+    Experiment(written(text), {"guests": [1, 4], "link": 20}).run("out", simulated=True)
+    assert luc("fit out -o model.toml") == 0
+    again = Experiment(written(MOVES), {"guests": 3, "size": 150, "link": 20}, model="model.toml")
+    (row,) = again.run("again", simulated=True).rows()
+    assert row["move.mean_s"] == pytest.approx(2 + 3 * 0.4 + 3 * 75 / 20, rel=0.05)
+    # Only a fit that saw this run could come nearer to it than half.
+    path = Path("out/guests=4,size=200,link=20/seed-1/summary.json")
+    path.write_text(
+        re.sub(r'("duration_s": )([\d.]+)', lambda m: f"{m[1]}{2 * float(m[2])}", path.read_text())
+    )
+    four = next(row for row in fit(Results("out")).held_out if row.cases == "migrations, 4 at once")
+    assert four.worst_pct > 45
