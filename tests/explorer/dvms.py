@@ -93,7 +93,13 @@ class DvmsCase(Case):
         self._solvable = solvable
         # Times that are multiples of each other: else hosts drift into ever new phases, all alike.
         self._settings = DvmsSettings(lease_s=4.0, renew_s=2.0, action_timeout_s=8.0)
-        self.ignored = ("Calls._next", "Grant.since_s", "Monitor._since_s", "Violation.since_s")
+        self.ignored = (
+            "Calls._next",
+            "Grant.since_s",
+            "Monitor._since_s",
+            "Violation.since_s",
+            "Inventory._traits",
+        )
 
     def build(self, node: ExploredNode) -> None:
         node.hardware = (HYPERVISOR,)

@@ -16,6 +16,9 @@ class Power(StrEnum):
     OFF = "off"
 
 
+ON = Power.ON
+
+
 def watts_at(table: Sequence[float], load: float) -> float:
     """Watts at `load` (0 idle to 1 full): linear between the evenly spaced points of `table`."""
     place = load * (last := len(table) - 1)
@@ -45,9 +48,9 @@ class Meter:
 
     def turn(self, power: Power, load: float, now_s: float) -> None:
         """From now on the host draws what this state and load make it draw."""
-        self._joules = self.energy_j(now_s)
+        self._joules += self.watts * (now_s - self._since_s)
         self._since_s = now_s
-        if power is Power.ON:
+        if power is ON:
             self.watts = watts_at(self.table, load) if load > 0 else self.unloaded_watts
         elif power is Power.STANDBY:
             self.watts = self.standby_watts

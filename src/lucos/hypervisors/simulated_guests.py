@@ -9,9 +9,9 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 
 from lucos.actors.simulated import Simulation
 from lucos.actors.world import Timer
-from lucos.hypervisors.power import Power
+from lucos.hypervisors.power import ON, Power
 from lucos.hypervisors.program import Program, Run, program_of
-from lucos.hypervisors.simulated_host import Domain, Host
+from lucos.hypervisors.simulated_host import RUNNING, Domain, Host
 from lucos.model import VmState
 
 
@@ -32,7 +32,7 @@ class Guests:
         self.programs: dict[str, Program] = {}
         self.ended: Callable[[Domain], None] = lambda _domain: None
         self._freezes: dict[Host, Timer] = {}
-        self._lives: dict[str, list[Domain]] = {}
+        self._lives: dict[str, tuple[Domain, ...]] = {}
 
     def lives(self, vm: str) -> Sequence[Domain]:
         """The VM on each host that has something of it."""
@@ -47,22 +47,22 @@ class Guests:
     def admit(self, domain: Domain) -> None:
         """Put a VM that does not run yet on its host; raises as `Host.admit`."""
         domain.host.admit(domain)
-        self._lives.setdefault(domain.spec.id, []).append(domain)
+        self._lives[domain.spec.id] = (*self.lives(domain.spec.id), domain)
 
     def enter(self, domain: Domain, state: VmState) -> None:
         """Take a state, and record it if the VM now runs twice. One that may not run is frozen instead."""
         now_s, was = self.simulation.now_s, domain.state
-        domain.frozen = state is VmState.RUNNING and not domain.host.allows(domain, now_s)
+        domain.frozen = state is RUNNING and not domain.host.allows(domain, now_s)
         if domain.frozen:
             state = VmState.PAUSED
         domain.settle(now_s)
         domain.state = state
-        if (was is VmState.RUNNING) == (state is VmState.RUNNING):
+        if (was is RUNNING) == (state is RUNNING):
             return
-        runs, vm = state is VmState.RUNNING, domain.spec.id
+        runs, vm = state is RUNNING, domain.spec.id
         domain.host.add_demand(domain.demand_pct if runs else -domain.demand_pct, now_s)
-        if runs:
-            places = [d.host.name for d in self._lives[vm] if d.state is VmState.RUNNING]
+        if runs and len(self._lives[vm]) > 1:
+            places = [d.host.name for d in self._lives[vm] if d.state is RUNNING]
             if len(places) > 1:
                 self.broken.append(f"{now_s:.3f} s: {vm} runs on {', '.join(places)}")
         if domain.run is not None:
@@ -89,18 +89,17 @@ class Guests:
     def _freeze(self, host: Host) -> None:
         now_s = self.simulation.now_s
         for domain in list(host.domains.values()):
-            awake = domain.spec.leased and (domain.frozen or domain.state is VmState.RUNNING)
+            awake = domain.spec.leased and (domain.frozen or domain.state is RUNNING)
             if awake and domain.frozen is host.allows(domain, now_s):
-                self.enter(domain, VmState.RUNNING)
+                self.enter(domain, RUNNING)
 
     def remove(self, domain: Domain, change: str = "", detail: str = "") -> None:
         """Take a VM off its host, whatever it does, and tell its agent of the `change`."""
         vm, host = domain.spec.id, domain.host
         self.enter(domain, VmState.KILLED)
         del host.domains[vm]
-        lives = self._lives[vm]
-        lives.remove(domain)
-        if not lives:
+        self._lives[vm] = tuple(other for other in self._lives[vm] if other is not domain)
+        if not self._lives[vm]:
             del self._lives[vm]
         if domain.run is not None:
             domain.run.cancel()
@@ -128,7 +127,7 @@ class Guests:
                 left.image, left.disk, left.cold = domain.image, domain.disk, True
             self.remove(domain)
             host.domains[left.spec.id] = left
-            self._lives.setdefault(left.spec.id, []).append(left)
+            self._lives[left.spec.id] = (*self.lives(left.spec.id), left)
         self._loaded(host)
 
     # --- What they want -------------------------------------------------------------------------------
@@ -153,7 +152,7 @@ class Guests:
         more_pct = wanted_pct - domain.demand_pct
         if not more_pct:
             return False
-        if domain.state is not VmState.RUNNING:
+        if domain.state is not RUNNING:
             domain.demand_pct = wanted_pct
             return False
         now_s = self.simulation.now_s
@@ -166,9 +165,14 @@ class Guests:
         if host.meter is not None:
             load = host.demand_pct / host.capacity.cpu_pct
             host.meter.turn(host.power, load, self.simulation.now_s)
-        for domain in host.programs.values():
+        for domain in host.programs.values() if host.programs else ():
             if domain.run is not None:
                 self._pace(domain, domain.run)
+        strained = host.share < 1.0 or host.power is not ON
+        if strained or host.strained:
+            host.strained = strained
+            for hook in host.on_strain:
+                hook(host)
         for hook in self.on_load:
             hook(host)
 
@@ -184,7 +188,7 @@ class Guests:
         if program is None:
             return
         domain.run = Run(program)
-        if domain.state is VmState.RUNNING:
+        if domain.state is RUNNING:
             domain.host.programs[domain.spec.id] = domain
         self._go_on(domain, domain.run)
 
@@ -194,7 +198,7 @@ class Guests:
 
     def _pace(self, domain: Domain, run: Run) -> None:
         """Say when the present phase ends at the present share of the CPU."""
-        cores = domain.demand_pct / 100.0 * domain.host.share if domain.state is VmState.RUNNING else -1.0
+        cores = domain.demand_pct / 100.0 * domain.host.share if domain.state is RUNNING else -1.0
         end_s = run.pace(self.simulation.now_s, cores)
         if end_s is not None:
             run.timer = self.simulation.schedule(end_s, lambda: self._phase_over(domain, run))

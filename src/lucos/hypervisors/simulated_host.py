@@ -22,6 +22,8 @@ _Amount = Annotated[float, msgspec.Meta(ge=0, le=1e9)]
 # Multiples of this (in percent of a core) add up without rounding, so that loads kept as running sums stay
 # exact and do not depend on the order of changes.
 _QUANTUM_PCT = 2.0**-20
+# Python 3.11 is slow to look up the members of an enum.
+RUNNING, _READY = VmState.RUNNING, VmState.READY
 
 
 class FleetSettings(msgspec.Struct, frozen=True):
@@ -136,8 +138,8 @@ class Domain:
 
     def demand_of(self, cpu_pct: float) -> float:
         """What the guest can want: at most its virtual CPUs."""
-        wanted_pct, most_pct = round(cpu_pct / _QUANTUM_PCT) * _QUANTUM_PCT, 100.0 * self.spec.cpu
-        return wanted_pct if wanted_pct < most_pct else most_pct
+        wanted_pct = round(cpu_pct / _QUANTUM_PCT) * _QUANTUM_PCT
+        return wanted_pct if wanted_pct <= 100.0 else min(wanted_pct, 100.0 * self.spec.cpu)
 
     def copy_to(self, host: Host, state: VmState = VmState.READY) -> Domain:
         """Another life of the same guest: it goes on with what it did."""
@@ -161,8 +163,9 @@ class Domain:
     def settle(self, now_s: float) -> None:
         """Account for the time since the last call: its demand and state were the same throughout."""
         host = self.host
-        host.settle(now_s)
-        if self.state is VmState.RUNNING:
+        if host.share < 1.0:
+            host.settle(now_s)
+        if self.state is RUNNING:
             cores, lacked_s = self.demand_pct / 100.0, host.lacked_s - self.lacked_s
             self.cpu_time_s += cores * (now_s - self.settled_s - lacked_s)
             self.run_delay_s += cores * lacked_s
@@ -176,13 +179,15 @@ class Host:
     such change, once, but not for loads that change while their sum is within `calm_pct`. `turns` counts
     changes of power. `lacked_s` is the time for which a guest that always wants a core did not get it. Its
     leased VMs run only until `guard_until_s` and if they are `guarded`. `others` are VMs that it runs besides
-    those of the LUC.
+    those of the LUC. It is `strained` while it is overloaded or not on. `on_strain` is called after each
+    change of load or power that finds it or leaves it so.
     """
 
     __slots__ = (
         "calm_pct",
         "capacity",
         "demand_pct",
+        "demanded_pct_s",
         "domains",
         "guard_until_s",
         "guarded",
@@ -190,6 +195,7 @@ class Host:
         "listener",
         "meter",
         "name",
+        "on_strain",
         "others",
         "power",
         "programs",
@@ -198,6 +204,7 @@ class Host:
         "settled_s",
         "share",
         "site",
+        "strained",
         "turns",
         "version",
         "watcher",
@@ -214,6 +221,9 @@ class Host:
         self.domains: dict[str, Domain] = {}
         self.programs: dict[str, Domain] = {}
         self.demand_pct = 0.0
+        self.demanded_pct_s = 0.0  # the integral of `demand_pct` up to `settled_s`
+        self.strained = False
+        self.on_strain: tuple[Callable[[Host], None], ...] = ()
         self.share = 1.0
         self.lacked_s = 0.0
         self.settled_s = 0.0
@@ -244,6 +254,7 @@ class Host:
         """Account for the time since the last change of the load."""
         if self.share < 1.0:
             self.lacked_s += (1.0 - self.share) * (now_s - self.settled_s)
+        self.demanded_pct_s += self.demand_pct * (now_s - self.settled_s)
         self.settled_s = now_s
 
     def add_demand(self, cpu_pct: float, now_s: float) -> None:
@@ -264,12 +275,12 @@ class Host:
     def admit(self, domain: Domain) -> None:
         """Take in `domain`; raises `AlreadyExists`, or `Refused` without memory for it or in standby."""
         vm, asleep = domain.spec.id, VmState.SLEEPING
-        held = (d for d in self.domains.values() if d.state is not asleep)
+        held_mib = [d.spec.memory_mib for d in self.domains.values() if d.state is not asleep]
         if vm in self.domains:
             raise AlreadyExists(f"{vm} is already on {self.name}")
         if self.power is not Power.ON:
             raise Refused(f"{self.name} is {self.power}: it takes no VM", hint="choose another host")
-        free_mib = self.capacity.memory_mib - sum(d.spec.memory_mib for d in held)
+        free_mib = self.capacity.memory_mib - sum(held_mib)
         free_mib -= sum(vm.memory_used_mib for vm in self.others)
         if domain.spec.memory_mib > free_mib:
             raise Refused(
@@ -297,13 +308,13 @@ class Host:
         found = []
         for domain in self.domains.values():
             state = domain.state
-            if domain.version <= since_version or (state is VmState.READY and not domain.incoming):
+            if domain.version <= since_version or (state is _READY and not domain.incoming):
                 continue
             domain.settle(now_s)
             migrating = domain.busy in ("migrate", "post-copy")
             if domain.busy in ("migrate", "held") and state is VmState.PAUSED:
                 # The moment in which a VM is stopped for its switch or its checkpoint is not a pause.
-                state = VmState.RUNNING
+                state = RUNNING
             sample = VmSample(
                 domain.spec,
                 state,
@@ -314,7 +325,7 @@ class Host:
                 migrating,
                 domain.workload,
                 # Its source knows what one that is only incoming wants.
-                -1.0 if domain.incoming else domain.demand_pct if state is VmState.RUNNING else 0.0,
+                -1.0 if domain.incoming else domain.demand_pct if state is RUNNING else 0.0,
             )
             found.append(sample)
         return tuple(found)

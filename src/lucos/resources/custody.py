@@ -116,7 +116,7 @@ class Custody:
 
     @property
     def _has_leased(self) -> bool:
-        return any(sample.spec.leased for sample in self._inventory.present())
+        return self._inventory.traits.leased
 
     # --- what the host actor tells and asks ---------------------------------------------------------------
 

@@ -43,10 +43,7 @@ class Flights(dict[str, Flight]):
         for reservation in reservations.values():
             counts[reservation.partition] = counts.get(reservation.partition, 0) + 1
         # Moves begun before this agent was restarted are known only by the hypervisor.
-        unknown = sum(
-            (s.incoming and s.spec.id not in reservations) or (s.migrating and s.spec.id not in self)
-            for s in inventory.present()
-        )
-        if unknown:
-            counts[""] = counts.get("", 0) + unknown
+        for s in inventory.traits.moving:
+            if (s.incoming and s.spec.id not in reservations) or (s.migrating and s.spec.id not in self):
+                counts[""] = counts.get("", 0) + 1
         return counts

@@ -34,7 +34,7 @@ class Heartbeats:
 
     def look(self) -> None:
         """Watch the VMs that have come; called when the inventory was read."""
-        for sample in self._inventory.present():
+        for sample in self._inventory.present() if self._inventory.traits.beating else ():
             if sample.spec.heartbeat_s and sample.spec.id not in self._missed:
                 self._missed[sample.spec.id] = -1
                 self._world.after(max(sample.spec.heartbeat_s, BEAT_MIN_S), Pulse(sample.spec.id))

@@ -27,6 +27,15 @@ class Reservation(msgspec.Struct, frozen=True):
     expires_s: float
 
 
+class Traits(msgspec.Struct):
+    """Whether any VM of a node has rules, a lease or heartbeats, and which VMs are on their way in or out."""
+
+    ruled: bool = False
+    leased: bool = False
+    beating: bool = False
+    moving: tuple[VmSample, ...] = ()
+
+
 class Inventory:
     def __init__(self, node: Node, room: Resources | None = None) -> None:
         """VMs that are not ours share `room` with ours, by default the node's capacity."""
@@ -40,6 +49,7 @@ class Inventory:
         self._learnt_s: dict[str, float] = {}
         # What `load` found, as long as it is still right: only where demands are told, not measured.
         self._sum: Resources | None = None
+        self._traits: Traits | None = None
 
     # --- what is here ---------------------------------------------------------------------------------
 
@@ -61,7 +71,7 @@ class Inventory:
     def instance(self, sample: VmSample, now_s: float) -> Instance:
         """What the VM is and wants; of one that sleeps, what it is held to want when it runs again."""
         wanted, _ = self.demands.of(sample.spec.id, now_s)
-        if sample.state is VmState.SLEEPING:
+        if sample.state is _SLEEPING:
             wanted = expected_cpu_pct(sample.workload or sample.spec.workload)
         if self.outlook != 1.0:
             wanted = min(wanted * self.outlook, max(wanted, 100.0 * sample.spec.cpu))
@@ -82,11 +92,25 @@ class Inventory:
         return total
 
     @property
+    def traits(self) -> Traits:
+        """Kept while only loads change: the host asks at each reading."""
+        if self._traits is None:
+            self._traits = found = Traits()
+            for sample in self._samples.values():
+                spec = sample.spec
+                if spec.constraints or spec.leased or spec.heartbeat_s:
+                    found.ruled |= bool(spec.constraints)
+                    found.leased |= spec.leased
+                    found.beating |= bool(spec.heartbeat_s)
+                if sample.incoming or sample.migrating:
+                    found.moving += (sample,)
+        return self._traits
+
+    @property
     def ruled(self) -> bool:
         """Whether any rule binds the VMs here or on their way in."""
-        return any(s.spec.constraints for s in self._samples.values()) or any(
-            r.spec.constraints for r in self.reservations.values()
-        )
+        coming = self.reservations
+        return self.traits.ruled or bool(coming and any(r.spec.constraints for r in coming.values()))
 
     def reserved(self) -> Resources:
         return sum((r.demand for r in self.reservations.values()), Resources())
@@ -118,7 +142,7 @@ class Inventory:
         if reading.partial:
             self._update_part(reading)
             return
-        self._sum = None
+        self._sum = self._traits = None
         fresh = {s.spec.id: s for s in reading.vms}
         self._learnt_s = {vm: at for vm, at in self._learnt_s.items() if at >= reading.time_s}
         for vm in self._learnt_s:
@@ -147,26 +171,39 @@ class Inventory:
 
     def _update_part(self, reading: Sampled) -> None:
         """Take what a port that notices changes has noticed: it is as fresh as anything."""
+        more_pct = 0.0
         for sample in reading.vms:
-            vm, before = sample.spec.id, self._samples.get(sample.spec.id)
-            self._samples[vm] = sample
+            vm = sample.spec.id
+            before, self._samples[vm] = self._samples.get(vm), sample
+            if (
+                before is None
+                or before.spec is not sample.spec
+                or before.incoming != sample.incoming
+                or before.migrating != sample.migrating
+            ):
+                self._traits = None
             if sample.wanted_pct >= 0.0:
-                if before is not None and before.state is sample.state in _HOLDING and self._sum is not None:
-                    changed_pct = sample.wanted_pct - self.demands.of(vm, 0.0)[0]
-                    self._sum = Resources(self._sum.cpu_pct + changed_pct, self._sum.memory_mib)
+                if (
+                    before is not None
+                    and before.spec is sample.spec
+                    and before.state is sample.state in _HOLDING
+                ):
+                    more_pct += sample.wanted_pct - self.demands.of(vm, 0.0)[0]
                 else:
                     self._sum = None
                 self.demands.told(vm, sample.wanted_pct)
-            if not sample.incoming:
+            if self.reservations and not sample.incoming:
                 self.reservations.pop(vm, None)
+        if self._sum is not None:
+            self._sum = Resources(self._sum.cpu_pct + more_pct, self._sum.memory_mib)
         for vm in reading.gone:
-            self._sum = None
+            self._sum = self._traits = None
             self._samples.pop(vm, None)
             self.demands.forget(vm)
 
     def awaited(self) -> list[str]:
         """The VMs with a reservation whose arrival has not begun."""
-        return [vm for vm in self.reservations if vm not in self._samples]
+        return [vm for vm in self.reservations if vm not in self._samples] if self.reservations else []
 
     def expire(self, now_s: float) -> None:
         """Drop the reservations of VMs whose arrival has not begun in time."""
@@ -175,13 +212,13 @@ class Inventory:
                 del self.reservations[vm]
 
     def gone(self, vm: str, now_s: float) -> None:
-        self._sum = None
+        self._sum = self._traits = None
         self._samples.pop(vm, None)
         self.demands.forget(vm)
         self._learnt_s[vm] = now_s
 
     def booted(self, spec: VmSpec, now_s: float) -> None:
-        self._sum = None
+        self._sum = self._traits = None
         self._samples.setdefault(spec.id, VmSample(spec, VmState.RUNNING))
         self._learnt_s[spec.id] = now_s
         if spec.adopted:
@@ -199,13 +236,13 @@ class Inventory:
 
     def turned(self, vm: str, state: VmState, now_s: float) -> None:
         """The VM went to sleep, or woke."""
-        self._sum = None
+        self._sum = self._traits = None
         if vm in self._samples:
             self._samples[vm] = msgspec.structs.replace(self._samples[vm], state=state)
             self._learnt_s[vm] = now_s
 
     def redescribed(self, spec: VmSpec) -> None:
-        self._sum = None
+        self._sum = self._traits = None
         if spec.id in self._samples:
             self._samples[spec.id] = msgspec.structs.replace(self._samples[spec.id], spec=spec)
 
@@ -216,7 +253,7 @@ class Inventory:
 
     def arrived(self, vm: str, spec: VmSpec | None, now_s: float) -> None:
         """A migration came in: its demand is what its source measured."""
-        self._sum = None
+        self._sum = self._traits = None
         reservation = self.reservations.pop(vm, None)
         if reservation is not None:
             self.demands.arrived(vm, reservation.demand, now_s)
@@ -227,7 +264,7 @@ class Inventory:
 
     def never_came(self, vm: str, now_s: float) -> None:
         """A migration failed; if it was one to here, its source may have died before it could say so."""
-        self._sum = None
+        self._sum = self._traits = None
         self.reservations.pop(vm, None)
         sample = self._samples.get(vm)
         if sample is not None and sample.incoming:
@@ -254,6 +291,9 @@ class Inventory:
             return f"{node.name} is in standby"
         if lacking := node.platform.lacks(spec.cpu_model, spec.machine, lans=spec.lan_names):
             return f"{node.name} lacks {lacking} of {spec.id}"
+        plain = not (self.ruled or spec.constraints) and self.outlook == 1.0
+        if plain and (self.load(now_s) + self.reserved() + demand).fits(node.capacity):
+            return ""
         promised = self._promised(now_s)
         newcomer = Instance(spec, node.name, VmState.RUNNING, demand)
         after = Configuration(promised.nodes, {**promised.instances, spec.id: newcomer})
@@ -278,6 +318,7 @@ class Inventory:
         return ""
 
 
+_SLEEPING = VmState.SLEEPING
 _HOLDING = (VmState.RUNNING, VmState.PAUSED)
 
 

@@ -114,17 +114,15 @@ class Driver:
         self.changes = 0
         self.wanted_pct: dict[str, float] = {}
         self.hears: list[Callable[[dict[str, float]], None]] = []
-        self._simulation = simulation
         self._fleet = fleet
         self.names = names
         self._cpus = np.array(cpus, float)
         self._around = around
         self._begin_s = simulation.now_s
-        self._instants = self._by_instant(stream)
-        self._wait()
+        simulation.follow(self._changes(stream))
 
-    def _by_instant(self, stream: Stream) -> Iterator[tuple[float, dict[str, float], int]]:
-        """Each instant, what VMs want from then on, and how many changes say so. A VM's last one counts."""
+    def _changes(self, stream: Stream) -> Iterator[float]:
+        """Yields each instant, then makes its changes. A VM's last one counts."""
         at_s, wanted_pct, count = 0.0, dict[str, float](), 0
         for chunk in stream:
             times_s = (chunk.times_s + self._begin_s).tolist()
@@ -132,17 +130,14 @@ class Driver:
             values_pct = (chunk.values_pct * self._cpus[chunk.vms]).tolist()
             for time_s, vm, value_pct in zip(times_s, vms, values_pct, strict=True):
                 if count and time_s > at_s:
-                    yield at_s, wanted_pct, count
+                    yield at_s
+                    self._change(wanted_pct, count)
                     wanted_pct, count = {}, 0
                 at_s, wanted_pct[vm] = time_s, value_pct
                 count += 1
         if count:
-            yield at_s, wanted_pct, count
-
-    def _wait(self) -> None:
-        """Have the next change come at its time."""
-        if instant := next(self._instants, None):
-            self._simulation.schedule(instant[0] - self._simulation.now_s, self._change, None, instant[1:])
+            yield at_s
+            self._change(wanted_pct, count)
 
     def _change(self, wanted_pct: dict[str, float], count: int) -> None:
         """Make all changes of this instant, as one."""
@@ -150,11 +145,10 @@ class Driver:
         self.wanted_pct |= wanted_pct
         self._around(True)
         if count == 1:
-            ((vm, cpu_pct),) = wanted_pct.items()
-            self._fleet.set_demand(vm, cpu_pct)
+            (vm,) = wanted_pct
+            self._fleet.set_demand(vm, wanted_pct[vm])
         else:
             self._fleet.set_demands(wanted_pct.items())
         self._around(False)
         for hear in self.hears:
             hear(wanted_pct)
-        self._wait()

@@ -59,8 +59,7 @@ class Metrics:
         self._last: dict[str, _Violation] = {}  # of each host, as it may go on at the same instant
         self._violations_s = array("d")
         self._incoming = 0
-        self._demand_pct: dict[str, float] = {}
-        self._demanded = Integral(self._begin_s)
+        self._demanded_before_pct_s = self._demanded_pct_s()
         self._active: set[str] = set()
         self._active_hosts = Integral(self._begin_s)
         self._crashed_s: dict[str, float] = {}
@@ -79,9 +78,9 @@ class Metrics:
             "partition.failed": self._partition_ended,
             "member.dead": self._detected,
         }
-        for name in luc.names:
-            self._load_changed(luc.fleet.host(name))
-        luc.fleet.on_load.append(self._load_changed)
+        for host in luc.fleet.hosts:
+            self._load_changed(host)
+            host.on_strain += (self._load_changed,)
         self._simulation.listeners.append(self._heard)
 
     def load_changes(self, begins: bool) -> None:
@@ -97,8 +96,6 @@ class Metrics:
         name, now_s = host.name, self._simulation.now_s
         on = host.power is Power.ON
         demand_pct = host.demand_pct if on else 0.0
-        self._demanded.add(demand_pct - self._demand_pct.get(name, 0.0), now_s)
-        self._demand_pct[name] = demand_pct
         if on is not (name in self._active):
             self._active_hosts.add(1.0 if on else -1.0, now_s)
             (self._active.add if on else self._active.discard)(name)
@@ -165,7 +162,7 @@ class Metrics:
         by_arrival = sum(violation.by_arrival for violation in (*self._last.values(), *under_way))
         violations_s = array("d", [*self._violations_s, *ended_s, *under_way_s])
         violated_s, active_s = sum(violations_s), self._active_hosts.at(now_s)
-        demanded_pct_s = self._demanded.at(now_s)
+        demanded_pct_s = self._demanded_pct_s() - self._demanded_before_pct_s
         otf = violated_s / active_s if active_s else 0.0
         pdm = self._unserved_pct_s / demanded_pct_s if demanded_pct_s else 0.0
         messages = simulation.messages_sent - self._messages_before[0]
@@ -233,6 +230,10 @@ class Metrics:
 
     def _energy_j(self) -> float:
         return sum(map(self._luc.fleet.energy_j, self._luc.names))
+
+    def _demanded_pct_s(self) -> float:
+        now_s, hosts = self._simulation.now_s, self._luc.fleet.hosts
+        return sum(host.demanded_pct_s + host.demand_pct * (now_s - host.settled_s) for host in hosts)
 
     def _capacity_pct_s(self, elapsed_s: float) -> float:
         return sum(host.capacity.cpu_pct for host in self._luc.fleet.hosts) * elapsed_s or 1.0

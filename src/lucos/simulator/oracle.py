@@ -10,6 +10,7 @@ So do both sides of a cut. Lost datagrams have no effect: they need the full ove
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
+from functools import cached_property
 from itertools import islice
 from random import Random
 
@@ -71,8 +72,8 @@ class OraclePlatform:
         self._tell = tell
         self._down: dict[str, Status] = {}
         self._cut_off: dict[str, None] = {}
-        self._watchers: dict[str, dict[str, None]] = {name: {} for name in members}
-        self._watched: dict[str, dict[str, None]] = {name: {} for name in members}
+        self._views: dict[str, list[str]] = {}
+        self._attended: dict[str, tuple[str, ...]] = {}
         self._order = Ring(members)
         self._ring = self._order.names
         self._rank = {name: rank for rank, name in enumerate(self._ring)}
@@ -93,6 +94,8 @@ class OraclePlatform:
 
     def view_of(self, node: str) -> list[str]:
         """The nodes that `node` knows: bounded, the same each time."""
+        if node in self._views:
+            return self._views[node]
         count, rank = len(self._ring), self._rank[node]
         around = range(-RING_PREDECESSORS, RING_SUCCESSORS + 1)
         view = dict.fromkeys(self._ring[(rank + step) % count] for step in around)
@@ -100,20 +103,30 @@ class OraclePlatform:
         chance = Random(f"view/{node}")
         view.update(dict.fromkeys(chance.choice(self._ring) for _ in range(RANDOM)))
         view.pop(node, None)
-        return list(view)
+        return self._views.setdefault(node, list(view))
 
-    def watch(self, watcher: str, node: str) -> None:
-        """`watcher` is told of the deaths and returns of `node` from now on."""
-        self._watchers[node][watcher] = self._watched[watcher][node] = None
+    def attend(self, watcher: str, nodes: tuple[str, ...]) -> None:
+        """From now on `watcher` also learns of the deaths and returns of these nodes outside its view."""
+        self._attended.pop(watcher, None)
+        if nodes:
+            self._attended[watcher] = nodes
 
-    def unwatch(self, watcher: str, node: str) -> None:
-        self._watchers[node].pop(watcher, None)
-        self._watched[watcher].pop(node, None)
+    @cached_property
+    def _viewers(self) -> dict[str, list[str]]:
+        """Who has each node in view. Runs without faults never ask."""
+        found: dict[str, list[str]] = {name: [] for name in self.members}
+        for viewer in self.members:
+            for node in self.view_of(viewer):
+                found[node].append(viewer)
+        return found
+
+    def _watchers(self, node: str) -> list[str]:
+        return self._viewers[node] + [name for name, nodes in self._attended.items() if node in nodes]
 
     def crashed(self, node: str) -> None:
         """The host or its agent is gone: those that watch it will find out."""
         self._down[node] = Status.DEAD
-        for watcher in self._watchers[node]:
+        for watcher in self._watchers(node):
             self._tell(watcher, self._draw(self.random), OracleNews(node))
 
     def left(self, node: str) -> None:
@@ -127,7 +140,7 @@ class OraclePlatform:
         self._tell_soon(node)
 
     def _tell_soon(self, node: str) -> None:
-        for watcher in self._watchers[node]:
+        for watcher in self._watchers(node):
             self._tell(watcher, self.random.uniform(0.1, 1.0), OracleNews(node))
 
     def cut(self, nodes: Iterable[str]) -> None:
@@ -142,8 +155,9 @@ class OraclePlatform:
 
     def _look_again(self, nodes: Iterable[str]) -> None:
         for node in nodes:
-            pairs = [(watcher, node) for watcher in self._watchers[node]]
-            for watcher, other in (*pairs, *((node, other) for other in self._watched[node])):
+            pairs = [(watcher, node) for watcher in self._watchers(node)]
+            pairs += [(node, other) for other in (*self.view_of(node), *self._attended.get(node, ()))]
+            for watcher, other in pairs:
                 lost = self.status(other, watcher) is Status.DEAD
                 delay_s = self._draw(self.random) if lost else self.random.uniform(0.1, 1.0)
                 self._tell(watcher, delay_s, OracleNews(other))
@@ -181,8 +195,6 @@ class OracleMembership(Actor):
         self._watchers: dict[str, None] = {}
         self._attended: dict[str, tuple[str, ...]] = {}
         self._view = platform.view_of(world.node)
-        for node in self._view:
-            platform.watch(world.node, node)
         # Of the others it knows how they are now, and hears when that changes.
         self._absent = platform.absent(world.node)
 
@@ -215,14 +227,8 @@ class OracleMembership(Actor):
 
     def _attend(self, sender: str, nodes: tuple[str, ...]) -> None:
         here = self.world.node
-        before = self._attended.pop(sender, ())
-        wanted = tuple(n for n in dict.fromkeys(nodes) if n not in self._view and n != here)
-        for node in wanted:
-            self._platform.watch(here, node)
-        for node in before:
-            self._platform.unwatch(here, node)
-        if wanted:
-            self._attended[sender] = wanted
+        self._attended[sender] = tuple(n for n in nodes if n not in self._view and n != here)
+        self._platform.attend(here, tuple(dict.fromkeys(n for a in self._attended.values() for n in a)))
 
     def _changed(self, node: str) -> None:
         before, after = self._absent.get(node, Status.ALIVE), self._platform.status(node, self.world.node)

@@ -30,7 +30,7 @@ from lucos.simulator.scenario import Scenario, guests_of, platform_of, settings_
 from lucos.simulator.trace import FORMATS, TraceWriter
 from lucos.simulator.velaws import VeLaws
 from lucos.tomlfile import to_toml
-from lucos.usage import peak_rss_mb
+from lucos.usage import peak_rss_mb, use_huge_pages
 
 SUMMARY = "summary.json"
 SCENARIO = "scenario.toml"
@@ -40,6 +40,8 @@ WALL_CLOCK = ("wall_s", "cpu_s", "events_per_s", "speed", "peak_rss_mb")
 # The overlay simulated in full needs a while until all nodes know each other.
 _SETTLE_S = 120.0
 _SLICES = 500
+# From so many hosts on a run mostly waits for memory.
+_MANY_HOSTS = 500
 
 # So many new objects let the collector look for cycles. Few objects are in any, and at Python's default of
 # 700 it looks all the time, which costs the more per event the more hosts there are.
@@ -262,6 +264,8 @@ def _run_luc(
         try:
             for n in range(1, _SLICES + 1):
                 run.to(duration_s * n / _SLICES)
+                if n % 25 == 1 and len(run.luc.names) >= _MANY_HOSTS:
+                    use_huge_pages()
                 if progress is not None:
                     wall_s, events = time.perf_counter() - started_s, run.luc.simulation.events_processed
                     progress(Progress(duration_s * n / _SLICES, duration_s, wall_s, events))

@@ -78,6 +78,10 @@ class Network:
         link = self.link(a, b)
         return link.rtt_ms / 2000.0 * (1.0 + link.jitter * random.random())
 
+    def forget(self, now_s: float) -> None:
+        """Drop the streams on which no message is under way."""
+        self._last_arrival_s = {ends: at_s for ends, at_s in self._last_arrival_s.items() if at_s > now_s}
+
     def stream_arrival_s(self, a: str, b: str, now_s: float, random: Random) -> float:
         """When a message sent now on the stream a -> b arrives: never before its predecessor."""
         arrival = max(now_s + self.one_way_s(a, b, random), self._last_arrival_s.get((a, b), 0.0))

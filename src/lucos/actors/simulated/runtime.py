@@ -10,21 +10,19 @@ from __future__ import annotations
 
 import heapq
 from collections import deque
-from collections.abc import Callable
-from functools import cached_property
+from collections.abc import Callable, Iterator
 from random import Random
 from typing import Any
 
 import msgspec
 
-from lucos.actors.message import Datagram, Message, actor_of, address, encode_frame, node_of
+from lucos.actors.message import Datagram, Message, address, encode_frame
 from lucos.actors.simulated.network import Network
 from lucos.actors.supervision import Decision, Supervisor
 from lucos.actors.world import Actor, ActorFactory, Timer
 from lucos.actors.world import Random as WorldRandom
 from lucos.model import Detail, Event
 
-HERE = "."
 # Most events are due this soon, and few of those are pending: they have a small heap of their own.
 _SOON_S = 0.05
 
@@ -58,6 +56,8 @@ class _Cell:
 class SimulatedWorld:
     """World of one actor instance; deaf once that instance is gone."""
 
+    __slots__ = ("_address", "_birth", "_host", "_random", "_simulation", "live", "name", "node")
+
     def __init__(self, host: SimulatedNode, name: str) -> None:
         self.node = host.name
         self.name = name
@@ -66,19 +66,28 @@ class SimulatedWorld:
         host.births += 1
         self._birth = host.births
         self._address = address(host.name, name)
+        self._random: Random | None = None
         self.live = True
 
-    @cached_property
+    @property
     def random(self) -> WorldRandom:
         # Made when it is first used: with ten thousand nodes most streams never are.
-        return Random(f"{self._simulation.seed}/{self.node}/{self.name}/{self._birth}")
+        if self._random is None:
+            self._random = Random(f"{self._simulation.seed}/{self.node}/{self.name}/{self._birth}")
+        return self._random
 
     def now_s(self) -> float:
         return self._simulation.now_s
 
     def send(self, to: str, message: Message) -> None:
-        if self.live:
+        if not self.live:
+            return
+        if "/" in to:
             self._simulation.transmit(self.node, self.name, to, message)
+        else:
+            host = self._host
+            arguments = (host, to, self._address, message, host.generation)
+            self._simulation.due.append(Scheduled(SimulatedNode.deliver, host, arguments))
 
     def after(self, delay_s: float, message: Message) -> Timer:
         return self._simulation.schedule(delay_s, SimulatedWorld._remind, self._host, (self, message))
@@ -234,8 +243,7 @@ class Simulation:
         self._heap: list[tuple[float, int, Scheduled]] = []
         self._soon: list[tuple[float, int, Scheduled]] = []
         # What is due at once: it comes after all that the heaps have for this instant.
-        self._now: deque[Scheduled] = deque()
-        self._places: dict[str, tuple[str, str]] = {}
+        self.due: deque[Scheduled] = deque()
         self._held: dict[tuple[str, str], deque[tuple[float, int, str, str, Message]]] = {}
         self._sequence = 0
         self._swept = 0
@@ -259,18 +267,32 @@ class Simulation:
             self._sequence += 1
             heapq.heappush(self._soon if delay_s < _SOON_S else self._heap, (at_s, self._sequence, entry))
         else:
-            self._now.append(entry)
+            self.due.append(entry)
         return entry
+
+    def follow(self, steps: Iterator[float]) -> None:
+        """Run a generator, and resume it at each time that it yields."""
+
+        def step() -> None:
+            at_s = next(steps, None)
+            if at_s is not None and at_s > self.now_s:
+                self._sequence += 1
+                heapq.heappush(self._soon, (at_s, self._sequence, entry))
+            elif at_s is not None:
+                self.due.append(entry)
+
+        entry = Scheduled(step, None, ())
+        step()
 
     def transmit(self, source: str, actor: str, to: str, message: Message) -> None:
         """Carry a message from an actor to `node/actor`, `@node:port/actor` or a local `actor`."""
         sender = f"{source}/{actor}"
-        target, name = self._places.get(to) or self._place(to)
-        node = self.nodes.get(source if target is HERE else target)
+        target, _, name = to.partition("/") if "/" in to else (source, "", to)
+        node = self.nodes.get(target) or self.nodes.get(target.removeprefix("@").partition(":")[0])
         if node is None:
             return
-        if target is HERE or target == source:
-            self._now.append(Scheduled(node.deliver, node, (name, sender, message, node.generation)))
+        if node.name == source:
+            self.due.append(Scheduled(node.deliver, node, (name, sender, message, node.generation)))
             return
         target = node.name
         self.messages_sent += 1
@@ -282,7 +304,7 @@ class Simulation:
                 delay_s = self.network.one_way_s(source, target, self.random)
                 self._arrive(node, delay_s, name, sender, message)
             return
-        held = self._held.get((source, target))
+        held = self._held.get((source, target)) if self._held else None
         if held or (cut and self.random.random() < 0.5):
             if not held:
                 held = self._held[source, target] = deque()
@@ -291,14 +313,6 @@ class Simulation:
             held.append((until_s, node.generation, name, sender, message))
         elif not cut:
             self._stream(source, node, name, sender, message)
-
-    def _place(self, to: str) -> tuple[str, str]:
-        """(node, actor) that an address speaks of; the node is `HERE` for an actor of the sender's own."""
-        target, name = (node_of(to), actor_of(to)) if "/" in to else (HERE, to)
-        if target.startswith("@"):
-            target = target[1:].partition(":")[0]
-        self._places[to] = target, name
-        return target, name
 
     def _stream(self, source: str, node: SimulatedNode, name: str, sender: str, message: Message) -> None:
         at_s = self.network.stream_arrival_s(source, node.name, self.now_s, self.random)
@@ -340,22 +354,27 @@ class Simulation:
         if stop is not None and stop():
             return True
         budget = events_max
-        heap, soon, due = self._heap, self._soon, self._now
+        heap, soon, due = self._heap, self._soon, self.due
         if len(heap) > 2 * self._swept:
             # Most deadlines are cancelled long before they are due.
             heap[:] = [item for item in heap if item[2].callback is not None]
             heapq.heapify(heap)
             self._swept = len(heap)
+        self.network.forget(self.now_s)
+        drained = False  # whether the heaps have nothing more for this instant
         while True:
-            first = soon if soon and not (heap and heap[0] < soon[0]) else heap
-            if first and first[0][0] <= (self.now_s if due else until_s):
+            if due and drained:
+                entry = due.popleft()
+            else:
+                first = soon if soon and not (heap and heap[0] < soon[0]) else heap
+                drained = not first or first[0][0] > (self.now_s if due else until_s)
+                if drained:
+                    if due:
+                        continue
+                    break
                 at_s, _, entry = heapq.heappop(first)
                 if at_s > self.now_s and entry.callback is not None:
                     self.now_s = at_s
-            elif due:
-                entry = due.popleft()
-            else:
-                break
             if entry.callback is None:
                 continue
             node = entry.node
