@@ -20,6 +20,7 @@ from lucos.agent import config, protocol
 from lucos.agent.requests import REQUESTS
 from lucos.cli.main import app
 from lucos.model import VE_LIFE, VM_LIFE, Event, mermaid
+from lucos.model.vjob import Exit
 from lucos.overlay import MembershipSettings
 
 DOCS = Path(__file__).resolve().parents[1] / "docs"
@@ -79,7 +80,7 @@ def section(struct: type[msgspec.Struct]) -> str:
 
 def agent_config() -> str:
     """A section for each table of `agent.toml`. Tables with equal fields and defaults are shown once."""
-    placed: dict[msgspec.Struct, str] = {}
+    placed: dict[str, str] = {}
     parts: list[str] = []
 
     def add(name: str, settings: msgspec.Struct | type[msgspec.Struct]) -> None:
@@ -89,10 +90,10 @@ def agent_config() -> str:
         for field in msgspec.structs.fields(struct):
             value = getattr(settings, field.name) if struct is not settings else default_of(field)
             if isinstance(value, msgspec.Struct):
-                if value not in placed:
-                    placed[value] = f"{name}.{field.name}"
-                    inner.append((placed[value], value))
-                default = f"[its table](#{placed[value].replace('.', '')})"
+                if (key := repr(value)) not in placed:
+                    placed[key] = f"{name}.{field.name}"
+                    inner.append((placed[key], value))
+                default = f"[its table](#{placed[key].replace('.', '')})"
             else:
                 default = shown(value)
             rows.append([f"`{field.name}`", default, meanings[field.name]])
@@ -112,6 +113,7 @@ def api_structs() -> str:
         protocol.NodeRow,
         protocol.VeRow,
         protocol.VjobRow,
+        Exit,
         protocol.CheckpointRow,
         protocol.Info,
         protocol.Outcome,

@@ -72,7 +72,7 @@ def test_vjobs_wait_run_and_are_cancelled(queue: SimulatedAgent, luc: Luc, crunc
     assert (first.name, first.state, first.priority, first.why) == ("crunch", "running", 1, "")
     assert (later.name, later.state, later.priority, later.deadline_s) == ("later", "waiting", 0, 7200.0)
     table = luc("queue", "ls").out
-    assert "its VMs do not fit beside those before it" in table
+    assert "its VMs do not fit beside crunch" in table
     assert "in 1 h 59 min" in table
     assert max(map(len, table.splitlines())) <= 100
 
@@ -102,7 +102,7 @@ def test_what_cannot_be_is_refused_and_nothing_submitted(
 
     large = tmp_path / "large.luc"
     large.write_text(CRUNCH.replace("crunch", "large").replace("count = 4", "count = 7"))
-    assert "large is too large: its 7 VMs, which take 60 % of a core each and 672 MiB" in refused(
+    assert "large is too large: 7 VMs with 60 % of a core each and 672 MiB" in refused(
         5, "submit", crunch, large
     )
     assert "a vjob called crunch is in the queue already" in refused(2, "submit", crunch, crunch)
@@ -145,3 +145,39 @@ def test_the_table_says_how_long(agent: FakeAgent, luc: Luc) -> None:
         "VJOB   STATE      VMS         AGE         RAN  DEADLINE  NODES, OR WHY NOT",
         "night  suspended    9  8 h 20 min  1 min 30 s    missed  it has just been suspended",
     ]
+
+
+def test_an_array_is_handled_by_its_name(queue: SimulatedAgent, luc: Luc, crunch: Path) -> None:
+    crunch.write_text(CRUNCH.replace("cpu:60", "work:6@60") + "array = 3\n[network]\n")
+    assert "crunch-[1..3]  waiting" in luc("queue", "submit", crunch).out
+    assert luc("queue", "priority", "Crunch-1", "-4").code == 0
+    queue.pass_time(8.0)
+    assert [row.state for row in rows(luc).values()] == ["waiting", "running", "waiting"]
+    assert queue.luc.fleet.lives("crunch-2.w1")[0].spec.interface
+    assert luc("queue", "wait", "--timeout", "0").code == 4
+    assert "has not ended" in luc("queue", "rm", "crunch", "--yes").err
+    luc("queue", "cancel", "crunch-3", "--yes")
+    queue.pass_time(40.0)
+    ran = luc("queue", "wait", "crunch")
+    assert (ran.code, ran.out, "crunch-3 was cancelled" in ran.err) == (6, "2 finished, 1 cancelled\n", True)
+    assert luc("queue", "submit", crunch, "--only", "3").code == 0
+    queue.pass_time(20.0)
+    assert luc("queue", "wait", "crunch")[:2] == (0, "3 finished\n")
+    assert "cancelled" in luc("queue", "history", "crunch-3@3").out
+    assert "has no command" in luc("queue", "results", "crunch").err
+    assert luc("queue", "rm", "crunch", "--yes").out == "deleted 3 jobs\n"
+
+
+def test_mistakes_in_the_job_table_are_named(queue: SimulatedAgent, luc: Luc, crunch: Path) -> None:
+    for lines, words in {
+        'results = ["/out"]': "results needs a command",
+        'run = "true"\nresults = ["../x"]': "cannot be a result",
+        'run = "true"\ninput = ["absent"]': "absent: No such file",
+        'run = "true"\ninput = ["/a/x", "x"]': "two inputs would be /job/x",
+        "duration_hard = true": "needs a duration",
+        'after = ["prepare"]': "submit prepare first",
+    }.items():
+        crunch.write_text(CRUNCH + lines)
+        ran = luc("queue", "submit", crunch)
+        assert (ran.code, words in ran.err) == (2, True), ran
+    assert rows(luc) == {}

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from lucos.actors import Message
 from lucos.hypervisors.program import Phase, Program
 from lucos.model import Constraint, Event, Resources, Vjob, VjobRow, VmSpec
 from lucos.resources.host_settings import HostSettings
@@ -76,7 +77,7 @@ class QueueLuc:
     def states(self, asker: str = "h1") -> dict[str, str]:
         return {name: row.state for name, row in self.rows(asker).items()}
 
-    def ask(self, asker: str, question: Callable[[int], SubmitVjob | CancelVjob | ListVjobs]) -> Queued:
+    def ask(self, asker: str, question: Callable[[int], Message]) -> Queued:
         answer = self.client.ask(asker, SCHEDULER, question)
         assert isinstance(answer, Queued)
         return answer

@@ -167,16 +167,18 @@ def _receive(guests: _Guests, sizes: dict[str, int], folder: Path, progress: Pro
         progress("fetching", sum(min(at, size) for size in sizes.values()), sum(sizes.values()))
 
 
-def unpack(archive: tarfile.TarFile, place: Path) -> list[Path]:
+def unpack(archive: tarfile.TarFile, place: Path, strip: int = 1) -> list[Path]:
     """A guest wrote the archive, so it gets only plain files and folders, and only below `place`.
 
-    Returns what was left out.
+    Names lose their first `strip` parts. Returns what was left out.
     """
     left_out = []
     for member in archive:
-        path = place.joinpath(*PurePosixPath(member.name).parts[1:])
+        path = place.joinpath(*PurePosixPath(member.name).parts[strip:])
         if not path.resolve().is_relative_to(place.resolve()):
             raise ValueError(f"{member.name} would lie outside {place}")
+        if not strip:
+            path.parent.mkdir(parents=True, exist_ok=True)
         if member.isdir():
             path.mkdir(member.mode & 0o755 | 0o700, exist_ok=True)
         elif member.isreg() and not member.issparse() and (data := archive.extractfile(member)):

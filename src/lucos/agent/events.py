@@ -17,6 +17,8 @@ EVENTS_KEPT = 5_000
 FILE_BYTES_MAX = 8 * 1024 * 1024
 FOLLOWER_EVENTS_MAX = 2_000
 FOLLOW_LEASE_S = 10.0
+# One host emits the queue's events for all, so other hosts keep copies.
+COPIED, COPIES = ("vjob.", "switch.", "queue.leader"), 2
 
 
 class QueryEvents(Message, frozen=True):
@@ -38,6 +40,10 @@ class FollowEvents(Message, frozen=True):
 
 class EventsPushed(Message, frozen=True):
     events: tuple[Event, ...]
+
+
+class EventCopied(Message, frozen=True):
+    event: Event
 
 
 class EventLog:
@@ -74,6 +80,10 @@ class EventLog:
         for to in self._followers:
             self._send(to, EventsPushed((event,)))
 
+    def copy(self, event: Event, hosts: list[str]) -> None:
+        for host in [host for host in hosts if host != self._node][:COPIES]:
+            self._send(address(host, EVENTS), EventCopied(event))
+
     def _write(self, event: Event) -> None:
         # Plain appends: the log is for people, and a full disk must not stop the agent.
         try:
@@ -98,6 +108,9 @@ class EventLog:
             case EventsPushed(events=events):
                 for event in events:
                     self._offer(event)
+            case EventCopied(event=event):
+                self._events.append(event)
+                self._write(event)
             case _:
                 pass
 

@@ -68,5 +68,7 @@ async def past_events(
         if found is None:
             silent.append(host)
         elif found:
-            past = sorted([*past, *found], key=lambda event: event.time_s)[-limit:]
+            known = {(e.time_s, e.node, e.kind, e.subject) for e in past}  # some are copies
+            new = [e for e in found if (e.time_s, e.node, e.kind, e.subject) not in known]
+            past = sorted([*past, *new], key=lambda event: event.time_s)[-limit:]
     return past, sorted(silent)

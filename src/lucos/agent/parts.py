@@ -11,6 +11,7 @@ if TYPE_CHECKING:
     from lucos.agent.disks import DiskService
     from lucos.agent.doctor.visits import Doctor
     from lucos.agent.events import EventLog
+    from lucos.agent.jobs import Jobs
     from lucos.agent.joining.door import Door
     from lucos.agent.joining.exclusion import Exclusion
     from lucos.agent.registry.keeper import Keeper
@@ -22,6 +23,7 @@ class Parts(Surroundings, Protocol):
     hypervisor: LibvirtHypervisor
     disk_service: DiskService
     events: EventLog
+    jobs: Jobs
     door: Door
     exclusion: Exclusion
     keeper: Keeper

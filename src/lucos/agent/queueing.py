@@ -2,30 +2,37 @@
 
 from __future__ import annotations
 
+import asyncio
+import io
+import secrets
+import time
 from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING
 
-import msgspec
+from msgspec.structs import replace
 
 from lucos.actors import Message
 from lucos.agent import requests
 from lucos.agent.asking import explained, survey_of
 from lucos.agent.media import check_images
+from lucos.environments.jobnetworks import AddressVjobs, VjobsAddressed
+from lucos.environments.messages import ENVIRONMENTS
 from lucos.environments.survey import check_placeable, find_ve, unknown
-from lucos.errors import AlreadyExists, Refused
+from lucos.errors import AlreadyExists, Refused, UnknownObject
 from lucos.model import VirtualEnvironment, VjobRow
-from lucos.model.names import spelled
+from lucos.model.vjob import INPUT_BYTES_MAX, PIECE_BYTES, VJOBS_MAX, meant_by
+from lucos.plain import counted
 from lucos.resources.messages import SCHEDULER
 from lucos.resources.schedulers.queue import CancelVjob, ListVjobs, Queued, SubmitVjob
 from lucos.resources.schedulers.queue.survey import never_fits
+from lucos.resources.schedulers.queue.vjob import ForgetVjob, PrioritizeVjob
 
 if TYPE_CHECKING:
     from lucos.agent.parts import Parts
 
-VJOBS_MAX = 1000
-# The registry is read, then written as often as others change the same record.
-ANSWER_TIMEOUT_S = 15.0
+# The jobs of an array are written one after the other.
+ANSWER_TIMEOUT_S = 15.0 + 0.2 * VJOBS_MAX
 
 
 async def vjobs_of(agent: Parts) -> dict[str, VjobRow]:
@@ -45,42 +52,83 @@ class QueueOperations:
         return await self._ask(ListVjobs)
 
     async def submit(self, request: requests.Submit) -> list[VjobRow]:
-        vjobs = request.vjobs
-        known = {row.name for row in await self._ask(ListVjobs)}
-        if len(known) + len(vjobs) > VJOBS_MAX:
-            raise Refused(f"the queue has room for {VJOBS_MAX} vjobs", hint="luc queue ls shows who waits")
+        self._check_strategy()
+        if not request.vjobs:
+            return []
+        vjobs = tuple(
+            replace(vjob, time_s=time.time(), key=secrets.token_hex(8) if vjob.command else "")
+            for vjob in request.vjobs
+        )
+        arrays: set[str] = set()
         survey = await survey_of(self._agent)
         nodes = [snapshot.node for snapshot in survey.snapshots.values()]
         for vjob in vjobs:
-            if other := spelled(vjob.name, known):
-                hint = f"choose another --name, or take it out: luc queue cancel {other}"
-                raise AlreadyExists(f"a vjob called {other} is in the queue already", hint=hint)
-            known.add(vjob.name)
             if find_ve(survey, vjob.name):
                 hint = f"luc info {vjob.name} shows it; choose another --name"
                 raise AlreadyExists(f"a VE called {vjob.name} exists already", hint=hint)
+            if vjob.array and vjob.array in arrays:
+                continue
+            arrays.add(vjob.array)
             rules = dict.fromkeys(rule for vm in vjob.vms for rule in vm.constraints)
             check_placeable(survey, VirtualEnvironment(vjob.name, vjob.vms, tuple(rules)))
             await check_images(self._agent, vjob.vms)
             if never_fits(vjob, nodes):
                 memory_mib = sum(vm.memory_mib for vm in vjob.vms)
                 raise Refused(
-                    f"{vjob.name} is too large: its {len(vjob.vms)} VMs, which take {vjob.cpu_pct:g} % of a "
-                    f"core each and {memory_mib} MiB in all, do not fit on the {len(nodes)} hosts even when "
-                    "these are empty",
+                    f"{vjob.array or vjob.name} is too large: {counted(len(vjob.vms), 'VM')} with "
+                    f"{vjob.cpu_pct:g} % of a core each and {memory_mib} MiB in all cannot fit on "
+                    f"{counted(len(nodes), 'empty host')}",
                     hint="luc node ls shows the hosts; cpu_pct under [job] says what each VM takes",
                 )
-        return [row for vjob in vjobs for row in await self._ask(partial(SubmitVjob, vjob=vjob))]
+        if any(vjob.network for vjob in vjobs):
+            question = partial(AddressVjobs, vjobs=vjobs)
+            answer = await self._agent.runtime.ask(ENVIRONMENTS, question, ANSWER_TIMEOUT_S)
+            assert isinstance(answer, VjobsAddressed)
+            if answer.error:
+                raise await explained(self._agent, answer.kind, answer.error, answer.hint)
+            vjobs = answer.vjobs
+        return await self._ask(partial(SubmitVjob, vjob=vjobs[0], more=vjobs[1:]))
+
+    async def history(self, request: requests.History) -> list[VjobRow]:
+        rows = await self._ask(partial(ListVjobs, ended=True))
+        if not request.name:
+            return rows
+        if found := meant_by(request.name, rows):
+            return found
+        raise unknown("vjob", request.name, {row.array or row.name for row in rows})
 
     async def cancel(self, request: requests.Cancel) -> VjobRow:
-        name = request.name
-        known = {row.name: row for row in await self._ask(ListVjobs)}
-        if name not in known:
-            raise unknown("vjob", name, known)
-        (cancelled,) = await self._ask(partial(CancelVjob, name=name))
-        return msgspec.structs.replace(known[name], state=cancelled.state, why="")
+        await self._check_queued(request.name)
+        first, *more = await self._ask(partial(CancelVjob, name=request.name))
+        return replace(first, why=f"and {len(more)} more of {first.array}") if more else first
 
-    async def _ask(self, question: Callable[[int], Message]) -> list[VjobRow]:
+    async def prioritize(self, request: requests.Prioritize) -> list[VjobRow]:
+        await self._check_queued(request.name)
+        return await self._ask(partial(PrioritizeVjob, name=request.name, priority=request.priority))
+
+    async def purge(self, request: requests.Purge) -> list[VjobRow]:
+        name = request.name
+        if not all(row.ended for row in await self.history(requests.History(name))):
+            raise Refused(f"{name} has not ended", hint=f"luc queue cancel {name} ends it")
+        return await self._ask(partial(ForgetVjob, name=name))
+
+    async def upload(self, request: requests.Upload) -> str:
+        self._check_strategy()
+        files, name = self._agent.jobs.files, request.file or secrets.token_hex(8)
+        if request.file:
+            await asyncio.to_thread(files.append, name, request.data, INPUT_BYTES_MAX)
+        else:
+            await asyncio.to_thread(files.put, name, io.BytesIO(request.data))
+        return name
+
+    async def download(self, request: requests.Download) -> bytes:
+        return await asyncio.to_thread(self._agent.jobs.files.read, request.file, request.offset, PIECE_BYTES)
+
+    async def _check_queued(self, name: str) -> None:
+        if all(row.ended for row in await self.history(requests.History(name))):
+            raise UnknownObject(f"{name} has ended already", hint=f"luc queue history {name} shows how")
+
+    def _check_strategy(self) -> None:
         strategy = self._agent.config.scheduler.strategy
         if strategy != "queue":
             raise Refused(
@@ -88,6 +136,9 @@ class QueueOperations:
                 hint='strategy = "queue" under [scheduler] of every agent\'s configuration switches it on; '
                 "in a lab, luc lab up --scheduler queue",
             )
+
+    async def _ask(self, question: Callable[[int], Message]) -> list[VjobRow]:
+        self._check_strategy()
         answer = await self._agent.runtime.ask(SCHEDULER, question, ANSWER_TIMEOUT_S)
         assert isinstance(answer, Queued)
         if answer.error:

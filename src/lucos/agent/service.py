@@ -15,6 +15,7 @@ import msgspec
 
 import lucos
 from lucos.actors import Message, World
+from lucos.actors.jobs import JOBS
 from lucos.actors.ports import HYPERVISOR, LINKS, REGISTRY, SOLVER
 from lucos.actors.real import (
     GrpcTransport,
@@ -31,11 +32,13 @@ from lucos.agent.capacity import capacity, machine
 from lucos.agent.config import AgentConfig
 from lucos.agent.console import join, open_line
 from lucos.agent.description import AGENT, Describe, Description
-from lucos.agent.disks import STORAGE_TAG, DiskService, disks_dir, disks_socket, guard_file
+from lucos.agent.disks import STORAGE_TAG, DiskService, disks_dir, disks_socket, guard_file, open_images
 from lucos.agent.doctor.messages import DOCTOR
 from lucos.agent.doctor.visits import Doctor
-from lucos.agent.events import EVENTS, FOLLOW_LEASE_S, EventLog
+from lucos.agent.events import COPIED, EVENTS, FOLLOW_LEASE_S, EventLog
+from lucos.agent.executing import run_in_guest
 from lucos.agent.holding import keep_holding
+from lucos.agent.jobs import STEP_S, Jobs
 from lucos.agent.joining.door import Door
 from lucos.agent.joining.exclusion import Exclusion
 from lucos.agent.joining.roster import Roster
@@ -55,6 +58,7 @@ from lucos.hypervisors import HypervisorSettings, LibvirtHypervisor
 from lucos.hypervisors.firewall import HOST_PORTS
 from lucos.hypervisors.lans import Lans
 from lucos.hypervisors.links import LinuxLinks, link_mtu
+from lucos.images.jobfiles import JobFiles
 from lucos.model import Detail, Event
 from lucos.model.places import at_port
 from lucos.networks.messages import NETWORKS, PORTS
@@ -179,6 +183,11 @@ class Agent:
             config, self.keeper.endpoints, lambda to, message: self.runtime.deliver(to, message, REGISTRY)
         )
         self._solver = SolverProcess(lambda to, message: self.runtime.deliver(to, message, SOLVER))
+        self.jobs = Jobs(
+            lambda vm, line, data: run_in_guest(self, vm, self.node, line, STEP_S, data),
+            JobFiles(partial(open_images, config), Path(security.ca)),
+            lambda to, message: self.runtime.deliver(to, message, JOBS),
+        )
         self.doctor = Doctor(self)
         self._api = Api(self, Path(config.agent.socket))
 
@@ -198,6 +207,7 @@ class Agent:
         runtime.register_port(SOLVER, self._solver.receive)
         runtime.register_port(LINKS, self._links.receive, private=True)
         runtime.register_port(EVENTS, self.events.receive)
+        runtime.register_port(JOBS, self.jobs.receive)
         runtime.register_port(AGENT, self._describe)
         runtime.register_port(DOCTOR, self.doctor.receive)
         self.keeper.start()
@@ -244,6 +254,7 @@ class Agent:
     async def close(self) -> None:
         """Say goodbye to the others and stop; the guests keep running."""
         await self._api.close()
+        self.jobs.close()
         self.door.close()
         self.exclusion.close()
         for task in filter(None, (self._following, self._holding)):
@@ -348,6 +359,8 @@ class Agent:
     def _on_event(self, event: Event) -> None:
         log.info("%s %s: %s", event.kind, event.subject, event.text)
         self.events.record(event)
+        if event.kind.startswith(COPIED):
+            self.events.copy(event, self.present())
 
     def _note(self, kind: str, text: str, subject: str = "") -> None:
         self._on_event(Event(time.time(), self.node, kind, subject or self.node, text))

@@ -30,7 +30,7 @@ def adopt(
     It starts if it is off. luc release gives it back.
     """
     client = Client(socket)
-    with working(f"taking over {vm}", watch=watch) as tell:
+    with working(f"taking over {vm}", watch=watch, goes_on=True) as tell:
         outcome = client.call(requests.Adopt(vm, ve, node), on_event=tell, answer_timeout_s=ACTION_TIMEOUT_S)
     if output is Format.TABLE:
         name = outcome.vm.partition(".")[0]
@@ -47,6 +47,6 @@ def release(
     socket: Socket = "",
 ) -> None:
     """Give an adopted VM back to libvirt while it runs."""
-    with working(f"giving {vm} back", watch=watch) as tell:
+    with working(f"giving {vm} back", watch=watch, goes_on=True) as tell:
         outcome = Client(socket).call(requests.Release(vm), on_event=tell, answer_timeout_s=ACTION_TIMEOUT_S)
     report([outcome], output)

@@ -68,7 +68,7 @@ def apply(
             break
         confirm(f"do this to {ve.name}?", yes)
         try:
-            with working(f"changing {ve.name}", watch=watch) as tell:
+            with working(f"changing {ve.name}", watch=watch, goes_on=True) as tell:
                 outcomes = client.call(
                     requests.Apply(ve, proposal.plan, timeout_s),
                     on_event=tell,

@@ -56,7 +56,7 @@ def restore(
     """Take a virtual environment back to a checkpoint: its VMs end, and start from it."""
     to = f"checkpoint {checkpoint}" if checkpoint else "its newest checkpoint"
     confirm(f"take {ve} back to {to}? what its VMs did since is lost, on data disks too", yes)
-    with working(f"restoring {ve}", watch=watch) as tell:
+    with working(f"restoring {ve}", watch=watch, goes_on=True) as tell:
         outcomes = Client(socket).call(
             requests.Restore(ve, checkpoint or 0), on_event=tell, answer_timeout_s=SWITCH_TIMEOUT_S
         )

@@ -54,7 +54,7 @@ def begin(ve: VirtualEnvironment, watch: bool, timeout_s: float, output: Format,
     """Start it, and show how to reach it."""
     client = Client(socket)
     warn_of_cpus(client, ve)
-    with working(f"starting {ve.name}", watch=watch) as tell:
+    with working(f"starting {ve.name}", watch=watch, goes_on=True) as tell:
         row = client.call(requests.Run(ve, timeout_s), on_event=tell, answer_timeout_s=timeout_s + GRACE_S)
     if output is Format.TABLE:
         show_rows(client.call(requests.Ps(row.name)), VM_COLUMNS, output)
@@ -79,7 +79,7 @@ def suspend(
     socket: Socket = "",
 ) -> None:
     """Save the memory of a whole VE and free its hosts, until luc resume."""
-    with working(f"suspending {ve}", watch=watch) as tell:
+    with working(f"suspending {ve}", watch=watch, goes_on=True) as tell:
         outcomes = Client(socket).call(requests.Suspend(ve), on_event=tell, answer_timeout_s=SWITCH_TIMEOUT_S)
     report(outcomes, output)
 
@@ -105,7 +105,7 @@ def stop(
     luc start goes on with their disks. Those that a VE file calls fresh are deleted.
     """
     if keep:
-        with working(f"keeping {target}", watch=watch) as tell:
+        with working(f"keeping {target}", watch=watch, goes_on=True) as tell:
             kept = Client(socket).call(
                 requests.Checkpoint(target), on_event=tell, answer_timeout_s=ACTION_TIMEOUT_S
             )
@@ -223,7 +223,7 @@ def migrate(
     socket: Socket = "",
 ) -> None:
     """Move a running VM to another host."""
-    with working(f"moving {vm} to {node}", watch=watch) as tell:
+    with working(f"moving {vm} to {node}", watch=watch, goes_on=True) as tell:
         outcome = Client(socket).call(
             requests.Migrate(vm, node, force), on_event=tell, answer_timeout_s=ACTION_TIMEOUT_S
         )
@@ -282,7 +282,7 @@ def _each(
     answer_timeout_s: float = ACTION_TIMEOUT_S,
     empty: str = "nothing",
 ) -> list[Outcome]:
-    with working(f"{doing} {target}", watch=watch) as tell:
+    with working(f"{doing} {target}", watch=watch, goes_on=True) as tell:
         outcomes = Client(socket).call(request, on_event=tell, answer_timeout_s=answer_timeout_s)
     report(outcomes, output, empty)
     return outcomes

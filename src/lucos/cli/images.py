@@ -67,7 +67,8 @@ def _notes(row: dict[str, Any]) -> list[str]:
     tags = [f"{tag}@{number}" for tag, number in row["tags"].items()]
     about = row["about"]
     needs = "memory_min_mib" in about and f"needs {about['memory_min_mib']} MiB of memory"
-    kept = {"vm": "disk of a VM", "memory": "memory of a VM"}.get(about.get("of", ""), "")
+    kinds = {"vm": "disk of a VM", "memory": "memory of a VM", "job": "file of a job"}
+    kept = kinds.get(about.get("of", ""), "")
     return [note for note in (row["serving"] and "served", kept, *_boots(about), needs, *tags) if note]
 
 

@@ -50,7 +50,7 @@ def drain(
 ) -> None:
     """Move all VMs away from a host, and let no VM come."""
     client = Client(socket)
-    with working(f"draining {name}", watch=watch) as tell:
+    with working(f"draining {name}", watch=watch, goes_on=True) as tell:
         report = client.call(
             requests.Drain(name, wait, timeout_s), on_event=tell, answer_timeout_s=timeout_s + GRACE_S
         )

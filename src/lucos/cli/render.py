@@ -137,11 +137,21 @@ def warn(event: Event) -> None:
 
 
 @contextmanager
-def working(what: str, *, watch: bool = False) -> Iterator[Callable[[Event], None]]:
+def working(what: str, *, watch: bool = False, goes_on: bool = False) -> Iterator[Callable[[Event], None]]:
     """Show that something long runs; the value is told its events.
 
     With `watch` each event is a line of its own; else a terminal shows the last one beside a spinner.
+    Work that `goes_on` does not end with this process.
     """
+    try:
+        yield from _shown(what, watch)
+    except KeyboardInterrupt:
+        if goes_on:
+            say(f"interrupted while {what}; the hosts go on, and luc events --follow shows what they do")
+        raise
+
+
+def _shown(what: str, watch: bool) -> Iterator[Callable[[Event], None]]:
     if watch or not sys.stderr.isatty():
         yield (lambda event: say(event_line(event, sys.stderr))) if watch else (lambda _event: None)
         return

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import math
 import os
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
+
+from msgspec.structs import replace
 
 from lucos.agent import requests
 from lucos.agent.client import Client
@@ -38,14 +40,24 @@ def described_by(file: Path, *, for_all: bool = False) -> Described:
     return Described(ve, tuple(str(path) for path in reading.files))
 
 
-def job_of(file: Path, name: str, *, for_all: bool = False) -> Vjob:
-    """The same for the queue."""
+def jobs_of(
+    file: Path, name: str, only: Sequence[int] = (), *, for_all: bool = False
+) -> tuple[list[Vjob], list[str]]:
+    """The same for the queue: one job, or those of an array (all, or `only` some), and their `input`."""
     from lucos.environments.vefile import load_vjob
 
     reading = Reading(read_as_typed, for_all)
     vjob = load_vjob(file, name, reading)
     _tell(reading)
-    return vjob
+    indexes = range(1, vjob.array_size + 1)
+    if beyond := [index for index in only if index not in indexes]:
+        has = f"has the jobs 1 to {vjob.array_size}" if indexes else "is no array"
+        raise InputError(f"--only {beyond[0]}: {vjob.name} {has}", file=str(file))
+    jobs = [
+        replace(load_vjob(file, f"{vjob.name}-{index}", reading), array=vjob.name, index=index)
+        for index in only or indexes
+    ]
+    return jobs or [vjob], reading.inputs
 
 
 def warn_of_cpus(client: Client, ve: VirtualEnvironment) -> None:
@@ -78,6 +90,12 @@ def read_as_typed(path: Path) -> str:
         except InputError as error:
             hint = f"files that a VE file names are read as {typing.pw_name}, who types, not as root"
             raise InputError(error.message, hint=hint) from None
+
+
+def as_typed() -> AbstractContextManager[None]:
+    """Read and write files with the rights of the user who typed the command."""
+    typing = user_of_sudo()
+    return _as_user(typing) if typing else nullcontext()
 
 
 def user_of_sudo() -> pwd.struct_passwd | None:

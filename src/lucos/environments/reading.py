@@ -20,6 +20,7 @@ class Reading(msgspec.Struct):
     """`read` reads the files that a VE file names. `for_all` has its rules bind the VMs of other VEs, too.
 
     `files` are those whose text VMs are told, `notes` what those who wrote rules should know.
+    `inputs` are the paths that a batch job takes along.
     `tables` stand in for those of the text: an experiment has filled its parameters in.
     """
 
@@ -28,3 +29,4 @@ class Reading(msgspec.Struct):
     files: list[Path] = []
     notes: list[str] = []
     tables: dict[str, Any] | None = None
+    inputs: list[str] = []

@@ -20,6 +20,7 @@ from lucos.environments.checkpointing import make_checkpoint, remove_checkpoint
 from lucos.environments.datadisks import manage_disk
 from lucos.environments.deploying import deploy
 from lucos.environments.evacuating import evacuate
+from lucos.environments.jobnetworks import AddressVjobs, address_vjobs
 from lucos.environments.luc import Luc
 from lucos.environments.managing import manage, move
 from lucos.environments.messages import (
@@ -93,6 +94,8 @@ class Environments(Actor):
                 self._luc.deploying.discard(ve)
             case Survey():
                 perform(self._survey(message, sender))
+            case AddressVjobs():
+                perform(address_vjobs(self._luc, message, sender))
             case SurveyPart():
                 perform(self._survey_part(message, sender))
             case _ if conversation := _CONVERSATIONS.get(type(message)):

@@ -15,6 +15,7 @@ from typing import Annotated
 import msgspec
 
 from lucos.environments.cloudtable import CloudInitTable, read_cloud_init
+from lucos.environments.jobtable import JobTable, read_job
 from lucos.environments.lantable import Cards, CardTable, FurtherCards
 from lucos.environments.reading import Reading
 from lucos.environments.vetables import (
@@ -45,7 +46,7 @@ from lucos.model.fleet import Fleet, Rollout
 from lucos.model.hardware import CD_DRIVES
 from lucos.model.limits import Limits
 from lucos.model.names import NAME_MAX, VE_NAME_RULE, VeName, VmName, host_name, is_ve_name
-from lucos.model.workload import check_workload, parse_workload
+from lucos.model.workload import check_workload
 from lucos.plasma import Source, compile_script, format_script
 from lucos.texts import parse_toml, read_text
 from lucos.tomlfile import Document, Places
@@ -145,19 +146,12 @@ class _Reliability(Reliability, frozen=True, forbid_unknown_fields=True):
     pass
 
 
-class _Job(msgspec.Struct, forbid_unknown_fields=True):
-    priority: Annotated[int, msgspec.Meta(ge=-1000, le=1000)] = 0
-    duration_s: Annotated[float, msgspec.Meta(ge=0)] = 0.0
-    deadline_s: Annotated[float, msgspec.Meta(ge=0)] = 0.0
-    cpu_pct: Annotated[float, msgspec.Meta(gt=0)] | None = None
-
-
 class _File(msgspec.Struct, forbid_unknown_fields=True):
     ve: _Ve
     vm: Annotated[list[_Group], msgspec.Meta(min_length=1)]
     constraints: _Constraints = msgspec.field(default_factory=_Constraints)
     reliability: _Reliability = _Reliability()
-    job: _Job = msgspec.field(default_factory=_Job)
+    job: JobTable = msgspec.field(default_factory=JobTable)
     fleet: Rollout = Rollout()
     network: NetworkTable | None = None
     publish: list[PublishTable] = []
@@ -178,8 +172,7 @@ def load_ve(path: Path, reading: Reading | None = None) -> VirtualEnvironment:
 def load_vjob(path: Path, name: str = "", reading: Reading | None = None) -> Vjob:
     """The VE described by a file as a job for the queue, with another name if given; raises as `load_ve`.
 
-    When it does not say what its VMs take while they compute, their workloads do, or else it is all of their
-    virtual CPUs.
+    An array comes as one job with its `array_size`.
     """
     text, file = read_text(path), str(path)
     content, places = _decode(text, file, reading)
@@ -190,15 +183,12 @@ def load_vjob(path: Path, name: str = "", reading: Reading | None = None) -> Vjo
     if content.disk:
         raise places.error("VMs of jobs have no data disks", "disk")
     ve = _described(content, places, text, file, reading or Reading())
-    # The queue begins vjobs anew by itself when VMs are lost.
-    vms = tuple(msgspec.structs.replace(vm, leased=False) for vm in ve.vms)
     for number, group in enumerate(content.vm):
         if group.lan or group.card:
             raise places.error("VMs of batch jobs have no LAN", "vm", number, "lan")
-    job = msgspec.structs.asdict(content.job)
-    said_pct = float(max(parse_workload(vm.workload).cpu_pct for vm in vms))
-    job["cpu_pct"] = job["cpu_pct"] or said_pct or 100.0 * min(vm.cpu for vm in vms)
-    return Vjob(content.ve.name, vms, **job)
+    if reading:
+        reading.inputs = content.job.input
+    return read_job(content.job, ve, places)
 
 
 def parse_ve(text: str, *, file: str = "", reading: Reading | None = None) -> VirtualEnvironment:

@@ -26,6 +26,7 @@ from lucos.agent.disks import guard_file, service_command
 from lucos.agent.security import issue_certificate
 from lucos.errors import LucError, OperationFailed
 from lucos.hypervisors.guarding import watchdog_command
+from lucos.images.jobfiles import JobFiles
 from lucos.images.library import Library
 from lucos.images.mirrors import Mirror
 from lucos.images.mirrors.base import FILE as MIRROR_STATE
@@ -286,7 +287,9 @@ def revive_host(record: LabRecord, host: Host) -> None:
 
 
 def forget_disks(lab: str) -> None:
-    """Let the machine's image store forget the VMs of a lab of which no process is left."""
+    """Let the machine's image store forget the VMs and jobs of a lab of which no process is left."""
+    with suppress(LucError, OSError):
+        JobFiles(lambda: Library(STORE.parent), data_dir(lab) / "pki/ca.pem").keep_only((), young_s=0.0)
     with closing(Library(STORE.parent)) as images:
         for folder in data_dir(lab).glob("*/var/lib/luc/guests"):
             with suppress(LucError):  # the lab goes in any case

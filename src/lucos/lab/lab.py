@@ -44,6 +44,7 @@ QUICK_QUEUE = QueueSettings(
     Assumptions(settle_s=25.0),
     period_s=5.0,
     lease_s=9.0,
+    lost_s=60.0,
 )
 """The queue for guests that boot in seconds and work for minutes."""
 

@@ -93,7 +93,8 @@ class Admission:
         elif vm in inventory.reservations or inventory.get(vm) is not None:
             error = f"{vm} is already on its way to or on {self._world.node}"
         else:
-            error = inventory.no_room(request.spec, request.demand, self._world.now_s())
+            demand = Resources(0.0, request.demand.memory_mib) if request.overbook else request.demand
+            error = inventory.no_room(request.spec, demand, self._world.now_s())
         if error:
             then(error)
             return

@@ -323,7 +323,7 @@ class Host(Actor):
         self._calls.ask(
             address(action.destination, HOST),
             lambda call_id: Reserve(
-                call_id, sample.spec, demand, self.world.node, order.partition, RESERVATION_S
+                call_id, sample.spec, demand, self.world.node, order.partition, RESERVATION_S, order.overbook
             ),
             self._settings.reserve_timeout_s,
             reserved,

@@ -58,7 +58,7 @@ class Executed(Message, frozen=True):
 class Reserve(Message, frozen=True):
     """The source of a migration asks the destination to admit the VM; answered by `Reserved`.
 
-    The reservation lasts `lease_s`, or until the VM arrives or `Unreserve`.
+    The reservation lasts `lease_s`, or until the VM arrives or `Unreserve`. `overbook` is as in `Execute`.
     """
 
     call_id: int
@@ -67,6 +67,7 @@ class Reserve(Message, frozen=True):
     source: str
     partition: str
     lease_s: float
+    overbook: bool = False
 
 
 class Reserved(Message, frozen=True):

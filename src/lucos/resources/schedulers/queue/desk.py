@@ -2,23 +2,37 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from functools import partial
 
-import msgspec
+from msgspec.structs import replace
 
-from lucos.actors import Calls, World
-from lucos.errors import AlreadyExists, InputError, LucError, RegistryFailed, UnknownObject
-from lucos.model import VeState, Vjob, VjobRow
-from lucos.resources.records import amend
-from lucos.resources.schedulers.queue.records import HEAD, VJOBS, Shelf, read
+from lucos.actors import Calls, World, address
+from lucos.actors.ports import SWITCHED_OFF, DomainChanged
+from lucos.errors import AlreadyExists, InputError, LucError, Refused, RegistryFailed, UnknownObject
+from lucos.model import Vjob, VjobRow
+from lucos.model.vjob import VJOBS_MAX, Exit, meant_by
+from lucos.plain import counted
+from lucos.resources.messages import SCHEDULER
+from lucos.resources.records import amended, records
+from lucos.resources.schedulers.queue.records import HEAD, HISTORY_MAX, VJOBS, Shelf, forget, history, read
 from lucos.resources.schedulers.queue.vjob import (
+    AskQueueClock,
     CancelVjob,
+    ForgetVjob,
     Head,
     ListVjobs,
+    PrioritizeVjob,
+    QueueChanged,
     Queued,
     SubmitVjob,
     VjobRecord,
 )
+
+CLOCK_TIMEOUT_S = 1.0
+REPORT_TRIES, REPORT_PAUSE_S = 300, 1.0
+Request = SubmitVjob | CancelVjob | PrioritizeVjob | ForgetVjob | ListVjobs
 
 
 class Desk:
@@ -28,66 +42,158 @@ class Desk:
         self._world = world
         self._calls = calls
 
-    def submit(self, request: SubmitVjob, sender: str) -> None:
-        """A place in the queue first, then the vjob: failing in between leaves a gap, which is harmless."""
-        vjob = request.vjob
+    async def answer(self, request: Request, sender: str) -> None:
         try:
-            check(vjob)
-        except LucError as wrong:
-            self._answer(request.call_id, sender, wrong, None)
+            shelf = await read(self._calls)
+            answer = Queued(request.call_id, tuple(await self._rows(request, shelf)))
+            if not isinstance(request, ListVjobs):
+                self._wake(shelf.leader)
+        except LucError as error:
+            answer = Queued(request.call_id, (), error.message, error.kind, error.hint)
+        self._world.send(sender, answer)
+
+    async def _rows(self, request: Request, shelf: Shelf) -> list[VjobRow]:
+        now_s = shelf.now_s
+        if shelf.leader:
+            clock = await self._calls.reply(address(shelf.leader, SCHEDULER), AskQueueClock, CLOCK_TIMEOUT_S)
+            now_s = max(now_s, clock.now_s if clock else 0.0)
+        rows = [record.row(shelf.head, now_s) for record in shelf.vjobs.values()]
+        match request:
+            case SubmitVjob():
+                return await self._submit((request.vjob, *request.more), shelf, now_s)
+            case CancelVjob(name=name):
+                rows = await self._change(name, rows, partial(replace, cancelled=True))
+                self._world.emit("vjob.cancelled", name, "taken out of the queue")
+                return [replace(row, state="cancelled", why="") for row in rows]
+            case PrioritizeVjob(name=name, priority=new):
+                rows = await self._change(
+                    name, rows, lambda r: replace(r, vjob=replace(r.vjob, priority=new))
+                )
+                self._world.emit("vjob.priority", name, f"priority {new}", priority=new)
+                return [replace(row, priority=new, why="") for row in rows]
+            case ForgetVjob(name=name):
+                rows = meant_by(name, await history(self._calls, now_s))
+                _check_unneeded(rows, shelf)
+                for row in rows:
+                    await forget(self._calls, row)
+                return rows
+            case ListVjobs():
+                ended = await history(self._calls, now_s) if request.ended else []
+                # A vjob that ends is in both for a moment, and its name is not free yet.
+                return sorted({r.number: r for r in (*ended, *rows)}.values(), key=lambda r: r.number)
+
+    async def _submit(self, vjobs: Sequence[Vjob], shelf: Shelf, now_s: float) -> list[VjobRow]:
+        """Places in the queue first, then the vjobs: failing in between leaves a gap, which is harmless."""
+        needs_history = any(vjob.after or vjob.command for vjob in vjobs)
+        ended = await history(self._calls, now_s) if needs_history else []
+        _check_all(vjobs, [record.vjob for record in shelf.vjobs.values()], ended)
+
+        def numbered(head: Head | None) -> Head:
+            head = head or Head()
+            return replace(head, submitted=head.submitted + len(vjobs))
+
+        head = await amended(self._calls, HEAD, Head, numbered)
+        assert head is not None
+        ranked = enumerate(vjobs, head.submitted - len(vjobs) + 1)
+        new = {vjob.name: VjobRecord(vjob, rank, now_s, changed_s=now_s) for rank, vjob in ranked}
+        rows = [record.row(Head(), now_s) for record in new.values()]
+        try:
+            await shelf.write(new)
+        except RegistryFailed as error:
+            with suppress(RegistryFailed):
+                await self._amend(rows, partial(replace, cancelled=True))
+            raise RegistryFailed(error.message, hint="luc queue ls shows whether any job got in") from None
+        for vjob in vjobs:
+            self._world.emit(
+                "vjob.submitted", vjob.name, counted(len(vjob.vms), "VM"), priority=vjob.priority
+            )
+        return rows
+
+    async def _change(
+        self, name: str, rows: list[VjobRow], change: Callable[[VjobRecord], VjobRecord]
+    ) -> list[VjobRow]:
+        if not (rows := meant_by(name, rows)):
+            hint = "luc queue ls shows those there are"
+            raise UnknownObject(f"no vjob called {name} is in the queue", hint=hint)
+        await self._amend(rows, change)
+        return rows
+
+    async def _amend(self, rows: Iterable[VjobRow], change: Callable[[VjobRecord], VjobRecord]) -> None:
+        def changed(rank: int, record: VjobRecord | None) -> VjobRecord | None:
+            return change(record) if record and record.rank == rank else record
+
+        for row in rows:
+            await amended(self._calls, VJOBS + row.name, VjobRecord, partial(changed, row.number))
+
+    async def report(self, event: DomainChanged) -> None:
+        """Record it when a vjob's VM on this node has ended: only its host knows how."""
+        vm, stopped = event.vm, event.change == "stopped"
+        if not (stopped or event.change == "crashed" or event.detail.startswith("kernel panic")):
             return
 
-        def numbered(error: LucError | None, head: Head | None) -> None:
-            if error or head is None:
-                self._answer(request.call_id, sender, error, None)
+        def mark(record: VjobRecord | None) -> VjobRecord:
+            if not record or record.ending or vm in record.exits or record.places.get(vm) != self._world.node:
+                raise UnknownObject(vm)
+            if event.detail in (SWITCHED_OFF, "finished"):
+                early = Exit(error="it shut down before its command ended")
+                return replace(record, exits={**record.exits, vm: early}) if record.vjob.command else record
+            if stopped:
+                return replace(record, failed=True, cause=f"{vm} was killed")
+            return replace(record, crashed=True, cause=f"{vm} crashed: {event.detail or 'its process died'}")
+
+        for _ in range(REPORT_TRIES):
+            try:
+                await amended(self._calls, VJOBS + vm.partition(".")[0], VjobRecord, mark)
+                self._wake(Shelf(self._calls, await records(self._calls, HEAD)).leader)
                 return
-            record = VjobRecord(vjob, head.submitted, head.now_s, changed_s=head.now_s)
-            put = partial(_new, record=record)
-            amend(self._calls, VJOBS + vjob.name, VjobRecord, put, written)
+            except UnknownObject:
+                return
+            except RegistryFailed:
+                await self._calls.pause(REPORT_PAUSE_S)
 
-        def written(error: LucError | None, record: VjobRecord | None) -> None:
-            if error is None:
-                text = f"{len(vjob.vms)} VMs"
-                self._world.emit("vjob.submitted", vjob.name, text, priority=vjob.priority)
-            self._answer(request.call_id, sender, error, record)
+    def _wake(self, leader: str) -> None:
+        if leader:
+            self._world.send(address(leader, SCHEDULER), QueueChanged())
 
-        amend(self._calls, HEAD, Head, _numbered, numbered)
 
-    def cancel(self, request: CancelVjob, sender: str) -> None:
-        name = request.name
+def _check_unneeded(rows: Sequence[VjobRow], shelf: Shelf) -> None:
+    for name, record in shelf.vjobs.items():
+        if not record.released and any(meant_by(before, rows) for before in record.vjob.after):
+            raise Refused(f"{name} still waits for it", hint=f"wait, or luc queue cancel {name}")
 
-        def marked(error: LucError | None, record: VjobRecord | None) -> None:
-            if error is None:
-                self._world.emit("vjob.cancelled", name, "taken out of the queue")
-            self._answer(request.call_id, sender, error, record)
 
-        amend(self._calls, VJOBS + name, VjobRecord, partial(_cancelled, name=name), marked)
+def _check_all(vjobs: Sequence[Vjob], queued: Sequence[Vjob], ended: Sequence[VjobRow]) -> None:
+    total = len(queued) + len(vjobs)
+    if total > VJOBS_MAX:
+        raise Refused(f"the queue has room for {VJOBS_MAX} vjobs", hint="luc queue ls shows who waits")
+    if total + sum(bool(row.key) for row in ended) > HISTORY_MAX:
+        hint = "luc queue history lists them, and luc queue rm NAME deletes some"
+        raise Refused(f"the history has room for the results of {HISTORY_MAX} vjobs", hint=hint)
+    names = {vjob.name.lower(): vjob.name for vjob in queued}
+    arrays = {vjob.array.lower(): vjob.array for vjob in queued if vjob.array}
+    for vjob in vjobs:
+        check(vjob)
+        name, array = vjob.name.lower(), vjob.array.lower()
+        if other := names.get(name) or arrays.get(name) or names.get(array):
+            hint = f"choose another --name, or take it out: luc queue cancel {other}"
+            raise AlreadyExists(f"a vjob called {other} is in the queue already", hint=hint)
+        for before in vjob.after:
+            if before.lower() in (name, array):
+                raise InputError(f"{before} cannot run after itself")
+            checked = before.lower() in names or before.lower() in arrays or array in arrays
+            if not checked and (why := obstacle(before, ended)):
+                hint = f"submit {before} first, or name its file first"
+                raise InputError(f"{vjob.array or vjob.name} cannot run: {why}", hint=hint)
+        names[name] = vjob.name
+        arrays |= {array: vjob.array} if array else {}
 
-    def list(self, request: ListVjobs, sender: str) -> None:
-        def known(shelf: Shelf) -> None:
-            head = shelf.head or Head()
-            rows = tuple(_row(record, head) for record in shelf.in_order())
-            kind = RegistryFailed.__name__ if shelf.error else ""
-            self._world.send(sender, Queued(request.call_id, rows, shelf.error, kind))
 
-        read(self._calls, known)
-
-    def crashed(self, vm: str) -> None:
-        """A VM of this node died: if it was of a vjob, that has to begin anew."""
-
-        def mark(record: VjobRecord | None) -> VjobRecord | None:
-            ours = record is not None and any(spec.id == vm for spec in record.vjob.vms)
-            return msgspec.structs.replace(record, crashed=True) if record and ours else record
-
-        name = vm.partition(".")[0]
-        amend(self._calls, VJOBS + name, VjobRecord, mark, lambda _error, _record: None)
-
-    def _answer(self, call_id: int, sender: str, error: LucError | None, record: VjobRecord | None) -> None:
-        if error is not None:
-            answer = Queued(call_id, (), error.message, error.kind, error.hint)
-        else:
-            answer = Queued(call_id, (_row(record, Head(record.submitted_s)),) if record else ())
-        self._world.send(sender, answer)
+def obstacle(before: str, ended: Sequence[VjobRow]) -> str:
+    """Why no job can run after this one, which is not in the queue."""
+    if not (rows := meant_by(before, ended)):
+        return f"it runs after {before}, which is neither in the queue nor in its history"
+    words = {"failed": "failed", "cancelled": "was cancelled"}
+    return next((f"it runs after {r.name}, which {words[r.state]}" for r in rows if r.state in words), "")
 
 
 def check(vjob: Vjob) -> None:
@@ -101,6 +207,9 @@ def check(vjob: Vjob) -> None:
         )
     if vjob.duration_s < 0.0 or vjob.deadline_s < 0.0:
         raise InputError(f"vjob {vjob.name}: duration_s and deadline_s are not below 0")
+    if vjob.duration_hard and not vjob.duration_s:
+        hint = "write duration_s under [job], or give --duration"
+        raise InputError(f"vjob {vjob.name}: duration_hard needs a duration", hint=hint)
     seen: set[str] = set()
     for spec in vjob.vms:
         if spec.ve != vjob.name or not spec.id.startswith(f"{vjob.name}."):
@@ -108,40 +217,3 @@ def check(vjob: Vjob) -> None:
         if spec.id in seen:
             raise InputError(f"vjob {vjob.name}: {spec.id} is there twice")
         seen.add(spec.id)
-
-
-def _numbered(head: Head | None) -> Head:
-    head = head or Head()
-    return msgspec.structs.replace(head, submitted=head.submitted + 1)
-
-
-def _new(known: VjobRecord | None, record: VjobRecord) -> VjobRecord:
-    if known is not None:
-        raise AlreadyExists(
-            f"a vjob called {record.vjob.name} is in the queue already",
-            hint="choose another name, or cancel it",
-        )
-    return record
-
-
-def _cancelled(known: VjobRecord | None, name: str) -> VjobRecord:
-    if known is None:
-        raise UnknownObject(
-            f"no vjob called {name} is in the queue", hint="luc queue ls shows those there are"
-        )
-    return msgspec.structs.replace(known, cancelled=True)
-
-
-def _row(record: VjobRecord, head: Head) -> VjobRow:
-    vjob, running = record.vjob, record.state is VeState.RUNNING
-    return VjobRow(
-        vjob.name,
-        "cancelled" if record.cancelled else str(record.state),
-        len(vjob.vms),
-        vjob.priority,
-        head.now_s - record.submitted_s,
-        record.ran_s + (head.now_s - record.changed_s if running else 0.0),
-        vjob.deadline_s,
-        tuple(sorted(set(record.places.values()))) if running else (),
-        "" if record.cancelled else head.why_not.get(vjob.name, ""),
-    )

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from math import inf
+from typing import Annotated
 
 import msgspec
 
@@ -27,7 +28,7 @@ class Candidate(msgspec.Struct, frozen=True):
     `needs` are what its VMs want now, as far as that is known, and `declared` what they asked for. `rank` is
     its place in the order of submission. It is in `state` since `since_s`, and waited and ran for so long in
     all. `duration_s` is the longest it says it runs (0: not said), `slack_s` what is left until its deadline
-    cannot be kept any more.
+    cannot be kept any more. The last job of its `user` ended at `served_s`.
     """
 
     name: str
@@ -42,6 +43,8 @@ class Candidate(msgspec.Struct, frozen=True):
     ran_s: float = 0.0
     duration_s: float = 0.0
     slack_s: float = inf
+    user: str = ""
+    served_s: float = 0.0
 
     @property
     def left_s(self) -> float:
@@ -64,7 +67,7 @@ class Decision(msgspec.Struct, frozen=True):
 
 
 class PolicySettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Who runs. All but `policy` concerns `consolidation`.
+    """Who runs. All but `policy` and `shares` concern `consolidation`.
 
     `policy`: `consolidation`, `fcfs` or `easy`.
     `ageing_s`: a job that waited so long counts as one level of priority higher, up to the highest there is.
@@ -72,7 +75,8 @@ class PolicySettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     `sleep_s_min`: it stays suspended at least so long.
     `patience_s`: jobs that run may want more than there is for so long.
     `spare`: share of the capacity that stays free when one more job begins.
-    `urgent_s`: a job that is so close to missing its deadline goes first.
+    `urgent_s`: a job that is so close to missing its deadline goes first among those of its priority.
+    `shares`: by user, the weight with which jobs of one priority share the CPUs; 1 for users not named.
     """
 
     policy: str = "consolidation"
@@ -82,6 +86,7 @@ class PolicySettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     patience_s: float = 60.0
     spare: float = 0.0
     urgent_s: float = 300.0
+    shares: dict[str, Annotated[float, msgspec.Meta(gt=0)]] = {}
 
 
 Room = Mapping[str, Resources]
@@ -98,18 +103,29 @@ def decide(vjobs: Sequence[Candidate], room: Room, settings: PolicySettings, cro
     return policy(vjobs, room, settings, crowded_s)
 
 
+def _turns(vjobs: Sequence[Candidate], settings: PolicySettings) -> dict[str, tuple[float, float, int]]:
+    """Sorts so that users take turns: by how much of its user's share the vjobs before each one take."""
+    taken: dict[str, float] = {}
+    turns = {}
+    for vjob in vjobs:
+        before = taken.get(vjob.user, 0.0)
+        turns[vjob.name] = before / settings.shares.get(vjob.user, 1.0), vjob.served_s, vjob.rank
+        taken[vjob.user] = before + sum(need.cpu_pct for need in vjob.declared)
+    return turns
+
+
 # --- static reservations ---------------------------------------------------------------------------------
 
 
-def _fcfs(vjobs: Sequence[Candidate], room: Room, _: PolicySettings, __: float) -> Decision:
-    return _reserve(vjobs, room, backfill=False)
+def _fcfs(vjobs: Sequence[Candidate], room: Room, settings: PolicySettings, _: float) -> Decision:
+    return _reserve(vjobs, room, settings, backfill=False)
 
 
-def _easy(vjobs: Sequence[Candidate], room: Room, _: PolicySettings, __: float) -> Decision:
-    return _reserve(vjobs, room, backfill=True)
+def _easy(vjobs: Sequence[Candidate], room: Room, settings: PolicySettings, _: float) -> Decision:
+    return _reserve(vjobs, room, settings, backfill=True)
 
 
-def _reserve(vjobs: Sequence[Candidate], room: Room, *, backfill: bool) -> Decision:
+def _reserve(vjobs: Sequence[Candidate], room: Room, settings: PolicySettings, *, backfill: bool) -> Decision:
     packing = Packing(room)
     running = [v for v in vjobs if v.state is not VeState.WAITING]
     for vjob in running:
@@ -118,7 +134,9 @@ def _reserve(vjobs: Sequence[Candidate], room: Room, *, backfill: bool) -> Decis
     run, why_not = [v.name for v in running], dict[str, str]()
     places: dict[str, str] = {}
     reservation: _Reservation | None = None
-    for vjob in sorted((v for v in vjobs if v.state is VeState.WAITING), key=lambda v: (-v.priority, v.rank)):
+    waiting = sorted((v for v in vjobs if v.state is VeState.WAITING), key=lambda v: (-v.priority, v.rank))
+    turns = _turns([*running, *waiting], settings)
+    for vjob in sorted(waiting, key=lambda v: (-v.priority, turns[v.name])):
         if reservation is None:
             found = packing.put(vjob.declared, vjob.rules)
             if found is None:
@@ -171,23 +189,25 @@ class _Reservation:
 # --- dynamic consolidation -------------------------------------------------------------------------------
 
 
-def precedence(vjob: Candidate, highest: int, settings: PolicySettings) -> tuple[bool, float, int, int]:
-    """Sorts the queue: who is about to miss a deadline, then by priority raised by waiting, then as
-    submitted.
-
-    Waiting raises nobody above the `highest` priority in the queue: among these the first submitted goes
-    first.
-    """
-    urgent = vjob.slack_s <= settings.urgent_s
-    aged = min(vjob.priority + int(vjob.waited_s / settings.ageing_s), highest)
-    return not urgent, vjob.slack_s if urgent else 0.0, -aged, vjob.rank
+def _levels(vjobs: Sequence[Candidate], settings: PolicySettings) -> dict[str, tuple[int, float]]:
+    """Sorts by priority, then by how close a deadline is. Waiting raises a priority up to the highest."""
+    highest = max((vjob.priority for vjob in vjobs), default=0)
+    return {
+        vjob.name: (
+            -min(vjob.priority + int(vjob.waited_s / settings.ageing_s), highest),
+            vjob.slack_s if vjob.slack_s <= settings.urgent_s else inf,
+        )
+        for vjob in vjobs
+    }
 
 
 def _consolidation(
     vjobs: Sequence[Candidate], room: Room, settings: PolicySettings, crowded_s: float
 ) -> Decision:
-    highest = max((vjob.priority for vjob in vjobs), default=0)
-    queue = sorted(vjobs, key=lambda v: precedence(v, highest, settings))
+    levels = _levels(vjobs, settings)
+    turns = _turns(sorted(vjobs, key=lambda v: (levels[v.name], v.rank)), settings)
+    queue = sorted(vjobs, key=lambda v: (levels[v.name], turns[v.name]))
+    order = {v.name: i for i, v in enumerate(queue)}
     running = [v for v in queue if v.state is VeState.RUNNING]
     crowded = _packed(running, room) is None
     if crowded and crowded_s < settings.patience_s:
@@ -199,26 +219,47 @@ def _consolidation(
         packing.put(vjob.needs, vjob.rules, crowded=True)
     spare_pct = settings.spare * Packing(room).free_cpu_pct
     why_not: dict[str, str] = {}
+    # The first vjob that only waits for `run_s_min` or `sleep_s_min`. Lower ones must not take its room.
+    due: Candidate | None = None
+    too_large: dict[object, str] = {}  # the jobs of an array need one try
     for vjob in queue:
         if vjob in taken:
             continue
         begins = vjob.state is not VeState.RUNNING
-        if vjob.state is VeState.SLEEPING and vjob.since_s < settings.sleep_s_min:
-            why_not[vjob.name] = "it has just been suspended"
+        shape = (
+            vjob.rules,
+            tuple((need.cpu_pct, need.memory_mib, need.node, need.bound) for need in vjob.needs),
+        )
+        if begins and due and (levels[due.name] < levels[vjob.name] or due.user != vjob.user):
+            why_not[vjob.name] = f"{due.name} is before it"
             continue
-        after = packing.trial()
-        fits = after.put(vjob.needs, vjob.rules) is not None
-        if not fits:
-            moved = _packed([*taken, vjob], room)
-            fits, after = moved is not None, moved or after
-        if not fits or (begins and after.free_cpu_pct < spare_pct):
-            why_not[vjob.name] = "its VMs do not fit beside those before it"
+        if begins and shape in too_large:
+            why_not[vjob.name] = too_large[shape]
             continue
-        taken.append(vjob)
-        packing = after
-    order = {v.name: i for i, v in enumerate(queue)}
+        after: Packing | None = packing.trial()
+        if after and after.put(vjob.needs, vjob.rules) is None:
+            after = _packed([*taken, vjob], room)
+        later = [v for v in taken if order[v.name] > order[vjob.name]]
+        before = [v for v in taken if order[v.name] < order[vjob.name]]
+        if after and vjob.state is VeState.SLEEPING and vjob.since_s < settings.sleep_s_min:
+            why_not[vjob.name], due = "it has just been suspended", due or vjob
+        elif after and not (begins and after.free_cpu_pct < spare_pct):
+            taken.append(vjob)
+            packing = after
+        elif not after and later and _packed([*before, vjob], room):
+            why = f"{later[-1].name} gives way when it has run for {settings.run_s_min:g} s"
+            why_not[vjob.name], due = why, due or vjob
+        else:
+            why_not[vjob.name] = too_large[shape] = _no_room(before)
     run = tuple(sorted((v.name for v in taken), key=order.__getitem__))
     return Decision(run, why_not, packing.places, crowded)
+
+
+def _no_room(before: Sequence[Candidate]) -> str:
+    if not before:
+        return "its VMs do not fit in the room that hosts have now"
+    more = f" and {len(before) - 1} more" if len(before) > 1 else ""
+    return f"its VMs do not fit beside {before[0].name}{more}"
 
 
 def _packed(vjobs: Sequence[Candidate], room: Room) -> Packing | None:

@@ -1,79 +1,80 @@
-"""The queue on record: one record per vjob, and the head. No change is lost: all are by compare-and-swap."""
+"""The queue in the registry: its head, a record for each vjob, and a row for each that has ended.
+
+No change is lost: all are by compare-and-swap.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable, Mapping
+
+from msgspec.structs import replace
 
 from lucos.actors import Calls
-from lucos.actors.ports import REGISTRY, Record, RegistryGet, RegistryReply
+from lucos.actors.ports import REGISTRY, Record
 from lucos.errors import RegistryFailed
-from lucos.resources.records import TIMEOUT_S, failure, value_of, write
-from lucos.resources.schedulers.queue.vjob import Head, VjobRecord
+from lucos.model import VjobRow
+from lucos.resources.records import TIMEOUT_S, amended, failure, records, value_of, write
+from lucos.resources.schedulers.queue.vjob import Ended, Head, VjobRecord
 
 PREFIX = "queue/"
 HEAD = "queue/head"
 VJOBS = "queue/vjob/"
+ENDED = "queue-history/"
+HISTORY_MAX = 5000
+
+
+class Conflict(RegistryFailed):
+    """Another host changed a record meanwhile."""
 
 
 class Shelf:
-    """What the registry answered: the head and the vjobs, each with its version."""
+    """The head and the vjobs as they were read, in order of submission."""
 
-    def __init__(self, reply: RegistryReply | None) -> None:
-        self.error = failure(reply)
-        self.head: Head | None = None
-        self.vjobs: dict[str, VjobRecord] = {}
-        self.versions: dict[str, int] = {}
-        for record in reply.records if reply else ():
-            try:
-                if record.key == HEAD:
-                    self.head = value_of(record, Head)
-                else:
-                    self.vjobs[record.key.removeprefix(VJOBS)] = value_of(record, VjobRecord)
-            except RegistryFailed as wrong:
-                self.error = wrong.message
-            self.versions[record.key] = record.version
+    def __init__(self, calls: Calls, found: Iterable[Record]) -> None:
+        self._calls = calls
+        by_key = {record.key: record for record in found}
+        head = by_key.pop(HEAD, None)
+        self.head = value_of(head, Head) if head else Head()
+        self.leader = head.holder if head else ""
+        vjobs = sorted((value_of(record, VjobRecord) for record in by_key.values()), key=lambda r: r.rank)
+        self.vjobs = {record.vjob.name: record for record in vjobs}
+        self._versions = {key.removeprefix(VJOBS): record.version for key, record in by_key.items()}
 
-    def in_order(self) -> list[VjobRecord]:
-        """As submitted."""
-        return sorted(self.vjobs.values(), key=lambda record: record.rank)
+    @property
+    def now_s(self) -> float:
+        """The latest time on record."""
+        return max([self.head.now_s, *(record.changed_s for record in self.vjobs.values())])
 
-
-def read(calls: Calls, then: Callable[[Shelf], None]) -> None:
-    """All of the queue."""
-    calls.ask(REGISTRY, lambda c: RegistryGet(c, PREFIX), TIMEOUT_S, lambda reply: then(Shelf(reply)))
-
-
-def write_all(
-    calls: Calls,
-    shelf: Shelf,
-    records: Iterable[VjobRecord],
-    gone: Iterable[str],
-    then: Callable[[str], None],
-) -> None:
-    """Write these records of `shelf` and delete those `gone`; `then` gets what failed, or an empty string."""
-    values: dict[str, VjobRecord | None] = {VJOBS + record.vjob.name: record for record in records}
-    values |= {VJOBS + name: None for name in gone}
-
-    def written(replies: dict[str, RegistryReply | None]) -> None:
-        for key, reply in replies.items():
+    async def write(self, values: Mapping[str, VjobRecord | None]) -> None:
+        """Write these records; None deletes one. Raises `Conflict` or `RegistryFailed`."""
+        for name, value in values.items():
+            if value == self.vjobs.get(name):
+                continue
+            question = write(VJOBS + name, value, self._versions.get(name, 0))
+            reply = await self._calls.reply(REGISTRY, question, TIMEOUT_S)
             if why := failure(reply):
-                then(why)
-                return
-            if reply is not None and not reply.ok:
-                then(f"registry: {key} was changed meanwhile")
-                return
-            shelf.versions[key] = _version(reply)
-            name, value = key.removeprefix(VJOBS), values[key]
+                raise RegistryFailed(why)
+            if not reply.ok:
+                raise Conflict(f"vjob {name} was changed meanwhile", hint="luc queue ls shows it")
             if value is None:
-                del shelf.vjobs[name]
+                del self.vjobs[name], self._versions[name]
             else:
-                shelf.vjobs[name] = value
-        then("")
-
-    asked = {key: (REGISTRY, write(key, value, shelf.versions[key])) for key, value in values.items()}
-    calls.ask_all(asked, TIMEOUT_S, written)
+                self.vjobs[name], self._versions[name] = value, reply.records[0].version
 
 
-def _version(reply: RegistryReply | None) -> int:
-    records: tuple[Record, ...] = reply.records if reply else ()
-    return records[0].version if records else 0
+async def read(calls: Calls) -> Shelf:
+    return Shelf(calls, await records(calls, PREFIX))
+
+
+async def history(calls: Calls, now_s: float) -> list[VjobRow]:
+    """The vjobs that have ended, in order of submission."""
+    found = (value_of(record, Ended) for record in await records(calls, ENDED))
+    return [replace(ended.row, keep_s=max(ended.until_s - now_s, 0.0)) for ended in found]
+
+
+async def remember(calls: Calls, row: VjobRow, until_s: float) -> None:
+    await amended(calls, f"{ENDED}{row.number:010}", Ended, lambda _: Ended(row, until_s))
+
+
+async def forget(calls: Calls, row: VjobRow) -> None:
+    await amended(calls, f"{ENDED}{row.number:010}", Ended, lambda _: None)

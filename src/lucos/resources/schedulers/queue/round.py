@@ -1,62 +1,51 @@
-"""One round of the leader's loop: look, settle, decide, plan, switch.
-
-looking --read, surveyed--> settling --nothing to settle--> deciding --somebody turns--> solving --plan-->
-recording --on record--> switching --done--> over        nothing left to do, or something failed --> over
-"""
+"""One round of the leader's loop: look and settle (`settling`), decide, plan, record the switch, do it."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping
 from functools import partial
-from math import inf
-from typing import TypeVar
 
-import msgspec
+from msgspec.structs import replace
 
-from lucos.actors import Calls, Message, World, address
-from lucos.actors.ports import SOLVER, Solve, Solved
-from lucos.model import AnyAction, Kill, Plan, PlannedAction, Unpause, VeState, VmState
+from lucos.actors import Calls, World
+from lucos.actors.conversation import Reply
+from lucos.actors.ports import SOLVER, Solve
+from lucos.errors import RegistryFailed
+from lucos.model import Migrate, Plan, PlannedAction, VeState
 from lucos.placement.problem import Budget, Problem
+from lucos.plain import counted
 from lucos.resources.execution import Execution, beyond_hosts
-from lucos.resources.messages import HOST, Snapshot, TakeSnapshot
-from lucos.resources.records import amend
+from lucos.resources.records import amended
 from lucos.resources.repair import ANSWER_MARGIN_S, tell_unresolved, why_not
-from lucos.resources.schedulers.queue.packing import Need
+from lucos.resources.schedulers.queue.packing import Need, Packing
 from lucos.resources.schedulers.queue.policy import Candidate, Decision, decide
-from lucos.resources.schedulers.queue.records import HEAD, Shelf, read, write_all
+from lucos.resources.schedulers.queue.records import VJOBS, Conflict, Shelf, read
 from lucos.resources.schedulers.queue.settings import QueueSettings
+from lucos.resources.schedulers.queue.settling import Kept, Settling
 from lucos.resources.schedulers.queue.survey import Sight, Survey, candidate, never_fits
 from lucos.resources.schedulers.queue.switch import (
+    Switch,
     Target,
     begun_switch,
-    counted,
+    counts_of,
     ended_switch,
     goal_of,
     overfull,
     relief_problem,
     switch_problem,
+    with_unpauses,
 )
-from lucos.resources.schedulers.queue.vjob import Head, VjobRecord
+from lucos.resources.schedulers.queue.vjob import VjobRecord
 
-T = TypeVar("T")
-
-SURVEY_TIMEOUT_S = 2.0
-# How soon the queue is looked at again when something is still settling.
-SOON_S = 5.0
-RESTARTS_MAX = 3
+# The pause before the next round after a failure, and after actions that worked.
+SOON_S, AT_ONCE_S = 5.0, 1.0
 # After so many rounds in a row without a plan, somebody who runs has to give way.
 STUCK_MAX = 3
-
-
-class Kept:
-    """What a leader remembers from round to round; its successor does without."""
-
-    def __init__(self) -> None:
-        self.missed: set[str] = set()
-        self.read_s = inf
-        self.now_s = 0.0
-        self.crowded_since_s: float | None = None
-        self.stuck = 0
+# So many rounds in a row may end before a decision.
+POSTPONED_MAX = 4
+# For so long plans do not move a VM whose migration failed.
+UNMOVED_S = 300.0
+_RUNS_ON = "it runs on until it ends, or until other hosts can take it"
 
 
 class Round:
@@ -74,208 +63,172 @@ class Round:
         self._world = world
         self._calls = calls
         self._settings = settings
-        self._alive = tuple(alive)
         self._kept = kept
         self._ended = ended
-        self._now_s = 0.0
         self._shelf: Shelf
         self._survey: Survey
-        self._fresh: set[str] = set()
         self._candidates: dict[str, Candidate] = {}
-        self._decision = Decision(())
+        self._why: dict[str, str] = {}
+        self._staying: dict[str, str] = {}  # why, by draining node
         self._execution: Execution | None = None
         self.over = False
-        read(self._calls, self._while_on(self._read))
+        self._steps = self._run(tuple(alive))
+        self._go_on(None)
 
     def members_changed(self, alive: Collection[str]) -> None:
         if self._execution is not None:
             self._execution.nodes_died(self._execution.nodes - set(alive))
 
     def abandon(self) -> None:
-        """This node leads no longer: start nothing more. What is under way goes on, and is on record."""
+        """This node has lost the lead: start nothing more. What is under way goes on, and is on record."""
         self.over = True
         if self._execution is not None:
             self._execution.abandon()
 
-    def _while_on(self, then: Callable[[T], None]) -> Callable[[T], None]:
-        """`then`, unless the round is over by that time."""
-
-        def called(answer: T) -> None:
-            if not self.over:
-                then(answer)
-
-        return called
-
-    def _end(self, again_s: float | None = None) -> None:
-        self.over = True
-        self._ended(self._settings.period_s if again_s is None else again_s)
-
-    # --- looking --------------------------------------------------------------------------------------
-
-    def _read(self, shelf: Shelf) -> None:
-        if shelf.error or shelf.head is None:
-            self._world.emit(
-                "queue.blind", self._world.node, shelf.error or "registry: the queue has no head"
-            )
-            self._end(SOON_S)
+    def _go_on(self, answer: object) -> None:
+        """As `perform`, but no step follows `abandon`."""
+        if self.over:
             return
-        self._shelf = shelf
-        read_s, kept = self._world.now_s(), self._kept
-        self._now_s = max(shelf.head.now_s, kept.now_s + max(read_s - kept.read_s, 0.0))
-        kept.now_s, kept.read_s = self._now_s, read_s
-        questions: dict[str, tuple[str, Callable[[int], Message]]] = {
-            node: (address(node, HOST), TakeSnapshot) for node in self._alive
-        }
-        self._calls.ask_all(questions, SURVEY_TIMEOUT_S, self._while_on(self._surveyed))
-
-    def _surveyed(self, answers: Mapping[str, Snapshot | None]) -> None:
-        found = {node: snapshot for node, snapshot in answers.items() if snapshot is not None}
-        missed = self._kept.missed
-        self._survey = Survey(found, self._shelf.in_order(), missed)
-        self._kept.missed = set(self._survey.missing)
-        self._fresh = self._survey.missing - missed
-        if self._survey.busy and any(s.record.switching for s in self._survey.sights):
-            # Hosts still do what the leader before told them: what is true now will not be true then.
-            self._end(SOON_S)
+        try:
+            reply = self._steps.send(answer)
+        except StopIteration as stop:
+            again_s = stop.value
+        except Conflict:
+            again_s = AT_ONCE_S
+        except RegistryFailed as error:
+            self._world.emit("queue.blind", self._world.node, error.message)
+            again_s = SOON_S
         else:
-            self._settle()
+            reply.begin(self._go_on)
+            return
+        self.over = True
+        self._ended(again_s)
 
-    # --- settling: what has ended, crashed, was cancelled or left half done -------------------------------
+    async def _run(self, alive: Iterable[str]) -> float:
+        self._shelf = await read(self._calls)
+        settling = Settling(self._world, self._calls, self._settings, self._kept, self._shelf)
+        await settling.look(alive)
+        self._survey = survey = settling.survey
+        if survey.busy and any(sight.record.switching for sight in survey.sights):
+            # Hosts still carry out orders of the former leader: what is true now will not be true then.
+            return SOON_S
+        await settling.settle()
+        if settling.actions or settling.stale:
+            await settling.write_head()
+            steps = [
+                PlannedAction(*each, reason="settled by the queue") for each in enumerate(settling.actions)
+            ]
+            failures = await self._execute(Plan(tuple(steps)))
+            # While VMs end one after the other, those that wait must still get their turn.
+            self._kept.postponed += 1
+            if self._kept.postponed <= POSTPONED_MAX:
+                return SOON_S if failures else AT_ONCE_S if steps else settling.again_s
+            survey.hold({step.action.vm.partition(".")[0] for step in steps}, "it is changing its state")
+            settling.again_s = AT_ONCE_S
+        self._kept.postponed = 0
+        if await self._relieve():
+            return SOON_S
+        planned = await self._plan()
+        await settling.write_head(self._why | self._kept.failures)
+        self._kept.failures = {}
+        for node, why in self._staying.items() if not self._leaving() else ():
+            self._world.emit("violation.unresolved", node, why, nowhere=True)
+        return min(settling.again_s, await self._switch(*planned)) if planned else settling.again_s
 
-    def _settle(self) -> None:
-        updates: dict[str, VjobRecord] = {}
-        gone: dict[str, str] = {}
-        actions: list[AnyAction] = []
-        for sight in self._survey.sights:
-            record, name = sight.record, sight.record.vjob.name
-            if record.cancelled or record.crashed:
-                actions += [Kill(vm, instance.node or "") for vm, instance in sight.present.items()]
-                if not (sight.present or sight.held):
-                    self._killed(record, updates, gone)
-            elif sight.ended:
-                gone[name] = "finished"
-                self._tell_end(record)
-            elif record.switching and sight.whole:
-                # A switch that did not end as planned may have left some of them paused.
-                paused = [i for i in sight.present.values() if i.state is VmState.PAUSED]
-                actions += [Unpause(i.spec.id, i.node or "") for i in paused]
-                updates[name] = msgspec.structs.replace(record, switching=False)
-            if name not in updates and name not in gone and record != self._shelf.vjobs[name]:
-                updates[name] = record
-        # Who is missing for the first time may be on its way: a second look tells, before anybody decides.
-        settled = not (gone or actions or self._fresh)
-        self._write(updates, gone, self._relieve if settled else partial(self._act, actions))
-
-    def _killed(self, record: VjobRecord, updates: dict[str, VjobRecord], gone: dict[str, str]) -> None:
-        """Nothing is left of a vjob that was cancelled, or has to begin anew."""
-        name = record.vjob.name
-        if record.cancelled:
-            gone[name] = "cancelled"
-        elif record.restarts >= RESTARTS_MAX:
-            gone[name] = "failed"
-            self._world.emit("vjob.failed", name, f"a VM was lost {record.restarts + 1} times")
-        else:
-            updates[name] = VjobRecord(
-                record.vjob,
-                record.rank,
-                record.submitted_s,
-                changed_s=self._now_s,
-                waited_s=self._now_s - record.submitted_s,
-                restarts=record.restarts + 1,
-            )
-            self._world.emit("vjob.restarted", name, "a VM was lost: all start again from the beginning")
-
-    def _tell_end(self, record: VjobRecord) -> None:
-        age_s = self._now_s - record.submitted_s
-        late = 0.0 < record.vjob.deadline_s < age_s
-        text = f"after {age_s:.0f} s{', too late' if late else ''}"
-        self._world.emit("vjob.finished", record.vjob.name, text, age_s=age_s, late=late)
-
-    def _write(
-        self, updates: Mapping[str, VjobRecord], gone: Collection[str], then: Callable[[], None]
-    ) -> None:
-        """Put these on record; the round goes on only if that worked."""
-
-        def written(error: str) -> None:
-            if error:
-                self._end(SOON_S)
-            else:
-                then()
-
-        write_all(self._calls, self._shelf, updates.values(), gone, self._while_on(written))
-
-    def _act(self, actions: list[AnyAction]) -> None:
-        """Do what needs no plan, and look again."""
-        steps = (PlannedAction(i, action, reason="settled by the queue") for i, action in enumerate(actions))
-        self._execute(Plan(tuple(steps)), lambda _failures: self._end(SOON_S))
-
-    def _relieve(self) -> None:
-        """Before vjobs have their turn, do for all other VMs what any scheduler does."""
-        problem = relief_problem(self._survey)
-        if problem is None:
-            self._decide()
-        else:
-            self._solve(problem, self._relieved)
-
-    def _relieved(self, answer: Solved | None) -> None:
-        plan = answer.solution.plan if answer and answer.solution else Plan()
-        why = why_not(answer) or beyond_hosts(plan)
+    async def _relieve(self) -> bool:
+        """Before vjobs have their turn, do for all other VMs what any scheduler does; whether any moved."""
+        if (problem := relief_problem(self._survey)) is None:
+            return False
+        plan, why = await self._solve(problem)
         if why:
             tell_unresolved(self._world, self._survey.snapshots, why)
         if why or not plan.actions:
-            self._decide()
-            return
-        timeout_s = self._settings.action_timeout_s
-        self._execution = Execution(plan, "", self._calls, timeout_s, lambda _failures: self._end(SOON_S))
-        self._execution.start()
+            return False
+        await self._carry_out(partial(Execution, plan, "", self._calls, self._settings.action_timeout_s))
+        return True
 
-    def _solve(self, problem: Problem, then: Callable[[Solved | None], None]) -> None:
+    async def _solve(self, problem: Problem) -> tuple[Plan, str]:
+        """A plan, or why there is none."""
         limit_s, budget = self._settings.solve_timeout_s, Budget(work=self._settings.solve_work)
         ask = partial(Solve, problem=problem, budget=budget, deadline_s=limit_s)
-        self._calls.ask(SOLVER, ask, limit_s + ANSWER_MARGIN_S, self._while_on(then))
+        answer = await self._calls.reply(SOLVER, ask, limit_s + ANSWER_MARGIN_S)
+        plan = answer.solution.plan if answer and answer.solution else Plan()
+        return plan, why_not(answer) or beyond_hosts(plan)
 
-    def _execute(self, plan: Plan, then: Callable[[dict[str, str]], None]) -> None:
+    def _execute(self, plan: Plan) -> Reply[dict[str, str]]:
         # A vjob has ended for good when it ends.
-        fresh = partial(msgspec.structs.replace, fresh=True)
-        specs = {spec.id: fresh(spec) for record in self._shelf.vjobs.values() for spec in record.vjob.vms}
+        specs = {
+            s.id: replace(s, fresh=True) for record in self._shelf.vjobs.values() for s in record.vjob.vms
+        }
         timeout_s = self._settings.action_timeout_s
         # Hosts measure a little more than vjobs have declared, and would refuse what just fits.
-        self._execution = Execution(plan, "", self._calls, timeout_s, then, specs, rest=True, overbook=True)
-        self._execution.start()
+        switch = partial(Switch, plan, "", self._calls, timeout_s, specs=specs, rest=True, overbook=True)
+        return self._carry_out(switch)
+
+    def _carry_out(self, execution: Callable[..., Execution]) -> Reply[dict[str, str]]:
+        """`await` it for the failures, by VM."""
+
+        def begin(then: Callable[[dict[str, str]], None]) -> None:
+            self._execution = execution(then)
+            self._execution.start()
+
+        return Reply(begin)
 
     # --- deciding ---------------------------------------------------------------------------------------
 
-    def _decide(self) -> None:
-        survey, settings, kept = self._survey, self._settings, self._kept
-        room = survey.room()
-        why: dict[str, str] = {}
+    def _gather(self) -> None:
+        survey, kept, room = self._survey, self._kept, self._survey.room()
+        self._candidates, self._why = {}, {}
         for sight in survey.sights:
-            vjob = candidate(sight, self._now_s, room, settings.assumptions)
+            vjob = sight.record.vjob
             if sight.held:
-                why[vjob.name] = sight.held
-            elif vjob.state is VeState.WAITING and never_fits(sight.record.vjob, survey.nodes.values()):
-                why[vjob.name] = "it does not fit on these nodes even when they are empty"
+                self._why[vjob.name] = sight.held
+            elif sight.record.state is VeState.WAITING and never_fits(vjob, survey.nodes.values()):
+                self._why[vjob.name] = "it does not fit on these nodes even when they are empty"
             else:
-                self._candidates[vjob.name] = vjob
-        since_s = kept.crowded_since_s
-        crowded_s = 0.0 if since_s is None else self._now_s - since_s
-        decision = decide(list(self._candidates.values()), room, settings.policy, crowded_s)
-        kept.crowded_since_s = (since_s if since_s is not None else self._now_s) if decision.crowded else None
-        self._decision = decision
-        self._note(why | decision.why_not)
-        self._plan(decision.run)
+                found = candidate(sight, kept.now_s, room, self._settings.assumptions)
+                self._candidates[vjob.name] = replace(found, served_s=kept.served_s.get(vjob.user, 0.0))
 
-    def _note(self, why_not_run: dict[str, str]) -> None:
-        """The clock goes on, and people are told why who does not run."""
-        now_s = self._now_s
+    def _leaving(self) -> dict[str, Sight]:
+        return {s.record.vjob.name: s for s in self._survey.sights if not s.held and self._survey.draining(s)}
 
-        def noted(head: Head | None) -> Head:
-            return msgspec.structs.replace(head or Head(), now_s=now_s, why_not=why_not_run)
+    def _let_stay(self, names: Iterable[str]) -> None:
+        """These vjobs cannot leave their draining nodes. A drain suspends none: it could not resume there."""
+        leaving = self._leaving()
+        for name in names:
+            nodes = self._survey.draining(leaving[name])
+            asleep = f"it is suspended there, and can go on after luc node undrain {nodes[0]}"
+            why = asleep if leaving[name].asleep else _RUNS_ON
+            self._survey.hold([name], f"{nodes[0]} is draining; {why}")
+            self._staying |= dict.fromkeys(nodes, f"vjob {name} cannot leave: {why}")
+        self._gather()
 
-        amend(self._calls, HEAD, Head, noted, lambda _error, _head: None)
+    def _immovable(self) -> list[str]:
+        """The vjobs on draining nodes that do not fit in the free room of the others."""
+        leaving, packing = self._leaving(), Packing(self._survey.room())
+        reserving = self._settings.policy.policy != "consolidation"
+        stuck = [name for name, sight in leaving.items() if sight.asleep]
+        running = [v for v in self._candidates.values() if v.state is VeState.RUNNING and v.name not in stuck]
+        for vjob in sorted(running, key=lambda v: (v.name in leaving, -v.priority)):
+            needs, moves = vjob.declared if reserving else vjob.needs, vjob.name in leaving
+            if packing.put(needs, vjob.rules, crowded=not moves) is None and moves:
+                stuck.append(vjob.name)
+        return stuck
+
+    def _decide(self) -> Decision:
+        kept = self._kept
+        since_s = kept.now_s if kept.crowded_since_s is None else kept.crowded_since_s
+        vjobs = list(self._candidates.values())
+        decision = decide(vjobs, self._survey.room(), self._settings.policy, kept.now_s - since_s)
+        if stay := [name for name in self._leaving() if name not in decision.run]:
+            self._let_stay(stay)
+            return self._decide()
+        kept.crowded_since_s = since_s if decision.crowded else None
+        self._why |= decision.why_not
+        return decision
 
     def _turning(self, run: Collection[str]) -> list[Sight]:
-        """The vjobs that are not yet what they shall be."""
+        """The vjobs whose state has to change."""
         return [
             sight
             for sight in self._survey.sights
@@ -284,71 +237,79 @@ class Round:
 
     # --- planning ---------------------------------------------------------------------------------------
 
-    def _plan(self, run: tuple[str, ...]) -> None:
-        taken = [self._candidates[name] for name in run]
-        static = self._decision.static
-        needs = {
-            need.vm: need
-            for vjob in self._candidates.values()
-            for need in (vjob.declared if static else vjob.needs)
-        }
-        drained = any(
-            node.draining and any(i.node == name for s in self._survey.sights for i in s.present.values())
-            for name, node in self._survey.nodes.items()
-        )
-        fed = [needs[need.vm] for vjob in taken for need in vjob.needs]
-        misplaced = not self._decision.crowded and not static and overfull(self._survey, fed)
-        if not (self._turning(run) or drained or misplaced):
-            self._end()
-            return
-        places = {vm: node for vm, node in self._decision.places.items() if static and vm in needs}
-        target = Target(frozenset(run), needs, places, reserved=static)
-        self._solve(switch_problem(self._survey, target), partial(self._solved, run, needs))
-
-    def _solved(self, run: tuple[str, ...], needs: Mapping[str, Need], answer: Solved | None) -> None:
-        solution = answer.solution if answer else None
-        why = why_not(answer) or (beyond_hosts(solution.plan) if solution else "")
-        if why or solution is None:
-            self._without(run, why)
-            return
-        self._kept.stuck = 0
-        plan = solution.plan
-        turning = self._turning(run)
-        acting = {step.action.vm for step in plan.actions}
-        changed = {
-            sight.record.vjob.name: begun_switch(sight, goal_of(sight, run), plan, needs, self._now_s)
-            for sight in self._survey.sights
-            if sight in turning or acting & sight.present.keys()
-        }
-        before = {sight.record.vjob.name: sight.record.state for sight in turning}
-        self._write(changed, (), lambda: self._switch(plan, before, changed))
-
-    def _without(self, run: tuple[str, ...], why: str) -> None:
-        """No plan leads there: try with one less to begin, or, when that happens again and again, to run."""
-        begins = [name for name in run if self._candidates[name].state is not VeState.RUNNING]
-        if not begins:
-            self._kept.stuck += 1
-            self._world.emit("switch.failed", self._world.node, why)
-        victim = begins[-1] if begins else run[-1] if run and self._kept.stuck >= STUCK_MAX else ""
-        if victim:
-            self._plan(tuple(name for name in run if name != victim))
-        else:
-            self._end()
+    async def _plan(self) -> tuple[Plan, list[str], dict[str, Need]] | None:
+        """The switch, the vjobs that run after it, and what their VMs need."""
+        self._gather()
+        if self._leaving():
+            self._let_stay(self._immovable())
+        decision, kept = self._decide(), self._kept
+        run, static = list(decision.run), decision.static
+        needs = {n.vm: n for v in self._candidates.values() for n in (v.declared if static else v.needs)}
+        places = {vm: node for vm, node in decision.places.items() if static and vm in needs}
+        kept.unmoved_s = {vm: at_s for vm, at_s in kept.unmoved_s.items() if kept.now_s < at_s + UNMOVED_S}
+        while True:
+            fed = [needs[need.vm] for name in run for need in self._candidates[name].needs]
+            misplaced = not decision.crowded and not static and overfull(self._survey, fed)
+            if not (self._turning(run) or self._leaving() or misplaced):
+                return None
+            target = Target(frozenset(run), needs, places, static, frozenset(kept.unmoved_s))
+            plan, why = await self._solve(switch_problem(self._survey, target))
+            if not why:
+                kept.stuck = 0
+                return with_unpauses(plan, self._survey.sights), run, needs
+            # Try with one less to begin or, when that happens again and again, to run.
+            begins = [s.record.vjob.name for s in self._turning(run)]
+            victims = [name for name in run if name in begins]
+            if not victims and self._leaving():
+                self._let_stay(self._leaving())
+                return await self._plan()
+            if not victims:
+                kept.stuck += 1
+                self._world.emit("switch.failed", self._world.node, why)
+                if not run or kept.stuck < STUCK_MAX:
+                    return None
+            victim = (victims or run)[-1]
+            self._why[victim] = f"no plan lets it run: {why}"
+            run.remove(victim)
 
     # --- switching --------------------------------------------------------------------------------------
 
-    def _switch(self, plan: Plan, before: Mapping[str, VeState], records: Mapping[str, VjobRecord]) -> None:
-        for name, state in before.items():
-            goal = records[name].state
-            if goal is not state:
-                self._tell_turn(records[name], state)
-        counts = counted(plan)
+    async def _switch(self, plan: Plan, run: Collection[str], needs: Mapping[str, Need]) -> float:
+        """Returns when to look again."""
+        kept, turning = self._kept, self._turning(run)
+        acting = {step.action.vm for step in plan.actions}
+        sights = {
+            s.record.vjob.name: s for s in self._survey.sights if s in turning or acting & s.present.keys()
+        }
+        changed = {n: begun_switch(s, goal_of(s, run), plan, needs, kept.now_s) for n, s in sights.items()}
+        for name, record in changed.items():
+            await self._shelf.write({name: record})
+            if record.state is not sights[name].record.state:
+                self._tell_turn(record, sights[name].record.state)
         if not plan.actions:
-            self._switched(plan, records, {})
-            return
-        text = ", ".join(f"{count} {kind}" for kind, count in counts.items() if count)
+            return self._settings.period_s
+        counts = counts_of(plan)
+        text = ", ".join(counted(count, kind[:-1]) for kind, count in counts.items() if count)
         self._world.emit("switch.start", self._world.node, text, **counts)
-        self._execute(plan, lambda failures: self._switched(plan, records, failures))
+        failures = await self._execute(plan)
+        text = "; ".join(f"{vm}: {why}" for vm, why in failures.items()) or "done"
+        took_s = self._world.now_s() - kept.read_s
+        self._world.emit("switch.end", self._world.node, text, duration_s=took_s, failed=len(failures))
+        kept.failures = {vm.partition(".")[0]: f"{vm}: {why}" for vm, why in failures.items()}
+        moved = (step.action.vm for step in plan.actions if isinstance(step.action, Migrate))
+        kept.unmoved_s |= {vm: kept.now_s + took_s for vm in moved if vm in failures}
+        outcomes = self._execution.outcomes if self._execution else {}
+
+        def ended(record: VjobRecord | None) -> VjobRecord | None:
+            if record is None:
+                return None
+            clean = not (failures or sights[record.vjob.name].record.switching)
+            return ended_switch(record, plan, outcomes, clean)
+
+        for name in changed:
+            await amended(self._calls, VJOBS + name, VjobRecord, ended)
+        watched = any(record.vjob.command or record.vjob.duration_hard for record in changed.values())
+        return SOON_S if failures else AT_ONCE_S if watched else self._settings.period_s
 
     def _tell_turn(self, record: VjobRecord, before: VeState) -> None:
         name = record.vjob.name
@@ -356,16 +317,4 @@ class Round:
             kind = "vjob.resumed" if before is VeState.SLEEPING else "vjob.started"
             self._world.emit(kind, name, f"after {record.waited_s:.0f} s of waiting")
         elif record.state is VeState.SLEEPING:
-            self._world.emit(
-                "vjob.suspended", name, self._decision.why_not.get(name, "nothing else was possible")
-            )
-
-    def _switched(self, plan: Plan, records: Mapping[str, VjobRecord], failures: Mapping[str, str]) -> None:
-        outcomes = self._execution.outcomes if self._execution else {}
-        if plan.actions:
-            text = "; ".join(f"{vm}: {why}" for vm, why in failures.items()) or "done"
-            took_s = self._world.now_s() - self._kept.read_s
-            self._world.emit("switch.end", self._world.node, text, duration_s=took_s, failed=len(failures))
-        clean = {s.record.vjob.name for s in self._survey.sights if not (failures or s.record.switching)}
-        ended = {n: ended_switch(record, plan, outcomes, n in clean) for n, record in records.items()}
-        self._write(ended, (), self._end)
+            self._world.emit("vjob.suspended", name, self._why.get(name, "nothing else was possible"))

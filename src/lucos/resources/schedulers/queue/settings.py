@@ -13,11 +13,12 @@ class QueueSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     `policy`: who runs.
     `assumptions`: what VMs want before that is measured.
-    `period_s`: how often the leader decides.
+    `period_s`: how often the leader decides when no job comes or ends.
     `lease_s`: another host leads when the leader is silent for so long.
     `action_timeout_s`: wait for a boot, a migration or another action.
     `solve_timeout_s`: wait for the solver.
     `solve_work`: what the solver may spend on one switch, in seconds of one core.
+    `lost_s`: a job with a command starts again elsewhere when its host is silent for so long.
     """
 
     policy: PolicySettings = PolicySettings()
@@ -27,3 +28,4 @@ class QueueSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     action_timeout_s: float = 400.0
     solve_timeout_s: float = 20.0
     solve_work: float = 0.5
+    lost_s: float = 600.0

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from math import inf
 
 import msgspec
+from msgspec.structs import replace
 
 from lucos.model import Constraint, Instance, Node, Resources, VeState, Vjob, VmState
 from lucos.resources.messages import Snapshot
@@ -52,19 +53,37 @@ class Survey:
     """All nodes that answered and all vjobs.
 
     A VM that was not seen has ended if it was not seen the time before either (`missed`), since one on its
-    way may escape; `missing` are those not seen this time.
+    way may escape; `missing` are those not seen this time. `strays` are those of `Head`.
     """
 
     def __init__(
-        self, snapshots: Mapping[str, Snapshot], records: Iterable[VjobRecord], missed: set[str]
+        self,
+        snapshots: Mapping[str, Snapshot],
+        records: Iterable[VjobRecord],
+        missed: set[str],
+        strays: Mapping[str, Collection[str]],
     ) -> None:
         self.snapshots = snapshots
         self.nodes: dict[str, Node] = {name: snapshots[name].node for name in sorted(snapshots)}
-        self._where = {i.spec.id: i for name in self.nodes for i in snapshots[name].instances}
+        self._strays = strays
+        # A host takes no VMs until its strays are gone: the new ones may have their names.
+        self.nodes |= {n: replace(node, draining=True) for n, node in self.nodes.items() if n in strays}
+        views = [(name, view) for name in self.nodes for view in snapshots[name].vms]
+        self.views = {
+            v.instance.spec.id: v for node, v in views if v.instance.spec.id not in strays.get(node, ())
+        }
+        self._where = {vm: view.instance for vm, view in self.views.items()}
         self._coming = {vm for snapshot in snapshots.values() for vm in snapshot.incoming}
         self.missing: set[str] = set()
         self.sights = [self._sight(record, missed) for record in records]
-        self._ours = {vm for sight in self.sights if not sight.held for vm in sight.present}
+
+    def hold(self, names: Collection[str], why: str) -> None:
+        """Leave these vjobs as they are in this round."""
+        self.sights = [replace(s, held=why) if s.record.vjob.name in names else s for s in self.sights]
+
+    def draining(self, sight: Sight) -> list[str]:
+        """The draining nodes that have VMs of a vjob."""
+        return sorted({i.node for i in sight.present.values() if i.node and self.nodes[i.node].draining})
 
     @property
     def busy(self) -> bool:
@@ -73,7 +92,8 @@ class Survey:
 
     def others(self) -> list[Instance]:
         """VMs that are not the queue's to move: of no vjob, or of one that is held."""
-        return [i for vm, i in self._where.items() if vm not in self._ours]
+        ours = {vm for sight in self.sights if not sight.held for vm in sight.present}
+        return [i for vm, i in self._where.items() if vm not in ours]
 
     def room(self) -> dict[str, Resources]:
         """What vjobs may use of each node that takes VMs."""
@@ -94,23 +114,31 @@ class Survey:
         gone = [vm for vm in names if vm in begun and vm not in present]
         # A boot that was ordered there may have happened without anybody hearing of it.
         gone += [vm for vm in unbegun if record.places.get(vm, "") not in ("", *self.snapshots)]
-        doubt = [vm for vm in gone if record.places.get(vm) not in self.snapshots]
-        unsure = [vm for vm in gone if vm in self._coming or vm not in missed]
-        self.missing.update(gone)
+        away = [vm for vm in gone if record.places.get(vm) not in self.snapshots]
+        doubt = [vm for vm in away if vm not in self._strays.get(record.places.get(vm, ""), ())]
+        # An agent that has just started may not have read its VMs yet.
+        unseen = [vm for vm in gone if vm not in away and (vm in record.in_doubt or not record.ending)]
+        unsure = [vm for vm in gone if vm in self._coming or (vm in unseen and vm not in missed)]
+        self.missing.update(unseen)
         held = ""
         if doubt:
             held = f"{doubt[0]} was on {record.places.get(doubt[0])}, which does not answer"
         elif unsure:
             held = f"{unsure[0]} was not seen"
-        # The host came back without them.
-        lost = not held and any(vm in record.in_doubt for vm in gone)
+        elif frozen := [vm for vm in present if self.views[vm].frozen]:
+            held = f"{frozen[0]} is frozen until its host reaches the registry"
+        absent = [vm for vm in record.in_doubt if vm not in present and vm not in record.exits]
+        lost = [vm for vm in absent if vm in gone or record.vjob.command]
+        if lost and not (held or record.ending):
+            record = replace(
+                record, crashed=True, cause=f"{lost[0]} was lost with {record.places.get(lost[0])}"
+            )
         places = record.places | {vm: instance.node or "" for vm, instance in present.items()}
-        seen = msgspec.structs.replace(
+        seen = replace(
             record,
             places=places,
             begun=tuple(vm for vm in names if vm in begun),
             in_doubt=tuple(vm for vm in names if vm in gone and (vm in doubt or vm in record.in_doubt)),
-            crashed=record.crashed or lost,
         )
         return Sight(seen, present, unbegun, held, ended=not (present or unbegun or held))
 
@@ -133,13 +161,16 @@ def candidate(
     record, vjob = sight.record, sight.record.vjob
     since_s = now_s - record.changed_s
     running = record.state is VeState.RUNNING
-    ran_s = record.ran_s + (since_s if running else 0.0)
+    ran_s = record.running_s(now_s)
     left_s = max(vjob.duration_s - ran_s, 0.0)
     age_s = now_s - record.submitted_s
+    # What a guest takes before its command runs says nothing about that command.
+    booting = vjob.command and len({*record.started, *record.exits}) < len(vjob.vms)
+    working_s = -inf if booting else min(since_s, now_s - record.started_s)
     return Candidate(
         vjob.name,
         record.rank,
-        within(_needs(sight, since_s, assumptions), room),
+        within(_needs(sight, working_s, assumptions), room),
         within(_declared(sight), room),
         rules_of(vjob),
         record.state,
@@ -148,7 +179,8 @@ def candidate(
         record.waited_s + (0.0 if running else since_s),
         ran_s,
         vjob.duration_s,
-        vjob.deadline_s - age_s - left_s if vjob.deadline_s else inf,
+        vjob.deadline_s - age_s - left_s if age_s < vjob.deadline_s else inf,
+        vjob.user,
     )
 
 

@@ -15,17 +15,21 @@ from lucos.model import (
     Constraint,
     Instance,
     Migrate,
+    Pause,
     Plan,
+    PlannedAction,
     Resources,
     Resume,
     Suspend,
+    Unpause,
     VeState,
     VmState,
 )
 from lucos.placement.live import problem_of, together
 from lucos.placement.problem import UNNAMED, Objective, Problem
+from lucos.resources.execution import Execution
 from lucos.resources.messages import Executed
-from lucos.resources.repair import repair_problem
+from lucos.resources.repair import holding, repair_problem
 from lucos.resources.schedulers.queue.packing import Need
 from lucos.resources.schedulers.queue.survey import Sight, Survey, rules_of
 from lucos.resources.schedulers.queue.vjob import VjobRecord
@@ -37,13 +41,15 @@ CHEAPEST = (Objective.MIGRATED_MEMORY, Objective.BALANCE)
 class Target(msgspec.Struct, frozen=True):
     """Which vjobs shall `run`. `needs` are those of all VMs concerned, by name.
 
-    With `places` VMs that begin do so there, and no VM that runs moves unless its node is draining.
+    With `places` VMs that begin do so there, and no VM that runs moves unless its node is draining. Nor do
+    those that `stay`.
     """
 
     run: frozenset[str]
     needs: dict[str, Need]
     places: dict[str, str] = {}
     reserved: bool = False
+    stay: frozenset[str] = frozenset()
 
 
 def switch_problem(survey: Survey, target: Target) -> Problem:
@@ -63,6 +69,8 @@ def switch_problem(survey: Survey, target: Target) -> Problem:
             capacity = Resources(enough_pct, node.capacity.memory_mib)
             nodes[node.name] = msgspec.structs.replace(node, capacity=capacity)
     rules: list[Constraint] = []
+    draining = tuple(name for name, node in nodes.items() if node.draining)
+    running: list[str] = []
     resumed: list[str] = []
     suspended: list[str] = []
     for sight in survey.sights:
@@ -73,13 +81,19 @@ def switch_problem(survey: Survey, target: Target) -> Problem:
         rules += rules_of(sight.record.vjob)
         if runs:
             resumed += sight.asleep
-            fixed += sight.awake if target.reserved else ()
+            settled = [vm for vm in sight.awake if target.reserved or vm in target.stay]
+            fixed += [vm for vm in settled if instances[vm].node not in draining]
+            running += [*sight.present, *sight.unbegun]
         else:
             suspended += sight.awake
     places = target.places.items()
     rules += [Constraint("fence", (vm,), (node,), continuous=False, label=UNNAMED) for vm, node in places]
-    draining = {name for name, node in nodes.items() if node.draining}
-    fixed = [vm for vm in fixed if instances[vm].node not in draining]
+    if draining and running:
+        rules.append(Constraint("ban", tuple(running), draining, continuous=False, label=UNNAMED))
+    # Other VMs may stay there, whatever they want.
+    for name in draining:
+        ample = nodes[name].capacity + holding([i for i in instances.values() if i.node == name])
+        nodes[name] = msgspec.structs.replace(nodes[name], draining=False, capacity=ample)
     configuration = Configuration(nodes, instances)
     problem = problem_of(configuration, rules, fixed=fixed, resumed=resumed, objective=CHEAPEST)
     # The rules of the live system know nothing of sleep: the queue adds it, and who goes together.
@@ -112,21 +126,6 @@ def _instances(sight: Sight, target: Target, runs: bool) -> dict[str, Instance]:
     return found
 
 
-def turned(record: VjobRecord, state: VeState, now_s: float) -> VjobRecord:
-    """The vjob in another state from now on; the time it spent in this one is accounted for."""
-    if record.state is state:
-        return record
-    spent_s = now_s - record.changed_s
-    running = record.state is VeState.RUNNING
-    return msgspec.structs.replace(
-        record,
-        state=state,
-        changed_s=now_s,
-        ran_s=record.ran_s + (spent_s if running else 0.0),
-        waited_s=record.waited_s + (0.0 if running else spent_s),
-    )
-
-
 def goal_of(sight: Sight, run: Collection[str]) -> VeState:
     """What the record shall say of the vjob once the switch has begun."""
     if sight.record.vjob.name in run:
@@ -145,7 +144,7 @@ def begun_switch(
             case Boot(vm=vm, node=node) | Migrate(vm=vm, destination=node) if vm in names:
                 places[vm] = node
     wanted = {vm: needs[vm].cpu_pct for vm in sight.awake if vm in needs}
-    record = turned(sight.record, goal, now_s)
+    record = sight.record.turned(goal, now_s)
     if goal is not VeState.SLEEPING:
         wanted = sight.record.wanted_pct
     return msgspec.structs.replace(record, places=places, wanted_pct=wanted, switching=True)
@@ -160,13 +159,48 @@ def ended_switch(
     """
     boots = {s.action.vm: outcomes.get(s.number) for s in plan.actions if isinstance(s.action, Boot)}
     worked = {vm for vm, answer in boots.items() if answer and answer.ok}
-    refused = {vm for vm, answer in boots.items() if answer and not answer.ok}
+    # An answer without a kind stands for a host that is gone, which may have booted the VM.
+    refused = {vm: answer for vm, answer in boots.items() if answer and answer.kind}
+    for vm, answer in refused.items():
+        if vm in record.places and answer.kind in ("InputError", "UnknownObject"):
+            record = msgspec.structs.replace(record, failed=True, cause=f"{vm} cannot boot: {answer.error}")
     begun = tuple(spec.id for spec in record.vjob.vms if spec.id in worked or spec.id in record.begun)
     places = {vm: node for vm, node in record.places.items() if vm not in refused}
     return msgspec.structs.replace(record, begun=begun, places=places, switching=not clean)
 
 
-def counted(plan: Plan) -> dict[str, int]:
+def with_unpauses(plan: Plan, sights: Iterable[Sight]) -> Plan:
+    """VMs that a failed switch left paused go on when the others of their vjob do."""
+    steps = list(plan.actions)
+    for sight in sights:
+        own = [step for step in plan.actions if step.action.vm in sight.present]
+        if not any(isinstance(step.action, Resume) for step in own):
+            continue
+        before = tuple(step.number for step in own if isinstance(step.action, Resume | Pause))
+        for vm in sight.awake:
+            if sight.present[vm].state is VmState.PAUSED and not any(s.action.vm == vm for s in own):
+                number = max(step.number for step in steps) + 1
+                unpause = Unpause(vm, sight.present[vm].node or "")
+                steps.append(PlannedAction(number, unpause, before, "all of its vjob go on"))
+    return Plan(tuple(steps))
+
+
+class Switch(Execution):
+    """Pauses start after a failure too, so that no resumed VM runs without the rest of its vjob."""
+
+    def start(self) -> None:
+        if self._failures and not self._ended:
+            for step in self._plan.ready(self._done, set(self._started)):
+                if (
+                    isinstance(step.action, Pause)
+                    and step.depends_on
+                    and step.action.vm not in self._failures
+                ):
+                    self._launch(step)
+        super().start()
+
+
+def counts_of(plan: Plan) -> dict[str, int]:
     """How many actions of each kind the plan has."""
     kinds = {"boots": Boot, "suspends": Suspend, "resumes": Resume, "migrations": Migrate}
     return {name: sum(isinstance(s.action, kind) for s in plan.actions) for name, kind in kinds.items()}

@@ -13,19 +13,23 @@ from __future__ import annotations
 
 from functools import partial
 
-from lucos.actors import Actor, Calls, Message, Reminder, World
+from lucos.actors import Actor, Calls, Message, Reminder, World, perform
+from lucos.actors.jobs import TaskChanged
 from lucos.actors.ports import HYPERVISOR, REGISTRY, DomainChanged, RegistryLease, RegistryReply, Subscribe
 from lucos.actors.world import Timer
 from lucos.overlay.messages import MEMBERSHIP, MembersChanged, Watch
 from lucos.resources.records import amend
-from lucos.resources.schedulers.queue.desk import Desk
+from lucos.resources.schedulers.queue.desk import Desk, Request
 from lucos.resources.schedulers.queue.records import HEAD
-from lucos.resources.schedulers.queue.round import Kept, Round
+from lucos.resources.schedulers.queue.round import Round
 from lucos.resources.schedulers.queue.settings import QueueSettings
-from lucos.resources.schedulers.queue.vjob import CancelVjob, Head, ListVjobs, SubmitVjob
+from lucos.resources.schedulers.queue.settling import Kept
+from lucos.resources.schedulers.queue.vjob import AskQueueClock, Head, QueueChanged, QueueClock
 
 # So many of the lowest names that a node knows try to lead: the first may not reach the registry.
 CANDIDATES = 3
+# One round handles all changes that come within so long.
+GATHER_S = 1.0
 
 
 class _Beat(Reminder, frozen=True):
@@ -46,13 +50,15 @@ class Queue(Actor):
         self._beating = False
         self._led_until_s = -1.0
         self._timer: Timer | None = None
+        self._hurried = False
         self._round: Round | None = None
         self._kept = Kept()
         world.send(MEMBERSHIP, Watch())
         world.send(HYPERVISOR, Subscribe())
 
     def receive(self, message: Message, sender: str) -> None:
-        if self.calls.settle(message):
+        # The leader asks itself, too, and must not take that question for its answer.
+        if not isinstance(message, AskQueueClock) and self.calls.settle(message):
             return
         match message:
             case MembersChanged(members=members):
@@ -65,14 +71,16 @@ class Queue(Actor):
                 self._beat()
             case _Look():
                 self._look()
-            case SubmitVjob():
-                self._desk.submit(message, sender)
-            case CancelVjob():
-                self._desk.cancel(message, sender)
-            case ListVjobs():
-                self._desk.list(message, sender)
-            case DomainChanged(vm=vm, change="crashed"):
-                self._desk.crashed(vm)
+            case QueueChanged() | TaskChanged() if self.leads and not self._hurried:
+                self._hurried = True
+                self._look_in(GATHER_S)
+            case AskQueueClock(call_id=call_id):
+                now_s = self._kept.clock_s(self.world.now_s()) if self.leads else 0.0
+                self.world.send(sender, QueueClock(call_id, now_s))
+            case DomainChanged():
+                perform(self._desk.report(message))
+            case _ if isinstance(message, Request):
+                perform(self._desk.answer(message, sender))
             case _:
                 pass
 
@@ -123,10 +131,11 @@ class Queue(Actor):
     def _look(self) -> None:
         if not self.leads or (self._round is not None and not self._round.over):
             return
+        self._hurried = False
         here = (self.world, self.calls, self.settings)
         self._round = Round(*here, self.alive, self._kept, self._ended)
 
     def _ended(self, again_s: float) -> None:
         """A round is over; the next one comes `again_s` later."""
         if self.leads:
-            self._look_in(again_s)
+            self._look_in(min(again_s, GATHER_S) if self._hurried else again_s)

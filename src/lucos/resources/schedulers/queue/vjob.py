@@ -6,6 +6,9 @@ import msgspec
 
 from lucos.actors import Message
 from lucos.model import VeState, Vjob, VjobRow
+from lucos.model.vjob import Exit
+
+TURNS_MAX = 40
 
 
 class VjobRecord(msgspec.Struct, frozen=True):
@@ -13,7 +16,11 @@ class VjobRecord(msgspec.Struct, frozen=True):
 
     `state` is what the last switch made, or is making, of it; it is so since `changed_s`, and the vjob ran
     `ran_s` and did not run `waited_s` before. `places` is where its VMs are; those `begun` have been booted,
-    so that one which is no longer there has ended. Of VMs `in_doubt` the host disappeared.
+    so that one which is no longer there has ended. Of VMs `in_doubt` the host disappeared, at `doubt_s`.
+
+    A vjob that has `crashed` starts again, and one that has `failed` ends; `cause` says why. `lost_s` is how
+    long it ran before its last restart. It is `released` when all that it runs after have finished.
+    `started` and `exits` are about its command, by VM; it last started in one at `started_s`.
     """
 
     vjob: Vjob
@@ -31,37 +38,147 @@ class VjobRecord(msgspec.Struct, frozen=True):
     crashed: bool = False
     cancelled: bool = False
     restarts: int = 0
+    failed: bool = False
+    cause: str = ""
+    released: bool = False
+    doubt_s: float = 0.0
+    slept_s: float = 0.0
+    lost_s: float = 0.0
+    turns: tuple[tuple[str, float], ...] = ()
+    started: tuple[str, ...] = ()
+    started_s: float = 0.0
+    exits: dict[str, Exit] = {}
+
+    @property
+    def complete(self) -> bool:
+        """Whether its command has ended in all VMs."""
+        return len(self.exits) == len(self.vjob.vms)
+
+    @property
+    def ending(self) -> bool:
+        """Whether the queue ends its VMs."""
+        return self.cancelled or self.crashed or self.failed or self.complete
+
+    def running_s(self, now_s: float) -> float:
+        """How long it has run since its last restart."""
+        return self.ran_s + (now_s - self.changed_s if self.state is VeState.RUNNING else 0.0)
+
+    def turned(self, state: VeState, now_s: float) -> VjobRecord:
+        """The vjob in another state from now on."""
+        if self.state is state:
+            return self
+        spent_s = now_s - self.changed_s
+        return msgspec.structs.replace(
+            self,
+            state=state,
+            changed_s=now_s,
+            ran_s=self.running_s(now_s),
+            waited_s=self.waited_s + (0.0 if self.state is VeState.RUNNING else spent_s),
+            slept_s=self.slept_s + (spent_s if self.state is VeState.SLEEPING else 0.0),
+            turns=(*self.turns, (str(state), round(now_s - self.submitted_s, 1)))[-TURNS_MAX:],
+        )
+
+    def row(self, head: Head, now_s: float) -> VjobRow:
+        vjob, until_now = self.vjob, self.turned(VeState.TERMINATED, now_s)
+        age_s, ran_s = now_s - self.submitted_s, self.lost_s + until_now.ran_s
+        return VjobRow(
+            vjob.name,
+            "cancelled" if self.cancelled else str(self.state),
+            len(vjob.vms),
+            vjob.priority,
+            age_s,
+            ran_s,
+            vjob.deadline_s,
+            tuple(sorted(set(self.places.values()))) if self.state is VeState.RUNNING else (),
+            head.why_not.get(vjob.name, ""),
+            number=self.rank,
+            user=vjob.user,
+            array=vjob.array,
+            index=vjob.index,
+            array_size=vjob.array_size,
+            time_s=vjob.time_s,
+            turns=self.turns,
+            waited_s=max(age_s - ran_s - until_now.slept_s, 0.0),
+            slept_s=until_now.slept_s,
+            cpu_s=head.cpu_s.get(self.rank, 0.0),
+            memory_mib=sum(spec.memory_mib for spec in vjob.vms),
+            restarts=self.restarts,
+            exits=self.exits,
+            key=vjob.key,
+        )
+
+
+class Ended(msgspec.Struct, frozen=True):
+    """A vjob in the history, until that time of the queue's clock."""
+
+    row: VjobRow
+    until_s: float
 
 
 class Head(msgspec.Struct, frozen=True):
     """The queue's clock, which goes on while it has a leader, and how many vjobs were submitted so far.
 
-    `why_not` says of vjobs why they do not run.
+    `why_not` says of vjobs why they do not run, `cpu_s` what they used (by rank). `strays` are VMs that were
+    given up, by the absent host that may still have them.
     """
 
     now_s: float = 0.0
     submitted: int = 0
     why_not: dict[str, str] = {}
+    cpu_s: dict[int, float] = {}
+    strays: dict[str, tuple[str, ...]] = {}
 
 
 class SubmitVjob(Message, frozen=True):
-    """Put a vjob at the end of the queue; answered by `Queued`."""
+    """Put a vjob and `more` at the end of the queue, all or none; answered by `Queued`."""
 
     call_id: int
     vjob: Vjob
+    more: tuple[Vjob, ...] = ()
 
 
 class CancelVjob(Message, frozen=True):
-    """Take a vjob out of the queue, and kill its VMs; answered by `Queued` when that is on record."""
+    """Take a vjob or an array out of the queue, and kill its VMs; answered by `Queued`."""
+
+    call_id: int
+    name: str
+
+
+class PrioritizeVjob(Message, frozen=True):
+    """Give a vjob or an array another priority; answered by `Queued`."""
+
+    call_id: int
+    name: str
+    priority: int
+
+
+class ForgetVjob(Message, frozen=True):
+    """Delete a vjob or an array from the history; answered by `Queued`."""
 
     call_id: int
     name: str
 
 
 class ListVjobs(Message, frozen=True):
-    """Ask for the queue in order; answered by `Queued`."""
+    """Ask for the queue in order, and for the vjobs that have `ended`; answered by `Queued`."""
 
     call_id: int
+    ended: bool = False
+
+
+class QueueChanged(Message, frozen=True):
+    """To the leader: do not wait for the next period."""
+
+
+class AskQueueClock(Message, frozen=True):
+    """To the leader; answered by `QueueClock`."""
+
+    call_id: int
+
+
+class QueueClock(Message, frozen=True):
+    call_id: int
+    now_s: float
 
 
 class Queued(Message, frozen=True):

@@ -1,0 +1,59 @@
+"""The Jobs port: runs the commands of batch jobs in this host's guests, and stores what they leave."""
+
+from __future__ import annotations
+
+import msgspec
+
+from lucos.actors.message import Message
+from lucos.model.vjob import Command, Exit
+
+JOBS = "jobs"
+
+
+class Task(msgspec.Struct, frozen=True):
+    """A job's command in one VM. `key` is the job's, and `attempt` counts its restarts.
+
+    A command that is known to have `started` never starts again. `stop` ends it, and keeps what it has left.
+    """
+
+    vm: str
+    key: str
+    attempt: int
+    command: Command
+    variables: dict[str, str] = {}
+    started: bool = False
+    stop: bool = False
+
+
+class TaskState(msgspec.Struct, frozen=True):
+    """`note` is for people. A command is `lost` when its guest has booted again."""
+
+    note: str = ""
+    started: bool = False
+    lost: bool = False
+    exit: Exit | None = None
+
+
+class RunTasks(Message, frozen=True):
+    """Work on these tasks and drop all others; answered at once by `TaskStates`.
+
+    The guest knows how far its task is, so any host can continue it.
+    """
+
+    call_id: int
+    tasks: tuple[Task, ...]
+
+
+class TaskStates(Message, frozen=True):
+    call_id: int
+    by_vm: dict[str, TaskState]
+
+
+class TaskChanged(Message, frozen=True):
+    """To the sender of `RunTasks`: a command has started or ended."""
+
+
+class KeepJobFiles(Message, frozen=True):
+    """Delete the stored files of all jobs except those with these keys. No answer."""
+
+    keys: tuple[str, ...]

@@ -1,0 +1,67 @@
+"""Input, output and results of batch jobs. The image store keeps them, with the replicas that images have."""
+
+from __future__ import annotations
+
+import hashlib
+import time
+from collections.abc import Callable, Container
+from contextlib import closing, suppress
+from pathlib import Path
+from typing import IO
+
+from lucos.errors import InputError, Refused, UnknownObject
+from lucos.images.blobs import CHUNK_BYTES
+from lucos.images.blobs.collect import collect
+from lucos.images.library import Library
+
+# An input is stored before its job is in the queue.
+YOUNG_S = 3600.0
+COLLECT_BYTES = 64 * 2**20
+
+
+class JobFiles:
+    """A file is called `KEY` or `KEY.MORE`. Calls block.
+
+    LUCs may share a store, as labs do. The certificate of its `authority` tells the files of each apart.
+    """
+
+    def __init__(self, images: Callable[[], Library], authority: Path) -> None:
+        self._images = images
+        self._prefix = f"job+{hashlib.sha256(authority.read_bytes()).hexdigest()[:8]}+"
+        self._deleted_bytes = 0
+
+    def put(self, name: str, file: IO[bytes]) -> None:
+        size_bytes = file.seek(0, 2)
+        file.seek(0)
+        chunks = enumerate(iter(lambda: file.read(CHUNK_BYTES), b""))
+        with closing(self._images()) as images, images.blobs.keeping():
+            blob = images.blobs.create(size_bytes, chunks=chunks)
+            images.catalogue.add(self._prefix + name, blob, about={"of": "job"})
+
+    def append(self, name: str, data: bytes, bytes_max: int) -> None:
+        with closing(self._images()) as images:
+            version = images.catalogue.resolve(self._prefix + name).version
+            if version.size_bytes + len(data) > bytes_max:
+                raise InputError(f"too large: the input of a job has at most {bytes_max >> 20} MiB")
+            images.blobs.append(version.blob, data)
+
+    def read(self, name: str, offset: int, size_bytes: int) -> bytes:
+        """Fewer bytes where the file ends."""
+        with closing(self._images()) as images:
+            if not images.catalogue.has(self._prefix + name):
+                raise UnknownObject(f"the job's file {name} was deleted from the image store")
+            return images.open(self._prefix + name).read(offset, size_bytes)
+
+    def keep_only(self, keys: Container[str], young_s: float = YOUNG_S) -> None:
+        with closing(self._images()) as images:
+            for entry in images.blobs.records.list("names/"):
+                name = entry.key.removeprefix("names/")
+                if name.startswith(self._prefix) and name[len(self._prefix) :].partition(".")[0] not in keys:
+                    image, version = images.catalogue.resolve(name)
+                    if image.created_s + young_s <= time.time():
+                        images.catalogue.remove(name)
+                        self._deleted_bytes += version.size_bytes
+            if self._deleted_bytes >= COLLECT_BYTES:
+                with suppress(Refused):  # another host collects
+                    collect(images.blobs)
+                    self._deleted_bytes = 0
