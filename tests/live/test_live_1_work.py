@@ -104,6 +104,11 @@ def wait_idle(luc: LiveLuc) -> None:
 def test_an_overloaded_host_is_relieved_by_a_move_its_neighbours_agreed_on(luc: LiveLuc) -> None:
     wait_idle(luc)
     where = luc.where()
+    if list(where.values()).count(where["live.c"]) == 1:  # DVMS may have moved its neighbours away
+        ran = luc.luc("migrate", "c", where["live.a1"])
+        assert ran.returncode == 0, ran.stderr
+        wait_idle(luc)
+        where = luc.where()
     busy = ["live.c", next(vm for vm in where if vm != "live.c" and where[vm] == where["live.c"])]
     host = where["live.c"]
     began_s = time.time()
