@@ -107,8 +107,11 @@ class LazyDisk(ABC):
         gate = self._gate
         gate.enter(None)
         try:
-            # Nearly always: there is nothing to note, nor anybody to look out for.
-            if not gate.shut and self._changed(first, last):
+            # Nearly always: one chunk that is modified already, and no commit begins.
+            if not gate.shut and (
+                (first == last and self._states[first] == DIRTY and self._blocks[first] == WHOLE)
+                or self._changed(first, last)
+            ):
                 write_all(self.fd, offset, data)
                 self._note((offset, end))
                 self._touched[first] = self._touched[last] = monotonic()
@@ -121,8 +124,6 @@ class LazyDisk(ABC):
 
     def _changed(self, first: int, last: int) -> bool:
         """Whether all of these chunks are here and were modified since the last commit."""
-        if first == last:
-            return self._states[first] == DIRTY and self._blocks[first] == WHOLE
         return self._masks.whole(first, last) and self._masks.dirty(first, last)
 
     def splice(self, offset: int, size_bytes: int, pipe: int) -> bool:
@@ -135,6 +136,7 @@ class LazyDisk(ABC):
             splice_all(self.fd, offset, size_bytes, pipe)
             self._note((offset, end))
             self._touched[first] = self._touched[last] = monotonic()
+            self._unflushed.shorten()
             return True
         finally:
             self._gate.leave()

@@ -13,19 +13,20 @@ import logging
 import os
 from collections import deque
 from contextlib import suppress
+from itertools import repeat
 from threading import Lock
 
 from blake3 import blake3
 
 from lucos.errors import OperationFailed
 from lucos.images.mirrors.gate import Gate
-from lucos.images.mirrors.kept import Kept
+from lucos.images.mirrors.kept import WRITES_MAX, Kept
 from lucos.images.mirrors.local import LocalCopy
 from lucos.images.mirrors.masks import WHOLE, Words
 from lucos.images.serving import plainfile
 
-NOTES_MAX = 1 << 16
-"""Writes are noted one by one up to here, and then by chunk."""
+NOTES_MAX = 2 * WRITES_MAX
+"""Writes are noted one by one up to here, and then by chunk. More notes would start the garbage collector."""
 
 log = logging.getLogger(__name__)
 
@@ -123,8 +124,8 @@ class Unflushed:
             )
 
     def shorten(self) -> None:
-        """Note by chunk what was noted by write."""
-        if self._syncing.acquire(blocking=False):
+        """Note by chunk what was noted by write, if that is much."""
+        if len(self.notes) > NOTES_MAX and self._syncing.acquire(blocking=False):
             try:
                 self._kept.forget()
                 self._fold()
@@ -132,7 +133,7 @@ class Unflushed:
                 self._syncing.release()
 
     def _fold(self) -> None:
-        self._local.mark(self._older, (self.notes.popleft() for _ in range(len(self.notes))))
+        self._local.mark(self._older, map(deque.popleft, repeat(self.notes, len(self.notes))))
 
     def _sync(self) -> None:
         if self._local.rewritten:
