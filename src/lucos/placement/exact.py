@@ -1,0 +1,3 @@
+"""The released path of `lucos.placement.searching.exact`."""
+
+from lucos.placement.searching.exact import *  # noqa: F403
