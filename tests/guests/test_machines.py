@@ -59,6 +59,17 @@ def test_bios_with_cds(lab: GuestLab, tmp_path: Path) -> None:
     lab.move()
 
 
+def test_memory_that_a_guest_frees_goes_back_to_its_host(lab: GuestLab, mini: Path) -> None:
+    def used_mib() -> float:
+        return int(lab.virsh("dommemstat").partition("rss ")[2].split()[0]) / 1024
+
+    lab.run(image="mini", memory_mib=1024)
+    lab.sh("mkdir /big && mount -t tmpfs none /big && dd if=/dev/zero of=/big/file bs=1M count=300")
+    full_mib = used_mib()
+    lab.sh("rm /big/file")
+    wait_until(lambda: used_mib() < full_mib - 200, BOOT_S, "less memory", poll_s=1.0)
+
+
 def test_uefi_with_scsi(lab: GuestLab) -> None:
     lab.run(image=lab.image(quick_disks() / "uefi"), memory_mib=384, disk_bus="scsi")
     assert "block:scsi:virtio" in lab.sh("lsblk -dno SUBSYSTEMS")

@@ -68,7 +68,7 @@ _DOMAIN = """\
     <graphics type='vnc'><listen type='none'/></graphics>
     <video><model type='vga' vram='8192'/></video>
     <rng model='virtio'><backend model='random'>/dev/urandom</backend></rng>
-    <memballoon model='virtio'><stats period='{balloon_s}'/></memballoon>
+    <memballoon model='virtio' freePageReporting='on'><stats period='{balloon_s}'/></memballoon>
   </devices>
 {board}</domain>
 """
