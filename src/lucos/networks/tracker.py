@@ -1,8 +1,8 @@
-"""The networks tracker of one host: what devices and forwarding entries the host shall have, and why.
+"""The networks tracker of one host: which devices and forwarding entries the host needs, and why.
 
 A host takes part in the networks of the VMs it has or expects. It tells the others at once when a VM of one
-comes or goes, and those that take part forward to it from then on. Messages can be lost and agents start
-anew: so who takes part in a network asks the others from time to time whether what it believes is true.
+comes or goes, and those that take part forward to it from then on. Messages can be lost and agents
+restart: so who takes part in a network asks the others from time to time whether what it believes is true.
 
 The others are all hosts, as long as a view holds them all, and else those that take part: they meet to find
 out whom to ask (`meeting`).
@@ -11,7 +11,7 @@ A host takes part itself where it passes connections on to VMs (`standing`).
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 
 import msgspec
 
@@ -96,6 +96,7 @@ class Networks(Actor):
         self._lans = LanGuests(world, self._calls, self._arrange)
         self._neighbours: dict[int, tuple[Neighbour, ...]] = {}  # as long as nothing changes
         self._passing: dict[int, tuple[Passing, ...]] = {}  # the same
+        self._local: list[Segment] | None = None  # the same
         self._arranged: Arrange | None = None
         self._arranging = False
         self._listening = True
@@ -207,6 +208,7 @@ class Networks(Actor):
             return
         elif change == "incoming":
             self._incoming[vm] = interface
+            self._local = None
         elif change == "migration-failed":
             self._incoming.pop(vm, None)
             self._follow()
@@ -305,7 +307,7 @@ class Networks(Actor):
             silent = {network: said for network in known if (said := self._whereabouts.silent(node, network))}
             self.world.send(address(node, NETWORKS), Compare(known, silent))
 
-    # --- what this host shall have ------------------------------------------------------------------------
+    # --- what this host needs -----------------------------------------------------------------------------
 
     def _present(self) -> dict[int, dict[str, Interface]]:
         """By network and MAC address the links of VMs that are here or will be: rules wait for them."""
@@ -316,12 +318,13 @@ class Networks(Actor):
         return found
 
     def _follow(self, changed: Collection[int] = (), *, compare: bool = False) -> None:
-        """Take part in the networks of the VMs that are or shall be here, and in no others.
+        """Take part in the networks of the VMs that are or will be here, and in no others.
 
         In those that have `changed` VMs have come or gone.
         """
         now_s = self.world.now_s()
         self._expected = {mac: (link, s) for mac, (link, s) in self._expected.items() if s > now_s}
+        self._local = None
         before, self._joined = self._joined, {*self._standing.links, *self._present()}
         self._whereabouts.keep(self._joined)
         for network in self._neighbours.keys() - self._joined:
@@ -347,28 +350,41 @@ class Networks(Actor):
         return self._hosts[node] if node in self._hosts else self._away[node][0]
 
     def _segments(self) -> tuple[Segment, ...]:
-        found, present = [], self._present()
+        if self._local is None:
+            self._local = list(self._local_segments())
+        return tuple(
+            msgspec.structs.replace(
+                local,
+                neighbours=self._neighbours_in(local.network),
+                hosts=self._hosts_in(local.network) if local.allow else (),
+            )
+            for local in self._local
+        )
+
+    def _local_segments(self) -> Iterator[Segment]:
+        """Segments without what is on other hosts."""
+        present = self._present()
         some = {network: next(iter(links.values())) for network, links in present.items()}
         for network, link in sorted((self._standing.links | some).items()):
-            if network not in self._neighbours:
-                self._neighbours[network] = tuple(
-                    Neighbour(
-                        vm.card_mac, tuple(a.partition("/")[0] for a in vm.addresses), self._address_of(node)
-                    )
-                    for node, vm in self._whereabouts.places(network)
-                    if node != self.world.node
-                )
             mine = self._standing.links.get(network)
             host = mine.addresses[0] if mine else ""
-            neighbours, guests = self._neighbours[network], self._guests.get(network, {})
             links = present.get(network, {}).values()
             allow = {link.card_mac: link.allow for link in links if link.allow is not None}
-            hosts = self._hosts_in(network) if allow else ()
             own = {link.card_mac: link.addresses for link in links}
-            found.append(
-                Segment(network, link.mtu, link.gateway, neighbours, host, guests, allow, hosts, own)
+            yield Segment(
+                network, link.mtu, link.gateway, (), host, self._guests.get(network, {}), allow, (), own
             )
-        return tuple(found)
+
+    def _neighbours_in(self, network: int) -> tuple[Neighbour, ...]:
+        if network not in self._neighbours:
+            self._neighbours[network] = tuple(
+                Neighbour(
+                    vm.card_mac, tuple(a.partition("/")[0] for a in vm.addresses), self._address_of(node)
+                )
+                for node, vm in self._whereabouts.places(network)
+                if node != self.world.node
+            )
+        return self._neighbours[network]
 
     def _hosts_in(self, network: int) -> tuple[str, ...]:
         return tuple(sorted(link.mac for _, link in self._whereabouts.places(network) if link.of_host))
