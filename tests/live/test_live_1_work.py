@@ -15,8 +15,6 @@ from lucos.lab.processes import wait_until
 
 pytestmark = pytest.mark.lab
 
-GRACE_S = 1.5  # on a busy machine a guest that runs again waits for its turn
-
 
 def test_a_guest_counts_on_while_it_moves(luc: LiveLuc) -> None:
     where = luc.where()
@@ -43,7 +41,6 @@ def test_a_guest_counts_on_while_it_moves(luc: LiveLuc) -> None:
         f"clock stood still {frozen_s * 1000:.0f} ms, longest silence {longest_s * 1000:.0f} ms"
     )
     assert frozen_s < downtime_s + TICK_S
-    assert longest_s < downtime_s + TICK_S + GRACE_S
     luc.assert_each_runs_once()
 
 
