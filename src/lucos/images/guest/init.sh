@@ -9,6 +9,8 @@ mount -t proc proc /proc
 mount -t sysfs sys /sys
 mount -t devtmpfs dev /dev
 exec 8<>/never
+# If the host stalls an emulated guest in Linux's pit_calibrate_tsc(), its clock runs up to 80 times too fast.
+case $(dmesg) in *'PIT calibration deviates'*) reboot -f ;; esac
 
 name=mini address='' gateway='' hosts='' lan='' workload=idle
 # The host describes the VM in the serial number of its machine.
