@@ -137,6 +137,13 @@ def test_only_a_scheduler_ends_an_overload() -> None:
         Experiment(written(text, *steps), ONE).run("out", simulated=True)
 
 
+def test_overcommitted_hosts_take_busy_vms_and_get_slow() -> None:
+    text = MOVES.replace('"w"', '"w"\nworkload = "cpu:50"') + "[hypervisor]\ncopy_mibps = 100\n"
+    file = written(text.replace("[hosts]", "[hosts]\novercommit = 4"))
+    (row,) = Experiment(file, ONE).run("out", simulated=True).rows()
+    assert row["move.mean_s"] == pytest.approx(6, abs=0.1)  # 3 cores are wanted of half a core
+
+
 def test_only_failed_runs_are_done_again() -> None:
     experiment = Experiment(written(LOCAL))
     Path("broken1").touch()

@@ -116,7 +116,7 @@ def report(
 
 @experiment.command(epilog=examples("luc experiment fit results/migrations -o model.toml"))
 def fit(
-    directory: Annotated[Path, typer.Argument(help="The folder of an experiment's results.")],
+    directories: Annotated[list[Path], typer.Argument(help="Folders with results of experiments.")],
     model: Annotated[
         Path | None, typer.Option("-o", help="Write the model here.", show_default=False)
     ] = None,
@@ -126,11 +126,12 @@ def fit(
     from lucos import experiments
     from lucos.tomlfile import to_toml
 
-    results = experiments.Results(directory)
+    results = [experiments.Results(directory) for directory in directories]
     with working("fitting"):
-        found = experiments.fit(results)
+        found = experiments.fit(*results)
     text = to_toml({"hypervisor": found.hypervisor}).lstrip()
-    say(f"{len(results.runs)} runs; testbed: {results.heading.testbed}")
+    for each in results:
+        say(f"{each.directory}: {len(each.runs)} runs; testbed: {each.heading.testbed}")
     show(found, output, lambda: [*text.splitlines(), "", *rows_for_people(found.held_out, _ERRORS)])
     if model is not None:
         try:

@@ -44,6 +44,7 @@ class Hosts(msgspec.Struct, frozen=True):
     memory_mib: Annotated[int, Meta(ge=64)] = 1024
     link_mibps: Annotated[float, Meta(ge=0, le=100_000)] = 0.0
     post_copy: bool = False
+    overcommit: Annotated[float, Meta(ge=1, le=100)] = 1.0
 
     @property
     def names(self) -> list[str]:

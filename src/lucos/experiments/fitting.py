@@ -16,6 +16,7 @@ import numpy as np
 from lucos.actors.ports import Perform, Performed
 from lucos.actors.simulated import Simulation
 from lucos.errors import InputError
+from lucos.experiments.file import label_of
 from lucos.experiments.results import Batch, Guest, Results
 from lucos.hypervisors.simulated_fleet import SimulatedFleet
 from lucos.hypervisors.simulated_host import FleetSettings
@@ -64,13 +65,15 @@ def fit(*results: Results) -> Fit:
     """Raises `InputError` when fewer than two combinations have migrations or boots."""
     found = Fit({}, [])
     for kind in _START:
-        by_combination = (
-            [batch for run in runs for batch in run.batches if batch.kind == kind]
-            for each in results
-            for runs in each.groups()
-        )
-        groups = list(filter(None, by_combination))
-        if len(groups) > 1:
+        by_combination: dict[tuple[str, str], list[Batch]] = {}
+        for each in results:
+            for run in each.runs:
+                batches = by_combination.setdefault((each.heading.about.name, label_of(run.keys)), [])
+                batches += [batch for batch in run.batches if batch.kind == kind]
+        groups = list(filter(None, by_combination.values()))
+        # Boots under the same competition cannot tell a constant time from work.
+        crowds = {(len(b.guests), b.hosts.count, b.hosts.cpus) for group in groups for b in group}
+        if len(groups) > 1 and (kind != "boot" or len(crowds) > 1):
             found.hypervisor.update(_fitted([batch for group in groups for batch in group]))
             found.held_out.extend(_cross_validated(groups))
     if not found.held_out:

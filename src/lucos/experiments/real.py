@@ -166,7 +166,8 @@ class Lab(RunningLuc):
             path = host.root_dir / "etc/luc/agent.toml"
             config = load_config(path)
             hypervisor = replace(config.hypervisor, post_copy=hosts.post_copy)
-            path.write_text(dump_config(replace(config, hypervisor=hypervisor)))
+            offered = replace(config.host, cpus=hosts.cpus * hosts.overcommit)
+            path.write_text(dump_config(replace(config, host=offered, hypervisor=hypervisor)))
             if hosts.link_mibps:
                 network.limit_link(host, hosts.link_mibps)
         with ThreadPoolExecutor(os.cpu_count()) as pool:

@@ -94,10 +94,8 @@ class Simulator(Testbed):
 
     def perform(self, run: Run, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
         hosts, model = run.hosts, run.tables.hypervisor
-        room, link_mibps = (
-            Resources(100.0 * hosts.cpus, hosts.memory_mib),
-            hosts.link_mibps or model.link_mibps,
-        )
+        room = Resources(100.0 * hosts.cpus * hosts.overcommit, hosts.memory_mib)
+        link_mibps = hosts.link_mibps or model.link_mibps
         plans = tuple(HostPlan(name, "s1", room, link_mibps=link_mibps) for name in hosts.names)
         luc = SimulatedLuc(
             run.seed,
@@ -108,6 +106,8 @@ class Simulator(Testbed):
             fleet=replace(model, disks_stay=True),
             keep_events=False,
         )
+        for host in luc.fleet.hosts:
+            host.capacity = Resources(100.0 * hosts.cpus, hosts.memory_mib)
         if luc.oracle is None:
             luc.settle()
         luc.simulation.run(luc.simulation.now_s + 2.0)
