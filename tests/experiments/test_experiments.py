@@ -144,6 +144,18 @@ def test_overcommitted_hosts_take_busy_vms_and_get_slow() -> None:
     assert row["move.mean_s"] == pytest.approx(6, abs=0.1)  # 3 cores are wanted of half a core
 
 
+def test_it_waits_for_vjobs_and_fails_with_them() -> None:
+    text = MOVES.partition("[[step]]")[0] + 'workload = "work:10@50"\n[scheduler]\nstrategy = "queue"\n'
+    steps = ('do = "submit"; count = 2', 'do = "wait"; until = "finished"; name = "all"')
+    (row,) = Experiment(written(text, *steps), ONE).run("out", simulated=True).rows()
+    assert row["all.duration_s"] > 40
+    cut_short = written(
+        text + "[job]\nduration_s = 5\nduration_hard = true\n[scheduler.queue]\nperiod_s = 5\n", *steps
+    )
+    with pytest.raises(OperationFailed, match="vjob x1 is failed"):
+        Experiment(cut_short, ONE).run("short", simulated=True)
+
+
 def test_only_failed_runs_are_done_again() -> None:
     experiment = Experiment(written(LOCAL))
     Path("broken1").touch()

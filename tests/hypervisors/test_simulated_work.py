@@ -21,6 +21,7 @@ from lucos.model import Boot, Migrate, VmSpec
         ({"setup_cpu_s": 2}, "idle", 1, "h2", 5.0),
         ({"copy_mibps": 50}, "idle", 4, "", 8.0),
         ({"copy_mibps": 50}, "idle", 1, "h1", 4.0),
+        ({"copy_mibps": 50, "write_cpu_pct": 10}, "disk:5", 1, "", 3.0),
         ({"used_base_mib": 20, "used_share": 0.1}, "idle", 1, "", 0.3),
         ({"used_share": 0.5, "dirty_set_mib": 10}, "dirty:50", 1, "", 0.8),
         ({"disk_dirty_share": 1, "setup_s": 1}, "disk:50", 1, "", 3.0),

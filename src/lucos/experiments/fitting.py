@@ -33,6 +33,7 @@ _START = {
         "used_share": 0.1,
         "dirty_set_mib": 16.0,
         "disk_dirty_share": 0.5,
+        "write_cpu_pct": 5.0,
     },
     "boot": {"boot_s": 1.0, "boot_cpu_s": 2.0},
 }
@@ -129,6 +130,8 @@ def _fitted(batches: Sequence[Batch]) -> dict[str, float]:
         start.pop("dirty_set_mib", None)
     if not any(workload.disk_mib_per_s for workload in moved):
         start.pop("disk_dirty_share", None)
+    if not start.keys() & {"dirty_set_mib", "disk_dirty_share"}:
+        start.pop("write_cpu_pct", None)
     real = np.log([duration_s for batch in batches for duration_s in batch.durations_s])
 
     def terms(at: Any) -> dict[str, float]:

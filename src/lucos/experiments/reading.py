@@ -120,9 +120,12 @@ def _with_vms(run: Run, path: Path, text: str, reading: Reading) -> Run:
     submit = next((step for step in steps if step.do == "submit"), None)
     if submit is None:
         return replace(run, fleet=parse_fleet(text, file=str(path), reading=reading))
-    name = load_vjob(path, "", reading).name
+    first = load_vjob(path, "", reading)
+    if first.array_size or reading.inputs:
+        hint = "count of the step submit says how many vjobs there are"
+        raise InputError("[job] of an experiment has no array and no input", hint=hint, file=str(path))
     return replace(
-        run, vjobs=tuple(load_vjob(path, f"{name}{n + 1}", reading) for n in range(submit.count or 1))
+        run, vjobs=tuple(load_vjob(path, f"{first.name}{n + 1}", reading) for n in range(submit.count or 1))
     )
 
 
@@ -181,6 +184,8 @@ def _wrong_order(step: Step, run: Run, before: tuple[Step, ...]) -> Iterator[tup
     if step.name and any(other.name == step.name for other in before):
         yield "name", f"two steps are called {step.name}"
     if step.do in _STARTS:
+        if step.background and step.do == "submit":
+            yield "background", "submit does not wait for the vjobs, so it needs no background"
         if started:
             yield "do", "an experiment has one deploy or one submit"
     elif step.until == "finished":

@@ -38,6 +38,7 @@ class Steps:
         self._ve = run.fleet.ve.name if run.fleet else ""
         self._workloads = {vm.id: vm.workload for vm in run.vms}
         self._slept_on: dict[str, str] = {}
+        self._submitted: set[int] = set()
         self._under_way = 0
 
     async def perform(self) -> Result:
@@ -99,7 +100,7 @@ class Steps:
         return {"mean_s": fmean(outcome.duration_s for outcome in done.values())}
 
     async def _submit(self, _: Step) -> None:
-        await self._call(requests.Submit(list(self._run.vjobs)))
+        self._submitted = {row.number for row in await self._call(requests.Submit(list(self._run.vjobs)))}
 
     async def _in_guests(self, step: Step) -> list[GuestRan]:
         # With the VE's name: a pattern alone would also match the VMs of other VEs.
@@ -198,8 +199,11 @@ class Steps:
                 nodes = await self._call(requests.Nodes())
                 return not any(row.violation or row.cpu_demand_pct > row.cpu_capacity_pct for row in nodes)
             case "finished":
-                names = {vjob.name for vjob in self._run.vjobs}
-                return names.isdisjoint(row.name for row in await self._call(requests.Queue()))
+                rows = [row for row in await self._call(requests.History()) if row.number in self._submitted]
+                for row in rows:
+                    if row.state in ("failed", "cancelled"):
+                        raise OperationFailed(f"the vjob {row.name} is {row.state}: {row.why}")
+                return all(row.ended for row in rows)
             case None:
                 return all(one.code == 0 for one in await self._in_guests(step))
 

@@ -5,17 +5,18 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Coroutine, Mapping
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 from msgspec.structs import replace
 
-from lucos.agent.requests import Request
+from lucos.agent.requests import Deploy, Request
 from lucos.errors import InputError, Refused
 from lucos.experiments.file import Run
 from lucos.model import Resources
 from lucos.resources.host_settings import HostSettings
 from lucos.simulator import SimulatedLuc
 from lucos.simulator.agent import SimulatedAgent
+from lucos.simulator.fleets import unplugged
 from lucos.simulator.platform import HostPlan, Platform, SitePlan
 
 T = TypeVar("T")
@@ -90,6 +91,9 @@ class Simulator(Testbed):
             if step.command and step.simulated_s is None:
                 hint = "simulated_s = 5 in that step lets 5 s pass in its place"
                 raise InputError(f"simulated guests run no commands, such as {step.command!r}", hint=hint)
+        if any(vjob.command for vjob in run.vjobs):
+            hint = 'give the VMs a workload such as "work:60" instead'
+            raise InputError("simulated guests run no commands, such as run of [job]", hint=hint)
         check_described(run)
 
     def perform(self, run: Run, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
@@ -115,6 +119,8 @@ class Simulator(Testbed):
         return self._agent.run(work())
 
     async def call(self, request: Request[T]) -> T:
+        if isinstance(request, Deploy):
+            request = cast("Request[T]", Deploy(unplugged(request.fleet)))
         return await self._agent.call(request)
 
     def inflict(self, kind: str, host: str) -> Repair:

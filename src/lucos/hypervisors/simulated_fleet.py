@@ -8,6 +8,7 @@ nothing, whatever its size.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 
 import msgspec
 
@@ -48,7 +49,7 @@ class SimulatedFleet:
         self.simulation = simulation
         self.settings = settings or FleetSettings()
         self._guests = Guests(simulation)
-        cpu = SharedWork(self._guests, cores_each)
+        cpu = SharedWork(self._guests, partial(cores_each, self.settings))
         self._migrations = Migrations(self._guests, self.settings, cpu)
         self._boots = Boots(self._guests, self.settings, cpu)
         self._hosts = self._guests.hosts

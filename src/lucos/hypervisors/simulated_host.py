@@ -62,6 +62,7 @@ class FleetSettings(msgspec.Struct, frozen=True):
     used_share: _Amount = 1.0
     dirty_set_mib: _Amount = 0.0
     disk_dirty_share: _Amount = 0.0
+    write_cpu_pct: _Amount = 0.0
     boot_cpu_s: _Amount = 0.0
     boot_read_mib: _Amount = 0.0
     disk_mibps: Annotated[float, msgspec.Meta(gt=0, le=1e9)] = 200.0

@@ -306,7 +306,8 @@ class Migrations:
     def _share_cpu(self, *hosts: Host) -> None:
         for host in hosts:
             if (link := self._copiers.get(host)) and (copies := len(link.flows)):
-                self._flows.resize(link, self._settings.copy_mibps * copies * cores_each(host, copies))
+                cores = copies * cores_each(self._settings, host, copies)
+                self._flows.resize(link, self._settings.copy_mibps * cores)
         self._touch()
 
     def _halt(self, m: _Migration) -> None:

@@ -13,9 +13,14 @@ from lucos.model import VmState
 from lucos.model.workload import parse_workload
 
 
-def cores_each(host: Host, tasks: int) -> float:
+def cores_each(settings: FleetSettings, host: Host, tasks: int) -> float:
     """What each of so many tasks gets of a core, when each wants a whole one beside the VMs."""
-    return min(1.0, host.capacity.cpu_pct / (host.demand_pct + 100.0 * tasks))
+    wanted_pct = host.demand_pct + 100.0 * tasks
+    for domain in host.domains.values() if settings.write_cpu_pct else ():
+        if domain.state is VmState.RUNNING:
+            written_mibps = domain.dirty_mibps + parse_workload(domain.workload).disk_mib_per_s
+            wanted_pct += domain.demand_of(settings.write_cpu_pct * written_mibps)
+    return min(1.0, host.capacity.cpu_pct / wanted_pct)
 
 
 class _Task(msgspec.Struct, eq=False):
