@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import asyncio
+from collections.abc import Callable
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from lucos.actors import Message
 from lucos.agent import events
 from lucos.agent.events import EventLog, Events, EventsPushed, FollowEvents, QueryEvents
+from lucos.agent.history import past_events
 from lucos.model import Event
 
 
@@ -68,3 +72,17 @@ def test_a_slow_client_loses_events_rather_than_memory(tmp_path: Path) -> None:
         desk.log.receive(EventsPushed((happening(number),)), "h2/events")
     assert queue.qsize() == events.FOLLOWER_EVENTS_MAX
     desk.log.unfollow(queue)
+
+
+def test_a_copied_event_is_told_once_without_its_host(tmp_path: Path) -> None:
+    desks = {f"h{n}/events": Desk(tmp_path / f"h{n}") for n in (1, 2, 3)}
+    desks["h1/events"].log.copy(happening(1), ["h1", "h2", "h3", "h4"])
+    for to, message in desks["h1/events"].sent:
+        desks[to].log.receive(message, "h1/events")
+
+    async def ask(to: str, question: Callable[[int], Message], _timeout_s: float) -> Message:
+        desks[to].log.receive(question(1), "asker")
+        return desks[to].sent[-1][1]
+
+    agent = SimpleNamespace(whole=True, runtime=SimpleNamespace(ask=ask))
+    assert asyncio.run(past_events(agent, ["h2", "h3"], 0.0, 10)) == ([happening(1)], [])  # type: ignore[arg-type]

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import io
+import tarfile
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -10,7 +12,9 @@ import msgspec
 import pytest
 from fake_agent import FakeAgent
 
+from lucos.agent.client import Client
 from lucos.agent.protocol import VjobRow
+from lucos.model.vjob import Exit
 from lucos.resources.schedulers.queue import QueueSettings
 from lucos.resources.schedulers.strategies import SchedulerSettings
 from support.simulated_agent import SimulatedAgent
@@ -181,3 +185,41 @@ def test_mistakes_in_the_job_table_are_named(queue: SimulatedAgent, luc: Luc, cr
         ran = luc("queue", "submit", crunch)
         assert (ran.code, words in ran.err) == (2, True), ran
     assert rows(luc) == {}
+
+
+def test_the_console_of_a_suspended_vm_says_so(queue: SimulatedAgent, luc: Luc, crunch: Path) -> None:
+    luc("queue", "submit", crunch)
+    queue.pass_time(130.0)
+    luc("queue", "submit", crunch, "--name", "urgent", "--priority", "9")
+    queue.pass_time(10.0)
+    ran = luc("console", "crunch.w1")
+    assert (ran.code, ran.out, "crunch.w1 is suspended" in ran.err) == (5, "", True)
+
+
+def test_ctrl_c_says_that_the_work_goes_on(
+    agent: FakeAgent, luc: Luc, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def interrupted(*_: object, **__: object) -> None:
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(Client, "call", interrupted)
+    ran = luc("node", "drain", "h2")
+    assert (ran.code, "interrupted while draining h2; the hosts go on" in ran.err) == (130, True)
+
+
+def test_results_get_a_folder_for_each_job_and_stay_in_it(agent: FakeAgent, luc: Luc, tmp_path: Path) -> None:
+    def stored(name: str) -> None:
+        packed = io.BytesIO()
+        with tarfile.open(fileobj=packed, mode="w") as archive:
+            archive.addfile(tarfile.TarInfo(name))
+        agent.answers["download"] = packed.getvalue()
+
+    row = VjobRow("a-1", "finished", 2, 0, 9.0, 9.0, 0.0, (), array="a", key="k", ended=True)
+    agent.answers["history"] = [msgspec.structs.replace(row, exits={"a-1.w2": Exit(0, results="k.1")})]
+    out = tmp_path / "out"
+    stored("deep/sum")
+    assert luc("queue", "results", "a", "-o", out).code == 0
+    assert "is not empty" in luc("queue", "results", "a", "-o", out).err
+    stored("../sum")
+    assert "would lie outside" in luc("queue", "results", "a", "-o", out, "--force").err
+    assert list(tmp_path.rglob("sum")) == [out / "a-1/w2/deep/sum"]

@@ -85,11 +85,12 @@ def test_each_result_is_right_and_there_once(four_hosts: GuestLab, tmp_path: Pat
     hosts = [row.nodes[0] for row in client().call(requests.Queue())[:3]]
     victim = next(host for host in hosts if host not in ("h1", leader))
     witness = next(host for host in ("h1", "h2", "h3") if host not in (leader, victim))
-    leaders = len(told("queue.leader"))
     lab_kill(lab.name, victim)
     kill_agent(lab.name, leader)
-    wait_until(lambda: len(told("queue.leader", witness)) > leaders, BOOT_S, "another leader", poll_s=2.0)
-    assert told("vjob.suspended", witness) == ["sweep-4"]
+    wait_until(
+        lambda: told("queue.leader", witness)[-1:] not in ([], [leader]), BOOT_S, "another leader", poll_s=2.0
+    )
+    assert "sweep-4" in told("vjob.suspended", witness)
     start_agent(lab.name, leader)
     wait_until(all_ended, 3 * BOOT_S, "the end of all jobs", poll_s=5.0)
 

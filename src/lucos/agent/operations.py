@@ -416,10 +416,10 @@ class Operations:
         full = resolve_vm(survey, vm)
         node = locations(survey).get(full)
         if node is None:
-            raise OperationFailed(
-                f"{full} runs on no host that answers",
-                hint="luc ps shows whether it runs, luc node ls its host",
-            )
+            hint = "luc ps shows whether it runs, luc node ls its host"
+            raise OperationFailed(f"{full} runs on no host that answers", hint=hint)
+        if any(i.spec.id == full and i.state is VmState.SLEEPING for i in survey.snapshots[node].instances):
+            raise Refused(f"{full} is suspended", hint=f"luc info {full.partition('.')[0]} shows more")
         return full, node
 
     async def spelled(self, request: Request[Any]) -> Request[Any]:

@@ -52,7 +52,8 @@ class QueueOperations:
         return await self._ask(ListVjobs)
 
     async def submit(self, request: requests.Submit) -> list[VjobRow]:
-        self._check_strategy()
+        if len(await self._ask(ListVjobs)) + len(request.vjobs) > VJOBS_MAX:
+            raise Refused(f"the queue has room for {VJOBS_MAX} vjobs", hint="luc queue ls shows who waits")
         if not request.vjobs:
             return []
         vjobs = tuple(

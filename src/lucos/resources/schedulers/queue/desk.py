@@ -12,7 +12,7 @@ from lucos.actors import Calls, World, address
 from lucos.actors.ports import SWITCHED_OFF, DomainChanged
 from lucos.errors import AlreadyExists, InputError, LucError, Refused, RegistryFailed, UnknownObject
 from lucos.model import Vjob, VjobRow
-from lucos.model.vjob import VJOBS_MAX, Exit, meant_by
+from lucos.model.vjob import Exit, meant_by
 from lucos.plain import counted
 from lucos.resources.messages import SCHEDULER
 from lucos.resources.records import amended, records
@@ -163,10 +163,8 @@ def _check_unneeded(rows: Sequence[VjobRow], shelf: Shelf) -> None:
 
 
 def _check_all(vjobs: Sequence[Vjob], queued: Sequence[Vjob], ended: Sequence[VjobRow]) -> None:
-    total = len(queued) + len(vjobs)
-    if total > VJOBS_MAX:
-        raise Refused(f"the queue has room for {VJOBS_MAX} vjobs", hint="luc queue ls shows who waits")
-    if total + sum(bool(row.key) for row in ended) > HISTORY_MAX:
+    kept = sum(bool(job.key) for jobs in (queued, vjobs, ended) for job in jobs)
+    if kept > HISTORY_MAX:
         hint = "luc queue history lists them, and luc queue rm NAME deletes some"
         raise Refused(f"the history has room for the results of {HISTORY_MAX} vjobs", hint=hint)
     names = {vjob.name.lower(): vjob.name for vjob in queued}
@@ -207,6 +205,8 @@ def check(vjob: Vjob) -> None:
         )
     if vjob.duration_s < 0.0 or vjob.deadline_s < 0.0:
         raise InputError(f"vjob {vjob.name}: duration_s and deadline_s are not below 0")
+    if vjob.array_size and not vjob.array:
+        raise InputError(f"vjob {vjob.name} is an array", hint="luc queue submit makes its jobs")
     if vjob.duration_hard and not vjob.duration_s:
         hint = "write duration_s under [job], or give --duration"
         raise InputError(f"vjob {vjob.name}: duration_hard needs a duration", hint=hint)
