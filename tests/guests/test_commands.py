@@ -28,13 +28,15 @@ def there_and_back(lab: GuestLab, folder: Path, size_bytes: int) -> bytes:
     ):
         began_s = time.monotonic()
         print(lab.luc("cp", *ends).strip(), f"{size_bytes} bytes in {time.monotonic() - began_s:.1f} s")
+    much = lab.attempt("exec", "--timeout", "300", lab.ve, "yes $(seq 99) | head -c 5000000; exit 3")
+    assert (much.returncode in (3, 6), "more was printed" in much.stdout + much.stderr) == (True, True)
     assert "luc-cp" not in lab.sh("ls /var/tmp")
     return data
 
 
 def test_mini_guests(lab: GuestLab, mini: Path, tmp_path: Path) -> None:
     lab.run(image=lab.image(mini), count=2)
-    data = there_and_back(lab, tmp_path, 30_000)
+    data = there_and_back(lab, tmp_path, 300_000)
     assert [file.read_bytes() for file in tmp_path.glob("back/*/data")] == [data, data]
     lab.luc("pause", "web1")
     partly = lab.attempt("cp", "web*:/proc/version", str(tmp_path))
@@ -59,7 +61,7 @@ def test_debian(lab: GuestLab, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) 
     done = lab.attempt("exec", "--ssh", "root@w*", "whoami; exit 3")
     assert (done.returncode, done.stdout) == (3, "root\n")
     assert "not ended within 1 s" in lab.attempt("exec", "--ssh", "--timeout", "1", "web", "sleep 99").stderr
-    assert there_and_back(lab, tmp_path, 500_000) == (tmp_path / "back").read_bytes()
+    assert there_and_back(lab, tmp_path, 3_000_000) == (tmp_path / "back").read_bytes()
     lab.attempt("exec", "--timeout", "5", "web", "echo c >/proc/sysrq-trigger")
     crashed = f"vm.crashed {lab.ve}.web kernel panic"
     wait_until(lambda: crashed in " ".join(lab.luc("events").split()), 120.0, crashed, poll_s=3.0)

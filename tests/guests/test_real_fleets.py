@@ -42,7 +42,7 @@ def test_mini_guests(lab: GuestLab, mini: Path, start: str) -> None:
     for host in ("h1", "h2"):
         lab.luc("migrate", "w3", host)
     lab.luc("exec", "w3", "true")
-    lab.luc("reset", "w3")
+    lab.luc("reset", "-y", "w3")
     wait_until(lambda: not lab.attempt("exec", "w3", "true").returncode, BOOT_S, "boot", poll_s=3.0)
     assert lab.luc("exec", "w3", f"{LASTING}; cat /disk/me") == before
     assert "no guest has that command" in lab.attempt("exec", lab.ve, "gcc").stderr

@@ -68,7 +68,7 @@ def deploy(
             try:
                 outcomes = Client(socket).call(requests.Deploy(fleet), on_event=tell, answer_timeout_s=None)
             except KeyboardInterrupt:
-                say(f"no more VMs start; luc start {name} starts the rest, luc rm {name} removes all")
+                say(f"no more VMs start; if some are up, they stay until luc rm {name}")
                 raise
     show(outcomes, output, lambda: _summary(name, outcomes, "simulated host" if simulated else "host"))
     if failed := sum(not outcome.ok for outcome in outcomes):

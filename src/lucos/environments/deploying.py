@@ -77,10 +77,12 @@ async def _deploy(luc: Luc, fleet: Fleet) -> tuple[Outcome, ...]:
         except LucError as error:
             await undo(luc, ve.name, rolling.unsure, error.message)
             raise
+        finally:
+            rolling.over = True
         off = tuple(o.vm for o in outcomes if not o.ok and o.vm not in rolling.unsure)
         runs = partial(msgspec.structs.replace, state=VeState.RUNNING, off=off)
         await amend(luc.calls, ve.name, runs, f"{ve.name} was started, but ")
-        luc.world.emit("ve.running", ve.name, f"{len(rolling.up):,} of {counted(len(ve.vms), 'VM')} running")
+        luc.world.emit("ve.running", ve.name, f"{len(rolling.up)} of {counted(len(ve.vms), 'VM')} running")
     return outcomes
 
 
@@ -182,12 +184,14 @@ def _outcome(rolling: Rolling, spec: VmSpec) -> Outcome:
         return Outcome(vm, False, error=f"no guest of the image {spec.image} has an agent that answers")
     if rolling.interrupted:
         return Outcome(vm, False, error=INTERRUPTED)
-    return Outcome(vm, False, error=tries or "no host that works has room for it")
+    return Outcome(
+        vm, False, error=tries or "not tried: no host that works has room, or there is no VM to clone"
+    )
 
 
 async def _report(luc: Luc, ve: VirtualEnvironment, rolling: Rolling) -> None:
     said, said_s = 0, luc.world.now_s()
-    while not rolling.interrupted:
+    while not rolling.over:
         up, now_s = len(rolling.up), luc.world.now_s()
         if up != said or now_s >= said_s + QUIET_S:
             said, said_s, left_s = up, now_s, rolling.left_s()

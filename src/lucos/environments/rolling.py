@@ -33,6 +33,8 @@ HUNG_TIMES, HUNG_MIN_S = 5.0, 60.0
 # What a guest without an agent is given to boot, before its host starts the next one.
 BLIND_BOOT_S = 10.0
 POLL_S = 0.3
+# A VM that migrates cannot be killed.
+KILLS_MAX, BUSY_S = 10, 3.0
 RECENT = 8
 INTERRUPTED = "luc deploy was interrupted"
 CAUSE = "asked to deploy"
@@ -51,6 +53,7 @@ class Rolling:
         self.unsure: dict[str, str] = {}
         self.templates: dict[VmSpec, str] = {}
         self.strikes: Counter[str] = Counter()
+        self.over = False
         self._silent: Counter[str] = Counter()  # by image, the guests that never answered
         self._luc, self._name, self._rollout, self._began_s = luc, fleet.ve.name, fleet.rollout, began_s
         self._now_s = luc.world.now_s
@@ -135,7 +138,9 @@ class Rolling:
         except LucError as error:
             self.strikes[node] += 1
             self.fail(vm, node, error.message.removeprefix(f"{vm}: "))
-            if exists or not isinstance(error, Refused):
+            if not exists and "no answer in time" in error.message:  # its hypervisor may start it yet
+                self.unsure[vm] = node
+            elif exists or not isinstance(error, Refused):
                 await self._end(vm)
         else:
             self.strikes[node] = 0
@@ -155,10 +160,10 @@ class Rolling:
 
     async def _set_up(self, spec: VmSpec) -> None:
         """Wait until the guest answers, and give it its identity."""
-        vm, began_s, pid = spec.id, self._now_s(), 0
+        vm, began_s, pid, heard = spec.id, self._now_s(), 0, False
         line = f"set -e\n{AFTER_CLOUD_INIT if spec.cloud_init else ''}{identity_script(spec)}"
         while (waited_s := self._now_s() - began_s) < self._patience_s(spec):
-            await self._luc.calls.pause(max(POLL_S, waited_s / 30))
+            await self._luc.calls.pause(max(POLL_S, waited_s / 10))
             if self.interrupted:
                 raise OperationFailed(INTERRUPTED)
             try:
@@ -166,11 +171,12 @@ class Rolling:
             except UnknownObject:
                 await self._follow(vm)
             except LucError:
+                pid = 0  # cloud-init may have rebooted the guest
                 if self._where[vm] in self._luc.gone:
                     raise
             else:
                 assert ran is not None
-                pid = ran.pid
+                pid, heard = ran.pid, True
                 if ran.code:
                     said = one_line(ran.err.decode(errors="replace").strip()[-200:])
                     raise OperationFailed(f"its identity cannot be set: {said}")
@@ -178,9 +184,9 @@ class Rolling:
                     took_s = self._now_s() - began_s
                     self._slowest_s[spec.image] = max(took_s, self._slowest_s.get(spec.image, 0.0))
                     return
-        self._silent[spec.image] += not pid
+        self._silent[spec.image] += not heard
         raise OperationFailed(
-            f"its guest did not {'finish its set-up' if pid else 'answer'} in {waited_s:.0f} s"
+            f"its guest did not {'finish its set-up' if heard else 'answer'} in {waited_s:.0f} s"
         )
 
     def _patience_s(self, spec: VmSpec) -> float:
@@ -207,7 +213,7 @@ class Rolling:
 
     async def _end(self, vm: str) -> None:
         """It is only tried again once its host has said that it is gone: no VM may run twice."""
-        for _ in range(STRIKES):
+        for _ in range(KILLS_MAX):
             node = self.unsure[vm] = self._where[vm]
             kill = {vm: Kill(vm, node, discard=True)}
             answer = (await self._luc.act(kill, self._where, "it failed to start"))[vm]
@@ -216,6 +222,9 @@ class Rolling:
             if not answer.ok:
                 with suppress(UnknownObject):
                     await self._follow(vm)
+                    await self._luc.calls.pause(BUSY_S)
+                    continue
+                if "is not on" not in answer.error and answer.kind != UnknownObject.__name__:
                     continue
             if self._specs[vm].leased:
                 with suppress(LucError):  # its host writes that, too

@@ -22,13 +22,18 @@ from lucos.hypervisors.migration import Call
 STREAM_BYTES_MAX = 1024 * 1024
 # With twice as much, a request gets stuck between libvirt and qemu-guest-agent.
 SEND_BYTES_MAX = 90 * 1024
+_STATUS = "guest-exec-status"
 _ANSWER_S = 10
 # Of libvirtd's 20 workers. A guest that hangs holds one for seconds.
 _THREADS = 12
-_FIRST_S, _LAST_S = 0.05, 1.0
+_FIRST_S, _LAST_S = 0.04, 1.0
 """Between two questions whether it has ended; the guest's agent tells nobody by itself."""
-# The line comes by standard input, so that no shell's quotes are needed.
-_SHELL = 'line=$(cat); exec </dev/null; eval "$line"'
+# The line comes by standard input, so that no shell's quotes are needed. The guest cuts the output, as
+# libvirt drops an answer of more than 4 MiB.
+_SHELL = f"""line=$(cat); exec </dev/null 5>&1
+first() {{ head -c {STREAM_BYTES_MAX + 1}; exec cat >/dev/null; }}
+run() {{ sh -c "$line" 3>&- 4>&- 5>&-; echo $? >&4; }}
+exit $({{ {{ run 2>&1 >&3 | first >&2; }} 3>&1 | first >&5; }} 4>&1)"""
 
 
 class Commands:
@@ -38,25 +43,33 @@ class Commands:
         self._uri, self._call = uri, call
         self._threads = ThreadPoolExecutor(_THREADS, "hypervisor-command")
         self._thread = local()
+        self._running = 0
 
     def close(self) -> None:
         self._threads.shutdown(wait=False, cancel_futures=True)
 
     async def run(self, request: RunCommand) -> Ran:
         """Run the line, or wait for the process of an earlier one, for `for_s` at most."""
-        vm, until_s = request.vm, time.monotonic() + request.for_s
-        pid, pause_s = request.pid or await self._begin(request), _FIRST_S
+        self._running += 1
+        try:
+            until_s = time.monotonic() + request.for_s
+            return await self._wait(request.vm, request.pid or await self._begin(request), until_s)
+        finally:
+            self._running -= 1
+
+    async def _wait(self, vm: str, pid: int, until_s: float) -> Ran:
+        began_s = time.monotonic()
         while True:
-            await asyncio.sleep(pause_s)
-            status = await self._ask(vm, "guest-exec-status", {"pid": pid})
+            # Questions take CPU from the commands, so many commands are asked after less often.
+            await asyncio.sleep(min(max(_FIRST_S * self._running, (time.monotonic() - began_s) / 3), _LAST_S))
+            status = await self._ask(vm, _STATUS, {"pid": pid})
             if status["exited"]:
                 out, err = (b64decode(status.get(name, "")) for name in ("out-data", "err-data"))
                 # A signal ends it as shells say it.
                 code = status.get("exitcode", 128 + status.get("signal", 0))
                 cut = max(len(out), len(err)) > STREAM_BYTES_MAX
                 return Ran(pid, code, out[:STREAM_BYTES_MAX], err[:STREAM_BYTES_MAX], cut)
-            pause_s = min(1.5 * pause_s, _LAST_S)
-            if time.monotonic() + pause_s > until_s:
+            if time.monotonic() > until_s:
                 return Ran(pid)
 
     async def _begin(self, request: RunCommand) -> int:
@@ -94,8 +107,9 @@ class Commands:
         def ask(domains: Domains) -> str:
             if getattr(self._thread, "domains", None) is not domains:  # libvirtd was restarted
                 self._thread.connection, self._thread.domains = lv.open(self._uri), domains
-            uuid = domains.running(vm, "only running guests take commands").UUIDString()
-            domain = self._thread.connection.lookupByUUIDString(uuid)
+            if command != _STATUS:
+                domains.running(vm, "only running guests take commands")
+            domain = self._thread.connection.lookupByName(domains.specs.name_of(vm))
             try:
                 return str(libvirt_qemu.qemuAgentCommand(domain, question, _ANSWER_S, 0))
             except lv.libvirtError as error:

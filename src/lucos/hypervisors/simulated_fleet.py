@@ -347,7 +347,9 @@ class SimulatedFleet:
             domain.busy = ""
             if change == "stopped":
                 self._guests.remove(domain, change)
-            elif change == "started" or request.clones:
+            elif request.clones:
+                self._start(domain)
+            elif change == "started":
                 domain.cold = False
                 self._boots.start(domain)
                 self._start(domain)

@@ -41,19 +41,26 @@ _MODULES_DISK = ("virtio_blk", "vfat", "nls_cp437", "nls_ascii")
 _MODULES_NETWORK = ("virtio_net",)
 _APPLETS_START = (
     "cat", "chmod", "dd", "hostname", "insmod", "ip", "mkfifo", "mount", "nc", "ping", "poweroff", "rm",
-    "awk", "setsid", "sh", "sleep", "sync", "udhcpc"
+    "awk", "reboot", "setsid", "sh", "sleep", "sync", "udhcpc"
 )  # fmt: skip
 _APPLETS_CONSOLE = ("cttyhack", "dmesg", "free", "kill", "ls", "mkdir", "ps", "top")
 
 # What the kernel prepares and this guest never uses: an emulated one boots a fifth faster without.
-_LEFT_OUT = "ftrace_check_for_weak_functions,trace_eval_init,tracer_init_tracefs"
+_LEFT_OUT = (
+    "ftrace_check_for_weak_functions,trace_eval_init,tracer_init_tracefs,slab_sysfs_init,crypto_kdf108_init,"
+    "load_system_certificate_list,blake2s_mod_init,nvme_core_init,nvme_init,"
+    # The first of these would parse the kernel's BTF. TCP uses Reno without Cubic.
+    "cubictcp_register,btf_module_init,bpf_rstat_kfunc_init,bpf_key_sig_kfuncs_init,kfunc_init,"
+    "bpf_prog_test_run_init,bpf_tcp_ca_kfunc_init"
+)
 _SYSLINUX = f"""\
 DEFAULT mini
 LABEL mini
 KERNEL vmlinuz
 INITRD initrd
 APPEND console=ttyS0 quiet panic=-1 mitigations=off tsc=reliable no_timer_check cryptomgr.notests \
-noreplace-smp nokaslr lsm=none initcall_blacklist={_LEFT_OUT}
+noreplace-smp nokaslr lsm=none rodata=off init_on_alloc=0 audit=0 edd=off 8250.nr_uarts=1 \
+initcall_blacklist={_LEFT_OUT}
 """
 
 _SIGNED = b"~Module signature appended~\n"

@@ -9,11 +9,14 @@ import msgspec
 from lucos.actors import Actor, Message, World
 from lucos.environments.messages import ENVIRONMENTS, DeployFleet, Managed
 from lucos.errors import OperationFailed, from_wire
+from lucos.hypervisors.simulated_host import FleetSettings
 from lucos.model import Event, Outcome, Resources
 from lucos.model.fleet import Fleet
 from lucos.resources.host_settings import HostSettings
 from lucos.simulator.cluster import SimulatedLuc
+from lucos.simulator.platform import HostPlan, Platform, SitePlan
 
+_MINI = FleetSettings(boot_cpu_s=3.3, boot_read_mib=17.0)
 _DEPLOY_S = 86_400.0
 
 
@@ -31,8 +34,9 @@ class _Deployer(Actor):
 def simulated_hosts(hosts: int, cores: float = 8, memory_mib: int = 32768, seed: int = 1) -> SimulatedLuc:
     """Equal hosts h1, h2, ... at one site, ready for VMs."""
     capacity = Resources(100.0 * cores, float(memory_mib))
-    settings = HostSettings(capacity, notices=True)
-    luc = SimulatedLuc.small(seed, hosts, capacity=capacity, host=settings, overlay="oracle")
+    plans = tuple(HostPlan(f"h{number + 1}", "s1", capacity) for number in range(hosts))
+    platform, host = Platform((SitePlan("s1"),), plans), HostSettings(capacity, notices=True)
+    luc = SimulatedLuc(seed, platform, host=host, overlay="oracle", fleet=_MINI)
     luc.simulation.run(3.0)
     return luc
 

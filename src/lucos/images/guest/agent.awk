@@ -14,21 +14,35 @@ function done(value) { return "{\"return\":" value "}" }
 function failed(why, class) { return "{\"error\":{\"class\":\"" (class ? class : "GenericError") "\",\"desc\":\"" why "\"}}" }
 function shell(line) { print line | "sh >/dev/null 2>&1"; fflush("") }
 
-function execute(    file) { # its input is a line of the shell
-    file = "/run/exec" ++serial
-    print text("input-data") >file; close(file)
-    running[serial] = 1
-    shell("run " file " &")
+function escaped(base64,    at, bits, count, byte, all) { # decoded, as one word of the shell
+    sub(/=+$/, "", base64)
+    for (at = 1; at <= length(base64); at++) {
+        bits = bits * 64 + index(DIGITS, substr(base64, at, 1)) - 1
+        if ((count += 6) < 8) continue
+        byte = rshift(bits, count -= 8); bits -= lshift(byte, count)
+        all = all (byte == 39 ? "'\\''" : sprintf("%c", byte))
+    }
+    return "'" all "'"
+}
+# Its input is a line of the shell. A process costs more than decoding a short one here.
+function execute(    file, line) {
+    file = "/run/exec" ++serial; running[serial] = file
+    line = text("input-data")
+    if (length(line) <= 100) line = escaped(line)
+    else { print line >file; close(file); line = "\"$(base64 -d " file ")\"" }
+    shell("run " file " " line " &")
     return done("{\"pid\":" serial "}")
 }
 function status(pid,    file, code, out, err) {
     if (!(pid in running)) return failed("no such command")
-    file = "/run/exec" pid
+    file = running[pid]
     getline code <(file ".code"); close(file ".code")
     if (code == "") return done("{\"exited\":false}")
-    getline out <file; getline err <file; close(file)
+    getline out <(file ".out64"); close(file ".out64")
+    getline err <(file ".err64"); close(file ".err64")
     delete running[pid]
-    shell("rm " file " " file ".*")
+    litter = litter " " file " " file ".*"
+    if (length(litter) + length(out) + length(err) > 1000) { shell("rm -f" litter); litter = "" }
     return done("{\"exited\":true,\"exitcode\":" code ",\"out-data\":\"" out "\",\"err-data\":\"" err "\"}")
 }
 function store(handle, closing,    data) {
@@ -66,8 +80,10 @@ function answer(command) {
     return failed("this guest knows no such command", "CommandNotFound")
 }
 BEGIN {
-    shell("run() { sh -c \"$(base64 -d $1)\" </dev/null >$1.out 2>$1.err; code=$?")
-    shell("for each in $1.out $1.err; do [ ! -s $each ] || base64 -w0 $each; echo; done >$1; echo $code >$1.code; }")
+    DIGITS = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/"
+    shell("run() { sh -c \"$2\" </dev/null >$1.out 2>$1.err; code=$?")
+    shell("ulimit -f 2732") # a little more than the host takes of each stream
+    shell("for each in $1.out $1.err; do [ ! -s $each ] || base64 -w0 $each >${each}64; done; echo $code >$1.code; }")
     for (;;) {
         # Without a host at the other end a read returns at once.
         if ((getline request <"/dev/stdin") <= 0) system("sleep 0.2")

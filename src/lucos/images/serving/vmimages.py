@@ -86,6 +86,8 @@ class VmImages:
         for vm in vms:
             self._lives.forget(vm)
             if earlier and self.of(vm) and self._catalogue.get(vm).about.get("of") == "vm":
+                for version in self._blobs.log(self._catalogue.get(vm).blob):
+                    self._forget_memory(f"{vm}@{version.number}")
                 self._catalogue.remove(vm)
         return kept
 

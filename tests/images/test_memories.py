@@ -1,0 +1,33 @@
+"""The memory image of clones: hosts pass it on, and it goes with its VM."""
+
+from __future__ import annotations
+
+import random
+from contextlib import ExitStack, closing
+from pathlib import Path
+
+from lucos.images.blobs.catalogue import Catalogue
+from lucos.images.peers import PeerSettings
+from lucos.images.serving.lives import Lives
+from lucos.images.serving.memories import Memories
+from lucos.images.serving.vmimages import VmImages, memory_of
+from support.sharing import Site
+
+
+def test_the_store_sends_it_once(tmp_path: Path) -> None:
+    with ExitStack() as stack:
+        site = stack.enter_context(closing(Site(tmp_path, random.Random(1).randbytes(100_000), 16384)))
+        site.start(3, settings=PeerSettings(deadline_s=60.0, news_s=60.0))
+        catalogue = Catalogue(site.blobs)
+        images = VmImages(site.blobs, Lives(site.blobs), lambda _: None)
+        images.make("storm.w1", 4096)
+        image = f"storm.w1@{catalogue.resolve('storm.w1').version.number}"
+        catalogue.add(memory_of(image), site.snapshot.blob)
+        for number, host in enumerate(site.copies):
+            memories = stack.enter_context(closing(Memories(tmp_path / str(number), site.blobs, host.peers)))
+            for clone in (tmp_path / f"{number}a", tmp_path / f"{number}b"):
+                memories.copy(image, str(clone))
+                assert clone.read_bytes() == site.data
+        assert {site.reads(chunk) for chunk in range(7)} == {1}
+        images.discard(["storm.w1"])
+        assert not list(catalogue.all())
