@@ -203,3 +203,11 @@ def test_a_short_inventory_says_numbers_and_power_too(tmp_path: Path) -> None:
     path = tmp_path / "hosts.csv"
     path.write_text("Model,Qty,Cores,RAM GB,Idle W,Peak (W)\nR640,12,16,256,100,300\n")
     assert [(kind.number, kind.watts) for kind in read_inventory(path)] == [(12, (100, 300))]
+
+
+def test_columns_of_cloudsim_are_read_or_named(tmp_path: Path) -> None:
+    path, notes = tmp_path / "hosts.csv", list[str]()
+    path.write_text("Model,PEs,MIPS,RAM (MB),BW (Mbit/s)\nG4,2,1860,4096,1000\n")
+    (kind,) = read_inventory(path, notes)
+    assert (kind.cores, round(kind.link_mibps)) == (2, 119)
+    assert notes[0].startswith("hosts.csv: columns without effect: Model, MIPS; only a column speed")

@@ -16,6 +16,7 @@ import msgspec
 import pytest
 
 from lucos.errors import EnvironmentMissing, InputError, OperationFailed, Unreachable
+from lucos.simulator.compare import caveats
 from lucos.simulator.experiment import Run, load_runs
 from lucos.simulator.run import SUMMARY, WALL_CLOCK, run_one
 from lucos.simulator.sweep import INDEX, State, Sweep
@@ -109,6 +110,7 @@ def test_a_killed_sweep_goes_on_where_it_was(write: Write, tmp_path: Path) -> No
     assert written_ns(out) == before
     sweep = Sweep(load_runs(path), out, changed=ignore)
     assert list(sweep.states.values()) == [State.DONE, State.TODO]
+    assert "has only 1 of its 2 runs" in caveats([out])[0]
 
 
 def test_ctrl_c_ends_all_runs_and_leaves_no_summary(write: Write, tmp_path: Path) -> None:

@@ -71,7 +71,10 @@ def run(
     """
     from lucos.simulator.experiment import load_runs, scenario_path
 
-    runs = load_runs(scenario_path(scenario), sets or (), seed)
+    notes: list[str] = []
+    runs = load_runs(scenario_path(scenario), sets or (), seed, notes)
+    for note in dict.fromkeys(notes):
+        say(one_line(note))
     mode: LawsMode = "every-event" if laws else "light"
     if len(runs) == 1 and not dask:
         summaries = [_one(runs[0], directory, mode)]
@@ -147,10 +150,14 @@ def _sweep(runs: list[Run], directory: Path, laws: LawsMode, jobs: int, dask: st
 
     with _states() as tell:
         sweep = Sweep(runs, directory, laws=laws, changed=tell)
-        if dask:
-            sweep.run_on_dask(dask)
-        else:
-            sweep.run_here(jobs)
+        try:
+            if dask:
+                sweep.run_on_dask(dask)
+            else:
+                sweep.run_here(jobs)
+        except KeyboardInterrupt:
+            say(f"interrupted with {len(sweep.todo())} of {len(runs)} runs left: the same command continues")
+            raise
     sweep.raise_failed()
     return sweep.summaries()
 
@@ -198,8 +205,7 @@ def _show(summaries: list[dict[str, Any]], directory: Path | None, output: Forma
             print(yaml.safe_dump(value, sort_keys=False, allow_unicode=True), end="")
         return
     if len(summaries) > 1 and directory is not None:
-        notes = dict.fromkeys(note for said in summaries for note in said.get("load_notes", ()))
-        lines = [*_comparison(directory), *map(one_line, notes)]
+        lines = _comparison(directory)
     else:
         lines = _facts(summaries[0])
     print("\n".join(lines))
@@ -305,9 +311,9 @@ def _number(value: float) -> str:
 
 
 def _comparison(directory: Path) -> list[str]:
-    from lucos.simulator.compare import compare
+    from lucos.simulator.compare import caveats, compare
 
-    return compared_lines(compare([directory]))
+    return [*compared_lines(compare([directory])), *caveats([directory])]
 
 
 add_to(sim)

@@ -12,7 +12,7 @@ import msgspec
 import typer
 
 from lucos.cli.options import examples
-from lucos.cli.render import Column, colours_on, table, width_of, working
+from lucos.cli.render import Column, colours_on, say, table, width_of, working
 
 if TYPE_CHECKING:
     from lucos.simulator.compare import Configuration
@@ -146,10 +146,12 @@ def compare(
     output: Annotated[Shown, typer.Option("--format", help="For people or for programs.")] = Shown.TABLE,
 ) -> None:
     """Compare configurations, one row each: means over seeds, ± one standard deviation."""
+    from lucos.simulator.compare import caveats, differences
     from lucos.simulator.compare import compare as compared
-    from lucos.simulator.compare import differences
 
     rows = differences(directories, against) if against else compared(directories)
+    for note in caveats(directories):
+        say(note)
     if plot is not None:
         from lucos.simulator.plots import View, save_comparison
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from math import sqrt
 from pathlib import Path
 from statistics import fmean, median, stdev
@@ -11,7 +12,8 @@ from typing import Any
 import msgspec
 
 from lucos.errors import InputError
-from lucos.simulator.digest import Run, find_runs
+from lucos.plain import counted, one_line
+from lucos.simulator.digest import INDEX, Run, find_runs
 
 # Student's t for 95 %, by degrees of freedom from 1 on; beyond, it is nearly that of the normal distribution.
 _T95 = (12.706, 4.303, 3.182, 2.776, 2.571, 2.447, 2.365, 2.306, 2.262, 2.228, 2.201, 2.179, 2.160)
@@ -221,6 +223,21 @@ def remarks(rows: Sequence[Configuration]) -> list[str]:
         words = "all seeds have the same recorded load, so their spread says nothing of other loads"
         found.append(f'{words}: with load.kind = "trace" and vms.count each seed draws VMs')
     return found
+
+
+def caveats(folders: Sequence[Path]) -> list[str]:
+    """What the figures of these folders leave out: runs that are not done, refused VMs, parts of traces."""
+    found = []
+    for folder in folders:
+        with suppress(OSError, msgspec.DecodeError, LookupError, TypeError):
+            states = [run["state"] for run in msgspec.json.decode((folder / INDEX).read_bytes())["runs"]]
+            if (done := states.count("done")) < len(states):
+                found.append(f"{folder} has only {done} of its {len(states)} runs: repeat its luc sim run")
+    summaries = [run.summary for folder in folders for run in find_runs(folder)]
+    if refused := max(int(figure(summary, "clients.refused") or 0) for summary in summaries):
+        found.append(f"up to {counted(refused, 'VM')} of a run found no room: figures leave out their load")
+    found += [note for summary in summaries for note in summary.get("load_notes", ())]
+    return [one_line(note) for note in dict.fromkeys(found)]
 
 
 def _figure(run: Run, name: str) -> float | None:

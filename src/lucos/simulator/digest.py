@@ -12,6 +12,7 @@ from lucos.errors import InputError
 from lucos.simulator.rows import VIOLATIONS, Row, read_rows
 from lucos.texts import parse_toml, read_text
 
+INDEX = "sweep.json"
 SUMMARY = "summary.json"
 SCENARIO = "scenario.toml"
 BUSIEST = 50

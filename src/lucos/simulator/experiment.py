@@ -117,10 +117,12 @@ def load_scenario(path: Path, sets: Sequence[str] = ()) -> Scenario:
     return _checked(document, path)
 
 
-def load_runs(path: Path, sets: Sequence[str] = (), seed: int | None = None) -> list[Run]:
+def load_runs(
+    path: Path, sets: Sequence[str] = (), seed: int | None = None, notes: list[str] | None = None
+) -> list[Run]:
     """The runs of a file: one, or all of its [sweep]. What `sets` and `seed` fix is not swept.
 
-    Raises `InputError` at what is wrong in any of them.
+    Raises `InputError` at what is wrong in any of them. `notes` gets what has no effect in the inventory.
     """
     document = Document.read(path)
     sweep = _sweep(document)
@@ -132,7 +134,7 @@ def load_runs(path: Path, sets: Sequence[str] = (), seed: int | None = None) -> 
         one, keys = deepcopy(document), dict(zip(sweep, values, strict=True))
         for key, value in keys.items():
             one.override(paths[key], value, f"{key} = {value}", key)
-        scenario = _checked(one, path)
+        scenario = _checked(one, path, notes)
         chosen = [seed] if seed is not None else _seeds(document, seeds, scenario.seed)
         runs += [Run(keys, msgspec.structs.replace(scenario, seed=n)) for n in chosen]
     if len(runs) > 1:
@@ -241,20 +243,20 @@ def _seeds(document: Document, seeds: Any, first: int) -> list[int]:
 # --- Checks -----------------------------------------------------------------------------------------
 
 
-def _checked(document: Document, path: Path) -> Scenario:
+def _checked(document: Document, path: Path, notes: list[str] | None = None) -> Scenario:
     scenario = document.convert(Scenario)
     for table in document.data:
         if isinstance(document.data[table], dict) and table not in TABLES[scenario.kind]:
             words = f"[{table}] does not concern a scenario of kind {scenario.kind}"
             raise document.error(table, words, f"it has {', '.join(TABLES[scenario.kind])}")
     if scenario.kind == "luc":
-        scenario = _with_inventory(scenario, document, path)
+        scenario = _with_inventory(scenario, document, path, notes)
         for field, message, hint in problems(scenario):
             raise document.error(field, message, hint)
     return _with_trace(scenario, document, path)
 
 
-def _with_inventory(scenario: Scenario, document: Document, path: Path) -> Scenario:
+def _with_inventory(scenario: Scenario, document: Document, path: Path, notes: list[str] | None) -> Scenario:
     """The scenario with the hosts of its inventory written out: it is complete without the file."""
     platform = scenario.platform
     if not platform.inventory:
@@ -262,7 +264,7 @@ def _with_inventory(scenario: Scenario, document: Document, path: Path) -> Scena
     if platform.host:
         hint = "leave out either of them"
         raise document.error("platform.inventory", "[[platform.host]] says which hosts there are", hint)
-    hosts = read_inventory(_file(platform.inventory, "platform.inventory", document, path))
+    hosts = read_inventory(_file(platform.inventory, "platform.inventory", document, path), notes)
     platform = msgspec.structs.replace(platform, host=hosts, inventory="")
     return msgspec.structs.replace(scenario, platform=platform)
 

@@ -20,9 +20,9 @@ _NAMES = {
     "name": ("host", "hostname", "host_name", "node", "server", "machine"),
     "site": ("location", "datacenter", "datacentre", "data_center", "data_centre", "room"),
     "number": ("count", "quantity", "qty", "hosts"),
-    "cores": ("cpu_cores", "cpus", "cpu", "physical_cores"),
+    "cores": ("cpu_cores", "cpus", "cpu", "physical_cores", "pes"),
     "memory": ("ram", "mem"),
-    "link": ("network", "nic", "bandwidth"),
+    "link": ("network", "nic", "bandwidth", "bw"),
     "idle_watts": ("idle_power", "power_idle", "watts_idle", "idle_w", "idle_(w)"),
     "full_watts": (
         *("full_power", "max_power", "power_max", "watts_full", "max_watts", "max_w", "max_(w)"),
@@ -41,9 +41,17 @@ _FACTORS = {"memory": _MIB, "link": _MIBPS, "idle_watts": {"w": 1.0}, "full_watt
 _TOTALS = ("total", "totals", "sum")
 
 
-def read_inventory(path: Path) -> tuple[HostKind, ...]:
-    """The hosts of a table, line by line; raises `InputError` with the line and column at fault."""
+def read_inventory(path: Path, notes: list[str] | None = None) -> tuple[HostKind, ...]:
+    """The hosts of a table, line by line; raises `InputError` with the line and column at fault.
+
+    `notes` gets a sentence if columns have no effect.
+    """
     table = read_table(path, _WANTED, _OPTIONAL, _meant)
+    if table.others and notes is not None:
+        note = f"{path.name}: columns without effect: {', '.join(table.others)}"
+        if re.search("mips|[mg]hz", " ".join(table.others).lower()):
+            note += "; only a column speed says how fast cores are: 1 is the core that loads are percent of"
+        notes.append(note)
     columns = (*_WANTED, *_OPTIONAL)
     units = {column: _unit_of(title) for column, title in zip(columns, table.titles, strict=True)}
     found: list[HostKind] = []

@@ -15,6 +15,7 @@ from lucos.simulator.compare import (
     FIGURES,
     Configuration,
     Spread,
+    caveats,
     compare,
     differences,
     figure,
@@ -128,7 +129,7 @@ def run_page(run: Run) -> str:
 def sweep_page(folder: Path, runs: Sequence[Run], beside: Path) -> str:
     """The page of a sweep: its configurations compared, and links to the pages of its runs."""
     rows = compare([folder])
-    notes = "".join(f'<p class="soft">{escape(note)}</p>' for note in remarks(rows))
+    notes = "".join(f'<p class="soft">{escape(note)}</p>' for note in (*remarks(rows), *caveats([folder])))
     parts = [section("Comparison", f'<div class="wide">{_table(rows)}</div>{notes}')]
     parts += [
         section(
@@ -285,8 +286,12 @@ def _statistic(spread: Spread) -> str:
         return "<td></td>"
     interval = ""
     if spread.ci95 is not None:
-        interval = f" [{spread.mean - spread.ci95:.4g}, {spread.mean + spread.ci95:.4g}]"
-    return f'<td class="number">{spread.mean:.4g}{interval}, median {spread.median:.4g}</td>'
+        interval = f" [{_digits(spread.mean - spread.ci95)}, {_digits(spread.mean + spread.ci95)}]"
+    return f'<td class="number">{_digits(spread.mean)}{interval}, median {_digits(spread.median or 0.0)}</td>'
+
+
+def _digits(value: float) -> str:
+    return f"{value:.0f}" if abs(value) >= 1000 else f"{value:.4g}"
 
 
 def _align(name: str) -> str:

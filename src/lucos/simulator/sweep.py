@@ -22,10 +22,10 @@ from typing import Any, Generic, Protocol, TypeVar
 import msgspec
 
 from lucos.errors import EnvironmentMissing, InputError, LucError, OperationFailed, Unreachable
+from lucos.simulator.digest import INDEX as INDEX
 from lucos.simulator.experiment import Run
 from lucos.simulator.run import SUMMARY, LawsMode, Progress, run_one, write_atomically
 
-INDEX = "sweep.json"
 FAILURE = "failure.json"
 DASK_TIMEOUT_S = 10.0
 

@@ -27,13 +27,17 @@ _SPACES = re.compile(r"(?<=\d)[\u00a0\u202f](?=\d{3}(?!\d))")
 
 
 class Table(NamedTuple):
-    """`rows` has the line and the wanted cells of each row that is not empty, `titles` what is above them."""
+    """`rows` has the line and the wanted cells of each row that is not empty, `titles` what is above them.
+
+    `others` are the titles of the columns that nobody wanted.
+    """
 
     text: str
     rows: Iterator[tuple[int, list[str]]]
     lines_above: int
     numbers: Numbers
     titles: list[str]
+    others: list[str]
 
 
 class Numbers:
@@ -90,11 +94,13 @@ def read_table(
     Others have no effect. `meant` turns a name in small letters into that of a column.
     """
     text = read_text(path, TABLE_BYTES_MAX)
+    lacking = list(wanted)
     for number, line in enumerate(islice(_lines(text), TITLE_LINES_MAX)):
         for separator in _SEPARATORS:
             titles = [name.strip() for name in _cells(line, separator)]
             names = [meant(re.sub(r"[\s-]+", "_", title).lower()) for title in titles]
-            if set(wanted) <= set(names):
+            lacking = min(lacking, [name for name in wanted if name not in names], key=len)
+            if not lacking:
                 break
         else:
             continue
@@ -108,11 +114,14 @@ def read_table(
             raise InputError(str(error), file=str(path), hint="write all numbers in one way") from None
         places = [names.index(name) if name in names else -1 for name in columns]
         above = number - text.lower().startswith("sep=")  # Excel's own word on what separates the columns
+        others = [title for place, title in enumerate(titles) if title and place not in places]
         titles = [titles[place] if place >= 0 else "" for place in places]
-        return Table(text, _rows(text, separator, number + 1, places, path), above, numbers, titles)
+        return Table(text, _rows(text, separator, number + 1, places, path), above, numbers, titles, others)
     first = next((line.strip() for line in islice(_lines(text), TITLE_LINES_MAX) if line.strip()), "")
     shown = first[:_SHOWN] + "…" * (len(first) > _SHOWN)
     hint = f"name the columns {', '.join(wanted)} in a line above them, separated by commas or semicolons"
+    if len(lacking) < len(wanted):
+        hint = f"no column is named {' or '.join(lacking)}: rename or add it; columns may be in any order"
     words = f"the first line is not {','.join(wanted)}" + (f", but {shown!r}" if shown else "")
     raise InputError(words, file=str(path), line=1, hint=hint)
 
