@@ -40,6 +40,12 @@ def test_a_host_that_cannot_be_relieved_leaves_the_room_to_others() -> None:
     assert found == ([Migrate("b.v1", "b", "c")], 55.0)
 
 
+def test_where_room_is_scarce_a_part_of_an_overload_moves_but_no_crumbs() -> None:
+    direct = direct_moves({"a": host("a", 60, 55, 10, 2), "b": host("b", 70)}, POLICY, "a", partly=True)
+    assert direct is not None
+    assert [step.action for step in direct.plan.actions] == [Migrate("a.v2", "a", "b")]
+
+
 def test_vms_stay_off_hosts_without_their_memory_or_their_cpu_model() -> None:
     old = replace(host("c"), node=replace(host("c").node, platform=Platform(machine="pc-q35-7.2")))
     assert moves(host("a", 60, 50, cpu_model="EPYC"), host("b", *[1] * 6), old) == ([], 50.0)

@@ -27,8 +27,8 @@ def test_hosts_without_room_ask_little_and_are_helped_when_there_is_some() -> No
     )
     luc.simulation.run(120.0)
     assert not luc.fleet.migrations()
-    assert len(started) < 40
-    assert luc.simulation.messages_sent < 3 * HOSTS * 120
+    assert len(started) < 20
+    assert luc.simulation.messages_sent < HOSTS * 120
     # Each second host has nothing to do any more.
     luc.fleet.set_demands([(f"h{n}.{vm}", 5.0) for n in range(1, HOSTS, 2) for vm in ("a", "b")])
 

@@ -162,3 +162,16 @@ def test_the_solver_makes_room_where_no_direct_move_helps() -> None:
     luc.simulation.run(60.0)
     assert len(events(luc, "migration.end")) == 2
     Laws(luc).check_relieved()
+
+
+def test_hosts_without_room_stay_free_and_no_leader_waits_for_a_deadline() -> None:
+    loads = {f"h{i}": [95.0] * 2 for i in range(12)} | {"h0": [70.0] * 3, "h5": [70.0] * 3}
+    luc = spread_luc(loads, DvmsSettings(), PROMPT)
+    luc.simulation.run(120.0)
+    started_s = {event.subject: event.time_s for event in events(luc, "partition.started")}
+    failed = events(luc, "partition.failed")
+    assert len(failed) > 1
+    for event in failed:
+        assert event.text.startswith("no solution anywhere: 12 nodes")
+        assert event.time_s - started_s[event.subject] < DvmsSettings().state_timeout_s
+    assert len({event.node for event in events(luc, "partition.grown")}) <= 4

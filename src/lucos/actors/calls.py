@@ -43,7 +43,7 @@ class Calls:
         # Ids start at random so that an answer to a predecessor (before a restart) is not mistaken for ours.
         self._next = world.random.randrange(2**31) * 2**16
         self._open: dict[int, tuple[Timer, Then, float]] = {}
-        self._again: dict[int, tuple[str, Message, float]] = {}
+        self._again: dict[int, tuple[str, Message, float, Timer]] = {}
 
     def number(self) -> int:
         """A call id of its own, for a question whose answer has no deadline and is not awaited here."""
@@ -68,8 +68,7 @@ class Calls:
         self._open[call_id] = (timer, then, timeout_s)
         asked = question(call_id)
         if again_s:
-            self._again[call_id] = (to, asked, again_s)
-            self._world.after(again_s, CallAgain(call_id))
+            self._again[call_id] = to, asked, again_s, self._world.after(again_s, CallAgain(call_id))
         self._world.send(to, asked)
         return call_id
 
@@ -126,7 +125,8 @@ class Calls:
 
     def forget(self, call_id: int) -> None:
         """Nobody waits for the answer any more; harmless when it has come."""
-        self._again.pop(call_id, None)
+        if again := self._again.pop(call_id, None):
+            again[3].cancel()
         entry = self._open.pop(call_id, None)
         if entry is not None:
             entry[0].cancel()
@@ -136,23 +136,20 @@ class Calls:
         call_id = getattr(message, "call_id", None)
         if call_id is None:
             return False
+        if call_id not in self._open:
+            return type(message) in (CallTimeout, CallAgain, UnderWay)
         if isinstance(message, CallAgain):
             if call_id in self._again:
-                to, asked, again_s = self._again[call_id]
-                self._world.after(again_s, message)
+                to, asked, again_s, _ = self._again[call_id]
+                self._again[call_id] = to, asked, again_s, self._world.after(again_s, message)
                 self._world.send(to, asked)
             return True
         if isinstance(message, UnderWay):
-            if call_id in self._open:
-                timer, then, timeout_s = self._open[call_id]
-                timer.cancel()
-                self._open[call_id] = self._world.after(timeout_s, CallTimeout(call_id)), then, timeout_s
+            timer, then, timeout_s = self._open[call_id]
+            timer.cancel()
+            self._open[call_id] = self._world.after(timeout_s, CallTimeout(call_id)), then, timeout_s
             return True
-        self._again.pop(call_id, None)
-        entry = self._open.pop(call_id, None)
-        if entry is None:
-            return isinstance(message, CallTimeout)
-        timer, then, _ = entry
-        timer.cancel()
+        then = self._open[call_id][1]
+        self.forget(call_id)
         then(None if isinstance(message, CallTimeout) else message)
         return True

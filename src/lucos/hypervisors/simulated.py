@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from math import ceil
 
 import msgspec
@@ -97,7 +98,7 @@ class SimulatedHypervisor(Actor):
                 if waiting is not None and waiting.call_id == call_id:
                     waiting.due, waiting.since_s = False, self.world.now_s()
                     if self._told[asker].version != self._host.version:
-                        self.world.send(asker, self._changes(asker, call_id))
+                        self._node.deliver(actor_of(asker), self._address, self._changes(asker, call_id))
                     self._host.watcher = self._look
             case Perform():
                 self._fleet.perform(self.world.node, message, lambda done: self.world.send(sender, done))
@@ -200,11 +201,12 @@ class SimulatedHypervisor(Actor):
         """The VMs that are not as they were at the last reading."""
         told, present = self._told[asker], self._host.domains
         vms = self._fleet.sample(self.world.node, told.version)
-        gone = tuple(vm for vm in told.vms if vm not in present)
         told.version = self._host.version
+        for sample in vms:
+            told.vms[sample.spec.id] = None
+        gone = () if told.vms.keys() <= present.keys() else tuple(vm for vm in told.vms if vm not in present)
         for vm in gone:
             del told.vms[vm]
-        told.vms.update((vm.spec.id, None) for vm in vms)
         now_s, others = self.world.now_s(), self._host.others
         return Sampled(call_id, now_s, vms, partial=True, gone=gone, others=others)
 
@@ -215,17 +217,17 @@ class SimulatedHypervisor(Actor):
             self._waiting[sender] = _Waiting(request.call_id, self.world.now_s(), request.period_s)
             # Nobody else may miss what does not matter to one.
             self._host.calm_pct = request.calm_pct if len(self._waiting) == 1 else None
-            self._node.before[actor_of(sender)] = lambda source: self._catch_up(sender, source)
+            self._node.before[actor_of(sender)] = partial(self._catch_up, sender)
             self._look()
 
     def _catch_up(self, asker: str, source: str) -> None:
         """`asker` is about to get a message from `source`: first it gets what did not matter until then."""
-        waiting, host = self._waiting.get(asker), self._host
-        if waiting is None or host.calm_pct is None or self._told[asker].version == host.version:
+        host = self._host
+        if host.calm_pct is None or source == self._address:
             return
-        if source != self._address:
-            changes = self._changes(asker, waiting.call_id)
-            self._node.deliver(actor_of(asker), self._address, changes)
+        waiting = self._waiting.get(asker)
+        if waiting is not None and self._told[asker].version != host.version:
+            self._node.deliver(actor_of(asker), self._address, self._changes(asker, waiting.call_id))
 
     def _look(self) -> None:
         """Answer at their next period those for whom something differs; be called when it does for others."""

@@ -53,16 +53,15 @@ from lucos.resources.messages import (
     Reserve,
     Reserved,
     SetDraining,
-    Snapshot,
     StepAside,
     SteppedAside,
     TakeSnapshot,
     Unreserve,
-    VmView,
 )
 from lucos.resources.monitor import Monitor
 from lucos.resources.orders import Order, Orders
 from lucos.resources.platforms import Platforms
+from lucos.resources.snapshots import AskRoom, Snapshots
 from lucos.resources.ticks import Tick, Ticks
 
 # Time for the parts of an action that are not the action: admission, libvirt's own calls, an abort.
@@ -87,6 +86,7 @@ class Host(Actor):
         self._orders = Orders(world, self._calls, self._inventory, self._custody)
         self._heartbeats = Heartbeats(world, self._calls, self._inventory, self._flights)
         self._admission = Admission(world, self._calls, self._inventory, self._flights, self._custody)
+        self._snapshots = Snapshots(self._inventory, self._flights, self._monitor, self._custody)
         self._asked = Sample(0)
         self._reading = False
         world.send(HYPERVISOR, Subscribe())
@@ -101,6 +101,7 @@ class Host(Actor):
                 self._wait()
             case Tick() if self._settings.notices:
                 self._ticks.came()
+                self._monitor.quiet = False
                 self._inventory.expire(self.world.now_s())
                 self._look()
                 self._tell_flights()
@@ -113,6 +114,7 @@ class Host(Actor):
             case RemindMe(after_s=after_s):
                 if self._settings.notices and self._monitor.steady and not self._inventory.awaited():
                     self._ticks.after(after_s)
+                    self._monitor.quiet = True
             case Granted(partition=partition):
                 self._admission.granted = partition
             case DomainChanged():
@@ -122,7 +124,11 @@ class Host(Actor):
             case Pulse(vm=vm):
                 self._heartbeats.beat(vm)
             case TakeSnapshot(call_id=call_id):
-                self.world.send(sender, self._snapshot(call_id))
+                self.world.send(
+                    sender, self._snapshots.take(call_id, self.world.now_s(), self._admission.granted)
+                )
+            case AskRoom(call_id=call_id):
+                self.world.send(sender, self._snapshots.room(call_id, self.world.now_s()))
             case Execute():
                 self._execute(message, sender)
             case Reserve():
@@ -146,39 +152,6 @@ class Host(Actor):
     def violation(self) -> str:
         """What is wrong with the node now, "" when nothing."""
         return self._monitor.violation
-
-    # --- what is here ------------------------------------------------------------------------------
-
-    def _snapshot(self, call_id: int) -> Snapshot:
-        now_s = self.world.now_s()
-        views = []
-        for sample in self._inventory.samples():
-            if not sample.incoming:
-                _, used = self._inventory.demands.of(sample.spec.id, now_s)
-                flight = self._flights.get(sample.spec.id)
-                views.append(
-                    VmView(
-                        self._inventory.instance(sample, now_s),
-                        used,
-                        sample.workload or sample.spec.workload,
-                        flight.destination if flight else "",
-                        self._monitor.is_parked(sample.spec.id),
-                        sample.spec.leased and not self._custody.holds(sample.spec.id),
-                        sample.trouble,
-                    )
-                )
-        return Snapshot(
-            call_id,
-            self._inventory.node,
-            tuple(views),
-            self._inventory.reserved(),
-            sum(self._flights.counts(self._inventory).values()),
-            self._monitor.violation,
-            self._admission.granted,
-            tuple(sorted(self._inventory.reservations)),
-            self._inventory.others.used,
-            self._inventory.others.vms,
-        )
 
     # --- monitoring ----------------------------------------------------------------------------------
 
@@ -206,7 +179,7 @@ class Host(Actor):
         if question != self._asked:
             self._asked = question
             self.world.send(HYPERVISOR, question)
-        if not self._monitor.calm or self._inventory.awaited():
+        if not (self._monitor.calm or self._monitor.quiet) or self._inventory.awaited():
             self._ticks.after()
 
     def _look(self) -> None:

@@ -14,6 +14,7 @@ import msgspec
 from lucos.actors import World
 from lucos.model import Resources, VmState
 from lucos.networks.messages import PORTS, StandBack
+from lucos.plain import counted
 from lucos.resources.demand import OVERLOAD_END, Detector
 from lucos.resources.inventory import Inventory
 from lucos.resources.messages import SCHEDULER, Relief, Rising, Underload, Violation
@@ -62,9 +63,10 @@ class Monitor:
         self._underload = settings.underload
         self._since_s = 0.0
         self.violation = ""
+        self.quiet = False  # the scheduler knows of the CPU overload, and needs no reminder yet
         self._closing = self._drained = False
         marks, *parked = (world.load() or b"").decode().split("\n")
-        self._parked = dict.fromkeys(filter(None, parked), world.now_s())
+        self.parked = dict.fromkeys(filter(None, parked), world.now_s())
         self._mark(draining="draining" in marks, online="standby" not in marks)
 
     def look(self, busy: Container[str], granted: bool) -> None:
@@ -78,7 +80,7 @@ class Monitor:
         if ruled and self._detector.rising:
             world.send(SCHEDULER, Rising())
         if inventory.node.draining and not self._closing and (here := inventory.here()):
-            reason = f"draining with {len(here)} VMs"
+            reason = f"draining with {counted(len(here), 'VM')}"
         elif not reason:
             reason = inventory.broken_rule(now_s) if ruled else ""
             reason = reason or ("" if granted else self._left_asleep(busy))
@@ -89,9 +91,11 @@ class Monitor:
             lasted_s = now_s - self._since_s
             text = f"over after {lasted_s:.1f} s ({self.violation})"
             world.emit("violation.end", world.node, text, duration_s=lasted_s)
+        measured = bool(reason) and reason is overload and not self._detector.memory_over
+        self.quiet &= measured
         if reason:
-            measured = reason is overload and not self._detector.memory_over
-            world.send(SCHEDULER, Violation(reason, self._since_s, measured))
+            if not self.quiet:
+                world.send(SCHEDULER, Violation(reason, self._since_s, measured))
         elif self.violation:
             world.send(SCHEDULER, Relief())
         elif spare and not granted and inventory.here():
@@ -111,7 +115,7 @@ class Monitor:
     @property
     def calm(self) -> bool:
         """Whether time alone changes nothing in the verdict."""
-        return not (self.violation or self._parked or self._ahead_s) and self._detector.calm
+        return not (self.violation or self.parked or self._ahead_s) and self._detector.calm
 
     @property
     def steady(self) -> bool:
@@ -127,11 +131,11 @@ class Monitor:
 
     def _left_asleep(self, busy: Container[str]) -> str:
         """A VM that a plan suspended, and no plan has resumed for so long that none will."""
-        if not self._parked:
+        if not self.parked:
             return ""
         for sample in self._inventory.samples():
             vm = sample.spec.id
-            asleep_s = self._world.now_s() - self._parked.get(vm, inf)
+            asleep_s = self._world.now_s() - self.parked.get(vm, inf)
             if sample.state is VmState.SLEEPING and vm not in busy and asleep_s > PARKED_S_MAX:
                 return f"{vm} was suspended to make room and must be resumed"
         return ""
@@ -151,16 +155,12 @@ class Monitor:
         self._mark(online=online)
         self._save()
 
-    def is_parked(self, vm: str) -> bool:
-        """Whether a plan suspended the VM."""
-        return vm in self._parked
-
     def park(self, vm: str, parked: bool) -> None:
         """A plan has suspended the VM, or it is no longer asleep."""
-        if parked and vm not in self._parked:
-            self._parked[vm] = self._world.now_s()
+        if parked and vm not in self.parked:
+            self.parked[vm] = self._world.now_s()
             self._save()
-        elif not parked and self._parked.pop(vm, None) is not None:
+        elif not parked and self.parked.pop(vm, None) is not None:
             self._save()
 
     def _mark(self, **marks: bool) -> None:
@@ -173,4 +173,4 @@ class Monitor:
         node = self._inventory.node
         draining = self._drained if self._closing else node.draining
         first = " ".join(["draining"] * draining + ["standby"] * (not node.online))
-        self._world.save("\n".join((first, *sorted(self._parked))).encode())
+        self._world.save("\n".join((first, *sorted(self.parked))).encode())

@@ -94,10 +94,15 @@ def short_of(snapshots: Mapping[str, Snapshot], policy: RepairPolicy = POLICY) -
         return f"{len(snapshots)} nodes have {room.cpu_pct:.0f} % CPU for {wanted.cpu_pct:.0f}"
     if wanted.memory_mib > room.memory_mib:
         return f"{len(snapshots)} nodes have {room.memory_mib:.0f} MiB for {wanted.memory_mib:.0f}"
-    lacking_pct = -sum(_spare_pct(snapshot, policy) for snapshot in snapshots.values())
+    lacking_pct = lack_pct(snapshots, policy)
     if lacking_pct <= 0.0:
         return ""
     return f"{len(snapshots)} nodes may take {lacking_pct:.0f} % CPU less than must leave those in need"
+
+
+def lack_pct(snapshots: Mapping[str, Snapshot], policy: RepairPolicy) -> float:
+    """The CPU that must leave these nodes at least, however they exchange VMs."""
+    return -sum(_spare_pct(snapshot, policy) for snapshot in snapshots.values())
 
 
 def searchable(snapshots: Mapping[str, Snapshot]) -> bool:

@@ -11,6 +11,7 @@ from collections.abc import Callable
 from typing import Literal, NamedTuple
 
 from lucos.model import Event
+from lucos.resources.schedulers.dvms.messages import Isp
 from lucos.simulator.cluster import SimulatedLuc
 
 GRANT_S_MAX = 600.0
@@ -167,19 +168,18 @@ class Laws:
 
     def _check_applying(self) -> None:
         """Law 1 for plans: each member of a leader that carries out its plan follows no other such leader."""
-        applying: dict[str, object] = {}
+        applying: dict[str, list[Isp]] = {}
         for name in list(self._leaders):
             dvms = self._luc.dvms(name)
             if dvms is None or dvms.leading is None:
                 del self._leaders[name]
             elif dvms.leading.execution is not None:
                 for member in dvms.leading.members:
-                    theirs = self._luc.dvms(member)
-                    follows = theirs and theirs.grant and theirs.grant.isp == dvms.leading.isp
-                    if follows and member in applying:
-                        self.fail(1, f"{member} serves {applying[member]} and {dvms.leading.isp}")
-                    if follows:
-                        applying[member] = dvms.leading.isp
+                    applying.setdefault(member, []).append(dvms.leading.isp)
+        for member, isps in applying.items():
+            theirs = self._luc.dvms(member) if len(isps) > 1 else None
+            if theirs and theirs.grant and isps.count(theirs.grant.isp) > 1:
+                self.fail(1, f"{member} serves two leaders of {theirs.grant.isp}")
 
     def _check_grants(self) -> None:
         for name in self._luc.names:

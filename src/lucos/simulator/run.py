@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import atexit
 import gc
 import os
 import time
@@ -261,6 +262,9 @@ def _run_luc(
         gc.freeze()
         gc.set_threshold(_COLLECT_AFTER)
         stack.callback(gc.unfreeze)
+        if len(run.luc.names) >= _MANY_HOSTS:
+            # Python would take seconds at its exit to free the hosts one by one.
+            atexit.register(gc.freeze)
         try:
             for n in range(1, _SLICES + 1):
                 run.to(duration_s * n / _SLICES)

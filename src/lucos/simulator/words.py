@@ -17,6 +17,8 @@ def conversation(message: Message) -> str | None:
     match message:
         case m.Visit(isp=isp, version=version, members=members):
             return f"Visit {isp} v{version}: will you join {', '.join(members)} and lead?"
+        case m.Busy(isp=isp, holder=holder, full=True):
+            return f"Busy for {isp}: {holder.node} has no room"
         case m.Busy(isp=isp, holder=holder):
             return f"Busy for {isp}: {holder.node} is held by {holder.isp or 'its own actions'}"
         case m.Joined(isp=isp, version=version, leader=leader, absorbed=absorbed):

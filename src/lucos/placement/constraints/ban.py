@@ -8,7 +8,7 @@ Tip: to empty a node for maintenance use drain, which also keeps out VMs that ar
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Set
 
 from lucos.model import Constraint
 from lucos.model.signature import Role, Signature
@@ -25,11 +25,14 @@ _RULE = Constraint("ban", ("A", "B"), ("N1",))
 
 class Ban(Kind):
     signature = Signature("ban", (Role.VMS, Role.NODES))
-    local = True
+    local = private = direct = True
     examples = (
         Example("both elsewhere", _RULE, cluster({"A": "N2", "B": "N3"}), True),
         Example("A is on N1", _RULE, cluster({"A": "N1", "B": "N3"}), False),
     )
+
+    def admits(self, rule: Constraint, node: str, _guests: Set[str]) -> bool:
+        return node not in rule.nodes
 
     def broken(self, rule: Constraint, moment: Moment) -> Breach | None:
         banned = names_in(rule.nodes)

@@ -8,7 +8,7 @@ on arrays; neither uses the other. `examples` make the pictures of its page and 
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Set
 from typing import ClassVar
 
 import msgspec
@@ -66,6 +66,14 @@ class Kind:
     """Whether it holds depends on the seconds at which actions run."""
     owned: ClassVar[bool] = False
     """Though it names no VMs, that of a VE binds the VMs of this VE alone: they are its `vms`."""
+    private: ClassVar[bool] = False
+    """It only says where its own VMs may be: other VMs may come and go beside them."""
+    direct: ClassVar[bool] = False
+    """It is private, and `admits` decides where one of its VMs may go: such a move needs no solver."""
+
+    def admits(self, _rule: Constraint, _node: str, _guests: Set[str]) -> bool:
+        """For a `direct` kind: whether one of the rule's VMs may move to a node that runs these guests."""
+        return False
 
     def own(self, rule: Constraint, vms: tuple[str, ...]) -> Constraint | None:
         """The rule as it binds the VMs of its VE, which are `vms`; None when it would only bind others."""

@@ -8,7 +8,7 @@ Tip: a fence on one node pins a VM to a named host; root pins it to wherever it 
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Set
 
 from lucos.model import Constraint
 from lucos.model.signature import Role, Signature
@@ -26,11 +26,14 @@ _RULE = Constraint("fence", ("A", "B"), ("N1", "N2"))
 class Fence(Kind):
     signature = Signature("fence", (Role.VMS, Role.NODES))
     confines = True
-    local = True
+    local = private = direct = True
     examples = (
         Example("both inside", _RULE, cluster({"A": "N1", "B": "N2"}), True),
         Example("B is outside, on N3", _RULE, cluster({"A": "N1", "B": "N3"}), False),
     )
+
+    def admits(self, rule: Constraint, node: str, _guests: Set[str]) -> bool:
+        return node in rule.nodes
 
     def broken(self, rule: Constraint, moment: Moment) -> Breach | None:
         allowed = names_in(rule.nodes)

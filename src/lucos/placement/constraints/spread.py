@@ -9,7 +9,7 @@ continuous and every node is taken.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Set
 
 from lucos.model import Constraint
 from lucos.model.signature import Role, Signature
@@ -26,11 +26,14 @@ _RULE = Constraint("spread", ("A", "B"))
 
 class Spread(Kind):
     signature = Signature("spread", (Role.VMS,))
-    local = True
+    local = private = direct = True
     examples = (
         Example("each on its own node", _RULE, cluster({"A": "N1", "B": "N2"}), True),
         Example("both on N1", _RULE, cluster({"A": "N1", "B": "N1"}), False),
     )
+
+    def admits(self, rule: Constraint, _node: str, guests: Set[str]) -> bool:
+        return guests.isdisjoint(rule.vms)
 
     def broken(self, rule: Constraint, moment: Moment) -> Breach | None:
         seen: dict[str, str] = {}

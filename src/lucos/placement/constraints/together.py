@@ -19,7 +19,7 @@ from lucos.placement.primitives import AnyPrimitive
 class Together(Kind):
     """The groups are those of the rule; `apart` ends the message when its VMs are in several."""
 
-    confines = True
+    confines = private = True
     apart: ClassVar[str] = ": not in one group"
 
     def group(self, rule: Constraint, node: str) -> Hashable:

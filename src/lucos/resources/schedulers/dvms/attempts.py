@@ -7,7 +7,7 @@ import msgspec
 from lucos.model import Plan
 from lucos.placement.problem import Budget, Problem
 from lucos.resources.messages import Snapshot
-from lucos.resources.repair import repair_problem, ruled, searchable, short_of
+from lucos.resources.repair import lack_pct, repair_problem, ruled, searchable, short_of
 from lucos.resources.schedulers.dvms.settings import DvmsSettings
 
 # More hosts that find no plan are too full for a search for one that barely relieves them.
@@ -34,6 +34,10 @@ class Attempts(msgspec.Struct):
     def intricate(self) -> bool:
         """Whether rules make the problem hard, and a plan may rely on where any VM is."""
         return not self.direct and any(map(ruled, self.snapshots.values()))
+
+    @property
+    def lack_pct(self) -> float:
+        return lack_pct(self.snapshots, self.settings.repair)
 
     def wake(self) -> bool:
         """Use hosts in standby from now on; False if that changes nothing."""

@@ -2,25 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from math import inf
+from collections.abc import Mapping
 from typing import NamedTuple
 
-from lucos.model import Constraint, Instance, Migrate, Node, Plan, PlannedAction, VmState
+from lucos.model import Instance, Migrate, Node, Plan, PlannedAction, VmState
+from lucos.placement.constraints import meaning_of
 from lucos.resources.messages import Snapshot
 from lucos.resources.repair import RepairPolicy, overloaded, room_of
+from lucos.resources.snapshots import Room
 
-_HOLDING = (VmState.RUNNING, VmState.PAUSED)
+_RUNNING = VmState.RUNNING
+_HOLDING = (_RUNNING, VmState.PAUSED)
 # Sums of loads that are equal on paper may differ by this.
 _ROUNDING_PCT = 1e-3
-# Rules that the destination alone decides: whether they let a VM go there.
-_ALLOWS: dict[str, Callable[[Constraint, _Host], bool]] = {
-    "spread": lambda rule, host: host.guests.isdisjoint(rule.vms),
-    "fence": lambda rule, host: host.node.name in rule.nodes,
-    "ban": lambda rule, host: host.node.name not in rule.nodes,
-}
-# With these a VM moves only by the solver, but other VMs may come and go beside it.
-_PRIVATE = {*_ALLOWS, "gather", "among", "root", "split", "splitAmong", "latency"}
+# A move that leaves its host overloaded must end this share of the overload.
+_WORTH = 0.2
 
 
 class Direct(NamedTuple):
@@ -44,21 +40,24 @@ class _Host:
         self.plain = self.node.online and not self.node.draining and room.cpu_pct > 0.0
         self.vms: list[Instance] = []
         self.guests: set[str] = set()
-        self.kinds: set[str] = set()  # of the rules of its VMs
+        self.bound = False  # some of its VMs move only by the solver
+        ruled = False
         for view in snapshot.vms:
             vm, movable = view.instance, True
             for rule in vm.spec.constraints:
-                self.kinds.add(rule.kind)
-                movable &= rule.kind in _ALLOWS
+                kind, ruled = meaning_of(rule), True
+                movable &= kind.direct
+                self.bound |= not kind.direct
+                self.plain &= kind.private
             self.plain &= not view.parked
-            if movable and vm.state is VmState.RUNNING:
+            if movable and vm.state is _RUNNING:
                 self.vms.append(vm)
             if vm.state in _HOLDING:
                 self.take(vm)
         self.overloaded = self.load_pct > self.room_pct + _ROUNDING_PCT
         # Another violation than an overload may be a broken rule.
-        breaks_rule = self.kinds and snapshot.violation and not overloaded(snapshot)
-        self.plain &= self.free_mib >= 0.0 and self.kinds <= _PRIVATE and not breaks_rule
+        breaks_rule = ruled and snapshot.violation and not overloaded(snapshot)
+        self.plain &= self.free_mib >= 0.0 and not breaks_rule
 
     def take(self, vm: Instance) -> None:
         self.load_pct += vm.demand.cpu_pct
@@ -77,18 +76,24 @@ class _Host:
     def suits(self, vm: Instance, source: _Host) -> bool:
         spec, processor = vm.spec, source.node.platform.processor
         fits = vm.demand.memory_mib <= self.free_mib
-        fits = fits and all(_ALLOWS[rule.kind](rule, self) for rule in spec.constraints)
+        fits = fits and all(
+            meaning_of(rule).admits(rule, self.node.name, self.guests) for rule in spec.constraints
+        )
         return fits and not self.node.platform.lacks(spec.cpu_model, spec.machine, processor, spec.lan_names)
 
 
-def free_pct(snapshot: Snapshot, policy: RepairPolicy) -> float:
-    """The CPU that a host has for newcomers; infinite if only the solver can tell."""
-    host = _Host(snapshot, policy)
-    return host.free_pct if host.plain else inf
+def free_pct(room: Room, policy: RepairPolicy) -> float:
+    """The CPU that a host has for newcomers."""
+    return room.capacity_pct * (1.0 - policy.headroom) - room.load_pct + _ROUNDING_PCT
 
 
-def direct_moves(snapshots: Mapping[str, Snapshot], policy: RepairPolicy, initiator: str) -> Direct | None:
-    """Relieve `initiator`, then the other hosts. None if this is a problem for the solver."""
+def direct_moves(
+    snapshots: Mapping[str, Snapshot], policy: RepairPolicy, initiator: str, *, partly: bool = False
+) -> Direct | None:
+    """Relieve `initiator`, then the other hosts. None if this is a problem for the solver.
+
+    With `partly` VMs also leave hosts that stay overloaded.
+    """
     hosts = [_Host(snapshots[name], policy) for name in sorted(snapshots, key=lambda n: (n != initiator, n))]
     if not all(host.plain for host in hosts):
         return None
@@ -102,9 +107,9 @@ def direct_moves(snapshots: Mapping[str, Snapshot], policy: RepairPolicy, initia
     for source in sources:
         name = source.node.name
         lacked = f"{name} lacked {round(source.load_pct - source.room_pct, 1):g} % CPU"
-        moves = _relieve(source, goals)
+        moves = _relieve(source, goals, partly=partly)
         if not moves and name == initiator:
-            if source.kinds - _ALLOWS.keys():
+            if source.bound:
                 return None
             needed_pct = min((vm.demand.cpu_pct for vm in source.vms), default=source.room_pct)
         for vm, goal in moves:
@@ -113,10 +118,11 @@ def direct_moves(snapshots: Mapping[str, Snapshot], policy: RepairPolicy, initia
     return Direct(Plan(tuple(actions)), needed_pct)
 
 
-def _relieve(source: _Host, goals: list[_Host]) -> list[tuple[Instance, _Host]]:
-    """Enough moves, or none. The VMs that found no place stay in `source.vms`."""
+def _relieve(source: _Host, goals: list[_Host], *, partly: bool) -> list[tuple[Instance, _Host]]:
+    """Enough moves or none, unless `partly` will do. The VMs that found no place stay in `source.vms`."""
     source.vms = [vm for vm in source.vms if vm.demand.cpu_pct > 0.0]
     moves: list[tuple[Instance, _Host]] = []
+    lacked_pct = source.load_pct - source.room_pct
 
     def cost(move: tuple[Instance, _Host]) -> tuple[float, float, float]:
         """What is still too much after the move, what it copies, and how uneven both hosts are then."""
@@ -126,13 +132,14 @@ def _relieve(source: _Host, goals: list[_Host]) -> list[tuple[Instance, _Host]]:
         return max(left_pct - source.room_pct, _ROUNDING_PCT), demand.memory_mib, uneven
 
     while source.load_pct > source.room_pct + _ROUNDING_PCT:
-        rooms = [(goal, goal.free_pct) for goal in goals]
+        rooms = [(goal, free) for goal in goals if (free := goal.free_pct) > 0.0]
         fitting = [(vm, goal) for goal, free in rooms for vm in source.vms if vm.demand.cpu_pct <= free]
         best = next(((vm, goal) for vm, goal in sorted(fitting, key=cost) if goal.suits(vm, source)), None)
         if best is None:
-            for vm, goal in moves:
+            while moves and not (partly and moves[-1][0].demand.cpu_pct >= _WORTH * lacked_pct):
+                vm, goal = moves.pop()
                 goal.lose(vm)
-            return []
+            break
         vm, goal = best
         source.vms.remove(vm)
         source.lose(vm)

@@ -8,6 +8,9 @@ import msgspec
 
 from lucos.resources.schedulers.dvms.messages import Isp
 
+ENDED = 2**60
+REMEMBERED_MAX = 512
+
 
 class Phase(StrEnum):
     GROWING = "growing"
@@ -24,3 +27,12 @@ class Grant(msgspec.Struct):
     phase: Phase
     expires_s: float
     since_s: float
+
+
+class Versions(dict[Isp, int]):
+    """The highest version of each ISP that this node has seen lately."""
+
+    def remember(self, isp: Isp, version: int) -> None:
+        self[isp] = max(version, self.pop(isp, 0))
+        if len(self) > REMEMBERED_MAX:
+            del self[next(iter(self))]

@@ -14,12 +14,12 @@ from lucos.actors import Message, address
 from lucos.actors.ports import SOLVER, Solve, Solved
 from lucos.actors.world import Timer
 from lucos.model import Plan
-from lucos.overlay.neighbours import Spiral
+from lucos.plain import counted
 from lucos.resources.execution import Execution, beyond_hosts, nodes_of
 from lucos.resources.messages import SCHEDULER, Snapshot
 from lucos.resources.repair import ANSWER_MARGIN_S, overloaded, short_of, why_not
-from lucos.resources.schedulers.dvms.attempts import Attempts
-from lucos.resources.schedulers.dvms.direct import direct_moves, free_pct
+from lucos.resources.schedulers.dvms.attempts import FEW, Attempts
+from lucos.resources.schedulers.dvms.direct import direct_moves
 from lucos.resources.schedulers.dvms.messages import (
     Apply,
     Applying,
@@ -28,7 +28,6 @@ from lucos.resources.schedulers.dvms.messages import (
     Dissolve,
     Freed,
     HandOver,
-    Holder,
     Isp,
     Joined,
     Purpose,
@@ -36,41 +35,26 @@ from lucos.resources.schedulers.dvms.messages import (
     State,
     Visit,
 )
+from lucos.resources.schedulers.dvms.route import Route
 from lucos.resources.schedulers.dvms.steps import Deadline, Step, Tracker, between_tries, in_words, refuse
 
 
 class Leading:
     """One node's leadership of one ISP; dropped when a newcomer takes over or the partition ends."""
 
-    def __init__(
-        self,
-        tracker: Tracker,
-        isp: Isp,
-        version: int,
-        members: tuple[str, ...],
-        reason: str,
-        *,
-        visited: tuple[str, ...] = (),
-        holders: tuple[Holder, ...] = (),
-        replans: int = 0,
-        purpose: Purpose = Purpose.RELIEVE,
-        spiral: Spiral | None = None,
-        needed_pct: float = 0.0,
-    ) -> None:
+    def __init__(self, tracker: Tracker, visit: Visit) -> None:
         self._tracker = tracker
         self._world = tracker.world
         self._settings = tracker.settings
-        self.isp = isp
-        self.version = version
-        self.members = members
+        self.isp = visit.isp
+        self.version = visit.version + 1
+        self.members = (*visit.members, tracker.world.node)
         self.gathered: tuple[str, ...] = ()  # the members before some were freed
-        self.reason = reason
-        self.purpose = purpose
-        self._spiral = tracker.neighbours.widened(spiral)
+        self.reason = visit.reason
+        self.purpose = visit.purpose
         self.step = Step.VISITING
-        self._visited = dict.fromkeys(visited)
-        self._holders = {h.node: h for h in holders}
-        self._replans = replans
+        self._route = Route(tracker.neighbours, visit)
+        self._replans = visit.replans
         self._target = ""
         self._turn = 0
         self._waits = 0
@@ -80,7 +64,6 @@ class Leading:
         self._plan = Plan()
         self._rivals: dict[Isp, str] = {}
         self._reasons = ""
-        self._needed_pct = needed_pct
         self._nowhere = False
         self._gone: dict[str, None] = {}
         self.execution: Execution | None = None
@@ -90,6 +73,10 @@ class Leading:
         """Members have been or are being bound to this leader's plan."""
         return self.step in (Step.AGREEING, Step.EXECUTING, Step.PAUSING)
 
+    @property
+    def _asked(self) -> int:
+        return len(self.members) + len(self._route.full)
+
     # --- growing ------------------------------------------------------------------------------------
 
     def advance(self) -> None:
@@ -97,14 +84,20 @@ class Leading:
         self.step = Step.VISITING
         relieving = self.purpose is Purpose.RELIEVE
         most = self._settings.members_max if relieving else self._settings.empty_members_max
-        full = len(self.members) >= most
-        target = None if full else self._next()
+        full = self._asked >= most
+        target = None if full else self._route.next(self.members)
         if target is not None:
             self._visit(target)
         elif relieving and not self._tried.snapshots and len(self.members) > 1:
+            # The leader before this one has seen this version, and would not answer it again.
+            self.version += 1
             self.collect()
         elif self._tried.for_others.actions:
             self._agree(self._tried.for_others)
+        elif self._route.full and (self._asked <= FEW or self._route.spare_pct >= self._tried.lack_pct):
+            # No direct move helps. The solver may make room on hosts that have none.
+            self._route.full, self._route.everyone = (), True
+            self.advance()
         elif full:
             self._give_up(f"no solution among {most} nodes: {self._reasons}")
         else:
@@ -112,51 +105,33 @@ class Leading:
 
     def _visit(self, target: str) -> None:
         self._target = target
-        visit = Visit(
-            self.isp,
-            self.version,
-            self.members,
-            tuple(self._visited),
-            tuple(self._holders.values()),
-            self.reason,
-            self._replans,
-            self.purpose,
-            self._spiral,
-            self._needed_pct,
-        )
-        self._world.send(address(target, SCHEDULER), visit)
+        visit = Visit(self.isp, self.version, self.members, (), (), self.reason, self._replans, self.purpose)
+        self._world.send(address(target, SCHEDULER), self._route.written_into(visit))
         self._arm(self._settings.visit_timeout_s)
-
-    def _next(self) -> str | None:
-        """The node to visit next, None when nobody is left."""
-        order = self._tracker.neighbours.outwards(self._spiral)
-        return next((n for n in order if n not in self.members and n not in self._visited), None)
 
     def on_busy(self, message: Busy) -> None:
         if self.step is Step.VISITING and message.holder.node == self._target:
             if self.purpose is Purpose.EMPTY:
                 self.dissolve(False, f"{self._target} is busy, and this can wait")
                 return
-            self._visited[self._target] = None
-            self._visited.update(dict.fromkeys(message.holder.members))
-            self._holders[self._target] = message.holder
+            self._route.refused(message)
             self.advance()
 
     def on_freed(self, message: Freed) -> None:
-        """A node found busy is free, and so may be those of its partition: visit them again."""
-        holder = self._holders.pop(message.node, None)
-        for name in (message.node, *(holder.members if holder else ())):
-            self._visited.pop(name, None)
+        self._route.freed(message.node)
         if self.step is Step.BLOCKED:
             self.advance()
 
     def _nobody_left(self) -> None:
         reasons = self._reasons or "no other node can help"
-        if not self._holders:
+        for member in self.members:
+            # It was in the way once, and has joined since.
+            self._route.holders.pop(member, None)
+        if not self._route.holders:
             self._nowhere = True
             self._give_up(f"no solution anywhere: {reasons}")
             return
-        in_the_way = {h.isp: h.leader for h in self._holders.values() if h.isp is not None}
+        in_the_way = {h.isp: h.leader for h in self._route.holders.values() if h.isp is not None}
         if not in_the_way and self._tried.search():
             # Hosts may be busy with actions of their own for long. Partitions end or merge.
             self._ask_solver()
@@ -166,7 +141,7 @@ class Leading:
             self.dissolve(False, "others were in the way every time")
             return
         self.step = Step.BLOCKED
-        others = sorted({str(h.isp) if h.isp else h.node for h in self._holders.values()})
+        others = sorted({str(h.isp) if h.isp else h.node for h in self._route.holders.values()})
         text = f"waits for {', '.join(others)}"
         self._tracker.report("partition.blocked", self.isp, text, members=list(self.members))
         for isp, leader in (*in_the_way.items(), *self._rivals.items()):
@@ -199,8 +174,7 @@ class Leading:
             return
         self.members = members
         self.version += 1
-        self._holders = {n: h for n, h in self._holders.items() if h.isp != message.isp}
-        self._visited = {n: None for n in self._visited if n not in self.members}
+        self._route.absorbed(message.isp, members)
         self._tracker.report(
             "partition.merged", self.isp, f"absorbed {message.isp}", members=list(self.members)
         )
@@ -208,36 +182,22 @@ class Leading:
 
     # --- taking over -----------------------------------------------------------------------------------
 
-    def take_over(self, before: str) -> None:
-        """Lead from now on: pass on at once while more are needed for a try, or for what these lack."""
+    def take_over(self, before: str, *, full: bool) -> None:
+        """Lead from now on. Pass the lead on at once if this node is `full`, or more are needed for a try."""
         early = self.purpose is Purpose.RELIEVE and between_tries(len(self.members))
-        if not self._needed_pct and not early:
+        if not (full if self._route.needed_pct else early):
             self.collect()
             return
-        self.step = Step.COLLECTING
-        self._arm(self._settings.state_timeout_s)
-
-        def look(snapshot: Snapshot) -> None:
-            if self._tracker.leading is not self or self.step is not Step.COLLECTING:
-                return
-            if free_pct(snapshot, self._settings.repair) >= self._needed_pct:
-                self._needed_pct = 0.0
-            if not (self._needed_pct or early) or len(self.members) >= self._settings.members_max:
-                self.collect()
-                return
-            self._tracker.regrant(self)
-            joined = Joined(self.isp, self.version, self._world.node, self.members, passing=True)
-            self._tell((before,), joined)
-            self.advance()
-
-        self._tracker.ask_snapshot(look)
+        self._tracker.regrant(self)
+        self._tell((before,), Joined(self.isp, self.version, self._world.node, self.members, passing=True))
+        self.advance()
 
     # --- solving --------------------------------------------------------------------------------------
 
     def collect(self, absorbed: Isp | None = None) -> None:
         """Present oneself to all members and gather their states."""
         self.step = Step.COLLECTING
-        self._tried, self._needed_pct = Attempts(self._settings), 0.0
+        self._tried, self._route.needed_pct = Attempts(self._settings), 0.0
         self._tracker.regrant(self)
         self._tracker.attend(self.members)
         self._tell(self.members, Joined(self.isp, self.version, self._world.node, self.members, absorbed))
@@ -263,14 +223,16 @@ class Leading:
         if silent:
             # Left out: their VMs cannot move and they cannot receive. Their grants end with their lease.
             self.members = tuple(m for m in self.members if m in snapshots)
-            self._visited.update(dict.fromkeys(silent))
+            self._route.visited.update(dict.fromkeys(silent))
         self.step = Step.SOLVING
         relieving = self.purpose is Purpose.RELIEVE
-        direct = direct_moves(snapshots, policy, initiator) if relieving else None
+        # Where room is scarce, any move that helps is better than a longer search.
+        scarce = self._asked >= FEW
+        direct = direct_moves(snapshots, policy, initiator, partly=scarce) if relieving else None
         self._tried.direct = direct is not None
-        if direct is not None and direct.needed_pct:
-            self._tried.for_others, self._needed_pct = direct
-            self._reasons = f"{len(snapshots)} nodes have no room for enough VMs of {initiator}"
+        if direct is not None and direct.needed_pct and not (direct.plan.actions and scarce):
+            self._tried.for_others, self._route.needed_pct = direct
+            self._reasons = f"{self._asked} nodes have no room for enough VMs of {initiator}"
             self.advance()
         elif direct is not None and direct.plan.actions:
             self._agree(direct.plan)
@@ -296,7 +258,9 @@ class Leading:
         if self.purpose is Purpose.RELIEVE and self._tried.try_harder(why):
             self._ask_solver()
         else:
-            self.dissolve(False, self._tried.stuck or self._tried.barely or why, full=self._needed_pct > 0.0)
+            self.dissolve(
+                False, self._tried.stuck or self._tried.barely or why, full=self._route.needed_pct > 0.0
+            )
 
     def _ask_solver(self) -> None:
         self.step = Step.SOLVING
@@ -337,10 +301,11 @@ class Leading:
         needed = {self._world.node, self.isp.initiator}.union(*map(nodes_of, self._plan.actions))
         spared = tuple(m for m in self.members if m not in needed)
         if spared and not self._tried.intricate:
+            message = Dissolve(self.isp, self.version, False, "not needed", spared=True, asked=self._asked)
             self.gathered += self.members
             self.members = tuple(m for m in self.members if m in needed)
             self._tracker.regrant(self)
-            self._tell(spared, Dissolve(self.isp, self.version, False, "not needed", spared=True))
+            self._tell(spared, message)
             text = f"frees {', '.join(spared)}"
             self._tracker.report("partition.shrunk", self.isp, text, members=list(self.members))
 
@@ -374,7 +339,7 @@ class Leading:
         self.execution = None
         if not failures:
             moved = dict.fromkeys(step.action.vm for step in self._plan.actions)
-            self.dissolve(True, f"{len(moved)} VMs moved")
+            self.dissolve(True, f"{counted(len(moved), 'VM')} moved")
             return
         text = "; ".join(f"{vm}: {why}" for vm, why in failures.items())
         self._replans += 1
@@ -396,7 +361,7 @@ class Leading:
                 # The newcomer may lead by now without our knowing: a version beyond its own keeps us apart.
                 self.version += 2
                 self._tracker.regrant(self)
-                self._visited[self._target] = None
+                self._route.visited[self._target] = None
                 self.advance()
             case Step.COLLECTING:
                 self._solve()
@@ -420,15 +385,25 @@ class Leading:
         elif self.isp.initiator in gone:
             self.dissolve(False, f"its initiator {self.isp.initiator} is gone")
         elif self.step is Step.VISITING and self._target in gone:
-            self._visited[self._target] = None
+            self._route.visited[self._target] = None
             self.advance()
+
+    @property
+    def renew_s(self) -> float:
+        """The pause between renewals. Members stay bound during their moves, so fewer do then."""
+        settings, moves = self._settings, self.execution.in_flight if self.execution else ()
+        if moves and {self._world.node}.union(*map(nodes_of, moves)).issuperset(self.members):
+            return max(settings.renew_s, settings.lease_s - settings.renew_s)
+        return settings.renew_s
 
     def renew(self) -> None:
         self._tell(self.members, Renew(self.isp, self.version))
 
     def dissolve(self, solved: bool, outcome: str, *, full: bool = False) -> None:
-        message = Dissolve(self.isp, self.version, solved, outcome, self.purpose, self._nowhere, full)
-        self._tell(self.members, message)
+        message = Dissolve(
+            self.isp, self.version, solved, outcome, self.purpose, self._nowhere, full, asked=self._asked
+        )
+        self._tell(self.members + (self._route.full if self._nowhere else ()), message)
         self._tracker.ended(self, message)
 
     def _tell(self, members: tuple[str, ...], message: Message) -> None:

@@ -42,6 +42,8 @@ class Visit(Message, frozen=True):
 
     In the locality variant it carries what the leaders so far know of the nodes around the initiator.
     A node with less free CPU than `needed_pct` can take no VM of the initiator; 0 if that is not known.
+    Such a node joins only if it needs help itself, or if `everyone` must. `full` are those that did not join.
+    `spare_pct` is the free CPU of these together.
     """
 
     isp: Isp
@@ -54,14 +56,22 @@ class Visit(Message, frozen=True):
     purpose: Purpose = Purpose.RELIEVE
     spiral: Spiral | None = None
     needed_pct: float = 0.0
+    full: tuple[str, ...] = ()
+    everyone: bool = False
+    spare_pct: float = 0.0
 
 
 class Busy(Message, frozen=True):
-    """Answer to `Visit`: not free. The sender goes on behind the whole partition (the shortcut)."""
+    """Answer to `Visit`: not free. The sender goes on behind the whole partition (the shortcut).
+
+    A node that is `full` is free, but its `spare_pct` of CPU is too little for any VM of the initiator.
+    """
 
     isp: Isp
     version: int
     holder: Holder
+    full: bool = False
+    spare_pct: float = 0.0
 
 
 class Freed(Message, frozen=True):
@@ -123,7 +133,8 @@ class Dissolve(Message, frozen=True):
     """The partition ends. `solved` says whether the violation was resolved, `outcome` how, in words.
 
     `nowhere`: no host that can be reached would help. `full`: the members have room for none of those in
-    need. `spared`: it ends only for the receiver, which the plan does not need.
+    need. `spared`: it ends only for the receiver, which the plan does not need. `asked`: how many hosts
+    were searched for room, members or not.
     """
 
     isp: Isp
@@ -134,6 +145,7 @@ class Dissolve(Message, frozen=True):
     nowhere: bool = False
     full: bool = False
     spared: bool = False
+    asked: int = 0
 
 
 class Blocked(Message, frozen=True):

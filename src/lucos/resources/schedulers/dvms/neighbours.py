@@ -25,18 +25,18 @@ class Neighbours:
         self._node = node
         self._local = variant == LOCALITY
         self._here: Coordinate | None = None
-        self._others: list[Member] = []
+        self._others: dict[str, Member] = {}
         self._order: list[str] | None = []
 
     def learn(self, members: Iterable[Member]) -> set[str]:
         """Take in this node's view; the nodes in it that are gone."""
         gone: set[str] = set()
-        self._others = []
+        self._others = {}
         for member in members:
             if member.node == self._node:
                 self._here = member.coordinate
             elif member.present:
-                self._others.append(member)
+                self._others[member.node] = member
             else:
                 gone.add(member.node)
         self._order = None
@@ -44,8 +44,7 @@ class Neighbours:
 
     def unseen(self, nodes: Iterable[str]) -> tuple[str, ...]:
         """Those of `nodes` that are not present in the view."""
-        present = self.outwards(None)
-        return tuple(node for node in nodes if node != self._node and node not in present)
+        return tuple(node for node in nodes if node != self._node and node not in self._others)
 
     def spiral(self) -> Spiral | None:
         """The start of a partition by locality; None where it goes along the ring."""
@@ -53,10 +52,10 @@ class Neighbours:
 
     def widened(self, spiral: Spiral | None) -> Spiral | None:
         """With what this node knows."""
-        return spiral.merged(spots(self._others)) if spiral is not None else None
+        return spiral.merged(spots(self._others.values())) if spiral is not None else None
 
     def outwards(self, spiral: Spiral | None) -> list[str]:
         """The nodes to visit, in order: where nothing is known of places, along the ring."""
         if self._order is None:
-            self._order = successor_order((member.node for member in self._others), self._node)
+            self._order = successor_order(self._others, self._node)
         return [*(spot.node for spot in spiral.spots), *self._order] if spiral is not None else self._order

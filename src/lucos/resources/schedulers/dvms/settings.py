@@ -24,10 +24,10 @@ class DvmsSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     `state_timeout_s`: wait for the members' loads.
     `blocked_timeout_s`: wait for hosts that belong to another partition.
     `lease_s`: a member is free again when its leader is silent for so long.
-    `renew_s`: how often the leader renews that.
+    `renew_s`: how often the leader renews that; less often while all members move VMs.
     `cooldown_s`: pause after a success, in which monitors look again.
     `backoff_s`: pause after a failure; it doubles each time.
-    `backoff_member_s`: that pause is at least so long for each host of the partition that failed.
+    `backoff_member_s`: that pause is at least so long for each host that the partition asked.
     `backoff_max_s`: the longest such pause.
     `action_timeout_s`: wait for a migration or another action.
     `replans_max`: new plans after failed actions.

@@ -13,7 +13,6 @@ Source: Quesnel, Lebre, Südholt, CCPE 2012, and the seeds; leases, versions and
 
 from __future__ import annotations
 
-from collections import OrderedDict
 from collections.abc import Callable
 
 from lucos.actors import Actor, Calls, Message, World, address, node_of
@@ -35,7 +34,8 @@ from lucos.resources.messages import (
     Underload,
     Violation,
 )
-from lucos.resources.schedulers.dvms.grant import Grant, Phase
+from lucos.resources.schedulers.dvms.direct import free_pct
+from lucos.resources.schedulers.dvms.grant import ENDED, Grant, Phase, Versions
 from lucos.resources.schedulers.dvms.leader import Leading
 from lucos.resources.schedulers.dvms.messages import (
     Apply,
@@ -60,9 +60,10 @@ from lucos.resources.schedulers.dvms.neighbours import Neighbours
 from lucos.resources.schedulers.dvms.pauses import Pauses
 from lucos.resources.schedulers.dvms.settings import DvmsSettings
 from lucos.resources.schedulers.dvms.steps import Deadline, Led, refuse
+from lucos.resources.snapshots import AskRoom, Room
 
-ENDED = 2**60
-REMEMBERED_MAX, WAITERS_MAX = 512, 64
+WAITERS_MAX = 64
+_FOR_LEADER = {Busy, State, Applying}
 
 
 class Dvms(Actor):
@@ -79,11 +80,14 @@ class Dvms(Actor):
         self._attended: tuple[str, ...] = ()
         self._in_flight: dict[str, int] | None = None
         self._pauses = Pauses(world, self.settings)
-        self._seen: OrderedDict[Isp, int] = OrderedDict()
+        self._seen = Versions()
         self._waiters: dict[str, None] = {}
         world.send(MEMBERSHIP, Watch())
 
     def receive(self, message: Message, sender: str) -> None:
+        if type(message) in _FOR_LEADER:
+            self._to_leader(message, node_of(sender))
+            return
         if self.calls.settle(message):
             return
         match message:
@@ -203,6 +207,7 @@ class Dvms(Actor):
         elif left_s := self._pauses.left_s(measured=message.measured):
             self.world.send(HOST, RemindMe(left_s))
         else:
+            self.world.send(HOST, RemindMe(self.settings.backoff_max_s))
             self._begin(message.reason, Purpose.RELIEVE)
 
     def _underload(self, message: Underload) -> None:
@@ -213,10 +218,8 @@ class Dvms(Actor):
         self._sequence += 1
         self.world.save(str(self._sequence).encode())
         isp = Isp(self.world.node, self._sequence)
-        leading = Leading(
-            self, isp, 1, (self.world.node,), reason, purpose=purpose, spiral=self.neighbours.spiral()
-        )
-        self.leading = leading
+        visit = Visit(isp, 0, (), (), (), reason, 0, purpose, self.neighbours.spiral())
+        self.leading = leading = Leading(self, visit)
         self.regrant(leading)
         self.report("partition.started", isp, reason, members=[self.world.node], purpose=purpose.value)
         leading.advance()
@@ -246,7 +249,7 @@ class Dvms(Actor):
             self.world.send(HOST, Granted(""))
         renews = self.grant is not None and self.grant.leader == grant.leader
         self.grant = grant
-        self._remember(grant.isp, grant.version)
+        self._seen.remember(grant.isp, grant.version)
         if not renews:
             self._renew_later()
 
@@ -256,13 +259,8 @@ class Dvms(Actor):
             self._renewal.cancel()
             self._renewal = None
         if self.grant is not None:
-            left_s = 0.0 if self.leading else self.grant.expires_s - self.world.now_s()
+            left_s = self.leading.renew_s if self.leading else self.grant.expires_s - self.world.now_s()
             self._renewal = self.world.after(max(left_s, self.settings.renew_s), Renewal())
-
-    def _remember(self, isp: Isp, version: int) -> None:
-        self._seen[isp] = max(version, self._seen.pop(isp, 0))
-        while len(self._seen) > REMEMBERED_MAX:
-            self._seen.popitem(last=False)
 
     def _stale(self, isp: Isp, version: int) -> bool:
         return version < self._seen.get(isp, 0)
@@ -271,7 +269,7 @@ class Dvms(Actor):
         grant = self.grant
         return grant is not None and grant.isp == isp and grant.leader == leader and version >= grant.version
 
-    def _visit(self, message: Visit, leader: str) -> None:
+    def _visit(self, message: Visit, leader: str, room: Room | None = None) -> None:
         if self._stale(message.isp, message.version + 1):
             return
         # Who wants to be emptied is not to be helped by those that need help themselves.
@@ -287,24 +285,19 @@ class Dvms(Actor):
                 self._waiters[leader] = None
             self.world.send(address(leader, SCHEDULER), Busy(message.isp, message.version, holder))
             return
-        members = (*message.members, self.world.node)
-        self.leading = Leading(
-            self,
-            message.isp,
-            message.version + 1,
-            members,
-            message.reason,
-            visited=message.visited,
-            holders=message.holders,
-            replans=message.replans,
-            purpose=message.purpose,
-            spiral=message.spiral,
-            needed_pct=message.needed_pct,
-        )
-        self.report(
-            "partition.grown", message.isp, f"{self.world.node} joins and leads", members=list(members)
-        )
-        self.leading.take_over(leader)
+        if message.needed_pct and room is None:
+            timeout_s = self.settings.state_timeout_s
+            self.calls.ask(HOST, AskRoom, timeout_s, lambda r: self._visit(message, leader, r) if r else None)
+            return
+        here, spare_pct = self.world.node, max(free_pct(room, self.settings.repair), 0.0) if room else 0.0
+        full = spare_pct < message.needed_pct
+        if full and not (self._violated or message.everyone):
+            answer = Busy(message.isp, message.version, Holder(here, None, "", ()), True, spare_pct)
+            self.world.send(address(leader, SCHEDULER), answer)
+            return
+        self.leading = leading = Leading(self, message)
+        self.report("partition.grown", message.isp, f"{here} joins and leads", members=list(leading.members))
+        leading.take_over(leader, full=full)
 
     def _joined(self, message: Joined) -> None:
         grant = self.grant
@@ -316,7 +309,7 @@ class Dvms(Actor):
         if not (ours or absorbed) or busy_here or (self.leading and self.leading.committed):
             return
         if absorbed:
-            self._remember(grant.isp, ENDED)
+            self._seen.remember(grant.isp, ENDED)
         if self.leading is not None:
             self.leading.disarm()
         self.leading = None
@@ -368,16 +361,18 @@ class Dvms(Actor):
     def _dissolved(self, message: Dissolve) -> None:
         if self._stale(message.isp, message.version):
             return
-        self._remember(message.isp, message.version + 1 if message.spared else ENDED)
+        self._seen.remember(message.isp, message.version + 1 if message.spared else ENDED)
         if message.isp.initiator == self.world.node and message.isp.sequence == self._sequence:
             self._pause_before_next(message)
         grant = self.grant
         if grant is None or grant.isp != message.isp:
+            if message.full:
+                self._pauses.after_search(message.asked)
             return
         if message.full and message.isp.initiator != self.world.node:
-            self._pauses.after_full(message, len(grant.members), violated=self._violated)
+            self._pauses.after_full(message, message.asked or len(grant.members), violated=self._violated)
         if message.spared:
-            self._pauses.after_search(len(grant.members))
+            self._pauses.after_search(message.asked or len(grant.members))
         if message.solved:
             self._pauses.settle()
         if self._moving(grant.isp):
@@ -393,7 +388,7 @@ class Dvms(Actor):
         return bool((self._in_flight or {}).get(str(isp)))
 
     def _pause_before_next(self, how: Dissolve) -> None:
-        self._pauses.after_own(how, len(self.grant.members) if self.grant else 1)
+        self._pauses.after_own(how, how.asked or (len(self.grant.members) if self.grant else 1))
         if how.purpose is Purpose.EMPTY and how.solved and self.settings.power_save:
             self.world.after(self.settings.standby_after_s, StandBy())
 
@@ -429,7 +424,7 @@ class Dvms(Actor):
                     Dissolve(grant.isp, grant.version, False, f"{grant.leader} is silent")
                 )
         # Its leader may still ask for more: what is older than this version no longer counts.
-        self._remember(grant.isp, ENDED)
+        self._seen.remember(grant.isp, ENDED)
         self._release()
 
     def _members_changed(self, message: MembersChanged) -> None:

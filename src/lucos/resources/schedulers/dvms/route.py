@@ -1,0 +1,59 @@
+"""Which hosts a partition has asked, and which it asks next. Each leader passes this on in its `Visit`."""
+
+from __future__ import annotations
+
+import msgspec
+
+from lucos.resources.schedulers.dvms.messages import Busy, Isp, Visit
+from lucos.resources.schedulers.dvms.neighbours import Neighbours
+
+
+class Route:
+    """The fields are those of `Visit`."""
+
+    def __init__(self, neighbours: Neighbours, visit: Visit) -> None:
+        self._neighbours = neighbours
+        self._spiral = neighbours.widened(visit.spiral)
+        self.visited = dict.fromkeys(visit.visited)
+        self.holders = {holder.node: holder for holder in visit.holders}
+        self.needed_pct = visit.needed_pct
+        self.full = visit.full
+        self.everyone = visit.everyone
+        self.spare_pct = visit.spare_pct
+
+    def next(self, members: tuple[str, ...]) -> str | None:
+        """None when nobody is left."""
+        asked = {*members, *self.visited, *self.full}
+        return next((node for node in self._neighbours.outwards(self._spiral) if node not in asked), None)
+
+    def written_into(self, visit: Visit) -> Visit:
+        return msgspec.structs.replace(
+            visit,
+            visited=tuple(self.visited),
+            holders=tuple(self.holders.values()),
+            spiral=self._spiral,
+            needed_pct=self.needed_pct,
+            full=self.full,
+            everyone=self.everyone,
+            spare_pct=self.spare_pct,
+        )
+
+    def refused(self, answer: Busy) -> None:
+        holder = answer.holder
+        if answer.full:
+            self.full += (holder.node,)
+            self.spare_pct += answer.spare_pct
+        else:
+            self.visited.update(dict.fromkeys((holder.node, *holder.members)))
+            self.holders[holder.node] = holder
+
+    def freed(self, node: str) -> None:
+        """A node found busy is free, and so may be those of its partition: visit them again."""
+        holder = self.holders.pop(node, None)
+        for name in (node, *(holder.members if holder else ())):
+            self.visited.pop(name, None)
+
+    def absorbed(self, isp: Isp, members: tuple[str, ...]) -> None:
+        self.holders = {node: holder for node, holder in self.holders.items() if holder.isp != isp}
+        self.full = tuple(node for node in self.full if node not in members)
+        self.visited = {node: None for node in self.visited if node not in members}

@@ -1,0 +1,68 @@
+"""What a host reports of itself: all its VMs, or only how much room it has."""
+
+from __future__ import annotations
+
+from lucos.actors import Message
+from lucos.resources.custody import Custody
+from lucos.resources.flights import Flights
+from lucos.resources.inventory import Inventory
+from lucos.resources.messages import Snapshot, VmView
+from lucos.resources.monitor import Monitor
+
+
+class AskRoom(Message, frozen=True):
+    """Ask the host actor for the sums of its CPU; answered by `Room`."""
+
+    call_id: int
+
+
+class Room(Message, frozen=True):
+    """The VMs of the host want `load_pct`, and may use `capacity_pct`."""
+
+    call_id: int
+    capacity_pct: float
+    load_pct: float
+
+
+class Snapshots:
+    """Part of the host actor."""
+
+    def __init__(self, inventory: Inventory, flights: Flights, monitor: Monitor, custody: Custody) -> None:
+        self._inventory = inventory
+        self._flights = flights
+        self._monitor = monitor
+        self._custody = custody
+
+    def room(self, call_id: int, now_s: float) -> Room:
+        inventory = self._inventory
+        capacity = inventory.capacity() if inventory.ruled else inventory.node.capacity
+        return Room(call_id, capacity.cpu_pct, inventory.load(now_s).cpu_pct)
+
+    def take(self, call_id: int, now_s: float, granted: str) -> Snapshot:
+        inventory, flights, parked = self._inventory, self._flights, self._monitor.parked
+        views = []
+        for sample in inventory.samples():
+            if not sample.incoming:
+                spec = sample.spec
+                view = VmView(
+                    inventory.instance(sample, now_s),
+                    inventory.demands.of(spec.id, now_s)[1],
+                    sample.workload or spec.workload,
+                    flights[spec.id].destination if flights and spec.id in flights else "",
+                    spec.id in parked,
+                    spec.leased and not self._custody.holds(spec.id),
+                    sample.trouble,
+                )
+                views.append(view)
+        return Snapshot(
+            call_id,
+            inventory.node,
+            tuple(views),
+            inventory.reserved(),
+            sum(flights.counts(inventory).values()),
+            self._monitor.violation,
+            granted,
+            tuple(sorted(inventory.reservations)),
+            inventory.others.used,
+            inventory.others.vms,
+        )
