@@ -8,7 +8,7 @@ import random
 import shutil
 import subprocess
 import tarfile
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
@@ -61,9 +61,11 @@ class Guest:
 
 
 @pytest.fixture
-def guest(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Guest:
+def guest(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Guest]:
     monkeypatch.setattr(jobs, "POLL_MIN_S", 0.02)
-    return Guest(tmp_path)
+    made = Guest(tmp_path)
+    yield made
+    made.files.close()
 
 
 def task(run: str, *results: str, stored: str = "") -> Task:

@@ -1,14 +1,16 @@
-"""An array of 50 jobs on real guests, through a suspend, a failure, a lost host and a lost leader."""
+"""Batch jobs on real guests: an array of 50 through several faults, and one job with qemu-guest-agent."""
 
 from __future__ import annotations
 
 import json
 import os
+import random
 import time
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from debian_disk import quick_disks
 from guest_lab import BOOT_S, GuestLab
 from msgspec.structs import replace
 
@@ -107,3 +109,20 @@ def test_each_result_is_right_and_there_once(four_hosts: GuestLab, tmp_path: Pat
     assert rows[3]["slept_s"]
     assert rows[hosts.index(victim)]["restarts"]
     print(f"{time.monotonic() - began_s:.0f} s; restarted: {[r['name'] for r in rows if r['restarts']]}")
+
+
+def test_files_go_through_a_debian_guest(tmp_path: Path) -> None:
+    lab, data = GuestLab(f"d{os.getpid()}", tmp_path), random.Random(1).randbytes(2_200_000)
+    (tmp_path / "größe 1.bin").write_bytes(data)
+    try:
+        lab_together(lab_up(lab.name, nodes=1, cpus=1.0, scheduler=SchedulerSettings("queue")), BOOT_S)
+        ve = VE.replace("mini", lab.image(quick_disks() / "bios")).replace("[job]", "memory_mib = 256\n[job]")
+        lab.file.write_text(ve + 'input = ["*.bin"]\nrun = "mkdir /out; cp * /out; pwd"\nresults = ["/out"]')
+        lab.luc("queue", "submit", str(lab.file))
+        lab.luc("queue", "wait")
+        assert lab.luc("queue", "log", "sweep") == "/job\n"
+        lab.luc("queue", "results", "sweep", "-o", str(tmp_path / "back"))
+        assert (tmp_path / "back/out/größe 1.bin").read_bytes() == data
+    finally:
+        lab_down(lab.name)
+        lab.remove_images()

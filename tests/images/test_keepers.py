@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import shutil
 import socket
 import time
@@ -17,6 +18,8 @@ from lucos.hypervisors.disks import Disks
 from lucos.images.blobs import Blobs
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.blobs.verify import verify
+from lucos.images.jobfiles import JobFiles
+from lucos.images.library import Library
 from lucos.images.serving import control, upkeep
 from lucos.images.serving.keepers import LOST_S, Keepers, copies_among
 from lucos.images.serving.mending import MENDED, Mended, Mending
@@ -110,6 +113,9 @@ class Host:
     def ask(self, op: str, **args: object) -> None:
         control.ask(self.settings.folder, op, object, **args)
 
+    def job_files(self) -> JobFiles:
+        return JobFiles(lambda: Library(self.folder, self.settings.open_blobs()), Path(__file__))
+
     def wait_mended(self, *nodes: str) -> None:
         """Until all copies are there among these hosts."""
         records = self.settings.find_keepers(self.settings.registry).records
@@ -146,12 +152,16 @@ def test_the_first_host_burns_down(hosts: list[Host]) -> None:
     first.disks.prepare("a1", "shop.web", "debian")
     first.disks.mark("a1", "")
     assert first.disks.kept("a1") == 2
+    first.job_files().put("results", io.BytesIO(b"42"))
     first.stop()
     shutil.rmtree(first.folder)
+    with closing(second.job_files()) as files:
+        assert files.read("results", 0, 100) == b"42"
     # Others make images, boot from them, and go on with the disk that was lost.
     with closing(third.settings.open_blobs()) as blobs:
         make_image(blobs, "alpine")
-        assert {image.name for image in Catalogue(blobs).all()} == {"alpine", "debian", "shop.web"}
+        names = {image.name.partition("+")[0] for image in Catalogue(blobs).all()}
+        assert names == {"alpine", "debian", "job", "shop.web"}
     second.disks.attach("b1", "alpine", "shop.db")
     second.disks.attach("a2", "debian", "shop.web")
     second.disks.prepare("a2", "shop.web", "debian")

@@ -39,7 +39,8 @@ Shell = Callable[[str, str, bytes], Awaitable[Ran]]
 
 # $state is in memory: a full disk cannot hide the end, and a reboot deletes it.
 _STATUS = """
-if read -r pid <$state/wrapper && kill -0 $pid && [ ! -s $state/end ]; then echo running
+if read -r pid <$state/wrapper && kill -0 $pid && [ ! -s $state/end ]; then
+    echo running; [ -e $state/pid ] || echo waiting for cloud-init, or unpacking its input
 elif [ -s $state/end ]; then cat $state/end $state/error
 elif [ -s $state/wrapper ]; then echo killed
 elif [ -d $state ]; then echo running
@@ -48,7 +49,7 @@ else echo new; fi
 """
 _WRAPPER = """
 cd $home; : >$files/log; : >$files/results; : >$state/error; code=-
-! command -v cloud-init || cloud-init status --wait
+[ ! -d $root/run/cloud-init ] || cloud-init status --wait
 if [ ! -e $input ] || tar -xzof $input 2>$state/said; then
     rm -f $files/input*
     HOME=${{HOME:-$home}} {variables} setsid sh -e $state/run >>$files/log 2>&1 &
@@ -104,6 +105,7 @@ class Jobs:
     def close(self) -> None:
         for run in self._runs.values():
             run.work.cancel()
+        self.files.close()
 
     def _keep(self, keys: set[str]) -> None:
         try:
@@ -118,7 +120,12 @@ class _Run:
         self.task = task
         self.state = TaskState(started=task.started)
         root = port.root
-        places = {"home": "/job", "state": f"/run/luc-job-{task.key}", "files": GUEST_FILES + task.key}
+        places = {
+            "root": "",
+            "home": "/job",
+            "state": f"/run/luc-job-{task.key}",
+            "files": GUEST_FILES + task.key,
+        }
         self._places = " ".join(f"{name}={quote(root + path)}" for name, path in places.items())
         self._stopped_s: float | None = None
         self.work = asyncio.ensure_future(self._work())
@@ -158,7 +165,7 @@ class _Run:
         return ran.out
 
     async def _step(self) -> None:
-        status, _, error = (await self._sh(_STATUS)).partition(b"\n")
+        status, _, more = (await self._sh(_STATUS)).partition(b"\n")
         if status == b"lost" or (status == b"new" and self.state.started):
             self.state = TaskState(lost=True)
         elif status == b"new":
@@ -166,13 +173,13 @@ class _Run:
             self.state = TaskState(started=True)
             self._port.changed()
         elif status == b"running":
-            self.state = TaskState(started=True)
+            self.state = TaskState(_first_line(more), started=True)
             if self.task.stop:
                 self._stopped_s = self._stopped_s or time.monotonic()
                 signal = "KILL" if time.monotonic() > self._stopped_s + TERM_S else "TERM"
                 await self._sh(f": >$state/stop; read -r pid <$state/pid && kill -{signal} -$pid; :")
         elif end := re.fullmatch(rb"(-|\d{1,3}) (\d{1,18}) (\d{1,18})", status):
-            ended = Exit(None if end[1] == b"-" else int(end[1]), _first_line(error))
+            ended = Exit(None if end[1] == b"-" else int(end[1]), _first_line(more))
             self.state = TaskState(exit=await self._collect(ended, int(end[2]), int(end[3])))
         else:
             raise _Broken(f"something in the guest killed its shell, or deleted {GUEST_FILES}{self.task.key}")

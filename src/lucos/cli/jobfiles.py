@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import glob
 import os
 import sys
 import tarfile
 import tempfile
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
@@ -25,8 +27,13 @@ LIVE_BYTES = 64 * 1024
 
 def upload(client: Client, file: Path, inputs: Sequence[str]) -> str:
     """Store the `input` of a VE file as one archive; its name."""
+    with as_typed():
+        found = [
+            sorted(glob.glob(each.replace("[", "[[]"), root_dir=file.parent)) or [each] for each in inputs
+        ]
+    inputs = list(dict.fromkeys(path for paths in found for path in paths))
     names = [_name_in_guest(file, each) for each in inputs]
-    if twice := [name for name in names if names.count(name) > 1]:
+    if twice := [name for name, count in Counter(names).items() if count > 1]:
         raise InputError(f"two inputs would be /job/{twice[0]}", file=str(file))
     total_bytes, typing = 0, user_of_sudo()
 

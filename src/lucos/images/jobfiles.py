@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import hashlib
 import time
-from collections.abc import Callable, Container
-from contextlib import closing, suppress
+from collections.abc import Callable, Container, Iterator
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
+from threading import RLock
 from typing import IO
 
 from lucos.errors import InputError, Refused, UnknownObject
@@ -17,6 +18,7 @@ from lucos.images.library import Library
 # An input is stored before its job is in the queue.
 YOUNG_S = 3600.0
 COLLECT_BYTES = 64 * 2**20
+REUSE_S = 30.0
 
 
 class JobFiles:
@@ -29,6 +31,24 @@ class JobFiles:
         self._images = images
         self._prefix = f"job+{hashlib.sha256(authority.read_bytes()).hexdigest()[:8]}+"
         self._deleted_bytes = 0
+        self._lock = RLock()
+        self._open: Library | None = None
+        self._opened_s = 0.0
+
+    def close(self) -> None:
+        with self._lock:
+            if self._open:
+                self._open.close()
+            self._open = None
+
+    @contextmanager
+    def _reused(self) -> Iterator[Library]:
+        """For the pieces of a file: opening the store takes seconds while one of its hosts is down."""
+        with self._lock:
+            if self._open is None or time.monotonic() > self._opened_s + REUSE_S:
+                self.close()
+                self._open, self._opened_s = self._images(), time.monotonic()
+            yield self._open
 
     def put(self, name: str, file: IO[bytes]) -> None:
         size_bytes = file.seek(0, 2)
@@ -39,7 +59,7 @@ class JobFiles:
             images.catalogue.add(self._prefix + name, blob, about={"of": "job"})
 
     def append(self, name: str, data: bytes, bytes_max: int) -> None:
-        with closing(self._images()) as images:
+        with self._reused() as images:
             version = images.catalogue.resolve(self._prefix + name).version
             if version.size_bytes + len(data) > bytes_max:
                 raise InputError(f"too large: the input of a job has at most {bytes_max >> 20} MiB")
@@ -47,7 +67,7 @@ class JobFiles:
 
     def read(self, name: str, offset: int, size_bytes: int) -> bytes:
         """Fewer bytes where the file ends."""
-        with closing(self._images()) as images:
+        with self._reused() as images:
             if not images.catalogue.has(self._prefix + name):
                 raise UnknownObject(f"the job's file {name} was deleted from the image store")
             return images.open(self._prefix + name).read(offset, size_bytes)
