@@ -11,7 +11,7 @@ import pytest
 from debian_disk import bios_disk
 from guest_lab import BOOT_S, GuestLab
 
-from lucos.lab.processes import run, wait_until
+from lucos.lab.processes import run
 
 pytestmark = pytest.mark.lab
 
@@ -42,8 +42,7 @@ def test_mini_guests(lab: GuestLab, mini: Path, start: str) -> None:
     for host in ("h1", "h2"):
         lab.luc("migrate", "w3", host)
     lab.luc("exec", "w3", "true")
-    lab.luc("reset", "-y", "w3")
-    wait_until(lambda: not lab.attempt("exec", "w3", "true").returncode, BOOT_S, "boot", poll_s=3.0)
+    assert "result is lost" in lab.attempt("exec", "--timeout", "600", "w3", "sleep 8; reboot -f").stderr
     assert lab.luc("exec", "w3", f"{LASTING}; cat /disk/me") == before
     assert "no guest has that command" in lab.attempt("exec", lab.ve, "gcc").stderr
     lab.attempt("exec", "--timeout", "1", "w1", "kill -STOP -1")

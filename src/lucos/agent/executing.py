@@ -87,7 +87,7 @@ async def run_in_guest(
     turn: asyncio.Semaphore | None = None,
 ) -> Ran:
     """Run a line with `data` as its input, and wait for its end. Each question to the host takes a `turn`."""
-    now_s, until_s, pid = asyncio.get_running_loop().time, 0.0, 0
+    now_s, until_s, pid, asked = asyncio.get_running_loop().time, 0.0, 0, False
     while True:
         if not node:
             raise OperationFailed(f"{vm} runs on no host that answers", hint="luc ps shows where it is")
@@ -99,8 +99,13 @@ async def run_in_guest(
             answer = await agent.runtime.ask(address(node, HOST), question, for_s + 2 * COMMAND_MARGIN_S)
         assert isinstance(answer, Executed)
         if answer.ran is None:
-            if not pid or now_s() > until_s:
+            moved = f"is not on {node}" in answer.error and not asked
+            if not (pid or moved) or now_s() > until_s:
                 raise from_wire(answer.kind, answer.error)
+            # While a checkpoint freezes the guest, its agent calls the question disabled.
+            if "command 'guest-exec-status'" in answer.error and "disabled" not in answer.error:
+                raise OperationFailed("the result is lost: its guest may have rebooted")
+            asked = True
             # The VM may just move: the command goes on there.
             await asyncio.sleep(MOVING_S)
             node = locations(await survey_of(agent)).get(vm, node)

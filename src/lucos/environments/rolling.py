@@ -108,8 +108,7 @@ class Rolling:
         self._queues = {}
         for vm, node in left.items():
             self._queues.setdefault(node, deque()).append(vm)
-        # One more than it has cores: a start also waits for the disk and the network.
-        slots = {node: self._rollout.at_once or ceil(cpu_pct[node] / 100) + 1 for node in self._queues}
+        slots = {node: self._rollout.at_once or ceil(cpu_pct[node] / 100) or 1 for node in self._queues}
         await _together([self._work(node) for node, count in slots.items() for _ in range(count)])
 
     async def _work(self, node: str) -> None:
