@@ -29,7 +29,7 @@ from lucos.hypervisors.settings import HypervisorSettings
 from lucos.model import Interface, VmSpec
 from lucos.plain import one_line
 
-_IDENTITY_S = 60.0
+_IDENTITY_S = 300.0
 # What a domain's description says of the one VM. The rest must stay as QEMU saved it.
 _OWN = (
     *("name", "metadata", "sysinfo"),

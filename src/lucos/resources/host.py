@@ -232,7 +232,7 @@ class Host(Actor):
         if isinstance(order.action, Migrate):
             self._migrate(order, order.action, sender)
         else:
-            waking = isinstance(order.action, BootNode)
+            waking = isinstance(order.action, BootNode) or (order.brings and isinstance(order.action, Resume))
             timeout_s = self._settings.wake_timeout_s if waking else self._settings.action_timeout_s
 
             def claim(spec: VmSpec | None) -> None:
