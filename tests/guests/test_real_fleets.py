@@ -28,6 +28,7 @@ def describe(lab: GuestLab, image: Path, vm: str, more: str) -> str:
 
 def check_all_differ(lab: GuestLab, line: str, count: int) -> None:
     answers = json.loads(lab.luc("exec", "--timeout", "300", "-o", "json", lab.ve, line))
+    print(answers)
     columns = [set(each) for each in zip(*(answer["out"].splitlines() for answer in answers), strict=True)]
     assert {len(column) for column in columns} == {count}, columns
 

@@ -46,7 +46,12 @@ else python3 -c 'import fcntl; fcntl.ioctl(0, 0x5207)'; fi </dev/urandom
 echo {boot} >/run/luc-boot-id
 mount --bind /run/luc-boot-id /proc/sys/kernel/random/boot_id
 """
+# The files come first: networkd would bring the old address back when the link goes up.
 _CARD = """\
+for file in /etc/netplan/* /etc/network/interfaces.d/* /run/systemd/network/*; do
+[ ! -f "$file" ] || sed -i '{replacements}' "$file"
+done
+[ ! -e /run/systemd/netif/state ] || systemctl try-restart systemd-networkd
 for card in /sys/class/net/*/address; do
 read -r mac <$card; [ "$mac" = {old_mac} ] || continue
 card=${{card%/*}}; card=${{card##*/}}
@@ -56,10 +61,6 @@ for address in {addresses}; do ip address add $address dev $card; done
 ip link set $card up
 [ -z "{gateway}" ] || ip route replace default via {gateway}
 done
-for file in /etc/netplan/* /etc/network/interfaces.d/* /run/systemd/network/*; do
-[ ! -f "$file" ] || sed -i '{replacements}' "$file"
-done
-[ ! -e /run/systemd/netif/state ] || systemctl try-restart systemd-networkd
 """
 _HOOK = "set -- {}\n[ ! -e /etc/luc-cloned ] || . /etc/luc-cloned\n"
 
