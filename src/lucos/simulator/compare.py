@@ -41,7 +41,9 @@ class Spread(msgspec.Struct, frozen=True):
         """The mean with its confidence interval."""
         if self.mean is None:
             return ""
-        return _short(self.mean) + (f"±{_rough(self.ci95)}" if self.ci95 is not None else "")
+        if self.ci95 is None or self.ci95 < min(abs(self.mean), 1000) / 2000:  # beyond the digits of the mean
+            return _short(self.mean)
+        return f"{_short(self.mean)}±{_rough(self.ci95)}"
 
 
 def spread(values: Sequence[float]) -> Spread:
