@@ -25,6 +25,7 @@ _THREADS = 256
 _KEEPING_S = 20.0
 _WAIT_S = 1.0
 _REBOOT_S = 120.0
+_SECOND_RESET_S = 3.0
 _GUEST_S = 5.0  # for a guest to take the order to power off, before its ACPI button is pressed
 
 
@@ -37,7 +38,17 @@ class Endings:
         self._disks = disks
         self._threads = ThreadPoolExecutor(_THREADS, "hypervisor-ending")
         self._waiting: dict[str, asyncio.Event] = {}
+        self._resetting: set[str] = set()
         self._closing = False
+
+    def is_second_reset(self, vm: str) -> bool:
+        """Call it for each reset. SeaBIOS resets the machine once more, which is not another reboot."""
+        asked = vm in self._waiting and not self._waiting[vm].is_set()
+        if vm in self._resetting and not asked:
+            return True
+        self._resetting.add(vm)
+        asyncio.get_running_loop().call_later(_SECOND_RESET_S, self._resetting.discard, vm)
+        return False
 
     def changed(self, vm: str, change: str) -> None:
         """What `DomainChanged` says of a VM."""

@@ -436,6 +436,8 @@ class LibvirtHypervisor:
             await self._in(self._actions, partial(self.disks.follow, uuid, change, spec))
         if change in ("stopped", "crashed", "left", "suspended", "migration-failed"):
             domains.forget(uuid)
+        if change == "rebooted" and self._endings.is_second_reset(vm):
+            return
         self._endings.changed(vm, change)
         if spec is not None:
             await self._in(self._event_thread, partial(domains.account, uuid, change, spec))
