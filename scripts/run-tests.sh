@@ -5,7 +5,7 @@ set -uo pipefail
 cd "$(dirname "$0")/.."
 
 PARALLEL=(-n auto --maxprocesses 8 --dist worksteal)
-COMPUTING=(tests/{environments,laws,model,overlay,placement,plasma,resources,simulator})
+COMPUTING=(tests/{environments,house/test_rules.py,laws,model,networks,overlay,placement,plasma,resources,simulator})
 
 status=0
 told=$(mktemp)
