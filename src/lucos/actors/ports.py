@@ -19,6 +19,7 @@ import msgspec
 from lucos.actors.message import Message
 from lucos.model import AnyAction, Resume, VmSpec, VmState
 from lucos.placement.problem import Budget, Problem, Solution
+from lucos.plain import one_line
 
 HYPERVISOR = "hypervisor"
 REGISTRY = "registry"
@@ -73,6 +74,11 @@ class Ran(msgspec.Struct, frozen=True):
     out: bytes = b""
     err: bytes = b""
     cut: bool = False
+
+    @property
+    def err_tail(self) -> str:
+        """The end of `err` as one line, for messages."""
+        return one_line(self.err.decode(errors="replace").strip()[-200:])
 
 
 class Performed(Message, frozen=True):

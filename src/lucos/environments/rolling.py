@@ -21,7 +21,6 @@ from lucos.environments.survey import locations
 from lucos.errors import LucError, OperationFailed, Refused, UnknownObject, Unreachable, from_wire
 from lucos.model import Boot, Kill, Outcome, Resume, VmSpec, VmState
 from lucos.model.fleet import Fleet
-from lucos.plain import one_line
 from lucos.resources import claims
 from lucos.resources.execution import AGAIN_S
 from lucos.resources.messages import Execute, Executed, HoldVm, RunInVm, TakeCheckpoint
@@ -177,8 +176,7 @@ class Rolling:
                 assert ran is not None
                 pid, heard = ran.pid, True
                 if ran.code:
-                    said = one_line(ran.err.decode(errors="replace").strip()[-200:])
-                    raise OperationFailed(f"its identity cannot be set: {said}")
+                    raise OperationFailed(f"its identity cannot be set: {ran.err_tail}")
                 if ran.code == 0:
                     took_s = self._now_s() - began_s
                     self._slowest_s[spec.image] = max(took_s, self._slowest_s.get(spec.image, 0.0))

@@ -27,7 +27,6 @@ from lucos.hypervisors.migration import Call
 from lucos.hypervisors.savefile import description, redescribe
 from lucos.hypervisors.settings import HypervisorSettings
 from lucos.model import Interface, VmSpec
-from lucos.plain import one_line
 
 _IDENTITY_S = 300.0
 # What a domain's description says of the one VM. The rest must stay as QEMU saved it.
@@ -75,8 +74,7 @@ async def clone(
         await call(vm, lambda d: thaw_restored(d.find(vm)))
         ran = await commands.run(RunCommand(0, vm, clone_script(template, spec), for_s=_IDENTITY_S))
         if ran.code != 0:
-            said = one_line(ran.err.decode(errors="replace").strip()[-200:])
-            said = said or (f"exit code {ran.code}" if ran.code else "its guest does not finish")
+            said = ran.err_tail or (f"exit code {ran.code}" if ran.code else "its guest does not finish")
             raise OperationFailed(f"{vm}: its identity cannot be set: {said}")
     except BaseException:
         with suppress(LucError):

@@ -16,7 +16,7 @@ class VjobRecord(msgspec.Struct, frozen=True):
 
     `state` is what the last switch made, or is making, of it; it is so since `changed_s`, and the vjob ran
     `ran_s` and did not run `waited_s` before. `places` is where its VMs are; those `begun` have been booted,
-    so that one which is no longer there has ended. Of VMs `in_doubt` the host disappeared, at `doubt_s`.
+    so that one which is missing has ended. Of VMs `in_doubt` the host disappeared, at `doubt_s`.
 
     A vjob that has `crashed` starts again, and one that has `failed` ends; `cause` says why. `lost_s` is how
     long it ran before its last restart. It is `released` when all that it runs after have finished.
