@@ -7,13 +7,14 @@ from collections.abc import Iterator
 import msgspec
 import pytest
 from test_addressing import change, networked
+from test_data_disks import DATA, having, owner
 from ve_stories import Story
 
 from lucos.actors import Message, node_of
 from lucos.actors.links import Arrange, Check, Checked, FindListeners, KnowNames, Listeners, Passing
 from lucos.environments.publisher import LOOK_S
 from lucos.hypervisors.simulated_links import SimulatedLinks
-from lucos.model import Network, Publish, VirtualEnvironment
+from lucos.model import DataDisk, Network, Publish, VirtualEnvironment
 
 WEB = Publish(443, ("shop.web1", "shop.web2"), 8443)
 
@@ -158,3 +159,17 @@ def test_a_vm_that_asks_for_the_address_of_a_host_gets_it(story: Ports) -> None:
         return {segment.host for node in story.luc.names for segment in story.luc.segments[node]}
 
     story.until(lambda: hosts() == {"10.1.0.251/24", "10.1.0.252/24", "10.1.0.253/24"})
+
+
+@pytest.mark.parametrize("stopped", [False, True])
+def test_a_change_that_is_refused_for_a_disk_leaves_ports_and_disks(story: Ports, stopped: bool) -> None:
+    assert not story.run(having(shop(name="blog", subnet="10.2.0.0/24"), "blog.web1", DATA)).error
+    assert not story.run(shop(WEB)).error
+    before = story.luc.registry.records["published"].value
+    changed = having(shop(Publish(80, WEB.vms, 80)), "shop.web1", DataDisk("logs", 1), DATA)
+    if stopped:
+        assert not story.manage("shutdown", "shop").error
+    error = story.run(changed).error if stopped else change(story, changed)
+    assert error == "blog.web1 has the disk data"
+    assert story.luc.registry.records["published"].value == before
+    assert owner(story, "logs") == ""

@@ -143,7 +143,7 @@ def test_a_count_of_one_is_numbered() -> None:
         ),
         (
             CLOUD + f'user_data = "#!/bin/sh {"x" * 16384}"\n',
-            "7:1: cloud-init.user_data: 16410 bytes are too many: each of 1 VMs can be told 16384",
+            "7:1: cloud-init.user_data: 16410 bytes are too many: with 1 VM the limit is 16384",
         ),
         (
             ONE + "[reliability]\nrestart = true\n",

@@ -10,7 +10,7 @@ from collections.abc import Container, Iterable, Mapping
 from ipaddress import IPv4Address, IPv4Network, IPv6Network
 from itertools import product
 
-import msgspec
+from msgspec.structs import replace
 
 from lucos.actors import Calls
 from lucos.environments.lans import with_lans
@@ -18,7 +18,7 @@ from lucos.environments.luc import Luc
 from lucos.environments.messages import Surveyed
 from lucos.environments.survey import find_ve
 from lucos.errors import InputError, Refused
-from lucos.model import CloudInit, Interface, Network, Row, VirtualEnvironment, VmSpec, mac_of
+from lucos.model import Interface, Network, Row, VirtualEnvironment, mac_of
 from lucos.model.access import within
 from lucos.model.names import host_name
 from lucos.networks.underlay import guest_mtu
@@ -91,14 +91,14 @@ def with_addresses(ve: VirtualEnvironment, held: Mapping[str, Interface]) -> Vir
     def interface(vm: str) -> Interface:
         allow = within(network.allowed(vm), ve.name)
         link = _interface(network, subnet, numbers[vm])
-        return msgspec.structs.replace(link, hosts=hosts, allow=allow, own_mac=network.macs.get(vm, ""))
+        return replace(link, hosts=hosts, allow=allow, own_mac=network.macs.get(vm, ""))
 
-    vms = tuple(msgspec.structs.replace(vm, interface=interface(vm.id)) for vm in ve.vms)
-    return msgspec.structs.replace(ve, vms=vms)
+    vms = tuple(replace(vm, interface=interface(vm.id)) for vm in ve.vms)
+    return replace(ve, vms=vms)
 
 
 def _rows(addresses: Mapping[str, IPv4Address]) -> tuple[Row, ...]:
-    """Names and addresses that count on together in one row: each VM is told, so it must be short."""
+    """Consecutive names with consecutive addresses share a row. Each VM gets all rows: keep them few."""
     rows: list[Row] = []
     for whole, address in addresses.items():
         name, digits = re.fullmatch(r"(.*?)([1-9]\d*)?", whole).groups()  # type: ignore[union-attr]
@@ -106,7 +106,7 @@ def _rows(addresses: Mapping[str, IPv4Address]) -> tuple[Row, ...]:
         last = rows[-1] if rows else Row("", None, 0, "0.0.0.0")
         follows = first is not None and last.first is not None and first == last.first + last.count
         if follows and name == last.name and address == IPv4Address(last.address) + last.count:
-            rows[-1] = msgspec.structs.replace(last, count=last.count + 1)
+            rows[-1] = replace(last, count=last.count + 1)
         else:
             rows.append(Row(name, first, 1, str(address)))
     return tuple(rows) if len(rows) <= ROWS_MAX else ()
@@ -135,15 +135,15 @@ def keep_addresses(survey: Surveyed, ve: VirtualEnvironment) -> VirtualEnvironme
     ve = _with_seed_of(known, ve)
     had = known.network
     if had and wanted and not wanted.subnet:
-        wanted = msgspec.structs.replace(wanted, subnet=had.subnet)
+        wanted = replace(wanted, subnet=had.subnet)
     if _range(had) != _range(wanted):
         hint = f"luc stop {ve.name} ends it; luc run then starts it again"
         raise Refused(f"{ve.name} runs, and its network cannot change meanwhile", hint=hint)
     if had is None or wanted is None:
         return ve
-    network = msgspec.structs.replace(wanted, number=had.number)
+    network = replace(wanted, number=had.number)
     held = {vm.id: vm.interface for vm in known.vms if vm.interface}
-    return with_addresses(msgspec.structs.replace(ve, network=network), held)
+    return with_addresses(replace(ve, network=network), held)
 
 
 def _with_seed_of(known: VirtualEnvironment, ve: VirtualEnvironment) -> VirtualEnvironment:
@@ -151,12 +151,8 @@ def _with_seed_of(known: VirtualEnvironment, ve: VirtualEnvironment) -> VirtualE
     if seed is None:
         return ve  # none of its VMs has read one
 
-    def told(vm: VmSpec) -> CloudInit | None:
-        return msgspec.structs.replace(vm.cloud_init, host_seed=seed) if vm.cloud_init else None
-
-    return msgspec.structs.replace(
-        ve, vms=tuple(msgspec.structs.replace(vm, cloud_init=told(vm)) for vm in ve.vms)
-    )
+    vms = (replace(vm, cloud_init=vm.cloud_init and replace(vm.cloud_init, host_seed=seed)) for vm in ve.vms)
+    return replace(ve, vms=tuple(vms))
 
 
 async def give_addresses(luc: Luc, survey: Surveyed, ve: VirtualEnvironment) -> VirtualEnvironment:
@@ -172,8 +168,8 @@ async def give_addresses(luc: Luc, survey: Surveyed, ve: VirtualEnvironment) -> 
     # Hosts that take connections for VMs have addresses there, too.
     members = len(ve.vms) + (len(luc.members) if ve.publish else 0)
     subnet = wanted.subnet or _free_range(number, members, _ranges_in_use(luc, others, LAN_PREFIX))
-    network = msgspec.structs.replace(wanted, number=number, subnet=subnet, mtu=guest_mtu(luc.members))
-    return with_addresses(msgspec.structs.replace(ve, network=network), {})
+    network = replace(wanted, number=number, subnet=subnet, mtu=guest_mtu(luc.members))
+    return with_addresses(replace(ve, network=network), {})
 
 
 def check_range(luc: Luc, survey: Surveyed, ve: VirtualEnvironment) -> None:

@@ -10,12 +10,13 @@ import unicodedata
 from contextlib import suppress
 from functools import partial
 
-import msgspec
+from msgspec.structs import replace
 
 from lucos.environments.luc import Luc
 from lucos.environments.messages import AdoptVm, ReleaseVm, Surveyed
 from lucos.environments.records import Gone, amend, create
-from lucos.environments.survey import find_ve, locations, unknown
+from lucos.environments.starting import running
+from lucos.environments.survey import find_ve, instances_of, locations, unknown
 from lucos.errors import (
     AlreadyExists,
     InputError,
@@ -31,11 +32,9 @@ from lucos.model import (
     Boot,
     Constraint,
     Outcome,
-    VeState,
     VirtualEnvironment,
     VmSpec,
     VmState,
-    after_ve_event,
 )
 from lucos.model.names import NAME_MAX, VE_NAME_RULE, is_ve_name
 from lucos.resources.messages import GiveVmBack
@@ -86,7 +85,9 @@ async def adopt(luc: Luc, request: AdoptVm) -> tuple[Outcome, ...]:
                 with suppress(LucError):
                     await amend(luc.calls, name, lambda _: None)
             raise from_wire(answer.kind, answer.error)
-        await amend(luc.calls, name, _runs, f"{spec.id} was taken over, but ", "luc adopt goes on from here")
+        await amend(
+            luc.calls, name, running, f"{spec.id} was taken over, but ", "luc adopt goes on from here"
+        )
     return (Outcome(spec.id, True, VmState.RUNNING, node),)
 
 
@@ -110,23 +111,15 @@ async def release(luc: Luc, request: ReleaseVm) -> tuple[Outcome, ...]:
             await amend(luc.calls, vm.ve, lambda _: None, f"{vm.id}: ")
         if not node:
             return (Outcome(vm.id, True, VmState.READY),)
-        order = {vm.id: partial(GiveVmBack, vm=vm.id)}
-        answer = (await luc.ask_hosts(order, {vm.id: node}, RELEASE_TIMEOUT_S))[vm.id]
-        if answer is None or not answer.ok:
-            why = answer.error if answer else f"{node} did not answer"
-            raise OperationFailed(f"{vm.id}: {why}", hint=f"luc release {vm.id} tries again")
+        answer = await luc.ask_host(node, partial(GiveVmBack, vm=vm.id), RELEASE_TIMEOUT_S)
+        if not answer.ok:
+            raise OperationFailed(f"{vm.id}: {answer.error}", hint=f"luc release {vm.id} tries again")
     return (Outcome(vm.id, True, "released", node),)
-
-
-def _runs(ve: VirtualEnvironment) -> VirtualEnvironment:
-    state = after_ve_event(ve.state, "run") if ve.state is VeState.WAITING else ve.state
-    return msgspec.structs.replace(ve, state=state)
 
 
 def _specs(survey: Surveyed) -> list[VmSpec]:
     """Of all VMs on record and on hosts."""
-    here = (instance.spec for snapshot in survey.snapshots.values() for instance in snapshot.instances)
-    return [*(vm for ve in survey.ves for vm in ve.vms), *here]
+    return [*(vm for ve in survey.ves for vm in ve.vms), *(i.spec for i in instances_of(survey).values())]
 
 
 def _adopted(survey: Surveyed, name: str, node: str) -> VmSpec | None:
@@ -166,5 +159,5 @@ def _environment(name: str, node: str, stranger: VmSpec) -> VirtualEnvironment:
     vm = f"{name}.vm"
     adopted = stranger.adopted or Adopted(stranger.id)
     rules = (Constraint("fence", (vm,), (node,), label=adopted.stays),) if adopted.stays else ()
-    spec = msgspec.structs.replace(stranger, id=vm, ve=name, constraints=rules, adopted=adopted)
+    spec = replace(stranger, id=vm, ve=name, constraints=rules, adopted=adopted)
     return VirtualEnvironment(name, (spec,), rules)

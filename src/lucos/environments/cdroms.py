@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from functools import partial
 
-import msgspec
+from msgspec.structs import replace
 
 from lucos.environments.datadisks import TELLING_S, look_up, record_change
 from lucos.environments.luc import Luc
 from lucos.environments.messages import ChangeCd
-from lucos.environments.survey import locations, resolve_vm
-from lucos.errors import Refused, Unreachable, from_wire
+from lucos.environments.survey import instances_of, locations, resolve_vm, ve_of
+from lucos.errors import Refused, from_wire
 from lucos.model import Outcome
 from lucos.resources.messages import Redescribe
 
@@ -20,19 +20,17 @@ async def change_cd(luc: Luc, request: ChangeCd) -> tuple[Outcome, ...]:
         return tuple(request.image if drive == request.drive else cd for drive, cd in enumerate(cds, 1))
 
     vm = resolve_vm(await luc.survey(), request.vm)
-    async with luc.turn(vm.partition(".")[0]):
+    async with luc.turn(ve_of(vm)):
         survey, ve, spec = await look_up(luc, vm)
         if not spec.cdroms:
             hint = f'write cdrom = "" in its [[vm]], then luc stop {vm} and luc apply'
             raise Refused(f"{vm} has no CD drive", hint=hint)
         if node := locations(survey).get(vm, ""):
-            now = next(each.spec for each in survey.snapshots[node].instances if each.spec.id == vm)
-            order = partial(Redescribe, spec=msgspec.structs.replace(now, cdroms=changed(now.cdroms)))
-            answer = (await luc.ask_hosts({vm: order}, {vm: node}, TELLING_S))[vm]
-            if answer is None:
-                raise Unreachable(f"{node} did not answer", hint=f"luc info {vm} shows its CDs")
+            now = instances_of(survey)[vm].spec
+            order = partial(Redescribe, spec=replace(now, cdroms=changed(now.cdroms)))
+            answer = await luc.ask_host(node, order, TELLING_S)
             if not answer.ok:
-                raise from_wire(answer.kind, answer.error)
+                raise from_wire(answer.kind, answer.error, f"luc info {vm} shows its CDs")
         elif vm not in ve.off:
             raise Refused(f"{vm} is on no host that answers", hint="luc ps shows its state")
         await record_change(luc, ve, vm, cdroms=changed(spec.cdroms))

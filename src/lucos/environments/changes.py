@@ -9,15 +9,15 @@ from __future__ import annotations
 from collections.abc import Callable, Container, Mapping
 from functools import partial
 
-import msgspec
+from msgspec.structs import replace
 
 from lucos.actors import Message
 from lucos.actors.ports import LEFT
 from lucos.environments.addressing import check_range, give_addresses, keep_addresses
 from lucos.environments.differences import Difference, difference
-from lucos.environments.diskclaims import claim, has_disks, let_go
+from lucos.environments.diskclaims import has_disks, let_go
 from lucos.environments.disks import discard
-from lucos.environments.luc import Luc
+from lucos.environments.luc import Luc, check_answers, outcome_of
 from lucos.environments.messages import ApplyVe, PlanVe, Surveyed
 from lucos.environments.placing import (
     Pose,
@@ -26,11 +26,10 @@ from lucos.environments.placing import (
     solution_of,
     with_rules,
 )
-from lucos.environments.published import publish
-from lucos.environments.records import amend, create
-from lucos.environments.starting import undo
+from lucos.environments.records import amend, create, overwrite
+from lucos.environments.starting import reserve, running, undo
 from lucos.environments.survey import check_durability, check_placeable, find_ve, locations
-from lucos.errors import AlreadyExists, LucError, OperationFailed, Refused
+from lucos.errors import AlreadyExists, LucError, Refused
 from lucos.model import (
     Boot,
     Constraint,
@@ -92,7 +91,7 @@ async def _propose(luc: Luc, request: PlanVe, survey: Surveyed) -> Proposal:
     )
     if change is None:
         return proposal
-    return msgspec.structs.replace(
+    return replace(
         proposal,
         added=change.added,
         removed=change.removed,
@@ -108,7 +107,7 @@ def _repair(rules: tuple[Constraint, ...], survey: Surveyed) -> Problem:
 
 
 async def apply(luc: Luc, request: ApplyVe) -> tuple[Outcome, ...]:
-    """Record what shall be, loosen old rules, act, bind everybody by the new rules."""
+    """Record the goal, lift the old rules, carry out the plan, then set the new rules."""
     hosts = (node for step in request.plan.actions for node in nodes_of(step))
     survey = await luc.survey_for(request.ve, hosts)
     ve = await give_addresses(luc, survey, with_rules(request.ve))
@@ -118,36 +117,27 @@ async def apply(luc: Luc, request: ApplyVe) -> tuple[Outcome, ...]:
     known = find_ve(survey, ve.name)
     life = known.life if known else luc.calls.number()
     restored, sleep = (known.restored, known.sleep) if known else (0, 0)
-    ve = msgspec.structs.replace(ve, life=life, restored=restored, sleep=sleep)
-    # All VMs that are or shall be are on record, so that none is ever unknown.
+    ve = replace(ve, life=life, restored=restored, sleep=sleep)
+    # Old and new VMs are both on record meanwhile, so that none is ever unknown.
     leaving = tuple(spec for vm, spec in change.before.items() if vm in change.removed)
-    shall = msgspec.structs.replace(
-        ve,
-        vms=(*ve.vms, *leaving),
-        state=_state(known),
-        settled=False,
-        leaving=tuple(vm.id for vm in leaving),
-    )
+    goal = replace(ve, vms=(*ve.vms, *leaving), state=_state(known), settled=False, leaving=change.removed)
     submitted = counted(len(request.plan.actions), "action")
     if known is None:
         luc.world.emit("ve.submitted", ve.name, submitted)
         try:
-            await create(luc.calls, shall)
+            await create(luc.calls, goal)
         except AlreadyExists:
             raise Refused(f"{CHANGED}: somebody else has started {ve.name}") from None
     async with luc.turn(ve.name):
         try:
-            await publish(luc, ve)
-            await claim(luc, ve)
+            await reserve(luc, ve, known)
         except LucError as error:
             if known is None:
                 await undo(luc, ve.name, {}, error.message)
-            elif has_disks(ve):
-                await let_go(luc, ve.name, known.vms)
             raise
         if known is not None:
             luc.world.emit("ve.submitted", ve.name, submitted)
-            await amend(luc.calls, ve.name, lambda _: shall, f"{ve.name}: ")
+            await overwrite(luc.calls, goal)
         new = known is None and not change.before
         own = {vm.id: LEFT for vm in known.vms if not vm.fresh} if known else {}
         outcomes = await _change(luc, ve, change, request.plan, locations(survey), own, new=new)
@@ -202,7 +192,7 @@ async def _change(
         where = where | {outcome.vm: outcome.node for outcome in outcomes}
         # People may have given it another workload meanwhile, which only the file's own change overrules.
         loads = {vm: spec.workload for vm, spec in change.before.items()}
-        specs = {vm.id: msgspec.structs.replace(vm, workload=loads.get(vm.id, vm.workload)) for vm in ve.vms}
+        specs = {vm.id: replace(vm, workload=loads.get(vm.id, vm.workload)) for vm in ve.vms}
         await _tell(luc, _described(specs), where, "new description")
         orders = {vm: partial(SetLoad, vm=vm, workload=load) for vm, load in change.workloads.items()}
         await _tell(luc, orders, where, "workload")
@@ -212,19 +202,18 @@ async def _change(
 
 
 def _done(ve: VirtualEnvironment, record: VirtualEnvironment) -> VirtualEnvironment:
-    state = VeState.RUNNING if record.state is VeState.WAITING else record.state
-    return msgspec.structs.replace(ve, state=state)
+    return replace(ve, state=running(record).state)
 
 
 def _loosened(change: Difference) -> dict[str, VmSpec]:
-    """VMs that exist, without the rules that shall no longer bind them: those must not be in the way."""
+    """The existing VMs without the removed rules, which could block the plan."""
     over = set(change.rules_removed)
     loose = {vm: _unbound(spec, over) for vm, spec in change.before.items()}
     return {vm: spec for vm, spec in loose.items() if spec.constraints != change.before[vm].constraints}
 
 
 def _unbound(vm: VmSpec, rules: Container[Constraint]) -> VmSpec:
-    return msgspec.structs.replace(vm, constraints=tuple(r for r in vm.constraints if r not in rules))
+    return replace(vm, constraints=tuple(r for r in vm.constraints if r not in rules))
 
 
 def _described(specs: Mapping[str, VmSpec]) -> dict[str, Callable[[int], Message]]:
@@ -234,12 +223,8 @@ def _described(specs: Mapping[str, VmSpec]) -> dict[str, Callable[[int], Message
 async def _tell(
     luc: Luc, orders: Mapping[str, Callable[[int], Message]], where: Mapping[str, str], what: str
 ) -> None:
-    """Give the hosts of these VMs an order about each, after which the VM has its new rules, or the like."""
     answers = await luc.ask_hosts(orders, where, TELLING_TIMEOUT_S)
-    for vm, answer in answers.items():
-        if answer is None or not answer.ok:
-            why = answer.error if answer else f"{where[vm]} does not answer"
-            raise OperationFailed(f"{vm} was not given its {what}: {why}", hint=_AGAIN)
+    check_answers(answers, where, f"{{vm}} was not given its {what}: {{why}}", _AGAIN)
 
 
 _AGAIN = "luc apply goes on from here"
@@ -251,7 +236,7 @@ def _checked_difference(survey: Surveyed, ve: VirtualEnvironment) -> Difference:
     change = difference(survey, ve)
     added = tuple(vm for vm in ve.vms if vm.id in change.added)
     if added:
-        check_placeable(survey, msgspec.structs.replace(ve, vms=added))
+        check_placeable(survey, replace(ve, vms=added))
     return change
 
 
@@ -263,5 +248,4 @@ def _outcome(step: PlannedAction, answers: dict[int, Executed | None]) -> Outcom
     if answer is None:
         return Outcome(vm, False, UNSURE, node, f"{nodes_of(step)[0]} did not answer")
     state = {Shutdown: VmState.READY, Suspend: VmState.SLEEPING}.get(type(step.action), VmState.RUNNING)
-    done = (answer.error, answer.duration_s, answer.downtime_ms)
-    return Outcome(vm, answer.ok, state if answer.ok else "", node, *done)
+    return outcome_of(vm, node, answer, state)

@@ -10,13 +10,13 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import partial
 
-import msgspec
+from msgspec.structs import replace
 
 from lucos.actors import Message, address
 from lucos.environments.checkpoints import choose, forget, next_number, read, surplus, write
-from lucos.environments.luc import Luc
+from lucos.environments.luc import Luc, check_answers
 from lucos.environments.messages import CheckpointVe, RemoveCheckpoint
-from lucos.environments.survey import find_ve, locations, unknown, with_machines
+from lucos.environments.survey import find_ve, locations, resolve_ve, with_machines
 from lucos.errors import LucError, OperationFailed, Refused, from_wire
 from lucos.model import Outcome, VeCheckpoint, VeState, VirtualEnvironment
 from lucos.plain import counted
@@ -36,12 +36,10 @@ async def make_checkpoint(luc: Luc, request: CheckpointVe) -> tuple[Outcome, ...
         found = await read(luc.calls, name)
         number, hold = next_number(found), luc.calls.number()
         survey = await luc.survey(name)
-        ve = find_ve(survey, name)
-        if ve is None:
-            raise unknown("VE", name, (ve.name for ve in survey.ves))
+        ve = resolve_ve(survey, name)
         if ve.off:
             # What they wrote is in the store already.
-            ve = msgspec.structs.replace(ve, vms=tuple(vm for vm in ve.vms if vm.id not in ve.off), off=())
+            ve = replace(ve, vms=tuple(vm for vm in ve.vms if vm.id not in ve.off), off=())
         if not ve.vms:
             raise Refused(f"{name} has no VMs that run", hint=f"luc start {name}")
         ve, where = with_machines(survey, ve), locations(survey)
@@ -68,16 +66,13 @@ async def _keep(
     async def ask(order: Callable[..., Message], timeout_s: float) -> dict[str, Executed]:
         orders = {vm.id: partial(order, vm=vm.id) for vm in ve.vms}
         answers = await luc.ask_hosts(orders, where, timeout_s)
-        for vm, answer in answers.items():
-            if answer is None or not answer.ok:
-                why = answer.error if answer else f"{where[vm]} did not answer"
-                raise OperationFailed(f"{vm}: {why}; no checkpoint was made", hint="try again")
+        check_answers(answers, where, "{vm}: {why}; no checkpoint was made", "try again")
         return {vm: answer for vm, answer in answers.items() if answer}
 
     try:
         await ask(partial(HoldVm, hold=hold, for_s=READY_S), READY_S)
         stood = await ask(partial(HoldVm, hold=hold, for_s=STILL_S, still=True), STILL_S)
-        # All stand still now. A host that lets its VM go before it is told to refuses to keep the disk.
+        # All stand still now. A host whose hold has run out refuses to save the disk.
         take = partial(TakeCheckpoint, note=request.note, hold=hold, memory=request.memory)
         kept = await ask(take, CHECKPOINT_S + STILL_S)
     except OperationFailed:

@@ -7,7 +7,7 @@ from contextlib import suppress
 from functools import partial
 from typing import NamedTuple
 
-import msgspec
+from msgspec.structs import replace
 
 from lucos.actors import Calls, perform
 from lucos.actors.keeping import Forget
@@ -118,7 +118,7 @@ async def leave_out(calls: Calls, image: str) -> None:
 
     def without(before: VeCheckpoint | None) -> VeCheckpoint | None:
         disks = {name: version for name, version in before.disks.items() if name != image} if before else {}
-        return before and msgspec.structs.replace(before, disks=disks)
+        return before and replace(before, disks=disks)
 
     for record in await records.records(calls, PREFIX):
         if image in records.value_of(record, VeCheckpoint).disks:
@@ -157,7 +157,7 @@ async def forget(calls: Calls, doomed: Iterable[VeCheckpoint]) -> None:
 
 
 def _void(checkpoint: VeCheckpoint | None) -> VeCheckpoint | None:
-    return checkpoint and msgspec.structs.replace(checkpoint, void=True)
+    return checkpoint and replace(checkpoint, void=True)
 
 
 async def _drop(calls: Calls, doomed: Iterable[VeCheckpoint]) -> None:

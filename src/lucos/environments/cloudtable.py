@@ -12,6 +12,7 @@ import msgspec
 from lucos.environments.reading import Reading
 from lucos.errors import InputError
 from lucos.model import CloudInit
+from lucos.plain import counted
 from lucos.tomlfile import Places
 
 # It is in the description of every VM, and those of all VMs are in one record.
@@ -80,8 +81,8 @@ def read_cloud_init(
     told = CloudInit(data, tuple(keys), table.user)
     size_bytes, most_bytes = len(msgspec.json.encode(told)), min(TOLD_BYTES_MAX, TOLD_BYTES_SUM_MAX // vms)
     if size_bytes > most_bytes:
-        why = f"{size_bytes} bytes are too many: each of {vms} VMs can be told {most_bytes}"
-        raise wrong("user_data", why, "have it fetch the rest")
+        why = f"{size_bytes} bytes are too many: with {counted(vms, 'VM')} the limit is {most_bytes}"
+        raise wrong("user_data", why, "let the guest download the rest")
     return told
 
 

@@ -6,7 +6,7 @@ from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any
 
-import msgspec
+from msgspec.structs import replace
 
 from lucos.actors import address
 from lucos.actors.keeping import Revert
@@ -26,7 +26,16 @@ from lucos.environments.disks import discard
 from lucos.environments.luc import Luc
 from lucos.environments.messages import ManageDisk, Surveyed
 from lucos.environments.records import amend
-from lucos.environments.survey import check_seen, find_ve, hidden, locations, resolve_vm, unknown
+from lucos.environments.survey import (
+    check_seen,
+    find_ve,
+    hidden,
+    instances_of,
+    locations,
+    resolve_vm,
+    unknown,
+    ve_of,
+)
 from lucos.errors import AlreadyExists, InputError, OperationFailed, Refused, from_wire
 from lucos.model import DataDisk, Outcome, VirtualEnvironment, VmSpec
 from lucos.model.datadisk import DISKS_MAX
@@ -62,8 +71,8 @@ async def manage_disk(luc: Luc, request: ManageDisk) -> tuple[Outcome, ...]:
 
 async def _attach(luc: Luc, request: ManageDisk, record: DiskRecord) -> Outcome:
     name = record.disk.name
-    vm = resolve_vm(await luc.survey(request.vm.partition(".")[0]), request.vm)
-    async with luc.turn(vm.partition(".")[0]):
+    vm = resolve_vm(await luc.survey(ve_of(request.vm)), request.vm)
+    async with luc.turn(ve_of(vm)):
         survey, ve, spec = await look_up(luc, vm)
         if spec.adopted:
             raise Refused(f"{vm} was adopted from libvirt, which looks after its disks")
@@ -73,8 +82,8 @@ async def _attach(luc: Luc, request: ManageDisk, record: DiskRecord) -> Outcome:
         disks = (*(each for each in spec.disks if each.name != name), disk)
         await record_change(luc, ve, vm, disks=disks)
         if request.from_store:
-            disks = (*disks[:-1], msgspec.structs.replace(disk, life=LAST))
-        node, answer = await _tell(luc, survey, ve, spec, disks)
+            disks = (*disks[:-1], replace(disk, life=LAST))
+        node, answer = await _set_disks(luc, survey, ve, spec, disks)
         if answer and not answer.ok:
             if answer.kind not in UNSURE:
                 await record_change(luc, ve, vm, disks=spec.disks)
@@ -88,21 +97,21 @@ async def _detach(luc: Luc, request: ManageDisk, record: DiskRecord) -> Outcome:
     name, vm = record.disk.name, record.vm
     if not vm:
         raise Refused(f"nobody has the disk {name}", hint=f"luc disk attach {name} VM")
-    async with luc.turn(vm.partition(".")[0]):
-        survey = await luc.survey(vm.partition(".")[0])
-        ve, node = find_ve(survey, vm.partition(".")[0]), ""
+    async with luc.turn(ve_of(vm)):
+        survey = await luc.survey(ve_of(vm))
+        ve, node = find_ve(survey, ve_of(vm)), ""
         spec = next((each for each in ve.vms if each.id == vm), None) if ve else None
         if ve and spec:
             disks = tuple(disk for disk in spec.disks if disk.name != name)
-            node, answer = await _tell(luc, survey, ve, spec, disks)
+            node, answer = await _set_disks(luc, survey, ve, spec, disks)
             if answer and not answer.ok:
                 raise from_wire(answer.kind, f"{vm} still has the disk {name}: {answer.error}")
             await record_change(luc, ve, vm, disks=disks)
-            spec = msgspec.structs.replace(spec, disks=disks)
+            spec = replace(spec, disks=disks)
         others = (each for each in (ve.vms if ve else ()) if each.id != vm)
-        await let_go(luc, vm.partition(".")[0], (*others, *([spec] if spec else [])))
-    luc.world.emit("vm.disk", vm, f"has the disk {name} no more")
-    return Outcome(name, True, node=node, note=f"{vm} has it no more")
+        await let_go(luc, ve_of(vm), (*others, *([spec] if spec else [])))
+    luc.world.emit("vm.disk", vm, f"gave up the disk {name}")
+    return Outcome(name, True, node=node, note=f"{vm} gave it up")
 
 
 async def _resize(luc: Luc, request: ManageDisk, record: DiskRecord) -> Outcome:
@@ -110,29 +119,25 @@ async def _resize(luc: Luc, request: ManageDisk, record: DiskRecord) -> Outcome:
     check_growth(record.disk, size_gib)
 
     def larger(before: DiskRecord | None) -> DiskRecord | None:
-        return before and msgspec.structs.replace(before, disk=_sized(before.disk, size_gib))
+        return before and replace(before, disk=replace(before.disk, size_gib=size_gib))
 
     await amended(luc.calls, DISKS + name, DiskRecord, larger)
     if not vm:
         return Outcome(name, True, note="it grows when a VM gets it")
-    async with luc.turn(vm.partition(".")[0]):
+    async with luc.turn(ve_of(vm)):
         survey, ve, spec = await look_up(luc, vm)
-        disks = tuple(_sized(disk, size_gib) if disk.name == name else disk for disk in spec.disks)
+        disks = tuple(replace(disk, size_gib=size_gib) if disk.name == name else disk for disk in spec.disks)
         await record_change(luc, ve, vm, disks=disks)
-        node, answer = await _tell(luc, survey, ve, spec, disks)
+        node, answer = await _set_disks(luc, survey, ve, spec, disks)
         if answer and not answer.ok:
             raise from_wire(answer.kind, f"the disk {name} has not grown yet: {answer.error}")
     return Outcome(name, True, node=node, note="" if node else f"it grows when {vm} starts")
 
 
-def _sized(disk: DataDisk, size_gib: int) -> DataDisk:
-    return msgspec.structs.replace(disk, size_gib=size_gib)
-
-
 async def _snapshot(luc: Luc, request: ManageDisk, record: DiskRecord) -> Outcome:
     """While a VM runs with it, of now; else the store has all of it."""
     disk, vm = record.disk, record.vm
-    node = locations(await luc.survey(vm.partition(".")[0])).get(vm, "") if vm else ""
+    node = locations(await luc.survey(ve_of(vm))).get(vm, "") if vm else ""
     if node:
         keep = partial(TakeCheckpoint, vm=vm, note=request.note, disk=disk.name)
         answer = await luc.calls.reply(address(node, HOST), keep, CHECKPOINT_S)
@@ -146,7 +151,7 @@ async def _snapshot(luc: Luc, request: ManageDisk, record: DiskRecord) -> Outcom
 
 
 async def look_up(luc: Luc, vm: str) -> tuple[Surveyed, VirtualEnvironment, VmSpec]:
-    name = vm.partition(".")[0]
+    name = ve_of(vm)
     survey = await luc.survey(name)
     ve = find_ve(survey, name)
     spec = next((each for each in ve.vms if each.id == vm), None) if ve else None
@@ -159,13 +164,13 @@ async def record_change(luc: Luc, ve: VirtualEnvironment, vm: str, **fields: obj
     """Put on record with which disks or CDs the VM starts."""
 
     def changed(record: VirtualEnvironment) -> VirtualEnvironment:
-        vms = (msgspec.structs.replace(each, **fields) if each.id == vm else each for each in record.vms)
-        return msgspec.structs.replace(record, vms=tuple(vms))
+        vms = (replace(each, **fields) if each.id == vm else each for each in record.vms)
+        return replace(record, vms=tuple(vms))
 
     await amend(luc.calls, ve.name, changed, f"{vm}: ")
 
 
-async def _tell(
+async def _set_disks(
     luc: Luc, survey: Surveyed, ve: VirtualEnvironment, spec: VmSpec, disks: tuple[DataDisk, ...]
 ) -> tuple[str, Executed | None]:
     """Have the host of a VM give it these disks; where that is, "" for a VM that is off."""
@@ -180,11 +185,8 @@ async def _tell(
         else:
             check_seen(survey.lost, [vm])
         return "", None
-    there = (instance.spec for instance in survey.snapshots[where[vm]].instances)
-    now = msgspec.structs.replace(next(each for each in there if each.id == vm), disks=disks)
-    answers = await luc.ask_hosts({vm: partial(Redescribe, spec=now)}, where, TELLING_S)
-    lost = Executed(0, False, f"{where[vm]} did not answer", "Unreachable")
-    return where[vm], answers[vm] or lost
+    now = replace(instances_of(survey)[vm].spec, disks=disks)
+    return where[vm], await luc.ask_host(where[vm], partial(Redescribe, spec=now), TELLING_S)
 
 
 # --- Without --------------------------------------------------------------------------------------------
@@ -193,7 +195,7 @@ async def _tell(
 async def _revert(luc: Luc, request: ManageDisk, record: DiskRecord) -> Outcome:
     disk = record.disk
     image = f"{disk.kept}@{request.version}"
-    await _undisturbed(luc, record, "revert")
+    await _mark_busy(luc, record, "revert")
     try:
         await _in_store(luc, partial(Revert, image=image))
     finally:
@@ -203,14 +205,14 @@ async def _revert(luc: Luc, request: ManageDisk, record: DiskRecord) -> Outcome:
 
 async def _remove(luc: Luc, request: ManageDisk, record: DiskRecord) -> Outcome:  # noqa: ARG001
     disk = record.disk
-    await _undisturbed(luc, record, "rm")
+    await _mark_busy(luc, record, "rm")
     await leave_out(luc.calls, disk.kept)
     await discard(luc, (disk.kept,), keep=False)
     await amended(luc.calls, DISKS + disk.name, DiskRecord, lambda _: None)
     return Outcome(disk.name, True)
 
 
-async def _undisturbed(luc: Luc, record: DiskRecord, doing: str) -> None:
+async def _mark_busy(luc: Luc, record: DiskRecord, doing: str) -> None:
     """Put on record that nobody gets the disk until this is done. Raises `Refused` when a VM has it."""
 
     def begun(before: DiskRecord | None) -> DiskRecord:
@@ -219,7 +221,7 @@ async def _undisturbed(luc: Luc, record: DiskRecord, doing: str) -> None:
             raise Refused(
                 f"{who} has the disk {record.disk.name}", hint=f"luc disk detach {record.disk.name}"
             )
-        return msgspec.structs.replace(before, done=doing)
+        return replace(before, done=doing)
 
     await amended(luc.calls, DISKS + record.disk.name, DiskRecord, begun)
 

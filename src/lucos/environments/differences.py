@@ -6,9 +6,10 @@ from collections.abc import Container, Iterator
 from enum import Enum
 
 import msgspec
+from msgspec.structs import replace
 
 from lucos.environments.messages import Surveyed
-from lucos.environments.survey import check_seen, find_ve
+from lucos.environments.survey import check_seen, find_ve, instances_of
 from lucos.errors import Refused
 from lucos.model import Constraint, Reliability, VirtualEnvironment, VmSpec
 from lucos.model.limits import MEMORY_STEP_MIB
@@ -74,12 +75,7 @@ class Difference(msgspec.Struct, frozen=True):
 
 def difference(survey: Surveyed, ve: VirtualEnvironment) -> Difference:
     """What has to change. Raises `Refused` for what only a restart of a VM can change."""
-    before = {
-        i.spec.id: i.spec
-        for snapshot in survey.snapshots.values()
-        for i in snapshot.instances
-        if i.spec.ve == ve.name
-    }
+    before = {vm: instance.spec for vm, instance in instances_of(survey, ve.name).items()}
     wanted = {vm.id: vm for vm in ve.vms}
     record = find_ve(survey, ve.name)
     recorded = {vm.id for vm in record.vms} if record else set()
@@ -118,9 +114,7 @@ def difference(survey: Surveyed, ve: VirtualEnvironment) -> Difference:
 
 def _as_it_runs(recorded: VmSpec, running: VmSpec) -> VmSpec:
     """After a change that failed, the record is ahead of the VM."""
-    return msgspec.structs.replace(
-        recorded, cpu=running.cpu, memory_mib=running.memory_mib, limits=running.limits
-    )
+    return replace(recorded, cpu=running.cpu, memory_mib=running.memory_mib, limits=running.limits)
 
 
 def check_disks(known: VirtualEnvironment, ve: VirtualEnvironment, running: Container[str] = ()) -> None:
@@ -147,8 +141,7 @@ def _settings(
         for field in Reliability.__struct_fields__
         if (was := getattr(record.reliability, field)) != (now := getattr(ve.reliability, field))
     ]
-    for entry in record.publish:
-        changed += [f"published no longer: {entry}"] if entry not in ve.publish else []
+    changed += [f"unpublished: {entry}" for entry in record.publish if entry not in ve.publish]
     changed += [f"published: {entry}" for entry in ve.publish if entry not in record.publish]
     if record.network and ve.network:
         was_allowed, allowed = record.network.allow, ve.network.allow
@@ -250,12 +243,14 @@ def _same_machine(old: VmSpec, new: VmSpec, emulated: bool) -> None:
     _check_growth(old, new, emulated, again)
     for field, was, wanted in _set_at_start(old, new):
         if was != wanted:
-            anew = f"luc rm {old.id} deletes it with its disk, and luc apply then begins with the other image"
+            delete = (
+                f"luc rm {old.id} deletes it with its disk, and luc apply then begins with the other image"
+            )
             raise Refused(
                 f"{old.id} runs with {field} {_said(was)}, and the file says {_said(wanted)}",
-                hint=anew if field == "image" else again,
+                hint=delete if field == "image" else again,
             )
 
 
 def _unlabelled(rule: Constraint) -> Constraint:
-    return msgspec.structs.replace(rule, label="")
+    return replace(rule, label="")

@@ -9,10 +9,12 @@ from collections.abc import Iterable
 from functools import partial
 
 import msgspec
+from msgspec.structs import replace
 
 from lucos.environments.disks import discard
 from lucos.environments.luc import Luc
-from lucos.environments.records import PREFIX
+from lucos.environments.records import PREFIX, find_record
+from lucos.environments.survey import ve_of
 from lucos.errors import LucError, Refused, UnknownObject
 from lucos.model import DataDisk, VirtualEnvironment, VmSpec
 from lucos.resources.records import amended, put, records, value_of
@@ -41,7 +43,7 @@ async def read_disks(luc: Luc, name: str = "") -> dict[str, DiskRecord]:
 
 
 async def claim(luc: Luc, ve: VirtualEnvironment) -> None:
-    """Have the VMs of a VE be on record for the disks that they are to have; new ones are put on record.
+    """Record each VM as the owner of its data disks, and create the new disks.
 
     Raises `Refused` when another VM has one. What was claimed by then is let go by `let_go`.
     """
@@ -53,7 +55,7 @@ async def claim(luc: Luc, ve: VirtualEnvironment) -> None:
 async def create(luc: Luc, disk: DataDisk) -> bool:
     """Put a new disk on record, of which the store has nothing; False when there is one of that name."""
     key = DISKS + disk.name
-    if not await put(luc.calls, key, DiskRecord(msgspec.structs.replace(disk, life=""), done="create")):
+    if not await put(luc.calls, key, DiskRecord(replace(disk, life=""), done="create")):
         return False
     try:
         await discard(luc, (disk.kept,), keep=False)
@@ -66,7 +68,7 @@ async def create(luc: Luc, disk: DataDisk) -> bool:
 
 def undone(before: DiskRecord | None) -> DiskRecord | None:
     """What was done to the disk is over."""
-    return before and msgspec.structs.replace(before, done="")
+    return before and replace(before, done="")
 
 
 async def claim_one(luc: Luc, disk: DataDisk, vm: str) -> DataDisk:
@@ -87,10 +89,10 @@ async def claim_one(luc: Luc, disk: DataDisk, vm: str) -> DataDisk:
 
 
 async def let_go(luc: Luc, ve: str, kept: Iterable[VmSpec] = ()) -> None:
-    """Nobody of a VE has data disks any more, but for those of the VMs that are `kept`."""
+    """Free the data disks of a VE, except those that the `kept` VMs have."""
     has = {(disk.name, vm.id) for vm in kept for disk in vm.disks}
     for name, record in (await read_disks(luc)).items():
-        if record.vm.partition(".")[0] == ve and (name, record.vm) not in has:
+        if ve_of(record.vm) == ve and (name, record.vm) not in has:
             await amended(luc.calls, DISKS + name, DiskRecord, partial(_freed, record.vm))
 
 
@@ -107,7 +109,7 @@ def _claimed(disk: DataDisk, vm: str, before: DiskRecord | None) -> DiskRecord:
     if before.done:
         again = "rm" if before.done == "create" else before.done
         hint = f"if that failed: luc disk {again} {disk.name}"
-        raise Refused(f"somebody does this to the disk {disk.name}: {before.done}", hint=hint)
+        raise Refused(f"the disk {disk.name} is busy with luc disk {before.done}", hint=hint)
     if disk.image not in ("", before.disk.image):
         began = f"with {before.disk.image}" if before.disk.image else "empty"
         raise Refused(
@@ -116,7 +118,7 @@ def _claimed(disk: DataDisk, vm: str, before: DiskRecord | None) -> DiskRecord:
         )
     check_growth(before.disk, disk.size_gib)
     size_gib = max(before.disk.size_gib, disk.size_gib)
-    return DiskRecord(msgspec.structs.replace(before.disk, size_gib=size_gib), vm)
+    return DiskRecord(replace(before.disk, size_gib=size_gib), vm)
 
 
 def check_growth(disk: DataDisk, size_gib: int) -> None:
@@ -126,13 +128,12 @@ def check_growth(disk: DataDisk, size_gib: int) -> None:
 
 
 def _freed(vm: str, before: DiskRecord | None) -> DiskRecord | None:
-    return msgspec.structs.replace(before, vm="") if before and before.vm == vm else before
+    return replace(before, vm="") if before and before.vm == vm else before
 
 
 async def _exists(luc: Luc, vm: str) -> bool:
     """Whether a VM is on record, or somebody is changing its VE."""
-    key = PREFIX + vm.partition(".")[0]
-    record = next((each for each in await records(luc.calls, key) if each.key == key), None)
+    record = await find_record(luc.calls, PREFIX + ve_of(vm))
     if record is None:
         return False
     return bool(record.holder) or any(each.id == vm for each in value_of(record, VirtualEnvironment).vms)

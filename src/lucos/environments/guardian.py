@@ -1,9 +1,9 @@
-"""The guardian of VEs: what was begun is finished, lost VMs are started again, checkpoints made in time.
+"""The reconciler of VEs: it finishes interrupted work, restarts lost VMs and makes periodic checkpoints.
 
-Each VE has one among the nodes that are present: the first after its name on the ring. It looks at the
-records, and where a VE is not what it shall be and nobody is changing it, has the environments tracker of its
-node bring it there. A VM is only started again once its claim says that it runs nowhere. That two nodes may
-take themselves for the guardian for a while does no harm: turns and claims decide.
+A VE's reconciler is the first live host after the VE's name on the ring. It reads the records. Where an
+unlocked VE differs from its goal, it asks an environments tracker to repair that. A VM restarts only once its
+ownership record says that it runs nowhere. Two hosts may act as reconciler for a while without harm: locks
+and ownership records decide.
 
 What several VEs lost with one host is started again by one tracker, of the node after that host's name on
 the ring. It spreads the VMs; trackers that do not know of each other would all choose the emptiest host.
@@ -36,8 +36,9 @@ from lucos.environments.messages import (
     RestoreVe,
     SwitchVe,
 )
-from lucos.environments.records import PREFIX, decode
-from lucos.environments.returning import Homecoming, Return
+from lucos.environments.records import PREFIX, decode, read_each, read_keys
+from lucos.environments.returning import resume_own_vms
+from lucos.environments.survey import ve_of
 from lucos.model import Restart, VeState, VirtualEnvironment
 from lucos.overlay.members import Status
 from lucos.overlay.messages import MEMBERSHIP, LookedUp, Lookup, MembersChanged, Watch
@@ -48,9 +49,8 @@ from lucos.resources.records import TIMEOUT_S, failure, value_of
 GUARDIAN = "guardian"
 LOOK_S = 2.0
 IDLE_LOOK_S = 10.0
-# In a LUC that no host knows as a whole, who follows a lost host on the ring tells the guardians that it
-# concerns. In case that this fails they list all VEs and read their leases now and then, with more VEs than
-# these the more rarely.
+# In a LUC larger than a view, the successor of a lost host on the ring notifies the reconcilers concerned.
+# In case that fails, they also list all VEs and read leases now and then; less often above MANY_VES.
 LOST_S, LEASES_S, LIST_S, MANY_VES = 60.0, 60.0, 60.0, 250
 _DEPARTED = {Status.DEAD, Status.LEFT}
 # The lease of a host that is gone ends within seconds.
@@ -61,7 +61,7 @@ SWITCH_TIMEOUT_S = 900.0
 # Another node's tracker may have got the question or not; the VE's record shows whether it is at work.
 ELSEWHERE_TIMEOUT_S = 30.0
 WAIT_FIRST_S = 1.0
-# Between starts of a VM that fails again and again, and between tries to bring a VE where it shall be.
+# Between starts of a VM that fails again and again, and between tries to repair a VE.
 VM_WAIT_MAX_S, VE_WAIT_MAX_S = 300.0, 20.0
 # One that ran for so long has recovered: its next failure is a first one.
 RECOVERED_S = 600.0
@@ -89,14 +89,14 @@ class Guardian(Actor):
         self._whole = True
         self._lost: dict[str, tuple[str, float]] = {}  # by host: who told of it, and until when that counts
         self._busy: dict[str, tuple[str, int]] = {}  # by VE: the node whose tracker was asked, and the call
-        self._vm_starts = _Patience(VM_WAIT_MAX_S)
-        self._ve_tries = _Patience(VE_WAIT_MAX_S)
+        self._vm_starts = _Backoff(VM_WAIT_MAX_S)
+        self._ve_tries = _Backoff(VE_WAIT_MAX_S)
         self._said: dict[str, str] = {}  # by VE: why it waits
         self._checkpoint_due_s: dict[str, float] = {}
         self._leases_due_s = 0.0
         self._mine: list[str] = []
         self._list_due_s = 0.0
-        self._homecoming = Homecoming(world, self._calls)
+        perform(resume_own_vms(self._calls))
         self._due_s = inf
         self._timer: Timer | None = None
         self._look_in(LOOK_S)
@@ -111,7 +111,7 @@ class Guardian(Actor):
                 self._members_changed(message)
             case DomainChanged(vm=vm, change="crashed" | "stopped", detail=detail, spec=spec) if spec:
                 if spec.leased:
-                    perform(self._tell(vm.partition(".")[0], VmEnded()))
+                    perform(self._tell(ve_of(vm), VmEnded()))
                 elif detail == SWITCHED_OFF and not (spec.fresh or spec.adopted):
                     off = partial(ManageVms, verb="shutdown", target=vm)
                     self._calls.ask(ENVIRONMENTS, off, SWITCH_TIMEOUT_S, lambda _answer: None)
@@ -120,8 +120,6 @@ class Guardian(Actor):
             case HostLost(node=node):
                 self._lost[node] = node_of(sender), self.world.now_s() + LOST_S
                 self._look_in(ATTEND_S, new=True)
-            case Return():
-                self._homecoming.look()
             case _Round():
                 self._due_s = inf
                 perform(self._look())
@@ -152,14 +150,13 @@ class Guardian(Actor):
 
         VMs of one that said goodbye run on.
         """
-        listing = partial(RegistryGet, prefix=PREFIX, keys_only=True)
-        listed = _records(await self._calls.reply(REGISTRY, listing, TIMEOUT_S))
+        listed = _records(await read_keys(self._calls, PREFIX))
         concerned: dict[str, Message] = {
             record.key.removeprefix(PREFIX): VmEnded() for record in listed if record.holder == node
         }
         if died:
             claims = _records(await self._calls.reply(REGISTRY, partial(RegistryGet, prefix=VMS), TIMEOUT_S))
-            concerned |= {vm.partition(".")[0]: HostLost(node) for vm in claimed_by(node, claims)}
+            concerned |= {ve_of(vm): HostLost(node) for vm in claimed_by(node, claims)}
         for ve, news in concerned.items():
             perform(self._tell(ve, news))
 
@@ -175,7 +172,7 @@ class Guardian(Actor):
     # --- looking ----------------------------------------------------------------------------------------
 
     async def _look(self) -> None:
-        """Read the records of this node's VEs, and have done what is left to do."""
+        """Read the records of this node's VEs, and reconcile each."""
         if (self._whole or self.world.now_s() >= self._list_due_s) and not await self._list():
             self._look_in(LOOK_S)
             return
@@ -185,8 +182,7 @@ class Guardian(Actor):
         if not mine:
             return
         keys = [key for ve in mine for key in (PREFIX + ve, f"{VMS}{ve}.")]
-        questions = {key: (REGISTRY, partial(RegistryGet, prefix=key)) for key in keys}
-        replies: dict[str, RegistryReply | None] = await self._calls.replies(questions, TIMEOUT_S)
+        replies = await read_each(self._calls, keys)
         ves = [ve for name in mine for ve in decode(replies[PREFIX + name])[0] if ve.name == name]
         holders = {
             r.key.removeprefix(PREFIX): r.holder for name in mine for r in _records(replies[PREFIX + name])
@@ -201,12 +197,11 @@ class Guardian(Actor):
             if holders[ve.name] or ve.name in self._busy:
                 self._look_in(LOOK_S)
             else:
-                self._care_for(ve, known, leases)
+                self._reconcile(ve, known, leases)
 
     async def _list(self) -> bool:
         """Find out which VEs are this node's; whether the registry said."""
-        listing = partial(RegistryGet, prefix=PREFIX, keys_only=True)
-        listed: RegistryReply | None = await self._calls.reply(REGISTRY, listing, TIMEOUT_S)
+        listed = await read_keys(self._calls, PREFIX)
         if failure(listed) or listed is None:
             return False
         end = ring_position(self.world.node)
@@ -233,8 +228,7 @@ class Guardian(Actor):
             keys = [HOSTS + node for node in sorted(claimants)]
         else:
             keys = [HOSTS + node for node in sorted(claimants & self._lost.keys())]
-        questions = {key: (REGISTRY, partial(RegistryGet, prefix=key)) for key in keys}
-        replies: dict[str, RegistryReply | None] = await self._calls.replies(questions, TIMEOUT_S)
+        replies = await read_each(self._calls, keys)
         if any(failure(reply) for reply in replies.values()):
             return None
         records = {r.key.removeprefix(HOSTS): r for reply in replies.values() if reply for r in reply.records}
@@ -263,19 +257,19 @@ class Guardian(Actor):
 
     # --- caring -----------------------------------------------------------------------------------------
 
-    def _care_for(self, ve: VirtualEnvironment, known: Mapping[str, Claim], holders: set[str]) -> None:
-        """Have done what is left to do for a VE that nobody is changing."""
+    def _reconcile(self, ve: VirtualEnvironment, known: Mapping[str, Claim], holders: set[str]) -> None:
+        """Request what an unlocked VE still needs to reach its goal."""
         if ve.state is VeState.TERMINATED:
             # The disks of a VM that was adopted are nobody's copy.
             verb = "shutdown" if any(vm.adopted for vm in ve.vms) else "remove"
-            self._have(ve, partial(ManageVms, verb=verb, target=ve.name))
+            self._request(ve, partial(ManageVms, verb=verb, target=ve.name))
             return
         if ve.state is VeState.STOPPED:
             if not ve.settled:
-                self._have(ve, partial(ManageVms, verb="kill", target=ve.name))
+                self._request(ve, partial(ManageVms, verb="kill", target=ve.name))
             return
         if ve.state is VeState.RESTORING:
-            self._have(ve, partial(RestoreVe, ve=ve.name, number=ve.restored))
+            self._request(ve, partial(RestoreVe, ve=ve.name, number=ve.restored))
             return
         begun = ve.state is VeState.WAITING or not ve.settled
         on = [vm for vm in ve.vms if vm.id not in ve.off]
@@ -306,14 +300,13 @@ class Guardian(Actor):
             switch = partial(
                 SwitchVe, ve=ve.name, restart=(*restart, *ended), gone=tuple(gone), lost=tuple(lost)
             )
-            self._have(ve, switch, at=at, ended=ended)
+            self._request(ve, switch, at=at, ended=ended)
         elif resting:  # its guest switched it off
-            self._have(ve, partial(ManageVms, verb="shutdown", target=resting[0]))
+            self._request(ve, partial(ManageVms, verb="shutdown", target=resting[0]))
         elif ve.state is VeState.RUNNING and ve.reliability.checkpoint_every_s:
-            self._keep(ve, ve.reliability.checkpoint_every_s)
+            self._checkpoint_if_due(ve, ve.reliability.checkpoint_every_s)
 
-    def _keep(self, ve: VirtualEnvironment, every_s: float) -> None:
-        """Have a checkpoint made if it is time."""
+    def _checkpoint_if_due(self, ve: VirtualEnvironment, every_s: float) -> None:
         now_s = self.world.now_s()
         # When a former guardian had the last one made is not known here.
         due_s = self._checkpoint_due_s.setdefault(ve.name, now_s + every_s * self.world.random.random())
@@ -323,9 +316,11 @@ class Guardian(Actor):
 
         self._look_in(max(due_s - now_s, LOOK_S))
         if now_s >= due_s:
-            self._have(ve, partial(CheckpointVe, ve=ve.name, memory=ve.reliability.checkpoint_memory), kept)
+            self._request(
+                ve, partial(CheckpointVe, ve=ve.name, memory=ve.reliability.checkpoint_memory), kept
+            )
 
-    def _have(
+    def _request(
         self,
         ve: VirtualEnvironment,
         question: Callable[[int], Message],
@@ -375,7 +370,7 @@ def _claims(reply: RegistryReply | None) -> dict[str, Claim]:
     return {record.key.removeprefix(VMS): value_of(record, Claim) for record in _records(reply)}
 
 
-class _Patience:
+class _Backoff:
     """What was tried when, by name: each try soon after the one before makes the next wait longer."""
 
     def __init__(self, wait_max_s: float) -> None:

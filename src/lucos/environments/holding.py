@@ -53,7 +53,7 @@ class Holding:
         self._offered: set[str] = set()  # to others, since this host stands back
 
     def want(self, addresses: Mapping[str, str]) -> None:
-        """One host shall have each of these, which belong to VEs."""
+        """Set the addresses that some host must hold, each with its VE."""
         before, self._wanted = self._wanted, dict(addresses)
         if addresses and not self._watching:
             self._watching = True
@@ -90,7 +90,7 @@ class Holding:
     def _members_changed(self, message: MembersChanged) -> None:
         view = {member.node: member.present for member in message.members}
         self._others = [node for node, present in view.items() if present and node != self._world.node]
-        # Of hosts that the view does not hold it is only told once that they are dead.
+        # Membership reports a dead host outside the view only once.
         dead = self._gone | {change.node for change in message.changed if change.after is Status.DEAD}
         outside = (dead & {*self._holders.values()}) - view.keys()
         before, self._gone = self._gone, outside | {node for node, present in view.items() if not present}
@@ -173,7 +173,7 @@ class Holding:
         self._world.send(LINKS, HaveAddress(self._calls.number(), address, 0.0))
 
     async def _give_up(self, address: str, *, tell: bool) -> None:
-        """Others may have it; if they are told, one takes it at once."""
+        """Release the address. With `tell`, another host takes it at once."""
         self._let_go(address)
         lease = partial(RegistryLease, key=ADDRESSES + address, holder=self._world.node, ttl_s=0.0)
         await self._calls.reply(REGISTRY, lease, TIMEOUT_S)

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-import msgspec
+from msgspec.structs import replace
 
 from lucos.actors.world import Random
 from lucos.environments.messages import Surveyed
+from lucos.environments.survey import instances_of
 from lucos.errors import Refused
 from lucos.model import LanLink, VirtualEnvironment, VmSpec, lan_mac
 
@@ -21,7 +22,7 @@ def with_lans(survey: Surveyed, ve: VirtualEnvironment, random: Random | None = 
         return ve
     _check_free(survey, ve)
     known = (vm for record in survey.ves for vm in record.vms)
-    running = (i.spec for snapshot in survey.snapshots.values() for i in snapshot.instances)
+    running = (instance.spec for instance in instances_of(survey).values())
     held = {vm.id: vm.links for vm in (*known, *running) if vm.ve == ve.name}
     asked = {mac for mac, _ in _macs(ve)}
 
@@ -36,13 +37,13 @@ def with_lans(survey: Surveyed, ve: VirtualEnvironment, random: Random | None = 
             fitting = (old for old in spare if old.lan not in others)
             if old := min(fitting, key=lambda old: old.lan != link.lan, default=None):
                 spare.remove(old)
-                return msgspec.structs.replace(link, mac=old.mac)
-            return msgspec.structs.replace(link, mac=lan_mac(random.randrange(2**40)) if random else "")
+                return replace(link, mac=old.mac)
+            return replace(link, mac=lan_mac(random.randrange(2**40)) if random else "")
 
         lan = with_mac(vm.lan) if vm.lan else None
-        return msgspec.structs.replace(vm, lan=lan, cards=tuple(map(with_mac, vm.cards)))
+        return replace(vm, lan=lan, cards=tuple(map(with_mac, vm.cards)))
 
-    return msgspec.structs.replace(ve, vms=tuple(map(linked, ve.vms)))
+    return replace(ve, vms=tuple(map(linked, ve.vms)))
 
 
 def _check_free(survey: Surveyed, ve: VirtualEnvironment) -> None:

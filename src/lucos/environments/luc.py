@@ -1,4 +1,4 @@
-"""The LUC as who changes VEs meets it: who is there, what runs, and hosts that do as they are asked."""
+"""What the protocols of VEs share: surveys of hosts and records, locks, and orders to hosts."""
 
 from __future__ import annotations
 
@@ -6,14 +6,14 @@ from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 
 from lucos.actors import Calls, Message, Reply, World, address
-from lucos.actors.ports import REGISTRY, RegistryGet, RegistryReply
+from lucos.actors.ports import REGISTRY, RegistryGet
 from lucos.environments.messages import Surveyed
 from lucos.environments.placing import Placer, hosts_named
-from lucos.environments.records import PREFIX, decode
+from lucos.environments.records import PREFIX, decode, read_each
 from lucos.environments.survey import left_behind, locations, once_each
 from lucos.environments.surveying import Surveyor
 from lucos.environments.turns import Turn, Turns
-from lucos.errors import RegistryFailed
+from lucos.errors import OperationFailed, RegistryFailed
 from lucos.model import AnyAction, Outcome, Plan, VirtualEnvironment, VmSpec
 from lucos.overlay.members import Member, Status
 from lucos.overlay.messages import MEMBERSHIP, Attend, MembersChanged
@@ -51,7 +51,7 @@ class Luc:
         self.members = tuple(m for m in members if m.present)
         self.gone = {m.node for m in members if not m.present}
         self.left = {m.node for m in members if m.status is Status.LEFT}
-        # Of hosts that the view does not hold it is only told that they are gone.
+        # Dead hosts outside the view appear only among the changes.
         self.gone |= {change.node for change in message.changed if change.after is Status.DEAD}
         self.surveyor.members = {m.node: m for m in members}
         self.surveyor.whole = message.whole
@@ -65,11 +65,10 @@ class Luc:
 
     async def look(self) -> Surveyed:
         """What hosts and records say now; `error` is why not all records could be read."""
-        # Before hosts are asked: the note of one that comes back is gone, and its VMs are told of by itself.
+        # Records first: a host that comes back deletes its note, and then reports its VMs itself.
         stopped = any(m.status is Status.LEFT for m in self.surveyor.members.values())
         wanted = (PREFIX, HOSTS) if stopped or not self.surveyor.whole else (PREFIX,)
-        records = {key: (REGISTRY, partial(RegistryGet, prefix=key)) for key in wanted}
-        replies: dict[str, RegistryReply | None] = await self.calls.replies(records, TIMEOUT_S)
+        replies = await read_each(self.calls, wanted)
         found = await self.surveyor.all_hosts()
         silent = (*sorted(found.silent), *(f"the hosts after {host}" for host in sorted(found.gaps)))
         departed = [found.members[host] for host in found.departed if host not in found.snapshots]
@@ -92,9 +91,8 @@ class Luc:
     ) -> Surveyed:
         """As `look`. Raises `RegistryFailed` when the records cannot be read.
 
-        For who only needs to know of a `ve` and the hosts `nodes`, and with `room` of hosts that may take
-        VMs, these suffice in a LUC that is larger than this node's view. The VE has to be on record, or with
-        `new` to have leased VMs only.
+        With `ve`, in a LUC larger than the view, it asks only that VE's hosts and `nodes`. `room` adds the
+        hosts in the view. This needs a VE on record, or a `new` one whose VMs are all leased.
         """
         if ve and not self.surveyor.whole and (part := await self._look_at(ve, nodes, room=room, new=new)):
             return part
@@ -104,23 +102,20 @@ class Luc:
         return survey
 
     async def survey_for(self, ve: VirtualEnvironment, nodes: Iterable[str] = ()) -> Surveyed:
-        """As `survey`, for who is to have `ve` as it is described, on `nodes` or others."""
+        """The survey that is needed to place `ve`, on `nodes` or elsewhere."""
         new = all(vm.leased for vm in ve.vms)
         return await self.survey(ve.name, {*hosts_named(ve), *nodes}, room=True, new=new)
 
     async def _look_at(self, name: str, nodes: Iterable[str], *, room: bool, new: bool) -> Surveyed | None:
-        """What the hosts say that the claims of a VE name; None if others may have VMs of it."""
+        """Ask the hosts in the VE's ownership records. None if other hosts may have VMs of it."""
         keys = (PREFIX + name, f"{VMS}{name}.")
-        records = {key: (REGISTRY, partial(RegistryGet, prefix=key)) for key in keys}
-        replies: dict[str, RegistryReply | None] = await self.calls.replies(records, TIMEOUT_S)
+        replies = await read_each(self.calls, keys)
         ves, error = decode(replies[keys[0]])
         claims, wrong = records_of(replies[keys[1]], Claim)
         ve = next((ve for ve in ves if ve.name == name), None)
         if ve is None and new:
             # Its name and its network have to differ from those of all others.
-            ves, error = decode(
-                await self.calls.reply(REGISTRY, partial(RegistryGet, prefix=PREFIX), TIMEOUT_S)
-            )
+            ves, error = decode((await read_each(self.calls, [PREFIX]))[PREFIX])
         if error or wrong or not (ve or new):
             return None
         claimed = {node for claim in claims for node in claim.nodes}
@@ -174,6 +169,11 @@ class Luc:
         self._attend()
         return answers
 
+    async def ask_host(self, node: str, order: Callable[[int], Message], timeout_s: float) -> Executed:
+        """Give one order. A host that does not answer counts as a failure of the kind `Unreachable`."""
+        answer = (await self.ask_hosts({node: order}, {node: node}, timeout_s))[node]
+        return answer or Executed(0, False, f"{node} did not answer", "Unreachable")
+
     async def carry_out(
         self,
         plan: Plan,
@@ -213,6 +213,16 @@ class Luc:
     def _give_up_on_the_dead(self) -> None:
         for call_id in [c for c, node in self._asked.items() if node in self.gone]:
             self.calls.give_up(call_id)
+
+
+def check_answers(
+    answers: Mapping[str, Executed | None], where: Mapping[str, str], text: str, hint: str
+) -> None:
+    """Raise `OperationFailed` for the first VM whose order failed. `text` has the fields {vm} and {why}."""
+    for vm, answer in answers.items():
+        if answer is None or not answer.ok:
+            why = answer.error if answer else f"{where[vm]} did not answer"
+            raise OperationFailed(text.format(vm=vm, why=why), hint=hint)
 
 
 def outcome_of(vm: str, node: str, answer: Executed | None, state: str, hidden: str = "") -> Outcome:

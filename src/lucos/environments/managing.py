@@ -6,7 +6,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 
-import msgspec
+from msgspec.structs import replace
 
 from lucos.environments.checkpoints import forget, read
 from lucos.environments.diskclaims import has_disks, let_go
@@ -16,7 +16,15 @@ from lucos.environments.messages import ManageVms, MoveVm
 from lucos.environments.published import unpublish
 from lucos.environments.records import Gone, amend
 from lucos.environments.starting import only
-from lucos.environments.survey import check_move, find_ve, hidden, locations, resolve_target, resolve_vm
+from lucos.environments.survey import (
+    check_move,
+    find_ve,
+    hidden,
+    locations,
+    resolve_target,
+    resolve_vm,
+    ve_of,
+)
 from lucos.errors import InputError, LucError, Refused
 from lucos.model import (
     AnyAction,
@@ -49,8 +57,8 @@ async def manage(luc: Luc, request: ManageVms) -> tuple[Outcome, ...]:
     if verb not in _VERBS:
         raise InputError(f"no such action: {verb}", hint=f"there are: {', '.join(_VERBS)}")
     make, event, state = _VERBS[verb]
-    vms = resolve_target(await luc.survey(target.partition(".")[0]), target)
-    name = vms[0].partition(".")[0] if vms else target
+    vms = resolve_target(await luc.survey(ve_of(target)), target)
+    name = ve_of(vms[0]) if vms else target
     async with luc.turn(name):
         # What others were doing to it may have changed where its VMs are.
         survey = await luc.survey(name)
@@ -73,7 +81,7 @@ async def manage(luc: Luc, request: ManageVms) -> tuple[Outcome, ...]:
             images = await discard(luc, vms, keep=True)
         if ve is not None and event in _GOALS:
             # On record first: should this node be lost, the VE's guardian goes on.
-            goal = partial(_with_state, state=_GOALS[event], settled=False)
+            goal = partial(replace, state=_GOALS[event], settled=False)
             await amend(luc.calls, name, goal, f"{target}: ")
         if event == "remove" and not (request.keep or adopted):
             await discard(luc, vms, keep=False)
@@ -87,9 +95,7 @@ async def manage(luc: Luc, request: ManageVms) -> tuple[Outcome, ...]:
         if event == "stop" and record:
             fresh = {vm.id for vm in record.vms if vm.fresh}
             note = 'its disk is deleted, as its file says disk = "fresh"'
-            outcomes = tuple(
-                msgspec.structs.replace(o, note=note) if o.ok and o.vm in fresh else o for o in outcomes
-            )
+            outcomes = tuple(replace(o, note=note) if o.ok and o.vm in fresh else o for o in outcomes)
         elif event == "remove" and record:
             outcomes = tuple(_with_disks(record, o) if o.ok else o for o in outcomes)
         done = {o.vm for o in outcomes if o.ok or o.state == LOST}
@@ -101,7 +107,7 @@ async def manage(luc: Luc, request: ManageVms) -> tuple[Outcome, ...]:
         elif event == "stop" and done:
             change = partial(_off, luc, done)
         elif event in _GOALS and ve is not None:
-            change = partial(_with_state, state=ve.state, settled=ve.settled)
+            change = partial(replace, state=ve.state, settled=ve.settled)
         else:
             return outcomes
         if verb == "remove" and ve is not None and len(done) == len(vms):
@@ -121,14 +127,10 @@ def _with_disks(record: VirtualEnvironment, outcome: Outcome) -> Outcome:
     """Say which data disks a VM leaves behind."""
     names = [disk.name for vm in record.vms if vm.id == outcome.vm for disk in vm.disks]
     note = f"data disks stay: {', '.join(names)}" if names else ""
-    return msgspec.structs.replace(outcome, note=note) if note else outcome
+    return replace(outcome, note=note) if note else outcome
 
 
 _GOALS = {"stop": VeState.STOPPED, "remove": VeState.TERMINATED}
-
-
-def _with_state(ve: VirtualEnvironment, state: VeState, settled: bool) -> VirtualEnvironment:
-    return msgspec.structs.replace(ve, state=state, settled=settled)
 
 
 def _after(luc: Luc, event: str, ve: VirtualEnvironment) -> VirtualEnvironment | None:
@@ -141,18 +143,18 @@ def _after(luc: Luc, event: str, ve: VirtualEnvironment) -> VirtualEnvironment |
         return None
     if state is VeState.STOPPED:
         off = tuple(vm.id for vm in ve.vms)
-        return msgspec.structs.replace(ve, state=state, settled=True, off=off, sleep=0)
-    return msgspec.structs.replace(ve, state=state)
+        return replace(ve, state=state, settled=True, off=off, sleep=0)
+    return replace(ve, state=state)
 
 
 def _off(luc: Luc, gone: set[str], ve: VirtualEnvironment) -> VirtualEnvironment:
     """VMs that were stopped one by one stay on record, and with the last one the VE is stopped."""
     off = tuple(vm.id for vm in ve.vms if vm.id in gone or vm.id in ve.off)
-    ve = msgspec.structs.replace(ve, off=off)
+    ve = replace(ve, off=off)
     if len(off) < len(ve.vms) or (ve.state is VeState.STOPPED and ve.settled):
         return ve
     luc.world.emit("ve.stopped", ve.name, "its last VM was stopped")
-    return _with_state(ve, VeState.STOPPED, settled=True)
+    return replace(ve, state=VeState.STOPPED, settled=True)
 
 
 def _without(luc: Luc, gone: set[str], ve: VirtualEnvironment) -> VirtualEnvironment | None:
@@ -164,12 +166,12 @@ def _without(luc: Luc, gone: set[str], ve: VirtualEnvironment) -> VirtualEnviron
 
 
 async def move(luc: Luc, request: MoveVm) -> tuple[Outcome]:
-    survey = await luc.survey(request.vm.partition(".")[0], (request.node,))
+    survey = await luc.survey(ve_of(request.vm), (request.node,))
     vm, node = resolve_vm(survey, request.vm), request.node
     where = locations(survey)
     if where.get(vm) == node:
         return (Outcome(vm, True, VmState.RUNNING, node),)
-    check_move(survey, vm, where.get(vm, ""), node)
+    check_move(survey, vm, node)
     action = {vm: Migrate(vm, where[vm], node)}
     until_s = luc.world.now_s() + DROPPING_S
     while True:
@@ -179,6 +181,6 @@ async def move(luc: Luc, request: MoveVm) -> tuple[Outcome]:
             return (outcome,)
         survey = await luc.look()
         if vm not in survey.dropped.get(node, ()) or luc.world.now_s() > until_s:
-            return (msgspec.structs.replace(outcome, node=where[vm]),)
+            return (replace(outcome, node=where[vm]),)
         # It ran there before that host was lost, and is about to be dropped.
         await luc.calls.pause(AGAIN_S)

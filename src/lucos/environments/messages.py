@@ -76,8 +76,7 @@ class ReleaseVm(Message, frozen=True):
 
 
 class SwitchVe(Message, frozen=True):
-    """Suspend or resume a VE as a whole, or start it or VMs of it (`event`), or with none bring it to what it
-    shall be.
+    """Suspend, resume or start a VE (`event`). Without an event, bring it to the goal in its record.
 
     VMs that run nowhere are booted if they are named in `restart`; those in `gone` are not missed. The disks
     of those in `lost` were on a host that is gone: they go on with what the store has. Answered by `Managed`.
@@ -112,7 +111,7 @@ class RemoveCheckpoint(Message, frozen=True):
 
 
 class RestoreVe(Message, frozen=True):
-    """End a VE, if it is there, and have it begin anew from a checkpoint (0: the newest).
+    """End a VE, if it is there, and start it from a checkpoint (0: the newest).
 
     Answered by `Managed`.
     """
@@ -213,13 +212,12 @@ class Survey(Message, frozen=True):
 class SurveyPart(Message, frozen=True):
     """Ask the hosts that follow the receiver on the ring, before the host `until`, how they are.
 
-    Answered by `PartSurveyed`, within `within_s`. With `about` only hosts with VMs of that VE are told of.
+    Answered by `PartSurveyed`, within `within_s`.
     """
 
     call_id: int
     until: str
     within_s: float
-    about: str = ""
 
 
 class HostTold(msgspec.Struct, frozen=True, array_like=True):

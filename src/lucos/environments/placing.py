@@ -8,7 +8,7 @@ from functools import partial
 from itertools import chain
 from typing import NamedTuple
 
-import msgspec
+from msgspec.structs import replace
 
 from lucos.actors import Calls, Reply, World
 from lucos.actors.ports import SOLVER, Solve, Solved
@@ -115,7 +115,7 @@ def few_hosts(survey: Surveyed, ve: VirtualEnvironment) -> Surveyed:
     ranked = sorted(map(rank, survey.snapshots))
     kept = [name for other, _, _, name in ranked if not other]
     kept += [name for other, _, _, name in ranked if other][:count]
-    return msgspec.structs.replace(survey, snapshots={name: survey.snapshots[name] for name in sorted(kept)})
+    return replace(survey, snapshots={name: survey.snapshots[name] for name in sorted(kept)})
 
 
 class Placer:
@@ -133,7 +133,7 @@ class Placer:
         self._begun: dict[str, tuple[str, float, VirtualEnvironment]] = {}
 
     async def place(self, survey: Surveyed, pose: Pose, ve: VirtualEnvironment) -> Posed:
-        """`pose` the problem of a VE when it is its turn, and have it solved."""
+        """Wait for earlier problems, then `pose` this one and solve it."""
         if self._busy:
             await Reply(self._line.append)
         self._busy = True
@@ -156,7 +156,7 @@ class Placer:
         self._begun = {vm: begun for vm, begun in self._begun.items() if begun[1] > since_s}
         coming = {vm: node for vm, (node, _, _) in self._begun.items()}
         ves = {ve.name: ve for _, _, ve in self._begun.values()} | {ve.name: ve for ve in survey.ves}
-        known = msgspec.structs.replace(survey, coming=coming, ves=tuple(ves.values()))
+        known = replace(survey, coming=coming, ves=tuple(ves.values()))
         posed = await ask_solver(self._calls, known, pose, ve, work=0.0)
         if posed.answer and posed.answer.solution:
             actions = (step.action for step in posed.answer.solution.plan.actions)
@@ -196,8 +196,8 @@ def with_rules(ve: VirtualEnvironment) -> VirtualEnvironment:
         if rule.kind in NOT_LIVE:
             raise InputError(f"{rule} has no meaning in a running VE", hint=NOT_LIVE[rule.kind])
     binding = by_vm(ve.constraints, (vm.id for vm in ve.vms))
-    vms = tuple(msgspec.structs.replace(vm, constraints=binding[vm.id]) for vm in ve.vms)
-    return msgspec.structs.replace(ve, vms=vms)
+    vms = tuple(replace(vm, constraints=binding[vm.id]) for vm in ve.vms)
+    return replace(ve, vms=vms)
 
 
 def start_problem(survey: Surveyed, ve: VirtualEnvironment) -> Problem:
@@ -221,9 +221,7 @@ def change_problem(survey: Surveyed, ve: VirtualEnvironment, removed: Sequence[s
     instances = dict(configuration.instances)
     for vm in ve.vms:
         if vm.memory_mib > (now := instances[vm.id]).spec.memory_mib:
-            instances[vm.id] = msgspec.structs.replace(
-                now, demand=Resources(now.demand.cpu_pct, vm.memory_mib)
-            )
+            instances[vm.id] = replace(now, demand=Resources(now.demand.cpu_pct, vm.memory_mib))
     configuration = Configuration(configuration.nodes, instances)
     return problem_of(configuration, rules, ended=removed, objective=STARTING)
 
@@ -253,7 +251,7 @@ def _known(
     shut: list[str] = []
     seen = locations(survey)
     coming = [
-        msgspec.structs.replace(_waiting(vm), node=survey.coming[vm.id], state=VmState.RUNNING)
+        replace(_waiting(vm), node=survey.coming[vm.id], state=VmState.RUNNING)
         for other in survey.ves
         for vm in other.vms
         if other.name != ve.name and vm.id in survey.coming and vm.id not in seen
@@ -271,9 +269,9 @@ def _known(
             shut.append(name)
         for vm in here.keys() & survey.coming.keys():
             # Counted as load, but not taken from the room: in need they boot side by side.
-            here[vm] = msgspec.structs.replace(here[vm], demand=here[vm].demand + BOOTING)
+            here[vm] = replace(here[vm], demand=here[vm].demand + BOOTING)
             room += BOOTING
-        nodes[name] = msgspec.structs.replace(snapshot.node, capacity=room, draining=False)
+        nodes[name] = replace(snapshot.node, capacity=room, draining=False)
         instances.update(here)
     instances |= {vm.id: _waiting(vm) for vm in ve.vms if vm.id not in instances}
     configuration = Configuration(nodes, instances)

@@ -16,14 +16,14 @@ from lucos.environments.addressing import check_apart, number_of
 from lucos.environments.holding import ADDRESSES, PLACE_S
 from lucos.environments.luc import Luc
 from lucos.environments.messages import LookAgain
-from lucos.environments.records import PREFIX
+from lucos.environments.records import PREFIX, find_record
 from lucos.errors import LucError, Refused
 from lucos.model import Publish, Row, VirtualEnvironment
 from lucos.model.access import callers
 from lucos.model.names import host_name
 from lucos.model.network import TCP
 from lucos.networks.messages import PORTS, Entrance
-from lucos.resources.records import amended, put, records
+from lucos.resources.records import amended, put, value_of
 
 PUBLISHED = "published"
 NUMBERS = "network/hosts"
@@ -128,12 +128,11 @@ async def publish(luc: Luc, ve: VirtualEnvironment) -> None:
 
 
 async def _claim_from_lost(calls: Calls, ve: str, wanted: Published) -> None:
-    """As `_claim`, also if who removed another VE was lost before its ports were free."""
+    """As `_claim`, but frees the ports of a removed VE: the host that removed it may have died half way."""
     try:
         await _claim(calls, ve, wanted)
     except _Taken as taken:
-        key = PREFIX + taken.ve
-        if any(record.key == key for record in await records(calls, key)):
+        if await find_record(calls, PREFIX + taken.ve):
             raise
         await _claim(calls, taken.ve, Published())
         await _claim(calls, ve, wanted)
@@ -157,9 +156,8 @@ def _tell(luc: Luc) -> None:
 
 
 async def _published(calls: Calls) -> Published:
-    for record in await records(calls, PUBLISHED):
-        return msgspec.json.decode(record.value, type=Published)
-    return Published()
+    record = await find_record(calls, PUBLISHED)
+    return value_of(record, Published) if record else Published()
 
 
 async def _claim(calls: Calls, ve: str, wanted: Published) -> None:

@@ -9,11 +9,11 @@ from __future__ import annotations
 from contextlib import suppress
 from functools import partial
 
-import msgspec
+from msgspec.structs import replace
 
 from lucos.actors import Actor, Calls, Message, Reminder, Timer, World, perform
 from lucos.actors.links import FindListeners, FindPlace, KnowNames, Listeners, Place
-from lucos.actors.ports import LINKS, REGISTRY, RegistryGet, RegistryReply
+from lucos.actors.ports import LINKS
 from lucos.environments.holding import PLACE_S, Holding
 from lucos.environments.messages import LookAgain
 from lucos.environments.published import (
@@ -24,10 +24,11 @@ from lucos.environments.published import (
     Published,
     with_numbers,
 )
+from lucos.environments.records import read_each, read_keys
 from lucos.errors import LucError
 from lucos.networks.messages import NETWORKS, NeedNumber, TakePorts
 from lucos.resources.custody import LeaseSettings
-from lucos.resources.records import TIMEOUT_S, amended, failure, record_of, value_of
+from lucos.resources.records import amended, failure, record_of, value_of
 
 # Those who do not hear of a change find it by themselves.
 LOOK_S, RETRY_S = 60.0, 3.0
@@ -72,8 +73,7 @@ class Publisher(Actor):
         self._looking, wait_s, done = True, LOOK_S, False
         while self._again:
             self._again = False
-            listing = partial(RegistryGet, prefix=PUBLISHED, keys_only=True)
-            reply: RegistryReply | None = await self._calls.reply(REGISTRY, listing, TIMEOUT_S)
+            reply = await read_keys(self._calls, PUBLISHED)
             record = record_of(reply, PUBLISHED)
             version = record.version if record else 0
             done = not failure(reply) and (version == self._version or await self._follow())
@@ -88,8 +88,7 @@ class Publisher(Actor):
 
     async def _follow(self) -> bool:
         """Have the networks tracker do what is on record; False when that cannot be read."""
-        questions = {key: (REGISTRY, partial(RegistryGet, prefix=key)) for key in (PUBLISHED, NUMBERS)}
-        replies: dict[str, RegistryReply | None] = await self._calls.replies(questions, TIMEOUT_S)
+        replies = await read_each(self._calls, (PUBLISHED, NUMBERS))
         if any(failure(reply) for reply in replies.values()):
             return False
         published = record_of(replies[PUBLISHED], PUBLISHED)
@@ -113,7 +112,7 @@ class Publisher(Actor):
 
         def counted(before: Numbers | None) -> Numbers:
             known = before or Numbers()
-            # Who has others by now asked before he heard of them.
+            # Other numbers on record mean that the request is out of date.
             asked = known.hosts.get(self.world.node, ()) == numbers
             return with_numbers(known, [self.world.node]) if asked else known
 
@@ -137,4 +136,4 @@ class Publisher(Actor):
         find = partial(FindPlace, address=request.address, ask=request.ask)
         place: Place | None = await self._calls.reply(LINKS, find, PLACE_S)
         if place is not None:
-            self.world.send(sender, msgspec.structs.replace(place, call_id=request.call_id))
+            self.world.send(sender, replace(place, call_id=request.call_id))

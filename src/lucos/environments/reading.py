@@ -1,4 +1,4 @@
-"""How a VE file is read, and what people are told of that."""
+"""How a VE file is read, and the notes for its author."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def read_file(path: Path) -> str:
 class Reading(msgspec.Struct):
     """`read` reads the files that a VE file names. `for_all` has its rules bind the VMs of other VEs, too.
 
-    `files` are those whose text VMs are told, `notes` what those who wrote rules should know.
+    `files` are those whose text the VMs get, `notes` what those who wrote rules should know.
     `inputs` are the paths that a batch job takes along.
     `tables` stand in for those of the text: an experiment has filled its parameters in.
     """

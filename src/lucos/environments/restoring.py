@@ -1,4 +1,4 @@
-"""A VE goes back to a checkpoint: its VMs end, and boot anew from the images that this names.
+"""A VE goes back to a checkpoint: its VMs end, and boot from the images that this names.
 
 Each step is on record before it is taken: first that the VE is being restored, and to what; then, once
 nothing of it runs any more, that it waits to begin from there. Whoever fails on the way, its guardian goes
@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from functools import partial
 
-import msgspec
+from msgspec.structs import replace
 
 from lucos.environments.addressing import check_range
 from lucos.environments.checkpoints import choose, has_all_disks, read
@@ -19,8 +19,8 @@ from lucos.environments.luc import Luc
 from lucos.environments.messages import RestoreVe
 from lucos.environments.placing import solution_of, start_problem
 from lucos.environments.published import publish
-from lucos.environments.records import amend, create
-from lucos.environments.survey import check_seen, check_still, find_ve, locations, without
+from lucos.environments.records import amend, create, overwrite
+from lucos.environments.survey import check_seen, check_still, find_ve, locations, ve_of, without
 from lucos.environments.switching import bring_about
 from lucos.environments.waking import GOES_ON, end_vms, go_on_plan, starts_of
 from lucos.errors import LucError
@@ -34,7 +34,7 @@ async def restore(luc: Luc, request: RestoreVe) -> tuple[Outcome, ...]:
         survey = await luc.survey()
         checkpoint = choose(await read(luc.calls, name), name, request.number)
         before = find_ve(survey, name)
-        ending = {vm: node for vm, node in locations(survey).items() if vm.partition(".")[0] == name}
+        ending = {vm: node for vm, node in locations(survey).items() if ve_of(vm) == name}
         missing = [vm for vm in before.vms if vm.id not in (*ending, *before.off)] if before else []
         check_seen(survey.silent, (vm.id for vm in missing))
         # Nothing says that a VM without a lease has ended with its host.
@@ -57,7 +57,7 @@ async def restore(luc: Luc, request: RestoreVe) -> tuple[Outcome, ...]:
             raise
 
         # From here on it will be restored.
-        shall = msgspec.structs.replace(
+        goal = replace(
             before or ve,
             state=after_ve_event(before.state if before else VeState.WAITING, "restore"),
             settled=False,
@@ -65,16 +65,16 @@ async def restore(luc: Luc, request: RestoreVe) -> tuple[Outcome, ...]:
             off=(),
         )
         if before is None:
-            await create(luc.calls, shall)
-            # Only now that it is on record can there be a turn.
+            await create(luc.calls, goal)
+            # Only a record can be locked.
             luc.turns.release(name)
             await luc.turns.take(name)
             await claim(luc, ve)  # others may take the disks of a VE that is not on record
         else:
-            await amend(luc.calls, name, lambda _: shall)
+            await amend(luc.calls, name, lambda _: goal)
         luc.world.emit("ve.restoring", name, f"to checkpoint {checkpoint.number}")
         await end_vms(luc, ending, "its VE is restored")
-        await amend(luc.calls, name, lambda _: ve, f"{name}: ", GOES_ON)
+        await overwrite(luc.calls, ve, GOES_ON)
         starts = starts_of(
             plan, {vm.id for vm in ve.vms if checkpoint.memory and has_all_disks(checkpoint, vm)}
         )
@@ -91,10 +91,10 @@ def _as_it_was(checkpoint: VeCheckpoint, known: Mapping[str, DiskRecord], life: 
     """The VE in the checkpoint, which begins another life from there. Data disks keep their size."""
     was = checkpoint.ve
     disks = {name: record.disk for name, record in known.items() if record.disk.kept in checkpoint.disks}
-    return msgspec.structs.replace(
+    return replace(
         was,
         vms=tuple(
-            msgspec.structs.replace(vm, disks=tuple(disks[d.name] for d in vm.disks if d.name in disks))
+            replace(vm, disks=tuple(disks[d.name] for d in vm.disks if d.name in disks))
             for vm in was.vms
             if vm.id not in was.leaving
         ),

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from functools import partial
 
-import msgspec
+from msgspec.structs import replace
 
 from lucos.environments.addressing import check_range, give_addresses
 from lucos.environments.differences import check_disks
@@ -15,11 +15,11 @@ from lucos.environments.luc import Luc
 from lucos.environments.messages import RunVe, Surveyed, SwitchVe
 from lucos.environments.placing import solution_of, start_problem, with_rules
 from lucos.environments.published import publish, unpublish
-from lucos.environments.records import amend, create
+from lucos.environments.records import amend, create, overwrite
 from lucos.environments.survey import check_placeable, find_ve, locations
 from lucos.environments.switching import switch
 from lucos.errors import AlreadyExists, LucError, OperationFailed, Refused, from_wire
-from lucos.model import Boot, Kill, Outcome, VeState, VirtualEnvironment, VmState, after_ve_event
+from lucos.model import Boot, Kill, Outcome, VeState, VirtualEnvironment, VmState
 from lucos.plain import counted
 from lucos.resources.repair import why_not
 
@@ -28,7 +28,7 @@ PLACEMENTS_MAX = 3
 
 async def run(luc: Luc, request: RunVe) -> tuple[Outcome, ...]:
     survey = await _look_for(luc, request.ve)
-    ve = msgspec.structs.replace(with_rules(request.ve), life=luc.calls.number())
+    ve = replace(with_rules(request.ve), life=luc.calls.number())
     if known := find_ve(survey, ve.name):
         if known.state is VeState.STOPPED:
             return await _start_again(luc, survey, known, ve)
@@ -41,10 +41,9 @@ async def run(luc: Luc, request: RunVe) -> tuple[Outcome, ...]:
     async with luc.turn(ve.name):
         where: dict[str, str] = {}
         try:
-            await publish(luc, ve)
-            await claim(luc, ve)
+            await reserve(luc, ve)
             await _boot_all(luc, ve, survey, where)
-            await amend(luc.calls, ve.name, _runs, f"{ve.name} was started, but ")
+            await amend(luc.calls, ve.name, running, f"{ve.name} was started, but ")
         except LucError as error:
             if left := await undo(luc, ve.name, where, error.message):
                 error.hint = f"luc rm {ve.name} once {', '.join(left)} answers"
@@ -75,11 +74,9 @@ async def _start_again(
     check_placeable(survey, ve)
     ve = await give_addresses(luc, survey, ve)
     check_range(luc, survey, ve)
-    shall = msgspec.structs.replace(ve, state=known.state, off=known.off, life=known.life)
     async with luc.turn(ve.name):
-        await publish(luc, ve)
-        await claim(luc, ve)
-        await amend(luc.calls, ve.name, lambda _: shall, f"{ve.name}: ")
+        await reserve(luc, ve, known)
+        await overwrite(luc.calls, replace(ve, state=known.state, off=known.off, life=known.life))
         if has_disks(known):
             await let_go(luc, ve.name, ve.vms)
     outcomes = await switch(luc, SwitchVe(0, ve.name, "start"))
@@ -89,12 +86,24 @@ async def _start_again(
     return outcomes
 
 
+async def reserve(luc: Luc, ve: VirtualEnvironment, before: VirtualEnvironment | None = None) -> None:
+    """Take the VE's published ports and data disks. After a refusal it has those that it had `before`."""
+    await publish(luc, ve)
+    try:
+        await claim(luc, ve)
+    except LucError:
+        if before:
+            await let_go(luc, ve.name, before.vms)
+            await publish(luc, before)
+        raise
+
+
 async def _boot_all(luc: Luc, ve: VirtualEnvironment, survey: Surveyed, where: dict[str, str]) -> None:
     """Boot all VMs. `where` gets those that run or may do so, also when this raises."""
     specs = {vm.id: vm for vm in ve.vms}
     for placement in range(1, PLACEMENTS_MAX + 1):
-        running = locations(survey)
-        if lost := [vm for vm in where if vm not in running]:
+        seen = locations(survey)
+        if lost := [vm for vm in where if vm not in seen]:
             raise OperationFailed(f"{lost[0]} was lost on {where[lost[0]]}", hint="luc events says why")
         posed = await luc.placer.place(survey, partial(start_problem, ve=ve), ve)
         if survey.partial and why_not(posed.answer):
@@ -140,8 +149,9 @@ async def undo(luc: Luc, name: str, where: Mapping[str, str], why: str) -> list[
 def only(ve: VirtualEnvironment, kept: set[str]) -> VirtualEnvironment | None:
     """The VE with only these VMs; None when none is left."""
     left = tuple(vm for vm in ve.vms if vm.id in kept)
-    return msgspec.structs.replace(ve, vms=left) if left else None
+    return replace(ve, vms=left) if left else None
 
 
-def _runs(ve: VirtualEnvironment) -> VirtualEnvironment:
-    return msgspec.structs.replace(ve, state=after_ve_event(VeState.WAITING, "run"))
+def running(ve: VirtualEnvironment) -> VirtualEnvironment:
+    """The record once its VMs have started."""
+    return replace(ve, state=VeState.RUNNING) if ve.state is VeState.WAITING else ve

@@ -5,7 +5,7 @@ from __future__ import annotations
 import difflib
 from collections.abc import Container, Iterable, Sequence
 
-import msgspec
+from msgspec.structs import replace
 
 from lucos.actors.ports import RegistryReply
 from lucos.environments.messages import Surveyed
@@ -17,14 +17,25 @@ from lucos.errors import (
     UnknownObject,
     Unreachable,
 )
-from lucos.model import Platform, VirtualEnvironment, VmState
+from lucos.model import Instance, Platform, VirtualEnvironment, VmState
 from lucos.model.durability import REPLICATED
 from lucos.model.names import spelled
 from lucos.resources.claims import HOSTS, read_note
 
 
+def ve_of(name: str) -> str:
+    """The VE in a VM's id: shop of shop.web1."""
+    return name.partition(".")[0]
+
+
+def instances_of(survey: Surveyed, ve: str = "") -> dict[str, Instance]:
+    """The VMs that hosts have reported, by id: all, or those of one VE."""
+    found = (instance for snapshot in survey.snapshots.values() for instance in snapshot.instances)
+    return {instance.spec.id: instance for instance in found if ve in ("", instance.spec.ve)}
+
+
 def locations(survey: Surveyed) -> dict[str, str]:
-    """VM id -> node, of all VMs that answered for."""
+    """The host of each VM that a host has reported."""
     return {instance.spec.id: node for node, snap in survey.snapshots.items() for instance in snap.instances}
 
 
@@ -47,16 +58,20 @@ def find_ve(survey: Surveyed, name: str) -> VirtualEnvironment | None:
     return next((ve for ve in survey.ves if ve.name == name), None)
 
 
+def resolve_ve(survey: Surveyed, name: str) -> VirtualEnvironment:
+    """As `find_ve`, but raises `UnknownObject`."""
+    if ve := find_ve(survey, name):
+        return ve
+    raise unknown("VE", name, (ve.name for ve in survey.ves))
+
+
 def with_machines(survey: Surveyed, ve: VirtualEnvironment) -> VirtualEnvironment:
-    """The VE, its VMs with the machines that those which exist know: what is saved of them needs the same."""
-    known = {i.spec.id: i.spec for snapshot in survey.snapshots.values() for i in snapshot.instances}
-    vms = (
-        msgspec.structs.replace(vm, cpu_model=known[vm.id].cpu_model, machine=known[vm.id].machine)
-        if vm.id in known
-        else vm
-        for vm in ve.vms
+    """The VE with the CPU models and machine types that its VMs run with. Saved memory needs the same."""
+    running = {vm: instance.spec for vm, instance in instances_of(survey, ve.name).items()}
+    pairs = ((vm, running.get(vm.id, vm)) for vm in ve.vms)
+    return replace(
+        ve, vms=tuple(replace(vm, cpu_model=now.cpu_model, machine=now.machine) for vm, now in pairs)
     )
-    return msgspec.structs.replace(ve, vms=tuple(vms))
 
 
 def known_vms(survey: Surveyed) -> list[str]:
@@ -73,7 +88,7 @@ def resolve_vm(survey: Surveyed, name: str) -> str:
     if name in ids:
         return name
     matches = [vm for vm in ids if vm.partition(".")[2] == name]
-    members = [vm for vm in ids if vm.partition(".")[0] == name]
+    members = [vm for vm in ids if ve_of(vm) == name]
     if len(found := matches or members) == 1:
         return found[0]
     if matches:
@@ -119,12 +134,10 @@ def once_each(survey: Surveyed) -> Surveyed:
         for node, snapshot in survey.snapshots.items()
     }
     snapshots = {
-        node: msgspec.structs.replace(
-            snapshot, vms=tuple(v for v in snapshot.vms if v.instance.spec.id not in dropped[node])
-        )
+        node: replace(snapshot, vms=tuple(v for v in snapshot.vms if v.instance.spec.id not in dropped[node]))
         for node, snapshot in survey.snapshots.items()
     }
-    return msgspec.structs.replace(survey, snapshots=snapshots, dropped=dropped)
+    return replace(survey, snapshots=snapshots, dropped=dropped)
 
 
 def without(survey: Surveyed, vms: Container[str]) -> Surveyed:
@@ -133,8 +146,8 @@ def without(survey: Surveyed, vms: Container[str]) -> Surveyed:
     for node, snapshot in survey.snapshots.items():
         others = tuple(view for view in snapshot.vms if view.instance.spec.id not in vms)
         if len(others) < len(snapshot.vms):
-            snapshots[node] = msgspec.structs.replace(snapshot, vms=others, violation="")
-    return msgspec.structs.replace(survey, snapshots=snapshots)
+            snapshots[node] = replace(snapshot, vms=others, violation="")
+    return replace(survey, snapshots=snapshots)
 
 
 def check_still(survey: Surveyed, ve: str) -> None:
@@ -147,17 +160,21 @@ def check_still(survey: Surveyed, ve: str) -> None:
             )
 
 
-def check_move(survey: Surveyed, vm: str, source: str, node: str) -> None:
+def host_of(survey: Surveyed, vm: str) -> str:
+    """Raises `OperationFailed` when no host has reported the VM."""
+    if node := locations(survey).get(vm):
+        return node
+    hint = "luc ps shows whether it runs, luc node ls its host"
+    raise OperationFailed(f"{vm} runs on no host that answers", hint=hint)
+
+
+def check_move(survey: Surveyed, vm: str, node: str) -> None:
     """Raise for what keeps a VM from moving to a host, whatever room there is."""
     if node in survey.silent:
         raise Unreachable(f"{node} does not answer", hint="luc node ls shows which hosts are alive")
     if node not in survey.snapshots:
         raise unknown("node", node, survey.snapshots)
-    if not source:
-        raise OperationFailed(
-            f"{vm} runs on no host that answers", hint="luc ps shows whether it runs, luc node ls its host"
-        )
-    here, there = survey.snapshots[source], survey.snapshots[node].node
+    here, there = survey.snapshots[host_of(survey, vm)], survey.snapshots[node].node
     spec = next(instance.spec for instance in here.instances if instance.spec.id == vm)
     processor = here.node.platform.processor
     if why := there.platform.lacks(spec.cpu_model, spec.machine, processor, spec.lan_names):
@@ -188,8 +205,8 @@ def check_placeable(survey: Surveyed, ve: VirtualEnvironment) -> None:
                 raise unknown(f"node (in {rule})", node, nodes)
     check_durability(survey, ve)
     _check_platforms(ve, [node.platform for node in nodes.values()])
+    largest_mib = max((n.capacity.memory_mib for n in nodes.values()), default=0)
     for vm in ve.vms:
-        largest_mib = max((n.capacity.memory_mib for n in nodes.values()), default=0)
         if vm.memory_mib > largest_mib:
             text = (
                 f"{vm.id} asks for {vm.memory_mib} MiB of memory; the largest host has {largest_mib:.0f} MiB"

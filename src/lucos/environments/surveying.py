@@ -15,6 +15,7 @@ from itertools import pairwise
 from typing import Any
 
 import msgspec
+from msgspec.structs import replace
 
 from lucos.actors import Calls, World, address
 from lucos.environments.messages import ENVIRONMENTS, HostTold, PartSurveyed, SurveyPart
@@ -26,7 +27,7 @@ from lucos.resources.messages import HOST, Snapshot, TakeSnapshot
 WHOLE_S = 2.0
 # In so long there are two rounds, also when a hop of the lookup between them is silent.
 ALL_S, ROUND_S, LOOKUP_S, SHORT_S = 2.9, 1.2, 0.9, 0.4
-# Who asks for another has less time, so that what it has found out is back in time.
+# Each level of the tree gets less time, so that its answer is back before its parent's deadline.
 PATIENCE = 0.7
 # Of the eight neighbours that a host keeps on the ring so many are right, also just after others were lost.
 SURE = 6
@@ -37,7 +38,7 @@ SNAPSHOT_BYTES_MAX = 64 * 1024 * 1024
 class Found(msgspec.Struct):
     """What hosts say, and who says nothing; `members` has their records, and those of the `departed`.
 
-    `told` is what others were told when they asked for this host. `gaps` are parts of the ring, after one
+    `told` has the compressed snapshots that other hosts passed on. `gaps` are parts of the ring, after one
     host and before another, for which nobody could ask.
     """
 
@@ -69,13 +70,12 @@ class Surveyor:
         self._ordered = self.members
         self._order: list[str] = []
 
-    async def all_hosts(self, about: str = "") -> Found:
-        """With `about` only hosts with VMs of that VE are told of, beside those in this node's view."""
+    async def all_hosts(self) -> Found:
         until_s = self._world.now_s() + ALL_S
-        found = await self._ask_part(self._node, WHOLE_S if self.whole else ROUND_S, about)
+        found = await self._ask_part(self._node, WHOLE_S if self.whole else ROUND_S)
         again = bool(found.silent or found.gaps) and not self.whole
         while again:
-            await self._ask_again(found, about, until_s)
+            await self._ask_again(found, until_s)
             again = bool(found.gaps) and self._world.now_s() + SHORT_S < until_s
         for node, packed in found.told.items():
             if (snapshot := _unpacked(packed)) is None:
@@ -87,15 +87,13 @@ class Surveyor:
     async def some_hosts(self, hosts: Iterable[str]) -> dict[str, Snapshot]:
         """What those of the hosts say that answer soon."""
         found = Found({})
-        await self._ask(found, hosts, {}, ROUND_S, "")
+        await self._ask(found, hosts, {}, ROUND_S)
         return found.snapshots
 
     async def part(self, request: SurveyPart) -> PartSurveyed:
         """What another host asks for."""
-        found = await self._ask_part(request.until, request.within_s * PATIENCE, request.about)
-        for node, snapshot in found.snapshots.items():
-            if not request.about or any(i.spec.ve == request.about for i in snapshot.instances):
-                found.told[node] = _packed(snapshot)
+        found = await self._ask_part(request.until, request.within_s * PATIENCE)
+        found.told |= {node: _packed(snapshot) for node, snapshot in found.snapshots.items()}
         told, room = [], PART_BYTES_MAX
         for node, packed in found.told.items():
             room -= len(packed)
@@ -108,7 +106,7 @@ class Surveyor:
         )
         return PartSurveyed(request.call_id, tuple(told), silent, departed, found.gaps)
 
-    async def _ask_part(self, until: str, within_s: float, about: str) -> Found:
+    async def _ask_part(self, until: str, within_s: float) -> Found:
         """Ask the hosts from here to `until`: all, this one too, if that is the way round."""
         following = self._following(until)
         hosts = [name for name in following if self.members[name].present]
@@ -118,7 +116,7 @@ class Surveyor:
         departed = (name for name in following if not self.members[name].present)
         found = Found(dict(self.members), departed=dict.fromkeys(departed))
         asked = sorted([*hosts, self._node]) if until == self._node else hosts
-        await self._ask(found, asked, ends, within_s, about)
+        await self._ask(found, asked, ends, within_s)
         return found
 
     def _following(self, until: str) -> list[str]:
@@ -134,12 +132,12 @@ class Surveyor:
         ]
 
     async def _ask(
-        self, found: Found, hosts: Iterable[str], ends: Mapping[str, str], within_s: float, about: str
+        self, found: Found, hosts: Iterable[str], ends: Mapping[str, str], within_s: float
     ) -> None:
         """Ask `hosts` how they are, and those in `ends` for the hosts from them up to there."""
         questions: dict[str, tuple[str, Any]] = {host: (address(host, HOST), TakeSnapshot) for host in hosts}
         for host, until in ends.items():
-            question = partial(SurveyPart, until=until, within_s=within_s, about=about)
+            question = partial(SurveyPart, until=until, within_s=within_s)
             questions[f"after {host}"] = address(host, ENVIRONMENTS), question
         replies = await self._calls.replies(questions, within_s)
         for host in hosts:
@@ -160,7 +158,7 @@ class Surveyor:
             found.departed |= dict.fromkeys(member.node for member in part.departed)
             found.gaps |= part.gaps
 
-    async def _ask_again(self, found: Found, about: str, until_s: float) -> None:
+    async def _ask_again(self, found: Found, until_s: float) -> None:
         """Ask the silent once more, and those that a lookup finds in the gaps."""
         gaps, found.gaps = found.gaps, {}
         lookups = {host: (MEMBERSHIP, partial(Lookup, key=host)) for host in gaps}
@@ -178,7 +176,7 @@ class Surveyor:
                 groups.append(following)
                 found.members = holders | found.members
         left_s = max(SHORT_S, until_s - self._world.now_s())
-        await self._ask(found, hosts, ends, min(left_s, ROUND_S * PATIENCE), about)
+        await self._ask(found, hosts, ends, min(left_s, ROUND_S * PATIENCE))
         for group in groups:
             if any(host not in found.gaps for host in group):
                 for host in group:
@@ -186,7 +184,7 @@ class Surveyor:
 
 
 def _bare(member: Member) -> Member:
-    return msgspec.structs.replace(member, rtt_s=0.0, coordinate=None)
+    return replace(member, rtt_s=0.0, coordinate=None)
 
 
 def _packed(snapshot: Snapshot) -> bytes:

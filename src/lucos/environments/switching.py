@@ -9,14 +9,20 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 
-import msgspec
+from msgspec.structs import replace
 
 from lucos.actors.ports import LAST, LEFT
 from lucos.environments.checkpointing import make_checkpoint
 from lucos.environments.luc import Luc
 from lucos.environments.messages import CheckpointVe, Surveyed, SwitchVe
-from lucos.environments.records import amend
-from lucos.environments.survey import check_seen, check_still, find_ve, unknown, with_machines
+from lucos.environments.records import amend, overwrite
+from lucos.environments.survey import (
+    check_seen,
+    check_still,
+    instances_of,
+    resolve_ve,
+    with_machines,
+)
 from lucos.environments.waking import Waking
 from lucos.errors import LucError, OperationFailed, Refused
 from lucos.model import (
@@ -51,18 +57,14 @@ async def switch(luc: Luc, request: SwitchVe) -> tuple[Outcome, ...]:
     async with luc.turn(request.ve):
         # Those that wake may need another place.
         survey = await luc.survey(request.ve, room=request.event != "suspend")
-        ve = find_ve(survey, request.ve)
-        if ve is None:
-            raise unknown("VE", request.ve, (known.name for known in survey.ves))
-        ve = with_machines(survey, ve)
-        instances = (i for snapshot in survey.snapshots.values() for i in snapshot.instances)
-        here = {i.spec.id: i for i in instances if i.spec.ve == ve.name}
+        ve = with_machines(survey, resolve_ve(survey, request.ve))
+        here = instances_of(survey, ve.name)
         if request.event == "start":
             ve, request = await _start(luc, ve, here, survey, request)
         elif request.event:
             ve = await _record_goal(luc, ve, request.event, here, survey)
         elif ve.state in _WANTED:
-            ve = await _part(luc, ve, here)
+            ve = await _end_leaving(luc, ve, here)
         else:
             raise Refused(f"{ve.name} is {ve.state}")
         lost, whole = _missing(survey, ve, here, request)
@@ -73,7 +75,7 @@ async def switch(luc: Luc, request: SwitchVe) -> tuple[Outcome, ...]:
             images, whole = waking.images | waking.data, whole and waking.whole
             if LEFT in images.values():
                 # Checkpoints of before are older than the disks that VMs go on with.
-                ve = msgspec.structs.replace(ve, life=luc.calls.number())
+                ve = replace(ve, life=luc.calls.number())
         else:
             plan = _stop_plan(ve, here)
         outcomes, done = await bring_about(luc, ve, plan, images, whole=whole, lost=request.lost)
@@ -93,9 +95,9 @@ async def _start(
         if vm.id in wanted - set(here) and not (vm.leased or vm.id in ve.off):
             check_seen((*survey.silent, *survey.lost), [vm.id], f"luc start {vm.id} --from-store")
     off = tuple(vm.id for vm in ve.vms if vm.id in ve.off and vm.id not in wanted)
-    shall = msgspec.structs.replace(ve, state=VeState.RUNNING, settled=False, off=off)
-    await amend(luc.calls, ve.name, lambda _: shall, f"{ve.name}: ")
-    return shall, msgspec.structs.replace(request, restart=tuple(sorted(wanted)))
+    ve = replace(ve, state=VeState.RUNNING, settled=False, off=off)
+    await overwrite(luc.calls, ve)
+    return ve, replace(request, restart=tuple(sorted(wanted)))
 
 
 def _on(ve: VirtualEnvironment) -> tuple[VmSpec, ...]:
@@ -109,19 +111,19 @@ async def _record_goal(
     goal = after_ve_event(ve.state, event)
     _check_whole(ve, here, survey, waking=goal is VeState.RUNNING)
     sleep = luc.calls.number() if goal is VeState.SLEEPING else ve.sleep
-    shall = msgspec.structs.replace(ve, state=goal, settled=False, sleep=sleep)
-    await amend(luc.calls, ve.name, lambda _: shall, f"{ve.name}: ")
-    return shall
+    ve = replace(ve, state=goal, settled=False, sleep=sleep)
+    await overwrite(luc.calls, ve)
+    return ve
 
 
-async def _part(luc: Luc, ve: VirtualEnvironment, here: dict[str, Instance]) -> VirtualEnvironment:
+async def _end_leaving(luc: Luc, ve: VirtualEnvironment, here: dict[str, Instance]) -> VirtualEnvironment:
     """End the VMs that were leaving the VE when somebody else stopped changing it."""
     where = {vm: here.pop(vm).node or "" for vm in ve.leaving if vm in here}
     kills = {vm: Kill(vm, node) for vm, node in where.items()}
     answers = await luc.act(kills, where, f"{ve.name} does without it")
     left = tuple(vm for vm, answer in answers.items() if answer is None or not answer.ok)
     gone = set(ve.leaving) - set(left)
-    return msgspec.structs.replace(ve, vms=tuple(vm for vm in ve.vms if vm.id not in gone), leaving=left)
+    return replace(ve, vms=tuple(vm for vm in ve.vms if vm.id not in gone), leaving=left)
 
 
 def _missing(
@@ -149,7 +151,7 @@ async def bring_about(
     whole: bool,
     lost: Collection[str] = (),
 ) -> tuple[tuple[Outcome, ...], bool]:
-    """Carry out a plan after which the VE is as it shall be, and note whether it is (if `whole`).
+    """Carry out a plan toward the VE's goal. If all goes well and the plan is `whole`, mark the VE settled.
 
     VMs in `images` boot from those. It has the versions of data disks, too. Those of VMs in `lost` were on a
     host that is gone.
@@ -165,7 +167,7 @@ async def bring_about(
     def after(record: VirtualEnvironment) -> VirtualEnvironment:
         state = VeState.RUNNING if record.state is VeState.WAITING and settled else record.state
         sleep = 0 if settled and state is VeState.RUNNING else record.sleep
-        return msgspec.structs.replace(
+        return replace(
             record, vms=ve.vms, state=state, settled=settled, leaving=ve.leaving, sleep=sleep, life=ve.life
         )
 
@@ -180,10 +182,8 @@ async def bring_about(
 def _with_origins(vm: VmSpec, images: Mapping[str, str], *, lost: bool) -> VmSpec:
     """Its data disks go on from a checkpoint if the VM does, else as the store has them if it was `lost`."""
     versions = images if images.get(vm.id, "") not in ("", LEFT, LAST) else {}
-    disks = tuple(
-        msgspec.structs.replace(disk, life=versions.get(disk.kept, LAST if lost else "")) for disk in vm.disks
-    )
-    return msgspec.structs.replace(vm, disks=disks)
+    disks = tuple(replace(disk, life=versions.get(disk.kept, LAST if lost else "")) for disk in vm.disks)
+    return replace(vm, disks=disks)
 
 
 def _outcomes(
@@ -213,7 +213,7 @@ async def _keep(luc: Luc, name: str, outcomes: tuple[Outcome, ...]) -> tuple[Out
         text = f"{name} is suspended, and can resume only on its present hosts: {error.message}"
         raise OperationFailed(text, hint=f"luc checkpoint {name} tries again") from None
     images = {outcome.vm: outcome.image for outcome in kept}
-    return tuple(msgspec.structs.replace(o, image=images.get(o.vm, "")) for o in outcomes)
+    return tuple(replace(o, image=images.get(o.vm, "")) for o in outcomes)
 
 
 def _check_whole(ve: VirtualEnvironment, here: Collection[str], survey: Surveyed, *, waking: bool) -> None:
@@ -248,5 +248,5 @@ def _stop_plan(ve: VirtualEnvironment, here: Mapping[str, Instance]) -> Plan:
 
 
 def _explained(plan: Plan, why: str) -> Plan:
-    steps = (msgspec.structs.replace(step, reason=step.reason or why) for step in plan.actions)
+    steps = (replace(step, reason=step.reason or why) for step in plan.actions)
     return Plan(tuple(steps))

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Coroutine
 from typing import Any
 
-import msgspec
+from msgspec.structs import replace
 
 from lucos.actors import Actor, Message, World, perform
 from lucos.environments.adopting import adopt, release
@@ -105,7 +105,7 @@ class Environments(Actor):
 
     async def _survey(self, request: Survey, sender: str) -> None:
         survey = await self._luc.look()
-        self.world.send(sender, msgspec.structs.replace(survey, call_id=request.call_id))
+        self.world.send(sender, replace(survey, call_id=request.call_id))
 
     async def _survey_part(self, request: SurveyPart, sender: str) -> None:
         self.world.send(sender, await self._luc.surveyor.part(request))

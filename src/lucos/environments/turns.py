@@ -1,4 +1,4 @@
-"""Whose turn it is to change a VE: who holds the lease of its record. Nobody else changes it meanwhile."""
+"""Locks of VEs. A lock is a lease on the VE's record, and only its holder changes the VE."""
 
 from __future__ import annotations
 
@@ -12,18 +12,18 @@ from lucos.environments.records import PREFIX
 from lucos.errors import Refused, RegistryFailed
 from lucos.resources.records import TIMEOUT_S, failure
 
-# No longer than a host's lease: what one that dies was changing is not left alone for longer than its VMs.
+# At most a host's lease, so that a dead host's locks do not delay the restart of its VMs.
 TURN_S = 10.0
 PATIENCE_S = 10.0
 BEAT_S = 0.25
 
 
 class TurnsBeat(Reminder, frozen=True):
-    """To the environments tracker itself: keep its turns, and ask again for those it waits for."""
+    """To the environments tracker itself: renew its locks, and ask again for those it waits for."""
 
 
 class Turns:
-    """The turns of one node. Its owner passes `TurnsBeat` on."""
+    """The locks of one node. Its owner passes `TurnsBeat` on."""
 
     def __init__(self, world: World, calls: Calls) -> None:
         self._world = world
@@ -33,9 +33,9 @@ class Turns:
         self._beating = False
 
     async def take(self, ve: str) -> None:
-        """Wait until it is this node's turn. Raises `Refused` when others have it for too long.
+        """Wait for the lock. Raises `Refused` when another holder keeps it for too long.
 
-        A VE that is not on record has nobody whose turn it is: any may try.
+        A VE that is not on record has no lock, so any host gets through.
         """
         until_s = self._world.now_s() + PATIENCE_S
         while (holder := await self._holder(ve)) is not None:
@@ -44,7 +44,6 @@ class Turns:
             await Reply(self._wait)
 
     def release(self, ve: str) -> None:
-        """Let others have their turn."""
         if self._held.pop(ve, None) is not None:
             self._lease(ve, 0.0, lambda _reply: None)
 
@@ -61,7 +60,7 @@ class Turns:
         self._go_on()
 
     async def _holder(self, ve: str) -> str | None:
-        """Who has the turn; None when it is this node's from now on."""
+        """Try to take the lock: None on success, else its holder."""
         if ve in self._held:
             return self._world.node
         self._held[ve] = self._world.now_s() + TURN_S / 3
@@ -101,6 +100,6 @@ class Turn:
     async def __aexit__(
         self, kind: type[BaseException] | None, _error: BaseException | None, _trace: TracebackType | None
     ) -> None:
-        # Python closes what an actor left behind when that was restarted: it has nothing to say any more.
+        # Python closes the coroutines of an actor that was restarted. These must send nothing.
         if kind is not GeneratorExit:
             self._turns.release(self._ve)

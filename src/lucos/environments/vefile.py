@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Annotated
 
 import msgspec
+from msgspec.structs import replace
 
 from lucos.environments.cloudtable import CloudInitTable, read_cloud_init
 from lucos.environments.jobtable import JobTable, read_job
@@ -179,7 +180,7 @@ def load_vjob(path: Path, name: str = "", reading: Reading | None = None) -> Vjo
     if name:
         if not is_ve_name(name):
             raise InputError(f"{name!r} is not a name", hint=VE_NAME_RULE)
-        content.ve = msgspec.structs.replace(content.ve, name=name)
+        content.ve = replace(content.ve, name=name)
     if content.disk:
         raise places.error("VMs of jobs have no data disks", "disk")
     ve = _described(content, places, text, file, reading or Reading())
@@ -202,7 +203,7 @@ def parse_fleet(text: str, *, file: str = "", reading: Reading | None = None, co
     if count:
         if not any(group.count for group in content.vm):
             raise places.error("no [[vm]] has a count to replace", "vm", 0, hint="write count = 1 there")
-        content.vm = [msgspec.structs.replace(group, count=group.count and count) for group in content.vm]
+        content.vm = [replace(group, count=group.count and count) for group in content.vm]
     fleet = Fleet(_described(content, places, text, file, reading or Reading()), content.fleet)
     if why := fleet.why_no_clones():
         raise places.error(why, "fleet", 0, "start", hint='write start = "boot"')
@@ -267,7 +268,7 @@ def _described(content: _File, places: Places, text: str, file: str, reading: Re
         tuple(constraints),
         source=text,
         reliability=reliability,
-        network=network and msgspec.structs.replace(network, macs=cards.macs),
+        network=network and replace(network, macs=cards.macs),
         publish=read_publish(content.publish, ids, [group.name for group in content.vm], network, places),
     )
 
@@ -342,7 +343,7 @@ def _rules(content: _File, vms: list[str], file: str, places: Places) -> list[Co
         first_column=column,
     )
     return [
-        msgspec.structs.replace(
+        replace(
             rule,
             nodes=tuple(map(str.lower, rule.nodes)),
             groups=tuple(tuple(map(str.lower, group)) for group in rule.groups),
@@ -352,7 +353,7 @@ def _rules(content: _File, vms: list[str], file: str, places: Places) -> list[Co
 
 
 def format_ve(text: str, *, file: str = "") -> str:
-    """The text of a VE file with its Plasma script laid out anew; raises as `parse_ve` does."""
+    """The text of a VE file with its Plasma script formatted; raises as `parse_ve` does."""
     content, places = _decode(text, file)
     script = content.constraints.plasma
     line, column = places.text_start("constraints", "plasma")

@@ -7,6 +7,7 @@ from ipaddress import IPv4Address, IPv4Network, IPv6Network
 from typing import Annotated, TypeVar
 
 import msgspec
+from msgspec.structs import replace
 
 from lucos.environments.addressing import NUMBER_BITS, NoAddress, number_vms
 from lucos.errors import InputError
@@ -86,7 +87,7 @@ def with_rules(
     for index, rules in allow.items():
         checked = _rules(rules, ("vm", index, "allow"), places)
         found.update((vm, checked) for vm, number in vms.items() if number == index)
-    return msgspec.structs.replace(network, allow=found) if network and found else network
+    return replace(network, allow=found) if network and found else network
 
 
 def with_lan_rules(
@@ -104,7 +105,7 @@ def with_lan_rules(
             else "without one nobody reaches the VM"
         )
         raise places.error("vm.allow needs a network", "vm", index, "allow", hint=f"add [network]: {why}")
-    return msgspec.structs.replace(vm, lan_allow=on_lans)
+    return replace(vm, lan_allow=on_lans)
 
 
 def _rules(allow: Sequence[str], place: tuple[str, int, str], places: Places) -> tuple[str, ...]:

@@ -5,16 +5,16 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
 
-import msgspec
+from msgspec.structs import replace
 
 from lucos.actors.ports import LAST, LEFT
 from lucos.environments.checkpoints import Origins, newest
 from lucos.environments.disks import said
-from lucos.environments.luc import Luc
+from lucos.environments.luc import Luc, check_answers
 from lucos.environments.messages import Surveyed, SwitchVe
 from lucos.environments.placing import Posed, solution_of, wake_problem
 from lucos.environments.survey import without
-from lucos.errors import LucError, OperationFailed, Refused
+from lucos.errors import LucError, Refused
 from lucos.model import (
     Boot,
     Instance,
@@ -59,14 +59,14 @@ class Waking:
         self._survey = survey
         self._here = here
         self._request = request
-        self._asleep = _those(here, VmState.SLEEPING)
+        self._suspended = _those(here, VmState.SLEEPING)
         self._with_memory: frozenset[str] = frozenset()  # those of `images` that go on where they were
         self._leaving: dict[str, str] | None = None  # VMs that wake elsewhere, and where they sleep
 
     async def plan(self, lost: Sequence[str]) -> Plan:
         """Find where all can begin, and make them free to begin there."""
         paused = _those(self._here, VmState.PAUSED)
-        if not (lost or self._asleep):
+        if not (lost or self._suspended):
             return go_on_plan(paused)
         await self._choose_images(lost)
         plan = await self._place_all()
@@ -91,12 +91,12 @@ class Waking:
         ve, gone = self._ve, {*self._request.lost}
         # One that has yet to begin does so from where it was restored to.
         begins = ve.state is VeState.WAITING
-        asked = lost and (begins or ve.sleep or (gone and not self._anew))
+        asked = lost and (begins or ve.sleep or (gone and not self._from_image))
         origins = await newest(self._luc.calls, ve) if asked else Origins({})
         self.data |= origins.data
         # What the store had last of a disk may be a checkpoint with memory, unless it gets disks in between.
         plain = {spec.id for spec in ve.vms if spec.durability == HOST and not spec.disks}
-        whole = origins.asleep | (frozenset() if self._anew else origins.memory & gone & plain)
+        whole = origins.asleep | (frozenset() if self._from_image else origins.memory & gone & plain)
         if self._request.event != "resume":
             # These may have woken and flushed writes before they were lost.
             whole -= {spec.id for spec in ve.vms if spec.durability == REPLICATED}
@@ -105,7 +105,7 @@ class Waking:
         self.images = {vm: images.get(vm) or self._own(vm) for vm in lost}
 
     @property
-    def _anew(self) -> bool:
+    def _from_image(self) -> bool:
         """Whether VMs that failed begin with their images."""
         return self._ve.reliability.restart_from is RestartFrom.IMAGE and self._request.event != "start"
 
@@ -113,18 +113,18 @@ class Waking:
         """What stands for the VM's own disk, if it goes on with that."""
         ve = self._ve
         fresh = any(spec.id == vm and spec.fresh for spec in ve.vms)
-        if fresh or self._anew or ve.state is VeState.WAITING:
+        if fresh or self._from_image or ve.state is VeState.WAITING:
             return ""
         return LAST if vm in self._request.lost else LEFT
 
     async def _place_all(self) -> Plan:
         """Find places, for some of the VMs if there are none for all."""
-        if any(self._survey.snapshots[node].node.draining for node in self._asleep.values()):
+        if any(self._survey.snapshots[node].node.draining for node in self._suspended.values()):
             await self._let_leave()
         while why_not((posed := await self._place()).answer):
             if self._survey.partial:
                 self._survey = await self._luc.survey()
-            elif self._leaving is None and self._asleep:
+            elif self._leaving is None and self._suspended:
                 await self._let_leave()  # there is no room for all where they sleep
             elif self._leaving:
                 # Nor is there elsewhere.
@@ -139,7 +139,7 @@ class Waking:
     async def _let_leave(self) -> None:
         """VMs whose sleep is in the store may go on elsewhere."""
         origins = await newest(self._luc.calls, self._ve)
-        self._leaving = {vm: node for vm, node in self._asleep.items() if vm in origins.asleep}
+        self._leaving = {vm: node for vm, node in self._suspended.items() if vm in origins.asleep}
         self._with_memory |= self._leaving.keys()
         self.images |= {vm: origins.images[vm] for vm in self._leaving}
         self.data |= origins.data
@@ -171,9 +171,9 @@ class Waking:
         return any(instance.state is not VmState.RUNNING for instance in self._here.values())
 
     async def _place(self) -> Posed:
-        asleep = [vm for vm in self._asleep if vm not in self.images]
+        asleep = [vm for vm in self._suspended if vm not in self.images]
         part = tuple(vm for vm in self._ve.vms if vm.id in self._here or vm.id in self.images)
-        ve = msgspec.structs.replace(self._ve, vms=part)
+        ve = replace(self._ve, vms=part)
         pose = partial(wake_problem, ve=ve, asleep=asleep)
         return await self._luc.placer.place(without(self._survey, self._leaving or ()), pose, ve)
 
@@ -196,12 +196,9 @@ def starts_of(plan: Plan, with_memory: Iterable[str]) -> list[Boot | Resume]:
 
 
 async def end_vms(luc: Luc, where: Mapping[str, str], cause: str) -> None:
-    """Make sure that these VMs are on their hosts no more, and free to begin on others."""
+    """Kill these VMs and clear their ownership records, so that other hosts may start them."""
     answers = await luc.act({vm: Kill(vm, node) for vm, node in where.items()}, where, cause)
-    for vm, answer in answers.items():
-        if answer is None or not answer.ok:
-            why = answer.error if answer else f"{where[vm]} did not answer"
-            raise OperationFailed(f"{vm} did not end: {why}", hint=GOES_ON)
+    check_answers(answers, where, "{vm} did not end: {why}", GOES_ON)
     for vm in answers:
         await claims.give_up(luc.calls, vm, where[vm])
 
