@@ -10,10 +10,10 @@ from lucos.agent.asking import Emit, explained
 from lucos.agent.operations import Operations
 from lucos.agent.protocol import CheckpointRow, Outcome
 from lucos.environments.checkpoints import FORGET_TIMEOUT_S, PREFIX, choose
-from lucos.environments.guardian import SWITCH_TIMEOUT_S
+from lucos.environments.locks import PATIENCE_S
 from lucos.environments.messages import RemoveCheckpoint, RestoreVe
+from lucos.environments.reconciler import SWITCH_TIMEOUT_S
 from lucos.environments.survey import find_ve, unknown
-from lucos.environments.turns import PATIENCE_S
 from lucos.errors import Refused, RegistryFailed, UnknownObject
 from lucos.model import VeCheckpoint
 from lucos.resources.records import TIMEOUT_S, decode

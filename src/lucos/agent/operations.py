@@ -28,7 +28,6 @@ from lucos.agent.risk import tell_risk
 from lucos.agent.rows import node_rows, ve_rows, vm_rows, ways_to
 from lucos.environments.adopting import ve_name
 from lucos.environments.checkpoints import PREFIX
-from lucos.environments.guardian import SWITCH_TIMEOUT_S
 from lucos.environments.messages import (
     ENVIRONMENTS,
     AdoptVm,
@@ -45,6 +44,7 @@ from lucos.environments.messages import (
     SwitchVe,
 )
 from lucos.environments.placing import SOLVE_TIMEOUT_S
+from lucos.environments.reconciler import SWITCH_TIMEOUT_S
 from lucos.environments.survey import find_ve, known_vms, locations, resolve_target, resolve_vm, unknown
 from lucos.errors import AlreadyExists, LucError, OperationFailed, Refused, Unreachable, from_wire
 from lucos.hypervisors.hostkeys import with_host_seed

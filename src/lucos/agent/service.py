@@ -49,9 +49,9 @@ from lucos.agent.registry.keeper import Keeper
 from lucos.agent.registry.opening import open_registry
 from lucos.agent.risk import AskRisk, risk_of
 from lucos.agent.security import read_keyring
-from lucos.environments.guardian import GUARDIAN, Guardian
 from lucos.environments.messages import ENVIRONMENTS
 from lucos.environments.publisher import Publisher
+from lucos.environments.reconciler import RECONCILER, Reconciler
 from lucos.environments.tracker import Environments
 from lucos.errors import EnvironmentMissing, LucError, UnknownObject, Unreachable
 from lucos.hypervisors import HypervisorSettings, LibvirtHypervisor
@@ -218,7 +218,7 @@ class Agent:
         runtime.spawn(HOST, lambda world: Host(world, self._host_settings()))
         runtime.spawn(SCHEDULER, lambda world: make_scheduler(world, self.config.scheduler))
         runtime.spawn(ENVIRONMENTS, Environments)
-        runtime.spawn(GUARDIAN, Guardian)
+        runtime.spawn(RECONCILER, Reconciler)
         self._following = asyncio.create_task(self._keep_following())
         if any(url.startswith("luc://") for url in self.config.images.stores):
             self._holding = asyncio.create_task(keep_holding(runtime, self.disk_service, self.present))

@@ -58,7 +58,7 @@ def ve_name(vm: str, asked: str = "") -> str:
 
 
 async def adopt(luc: Luc, request: AdoptVm) -> tuple[Outcome, ...]:
-    """On record first, so that its guardian goes on should this node be lost."""
+    """On record first, so that its reconciler goes on should this node be lost."""
     survey = await luc.survey()
     known = _adopted(survey, request.vm, request.node)
     if known and known.id in (where := locations(survey)):
@@ -72,7 +72,7 @@ async def adopt(luc: Luc, request: AdoptVm) -> tuple[Outcome, ...]:
         if find_ve(survey, name):
             raise AlreadyExists(f"a VE called {name} exists already", hint=hint)
         await create(luc.calls, ve)
-    async with luc.turn(name):
+    async with luc.lock(name):
         (spec,) = ve.vms
         boot = {spec.id: Boot(spec.id, node)}
         answers = await luc.act(boot, {spec.id: node}, "taken over from libvirt", specs={spec.id: spec})
@@ -106,7 +106,7 @@ async def release(luc: Luc, request: ReleaseVm) -> tuple[Outcome, ...]:
         raise Unreachable(
             f"{vm.id} may run on {' or '.join(survey.silent)}, which does not answer", hint=hint
         )
-    async with luc.turn(vm.ve):
+    async with luc.lock(vm.ve):
         with suppress(Gone):
             await amend(luc.calls, vm.ve, lambda _: None, f"{vm.id}: ")
         if not node:

@@ -20,7 +20,7 @@ async def change_cd(luc: Luc, request: ChangeCd) -> tuple[Outcome, ...]:
         return tuple(request.image if drive == request.drive else cd for drive, cd in enumerate(cds, 1))
 
     vm = resolve_vm(await luc.survey(), request.vm)
-    async with luc.turn(ve_of(vm)):
+    async with luc.lock(ve_of(vm)):
         survey, ve, spec = await look_up(luc, vm)
         if not spec.cdroms:
             hint = f'write cdrom = "" in its [[vm]], then luc stop {vm} and luc apply'

@@ -128,7 +128,7 @@ async def apply(luc: Luc, request: ApplyVe) -> tuple[Outcome, ...]:
             await create(luc.calls, goal)
         except AlreadyExists:
             raise Refused(f"{CHANGED}: somebody else has started {ve.name}") from None
-    async with luc.turn(ve.name):
+    async with luc.lock(ve.name):
         try:
             await reserve(luc, ve, known)
         except LucError as error:

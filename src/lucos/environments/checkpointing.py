@@ -31,7 +31,7 @@ STILL_S = 5.0
 
 async def make_checkpoint(luc: Luc, request: CheckpointVe) -> tuple[Outcome, ...]:
     name = request.ve
-    async with luc.turn(name):
+    async with luc.lock(name):
         # Its number first: whoever starts VMs again takes that, and this checkpoint fails.
         found = await read(luc.calls, name)
         number, hold = next_number(found), luc.calls.number()
@@ -95,7 +95,7 @@ async def _record(luc: Luc, checkpoint: VeCheckpoint) -> None:
 
 
 async def remove_checkpoint(luc: Luc, request: RemoveCheckpoint) -> tuple[Outcome, ...]:
-    async with luc.turn(request.ve):
+    async with luc.lock(request.ve):
         ve = find_ve(await luc.survey(request.ve), request.ve)
         found = await read(luc.calls, request.ve)
         chosen = choose(found, request.ve, request.number)

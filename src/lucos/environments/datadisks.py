@@ -72,7 +72,7 @@ async def manage_disk(luc: Luc, request: ManageDisk) -> tuple[Outcome, ...]:
 async def _attach(luc: Luc, request: ManageDisk, record: DiskRecord) -> Outcome:
     name = record.disk.name
     vm = resolve_vm(await luc.survey(ve_of(request.vm)), request.vm)
-    async with luc.turn(ve_of(vm)):
+    async with luc.lock(ve_of(vm)):
         survey, ve, spec = await look_up(luc, vm)
         if spec.adopted:
             raise Refused(f"{vm} was adopted from libvirt, which looks after its disks")
@@ -97,7 +97,7 @@ async def _detach(luc: Luc, request: ManageDisk, record: DiskRecord) -> Outcome:
     name, vm = record.disk.name, record.vm
     if not vm:
         raise Refused(f"nobody has the disk {name}", hint=f"luc disk attach {name} VM")
-    async with luc.turn(ve_of(vm)):
+    async with luc.lock(ve_of(vm)):
         survey = await luc.survey(ve_of(vm))
         ve, node = find_ve(survey, ve_of(vm)), ""
         spec = next((each for each in ve.vms if each.id == vm), None) if ve else None
@@ -124,7 +124,7 @@ async def _resize(luc: Luc, request: ManageDisk, record: DiskRecord) -> Outcome:
     await amended(luc.calls, DISKS + name, DiskRecord, larger)
     if not vm:
         return Outcome(name, True, note="it grows when a VM gets it")
-    async with luc.turn(ve_of(vm)):
+    async with luc.lock(ve_of(vm)):
         survey, ve, spec = await look_up(luc, vm)
         disks = tuple(replace(disk, size_gib=size_gib) if disk.name == name else disk for disk in spec.disks)
         await record_change(luc, ve, vm, disks=disks)

@@ -64,7 +64,7 @@ async def _deploy(luc: Luc, fleet: Fleet) -> tuple[Outcome, ...]:
     hosts = counted(len({*where.values()}), "host")
     luc.world.emit("ve.submitted", ve.name, f"{counted(len(ve.vms), 'VM')} for {hosts}")
     rolling = Rolling(luc, Fleet(ve, fleet.rollout), began_s)
-    async with luc.turn(ve.name):
+    async with luc.lock(ve.name):
         try:
             await publish(luc, ve)
             await claim(luc, ve)

@@ -6,13 +6,12 @@ from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 
 from lucos.actors import Calls, Message, Reply, World, address
-from lucos.actors.ports import REGISTRY, RegistryGet
+from lucos.environments.locks import Lock, Locks
 from lucos.environments.messages import Surveyed
 from lucos.environments.placing import Placer, hosts_named
 from lucos.environments.records import PREFIX, decode, read_each
 from lucos.environments.survey import left_behind, locations, once_each
 from lucos.environments.surveying import Surveyor
-from lucos.environments.turns import Turn, Turns
 from lucos.errors import OperationFailed, RegistryFailed
 from lucos.model import AnyAction, Outcome, Plan, VirtualEnvironment, VmSpec
 from lucos.overlay.members import Member, Status
@@ -20,7 +19,6 @@ from lucos.overlay.messages import MEMBERSHIP, Attend, MembersChanged
 from lucos.resources.claims import HOSTS, VMS, Claim
 from lucos.resources.execution import AGAIN_S, Execution
 from lucos.resources.messages import HOST, Execute, Executed
-from lucos.resources.records import TIMEOUT_S
 from lucos.resources.records import decode as records_of
 
 # The scheduler of this node attends to others.
@@ -36,7 +34,7 @@ class Luc:
         self.world = world
         self.calls = Calls(world)
         self.placer = Placer(world, self.calls)
-        self.turns = Turns(world, self.calls)
+        self.locks = Locks(world, self.calls)
         self.members: tuple[Member, ...] = ()
         self.gone: set[str] = set()  # hosts that have died or left
         self.left: set[str] = set()  # of these, hosts that said goodbye: their VMs run on
@@ -59,9 +57,9 @@ class Luc:
         for execution in list(self._executions):
             execution.nodes_died(execution.nodes & self.gone)
 
-    def turn(self, ve: str) -> Turn:
+    def lock(self, ve: str) -> Lock:
         """`async with` it to change a VE. Raises `Refused` when others do."""
-        return Turn(self.turns, ve)
+        return Lock(self.locks, ve)
 
     async def look(self) -> Surveyed:
         """What hosts and records say now; `error` is why not all records could be read."""

@@ -59,7 +59,7 @@ async def manage(luc: Luc, request: ManageVms) -> tuple[Outcome, ...]:
     make, event, state = _VERBS[verb]
     vms = resolve_target(await luc.survey(ve_of(target)), target)
     name = ve_of(vms[0]) if vms else target
-    async with luc.turn(name):
+    async with luc.lock(name):
         # What others were doing to it may have changed where its VMs are.
         survey = await luc.survey(name)
         where = locations(survey)
@@ -80,7 +80,7 @@ async def manage(luc: Luc, request: ManageVms) -> tuple[Outcome, ...]:
                 raise Refused(f"{min(here)} is not stopped", hint=f"luc stop {target}")
             images = await discard(luc, vms, keep=True)
         if ve is not None and event in _GOALS:
-            # On record first: should this node be lost, the VE's guardian goes on.
+            # On record first: should this node be lost, the VE's reconciler goes on.
             goal = partial(replace, state=_GOALS[event], settled=False)
             await amend(luc.calls, name, goal, f"{target}: ")
         if event == "remove" and not (request.keep or adopted):

@@ -1,7 +1,7 @@
 """A VE goes back to a checkpoint: its VMs end, and boot from the images that this names.
 
 Each step is on record before it is taken: first that the VE is being restored, and to what; then, once
-nothing of it runs any more, that it waits to begin from there. Whoever fails on the way, its guardian goes
+nothing of it runs any more, that it waits to begin from there. Whoever fails on the way, its reconciler goes
 on. Until all that can refuse it was asked, nothing is changed.
 """
 
@@ -30,7 +30,7 @@ from lucos.resources import claims
 
 async def restore(luc: Luc, request: RestoreVe) -> tuple[Outcome, ...]:
     name = request.ve
-    async with luc.turn(name):
+    async with luc.lock(name):
         survey = await luc.survey()
         checkpoint = choose(await read(luc.calls, name), name, request.number)
         before = find_ve(survey, name)
@@ -67,8 +67,8 @@ async def restore(luc: Luc, request: RestoreVe) -> tuple[Outcome, ...]:
         if before is None:
             await create(luc.calls, goal)
             # Only a record can be locked.
-            luc.turns.release(name)
-            await luc.turns.take(name)
+            luc.locks.release(name)
+            await luc.locks.take(name)
             await claim(luc, ve)  # others may take the disks of a VE that is not on record
         else:
             await amend(luc.calls, name, lambda _: goal)

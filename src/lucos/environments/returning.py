@@ -47,7 +47,7 @@ async def resume_own_vms(calls: Calls) -> None:
 
 async def wake(luc: Luc, request: WakeVms) -> tuple[Outcome, ...]:
     here, name = luc.world.node, request.ve
-    async with luc.turn(name):
+    async with luc.lock(name):
         survey = await luc.survey(name, (here,))
         snapshot = survey.snapshots.get(here)
         suspended = {

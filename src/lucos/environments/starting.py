@@ -38,7 +38,7 @@ async def run(luc: Luc, request: RunVe) -> tuple[Outcome, ...]:
     ve = await give_addresses(luc, survey, ve)
     await create(luc.calls, ve)
     luc.world.emit("ve.submitted", ve.name, counted(len(ve.vms), "VM"))
-    async with luc.turn(ve.name):
+    async with luc.lock(ve.name):
         where: dict[str, str] = {}
         try:
             await reserve(luc, ve)
@@ -74,7 +74,7 @@ async def _start_again(
     check_placeable(survey, ve)
     ve = await give_addresses(luc, survey, ve)
     check_range(luc, survey, ve)
-    async with luc.turn(ve.name):
+    async with luc.lock(ve.name):
         await reserve(luc, ve, known)
         await overwrite(luc.calls, replace(ve, state=known.state, off=known.off, life=known.life))
         if has_disks(known):

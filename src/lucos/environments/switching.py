@@ -1,7 +1,7 @@
 """The cluster-wide context switch of one VE: suspended, resumed, or brought to what its record says.
 
 The goal is on record before anything is done. So when the node that does it is lost, or an action fails, the
-VE's guardian sees what is left to do and has it done. All VMs stop at one instant and go on at one instant:
+VE's reconciler sees what is left to do and has it done. All VMs stop at one instant and go on at one instant:
 what they say to each other is not lost (Hermenier et al., VTDC 2010).
 """
 
@@ -54,7 +54,7 @@ _WANTED = {
 
 
 async def switch(luc: Luc, request: SwitchVe) -> tuple[Outcome, ...]:
-    async with luc.turn(request.ve):
+    async with luc.lock(request.ve):
         # Those that wake may need another place.
         survey = await luc.survey(request.ve, room=request.event != "suspend")
         ve = with_machines(survey, resolve_ve(survey, request.ve))
@@ -172,7 +172,7 @@ async def bring_about(
         )
 
     await amend(luc.calls, ve.name, after, f"{ve.name}: done on its hosts, but ")
-    if done or outcomes:  # else a guardian looked again whether its hosts are back
+    if done or outcomes:  # else a reconciler looked again whether its hosts are back
         failures = (outcome.error for outcome in outcomes if not outcome.ok)
         text = counted(len(outcomes), "VM") if done else next(failures, "not all of its hosts answer")
         luc.world.emit(f"ve.{wanted}" if done else "ve.unfinished", ve.name, text)
@@ -219,7 +219,7 @@ async def _keep(luc: Luc, name: str, outcomes: tuple[Outcome, ...]) -> tuple[Out
 def _check_whole(ve: VirtualEnvironment, here: Collection[str], survey: Surveyed, *, waking: bool) -> None:
     """Raise `Refused` unless all VMs of the VE are there and at rest.
 
-    When it wakes, the guardian starts again those that were lost in their sleep.
+    When it wakes, the reconciler starts again those that were lost in their sleep.
     """
     check_still(survey, ve.name)
     for vm in _on(ve):

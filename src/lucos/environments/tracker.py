@@ -21,6 +21,7 @@ from lucos.environments.datadisks import manage_disk
 from lucos.environments.deploying import deploy
 from lucos.environments.evacuating import evacuate
 from lucos.environments.jobnetworks import AddressVjobs, address_vjobs
+from lucos.environments.locks import LocksBeat
 from lucos.environments.luc import Luc
 from lucos.environments.managing import manage, move
 from lucos.environments.messages import (
@@ -50,7 +51,6 @@ from lucos.environments.restoring import restore
 from lucos.environments.returning import wake
 from lucos.environments.starting import run
 from lucos.environments.switching import switch
-from lucos.environments.turns import TurnsBeat
 from lucos.errors import LucError
 from lucos.overlay.messages import MEMBERSHIP, MembersChanged, Watch
 
@@ -88,8 +88,8 @@ class Environments(Actor):
         match message:
             case MembersChanged():
                 self._luc.members_changed(message)
-            case TurnsBeat():
-                self._luc.turns.beat()
+            case LocksBeat():
+                self._luc.locks.beat()
             case InterruptFleet(ve=ve):
                 self._luc.deploying.discard(ve)
             case Survey():

@@ -145,7 +145,7 @@ class Waking:
         self.data |= origins.data
 
     async def _place_some(self) -> Posed:
-        """Better some than none; the guardian comes back to the others.
+        """Better some than none; the reconciler comes back to the others.
 
         Halves of those that have no room together are tried, so that one without any place keeps none back.
         """

@@ -10,9 +10,9 @@ from lucos.actors.ports import HYPERVISOR, LINKS, REGISTRY, SOLVER
 from lucos.actors.simulated import Link, Network, SimulatedNode, Simulation
 from lucos.actors.simulated.registry import SimulatedRegistry, SimulatedRegistryStore
 from lucos.actors.simulated.solver import SimulatedSolver, SolverCost
-from lucos.environments.guardian import GUARDIAN, Guardian
 from lucos.environments.messages import ENVIRONMENTS
 from lucos.environments.publisher import Publisher
+from lucos.environments.reconciler import RECONCILER, Reconciler
 from lucos.environments.tracker import Environments
 from lucos.hypervisors.simulated import SimulatedFleet, SimulatedHypervisor
 from lucos.hypervisors.simulated_host import FleetSettings
@@ -170,7 +170,7 @@ class SimulatedLuc:
         node.spawn(SCHEDULER, lambda world: make_scheduler(world, self.scheduler))
         if self._environments:
             node.spawn(ENVIRONMENTS, Environments)
-            node.spawn(GUARDIAN, Guardian)
+            node.spawn(RECONCILER, Reconciler)
             node.spawn(LINKS, lambda world: SimulatedLinks(world, self.segments, self.addresses))
             node.spawn(NETWORKS, Networks)
             node.spawn(PORTS, lambda world: Publisher(world, host.lease))

@@ -46,7 +46,7 @@ from lucos.overlay.ring import POSITIONS, Ring, ring_distance, ring_position
 from lucos.resources.claims import HOSTS, VMS, Claim, claimed_by
 from lucos.resources.records import TIMEOUT_S, failure, value_of
 
-GUARDIAN = "guardian"
+RECONCILER = "guardian"  # its address in earlier releases, too
 LOOK_S = 2.0
 IDLE_LOOK_S = 10.0
 # In a LUC larger than a view, the successor of a lost host on the ring notifies the reconcilers concerned.
@@ -72,16 +72,16 @@ class _Round(Reminder, frozen=True):
 
 
 class VmEnded(Message, frozen=True):
-    """To the guardian of a VE: something of it has ended."""
+    """To the reconciler of a VE: something of it has ended."""
 
 
 class HostLost(Message, frozen=True):
-    """To the guardian of a VE: `node`, which has VMs of it, is dead. The sender's node looks after that."""
+    """To the reconciler of a VE: `node`, which has VMs of it, is dead. The sender's node looks after that."""
 
     node: str
 
 
-class Guardian(Actor):
+class Reconciler(Actor):
     def __init__(self, world: World) -> None:
         super().__init__(world)
         self._calls = Calls(world)
@@ -132,7 +132,7 @@ class Guardian(Actor):
         gone = [node for node in self._ring.names if node not in here]
         if gone or len(here) > len(self._ring):
             self._ring = Ring(here)
-        if any(self._guardian_of(node) == self.world.node for node in gone):
+        if any(self._reconciler_of(node) == self.world.node for node in gone):
             self._look_in(0.0, new=True)  # the VEs of that node are now this one's
         departed = {member.node: member.status for member in message.members if not member.present}
         if self._whole or any({change.before, change.after} & _DEPARTED for change in message.changed):
@@ -142,7 +142,7 @@ class Guardian(Actor):
             if node in departed:
                 self._calls.give_up(call_id)
         for node in gone:
-            if node in departed and not self._whole and self._guardian_of(node) == self.world.node:
+            if node in departed and not self._whole and self._reconciler_of(node) == self.world.node:
                 perform(self._tell_of_loss(node, departed[node] is Status.DEAD))
 
     async def _tell_of_loss(self, node: str, died: bool) -> None:
@@ -161,13 +161,13 @@ class Guardian(Actor):
             perform(self._tell(ve, news))
 
     async def _tell(self, ve: str, message: Message) -> None:
-        """Tell the guardian of a VE, who may be outside the view."""
-        guardian = self._guardian_of(ve)
+        """Tell the reconciler of a VE, who may be outside the view."""
+        reconciler = self._reconciler_of(ve)
         if not self._whole:
             lookup = partial(Lookup, key=ve)
             found: LookedUp | None = await self._calls.reply(MEMBERSHIP, lookup, TIMEOUT_S)
-            guardian = found.holders[0].node if found and found.holders else guardian
-        self.world.send(address(guardian, GUARDIAN), message)
+            reconciler = found.holders[0].node if found and found.holders else reconciler
+        self.world.send(address(reconciler, RECONCILER), message)
 
     # --- looking ----------------------------------------------------------------------------------------
 
@@ -239,7 +239,7 @@ class Guardian(Actor):
             if gone and not records[node].value:
                 # There will be something to place when its lease ends.
                 self._look_in(SOON_S)
-                self.world.send(address(self._guardian_of(node), SOLVER), Warm())
+                self.world.send(address(self._reconciler_of(node), SOLVER), Warm())
         return holding
 
     def _look_in(self, delay_s: float, *, new: bool = False) -> None:
@@ -252,7 +252,7 @@ class Guardian(Actor):
                 self._timer.cancel()
             self._timer = self.world.after(delay_s, _Round())
 
-    def _guardian_of(self, ve: str) -> str:
+    def _reconciler_of(self, ve: str) -> str:
         return self._ring.after(ring_position(ve), 1)[0]
 
     # --- caring -----------------------------------------------------------------------------------------
@@ -296,7 +296,7 @@ class Guardian(Actor):
                 self._look_in(LOOK_S)
         if begun or restart or ended:
             first = min(lost_with, default="")
-            at = self._lost[first][0] if first in self._lost else self._guardian_of(first) if first else ""
+            at = self._lost[first][0] if first in self._lost else self._reconciler_of(first) if first else ""
             switch = partial(
                 SwitchVe, ve=ve.name, restart=(*restart, *ended), gone=tuple(gone), lost=tuple(lost)
             )
@@ -308,7 +308,7 @@ class Guardian(Actor):
 
     def _checkpoint_if_due(self, ve: VirtualEnvironment, every_s: float) -> None:
         now_s = self.world.now_s()
-        # When a former guardian had the last one made is not known here.
+        # When a former reconciler had the last one made is not known here.
         due_s = self._checkpoint_due_s.setdefault(ve.name, now_s + every_s * self.world.random.random())
 
         def kept() -> None:

@@ -13,17 +13,17 @@ from lucos.errors import Refused, RegistryFailed
 from lucos.resources.records import TIMEOUT_S, failure
 
 # At most a host's lease, so that a dead host's locks do not delay the restart of its VMs.
-TURN_S = 10.0
+LOCK_S = 10.0
 PATIENCE_S = 10.0
 BEAT_S = 0.25
 
 
-class TurnsBeat(Reminder, frozen=True):
+class LocksBeat(Reminder, frozen=True):
     """To the environments tracker itself: renew its locks, and ask again for those it waits for."""
 
 
-class Turns:
-    """The locks of one node. Its owner passes `TurnsBeat` on."""
+class Locks:
+    """The locks of one node. Its owner passes `LocksBeat` on."""
 
     def __init__(self, world: World, calls: Calls) -> None:
         self._world = world
@@ -52,8 +52,8 @@ class Turns:
         now_s = self._world.now_s()
         for ve, due_s in self._held.items():
             if due_s <= now_s:
-                self._held[ve] = now_s + TURN_S / 3
-                self._lease(ve, TURN_S, lambda _reply: None)
+                self._held[ve] = now_s + LOCK_S / 3
+                self._lease(ve, LOCK_S, lambda _reply: None)
         waiting, self._waiting = self._waiting, []
         for go_on in waiting:
             go_on(None)
@@ -63,9 +63,9 @@ class Turns:
         """Try to take the lock: None on success, else its holder."""
         if ve in self._held:
             return self._world.node
-        self._held[ve] = self._world.now_s() + TURN_S / 3
+        self._held[ve] = self._world.now_s() + LOCK_S / 3
         self._go_on()
-        reply = await Reply(partial(self._lease, ve, TURN_S))
+        reply = await Reply(partial(self._lease, ve, LOCK_S))
         if reply is not None and (reply.ok or not (reply.error or reply.records)):
             return None
         del self._held[ve]
@@ -84,22 +84,22 @@ class Turns:
     def _go_on(self) -> None:
         if not self._beating and (self._held or self._waiting):
             self._beating = True
-            self._world.after(BEAT_S, TurnsBeat())
+            self._world.after(BEAT_S, LocksBeat())
 
 
-class Turn:
+class Lock:
     """`async with` it: within, nobody else changes the VE."""
 
-    def __init__(self, turns: Turns, ve: str) -> None:
-        self._turns = turns
+    def __init__(self, locks: Locks, ve: str) -> None:
+        self._locks = locks
         self._ve = ve
 
     async def __aenter__(self) -> None:
-        await self._turns.take(self._ve)
+        await self._locks.take(self._ve)
 
     async def __aexit__(
         self, kind: type[BaseException] | None, _error: BaseException | None, _trace: TracebackType | None
     ) -> None:
         # Python closes the coroutines of an actor that was restarted. These must send nothing.
         if kind is not GeneratorExit:
-            self._turns.release(self._ve)
+            self._locks.release(self._ve)
