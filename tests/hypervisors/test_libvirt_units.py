@@ -47,7 +47,7 @@ GOLDEN = """\
   </os>
   <sysinfo type='smbios'><system><entry name='serial'>luc.name=web.1 luc.workload=tick+cpu:20</entry>\
 </system></sysinfo>
-  <features><acpi/><tcg><tb-cache unit='MiB'>32</tb-cache></tcg></features>
+  <features><acpi/><tcg><tb-cache unit='MiB'>30</tb-cache></tcg></features>
   <clock offset='utc'><timer name='hpet' present='no'/></clock>
   <on_poweroff>destroy</on_poweroff>
   <on_reboot>restart</on_reboot>
@@ -66,7 +66,7 @@ GOLDEN = """\
     <panic model='isa'/>
     <channel type='unix'><source mode='bind'/><target type='virtio' name='org.qemu.guest_agent.0'/></channel>
     <graphics type='vnc'><listen type='none'/></graphics>
-    <video><model type='vga' vram='8192'/></video>
+    <video><model type='vga' vram='1024'/></video>
     <rng model='virtio'><backend model='random'>/dev/urandom</backend></rng>
     <memballoon model='virtio' freePageReporting='on'><stats period='10'/></memballoon>
   </devices>

@@ -37,6 +37,8 @@ PAUSE_MIN_S, PAUSE_STUCK_S, PAUSE_MAX_S = 5.0, 15.0, 60.0
 SPIN_S = {LOADER: 30.0, PANIC: 1.0}
 # A boot loader that sleeps may count down to its default entry.
 HALT_S = 120.0
+# QEMU keeps 4 MiB after its first picture, so a guest gets this long to come up unseen.
+UNSEEN_S = 15.0
 # Ubuntu's cloud images panic once by design, when they try to boot without an initramfs.
 PANICS_MAX = 3
 _TAIL_BYTES = 16 * 1024
@@ -85,6 +87,8 @@ class Watch:
             return
         printed = self._printed() or ("" if self._booting else noted)
         self._note(domain, noted, next((each.words for each in symptoms(printed)), ""))
+        if not (self.trouble or self._panics or self._looks_stuck(domain, printed)):
+            return
         picture = self._shot(domains)
         symptom = self._lasting(domain, printed, picture.text() if picture else "")
         if len(self._panics) == PANICS_MAX and time.monotonic() < self._next_panic_by_s:
@@ -95,6 +99,13 @@ class Watch:
                 self.picture.write_bytes(picture.png())
         self.trouble = str(symptom or "")
         self.over &= not symptom
+
+    def _looks_stuck(self, domain: Any, printed: str) -> bool:
+        """Whether the guest has printed an error, computed for long, or waits."""
+        if any(each.cause != LOADER for each in symptoms(printed)) or domain.info()[4] / 1e9 > UNSEEN_S:
+            return True
+        registers, late = _registers(domain), time.monotonic() > self.began_s + UNSEEN_S
+        return "HLT=0" not in registers and (late or runs_no_system(registers))
 
     def _lasting(self, domain: Any, printed: str, shown: str) -> Symptom | None:
         """The symptom of a guest that has made no progress since the last look."""

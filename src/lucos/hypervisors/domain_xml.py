@@ -29,7 +29,9 @@ METADATA_URI = "urn:lucos:vm:1"
 METADATA_KEY = "lucos"
 GUEST_PORT = "org.lucos.guest.0"
 # Translated code of one guest. QEMU's default under emulation is a gigabyte for each.
-_TB_CACHE_MIB = 32
+_TB_CACHE_MIB = 30
+# From 2 MiB on, video memory takes a whole huge page of the host. A VM too small for a desktop gets less.
+_DESKTOP_MIB = 256
 
 # How long a guest's requests wait for a disk service that is started again, before they fail and it stops.
 _DISK_RETURNS_S = 300
@@ -66,7 +68,7 @@ _DOMAIN = """\
     <panic model='isa'/>
     <channel type='unix'><source mode='bind'/><target type='virtio' name='org.qemu.guest_agent.0'/></channel>
     <graphics type='vnc'><listen type='none'/></graphics>
-    <video><model type='vga' vram='8192'/></video>
+    <video><model type='vga' vram='{video_kib}'/></video>
     <rng model='virtio'><backend model='random'>/dev/urandom</backend></rng>
     <memballoon model='virtio' freePageReporting='on'><stats period='{balloon_s}'/></memballoon>
   </devices>
@@ -139,6 +141,7 @@ def domain_xml(spec: VmSpec, uuid: str, accel: str, console_log: Path, disks_soc
         board=spec.uuid and _BOARD.format(spec.uuid),
         port=GUEST_PORT,
         interface="".join(cards),
+        video_kib=8192 if spec.memory_mib >= _DESKTOP_MIB else 1024,
         balloon_s=BALLOON_PERIOD_S,
     )
     return sized(xml, spec)
