@@ -19,6 +19,7 @@ from lucos.images.serving.nbd import NbdServer
 from support.nbd_client import Client
 
 BIOS, UEFI, CD = {"firmware": "bios"}, {"firmware": "uefi"}, {"cd": "yes", "machine": "q35"}
+EITHER = {"firmware": "bios", "boots_by": "both"}
 WINDOWS = {"disk_bus": "sata", "card_model": "e1000e", "clock": "local"}
 BOTH = "-b boot -no-emul-boot -eltorito-alt-boot -e boot -no-emul-boot"
 
@@ -59,9 +60,9 @@ def iso(folder: Path, options: str = "") -> Path:
         (b"", ("dos", "type=ef"), UEFI),
         (b"\xeb", ("dos", "type=7, bootable"), BIOS | WINDOWS),
         (b"\xeb", ("gpt", "type=uefi"), UEFI),
-        (b"\xeb", ("gpt", "type=uefi", 'type="BIOS boot"'), BIOS),
+        (b"\xeb", ("gpt", "type=uefi", 'type="BIOS boot"'), EITHER),
         (b"", ("gpt", "type=uefi", 'type="BIOS boot"'), UEFI),
-        (b"\xeb", ("gpt", "type=uefi", "attrs=LegacyBIOSBootable"), BIOS),
+        (b"\xeb", ("gpt", "type=uefi", "attrs=LegacyBIOSBootable"), EITHER),
         (b"\xeb", ("gpt", "type=uefi", 'type="Microsoft reserved"'), UEFI | WINDOWS),
     ],
 )
@@ -73,9 +74,9 @@ def test_disks(images: Library, tmp_path: Path, code: bytes, layout: tuple[str],
     ("options", "expected"),
     [
         ("", CD),
-        (BOTH, CD | BIOS),
+        (BOTH, CD | EITHER),
         ("-e boot -no-emul-boot", CD | UEFI),
-        (f"{BOTH} -publisher MICROSOFT", CD | WINDOWS | {"firmware": "secure-boot", "tpm": "true"}),
+        (f"{BOTH} -publisher MICROSOFT", CD | EITHER | WINDOWS | {"firmware": "secure-boot", "tpm": "true"}),
     ],
 )
 def test_cds(images: Library, tmp_path: Path, options: str, expected: object) -> None:

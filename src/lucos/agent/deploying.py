@@ -20,7 +20,7 @@ DEPLOY_S = 7 * 86_400.0
 class FleetOperations(Operations):
     async def deploy(self, request: requests.Deploy, emit: Emit) -> list[Outcome]:
         ve = with_host_seed(request.fleet.ve)
-        await self._check(ve)
+        await self._check(ve, emit)
         question = partial(DeployFleet, fleet=Fleet(ve, request.fleet.rollout))
         try:
             return await self._managed(emit, question, DEPLOY_S, {ve.name})

@@ -1,14 +1,17 @@
-"""Checks that the images of VMs are there, and that disks are disks and CDs are CDs."""
+"""Checks that the images of VMs are there, that disks are disks and CDs are CDs, and that they boot."""
 
 from __future__ import annotations
 
 import shlex
+import time
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
+from lucos.agent.asking import Emit
+from lucos.agent.protocol import WARNING
 from lucos.errors import InputError, UnknownObject
-from lucos.images.booting import CD
-from lucos.model import VmSpec
+from lucos.images.booting import CD, lacks_loader
+from lucos.model import Event, VmSpec
 
 if TYPE_CHECKING:
     from lucos.agent.parts import Parts
@@ -21,6 +24,20 @@ async def check_images(agent: Parts, vms: Sequence[VmSpec]) -> None:
             raise InputError(f"{image} is a CD, and cannot be the disk of a VM", hint=hint)
     for image in dict.fromkeys(cd for vm in vms for cd in vm.cdroms):
         await check_cd(agent, image)
+
+
+async def warn_of_firmware(agent: Parts, vms: Sequence[VmSpec], emit: Emit) -> None:
+    """No refusal: UEFI finds loaders outside of EFI partitions too, and a guest may have installed one."""
+    kinds = {(vm.hardware.firmware, vm.image, vm.cdroms): vm for vm in reversed(vms)}
+    for vm in kinds.values():
+        firmware, media = vm.hardware.firmware, [image for image in (vm.image, *vm.cdroms[:1]) if image]
+        lacking = [lacks_loader(await agent.check_image(image), firmware) for image in media if firmware]
+        if lacking and all(lacking):
+            text = (
+                f'{vm.id} has firmware = "{firmware}", but {media[0]} seems to boot only by '
+                f"{'UEFI' if firmware == 'bios' else 'BIOS'}; without that line it gets the image's firmware"
+            )
+            await emit(Event(time.time(), agent.node, WARNING, vm.id, text))
 
 
 async def check_cd(agent: Parts, image: str) -> None:

@@ -19,7 +19,7 @@ from lucos.agent.asking import SURVEY_TIMEOUT_S, Emit, explained, glance_at, sur
 from lucos.agent.description import AGENT, Describe, Description
 from lucos.agent.executing import run_in_guests
 from lucos.agent.history import tell_events
-from lucos.agent.media import check_images
+from lucos.agent.media import check_images, warn_of_firmware
 from lucos.agent.moving import MIGRATION_S, tell_progress
 from lucos.agent.protocol import DrainReport, Finding, GuestRan, Info, NodeRow, Outcome, VeRow, VmRow
 from lucos.agent.queueing import vjobs_of
@@ -179,14 +179,14 @@ class Operations:
 
     async def run(self, request: requests.Run, emit: Emit) -> VeRow:
         ve = with_host_seed(request.ve)
-        await self._check(ve)
+        await self._check(ve, emit)
         about = {ve.name, *(vm.id for vm in ve.vms)}
         outcomes = await self._managed(emit, lambda c: RunVe(c, ve), request.timeout_s, about)
         nodes = tuple(sorted({o.node for o in outcomes}))
         return VeRow(ve.name, "running", len(ve.vms), len(outcomes), nodes)
 
-    async def plan(self, request: requests.Plan) -> Proposal:
-        await self._check(request.ve)
+    async def plan(self, request: requests.Plan, emit: Emit) -> Proposal:
+        await self._check(request.ve, emit)
         asked = self._agent.runtime.ask(
             ENVIRONMENTS, lambda c: PlanVe(c, request.ve), SURVEY_TIMEOUT_S + SOLVE_TIMEOUT_S
         )
@@ -202,11 +202,13 @@ class Operations:
         about = {ve.name, *(vm.id for vm in ve.vms), *(step.action.vm for step in plan.actions)}
         return await self._managed(emit, lambda c: ApplyVe(c, ve, plan), request.timeout_s, about)
 
-    async def _check(self, ve: VirtualEnvironment | None) -> None:
+    async def _check(self, ve: VirtualEnvironment | None, emit: Emit | None = None) -> None:
         """Raise when an image of the VE is not there, or its name a vjob's."""
         if ve:
             await check_images(self._agent, ve.vms)
             await self._check_name(ve.name)
+            if emit:
+                await warn_of_firmware(self._agent, ve.vms, emit)
 
     async def _check_name(self, ve: str) -> None:
         if vjob := spelled(ve, await vjobs_of(self._agent)):

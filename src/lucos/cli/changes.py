@@ -92,8 +92,8 @@ def _proposed(client: Client, described: Described | None) -> Proposal:
     ve, files = (described.ve, described.files) if described else (None, ())
     if ve:
         warn_of_cpus(client, ve)
-    with working("planning"):
-        proposal = client.call(requests.Plan(ve), answer_timeout_s=PLANNING_TIMEOUT_S)
+    with working("planning") as tell:
+        proposal = client.call(requests.Plan(ve), on_event=tell, answer_timeout_s=PLANNING_TIMEOUT_S)
     return msgspec.structs.replace(proposal, files=files)
 
 

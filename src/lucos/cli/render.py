@@ -143,14 +143,22 @@ def working(what: str, *, watch: bool = False, goes_on: bool = False) -> Iterato
     With `watch` each event is a line of its own; else a terminal shows the last one beside a spinner.
     Work that `goes_on` does not end with this process.
     """
+    from lucos.agent.protocol import WARNING
+
     try:
-        yield from _shown(what, watch)
+        with _shown(what, watch) as tell:
+            yield (
+                lambda event: (
+                    say(f"warning: {one_line(event.text)}") if event.kind == WARNING else tell(event)
+                )
+            )
     except KeyboardInterrupt:
         if goes_on:
             say(f"interrupted while {what}; the hosts go on, and luc events --follow shows what they do")
         raise
 
 
+@contextmanager
 def _shown(what: str, watch: bool) -> Iterator[Callable[[Event], None]]:
     if watch or not sys.stderr.isatty():
         yield (lambda event: say(event_line(event, sys.stderr))) if watch else (lambda _event: None)

@@ -14,6 +14,8 @@ from lucos.images.blobs import Snapshot
 
 CD = "cd"
 """A key in the `about` of an image that was an ISO file."""
+BOTH = {"boots_by": "both"}
+"""Part of the `about` of an image that BIOS and UEFI can boot."""
 
 Read = Callable[[int, int], bytes]
 _SECTOR, _CD_SECTOR = 512, 2048
@@ -30,7 +32,7 @@ _WINDOWS = {"disk_bus": "sata", "card_model": "e1000e", "clock": "local"}
 
 
 def examine(disk: Snapshot) -> dict[str, str]:
-    """The `about` of its image: fields of `Hardware`, and `CD`. What both can boot gets a BIOS."""
+    """The `about` of its image: fields of `Hardware`, `CD` and `BOTH`. What both can boot gets a BIOS."""
 
     def read(offset: int, size_bytes: int) -> bytes:
         return disk.read(min(offset, disk.size_bytes), size_bytes).ljust(size_bytes, b"\0")
@@ -50,6 +52,12 @@ def examine(disk: Snapshot) -> dict[str, str]:
     return _disk(read)
 
 
+def lacks_loader(about: dict[str, str], firmware: str) -> bool:
+    """Whether an image is known to have a boot loader only for the other kind of firmware."""
+    other = (about.get("firmware", firmware) == "bios") != (firmware == "bios")
+    return other and not BOTH.items() <= about.items()
+
+
 def _cd(read: Read, volume: bytes) -> dict[str, str]:
     record = read(17 * _CD_SECTOR, _CD_SECTOR)
     if not record.startswith(b"\0CD001\1EL TORITO"):
@@ -60,7 +68,7 @@ def _cd(read: Read, volume: bytes) -> dict[str, str]:
     if volume[318:].startswith(b"MICROSOFT"):  # the publisher
         # Windows 11 installs only with both.
         found |= _WINDOWS | ({"firmware": "secure-boot", "tpm": "true"} if _EFI in platforms else {})
-    return found
+    return found | (BOTH if platforms > {_EFI} else {})
 
 
 def _disk(read: Read) -> dict[str, str]:
@@ -79,4 +87,5 @@ def _disk(read: Read) -> dict[str, str]:
         bios = bios and any(kind in _BIOS_BOOT or flags & _BIOS_BOOTABLE for kind, flags in parts)
     if not (bios or uefi):
         return {}
-    return {"firmware": "bios" if bios else "uefi", **(_WINDOWS if windows else {})}
+    found = {"firmware": "bios" if bios else "uefi"}
+    return found | (_WINDOWS if windows else {}) | (BOTH if bios and uefi else {})
