@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from unicodedata import category
 
 # Of characters that act instead of being seen, or stand for none.
@@ -23,3 +24,10 @@ def one_line(text: str) -> str:
 def counted(number: int, noun: str) -> str:
     """1 VM, 2 VMs."""
     return f"{number} {noun}{'' if number == 1 else 's'}"
+
+
+def listed(items: Iterable[object], shown_max: int = 8) -> str:
+    """`a, b and 3 more`."""
+    known = list(items)
+    rest = len(known) - shown_max
+    return ", ".join(map(str, known[:shown_max])) + (f" and {rest} more" if rest > 0 else "")

@@ -17,10 +17,10 @@ import pytest
 from lucos.model import Constraint, Plan
 from lucos.placement.cluster import Cluster, Node, Vm
 from lucos.placement.interchange import load, load_plan, ours
-from lucos.placement.interchange.btrplace_model import write_instance
 from lucos.placement.judging import checker
 from lucos.placement.problem import OUT_OF_BUDGET, Budget, Problem, Solution, Status
 from lucos.placement.searching import solver
+from support.btrplace_writer import write_instance
 
 Luc = Callable[..., Any]
 

@@ -15,12 +15,17 @@ Amounts = tuple[tuple[str, float], ...]
 
 
 class Action(msgspec.Struct, frozen=True, tag=True, omit_defaults=True):
-    """One step on one VM, or on a node (then `vm` is empty). Subclasses are the kinds of DESIGN's planner.
+    """One step on one VM, or on a node (then `vm` is empty).
 
     `amounts` is what the VM gets where it will be, when that differs from what it had.
     """
 
     vm: VmId
+
+    @property
+    def nodes(self) -> list[str]:
+        """The nodes that it names, the source first."""
+        return [node for field in ("source", "destination", "node") if (node := getattr(self, field, ""))]
 
 
 class Boot(Action, frozen=True, tag="boot"):

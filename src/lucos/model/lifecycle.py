@@ -22,6 +22,10 @@ class VmState(StrEnum):
     KILLED = "killed"
 
 
+HOLDING = (VmState.RUNNING, VmState.PAUSED)
+"""The states in which a VM holds resources of its node."""
+
+
 class VeState(StrEnum):
     WAITING = "waiting"
     RUNNING = "running"

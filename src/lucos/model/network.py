@@ -9,6 +9,7 @@ import msgspec
 
 from lucos.model.access import Allow
 from lucos.model.checked import Address, LanOrNothing, MacAddress, MacOrNothing, WithPrefix
+from lucos.plain import listed
 
 
 def mac_of(network: int, number: int) -> str:
@@ -101,8 +102,7 @@ class Publish(msgspec.Struct, frozen=True, omit_defaults=True):
     @property
     def way(self) -> str:
         """`leads to port 8443 of web1, web2`."""
-        names = [vm.partition(".")[2] for vm in self.vms]
-        shown = ", ".join(names[:3]) + (f" and {len(names) - 3} more" if len(names) > 3 else "")
+        shown = listed((vm.partition(".")[2] for vm in self.vms), 3)
         check = "" if self.check == TCP else f", checked by {self.check}"
         return f"leads to port {self.at} of {shown}{check}"
 

@@ -184,20 +184,14 @@ class Finder:
         room = self._settings.datagram_bytes - FRAME_BYTES - record_bytes(me)
         told: tuple[list[Member], list[Member]] = ([], [])
         # Successors first: they hold what the key's owner holds.
-        for side, member in chain(
-            ((0, member) for member in after[: HOLDERS - 1]),
-            chain.from_iterable(
-                zip_longest(
-                    ((1, m) for m in before), ((0, m) for m in after[HOLDERS - 1 :]), fillvalue=(2, me)
-                )
-            ),
-        ):
-            if side < 2:
-                bare = _bare(member)
-                room -= record_bytes(bare)
-                if room < 0:
-                    break
-                told[side].append(bare)
+        successors, predecessors = [(0, m) for m in after], [(1, m) for m in before]
+        by_turns = filter(None, chain(*zip_longest(predecessors, successors[HOLDERS - 1 :])))
+        for side, member in (*successors[: HOLDERS - 1], *by_turns):
+            bare = _bare(member)
+            room -= record_bytes(bare)
+            if room < 0:
+                break
+            told[side].append(bare)
         found = RingFound(message.sequence, me, tuple(told[0]), tuple(told[1]))
         self._world.send(at(message.asker), found)
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Container, Iterable
 from heapq import nsmallest
+from math import inf
 
 import msgspec
 
@@ -31,13 +32,8 @@ def spots(members: Iterable[Member]) -> list[Spot]:
 
 def nearest_outside(origin: Coordinate, members: Iterable[Member], outside: Container[str]) -> list[str]:
     """Names of the present members not in `outside`, the nearest to `origin` first, the unplaced last."""
-    far: tuple[float, str]
-    order = []
-    for member in members:
-        if member.present and member.node not in outside:
-            where = member.coordinate
-            far = (distance_s(origin, where) if where is not None else float("inf"), member.node)
-            order.append(far)
+    present = (m for m in members if m.present and m.node not in outside)
+    order = [(distance_s(origin, m.coordinate) if m.coordinate else inf, m.node) for m in present]
     return [node for _, node in sorted(order)]
 
 

@@ -83,6 +83,20 @@ class Arrays(msgspec.Struct, eq=False):
         """[V] running when the plan begins."""
         return np.asarray(self.state == RUNNING)
 
+    @property
+    def place_now(self) -> Ints:
+        """[V] where each VM runs when the plan begins, or NOWHERE."""
+        return np.where(self.runs_now, self.host, NOWHERE).astype(np.int32, copy=False)
+
+    @property
+    def image_nodes(self) -> Ints:
+        """The nodes that keep the image of a VM that is suspended in the result."""
+        return np.asarray(self.host[(self.target == SLEEPING) & (self.host != NOWHERE)])
+
+    def fullness(self, load: Amounts) -> np.ndarray:
+        """[N] the share that `load` takes of each node's fullest resource."""
+        return np.asarray((load / np.maximum(self.capacity, 1)).max(axis=1, initial=0.0))
+
     def nodes_of(self, names: tuple[str, ...]) -> Mask:
         """The mask of these nodes."""
         mask = np.zeros(len(self.nodes), dtype=np.bool_)

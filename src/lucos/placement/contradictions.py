@@ -11,7 +11,8 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from graphlib import CycleError, TopologicalSorter
 from itertools import pairwise
 
-from lucos.model import Constraint, VmState
+from lucos.model import Constraint
+from lucos.model.lifecycle import HOLDING
 from lucos.placement.cluster import Cluster
 from lucos.placement.constraints.checked import group_of, names_in
 
@@ -162,7 +163,7 @@ class _Places:
     def _runs(self, vm: str) -> bool:
         """Whether the VM runs in every result."""
         now = self._cluster.vms.get(vm)
-        running = now is not None and now.state in (VmState.RUNNING, VmState.PAUSED)
+        running = now is not None and now.state in HOLDING
         return vm in self._starts or (running and vm not in self._stops)
 
     def nowhere(self) -> Iterator[str]:

@@ -7,21 +7,24 @@ rules and capacities leave which nodes, and what each action waits for.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
+from difflib import get_close_matches
 
 import msgspec
 
 from lucos.errors import UnknownObject
 from lucos.model import Constraint, Plan, PlannedAction
+from lucos.model.lifecycle import HOLDING
 from lucos.model.signature import Role
 from lucos.placement.cluster import amount_text
 from lucos.placement.constraints import KINDS
 from lucos.placement.gantt import where
-from lucos.placement.judging.judges import Capacities, listed, takers
+from lucos.placement.judging.judges import Capacities, takers
 from lucos.placement.judging.replay import Replay
-from lucos.placement.judging.timeline import HOLDING, Stand, Step, kind_of, read
+from lucos.placement.judging.timeline import Stand, Step, kind_of, read
 from lucos.placement.problem import Problem, Solution
 from lucos.placement.units import ratios_of
+from lucos.plain import listed
 
 LINES_MAX = 8
 
@@ -50,9 +53,7 @@ def conflict(problem: Problem, solution: Solution) -> list[str]:
 
 
 def _close(name: str, known: Iterable[str]) -> str:
-    import difflib
-
-    close = difflib.get_close_matches(name, known, n=3)
+    close = get_close_matches(name, known, n=3)
     return f"did you mean {', '.join(close)}?" if close else ""
 
 
@@ -100,7 +101,7 @@ class _Story:
 
     def _now(self) -> str:
         amounts = ", ".join(amount_text(n, rc) for rc, n in sorted(self.first.amounts.items()))
-        place = {True: f" on {self.first.place}", False: ""}[bool(self.first.place)]
+        place = f" on {self.first.place}" if self.first.place else ""
         return f"{self.vm} is {self.first.state}{place}" + (f" with {amounts}" if amounts else "") + "."
 
     def _actions(self) -> list[str]:
@@ -139,7 +140,7 @@ class _Story:
             breach = KINDS[rule.kind].broken(self._at(rule, node), self.replay)
             if breach is not None:
                 found.append(f"{_rule(rule)}: {breach.text}")
-        self._put_back(stand)
+        self._change(stand, self.last)
         return found
 
     def _choice(self) -> list[str]:
@@ -178,10 +179,9 @@ class _Story:
         room = {resource: self.capacities.of(node, resource) for resource in used}
         exceeded = self.capacities.exceeded
         lacks = [rc for rc, n in stand.amounts.items() if n and exceeded(node, rc, used.get(rc, 0.0))]
-        rules = [rule for rule in self.naming if self._breaks(rule, node)]
-        rules += [rule for rule in self.of_node.get(node, ()) if self._breaks(rule, node)]
+        rules = [r for r in (*self.naming, *self.of_node.get(node, ())) if self._breaks(r, node)]
         load = max((used[rc] / room[rc] for rc in used if room[rc]), default=0.0)
-        self._put_back(stand)
+        self._change(stand, self.last)
         return [_rule(rule) for rule in rules], lacks, load
 
     def _breaks(self, rule: Constraint, node: str) -> bool:
@@ -203,9 +203,6 @@ class _Story:
         self._change(self.last, stand)
         return stand
 
-    def _put_back(self, stand: Stand) -> None:
-        self._change(stand, self.last)
-
     def _change(self, now: Stand, then: Stand) -> None:
         step = Step(self.own[-1].planned, 0.0, 0.0, False, during=now, after=then)
         self.replay.finish(step)
@@ -219,7 +216,9 @@ class _Story:
             waited = [steps[number] for number in planned.depends_on if number in steps]
             if own.start_s > 0 and not waited:
                 waited = [
-                    s.planned for s in self.steps if s.end_s == own.start_s and _touch(s.planned, planned)
+                    s.planned
+                    for s in self.steps
+                    if s.end_s == own.start_s and s is not own and _shared_nodes(s.planned, planned)
                 ]
             if waited:
                 lines.append(f"#{planned.number} starts at {own.start_s:.6g} s, after")
@@ -236,19 +235,13 @@ def _told(planned: PlannedAction, *, first: bool) -> str:
     return f"{said}.\n  {planned.reason}" if planned.reason else f"{said}."
 
 
-def _nodes(planned: PlannedAction) -> Iterator[str]:
-    for field in ("source", "destination", "node"):
-        if node := getattr(planned.action, field, ""):
-            yield node
-
-
-def _touch(one: PlannedAction, other: PlannedAction) -> bool:
-    return one is not other and bool(set(_nodes(one)) & set(_nodes(other)))
+def _shared_nodes(one: PlannedAction, other: PlannedAction) -> list[str]:
+    return [node for node in one.action.nodes if node in other.action.nodes]
 
 
 def _waited(other: PlannedAction, planned: PlannedAction) -> str:
     verb = kind_of(other.action).replace("_", " ")
-    shared = [node for node in _nodes(other) if node in set(_nodes(planned))]
+    shared = _shared_nodes(other, planned)
     what = " ".join(part for part in (verb, other.action.vm, where(other)) if part)
     return f"#{other.number} {what} ends at {other.end_s:.6g} s" + (
         f" (both use {listed(shared)})" if shared else ""

@@ -53,10 +53,7 @@ class _Row(NamedTuple):
 
 def where(step: PlannedAction) -> str:
     """`N1 -> N2` for what moves, else the node."""
-    action = step.action
-    source = getattr(action, "source", "")
-    end = getattr(action, "destination", "") or getattr(action, "node", "")
-    return f"{source} -> {end}" if source and source != end else end
+    return " -> ".join(dict.fromkeys(step.action.nodes))
 
 
 def text_of(

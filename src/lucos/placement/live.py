@@ -10,7 +10,8 @@ from collections.abc import Iterable, Iterator, Mapping
 
 import msgspec
 
-from lucos.model import HOST_CPU, Configuration, Constraint, Instance, Resources, VmState
+from lucos.model import HOST_CPU, Configuration, Constraint, Instance, Resources
+from lucos.model.lifecycle import HOLDING
 from lucos.model.signature import Role
 from lucos.placement.cluster import Cluster, Node, Quantities, Vm
 from lucos.placement.constraints import KINDS, meaning_of
@@ -169,7 +170,7 @@ def moment_of(configuration: Configuration, start: Moment | None = None) -> Mome
         {
             vm: frozenset((instance.node,))
             for vm, instance in configuration.instances.items()
-            if instance.node is not None and instance.state in (VmState.RUNNING, VmState.PAUSED)
+            if instance.node is not None and instance.state in HOLDING
         },
         _cluster(configuration, {}),
         {vm: instance.state for vm, instance in configuration.instances.items()},
@@ -204,15 +205,5 @@ def _amounts(cpu_pct: float, memory_mib: float) -> Quantities:
 def _not_more(rule: Constraint, now: Moment) -> Constraint:
     """The total of `rule` kept to what it is now on the nodes that are known, unless that is too much."""
     guests = dict.fromkeys(vm for node in rule.nodes for vm in guests_of(rule, now, node))
-    count = rule.kind == "runningCapacity"
-    total = float(len(guests)) if count else sum(now.allocated(vm, rule.resource) for vm in guests)
-    return Constraint(
-        rule.kind,
-        rule.vms,
-        nodes=rule.nodes,
-        continuous=rule.continuous,
-        resource=rule.resource,
-        amount=min(rule.amount, total),
-        weight=rule.weight,
-        label=rule.label,
-    )
+    total = sum(now.allocated(vm, rule.resource) for vm in guests) if rule.resource else float(len(guests))
+    return msgspec.structs.replace(rule, amount=min(rule.amount, total))

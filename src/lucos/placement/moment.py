@@ -51,14 +51,6 @@ class Moment(msgspec.Struct):
         ratio = self.ratios.get((node, resource))
         return physical if ratio is None else physical * on_paper(ratio)
 
-    def exceeds(self, amount: float, limit: float | Fraction, resource: str) -> bool:
-        """Whether a sum of amounts is above a limit."""
-        return self.units.exceeds(amount, limit, resource)
-
-    def lacks(self, amount: float, wanted: float, resource: str) -> bool:
-        """Whether an amount is below the one wanted."""
-        return self.units.whole(amount, resource) < self.units.whole(wanted, resource)
-
     def guests(self, node: str) -> list[str]:
         """The VMs that hold resources of `node`."""
         return [vm for vm, nodes in self.hosts.items() if node in nodes]

@@ -159,20 +159,8 @@ def result_value(objective: Objective, arrays: Arrays, place: np.ndarray, online
     return total
 
 
-def timed_value(objective: Objective, plan: Plan) -> float:
-    """SUM_OF_ENDS or MAKESPAN of a plan, in seconds."""
-    if objective is Objective.MAKESPAN:
-        return plan.makespan_s
-    return sum(step.end_s for step in plan.actions)
-
-
 def migrations_of(plan: Plan) -> list[Migrate]:
     return [step.action for step in plan.actions if isinstance(step.action, Migrate)]
-
-
-def penalty_of(arrays: Arrays, place: np.ndarray, online: Mask) -> int:
-    """The weights of the soft rules that the result breaks, each once."""
-    return sum(broken_rules(arrays, place, online).values())
 
 
 def broken_rules(arrays: Arrays, place: np.ndarray, online: Mask) -> dict[int, int]:
@@ -185,8 +173,10 @@ def broken_rules(arrays: Arrays, place: np.ndarray, online: Mask) -> dict[int, i
 def value_of(objective: Objective, arrays: Arrays, plan: Plan, place: np.ndarray, online: Mask) -> float:
     """What a plan and its result are worth by one objective, in the unit people see."""
     match objective:
-        case Objective.SUM_OF_ENDS | Objective.MAKESPAN:
-            return timed_value(objective, plan)
+        case Objective.SUM_OF_ENDS:
+            return sum(step.end_s for step in plan.actions)
+        case Objective.MAKESPAN:
+            return plan.makespan_s
         case Objective.MIGRATIONS:
             return len(migrations_of(plan))
         case Objective.MIGRATED_MEMORY:
@@ -194,7 +184,7 @@ def value_of(objective: Objective, arrays: Arrays, plan: Plan, place: np.ndarray
             moved = sum(int(memory[arrays.vm_index[step.vm]]) for step in migrations_of(plan))
             return shown(objective, arrays, moved)
         case Objective.PENALTY:
-            return penalty_of(arrays, place, online)
+            return sum(broken_rules(arrays, place, online).values())
         case _:
             return shown(objective, arrays, result_value(objective, arrays, place, online))
 
@@ -202,7 +192,7 @@ def value_of(objective: Objective, arrays: Arrays, plan: Plan, place: np.ndarray
 def values_of(problem: Problem, plan: Plan) -> tuple[float, ...]:
     """What a plan of the problem is worth by each of its objectives (`objectives_of`), in their order."""
     arrays = arrays_of(problem)
-    place = np.where(arrays.runs_now, arrays.host, NOWHERE).astype(np.int32)
+    place = arrays.place_now
     online = arrays.online.copy()
     for step in sorted(plan.actions, key=lambda step: (step.end_s, step.start_s, step.number)):
         vm = arrays.vm_index.get(step.action.vm, NOWHERE)

@@ -3,7 +3,7 @@
 A kind of constraint that can say itself in these forms is supported by every part of the engine, by
 partitions too. Arrays hold indexes of VMs (int32), masks are bool[nodes]; `rule` is the index of the
 problem's constraint. A VM is only bound while it runs; `continuous` binds every instant of the plan, else
-its result. A rule broken when the plan begins binds the result only (see `Arrays.binds_always`).
+its result. A rule broken when the plan begins binds the result only.
 """
 
 from __future__ import annotations
@@ -37,6 +37,11 @@ class Primitive(msgspec.Struct, frozen=True, kw_only=True, eq=False):
     def places(self) -> tuple[Ints, ...]:
         """The sets of VMs whose places it binds; none when it is about nodes, or about times."""
         return ()
+
+    @property
+    def members(self) -> list[int]:
+        """The VMs of `places`, each once."""
+        return list(dict.fromkeys(vm for part in self.places for vm in part.tolist()))
 
 
 class OfVms(Primitive, frozen=True, eq=False):

@@ -13,7 +13,7 @@ from functools import lru_cache
 
 import msgspec
 
-from lucos.model import Plan
+from lucos.model import Constraint, Plan
 from lucos.placement.problem import Problem
 
 # How far the float of a number on paper, or of a short calculation with some, is from it.
@@ -102,14 +102,15 @@ def units_of(problem: Problem, plan: Plan | None = None) -> Units:
     return units
 
 
+def overbooking(rules: Iterable[Constraint]) -> dict[tuple[str, str], Constraint]:
+    """By (node, resource), the rule that overbooks it: the one with the least ratio."""
+    ordered = sorted((rule for rule in rules if rule.kind == "overbook"), key=lambda rule: rule.amount)
+    return {(node, rule.resource): rule for rule in reversed(ordered) for node in rule.nodes}
+
+
 def ratios_of(problem: Problem) -> dict[tuple[str, str], float]:
-    """By (node, resource), how many times its capacity an overbooked node offers: the least ratio counts."""
-    ratios: dict[tuple[str, str], float] = {}
-    for rule in problem.constraints:
-        for node in rule.nodes if rule.kind == "overbook" else ():
-            key = (node, rule.resource)
-            ratios[key] = min(rule.amount, ratios.get(key, math.inf))
-    return ratios
+    """By (node, resource), how many times its capacity an overbooked node offers."""
+    return {key: rule.amount for key, rule in overbooking(problem.constraints).items()}
 
 
 def _asked(problem: Problem, plan: Plan | None) -> dict[str, set[float]]:

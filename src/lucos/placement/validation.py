@@ -7,11 +7,13 @@ from __future__ import annotations
 
 import difflib
 import math
+from collections import Counter
 from collections.abc import Collection, Iterable, Iterator
 from itertools import islice
 
 from lucos.errors import InputError
 from lucos.model import Constraint, VmState
+from lucos.model.lifecycle import HOLDING
 from lucos.model.signature import Modes, Role, Signature
 from lucos.placement.cluster import Cluster, Node, Vm
 from lucos.placement.constraints import KINDS
@@ -22,7 +24,6 @@ from lucos.plain import one_line
 __all__ = ["contradictions", "validate"]
 
 FAULTS_MAX = 20
-_HOLDING = (VmState.RUNNING, VmState.PAUSED)
 _FIELD_OF = {Role.VM: "vms", Role.NODE: "nodes"}
 _WORDS = {
     "vms": "VMs",
@@ -124,7 +125,7 @@ def _vms(cluster: Cluster) -> Iterator[str]:
 
 def _place(vm: Vm, nodes: dict[str, Node]) -> str:
     """What is wrong with where the VM is; empty when nothing is."""
-    if vm.state in _HOLDING or vm.state is VmState.SLEEPING:
+    if vm.state in HOLDING or vm.state is VmState.SLEEPING:
         if vm.node is None:
             return f"is {vm.state} on no node"
         node = nodes.get(vm.node)
@@ -168,9 +169,8 @@ def _ongoing(problem: Problem) -> Iterator[str]:
         action = step.action
         if action.vm and action.vm not in problem.cluster.vms:
             yield f"ongoing {action.vm}: there is no such VM{_suggestion(action.vm, problem.cluster.vms)}"
-        for field in ("node", "source", "destination"):
-            node = getattr(action, field, "")
-            if node and node not in problem.cluster.nodes:
+        for node in action.nodes:
+            if node not in problem.cluster.nodes:
                 yield f"ongoing action on {action.vm or node}: there is no node {node}"
         if not math.isfinite(step.start_s) or not math.isfinite(step.end_s) or step.end_s < 0:
             yield f"ongoing action on {action.vm}: it ends at {step.end_s:g} s: it would be over"
@@ -269,11 +269,9 @@ class _Rules:
             yield f"there is no {what} {name}{_suggestion(name, known)}"
         twice = len(set(names)) < len(names)
         if twice:
-            seen: set[str] = set()
-            for name in names:
-                if name in seen:
-                    yield f"{what} {name} is named twice"
-                seen.add(name)
+            yield from (
+                f"{what} {name} is named twice" for name, count in Counter(names).items() if count > 1
+            )
         if len(names) > 1:
             self._remember(names, what, not unknown and not twice)
 

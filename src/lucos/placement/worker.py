@@ -65,8 +65,7 @@ def main() -> None:
     requests = msgspec.msgpack.Decoder(Request)
     if not select.select([source], [], [], 0.0)[0]:
         # Nobody waits yet: load now what a hard problem needs.
-        import ortools.sat.python.cp_model  # noqa: F401
-
+        import lucos.placement.searching.improve
         import lucos.placement.searching.solver  # noqa: F401
     while body := _read(source):
         request = requests.decode(body)

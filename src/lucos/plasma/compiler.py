@@ -10,12 +10,23 @@ from lark import Token, Tree
 
 from lucos.model import Constraint
 from lucos.model.signature import Signature
+from lucos.plain import counted
 from lucos.plasma.errors import Problem, Source
 from lucos.plasma.expressions import Enough, Expressions
 from lucos.plasma.rules import WEIGHT_MAX, Prefixes, Rules
 from lucos.plasma.scope import Scope
 from lucos.plasma.syntax import Node, Script
-from lucos.plasma.values import EMPTY, Budget, Exhausted, Fault, Group, Name, Value, as_group, combined
+from lucos.plasma.values import (
+    EMPTY,
+    Budget,
+    Exhausted,
+    Fault,
+    Name,
+    Value,
+    as_group,
+    combined,
+    flat_names,
+)
 from lucos.texts import suggestion
 
 BLOCKS_MAX = 20
@@ -161,7 +172,7 @@ class Compiler:
 
     # --- Variables
 
-    def _targets(self, tree: Node) -> list[tuple[str, Node]]:
+    def _targets(self, tree: Node, *, nested: bool = False) -> list[tuple[str, Node]]:
         """The variables that are named in the place of a target, `_` among them; each with its place."""
         if tree.data == "variable":
             return [(str(tree.children[0]), tree)]
@@ -171,19 +182,13 @@ class Compiler:
             words = re.findall(r"[^{},\s]+", str(tree.children[0]))
             if all(word == "_" for word in words):
                 return [(word, tree) for word in words]
-        elif tree.data == "set":
-            return [found for child in tree.children if child is not None for found in self._target(child)]
+        elif tree.data == "set" and not nested:
+            children = (child for child in tree.children if isinstance(child, Tree))
+            return [found for child in children for found in self._targets(child, nested=True)]
         elif tree.data == "name" and tree.children[0] == "_" and tree.children[1] is None:
             return [("_", tree)]
         self.report(tree, "a $variable is expected here, or _ for what is not wanted")
         return []
-
-    def _target(self, tree: Node | Token) -> list[tuple[str, Node]]:
-        assert isinstance(tree, Tree)
-        if tree.data == "set":
-            self.report(tree, "a $variable is expected here, or _ for what is not wanted")
-            return []
-        return self._targets(tree)
 
     def _assignment(self, tree: Node) -> None:
         target, symbol, expression = tree.children
@@ -196,7 +201,7 @@ class Compiler:
             return
         parts: list[Value | None] = list(as_group(value).items.values()) if value is not None else []
         if value is not None and len(parts) < len(targets):
-            self.report(target, f"{len(targets)} variables for {len(parts)} element{'s'[: len(parts) != 1]}")
+            self.report(target, f"{len(targets)} variables for {counted(len(parts), 'element')}")
         parts += [None] * (len(targets) - len(parts))
         for (name, place), part in zip(targets, parts, strict=False):
             self._assign(name, place, part)
@@ -237,7 +242,7 @@ class Compiler:
         if value is None or template is None or given is None:
             return
         what = Declared(str(kind), given)
-        atoms = [atom for atom in as_group(value).atoms() if isinstance(atom, Name)]
+        atoms = flat_names(value)
         if len(atoms) < len(list(as_group(value).atoms())):
             self.report(declared, "names are expected here")
         for name in atoms:
@@ -292,8 +297,6 @@ class Compiler:
         arguments: list[Node] = []
         kind = next(child for child in tree.children if isinstance(child, Token))
         for child in tree.children:
-            if isinstance(child, Token):
-                continue
             if isinstance(child, Tree) and child.data == "prefix":
                 self._prefix(child, prefixes)
             elif isinstance(child, Tree):
@@ -382,9 +385,3 @@ class Compiler:
                 assert isinstance(target, Tree)
                 names = re.findall(r"\$\w+", " ".join(map(str, target.scan_values(lambda _: True))))
                 self.scope.variables |= dict.fromkeys(names)
-
-
-def flat_names(value: Value) -> list[Name]:
-    """All names in a value."""
-    atoms = value.atoms() if isinstance(value, Group) else [value]
-    return [atom for atom in atoms if isinstance(atom, Name)]

@@ -73,9 +73,3 @@ class PlasmaErrors(InputError):
     def problems(self) -> list[Problem]:
         """The problems of all scripts, script by script."""
         return [problem for _, found in self.reports for problem in found]
-
-
-def listed(names: Sequence[str], shown_max: int = 4) -> str:
-    """`a, b and 3 more`."""
-    rest = len(names) - shown_max
-    return ", ".join(names[:shown_max]) + (f" and {rest} more" if rest > 0 else "")

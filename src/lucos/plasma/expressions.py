@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterable
-from contextlib import suppress
 
 from lark import Token, Tree
 
@@ -269,19 +268,18 @@ class Expressions:
             return known
         first, last = known
         low, high = _whole(first), _whole(last)
-        fault = ""
         if low is None or high is None:
             fault = f"{first if low is None else last} is not a number: a range is [1..9]"
         elif low > high:
             fault = f"reversed range: {first} is larger than {last}"
         elif high - low >= RANGE_MAX:
             fault = f"range of {high - low + 1} names, at most {RANGE_MAX}"
-        if fault or low is None or high is None:
-            self.report(span, fault)
-            return None
-        self.budget.spend(high - low)
-        width = len(first) if first.startswith("0") and first.isdigit() else 0
-        return [str(n).zfill(width) for n in range(low, high + 1)]
+        else:
+            self.budget.spend(high - low)
+            width = len(first) if first.startswith("0") and first.isdigit() else 0
+            return [str(n).zfill(width) for n in range(low, high + 1)]
+        self.report(span, fault)
+        return None
 
     def _bound(self, bound: Node | Token) -> str | None:
         """A bound of a range, or a single element of it, as text."""
@@ -315,6 +313,4 @@ def _whole(word: str) -> int | None:
     """A number of a range: decimal, or hexadecimal as 0x1f."""
     if re.fullmatch(r"-?[0-9]{1,18}", word):
         return int(word)
-    with suppress(ValueError):
-        return int(word, 16) if re.fullmatch(r"0[xX][0-9a-fA-F]{1,15}", word) else None
-    return None
+    return int(word, 16) if re.fullmatch(r"0[xX][0-9a-fA-F]{1,15}", word) else None

@@ -19,23 +19,9 @@ _PREFIXES = frozenset({"NOT", "HASH", "NEGATIVE"})
 _BEFORE_OPERAND = frozenset(
     {"IN", "IF", "OPERATOR", "MINUS", "STAR", "LPAR", "COMMA", "OPEN", "LSQB", "ASSIGN", "_RANGE"} | _PREFIXES
 )
-_TIGHT_AFTER = frozenset({"LPAR", "LSQB", "OPEN", "NODE_MARK", "LESSTHAN", "EQUAL", "_RANGE"}) | _PREFIXES
-_TIGHT_BEFORE = frozenset(
-    {
-        "COMMA",
-        "SEMICOLON",
-        "RPAR",
-        "RSQB",
-        "CLOSE",
-        "SUFFIX",
-        "BELOW",
-        "LSQB",
-        "LESSTHAN",
-        "MORETHAN",
-        "EQUAL",
-    }
-    | {"_RANGE"}
-)
+_TIGHT = frozenset({"LSQB", "LESSTHAN", "EQUAL", "_RANGE"})
+_TIGHT_AFTER = _TIGHT | _PREFIXES | {"LPAR", "OPEN", "NODE_MARK"}
+_TIGHT_BEFORE = _TIGHT | {"COMMA", "SEMICOLON", "RPAR", "RSQB", "CLOSE", "SUFFIX", "BELOW", "MORETHAN"}
 
 
 class _Piece(msgspec.Struct):

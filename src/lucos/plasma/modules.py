@@ -10,11 +10,11 @@ import msgspec
 from lucos.errors import InputError
 from lucos.model import Constraint
 from lucos.model.signature import Signature
-from lucos.plasma.compiler import Compiled, Compiler, Declared, Export, Language, Template, flat_names
+from lucos.plasma.compiler import Compiled, Compiler, Declared, Export, Language, Template
 from lucos.plasma.errors import PlasmaErrors, Problem, Source
 from lucos.plasma.scope import Scope
-from lucos.plasma.syntax import Node, parse
-from lucos.plasma.values import EMPTY, Budget, Group, Name, Value, combined, group_of
+from lucos.plasma.syntax import Node, Script, parse
+from lucos.plasma.values import EMPTY, Budget, Group, Name, Value, combined, flat_names, group_of
 from lucos.texts import read_text, suggestion
 
 IMPORTS_MAX = 1000
@@ -62,7 +62,7 @@ def compile_script(
     """
     session = _Session(Language(signatures, resources), (), nodes, load)
     scope = Scope(ve, own=vms, known_nodes=nodes, where=f" in VE {ve}")
-    made = session.compiled(Source(text, file, first_line, first_column), scope)
+    made = session.compiled(Source(text, file, first_line, first_column), parse(text), scope)
     session.end()
     return _agreeing(made.constraints, contradictions)
 
@@ -146,8 +146,7 @@ class _Session:
         if self._reports:
             raise PlasmaErrors(self._reports)
 
-    def compiled(self, source: Source, scope: Scope) -> Compiled:
-        script = parse(source.text)
+    def compiled(self, source: Source, script: Script, scope: Scope) -> Compiled:
         compiler = Compiler(source, scope, self._language, self._budget, self._import if self._load else None)
         made = compiler.run(script)
         if made.problems:
@@ -162,15 +161,13 @@ class _Session:
         source = msgspec.structs.replace(source, namespace=namespace)
         where = f" in namespace {namespace}" if namespace else ""
         scope = Scope(namespace, known_vms=self._vms, known_nodes=self._nodes, where=where)
-        compiler = Compiler(source, scope, self._language, self._budget, self._import if self._load else None)
         if expected and namespace != expected:
             wrong = f"this script was imported as {expected}: its namespace should say so"
             script.problems.append(Problem(0, len(namespace), wrong))
         self._path.append(namespace)
-        made = compiler.run(script)
+        made = self.compiled(source, script, scope)
         self._path.pop()
         if made.problems:
-            self._reports.append((source, made.problems))
             self._failed.add(namespace)
         self._declared |= made.vms.keys()
         exports = {name: Export(_abroad(e.value, scope), e.scopes) for name, e in made.exports.items()}

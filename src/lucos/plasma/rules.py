@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from itertools import product
 from typing import Any
 
@@ -11,7 +11,8 @@ import msgspec
 
 from lucos.model import Constraint
 from lucos.model.signature import Modes, Role, Signature
-from lucos.plasma.errors import Source, listed
+from lucos.plain import listed
+from lucos.plasma.errors import Source
 from lucos.plasma.expressions import Expressions, spacing_hint
 from lucos.plasma.syntax import Node
 from lucos.plasma.values import Atom, Group, Name, Text, Value, as_group, described
@@ -134,11 +135,11 @@ class Rules:
             return self._amount(kind, tree, value)
         if role is Role.RESOURCE:
             return self._resource(tree, value)
-        names = self._as_vms if role in (Role.VM, Role.VMS, Role.SETS) else self._as_nodes
+        what = "VM" if role in (Role.VM, Role.VMS, Role.SETS) else "node"
         if role in (Role.SETS, Role.GROUPS):
             assert isinstance(value, Group)
-            return (tuple(names(kind, tree, as_group(part)) for part in value.items.values()),)
-        found = names(kind, tree, as_group(value))
+            return (tuple(self._resolved(kind, tree, as_group(part), what) for part in value.items.values()),)
+        found = self._resolved(kind, tree, as_group(value), what)
         return [(name,) for name in found] if role in _EACH else [found] if found else []
 
     def _amount(self, kind: str, tree: Node, value: Value) -> Sequence[float]:
@@ -156,20 +157,7 @@ class Rules:
             self._say(tree, f"no resource named {value.text}{known}")
         return [value.text]
 
-    def _as_vms(self, kind: str, tree: Node, group: Group) -> tuple[str, ...]:
-        return self._resolved(kind, tree, group, "VM", self._vm)
-
-    def _as_nodes(self, kind: str, tree: Node, group: Group) -> tuple[str, ...]:
-        return self._resolved(kind, tree, group, "node", self._node)
-
-    def _resolved(
-        self,
-        kind: str,
-        tree: Node,
-        group: Group,
-        what: str,
-        resolve: Callable[[str, Atom], tuple[str, str]],
-    ) -> tuple[str, ...]:
+    def _resolved(self, kind: str, tree: Node, group: Group, what: str) -> tuple[str, ...]:
         """The full names of a set; reports, place by place, those that are none."""
         known = self._seen.get((id(group), what))
         if known is not None:
@@ -182,7 +170,7 @@ class Rules:
         found: dict[str, None] = {}
         wrong: dict[tuple[tuple[int, int] | None, str], list[str]] = {}
         for atom in group.atoms():
-            name, message = resolve(kind, atom)
+            name, message = self._vm(atom) if what == "VM" else self._node(kind, atom)
             if message:
                 place = (atom.start, atom.end) if isinstance(atom, Name) and atom.start >= 0 else None
                 wrong.setdefault((place, message), []).append(name)
@@ -190,7 +178,8 @@ class Rules:
                 found[name] = None
         for (place, message), bad in wrong.items():
             self._say(
-                place or tree, message.format(names=listed(bad), name=bad[0], hint=self._hint(what, bad[0]))
+                place or tree,
+                message.format(names=listed(bad, 4), name=bad[0], hint=self._hint(what, bad[0])),
             )
         if not group.items:
             self._say(tree, f"this set is empty: {kind} needs at least one {what}")
@@ -217,7 +206,7 @@ class Rules:
             ]
         return () if None in names else tuple(names)  # type: ignore[arg-type]
 
-    def _vm(self, _kind: str, atom: Atom) -> tuple[str, str]:
+    def _vm(self, atom: Atom) -> tuple[str, str]:
         if isinstance(atom, Name) and atom.is_node:
             return atom.text, "{names} is a node (@); VMs are expected here"
         text = _text(atom)

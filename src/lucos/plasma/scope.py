@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Hashable, Iterable
+from collections.abc import Collection, Iterable
 
 from lucos.plasma.values import Group, Name, Value
 
@@ -61,7 +61,8 @@ class Scope:
                 "$ALL_VMS": [*self.vms, *self.known_vms],
                 "$ALL_NODES": [*(self.known_nodes or ()), *self.declared_nodes],
             }[variable]
-            self._everyone[variable] = _all(names, is_node=variable == "$ALL_NODES")
+            is_node = variable == "$ALL_NODES"
+            self._everyone[variable] = Group({name: Name(name, is_node=is_node) for name in names})
         return self._everyone[variable]
 
     def name(self, text: str, start: int, end: int, is_node: bool = False) -> Name:
@@ -74,8 +75,3 @@ class Scope:
     def is_node(self, text: str) -> bool:
         """Whether a node of this name is known, or none are known and any may be."""
         return self.known_nodes is None or text in self.known_nodes or text in self.declared_nodes
-
-
-def _all(names: Iterable[str], *, is_node: bool = False) -> Group:
-    items: dict[Hashable, Value] = {name: Name(name, is_node=is_node) for name in names}
-    return Group(items)

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import math
 import operator
-from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
-from typing import TypeAlias
+from collections.abc import Callable, Hashable, Iterable, Iterator
+from typing import Any, TypeAlias
 
 import msgspec
 
@@ -106,6 +106,11 @@ def group_of(values: Iterable[Value], budget: Budget) -> Group:
 def as_group(value: Value) -> Group:
     """A set as it is, an atom as a set of one."""
     return value if isinstance(value, Group) else Group({identity(value): value})
+
+
+def flat_names(value: Value) -> list[Name]:
+    """All names in a value."""
+    return [atom for atom in as_group(value).atoms() if isinstance(atom, Name)]
 
 
 def described(value: Value) -> str:
@@ -205,15 +210,8 @@ def _product(left: Group, right: Group, budget: Budget) -> Group:
         raise Fault(f"a product of {size} pairs, at most {SET_MAX}")
     budget.spend(4 * size)
 
-    def members(value: Value) -> Sequence[Value]:
-        return list(value.items.values()) if isinstance(value, Group) else [value]
-
-    pairs = (
-        group_of([*members(a), *members(b)], budget)
-        for a in left.items.values()
-        for b in right.items.values()
-    )
-    return group_of(pairs, budget)
+    lefts, rights = ([as_group(v).items.values() for v in side.items.values()] for side in (left, right))
+    return group_of((group_of([*a, *b], budget) for a in lefts for b in rights), budget)
 
 
 def _parts(symbol: str, whole: Group, number: Number, budget: Budget) -> Group:
@@ -235,13 +233,13 @@ def _parts(symbol: str, whole: Group, number: Number, budget: Budget) -> Group:
     return group_of(parts, budget)
 
 
-_COMPARISONS: dict[str, Callable[[object, object], bool]] = {
+_COMPARISONS: dict[str, Callable[[Any, Any], bool]] = {
     "==": operator.eq,
     "!=": operator.ne,
-    "<": operator.lt,  # type: ignore[dict-item]
-    "<=": operator.le,  # type: ignore[dict-item]
-    ">": operator.gt,  # type: ignore[dict-item]
-    ">=": operator.ge,  # type: ignore[dict-item]
+    "<": operator.lt,
+    "<=": operator.le,
+    ">": operator.gt,
+    ">=": operator.ge,
 }
 _ARITHMETIC: dict[str, Callable[[Number, Number], Number]] = {
     "+": operator.add,

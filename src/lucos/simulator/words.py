@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from lucos.actors import Message, actor_of, node_of
-from lucos.model import AnyAction, Resources
+from lucos.model import Resources
 from lucos.resources.messages import SCHEDULER, Execute, Executed
 from lucos.resources.schedulers.dvms import messages as m
 
@@ -48,17 +48,13 @@ def in_words(message: Message) -> str:
     """Any message: its conversation, or else its name and what it holds, cut to WORDS_MAX."""
     said = conversation(message)
     if isinstance(message, Execute):
-        said = f"Execute: {describe(message.action)}"
+        action = message.action
+        parts = type(action).__name__.lower(), action.vm, " -> ".join(action.nodes)
+        said = f"Execute: {' '.join(filter(None, parts))}"
     if said is None:
         fields = (f"{name}={value}" for name, value in msgspec.structs.asdict(message).items())
         said = f"{type(message).__name__} {', '.join(fields)}".rstrip()
     return said if len(said) <= WORDS_MAX else f"{said[: WORDS_MAX - 1]}…"
-
-
-def describe(action: AnyAction) -> str:
-    """An action in a few words: what, on which VM or node, where."""
-    places = [place for name in ("source", "node", "destination") if (place := getattr(action, name, ""))]
-    return f"{type(action).__name__.lower()} {action.vm} {' -> '.join(places)}".replace("  ", " ")
 
 
 def between_schedulers(to: str, sender: str) -> bool:

@@ -30,11 +30,11 @@ from lucos.model import (
 from lucos.placement.cluster import Link, Network, Switch
 from lucos.placement.constraints import KINDS
 from lucos.placement.interchange import load, load_plan
-from lucos.placement.interchange.btrplace_model import write_instance
 from lucos.placement.interchange.btrplace_plan import write_plan
 from lucos.placement.interchange.btrplace_rules import KIND_OF
 from lucos.placement.interchange.numbers import Numbered
 from lucos.placement.problem import Objective, Problem
+from support.btrplace_writer import write_instance
 
 
 def bytes_of(document: dict[str, Any]) -> bytes:

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 import numpy as np
+from msgspec.structs import replace
 
 from lucos.model import Constraint, Plan, VmState
-from lucos.placement.arrays import NOWHERE, RUNNING, Target
+from lucos.placement.arrays import NOWHERE, RUNNING, Arrays, Target
 from lucos.placement.cluster import Cluster, Node, Vm
 from lucos.placement.durations import Durations
 from lucos.placement.judging.checker import check
@@ -69,3 +72,10 @@ def kinds(plan: Plan | Deadlock) -> list[str]:
     """`Migrate V1`, `Boot V5`, ... in order."""
     assert isinstance(plan, Plan), plan.text
     return [f"{type(a.action).__name__} {a.action.vm or getattr(a.action, 'node', '')}" for a in plan.actions]
+
+
+def fenced(problem: Problem, places: Iterable[int]) -> Arrays:
+    """The arrays of the problem in which each VM must end on the node of that number."""
+    pairs = zip(problem.cluster.vms, places, strict=True)
+    fences = tuple(Constraint("fence", (name,), (f"N{node}",), continuous=False) for name, node in pairs)
+    return arrays_of(replace(problem, constraints=fences))

@@ -4,16 +4,13 @@ from __future__ import annotations
 
 from random import Random
 
-import numpy as np
 import pytest
 from exhaustive import judge
-from planner_worlds import assert_sound, planned, vm, world
+from planner_worlds import assert_sound, fenced, planned, vm, world
 from random_problems import random_problem
 
 from lucos.model import Constraint, Plan
-from lucos.placement.arrays import Target
 from lucos.placement.objectives import objectives_of, shown
-from lucos.placement.primitives import ints
 from lucos.placement.problem import Objective, Problem, Status
 from lucos.placement.searching.lowering import arrays_of
 from lucos.placement.searching.planner import Deadlock
@@ -100,20 +97,14 @@ def test_exchanges_end_where_they_are_to_in_the_least_time(seed: int) -> None:
         assert sum(a.end_s for a in plan.actions) == reference.values[0]
 
 
-def test_candidates_and_fixed_targets() -> None:
+def test_fixed_targets() -> None:
     vms = [vm(f"V{i}", "N0", cpu=2) for i in range(3)]
-    arrays = arrays_of(world({"N0": (4, 9), "N1": (4, 9), "N2": (4, 9)}, vms))
-    objective = [Objective.MIGRATIONS, Objective.BALANCE]
-    only = [ints([0]), ints([0]), ints([2])]
-    found = solve_timed(arrays, objective, candidates=only)
-    assert found.target is not None
-    assert found.target.place.tolist() == [0, 0, 2]
-    given = Target(ints([1, 0, 2]), arrays.online.copy())
-    fixed = solve_timed(arrays, [Objective.MAKESPAN], fixed=given)
+    problem = world({"N0": (4, 9), "N1": (4, 9), "N2": (4, 9)}, vms)
+    fixed = solve_timed(fenced(problem, [1, 0, 2]), [Objective.MAKESPAN])
     assert fixed.target is not None
     assert (fixed.target.place.tolist(), fixed.values) == ([1, 0, 2], (1,))
-    impossible = Target(ints([0, 0, 0]), arrays.online.copy())
-    assert solve_timed(arrays, objective, fixed=impossible).status is Status.INFEASIBLE
+    objective = [Objective.MIGRATIONS, Objective.BALANCE]
+    assert solve_timed(fenced(problem, [0, 0, 0]), objective).status is Status.INFEASIBLE
 
 
 def test_a_node_that_keeps_an_image_stays_on() -> None:
@@ -128,9 +119,7 @@ def test_many_moves_towards_a_fixed_target() -> None:
     count = 100
     vms = [vm(f"V{i}", f"N{i}", cpu=4) for i in range(count)]
     problem = world({f"N{i}": (4, 4) for i in range(count + 1)}, vms)
-    arrays = arrays_of(problem)
-    target = Target((arrays.host + 1).astype(np.int32), arrays.online.copy())
-    found = solve_timed(arrays, [Objective.SUM_OF_ENDS], fixed=target)
+    found = solve_timed(fenced(problem, range(1, count + 1)), [Objective.SUM_OF_ENDS])
     assert found.status is Status.OPTIMAL
     assert isinstance(found.plan, Plan)
     assert_sound(problem, found.plan)

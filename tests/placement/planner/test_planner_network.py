@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from planner_worlds import assert_sound, vm, world
+from planner_worlds import assert_sound, fenced, vm, world
 
 from lucos.model import Migrate, Plan, PlannedAction
 from lucos.placement.arrays import RUNNING, SLEEPING, Target
@@ -147,10 +147,7 @@ def test_the_joint_model_bounds_what_a_network_allows() -> None:
     vms = [guest(f"V{i}", "N0") for i in range(3)]
     problem, plan = moved(star(4, 10), vms, [1, 2, 3])
     assert isinstance(plan, Plan)
-    arrays = arrays_of(problem)
-    place = arrays.host.copy()
-    place[:] = [1, 2, 3]
-    found = solve_timed(arrays, [Objective.MAKESPAN], fixed=Target(place, arrays.online.copy()))
+    found = solve_timed(fenced(problem, [1, 2, 3]), [Objective.MAKESPAN])
     assert (found.status, found.plan, found.bounds) == (Status.FEASIBLE, None, (10,))
     assert plan.makespan_s == 30
 

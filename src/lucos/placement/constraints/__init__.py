@@ -1,8 +1,9 @@
-"""The kinds of constraints, one module each. A module that defines `KIND` is found by being here."""
+"""The kinds of constraints, one module each. Every subclass of `Kind` with a signature is one."""
 
 from __future__ import annotations
 
 from importlib import import_module
+from inspect import getmembers, isclass
 from pkgutil import iter_modules
 
 from lucos.model import Constraint
@@ -13,9 +14,14 @@ KINDS: dict[str, Kind] = {}
 """Every kind by its name."""
 
 for _module in iter_modules(__path__):
-    _kind = getattr(import_module(f"{__name__}.{_module.name}"), "KIND", None)
-    if isinstance(_kind, Kind):
-        KINDS[_kind.signature.name] = _kind
+    _loaded = import_module(f"{__name__}.{_module.name}")
+    for _, _class in getmembers(_loaded, isclass):
+        if (
+            _class.__module__ == _loaded.__name__
+            and issubclass(_class, Kind)
+            and hasattr(_class, "signature")
+        ):
+            KINDS[_class.signature.name] = _class()
 
 _UNKNOWN = Kind()
 

@@ -25,6 +25,3 @@ class Among(Together):
         Example("both in the first group", _RULE, cluster({"A": "N1", "B": "N2"}, nodes=_NODES), True),
         Example("one in each group", _RULE, cluster({"A": "N1", "B": "N3"}, nodes=_NODES), False),
     )
-
-
-KIND = Among()

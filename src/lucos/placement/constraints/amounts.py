@@ -8,9 +8,6 @@ from collections.abc import Iterator
 from lucos.model import Constraint
 from lucos.placement.units import on_paper
 
-# Sums of amounts that people write with a few decimals may miss a limit by this much.
-SLACK = 1e-6
-
 
 def not_whole(rule: Constraint) -> Iterator[str]:
     """A mistake when the amount counts things and is not a whole number."""

@@ -43,6 +43,3 @@ class Ban(Kind):
 
     def lower(self, rule: Constraint, number: int, arrays: Arrays) -> Iterable[AnyPrimitive]:
         yield allow(rule, number, arrays, excluding(arrays, rule.nodes))
-
-
-KIND = Ban()

@@ -1,4 +1,4 @@
-"""What a kind of constraint is. To add one, add one module here that ends with `KIND = ...`.
+"""What a kind of constraint is. To add one, add a module here with a subclass of `Kind`.
 
 The module says: its signature (how it is written), its meaning (the docstring), the checker (`broken`, for
 instants, or `broken_by_plan`, for when actions run), and its lowering (`prepare`, `lower`): the form in

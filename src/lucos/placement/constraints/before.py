@@ -8,6 +8,8 @@ precedence.
 
 from __future__ import annotations
 
+from typing import ClassVar
+
 from lucos.model import Allocate, Constraint, Plan
 from lucos.model.signature import Modes, Role, Signature
 from lucos.placement.cluster import Cluster
@@ -24,13 +26,10 @@ class Before(Scheduled):
     ordered = True
     fewest = 2
     when = When.SEQUENCE
-    examples = (
+    examples: ClassVar[tuple[Example, ...]] = (
         Example("B starts when A ends", _RULE, WORLD, True, plan((A, 0, 3), (B, 3, 5))),
         Example("B starts too early", _RULE, WORLD, False, plan((A, 0, 3), (B, 2, 4))),
     )
 
     def broken_by_plan(self, rule: Constraint, plan: Plan, _cluster: Cluster) -> Breach | None:
         return out_of_order(spans(rule, plan, Allocate))
-
-
-KIND = Before()

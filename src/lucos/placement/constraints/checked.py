@@ -2,58 +2,44 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import lru_cache
-from typing import Any
+from typing import Any, TypeVar
 
 from lucos.placement.moment import Moment
 
 Names = tuple[str, ...]
+K = TypeVar("K")
+V = TypeVar("V")
+_IDENTITIES_MAX = 4096
 
 
-class _Same:
-    """A key that is equal to itself only: hashing thousands of names again for each rule would be slow."""
+def _cached(make: Callable[[K], V]) -> Callable[[K], V]:
+    """Caches by identity first: hashing thousands of names again for each rule would be slow."""
+    by_value: Callable[[Any], V] = lru_cache(maxsize=512)(make)
+    by_identity: dict[int, tuple[K, V]] = {}  # holds the key, so that no other object gets its id
 
-    __slots__ = ("value",)
+    def get(key: K) -> V:
+        found = by_identity.get(id(key))
+        if found is None:
+            if len(by_identity) >= _IDENTITIES_MAX:
+                by_identity.clear()
+            found = by_identity[id(key)] = key, by_value(key)
+        return found[1]
 
-    def __init__(self, value: Any) -> None:
-        self.value = value
-
-    def __hash__(self) -> int:
-        return id(self.value)
-
-    def __eq__(self, other: object) -> bool:
-        return isinstance(other, _Same) and self.value is other.value
+    return get
 
 
-@lru_cache(maxsize=512)
-def _set_of(names: Names) -> frozenset[str]:
+@_cached
+def names_in(names: Names) -> frozenset[str]:
+    """The names as a set."""
     return frozenset(names)
 
 
-@lru_cache(maxsize=512)
-def _group_of(groups: tuple[Names, ...]) -> Mapping[str, int]:
-    return {name: number for number, names in enumerate(groups) for name in names}
-
-
-@lru_cache(maxsize=4096)
-def _same_set(key: _Same) -> frozenset[str]:
-    return _set_of(key.value)
-
-
-@lru_cache(maxsize=4096)
-def _same_groups(key: _Same) -> Mapping[str, int]:
-    return _group_of(key.value)
-
-
-def names_in(names: Names) -> frozenset[str]:
-    """The names as a set."""
-    return _same_set(_Same(names))
-
-
+@_cached
 def group_of(groups: tuple[Names, ...]) -> Mapping[str, int]:
     """Name -> number of its group; names in none are absent."""
-    return _same_groups(_Same(groups))
+    return {name: number for number, names in enumerate(groups) for name in names}
 
 
 def places(vms: Iterable[str], moment: Moment) -> Iterator[tuple[str, str]]:

@@ -39,6 +39,3 @@ class Deadline(Scheduled):
     def lower(self, rule: Constraint, number: int, arrays: Arrays) -> Iterable[AnyPrimitive]:
         vms = arrays.vms_of(rule.vms)
         yield Timing(rule=number, continuous=True, when=self.when, vms=vms, at=arrays.latest(rule.amount))
-
-
-KIND = Deadline()

@@ -71,6 +71,3 @@ class Drain(Kind):
         arrays.barred |= nodes_of(arrays, rule.nodes)
         for name in rule.nodes:
             arrays.node_rules.setdefault(arrays.node_index[name], []).append(number)
-
-
-KIND = Drain()

@@ -44,6 +44,3 @@ class Fence(Kind):
 
     def lower(self, rule: Constraint, number: int, arrays: Arrays) -> Iterable[AnyPrimitive]:
         yield allow(rule, number, arrays, nodes_of(arrays, rule.nodes))
-
-
-KIND = Fence()

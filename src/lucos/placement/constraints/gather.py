@@ -55,6 +55,3 @@ class Gather(Together):
 
     def lower(self, rule: Constraint, number: int, arrays: Arrays) -> Iterator[AnyPrimitive]:
         yield from inside_one(rule, number, arrays, each_node(arrays), lambda node: only(arrays, node))
-
-
-KIND = Gather()

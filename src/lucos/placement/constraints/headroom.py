@@ -51,7 +51,7 @@ class Headroom(Kind):
                 continue
             used = sum(moment.allocated(vm, rule.resource, node) for vm in guests)
             offered = moment.offered(node, rule.resource)
-            if moment.exceeds(used, offered * (1 - on_paper(rule.amount)), rule.resource):
+            if moment.units.exceeds(used, offered * (1 - on_paper(rule.amount)), rule.resource):
                 free = amount_text(float(offered) - used, rule.resource)
                 text = f"{node} received {received[0]} and has {free} free"
                 return Breach(
@@ -69,6 +69,3 @@ class Headroom(Kind):
             limit[arrays.node_index[name]] = arrays.units.most(offered * share, rule.resource)
         mask = nodes_of(arrays, rule.nodes)
         yield Margin(rule=number, weight=rule.weight, nodes=mask, resource=resource, limit=limit)
-
-
-KIND = Headroom()

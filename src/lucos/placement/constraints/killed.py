@@ -25,6 +25,3 @@ class Killed(WantedVmState):
         Example("A is killed", _RULE, cluster({"A": "N1", "B": "N1"}), True, plan((Kill("A", "N1"), 0, 1))),
         Example("A still runs", _RULE, cluster({"A": "N1", "B": "N1"}), False),
     )
-
-
-KIND = Killed()

@@ -106,6 +106,3 @@ def _trips_ms(cluster: Cluster, named: set[str], here: str) -> Iterator[float]:
 def _worst_ms(cluster: Cluster, a: str, b: str) -> float:
     there, back = cluster.round_trip_ms(a, b), cluster.round_trip_ms(b, a)
     return math.inf if there is None or back is None else max(there, back)
-
-
-KIND = Latency()

@@ -54,6 +54,3 @@ class Lonely(Kind):
         others = ints(np.delete(np.arange(len(arrays.vms)), vms))
         held = lasting(rule) and not np.isin(places_now(arrays, others), places_now(arrays, vms)).any()
         yield Apart(rule=number, continuous=held, weight=rule.weight, sides=(vms, others))
-
-
-KIND = Lonely()

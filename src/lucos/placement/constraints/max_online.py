@@ -46,6 +46,3 @@ class MaxOnline(Kind):
         nodes, limit = nodes_of(arrays, rule.nodes), int(rule.amount)
         held = lasting(rule) and int((arrays.online & nodes).sum()) <= limit
         yield Online(rule=number, continuous=held, weight=rule.weight, nodes=nodes, limit=limit)
-
-
-KIND = MaxOnline()

@@ -32,6 +32,3 @@ class NoDelay(Scheduled):
             if span.start_s > SAME_INSTANT_S:
                 return Breach(f"{span.vm} starts at {span.start_s:g} s", (), (span.vm,))
         return None
-
-
-KIND = NoDelay()

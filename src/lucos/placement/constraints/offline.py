@@ -36,6 +36,3 @@ class Offline(WantedNodeState):
         for vm in np.flatnonzero(stay & nodes_of(arrays, rule.nodes)[arrays.host]).tolist():
             arrays.clashes.append((*arrays.target_rules.get(vm, ())[:1], number))
         return ()
-
-
-KIND = Offline()

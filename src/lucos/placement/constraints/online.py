@@ -23,6 +23,3 @@ class Online(WantedNodeState):
         Example("N2 is online", _RULE, cluster({"A": "N1"}), True),
         Example("N2 is offline", _RULE, cluster({"A": "N1"}, offline="N2"), False),
     )
-
-
-KIND = Online()

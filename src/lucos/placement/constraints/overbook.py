@@ -44,7 +44,7 @@ class Overbook(Kind):
             guests = tuple(moment.guests(node))
             used = sum(moment.allocated(vm, rule.resource, node) for vm in guests)
             offered = virtual(moment.cluster.nodes[node].capacity.get(rule.resource, 0.0), rule.amount)
-            if moment.exceeds(used, offered, rule.resource):
+            if moment.units.exceeds(used, offered, rule.resource):
                 text = f"{node} is used {amount_text(used, rule.resource)}, more than {offered:g}"
                 return Breach(text, (node,), guests)
         return None
@@ -59,6 +59,3 @@ class Overbook(Kind):
             if known is None or capacity < arrays.capacity[node, resource]:
                 arrays.capacity[node, resource] = capacity
                 arrays.capacity_rules[node, resource] = [number]
-
-
-KIND = Overbook()

@@ -30,9 +30,10 @@ class Preserve(Kind):
     )
 
     def broken(self, rule: Constraint, moment: Moment) -> Breach | None:
+        wanted = moment.units.whole(rule.amount, rule.resource)
         for vm in rule.vms:
             has = moment.allocated(vm, rule.resource)
-            if moment.of(vm) and moment.lacks(has, rule.amount, rule.resource):
+            if moment.of(vm) and moment.units.whole(has, rule.resource) < wanted:
                 text = f"{vm} is allocated {amount_text(has, rule.resource)}, less than {rule.amount:g}"
                 return Breach(text, tuple(sorted(moment.of(vm))), (vm,))
         return None
@@ -44,6 +45,3 @@ class Preserve(Kind):
             if wanted > arrays.need[vm, resource]:
                 arrays.need[vm, resource] = wanted
                 arrays.need_rules[vm, resource] = [number]
-
-
-KIND = Preserve()

@@ -52,6 +52,3 @@ class Quarantine(Kind):
             yield Allow(rule=number, continuous=True, vms=ints(there), nodes=only(arrays, host))
         outside = ints(np.flatnonzero(~inside))
         yield Allow(rule=number, continuous=True, vms=outside, nodes=excluding(arrays, rule.nodes))
-
-
-KIND = Quarantine()

@@ -25,6 +25,3 @@ class Ready(WantedVmState):
         Example("A is ready", _RULE, cluster({"A": None, "B": "N1"}), True),
         Example("A still runs", _RULE, cluster({"A": "N1", "B": "N1"}), False),
     )
-
-
-KIND = Ready()

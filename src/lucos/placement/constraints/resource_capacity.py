@@ -37,7 +37,7 @@ class ResourceCapacity(Kind):
     def broken(self, rule: Constraint, moment: Moment) -> Breach | None:
         there = [(vm, node) for node in rule.nodes for vm in guests_of(rule, moment, node)]
         total = sum(moment.allocated(vm, rule.resource, node) for vm, node in there)
-        if not moment.exceeds(total, rule.amount, rule.resource):
+        if not moment.units.exceeds(total, rule.amount, rule.resource):
             return None
         text = f"{amount_text(total, rule.resource)} are allocated there, more than {rule.amount:g}"
         return Breach(text, rule.nodes, tuple(dict.fromkeys(vm for vm, _ in there)))
@@ -49,6 +49,3 @@ class ResourceCapacity(Kind):
         yield Total(
             rule=number, continuous=held, weight=rule.weight, nodes=nodes, resource=resource, limit=limit
         )
-
-
-KIND = ResourceCapacity()

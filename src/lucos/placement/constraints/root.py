@@ -47,6 +47,3 @@ class Root(Kind):
         for host in np.unique(hosts).tolist():
             there = vms[hosts == host]
             yield Allow(rule=number, continuous=True, vms=there, nodes=only(arrays, host))
-
-
-KIND = Root()

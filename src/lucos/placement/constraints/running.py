@@ -7,7 +7,8 @@ Tip: say on which hosts with fence, and give room with preserve; running alone l
 
 from __future__ import annotations
 
-from lucos.model import Constraint, VmState
+from lucos.model import Constraint
+from lucos.model.lifecycle import HOLDING
 from lucos.model.signature import Role
 from lucos.placement.arrays import RUNNING
 from lucos.placement.constraints.base import Example
@@ -19,15 +20,9 @@ _RULE = Constraint("running", ("A",), continuous=False)
 
 class Running(WantedVmState):
     signature = wanted_signature("running", Role.VMS)
-    accepted = (
-        VmState.RUNNING,
-        VmState.PAUSED,
-    )
+    accepted = HOLDING
     wanted = RUNNING
     examples = (
         Example("A runs", _RULE, cluster({"A": "N1"}), True),
         Example("A does not run yet", _RULE, cluster({"A": None}), False),
     )
-
-
-KIND = Running()

@@ -43,6 +43,3 @@ class RunningCapacity(Kind):
     def lower(self, rule: Constraint, number: int, arrays: Arrays) -> Iterable[AnyPrimitive]:
         nodes = nodes_of(arrays, rule.nodes)
         yield Total(rule=number, weight=rule.weight, nodes=nodes, resource=-1, limit=int(rule.amount))
-
-
-KIND = RunningCapacity()

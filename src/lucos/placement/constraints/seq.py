@@ -41,6 +41,3 @@ class Seq(Scheduled):
         changing = vms[arrays.state[vms] != arrays.target[vms]]
         if len(vms) > 1:
             yield Timing(rule=number, continuous=True, when=When.SEQUENCE, vms=changing, napping=vms)
-
-
-KIND = Seq()

@@ -29,6 +29,3 @@ class Serialize(Scheduled):
 
     def broken_by_plan(self, rule: Constraint, plan: Plan, _cluster: Cluster) -> Breach | None:
         return out_of_order(sorted(acts(rule, plan, Allocate), key=lambda span: (span.start_s, span.end_s)))
-
-
-KIND = Serialize()

@@ -25,6 +25,3 @@ class Sleeping(WantedVmState):
         Example("S sleeps, its image is on N1", _RULE, asleep(B="N1"), True),
         Example("S still runs", _RULE, cluster({"S": "N1", "B": "N1"}), False),
     )
-
-
-KIND = Sleeping()

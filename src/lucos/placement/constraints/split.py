@@ -52,6 +52,3 @@ class Split(Kind):
             nodes = [set(places_now(arrays, vms).tolist()) for vms in sides]
             held = len(set().union(*nodes)) == sum(map(len, nodes))
         yield Apart(rule=number, continuous=held, weight=rule.weight, sides=sides)
-
-
-KIND = Split()

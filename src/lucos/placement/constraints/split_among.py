@@ -78,6 +78,3 @@ class SplitAmong(Kind):
                 yield Allow(
                     rule=number, continuous=True, vms=vms, nodes=nodes_of(arrays, rule.groups[found.pop()])
                 )
-
-
-KIND = SplitAmong()

@@ -50,6 +50,3 @@ class Spread(Kind):
             nodes = places_now(arrays, vms).tolist()
             held = len(set(nodes)) == len(nodes)
         yield Apart(rule=number, continuous=held, weight=rule.weight, sides=tuple(vms.reshape(-1, 1)))
-
-
-KIND = Spread()

@@ -34,6 +34,3 @@ class Sync(Scheduled):
         first, last = found[0], found[-1]
         text = f"{first.vm} starts at {first.start_s:g} s, {last.vm} at {last.start_s:g} s"
         return Breach(text, (), (first.vm, last.vm))
-
-
-KIND = Sync()

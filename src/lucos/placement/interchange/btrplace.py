@@ -77,25 +77,14 @@ def _places(mapping: form.Mapping) -> dict[int, _Place]:
         lists.append((host.running, (VmState.RUNNING, node), f"{here}.runningVMs"))
         lists.append((host.sleeping, (VmState.SLEEPING, node), f"{here}.sleepingVMs"))
     places: dict[int, _Place] = {}
-    for numbers, place, _ in lists:
-        places.update(dict.fromkeys(numbers, place))
-    if len(places) < sum(len(numbers) for numbers, _, _ in lists):
-        _refuse_two_places(lists)
-    return dict(sorted(places.items()))
-
-
-def _refuse_two_places(lists: list[tuple[list[int], _Place, str]]) -> None:
-    seen: dict[int, _Place] = {}
-    for numbers, place, at in lists:
+    for numbers, place, path in lists:
         for i, number in enumerate(numbers):
-            if number in seen:
-                raise fault(f"{at}[{i}]", f"VM {number} is already {_words(seen[number])}")
-            seen[number] = place
-
-
-def _words(place: _Place) -> str:
-    state, node = place
-    return state.value if node is None else f"{state} on node {node}"
+            if number in places:
+                state, where = places[number]
+                on = "" if where is None else f" on node {where}"
+                raise fault(f"{path}[{i}]", f"VM {number} is already {state}{on}")
+            places[number] = place
+    return dict(sorted(places.items()))
 
 
 def _known(numbers: Mapping[int, Any], known: Mapping[int, Any], what: str, at: str) -> None:

@@ -1,4 +1,4 @@
-"""Problems as BtrPlace's instances: the model (mapping, attributes, views) and what is asked of it."""
+"""A cluster as BtrPlace's model (mapping, attributes, views), with which its plans begin."""
 
 from __future__ import annotations
 
@@ -7,31 +7,17 @@ import re
 from collections.abc import Sequence
 from typing import Any
 
-import msgspec
-
 from lucos.model import VmState
 from lucos.placement.cluster import Link, Network, Node, Switch, Vm
 from lucos.placement.interchange import btrplace_format as form
 from lucos.placement.interchange.btrplace import DURATIONS, MEMORY
 from lucos.placement.interchange.btrplace_format import UNLIMITED
-from lucos.placement.interchange.btrplace_rules import objective_id, whole, written
+from lucos.placement.interchange.btrplace_rules import whole
 from lucos.placement.interchange.numbers import numbers_of
 from lucos.placement.problem import Problem
 
 _PLAIN = Vm("", {})
 _TOLD = re.compile(r"\w+#(\d+)")
-
-
-def write_instance(problem: Problem) -> bytes:
-    """The problem as BtrPlace reads it; `InputError` for what it cannot say (soft rules, fractions)."""
-    vms, nodes = numbers_of(problem)
-    return msgspec.json.encode(
-        {
-            "model": model_of(problem),
-            "constraints": [written(rule, vms, nodes) for rule in problem.constraints],
-            "objective": {"id": objective_id(problem.objective)},
-        }
-    )
 
 
 def model_of(problem: Problem) -> dict[str, Any]:

@@ -20,6 +20,7 @@ from lucos.placement.interchange.reading import AMOUNT_MAX, decoded, fault, refu
 from lucos.placement.problem import HORIZON_S, Core, Limits, Objective, Problem, Solution, Status
 
 T = TypeVar("T", bound=msgspec.Struct)
+_BESIDE_CLUSTER = [name for name in Problem.__struct_fields__ if name != "cluster"]
 
 
 class PlacementProblem(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -67,31 +68,14 @@ def read_problem(data: bytes) -> Problem:
     """The problem of a document, gzipped or not; `InputError` with the path of what is wrong."""
     value = _read(data, ProblemDocument).value
     cluster = Cluster(_by_name(value.nodes, "nodes"), _by_name(value.vms, "vms"), value.network, value.rtt_ms)
-    return Problem(
-        cluster,
-        value.constraints,
-        value.objective,
-        value.durations,
-        value.limits,
-        value.horizon_s,
-        value.ongoing,
-    )
+    return Problem(cluster, **{name: getattr(value, name) for name in _BESIDE_CLUSTER})
 
 
 def write_problem(problem: Problem) -> bytes:
     cluster = problem.cluster
-    value = PlacementProblem(
-        tuple(cluster.nodes.values()),
-        tuple(cluster.vms.values()),
-        problem.constraints,
-        problem.objective,
-        problem.durations,
-        problem.limits,
-        problem.horizon_s,
-        problem.ongoing,
-        cluster.network,
-        cluster.rtt_ms,
-    )
+    nodes, vms = tuple(cluster.nodes.values()), tuple(cluster.vms.values())
+    rest = {name: getattr(problem, name) for name in _BESIDE_CLUSTER}
+    value = PlacementProblem(nodes, vms, network=cluster.network, rtt_ms=cluster.rtt_ms, **rest)
     return msgspec.json.encode(ProblemDocument(1, "PlacementProblem", value))
 
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from itertools import groupby
+from operator import attrgetter
 
 from lucos.model import Plan, Resume
 from lucos.placement.constraints.base import Kind
@@ -39,7 +40,7 @@ def check(problem: Problem, plan: Plan) -> list[Fault]:
     not hold in the result, at the end of the plan. Raises `UnknownObject` for an unknown kind of rule.
     """
     if faults := nonsense(problem, plan):
-        return sorted(faults, key=_by_time)
+        return sorted(faults, key=attrgetter("at_s"))
     steps, faults = carried_out(problem, plan)
     replay, traffic = Replay.started(problem, plan), Traffic(problem)
     ongoing = [(step, True) for step in steps if step.ongoing]
@@ -64,11 +65,7 @@ def check(problem: Problem, plan: Plan) -> list[Fault]:
         touched = {}
     faults += judge_result(problem, replay, rules, capacities, steps, at_s)
     faults += _by_plan(problem, plan, rules)
-    return sorted(faults, key=_by_time)
-
-
-def _by_time(fault: Fault) -> float:
-    return fault.at_s
+    return sorted(faults, key=attrgetter("at_s"))
 
 
 def _instants(steps: list[Step]) -> Iterator[tuple[float, Happened]]:

@@ -13,6 +13,8 @@ from lucos.placement.constraints.base import Kind
 from lucos.placement.judging.replay import Replay
 from lucos.placement.judging.timeline import Fault, Step
 from lucos.placement.problem import Problem
+from lucos.placement.units import overbooking
+from lucos.plain import listed
 
 
 class Rule:
@@ -58,12 +60,7 @@ class Capacities:
 
     def __init__(self, problem: Problem, replay: Replay) -> None:
         self._replay = replay
-        self._overbooked: dict[tuple[str, str], Constraint] = {}
-        for rule in problem.constraints:
-            for node in rule.nodes if rule.kind == "overbook" else ():
-                known = self._overbooked.get((node, rule.resource))
-                if known is None or rule.amount < known.amount:
-                    self._overbooked[node, rule.resource] = rule
+        self._overbooked = overbooking(problem.constraints)
         self._units: dict[tuple[str, float, float | None], int] = {}
 
     def of(self, node: str, resource: str) -> float:
@@ -105,12 +102,6 @@ class Capacities:
 def takers(replay: Replay, node: str, resource: str) -> list[str]:
     """The VMs that hold some of a resource on a node."""
     return [vm for vm, amounts in replay.present[node].items() if amounts.get(resource)]
-
-
-def listed(names: Sequence[str], shown_max: int = 8) -> str:
-    """`V1, V2, 3 more`."""
-    more = [f"{len(names) - shown_max} more"] if len(names) > shown_max else []
-    return ", ".join([*names[:shown_max], *more])
 
 
 def off(node: str, vms: Sequence[str], at_s: float, why: str = "is not online") -> Fault:

@@ -8,13 +8,14 @@ breaking a rule takes two VMs, all pairs of what they may hold together are judg
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import chain, combinations, pairwise
 
 import msgspec
 
 from lucos.model import Constraint, Migrate, Plan, Resume
+from lucos.model.signature import Role
 from lucos.placement.cluster import Cluster
 from lucos.placement.constraints.base import Breach
 from lucos.placement.judging.flow import heaviest_closure
@@ -27,6 +28,7 @@ from lucos.placement.judging.judges import (
 )
 from lucos.placement.judging.replay import Replay
 from lucos.placement.judging.timeline import Fault, Stand, Step, carried_out, nonsense
+from lucos.placement.judging.traffic import limits_on
 from lucos.placement.moment import Moment
 from lucos.placement.problem import Limits, Problem
 from lucos.placement.units import Units
@@ -113,7 +115,7 @@ class _Orders:
             for node in dict.fromkeys(chain.from_iterable((*s.nodes, s.image) for s in stages)):
                 self.visitors[node][vm] = None
         # (node, resource): how many units each event adds there, or takes.
-        self.changes: defaultdict[tuple[str, str], defaultdict[Event, int]] = defaultdict(_no_change)
+        self.changes: defaultdict[tuple[str, str], Counter[Event]] = defaultdict(Counter)
         for i, step in enumerate(steps):
             if not step.ongoing:
                 self._add_change((i, False), step.before, step.during)
@@ -155,10 +157,6 @@ class _Orders:
     def start_s(self, indexes: Iterable[int]) -> float:
         """The planned start of the first of some steps."""
         return min((self.steps[i].start_s for i in indexes if i >= 0), default=0.0)
-
-
-def _no_change() -> defaultdict[Event, int]:
-    return defaultdict(int)
 
 
 def _stage(last: int, following: int, stand: Stand | None) -> Stage:
@@ -226,12 +224,8 @@ def _crowds(orders: _Orders, limits: Limits) -> Iterator[Fault]:
     groups: defaultdict[tuple[str, int], list[int]] = defaultdict(list)
     for i, step in enumerate(orders.steps):
         if isinstance(action := step.planned.action, Migrate):
-            sides = (f" out of {action.source}", f" into {action.destination}")
-            for where, limit in zip(
-                ("", *sides), (limits.migrations, limits.out_per_node, limits.in_per_node), strict=True
-            ):
-                if limit is not None:
-                    groups[where, limit].append(i)
+            for where, _, limit in limits_on(action, limits):
+                groups[where, limit].append(i)
     for (where, most_allowed), migrations in groups.items():
         # What is under way already may be more than that.
         limit = max(most_allowed, sum(orders.steps[i].ongoing for i in migrations))
@@ -302,7 +296,7 @@ def _sum_faults(rule: Rule, orders: _Orders, origin: Replay) -> Iterator[Fault]:
     constraint, nodes = rule.constraint, dict.fromkeys(rule.nodes)
     changes: defaultdict[Event, int] = defaultdict(int)
     units, resource = origin.units, constraint.resource
-    if constraint.kind == "maxOnline":
+    if rule.kind.states is Role.NODES:
         base, most = len(nodes.keys() & origin.online), int(constraint.amount)
         for i, step in enumerate(orders.steps):
             if step.node in nodes and not (step.ongoing and step.boots):

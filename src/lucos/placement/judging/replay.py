@@ -7,8 +7,9 @@ from typing import Self
 import msgspec
 
 from lucos.model import Plan, VmState
+from lucos.model.lifecycle import HOLDING
 from lucos.placement.cluster import Quantities
-from lucos.placement.judging.timeline import HOLDING, Stand, Step
+from lucos.placement.judging.timeline import Stand, Step
 from lucos.placement.moment import Moment
 from lucos.placement.problem import Problem
 from lucos.placement.units import ratios_of, units_of

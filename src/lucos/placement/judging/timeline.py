@@ -25,6 +25,7 @@ from lucos.model import (
     Suspend,
     VmState,
 )
+from lucos.model.lifecycle import HOLDING
 from lucos.placement.cluster import Quantities, Vm
 from lucos.placement.problem import Problem
 
@@ -34,9 +35,6 @@ PLACES = {
     for kind in get_args(AnyAction)
 }
 """The fields of each kind of action that name nodes."""
-
-HOLDING = (VmState.RUNNING, VmState.PAUSED)
-"""The states in which a VM holds its node."""
 
 
 class Fault(msgspec.Struct, frozen=True):
@@ -175,8 +173,8 @@ def carried_out(problem: Problem, plan: Plan, *, by_time: bool = True) -> tuple[
     They come in the order of their times, or in one that their dependencies allow. An action is impossible
     when its VM or node is not in the place or state for it, or another is still under way; it is left out.
     """
-    ongoing = [_Due(0.0, round(step.end_s, 6), True, step) for step in problem.ongoing]
-    planned = [_Due(round(step.start_s, 6), round(step.end_s, 6), False, step) for step in plan.actions]
+    ongoing = [Step(step, 0.0, round(step.end_s, 6), True) for step in problem.ongoing]
+    planned = [Step(step, round(step.start_s, 6), round(step.end_s, 6), False) for step in plan.actions]
     if by_time:
         planned.sort(key=lambda due: (due.start_s, due.end_s))
     else:
@@ -189,13 +187,6 @@ def needs_of(plan: Plan) -> dict[int, list[int]]:
     """For each action of the plan, the actions of the plan that it waits for."""
     numbers = {step.number for step in plan.actions}
     return {step.number: [n for n in step.depends_on if n in numbers] for step in plan.actions}
-
-
-class _Due(msgspec.Struct, frozen=True):
-    start_s: float
-    end_s: float
-    ongoing: bool
-    planned: PlannedAction
 
 
 def _nonsense(problem: Problem, step: PlannedAction) -> Iterator[Fault]:
@@ -257,7 +248,7 @@ def _tangles(problem: Problem, plan: Plan, by_time: bool) -> list[Fault]:
     return faults
 
 
-def _replay(problem: Problem, due: list[_Due], by_time: bool) -> tuple[list[Step], list[Fault]]:
+def _replay(problem: Problem, due: list[Step], by_time: bool) -> tuple[list[Step], list[Fault]]:
     """Each action in turn, from how what came before left its VM or node."""
     steps: list[Step] = []
     faults: list[Fault] = []

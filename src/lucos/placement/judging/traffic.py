@@ -8,7 +8,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from lucos.model import AnyAction, Migrate
 from lucos.placement.cluster import Link, Network
 from lucos.placement.judging.timeline import Fault, Step
-from lucos.placement.problem import Problem
+from lucos.placement.problem import Limits, Problem
 
 MBPS_PER_MIBPS = 8 * 2**20 / 1e6
 ROUNDING_MBPS = 1e-3
@@ -19,6 +19,16 @@ Hop = tuple[str, str, Place | None]
 """("link", name, where it is entered), or ("switch", name, None)."""
 
 
+def limits_on(action: Migrate, limits: Limits) -> Iterator[tuple[str, tuple[str, ...], int]]:
+    """Each limit that counts this migration: its scope in words, its node if it has one, and its value."""
+    if limits.migrations is not None:
+        yield "", (), limits.migrations
+    if limits.out_per_node is not None:
+        yield f" out of {action.source}", (action.source,), limits.out_per_node
+    if limits.in_per_node is not None:
+        yield f" into {action.destination}", (action.destination,), limits.in_per_node
+
+
 class Traffic:
     """Migrations under way, and what they take of the network."""
 
@@ -27,9 +37,9 @@ class Traffic:
         self._network = problem.cluster.network
         self._routes = _Routes(self._network) if self._network is not None else None
         self._capacity_mbps = _capacities(self._network) if self._network is not None else {}
-        self._count: Counter[tuple[str, str]] = Counter()
+        self._count: Counter[str] = Counter()
         self._used_mbps: defaultdict[Hop, float] = defaultdict(float)
-        self._told: set[tuple[str, str] | Hop] = set()
+        self._told: set[str | Hop] = set()
 
     def take(self, happened: Iterable[tuple[Step, bool]]) -> None:
         """Steps start (True) or end."""
@@ -43,14 +53,11 @@ class Traffic:
             action = step.planned.action
             if not (begins and step.end_s > at_s and isinstance(action, Migrate)):
                 continue
-            places = (("migrations", ""), ("out of", action.source), ("into", action.destination))
-            limits = (self._limits.migrations, self._limits.out_per_node, self._limits.in_per_node)
-            for key, limit in zip(places, limits, strict=True):
-                if limit is not None and self._count[key] > limit and key not in self._told:
-                    self._told.add(key)
-                    where = f" {key[0]} {key[1]}" if key[1] else ""
-                    text = f"{self._count[key]} migrations{where} at once, the limit is {limit}"
-                    yield Fault(at_s, text, nodes=(key[1],) if key[1] else (), vms=(action.vm,))
+            for where, nodes, limit in limits_on(action, self._limits):
+                if self._count[where] > limit and where not in self._told:
+                    self._told.add(where)
+                    text = f"{self._count[where]} migrations{where} at once, the limit is {limit}"
+                    yield Fault(at_s, text, nodes=nodes, vms=(action.vm,))
             yield from self._judge_route(action, at_s)
 
     def _judge_route(self, action: Migrate, at_s: float) -> Iterator[Fault]:
@@ -70,8 +77,8 @@ class Traffic:
     def _add(self, action: AnyAction, sign: int) -> None:
         if not isinstance(action, Migrate):
             return
-        for key in (("migrations", ""), ("out of", action.source), ("into", action.destination)):
-            self._count[key] += sign
+        for where, _, _ in limits_on(action, self._limits):
+            self._count[where] += sign
         if self._routes is not None and action.bandwidth_mibps:
             for hop in self._routes.between(action.source, action.destination) or ():
                 self._used_mbps[hop] += sign * action.bandwidth_mibps * MBPS_PER_MIBPS

@@ -165,7 +165,9 @@ def lower_bound(objective: Objective, start: State, costs: Costs, found: Leavers
     same = objective is costs.objective
     known, unit = (found, costs.unit) if same else (leavers(start, cost), 1)
     bound = int(cost[known.forced].sum()) + sum(cover.bound // unit for _, _, cover in known.covers)
-    return bound + _unavoidable(arrays) if objective is Objective.SUM_OF_ENDS else bound
+    if objective is Objective.SUM_OF_ENDS:
+        bound += sum(int(ticks.sum()) for ticks in _least_ticks(arrays))
+    return bound
 
 
 def _resumes(arrays: Arrays) -> Mask:
@@ -187,10 +189,6 @@ def _least_ticks(arrays: Arrays) -> list[Amounts]:
         np.minimum(stay_ticks(arrays), arrays.migrate_ticks)[arrays.runs & arrays.runs_now],
         arrays.node_ticks[turned],
     ]
-
-
-def _unavoidable(arrays: Arrays) -> int:
-    return sum(int(ticks.sum()) for ticks in _least_ticks(arrays))
 
 
 def _longest(state: State) -> int:

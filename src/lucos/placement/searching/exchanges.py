@@ -71,7 +71,7 @@ class _Block:
         guests = ints(sorted(vm for node in nodes for vm in state.guests[node]))
         self.vms = guests[~held[guests]]
         self.need = state.arrays.need[self.vms]
-        self.host = np.where(state.arrays.runs_now, state.arrays.host, NOWHERE)[self.vms]
+        self.host = state.arrays.place_now[self.vms]
         self.worth = worth * (self.host != NOWHERE)
         column = np.full(len(state.arrays.nodes), NOWHERE)
         column[nodes] = np.arange(len(nodes))

@@ -18,22 +18,14 @@ from lucos.placement.primitives import (
     Timing,
     Together,
     Total,
+    ints,
 )
 
 
-def sides_on_nodes(rule: Apart, place: Ints) -> tuple[Ints, Ints]:
-    """(nodes, sides): each pair once, side `s` of the rule having a VM on the node."""
-    vms = np.concatenate(rule.sides)
-    side = np.repeat(np.arange(len(rule.sides)), [len(side) for side in rule.sides])
-    nodes = place[vms]
-    pairs = np.unique(np.stack([nodes, side])[:, nodes >= 0], axis=1)
-    return pairs[0], pairs[1]
-
-
-def shared_nodes(rule: Apart, place: Ints) -> Ints:
-    """Nodes on which two sides meet, in order."""
-    nodes, counts = np.unique(sides_on_nodes(rule, place)[0], return_counts=True)
-    return np.asarray(nodes[counts > 1])
+def flattened(rule: Apart) -> tuple[Ints, Ints]:
+    """The VMs of all sides, and the side of each."""
+    side = np.repeat(ints(range(len(rule.sides))), [len(side) for side in rule.sides])
+    return np.concatenate(rule.sides), side
 
 
 def total_on(rule: Total, arrays: Arrays, place: Ints) -> int:
@@ -41,14 +33,6 @@ def total_on(rule: Total, arrays: Arrays, place: Ints) -> int:
     there = place >= 0
     there[there] = rule.nodes[place[there]]
     return int(there.sum() if rule.resource < 0 else arrays.need[there, rule.resource].sum())
-
-
-def received(arrays: Arrays, place: Ints) -> Mask:
-    """[N] nodes that get a VM which is not there now."""
-    arrived = (place >= 0) & ((place != arrays.host) | ~arrays.runs_now)
-    mask = np.zeros(len(arrays.nodes), dtype=np.bool_)
-    mask[place[arrived]] = True
-    return mask
 
 
 def _one_group(vms: Ints, group_of: Ints, place: Ints) -> int | None:
@@ -66,7 +50,10 @@ def holds(rule: AnyPrimitive, arrays: Arrays, place: Ints, online: Mask, load: n
             nodes = place[rule.vms]
             return bool(rule.nodes[nodes[nodes >= 0]].all())
         case Apart():
-            return len(shared_nodes(rule, place)) == 0
+            vms, sides = flattened(rule)
+            # Each node once for each side that is on it.
+            nodes = np.unique(np.stack([place[vms], sides])[:, place[vms] >= 0], axis=1)[0]
+            return len(np.unique(nodes)) == len(nodes)
         case Together():
             return _one_group(rule.vms, rule.group_of, place) is not None
         case Distinct():
@@ -74,14 +61,15 @@ def holds(rule: AnyPrimitive, arrays: Arrays, place: Ints, online: Mask, load: n
             used = [group for group in found if group != NOWHERE]
             return None not in found and len(set(used)) == len(used)
         case Total():
-            return total_on(rule, arrays, place.copy()) <= rule.limit
+            return total_on(rule, arrays, place) <= rule.limit
         case Online():
             return int((online & rule.nodes).sum()) <= rule.limit
         case Near():
             nodes = np.unique(place[rule.vms][place[rule.vms] >= 0])
             return all(bool(rule.near(int(node))[nodes].all()) for node in nodes)
         case Margin():
-            mask = received(arrays, place) & rule.nodes
-            return bool((load[mask, rule.resource] <= rule.limit[mask]).all())
+            receivers = place[(place >= 0) & (place != arrays.place_now)]
+            nodes = receivers[rule.nodes[receivers]]
+            return bool((load[nodes, rule.resource] <= rule.limit[nodes]).all())
         case Timing():
             return True

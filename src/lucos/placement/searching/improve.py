@@ -10,11 +10,12 @@ from __future__ import annotations
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
+from itertools import zip_longest
 
 import numpy as np
 from msgspec.structs import replace
 
-from lucos.placement.arrays import NOWHERE, RUNNING, Arrays, Target
+from lucos.placement.arrays import RUNNING, Arrays, Target
 from lucos.placement.clock import now_s
 from lucos.placement.contradictions import contradictions
 from lucos.placement.objectives import load_of, moves_of, shown
@@ -307,7 +308,7 @@ def _around(
 ) -> tuple[Ints, list[Ints]]:
     """The VMs on these nodes, now or when the plan begins, and where each may go."""
     runs = arrays.target == RUNNING
-    started = np.where(arrays.runs_now, arrays.host, NOWHERE)
+    started = arrays.place_now
     near = np.flatnonzero(runs & (np.isin(now.place, nodes) | np.isin(started, nodes)))
     free = ints(np.unique([*near[:VMS_PER_CHUNK], *(also or ())]))
     keep = now.place[free]
@@ -382,19 +383,11 @@ def _neighbourhoods(search: Search, rng: np.random.Generator) -> list[Ints]:
     touched = np.unique(np.concatenate([target.place[moved], arrays.host[moved]]))
     touched = touched[np.isin(touched, np.concatenate([usable, arrays.host]))]
     load = load_of(arrays, target.place)
-    full = (load / np.maximum(arrays.capacity, 1)).max(axis=1, initial=0.0)
+    full = arrays.fullness(load)
     used = usable[full[usable] > 0]
     extreme = used[np.argsort(full[used], kind="stable")][: NODES_PER_CHUNK * 2]
     pool = [rng.permutation(touched[touched >= 0]), rng.permutation(extreme), rng.permutation(usable)]
-    order = np.concatenate([np.concatenate(_dealt(pool)), usable]) if len(usable) else usable
-    order = order[np.sort(np.unique(order, return_index=True)[1])]
+    dealt = (node for turn in zip_longest(*pool) for node in turn if node is not None)
+    order = ints(list(dict.fromkeys(dealt)) if len(usable) else [])
     count = min(max(1, search.meter.workers), -(-len(order) // NODES_PER_CHUNK))
-    return [order[i : count * NODES_PER_CHUNK : count].astype(np.int32) for i in range(count)]
-
-
-def _dealt(piles: list[Ints]) -> list[Ints]:
-    """One from each pile in turn, while they last."""
-    longest = max((len(pile) for pile in piles), default=0)
-    return [np.asarray([p[i] for p in piles if i < len(p)], dtype=np.int64) for i in range(longest)] or [
-        np.empty(0, np.int64)
-    ]
+    return [order[i : count * NODES_PER_CHUNK : count] for i in range(count)]

@@ -24,6 +24,7 @@ from lucos.model import (
 from lucos.placement.arrays import KILLED, NOWHERE, READY, ROUNDING, RUNNING, SLEEPING, Arrays
 from lucos.placement.cluster import Node, Vm
 from lucos.placement.constraints import KINDS
+from lucos.placement.constraints.lowered import only
 from lucos.placement.precopy import best_copy_s
 from lucos.placement.primitives import Allow, Amounts, AnyPrimitive, ints
 from lucos.placement.problem import Problem
@@ -107,8 +108,7 @@ def _table(rows: Iterable[dict[str, float]], resources: tuple[str, ...], count: 
     column = {name: j for j, name in enumerate(resources)}
     for i, row in enumerate(rows):
         for name, amount in row.items():
-            if name in column:
-                table[i, column[name]] = amount
+            table[i, column[name]] = amount
     return table
 
 
@@ -186,15 +186,12 @@ def _lower_rules(arrays: Arrays) -> None:
     rules = arrays.problem.constraints
     for number, rule in enumerate(rules):
         KINDS[rule.kind].prepare(rule, number, arrays)
-    for node in np.flatnonzero(arrays.node_target == 0):
-        arrays.closed[node] = True
+    arrays.closed |= arrays.node_target == 0
     for number, rule in enumerate(rules):
         arrays.primitives += KINDS[rule.kind].lower(rule, number, arrays)
     stay = np.flatnonzero(arrays.pinned & arrays.runs & arrays.runs_now)
     for vm in stay:
-        mask = np.zeros(len(arrays.nodes), dtype=np.bool_)
-        mask[arrays.host[vm]] = True
-        arrays.primitives.append(Allow(rule=-1, vms=ints([vm]), nodes=mask))
+        arrays.primitives.append(Allow(rule=-1, vms=ints([vm]), nodes=only(arrays, int(arrays.host[vm]))))
 
 
 def _fix_changes(arrays: Arrays) -> None:

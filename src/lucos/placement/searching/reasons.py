@@ -11,6 +11,7 @@ from lucos.placement.constraints.lowered import shared
 from lucos.placement.objectives import load_of, objectives_of
 from lucos.placement.primitives import Allow, AnyPrimitive, Apart, Ints, Online, Total
 from lucos.placement.problem import UNNAMED, Objective
+from lucos.placement.searching.bounds import static_mask
 from lucos.placement.searching.holding import holds, total_on
 from lucos.placement.searching.state import State
 
@@ -22,7 +23,7 @@ def add_reasons(start: State, target: Target) -> None:
     """Fill `target.why` for every VM whose place or state changes."""
     arrays = start.arrays
     teller = _Teller(start, target)
-    arrives = (target.place >= 0) & ((target.place != arrays.host) | ~arrays.runs_now)
+    arrives = (target.place >= 0) & (target.place != arrays.place_now)
     for vm in np.flatnonzero(arrives):
         reasons = (teller.why_it_goes(int(vm)), teller.why_there(int(vm)))
         target.why[int(vm)] = "; ".join(filter(None, reasons))
@@ -45,7 +46,7 @@ def bound_by(arrays: Arrays) -> dict[int, list[AnyPrimitive]]:
         found: dict[int, list[AnyPrimitive]] = {}
         for rule in arrays.primitives:
             if rule.rule >= 0:
-                for vm in {vm for part in rule.places for vm in part.tolist()}:
+                for vm in rule.members:
                     found.setdefault(vm, []).append(rule)
         return found
 
@@ -64,7 +65,7 @@ class _Teller:
         self.after = load_of(self.arrays, target.place)
         self.totals = [rule for rule in self.arrays.primitives if isinstance(rule, Total) and rule.rule >= 0]
         self._sums: dict[int, int] = {}
-        self.full = (self.after / np.maximum(self.arrays.capacity, 1)).max(axis=1, initial=0.0)
+        self.full = self.arrays.fullness(self.after)
         self.newcomers: dict[int, int] = {}
         for vm in np.flatnonzero(there & (target.place != self.before))[::-1]:
             self.newcomers[int(target.place[vm])] = int(vm)
@@ -158,7 +159,7 @@ class _Teller:
     def _total(self, rule: Total) -> int:
         """What the rule limits, as it is in the result."""
         if id(rule) not in self._sums:
-            self._sums[id(rule)] = total_on(rule, self.arrays, self.target.place.copy())
+            self._sums[id(rule)] = total_on(rule, self.arrays, self.target.place)
         return self._sums[id(rule)]
 
     def _aim(self) -> str:
@@ -172,9 +173,7 @@ class _Teller:
         """How the chosen node ranks among those that the rules leave."""
         arrays, node = self.arrays, int(self.target.place[vm])
         rules = [rule for rule in self.start.rules_of[vm] if isinstance(rule, Allow)]
-        mask = self.target.online & ~arrays.closed
-        for rule in rules:
-            mask = mask & rule.nodes
+        mask = static_mask(arrays, rules, self.target.online)
         if arrays.state[vm] == RUNNING:
             mask[arrays.host[vm]] = False
         asked = [self.rules[rule.rule] for rule in rules if rule.rule >= 0]

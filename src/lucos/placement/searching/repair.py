@@ -14,13 +14,17 @@ import numpy as np
 
 from lucos.placement.arrays import NOWHERE, RUNNING
 from lucos.placement.primitives import (
+    Allow,
     Amounts,
     AnyPrimitive,
     Apart,
     Distinct,
     Ints,
+    Margin,
     Mask,
     Near,
+    Online,
+    Timing,
     Together,
     Total,
     ints,
@@ -184,21 +188,17 @@ def _rule_movers(state: State) -> list[int]:
 def _culprits(state: State, rule: AnyPrimitive) -> list[int]:
     place = state.place
     match rule:
-        case Apart():
-            return []
         case Together():
             return _outside(state, [int(vm) for vm in rule.vms], rule.group_of)
+        case Distinct() | Near() if holds(rule, state.arrays, place, state.online, state.load):
+            return []
         case Distinct():
-            if holds(rule, state.arrays, place, state.online, state.load):
-                return []
-            return [int(vm) for vms in rule.sets for vm in vms if place[vm] >= 0]
+            return [vm for vm in rule.members if place[vm] >= 0]
         case Near():
-            if holds(rule, state.arrays, place, state.online, state.load):
-                return []
-            return [int(vm) for vm in rule.vms[1:] if place[vm] >= 0]
+            return [vm for vm in rule.members[1:] if place[vm] >= 0]
         case Total():
             return _surplus(state, rule)
-        case _:
+        case Allow() | Apart() | Online() | Margin() | Timing():
             return []
 
 

@@ -10,7 +10,6 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from lucos.placement.arrays import SLEEPING
 from lucos.placement.objectives import moves_of
 from lucos.placement.problem import Objective
 from lucos.placement.searching.balancing import balance
@@ -46,8 +45,7 @@ def _turn_off(state: State) -> bool:
     """Switch off the nodes that hold nothing, keep no image and need not be on."""
     arrays = state.arrays
     busy = np.asarray([bool(there) for there in state.guests])
-    images = arrays.host[(arrays.target == SLEEPING) & (arrays.host >= 0)]
-    busy[images] = True
+    busy[arrays.image_nodes] = True
     idle = state.online & ~busy & (arrays.node_target == -1)
     state.online[idle] = False
     return bool(idle.any())

@@ -6,7 +6,8 @@ from typing import TypeGuard
 
 import numpy as np
 
-from lucos.placement.arrays import NOWHERE, RUNNING, SLEEPING, Arrays, Target
+from lucos.placement.arrays import NOWHERE, RUNNING, Arrays, Target
+from lucos.placement.objectives import load_of
 from lucos.placement.primitives import (
     Allow,
     Amounts,
@@ -23,7 +24,7 @@ from lucos.placement.primitives import (
     Total,
     ints,
 )
-from lucos.placement.searching.holding import holds
+from lucos.placement.searching.holding import flattened, holds, total_on
 from lucos.placement.searching.lowering import rules_by_vm
 
 
@@ -40,8 +41,7 @@ class State:
         here = runs & arrays.runs_now
         self.place = np.where(here, arrays.host, NOWHERE).astype(np.int32)
         self.online = np.where(arrays.node_target >= 0, arrays.node_target == 1, arrays.online)
-        self.load = np.zeros_like(arrays.capacity)
-        np.add.at(self.load, self.place[here], arrays.need[here])
+        self.load = load_of(arrays, self.place)
         self.load_at_start = self.load.copy()
         self.peak = self.load.copy()
         gone = arrays.runs_now & ~runs
@@ -57,14 +57,13 @@ class State:
                 self.capacity[node, rule.resource] = min(self.capacity[node, rule.resource], rule.limit)
         self.totals = [r for r in self.hard if isinstance(r, Total) and not _limits_one_node(r)]
         self.room = self.capacity.copy()
-        self.onlines = [rule for rule in self.hard if isinstance(rule, Online)]
         for rule in self.hard:
             if isinstance(rule, Margin):
                 column = self.room[:, rule.resource]
                 column[rule.nodes] = np.minimum(column, rule.limit)[rule.nodes]
         self.rules_of = rules_by_vm(self.hard, len(arrays.vms))
         self.aparts = [rule for rule in self.hard if isinstance(rule, Apart)]
-        self._flat = {id(rule): _flatten(rule) for rule in self.aparts}
+        self._flat = {id(rule): flattened(rule) for rule in self.aparts}
         self._sets: dict[int, tuple[frozenset[int], ...]] = {}
         self._sides = _joined(list(self._flat.values()))
         self.guests: list[list[int]] = [[] for _ in arrays.nodes]
@@ -134,9 +133,7 @@ class State:
         """What counts against the limit, `vm` aside."""
         place = self.place.copy()
         place[vm] = NOWHERE
-        there = place >= 0
-        there[there] = total.nodes[place[there]]
-        return int(there.sum() if total.resource < 0 else self.arrays.need[there, total.resource].sum())
+        return total_on(total, self.arrays, place)
 
     def _same_group(self, vm: int, vms: np.ndarray, group_of: np.ndarray, mask: Mask) -> None:
         mask &= group_of >= 0
@@ -178,7 +175,7 @@ class State:
 
     def emptiest(self, count: int) -> Ints:
         """The `count` nodes whose fullest resource is least full."""
-        full = (self.load / np.maximum(self.arrays.capacity, 1)).max(axis=1, initial=0.0)
+        full = self.arrays.fullness(self.load)
         return np.argsort(full, kind="stable")[:count].astype(np.int32)
 
     def sides(self, rule: Apart) -> tuple[frozenset[int], ...]:
@@ -214,7 +211,7 @@ class State:
             return False
         if ((place < 0) & (arrays.target == RUNNING)).any() or self.clashes(place):
             return False
-        if not self.online[arrays.host[(arrays.target == SLEEPING) & (arrays.host >= 0)]].all():
+        if not self.online[arrays.image_nodes].all():
             return False
         others = (rule for rule in self.hard if not isinstance(rule, Apart))
         return all(holds(rule, arrays, place, self.online, self.load) for rule in others)
@@ -225,12 +222,6 @@ class State:
 
 def _limits_one_node(rule: AnyPrimitive) -> TypeGuard[Total]:
     return isinstance(rule, Total) and rule.resource >= 0 and int(rule.nodes.sum()) == 1
-
-
-def _flatten(rule: Apart) -> tuple[Ints, Ints]:
-    """The VMs of all sides, and the side of each."""
-    side = np.repeat(ints(range(len(rule.sides))), [len(side) for side in rule.sides])
-    return np.concatenate(rule.sides), side
 
 
 def _joined(flat: list[tuple[Ints, Ints]]) -> tuple[Ints, Ints, Ints]:

@@ -13,7 +13,7 @@ import msgspec
 import numpy as np
 import numpy.typing as npt
 
-from lucos.placement.arrays import NOWHERE, READY, RUNNING, SLEEPING, Arrays, Target
+from lucos.placement.arrays import NOWHERE, READY, RUNNING, Arrays, Target
 from lucos.placement.objectives import load_of
 from lucos.placement.primitives import (
     Allow,
@@ -98,6 +98,9 @@ class Choices(msgspec.Struct, eq=False):
     row_of: Ints  # [V] -1: not placed by the model
     fixed: Ints  # [V] where the others run in the result; NOWHERE for those the model places
     load: Amounts  # [N, R] what the others take
+
+    def pairs(self, row: int) -> range:
+        return range(int(self.first[row]), int(self.first[row + 1]))
 
     def pairs_of(self, vms: Ints) -> Ints:
         """The pairs of those of `vms` that the model places."""
@@ -222,8 +225,3 @@ def _counted(
     rows = np.repeat(ints([number for number, *_ in parts]), sizes)
     node, vm, most = (ints(np.concatenate([part[i] for part in parts])) for i in (1, 2, 3))
     return rows, node, vm, most
-
-
-def images(arrays: Arrays) -> Ints:
-    """The nodes that keep the image of a VM that sleeps in the result."""
-    return np.unique(arrays.host[(arrays.target == SLEEPING) & (arrays.host != NOWHERE)])

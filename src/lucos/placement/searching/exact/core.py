@@ -18,6 +18,7 @@ from lucos.placement.contradictions import contradictions
 from lucos.placement.primitives import Allow, Amounts, Ints, Mask, ints
 from lucos.placement.problem import Capacity, Core, Problem
 from lucos.placement.searching.lowering import arrays_of
+from lucos.plain import listed
 
 Feasible = Callable[[Problem], bool | None]
 """Whether a problem (fewer rules, some capacities unlimited) has a result; None: not known."""
@@ -32,7 +33,6 @@ Group = tuple[Ints, Mask, list[Allow]]
 _TRIED_MAX = 64
 # Sets of nodes up to which VMs bound to a part of one count for the whole.
 _NESTED_MAX = 200
-_SHOWN_MAX = 6
 
 
 def clash_core(arrays: Arrays) -> Core:
@@ -215,7 +215,7 @@ def sentence(core: Core, problem: Problem) -> str:
     """The core in words: `101 VMs of 2 memory must run, and N1..N4 have room for 100`."""
     kept: list[Element] = [i for i, rule in enumerate(problem.constraints) if rule in core.constraints]
     arrays = arrays_of(_reduced(problem, [*kept, *core.capacities]))
-    rules = _listed(core.constraints)
+    rules = listed(core.constraints)
     because = f" ({rules})" if rules else ""
     found = _shortage(arrays)
     if found is not None:
@@ -273,7 +273,7 @@ def _shortage_text(arrays: Arrays, found: Shortage) -> str:
     where = _names((arrays.nodes[n] for n in np.flatnonzero(found.nodes)), arrays.problem.cluster)
     have = "has" if len(offers) == 1 else "have"
     if not len(offers):
-        return f"{_listed(arrays.vms[v] for v in found.vms)} must run, and no node is left for that"
+        return f"{listed(arrays.vms[v] for v in found.vms)} must run, and no node is left for that"
     if len(needs) == 1:
         most = told(int(offers.max()))
         name, need = arrays.vms[found.vms[0]], told(int(needs[0]))
@@ -299,10 +299,4 @@ def _names(names: Iterable[str], cluster: Cluster) -> str:
         first = order.index(names[0])
         if order[first : first + len(names)] == names:
             return f"{names[0]}..{names[-1]}"
-    return _listed(names)
-
-
-def _listed(items: Iterable[object]) -> str:
-    items = list(items)
-    more = [f"{len(items) - _SHOWN_MAX} more"] if len(items) > _SHOWN_MAX else []
-    return ", ".join([*map(str, items[:_SHOWN_MAX]), *more])
+    return listed(names)

@@ -40,15 +40,12 @@ class Sum(msgspec.Struct, eq=False):
         return self.constant + sum(f * values[v] for v, f in zip(self.variables, self.factors, strict=True))
 
 
-def ticks_of(arrays: Arrays, vms: Indexes, nodes: Indexes) -> Amounts:
-    """How long at least until the action of each VM ends when it runs at the node in the result; 0: none.
-
-    A node that is off must be booted first.
-    """
+def action_ticks(arrays: Arrays, vms: Indexes, nodes: Indexes) -> Amounts:
+    """How long the action of each VM takes when it runs at the node in the result; 0: it has none."""
     host, state = arrays.host[vms], arrays.state[vms]
     stays = host == nodes
     changed = np.any(arrays.need[vms] != arrays.use[vms], axis=1)
-    found = np.select(
+    return np.select(
         [state == RUNNING, state == SLEEPING, state == READY],
         [
             np.where(stays, np.where(changed, arrays.allocate_ticks[vms], 0), arrays.migrate_ticks[vms]),
@@ -57,7 +54,11 @@ def ticks_of(arrays: Arrays, vms: Indexes, nodes: Indexes) -> Amounts:
         ],
         0,
     )
-    return np.asarray(np.where(arrays.online[nodes], found, found + arrays.node_ticks[nodes]), np.int64)
+
+
+def ticks_of(arrays: Arrays, vms: Indexes, nodes: Indexes) -> Amounts:
+    """When that action ends at the earliest: a node that is off must boot first."""
+    return action_ticks(arrays, vms, nodes) + np.where(arrays.online[nodes], 0, arrays.node_ticks[nodes])
 
 
 class Goals:

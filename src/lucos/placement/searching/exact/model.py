@@ -13,7 +13,7 @@ import numpy as np
 from lucos.placement.arrays import NOWHERE, Arrays, Target
 from lucos.placement.primitives import Ints, Online
 from lucos.placement.problem import Objective, Status
-from lucos.placement.searching.exact.choices import Choices, Scope, choices_of, images
+from lucos.placement.searching.exact.choices import Choices, Scope, choices_of
 from lucos.placement.searching.exact.cpsat import Answer, Effort, Model, negated
 from lucos.placement.searching.exact.goals import Goals, Sum
 from lucos.placement.searching.exact.rules import Encoder
@@ -68,7 +68,7 @@ def place(
     # A result that is set aside names VMs, and the last end is that of one.
     counted = not forbidden and Objective.MAKESPAN not in wanted
     choices = choices_of(arrays, start, free, candidates, scope, counted=counted)
-    if (np.diff(choices.first) == 0).any() or (arrays.node_target[images(arrays)] == 0).any():
+    if (np.diff(choices.first) == 0).any() or (arrays.node_target[arrays.image_nodes] == 0).any():
         return PlaceResult(Status.INFEASIBLE)
     model = Model()
     model.counts(choices.most.tolist())
@@ -86,7 +86,8 @@ def place(
     elif objective[-1] is not Objective.SUM_OF_ENDS and (encoder.online >= 0).any():
         stages.append(goals.node_changes())
     _give_hint(encoder, hint)
-    return _solve(encoder, stages, len(objective), effort)
+    presolve = {"cp_model_presolve": len(choices.node) > _SMALL, "max_presolve_iterations": 1}
+    return solve_stages(encoder, stages, len(objective), effort, **presolve)[0]
 
 
 def node_states(arrays: Arrays, choices: Choices, model: Model, wanted: set[Objective]) -> Ints:
@@ -97,7 +98,7 @@ def node_states(arrays: Arrays, choices: Choices, model: Model, wanted: set[Obje
         if isinstance(rule, Online) and (not rule.weight or Objective.PENALTY in wanted):
             free |= rule.nodes & arrays.online & (arrays.node_target == -1)
     free[choices.node] |= (arrays.node_target == -1)[choices.node] & ~arrays.online[choices.node]
-    kept = np.concatenate([choices.fixed[choices.fixed != NOWHERE], images(arrays)])
+    kept = np.concatenate([choices.fixed[choices.fixed != NOWHERE], arrays.image_nodes])
     on[kept] = Encoder.ON
     free[kept] = False
     on[arrays.node_target == 1] = Encoder.ON
@@ -109,7 +110,7 @@ def node_states(arrays: Arrays, choices: Choices, model: Model, wanted: set[Obje
 def _encode(encoder: Encoder, scope: Scope, forbidden: Sequence[Mapping[int, int]], soft: bool) -> None:
     arrays, choices, model = encoder.arrays, encoder.choices, encoder.model
     for row, vms in enumerate(choices.members):
-        pairs = range(int(choices.first[row]), int(choices.first[row + 1]))
+        pairs = choices.pairs(row)
         if len(vms) == 1:
             model.exactly_one(pairs)
         else:
@@ -183,10 +184,11 @@ def _give_hint(encoder: Encoder, hint: Target | None) -> None:
     )
 
 
-def _solve(encoder: Encoder, stages: list[Sum], counted: int, effort: Effort) -> PlaceResult:
-    """One stage after the other, each with the values before it fixed."""
+def solve_stages(
+    encoder: Encoder, stages: list[Sum], counted: int, effort: Effort, **options: int
+) -> tuple[PlaceResult, Sequence[int]]:
+    """Minimise one stage after the other. Returns the result for the first `counted`, and all variables."""
     model = encoder.model
-    presolve = {"cp_model_presolve": len(encoder.choices.node) > _SMALL, "max_presolve_iterations": 1}
     best: Answer | None = None
     proved, bounds, work = True, [], 0.0
     for number, stage in enumerate(stages):
@@ -194,26 +196,21 @@ def _solve(encoder: Encoder, stages: list[Sum], counted: int, effort: Effort) ->
             bounds.append(stage.constant)
             continue
         model.minimize(stage.variables, stage.factors)
-        answer = model.solve(effort, **_OPTIONS, **presolve)
+        answer = model.solve(effort, **_OPTIONS, **options)
         work, effort = work + answer.work, effort.without(answer)
         if answer.solved:
             best = answer
             model.hint(range(len(answer.values)), answer.values)
         elif best is None:
-            return PlaceResult(answer.status, work=work)
+            return PlaceResult(answer.status, work=work), ()
         proved = proved and (answer.status is Status.OPTIMAL or number >= counted)
         bounds.append(answer.bound + stage.constant)
         if stage.variables:
             model.linear(stage.variables, stage.factors, high=stage.value(best.values) - stage.constant)
     assert best is not None, "there is at least one stage"
     values = tuple(stage.value(best.values) for stage in stages[:counted])
-    return PlaceResult(
-        Status.OPTIMAL if proved else Status.FEASIBLE,
-        _target(encoder, best),
-        values,
-        tuple(bounds[:counted]),
-        work,
-    )
+    status = Status.OPTIMAL if proved else Status.FEASIBLE
+    return PlaceResult(status, _target(encoder, best), values, tuple(bounds[:counted]), work), best.values
 
 
 def _target(encoder: Encoder, answer: Answer) -> Target:

@@ -207,7 +207,7 @@ class Encoder:
     def arrivals_fit_at_once(self) -> None:
         """Nodes have room for all that arrives beside all that is there now: nobody waits for anybody."""
         choices, arrays = self.choices, self.arrays
-        running_at = np.where(arrays.runs_now, arrays.host, NOWHERE)
+        running_at = arrays.place_now
         room = arrays.capacity - usage_now(arrays)[:, :-1]
         came = np.flatnonzero((choices.fixed != NOWHERE) & (choices.fixed != running_at))
         np.subtract.at(room, choices.fixed[came], arrays.need[came])
@@ -217,7 +217,7 @@ class Encoder:
 
     def _reserve(self, rule: Margin, given: Given) -> None:
         choices, arrays = self.choices, self.arrays
-        running_at = np.where(arrays.runs_now, arrays.host, NOWHERE)
+        running_at = arrays.place_now
         came = (choices.fixed != NOWHERE) & (choices.fixed != running_at)
         receives = np.zeros(len(arrays.nodes), dtype=np.bool_)
         receives[choices.fixed[came]] = True

@@ -9,7 +9,7 @@ from lucos.model import Plan
 from lucos.placement.arrays import NOWHERE, Arrays, Target
 from lucos.placement.problem import Objective
 from lucos.placement.searching.planner.actions import Work, work_between
-from lucos.placement.searching.planner.bypass import detour, planned
+from lucos.placement.searching.planner.bypass import Detours, planned
 from lucos.placement.searching.planner.deadlock import Deadlock
 from lucos.placement.searching.planner.listing import (
     Times,
@@ -120,6 +120,6 @@ def _by_detours(
         path = found.hops
     if path is None:
         order = [step.vm for step in todo.steps if step.vm != NOWHERE and not step.ongoing]
-        path = detour(arrays, target, wires, order)
+        path = Detours(arrays, target, wires).run(order)
     made = planned(arrays, target, path, wires) if path is not None else None
     return plan_of(*made, target.why) if made is not None else None

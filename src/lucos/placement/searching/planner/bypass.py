@@ -21,12 +21,7 @@ from lucos.placement.searching.planner.sequences import Hop, Moves, Place
 PIVOTS_MAX = 12
 
 
-def detour(arrays: Arrays, target: Target, wires: Wires | None, order: list[int]) -> list[list[Hop]] | None:
-    """Hops that lead to `target`, VMs tried in this order; None when no detour helps. One detour per VM."""
-    return _Greedy(arrays, target, wires).run(order)
-
-
-class _Greedy:
+class Detours:
     def __init__(self, arrays: Arrays, target: Target, wires: Wires | None) -> None:
         self.arrays, self.moves = arrays, Moves(arrays, target, wires)
         self.state: list[Place] = list(self.moves.start())
@@ -34,6 +29,7 @@ class _Greedy:
         self.path: list[list[Hop]] = []
 
     def run(self, order: list[int]) -> list[list[Hop]] | None:
+        """Hops to the target, with one detour for each VM at most; None when no detour helps."""
         pending = [vm for vm in (*self.moves.switch_of.values(), *order) if self._direct(vm)]
         bypassed: set[int] = set()
         while pending:

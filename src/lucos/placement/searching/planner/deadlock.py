@@ -7,8 +7,7 @@ import msgspec
 from lucos.placement.primitives import Timing, When
 from lucos.placement.searching.planner.actions import Work
 from lucos.placement.searching.planner.listing import NEVER, Times
-
-SHOWN_MAX = 8
+from lucos.plain import listed
 
 
 class Deadlock(msgspec.Struct, frozen=True):
@@ -29,12 +28,9 @@ class Deadlock(msgspec.Struct, frozen=True):
         names = tuple(dict.fromkeys(work.steps[i].action.vm for i in steps if work.steps[i].vm >= 0))
         if times is not None and (late := _late(work, steps, times)):
             return cls(names, late, proved)
-        shown = ", ".join(names[:SHOWN_MAX]) + (
-            f" and {len(names) - SHOWN_MAX} more" if len(names) > SHOWN_MAX else ""
-        )
         waits = "wait for each other" if len(names) > 1 else "cannot act"
         ends = "no sequence of actions leads there" if proved else "no order of their actions was found"
-        return cls(names, f"{shown} {waits}: {ends}", proved)
+        return cls(names, f"{listed(names)} {waits}: {ends}", proved)
 
 
 def _late(work: Work, steps: list[int], times: Times) -> str:

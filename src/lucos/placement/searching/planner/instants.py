@@ -18,6 +18,7 @@ from lucos.placement.primitives import (
     Total,
     When,
 )
+from lucos.placement.problem import Limits
 from lucos.placement.searching.exact.cpsat import negated
 from lucos.placement.searching.planner.rules import conflict, standing
 from lucos.placement.searching.planner.timeline import Act, Timeline
@@ -47,10 +48,6 @@ def bind_instants(timeline: Timeline) -> None:
     _vjobs(timeline)
 
 
-def _members(rule: AnyPrimitive) -> list[int]:
-    return list(dict.fromkeys(vm for part in rule.places for vm in part.tolist()))
-
-
 def _held_now(timeline: Timeline, vms: list[int]) -> Iterator[tuple[int, int, int]]:
     """(VM, node, when it ends to hold it if it leaves) for places held when the plan begins."""
     known = set(vms)
@@ -60,14 +57,13 @@ def _held_now(timeline: Timeline, vms: list[int]) -> Iterator[tuple[int, int, in
             yield vm, act.host, act.end
     for node, vm, ticks in timeline.arrays.leaving:
         if vm in known:
-            until = timeline.model.units_up(ticks)
-            yield vm, node, timeline.model.integer(until, until)
+            yield vm, node, timeline.model.fixed(ticks)
 
 
 def _keep_out(timeline: Timeline, rule: AnyPrimitive) -> None:
     """Nobody comes before those have left with whom he may not be."""
     model, clash = timeline.model, conflict(rule)
-    vms = _members(rule)
+    vms = rule.members
     held: dict[int, list[tuple[int, int, int]]] = {}
     for place in _held_now(timeline, vms):
         held.setdefault(place[1], []).append(place)
@@ -87,7 +83,7 @@ def _keep_out(timeline: Timeline, rule: AnyPrimitive) -> None:
 def _relocate(timeline: Timeline, rule: Together) -> None:
     """All who migrate to another group start at one instant; who stops in the old one ends by then."""
     model, group_of = timeline.model, rule.group_of
-    acts = [timeline.acts[vm] for vm in _members(rule) if vm in timeline.acts]
+    acts = [timeline.acts[vm] for vm in rule.members if vm in timeline.acts]
     away: list[tuple[Act, int]] = []
     for act in acts:
         if act.migrates:
@@ -170,7 +166,7 @@ def _vjobs(timeline: Timeline) -> None:
 def _limits(timeline: Timeline) -> None:
     """Migrations at once: in all, out of a node, into a node."""
     limits, model = timeline.arrays.problem.limits, timeline.model
-    if limits.migrations is None and limits.out_per_node is None and limits.in_per_node is None:
+    if limits == Limits():
         return
     everywhere, out, into = list[Span](), dict[int, list[Span]](), dict[int, list[Span]]()
     for act in timeline.acts.values():
@@ -183,8 +179,7 @@ def _limits(timeline: Timeline) -> None:
             for literal, node in act.comes:
                 into.setdefault(node, []).append((model.between(act.start, act.end, (literal,)), 1))
     for node, vm, ticks in timeline.arrays.leaving:
-        until = model.units_up(ticks)
-        span = (model.until(model.integer(until, until)), 1)
+        span = (model.until(model.fixed(ticks)), 1)
         everywhere.append(span)
         out.setdefault(node, []).append(span)
         into.setdefault(int(timeline.arrays.host[vm]), []).append(span)

@@ -25,6 +25,7 @@ from lucos.placement.arrays import NOWHERE
 from lucos.placement.searching.planner.actions import Step, Work
 from lucos.placement.searching.planner.listing import Times
 from lucos.placement.searching.planner.network import mibps
+from lucos.plain import listed
 
 SHOWN_MAX = 3
 
@@ -121,9 +122,7 @@ def _reason(work: Work, times: Times, i: int, waits: list[int], why: dict[int, s
         return given
     last = [b for b in waits if times.end[b] == start]
     if last:
-        shown = ", ".join(_event(work.steps[b], step.vm) for b in last[:SHOWN_MAX])
-        more = f" and {len(last) - SHOWN_MAX} more" if len(last) > SHOWN_MAX else ""
-        text = f"waits until {shown}{more}"
+        text = f"waits until {listed((_event(work.steps[b], step.vm) for b in last), SHOWN_MAX)}"
     elif step.path:
         text = "waits for bandwidth"
     else:

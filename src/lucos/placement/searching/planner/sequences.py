@@ -126,7 +126,7 @@ class Moves:
         self.totals = [p for p in always if isinstance(p, Total)]
         # Whether only VMs of the same node can clash, the VMs concerned, and which places do.
         self.clashes: list[tuple[bool, frozenset[int], Callable[..., bool]]] = [
-            (isinstance(p, Apart), frozenset(vm for part in p.places for vm in part.tolist()), conflict(p))
+            (isinstance(p, Apart), frozenset(p.members), conflict(p))
             for p in always
             if isinstance(p, Apart | Together | Distinct | Near)
         ]

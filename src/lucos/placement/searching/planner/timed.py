@@ -6,18 +6,19 @@ The placement is that of `exact`, its rows unchanged; `timeline` and `instants` 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from math import gcd
+from operator import mul
 
-import msgspec
 import numpy as np
 
 from lucos.model import BootNode, Pause, Plan, ShutdownNode, Unpause
-from lucos.placement.arrays import NOWHERE, READY, RUNNING, SLEEPING, Arrays, Target
-from lucos.placement.primitives import Amounts, Ints, Mask, Timing, ints
+from lucos.placement.arrays import NOWHERE, RUNNING, Arrays, Target
+from lucos.placement.primitives import Amounts, Mask, Timing
 from lucos.placement.problem import Objective, Status
-from lucos.placement.searching.exact.choices import Choices, Scope, choices_of, images
-from lucos.placement.searching.exact.cpsat import Answer, Effort, negated
-from lucos.placement.searching.exact.goals import Goals, Sum
-from lucos.placement.searching.exact.model import node_states
+from lucos.placement.searching.exact.choices import Choices, Scope, choices_of
+from lucos.placement.searching.exact.cpsat import Effort, negated
+from lucos.placement.searching.exact.goals import Goals, Sum, action_ticks
+from lucos.placement.searching.exact.model import PlaceResult, node_states, solve_stages
 from lucos.placement.searching.exact.rules import Encoder
 from lucos.placement.searching.planner.actions import vm_ticks, work_between
 from lucos.placement.searching.planner.instants import bind_instants
@@ -26,61 +27,41 @@ from lucos.placement.searching.planner.network import Wires
 from lucos.placement.searching.planner.plans import plan_of
 from lucos.placement.searching.planner.rules import bind_rules
 from lucos.placement.searching.planner.timeline import Timeline
-from lucos.placement.searching.planner.timing import TimedModel, common_unit
+from lucos.placement.searching.planner.timing import TimedModel
 from lucos.placement.searching.planner.vjobs import together_asleep
 
-_OPTIONS = {"linearization_level": 2, "cp_model_probing_level": 0, "symmetry_level": 0}
 
+class TimedResult(PlaceResult, frozen=True):
+    """Its status speaks of plans with one action per VM.
 
-class TimedResult(msgspec.Struct, frozen=True):
-    """`values` and `bounds` by objective, in arrays' units. Infeasible: no plan of one action per VM exists.
-
-    Optimal: each objective is least, given those before it, among such plans. Bounds after the first that is
-    not proved hold for the values before it only. Over a network, links are taken as if each migration were
-    alone: then there are bounds and a target, but no plan.
+    Over a network the model takes each migration as if it were alone: there are bounds, but no plan.
     """
 
-    status: Status
-    target: Target | None = None
     plan: Plan | None = None
-    values: tuple[int, ...] = ()
-    bounds: tuple[int, ...] = ()
-    work: float = 0.0
 
 
 def solve_timed(
     arrays: Arrays,
     objective: Sequence[Objective],
     *,
-    candidates: Sequence[Ints | None] | None = None,
-    fixed: Target | None = None,
     hint: Target | None = None,
     effort: Effort = Effort(),  # noqa: B008
     explain: Callable[[Target], None] = lambda _: None,
 ) -> TimedResult:
-    """The best plan. `candidates[vm]`: nodes where it may run in the result (None: all that rules allow).
-
-    `explain` fills the reasons of the target found.
-    With `fixed`, the result is given and only times are sought. Sum of ends decides among equals.
-    """
-    if fixed is not None:
-        candidates = [ints([node]) if node != NOWHERE else None for node in fixed.place.tolist()]
-    choices = _choices(arrays, candidates)
+    """The best plan; the sum of ends decides among equals. `explain` fills the reasons of its target."""
+    choices = choices_of(arrays, None, None, None, Scope(arrays))
     if (np.diff(choices.first) == 0).any():
         return TimedResult(Status.INFEASIBLE)
     pair_ticks, carried = _pair_ticks(arrays, choices)
     unit, horizon = _scale(arrays, pair_ticks)
     model = TimedModel(unit, horizon)
     model.booleans(len(choices.node))
-    if fixed is None:
-        online = node_states(arrays, choices, model, set(objective))
-    else:
-        online = np.where(fixed.online, Encoder.ON, Encoder.OFF).astype(np.int32)
-    if (online[images(arrays)] == Encoder.OFF).any():
+    online = node_states(arrays, choices, model, set(objective))
+    if (online[arrays.image_nodes] == Encoder.OFF).any():
         return TimedResult(Status.INFEASIBLE)
     encoder = Encoder(arrays, choices, model, online)
     for row in range(len(choices.vms)):
-        model.exactly_one(range(int(choices.first[row]), int(choices.first[row + 1])))
+        model.exactly_one(choices.pairs(row))
     if not carried.all():
         model.all_of([negated(p) for p in np.flatnonzero(~carried).tolist()], ())
     encoder.capacities()
@@ -93,36 +74,25 @@ def solve_timed(
     if Objective.SUM_OF_ENDS not in objective:
         stages.append(_stage(timeline, Goals(encoder), Objective.SUM_OF_ENDS))
     if hint is not None:
-        at = hint.place[choices.vms[choices.row]] == choices.node
+        at = hint.place[choices.vm] == choices.node
         model.hint(range(len(at)), at.astype(int).tolist())
-    return _solve(timeline, stages, objective, effort, explain)
-
-
-def _choices(arrays: Arrays, candidates: Sequence[Ints | None] | None) -> Choices:
-    """All VMs are placed by the model, also those with one candidate: so all is judged."""
-    if candidates is None:
-        return choices_of(arrays, None, None, None, Scope(arrays))
-    everywhere = np.arange(len(arrays.nodes), dtype=np.int32)
-    free = np.flatnonzero(arrays.runs)
-    allowed = [everywhere if (nodes := candidates[vm]) is None else nodes for vm in free.tolist()]
-    return choices_of(arrays, None, ints(free), allowed, Scope(arrays))
+    found, variables = solve_stages(encoder, stages, len(objective), effort)
+    if found.target is None:
+        return TimedResult(found.status, work=found.work)
+    explain(found.target)
+    factors = [model.unit if o in (Objective.SUM_OF_ENDS, Objective.MAKESPAN) else 1 for o in objective]
+    values, bounds = tuple(map(mul, found.values, factors)), tuple(map(mul, found.bounds, factors))
+    if arrays.problem.cluster.network is not None:
+        return TimedResult(Status.FEASIBLE, found.target, (), bounds, found.work)
+    plan = _plan(timeline, found.target, variables)
+    return TimedResult(found.status, found.target, values, bounds, found.work, plan)
 
 
 def _pair_ticks(arrays: Arrays, choices: Choices) -> tuple[Amounts, Mask]:
     """How long the action of each pair takes at least (0: there is none), and whether it can be done."""
-    vms, nodes = choices.vms[choices.row], choices.node
+    vms, nodes = choices.vm, choices.node
     state, stays = arrays.state[vms], arrays.host[vms] == nodes
-    changed = np.any(arrays.need[vms] != arrays.use[vms], axis=1)
-    local = stays | (arrays.host[vms] == NOWHERE)
-    ticks = np.select(
-        [state == RUNNING, state == SLEEPING, state == READY],
-        [
-            np.where(stays, np.where(changed, arrays.allocate_ticks[vms], 0), arrays.migrate_ticks[vms]),
-            np.where(local, arrays.resume_local_ticks[vms], arrays.resume_remote_ticks[vms]),
-            arrays.change_ticks[vms],
-        ],
-        0,
-    ).astype(np.int64)
+    ticks = action_ticks(arrays, vms, nodes)
     carried = np.ones(len(ticks), dtype=np.bool_)
     if arrays.problem.cluster.network is not None:
         wires = Wires(arrays, arrays.problem.cluster.network)
@@ -148,7 +118,7 @@ def _scale(arrays: Arrays, pair_ticks: Amounts) -> tuple[int, int]:
     under_way = [arrays.ticks(step.end_s) for step in arrays.problem.ongoing]
     longest = int(pair_ticks.max(initial=0)) * len(arrays.vms)
     length = longest + sum(stops) + sum(switches) + sum(paused) + max(under_way, default=0)
-    unit = common_unit([*pair_ticks.tolist(), *stops, *switches, *paused, *under_way])
+    unit = gcd(*pair_ticks.tolist(), *stops, *switches, *paused, *under_way)
     return unit, min(arrays.horizon, length)
 
 
@@ -167,52 +137,9 @@ def _stage(timeline: Timeline, goals: Goals, objective: Objective) -> Sum:
     return Sum([last], [1])
 
 
-def _solve(
-    timeline: Timeline,
-    stages: list[Sum],
-    objective: Sequence[Objective],
-    effort: Effort,
-    explain: Callable[[Target], None],
-) -> TimedResult:
-    """One stage after the other, each with the values before it fixed."""
-    model = timeline.model
-    best: Answer | None = None
-    proved, work = True, 0.0
-    values, bounds = list[int](), list[int]()
-    for number, stage in enumerate(stages):
-        model.minimize(stage.variables, stage.factors)
-        answer = model.solve(effort, **_OPTIONS)
-        work, effort = work + answer.work, effort.without(answer)
-        if answer.solved:
-            best = answer
-            model.hint(range(len(answer.values)), answer.values)
-        elif best is None:
-            return TimedResult(answer.status, work=work)
-        value = stage.value(best.values)
-        model.linear(stage.variables, stage.factors, high=value - stage.constant)
-        if number < len(objective):
-            factor = model.unit if objective[number] in (Objective.SUM_OF_ENDS, Objective.MAKESPAN) else 1
-            proved = proved and answer.status is Status.OPTIMAL
-            values.append(value * factor)
-            bounds.append((answer.bound + stage.constant) * factor if stage.variables else value * factor)
-    assert best is not None, "there is at least one stage"
-    target, plan = _result(timeline, best, explain)
-    if timeline.arrays.problem.cluster.network is not None:
-        # Links were not shared in the model: it gives a bound, and a target whose plan is made elsewhere.
-        return TimedResult(Status.FEASIBLE, target, None, (), tuple(bounds), work)
-    status = Status.OPTIMAL if proved else Status.FEASIBLE
-    return TimedResult(status, target, plan, tuple(values), tuple(bounds), work)
-
-
-def _result(timeline: Timeline, answer: Answer, explain: Callable[[Target], None]) -> tuple[Target, Plan]:
-    """The target and the plan of the answer's times."""
-    arrays, choices, model = timeline.arrays, timeline.choices, timeline.model
-    place = choices.fixed.copy()
-    chosen = np.flatnonzero(np.asarray(answer.values[: len(choices.node)], dtype=np.int64))
-    place[choices.vms[choices.row[chosen]]] = choices.node[chosen]
-    online = timeline.encoder.online
-    on = [answer.values[o] == 1 if o >= 0 else o == Encoder.ON for o in online.tolist()]
-    target = Target(place, np.asarray(on, dtype=np.bool_))
+def _plan(timeline: Timeline, target: Target, variables: Sequence[int]) -> Plan:
+    """The plan to `target` with the times that the model found."""
+    arrays, model = timeline.arrays, timeline.model
     work = work_between(arrays, target)
     bind_rules(work)
     tight_only(work)
@@ -222,14 +149,13 @@ def _result(timeline: Timeline, answer: Answer, explain: Callable[[Target], None
             at = 0
         elif isinstance(step.action, Pause | Unpause):
             kind = "pause" if isinstance(step.action, Pause) else "unpause"
-            at = answer.values[timeline.pauses[step.vm, kind][0]]
+            at = variables[timeline.pauses[step.vm, kind][0]]
         elif step.vm != NOWHERE:
-            at = answer.values[timeline.acts[step.vm].start]
+            at = variables[timeline.acts[step.vm].start]
         else:
             assert isinstance(step.action, BootNode | ShutdownNode)
-            at = answer.values[timeline.switches[arrays.node_index[step.action.node]].start]
+            at = variables[timeline.switches[arrays.node_index[step.action.node]].start]
         start.append(at * model.unit)
     end = [at + step.ticks for at, step in zip(start, work.steps, strict=True)]
     times = Times(start, end, [0] * len(start))
-    explain(target)
-    return target, plan_of(work, times, target.why)
+    return plan_of(work, times, target.why)

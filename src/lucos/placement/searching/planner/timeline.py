@@ -88,7 +88,7 @@ class Timeline:
         """The action of a VM that the model places; none when it can but stay as it is."""
         arrays, model = self.arrays, self.model
         vm = int(self.choices.vms[row])
-        pairs = range(int(self.choices.first[row]), int(self.choices.first[row + 1]))
+        pairs = self.choices.pairs(row)
         nodes = self.choices.node[pairs.start : pairs.stop].tolist()
         host = int(arrays.host[vm]) if arrays.runs_now[vm] else NOWHERE
         comes = [(p, n) for p, n in zip(pairs, nodes, strict=True) if n != host]
@@ -109,18 +109,13 @@ class Timeline:
 
     def pause(self, vm: int, kind: str) -> tuple[int, int]:
         """The instants at which pausing or unpausing the VM starts and ends."""
-        start, end = self.model.time(), self.model.time()
-        length = self.model.units_up(vm_ticks(self.arrays, kind, vm))
-        self.model.linear((end, start), (1, -1), low=length, high=length)
-        self.pauses[vm, kind] = start, end
-        return start, end
+        self.pauses[vm, kind] = self.model.lasting(vm_ticks(self.arrays, kind, vm))
+        return self.pauses[vm, kind]
 
     def _stopped(self, vm: int) -> None:
         arrays, model = self.arrays, self.model
         host = int(arrays.host[vm]) if arrays.runs_now[vm] else NOWHERE
-        act = Act(vm, model.time(), model.time(), host)
-        length = model.units_up(int(arrays.change_ticks[vm]))
-        model.linear((act.end, act.start), (1, -1), low=length, high=length)
+        act = Act(vm, *model.lasting(int(arrays.change_ticks[vm])), host)
         model.linear((act.start,), (1,), low=self._earliest(vm))
         self.acts[vm] = act
 
@@ -132,9 +127,8 @@ class Timeline:
             if on == (Encoder.ON if was_on else Encoder.OFF):
                 continue
             given: Literals = () if on < 0 else (negated(on) if was_on else on,)
-            switch = Switch(node, model.time(), model.time(), given)
-            length = model.units_up(self.booting.get(node, int(arrays.node_ticks[node])))
-            model.linear((switch.end, switch.start), (1, -1), low=length, high=length, given=given)
+            ticks = self.booting.get(node, int(arrays.node_ticks[node]))
+            switch = Switch(node, *model.lasting(ticks, given), given)
             if node in self.booting:
                 model.at(switch.start, 0)
             if given:
@@ -181,8 +175,7 @@ class Timeline:
             for literal, node in act.comes:
                 grow(hold(node, model.since(act.start, (literal,)), gets), gets)
         for node, vm, ticks in arrays.leaving:
-            until = model.units_up(ticks)
-            span = model.until(model.integer(until, until))
+            span = model.until(model.fixed(ticks))
             grow(hold(node, span, use[vm].tolist()), use[vm].tolist())
         return found
 

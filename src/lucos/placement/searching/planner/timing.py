@@ -11,7 +11,7 @@ from math import gcd
 
 from lucos.placement.problem import Objective
 from lucos.placement.searching.exact.cpsat import Effort, Model
-from lucos.placement.searching.planner.actions import Work
+from lucos.placement.searching.planner.actions import Room, Work
 from lucos.placement.searching.planner.listing import Times, entangled
 from lucos.placement.searching.planner.network import Wires
 
@@ -33,6 +33,16 @@ class TimedModel(Model):
     def time(self, earliest: int = 0) -> int:
         """A variable for an instant."""
         return self.integer(min(self.units_up(earliest), self.horizon), self.horizon)
+
+    def fixed(self, ticks: int) -> int:
+        """A variable for an instant that is known."""
+        return self.integer(self.units_up(ticks), self.units_up(ticks))
+
+    def lasting(self, ticks: int, given: Sequence[int] = ()) -> tuple[int, int]:
+        """Variables for the start and the end of an action."""
+        start, end, length = self.time(), self.time(), self.units_up(ticks)
+        self.linear((end, start), (1, -1), low=length, high=length, given=given)
+        return start, end
 
     def units_up(self, ticks: int) -> int:
         return -(-ticks // self.unit)
@@ -84,14 +94,6 @@ class TimedModel(Model):
         self.linear((instant,), (1,), low=value, high=value, given=given)
 
 
-def common_unit(ticks: Iterable[int]) -> int:
-    """What all of these are multiples of: schedules in which nobody waits needlessly have such times."""
-    unit = 0
-    for value in ticks:
-        unit = gcd(unit, value)
-    return unit or 1
-
-
 def best_times(
     work: Work, wires: Wires | None, objective: Objective, effort: Effort, known: Times | None = None
 ) -> Times | None:
@@ -101,7 +103,7 @@ def best_times(
     """
     chosen = entangled(work)
     ticks = [step.ticks for step in work.steps]
-    model = TimedModel(common_unit(ticks), min(work.arrays.horizon, sum(ticks)))
+    model = TimedModel(gcd(*ticks), min(work.arrays.horizon, sum(ticks)))
     start, end = _variables(model, work, chosen)
     _bind_pools(model, work, wires, chosen, start, end)
     for members in work.together:
@@ -138,9 +140,7 @@ def _variables(model: TimedModel, work: Work, chosen: list[int]) -> tuple[dict[i
     start, end = dict[int, int](), dict[int, int]()
     for i in chosen:
         step = work.steps[i]
-        start[i], end[i] = model.time(), model.time()
-        length = model.units_up(step.ticks)
-        model.linear((end[i], start[i]), (1, -1), low=length, high=length)
+        start[i], end[i] = model.lasting(step.ticks)
         if step.ongoing:
             model.at(start[i], 0)
         elif step.latest is not None:
@@ -165,9 +165,10 @@ def _bind_pools(
     spans: dict[int, list[Span]] = {}
     room = dict[int, int]()
 
-    def hold(pool: int, interval: int, amount: int) -> None:
-        spans.setdefault(pool, []).append((interval, amount))
-        room.setdefault(pool, work.free[pool])
+    def hold(entries: Room, interval: int) -> None:
+        for pool, amount in entries:
+            spans.setdefault(pool, []).append((interval, amount))
+            room.setdefault(pool, work.free[pool])
 
     for i in chosen:
         step = work.steps[i]
@@ -178,19 +179,12 @@ def _bind_pools(
         both = [entry for entry in step.takes if entry in step.gives]
         during += both
         if during:
-            own = model.between(start[i], end[i])
-            for pool, amount in during:
-                hold(pool, own, amount)
-        enters = [entry for entry in step.takes if entry not in both]
-        if enters:
-            stay = model.since(start[i])
-            for pool, amount in enters:
-                hold(pool, stay, amount)
-        leaves = [entry for entry in step.gives if entry not in both]
-        if leaves:
-            held = model.until(end[i])
+            hold(during, model.between(start[i], end[i]))
+        if enters := [entry for entry in step.takes if entry not in both]:
+            hold(enters, model.since(start[i]))
+        if leaves := [entry for entry in step.gives if entry not in both]:
+            hold(leaves, model.until(end[i]))
             for pool, amount in leaves:
-                hold(pool, held, amount)
                 room[pool] += amount
     for pool, held_by in spans.items():
         model.cumulative(held_by, room[pool])

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
+from copy import copy
 from math import floor
 
 import msgspec
@@ -65,10 +66,9 @@ class Packing:
 
     def trial(self) -> Packing:
         """A copy to try things on."""
-        copy = Packing({})
-        copy._names, copy._index, copy._scale = self._names, self._index, self._scale
-        copy._cpu, copy._memory, copy.places = self._cpu, self._memory, dict(self.places)
-        return copy
+        other = copy(self)  # `put` replaces the arrays, so both can share them
+        other.places = dict(self.places)
+        return other
 
     @property
     def free_cpu_pct(self) -> float:

@@ -11,7 +11,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from math import inf
 from typing import Annotated
 
@@ -19,6 +19,7 @@ import msgspec
 
 from lucos.errors import InputError
 from lucos.model import Constraint, Resources, VeState
+from lucos.plain import listed
 from lucos.resources.schedulers.queue.packing import Need, Packing
 
 
@@ -95,12 +96,12 @@ Room = Mapping[str, Resources]
 
 def decide(vjobs: Sequence[Candidate], room: Room, settings: PolicySettings, crowded_s: float) -> Decision:
     """Who shall run. `crowded_s` tells for how long those which run have wanted more than there is."""
-    policy = POLICIES.get(settings.policy)
-    if policy is None:
-        raise InputError(
-            f"unknown queue policy {settings.policy!r}", hint=f"policies are {', '.join(POLICIES)}"
-        )
-    return policy(vjobs, room, settings, crowded_s)
+    if settings.policy == "consolidation":
+        return _consolidation(vjobs, room, settings, crowded_s)
+    if settings.policy in ("fcfs", "easy"):
+        return _reserve(vjobs, room, settings, backfill=settings.policy == "easy")
+    hint = "policies are consolidation, fcfs, easy"
+    raise InputError(f"unknown queue policy {settings.policy!r}", hint=hint)
 
 
 def _turns(vjobs: Sequence[Candidate], settings: PolicySettings) -> dict[str, tuple[float, float, int]]:
@@ -115,14 +116,6 @@ def _turns(vjobs: Sequence[Candidate], settings: PolicySettings) -> dict[str, tu
 
 
 # --- static reservations ---------------------------------------------------------------------------------
-
-
-def _fcfs(vjobs: Sequence[Candidate], room: Room, settings: PolicySettings, _: float) -> Decision:
-    return _reserve(vjobs, room, settings, backfill=False)
-
-
-def _easy(vjobs: Sequence[Candidate], room: Room, settings: PolicySettings, _: float) -> Decision:
-    return _reserve(vjobs, room, settings, backfill=True)
 
 
 def _reserve(vjobs: Sequence[Candidate], room: Room, settings: PolicySettings, *, backfill: bool) -> Decision:
@@ -258,8 +251,7 @@ def _consolidation(
 def _no_room(before: Sequence[Candidate]) -> str:
     if not before:
         return "its VMs do not fit in the room that hosts have now"
-    more = f" and {len(before) - 1} more" if len(before) > 1 else ""
-    return f"its VMs do not fit beside {before[0].name}{more}"
+    return f"its VMs do not fit beside {listed((vjob.name for vjob in before), 1)}"
 
 
 def _packed(vjobs: Sequence[Candidate], room: Room) -> Packing | None:
@@ -273,7 +265,3 @@ def _packed(vjobs: Sequence[Candidate], room: Room) -> Packing | None:
     ]
     rules = [rule for v in vjobs for rule in v.rules]
     return packing if packing.put(movable, rules) is not None else None
-
-
-Policy = Callable[[Sequence[Candidate], Room, PolicySettings, float], Decision]
-POLICIES: dict[str, Policy] = {"consolidation": _consolidation, "fcfs": _fcfs, "easy": _easy}

@@ -59,13 +59,8 @@ class Settling:
     """
 
     def __init__(self, world: World, calls: Calls, settings: QueueSettings, kept: Kept, shelf: Shelf) -> None:
-        self._world, self._calls, self._settings, self._kept, self._shelf = (
-            world,
-            calls,
-            settings,
-            kept,
-            shelf,
-        )
+        self._world, self._calls, self._settings = world, calls, settings
+        self._kept, self._shelf = kept, shelf
         self.now_s = max(shelf.now_s, kept.clock_s(world.now_s()))
         kept.now_s, kept.read_s = self.now_s, world.now_s()
         self._head = shelf.head

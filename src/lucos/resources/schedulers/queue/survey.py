@@ -197,26 +197,14 @@ def never_fits(vjob: Vjob, nodes: Iterable[Node]) -> bool:
 def _needs(sight: Sight, since_s: float, assumptions: Assumptions) -> Iterable[Need]:
     record = sight.record
     settled = record.state is VeState.RUNNING and since_s >= assumptions.settle_s
-    for spec in record.vjob.vms:
-        instance = sight.present.get(spec.id)
-        assumed_pct = _assumed_pct(record, spec.id, assumptions)
-        if instance is None:
-            if spec.id in sight.unbegun:
-                yield Need(spec.id, assumed_pct, spec.memory_mib)
-        elif instance.state is VmState.SLEEPING:
-            yield Need(spec.id, assumed_pct, spec.memory_mib, instance.node or "", bound=True)
-        else:
+    for need in _declared(sight):
+        # What it wanted when it was last suspended, else a share of what it declares.
+        cpu_pct = record.wanted_pct.get(need.vm, need.cpu_pct * assumptions.assumed)
+        if need.vm in sight.present and not need.bound:
             # Nobody has a right to more than is declared; on a busy host a little more is measured.
-            measured_pct = min(instance.demand.cpu_pct, record.vjob.cpu_pct)
-            cpu_pct = measured_pct if measured_pct >= IDLE_PCT else 0.0
-            if not settled:
-                cpu_pct = max(cpu_pct, assumed_pct)
-            yield Need(spec.id, cpu_pct, spec.memory_mib, instance.node or "")
-
-
-def _assumed_pct(record: VjobRecord, vm: str, assumptions: Assumptions) -> float:
-    """What the VM wanted when it was last suspended, or what it is held to want at first."""
-    return record.wanted_pct.get(vm, record.vjob.cpu_pct * assumptions.assumed)
+            measured_pct = min(sight.present[need.vm].demand.cpu_pct, need.cpu_pct)
+            cpu_pct = max(measured_pct if measured_pct >= IDLE_PCT else 0.0, 0.0 if settled else cpu_pct)
+        yield replace(need, cpu_pct=cpu_pct)
 
 
 def _declared(sight: Sight) -> Iterable[Need]:
