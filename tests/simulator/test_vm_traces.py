@@ -13,8 +13,9 @@ import pytest
 
 from lucos.errors import InputError
 from lucos.simulator.experiment import load_runs, load_scenario
+from lucos.simulator.hardware import host_plans
 from lucos.simulator.run import LucRun, run_one
-from lucos.simulator.scenario import guests_of
+from lucos.simulator.scenario import first_hosts, guests_of
 from lucos.simulator.traces.columns import Trace
 from lucos.simulator.traces.formats import import_trace
 from lucos.simulator.traces.recorder import Wishes
@@ -119,6 +120,8 @@ def test_the_study_of_the_manual_draws_the_same_vms_for_each_strategy(
     one, same, other = (guests_of(runs[n].scenario, runs[n].seed) for n in (0, 5, 1))
     assert len(one) == 2400
     assert one == same != other
+    plans = tuple(host_plans(runs[0].scenario.platform))
+    assert None not in first_hosts(runs[0].scenario, [guest.size for guest in one], plans, 1)
 
 
 @pytest.mark.parametrize(
