@@ -6,11 +6,12 @@ from pathlib import Path
 
 import pytest
 
-from lucos.errors import InputError
+from lucos.errors import InputError, OperationFailed
 from lucos.simulator.experiment import load_scenario
 from lucos.simulator.run import run_one
 from lucos.simulator.traces.formats import import_trace
 from lucos.simulator.traces.recorder import Wishes
+from lucos.simulator.vjobs import VjobsSettings, run_vjobs
 
 # Job, submitted, waited, ran, processors; 4 of 4 cores, 2 at half load, 2.
 LOG = """\
@@ -57,3 +58,8 @@ def test_jobs_wait_for_each_other_as_the_queue_says(scenario: Path) -> None:
 def test_a_job_without_room_is_told_at_once(scenario: Path) -> None:
     with pytest.raises(InputError, match="the job 1 needs 4 cores, the 1 hosts have less"):
         run_one(load_scenario(scenario, ["hosts=1"]), 1)
+
+
+def test_vjobs_that_outlast_the_run_name_its_limit() -> None:
+    with pytest.raises(OperationFailed, match="only 0 of 1 vjobs ended within 5 s"):
+        run_vjobs(1, VjobsSettings(vjobs=1, simulated_s_max=5))

@@ -10,7 +10,7 @@ from typing import Annotated
 from msgspec import Meta
 
 VmId = Annotated[str, Meta(pattern=r"^[^/\x00-\x1f]*(?!\n)$", max_length=200)]
-"""Files of a VM are called after it."""
+"""Files of a VM are named after it."""
 _MAC, _LAN = "[0-9a-f]{2}(:[0-9a-f]{2}){5}", "[a-z][a-z0-9-]{0,9}"
 MacAddress = Annotated[str, Meta(pattern=rf"^{_MAC}(?!\n)$")]
 MacOrNothing = Annotated[str, Meta(pattern=rf"^({_MAC})?(?!\n)$")]
@@ -34,5 +34,5 @@ LanName = Annotated[
         examples=["office"],
     ),
 ]
-"""Of a LAN of hosts: devices are called after it."""
+"""Of a LAN of hosts: devices are named after it."""
 LanOrNothing = Annotated[str, Meta(pattern=rf"^({_LAN})?(?!\n)$")]

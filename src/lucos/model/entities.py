@@ -38,7 +38,7 @@ class Resources(msgspec.Struct, frozen=True):
 class Constraint(msgspec.Struct, frozen=True, omit_defaults=True):
     """One rule over VMs and nodes, names resolved; `lucos.placement.constraints` gives each kind its meaning.
 
-    Which fields a kind takes is told by its `Signature`. `continuous` rules hold at every instant of a plan,
+    A kind's `Signature` says which fields it takes. `continuous` rules hold at every instant of a plan,
     discrete ones only in its result. A rule with a `weight` is soft: breaking it costs that much. `sets` are
     sets of VMs, `groups` of nodes. `relocate` lets a continuous group move as one. `label` says where the
     rule comes from (`web.luc:12`), for people.
@@ -76,7 +76,7 @@ def _braced(names: Sequence[str], shown_max: int = 8) -> str:
 
 
 class CloudInit(msgspec.Struct, frozen=True, omit_defaults=True):
-    """What cloud-init in an image is told. `ssh_keys` open the account `user`, "" for the image's own.
+    """The settings for cloud-init. `ssh_keys` open the account `user`, "" for the image's own.
 
     From `host_seed` follow the keys by which the VMs' ssh servers are known (`lucos.hypervisors.hostkeys`).
     """
@@ -217,7 +217,7 @@ class Reliability(msgspec.Struct, frozen=True):
 class VirtualEnvironment(msgspec.Struct, frozen=True):
     """A group of VMs with one life (the seeds' VE, or vjob). `constraints` speak of full VM ids.
 
-    On record, `state` is what it shall be; it is `settled` when it is known to have become that. `life` tells
+    On record, `state` is its goal; it is `settled` when it is known to have become that. `life` tells
     it from others that had its name before, and from itself before it was restored. `restored` is the number
     of the checkpoint that this life began from (0: its images), `sleep` that of the sleep from which not all
     of its VMs are known to have woken (0: none). VMs that are `off` stay so until somebody starts them.

@@ -52,7 +52,7 @@ class Vjob(msgspec.Struct, frozen=True):
 
     Each VM carries the rules that bind it. `cpu_pct` is what each declares to take while it computes, in
     percent of a core. The greater `priority` goes first. `duration_s` is how long the vjob runs at the
-    longest (0: not said), `deadline_s` how long after its submission it shall have ended (0: whenever).
+    longest (0: not said), `deadline_s` how long after its submission it should have ended (0: whenever).
 
     It starts when the jobs and arrays in `after` have finished. It may be job `index` of the `array_size`
     jobs of an `array`. The agent that takes it sets `time_s` (Unix time) and the `key` of its stored files.

@@ -22,7 +22,7 @@ from lucos.overlay.ring import POSITIONS, ring_distance, ring_position
 # Bytes of a frame beside its records: version, addresses, tags, sequence.
 FRAME_BYTES = 256
 TRIES = 2
-# An owner is told of with so many successors at most.
+# A lookup returns at most so many nodes: the owner and its successors.
 HOLDERS = 4
 
 Then = Callable[[tuple[Member, ...], int], None]
@@ -73,7 +73,7 @@ def _bare(member: Member) -> Member:
 
 
 class Finder:
-    """`silent(node)` is told of nodes that do not answer."""
+    """Calls `silent(node)` for each node that does not answer."""
 
     def __init__(self, parts: Parts, beliefs: Beliefs, silent: Callable[[str], None]) -> None:
         self._world, self._settings, self._identity, self._table, self._post = parts

@@ -94,7 +94,7 @@ def supersedes(new: Member, old: Member) -> bool:
         return new.incarnation > old.incarnation
     if new.status is not old.status:
         return _RANK[new.status] > _RANK[old.status]
-    # Nearly always the same content, told without making it.
+    # The content is nearly always equal, and this is faster than `_content`.
     if (
         new.tags == old.tags
         and new.address == old.address

@@ -1,7 +1,7 @@
 """The membership actor: SWIM, sans I/O. Who is in the LUC and who is alive, without any central node.
 
 Each period a node pings a few members; who does not answer is pinged through helpers, then suspected; the
-suspect is told and refutes by a higher incarnation, or is declared dead when its time is over. News travel
+suspect hears it and refutes by a higher incarnation, or is declared dead when its time is over. News travel
 on these same datagrams, urgent news at once. `MembershipSettings` gives the figures and what they promise.
 Each period is one chain of at most three timers (begin, help, accuse) whatever the number of probes.
 

@@ -77,7 +77,7 @@ class LookedUp(Message, frozen=True):
 class Remove(Message, frozen=True):
     """Declare `node` left for good, as a human knows that it will not come back; answered by `Removed`.
 
-    Refused for a node that answers a probe. A node that is started again joins anew all the same.
+    Refused for a node that answers a probe. A node that is started again can still join.
     """
 
     call_id: int

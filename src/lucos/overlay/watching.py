@@ -1,4 +1,4 @@
-"""Those on this node who follow the membership: what they are told, and whom they have it attend to."""
+"""Sends changes of membership to this node's actors, and probes the nodes that they ask for."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ class Watching:
                 self._world.send(watcher, message)
 
     def refresh(self) -> None:
-        """Tell where members are now, if some have moved since this was told."""
+        """Tell where members are now, if some have moved since the last time."""
         members = self._table.members
         mine = self._identity.record.coordinate
         moved = False

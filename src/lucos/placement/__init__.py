@@ -1,7 +1,7 @@
 """Placement: where VMs may be, which must move, in which order; usable alone as a library.
 
 `solve` answers a `Problem` with a plan that the independent `check` accepted, or with reasons. Names are
-loaded when first used: who only describes problems or judges rules does not load the solver and its arrays.
+loaded when first used: describing problems or checking rules does not load the solver.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""Rules that contradict each other wherever VMs are placed, told when they are declared.
+"""Rules that contradict each other wherever VMs are placed, found when they are declared.
 
-Only what is certain is told: the rules named cannot all hold while their VMs run, or while a plan acts upon
-them. That nothing is told does not mean that a placement exists: only `solve` answers that.
+Every finding is certain: the rules named cannot all hold while their VMs run, or while a plan acts upon
+them. Without a finding there may still be no placement: only `solve` answers that.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Why a plan treats a VM as it does, and why there is no plan, in words.
 
-Told from names and from the checker's replay: what would be wrong in the result if the VM had stayed, which
+It uses names and the checker's replay: what would be wrong in the result if the VM had stayed, which
 rules and capacities leave which nodes, and what each action waits for.
 """
 
@@ -21,7 +21,7 @@ from lucos.placement.constraints import KINDS
 from lucos.placement.gantt import where
 from lucos.placement.judging.judges import Capacities, takers
 from lucos.placement.judging.replay import Replay
-from lucos.placement.judging.timeline import Stand, Step, kind_of, read
+from lucos.placement.judging.timeline import Step, VmStatus, kind_of, read
 from lucos.placement.problem import Problem, Solution
 from lucos.placement.units import ratios_of
 from lucos.plain import listed
@@ -33,7 +33,7 @@ def explain(problem: Problem, plan: Plan, vm: str) -> str:
     """Several lines on what `plan` does to `vm` and why; raises `UnknownObject`."""
     if vm not in problem.cluster.vms:
         raise UnknownObject(f"there is no VM {vm!r}", hint=_close(vm, problem.cluster.vms))
-    return "\n".join(_Story(problem, plan, vm).lines())
+    return "\n".join(_Explanation(problem, plan, vm).lines())
 
 
 def conflict(problem: Problem, solution: Solution) -> list[str]:
@@ -61,7 +61,7 @@ def _rule(rule: Constraint) -> str:
     return f"{rule} [{rule.label}]" if rule.label else str(rule)
 
 
-class _Story:
+class _Explanation:
     """One VM in one plan. `replay` is the result; there the VM is put elsewhere to see what is wrong."""
 
     def __init__(self, problem: Problem, plan: Plan, vm: str) -> None:
@@ -76,7 +76,7 @@ class _Story:
             self.replay.begin(step)
             self.replay.finish(step)
         self.own = [step for step in steps if step.vm == vm]
-        self.first = Stand.of(problem.cluster.vms[vm])
+        self.first = VmStatus.of(problem.cluster.vms[vm])
         self.last = self.own[-1].after or self.first if self.own else self.first
         self.capacities = Capacities(problem, self.replay)
         rules = [
@@ -197,13 +197,13 @@ class _Story:
         alone = not rule.members and not KINDS[rule.kind].total
         return msgspec.structs.replace(rule, nodes=(node,)) if alone else rule
 
-    def _put(self, node: str) -> Stand:
+    def _put(self, node: str) -> VmStatus:
         """The VM on `node` in the result; how it stands there."""
-        stand = Stand(self.last.state, self.last.amounts, ((node, self.last.amounts),))
+        stand = VmStatus(self.last.state, self.last.amounts, ((node, self.last.amounts),))
         self._change(self.last, stand)
         return stand
 
-    def _change(self, now: Stand, then: Stand) -> None:
+    def _change(self, now: VmStatus, then: VmStatus) -> None:
         step = Step(self.own[-1].planned, 0.0, 0.0, False, during=now, after=then)
         self.replay.finish(step)
 

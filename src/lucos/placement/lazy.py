@@ -1,6 +1,6 @@
 """numpy, loaded when it is first used.
 
-Who only judges rules by names (an agent that admits a VM) imports the kinds of constraints, and with them the
+An agent that admits a VM only checks rules by names. It imports the kinds of constraints, and with them the
 forms they are lowered to, but never computes with arrays: it does not pay numpy's 17 MB.
 """
 

@@ -52,7 +52,7 @@ class Owned:
         """The resource that only these VMs take: as much as of `base`, or 1 each."""
         if (base, vms) in self._resources:
             return self._resources[base, vms]
-        # Small letters: the solver takes the first resource that is called like a processor for one.
+        # Small letters: the solver takes the first resource that has "cpu" in its name for the processor.
         name = f"{base or 'vms'} of {vms[0].partition('.')[0]}"
         if name in self._resources.values():
             name += f" ({len(self._resources) + 1})"
@@ -79,7 +79,7 @@ class Owned:
             yield msgspec.structs.replace(rule, kind="ban", vms=outside)
 
     def _headroom(self, rule: Constraint) -> Iterator[Constraint]:
-        """Its VMs may take more of a node only as far as it is freer now than they shall leave it."""
+        """Its VMs may take what they have of a node, and what is free there beyond the headroom."""
         for node in rule.nodes:
             used, own = (
                 sum(self._now.allocated(vm, rule.resource, node) for vm in guests)

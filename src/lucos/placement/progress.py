@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from lucos.errors import InputError, UnknownObject
 from lucos.model import BootNode, Plan, PlannedAction, ShutdownNode
 from lucos.placement.cluster import Vm
-from lucos.placement.judging.timeline import Stand, outcome
+from lucos.placement.judging.timeline import VmStatus, outcome
 from lucos.placement.problem import Problem
 
 
@@ -55,7 +55,7 @@ def remaining(
 
 
 def _after(step: PlannedAction, vm: Vm) -> Vm:
-    then = outcome(step.action, Stand.of(vm))
+    then = outcome(step.action, VmStatus.of(vm))
     if isinstance(then, str):
         raise InputError(f"action {step.number} cannot have ended: {then}")
     stand = then[1]

@@ -1,6 +1,6 @@
 """Whether a problem makes sense: every name known, every amount a number, every rule as its kind is written.
 
-What contradicts what, although each rule by itself makes sense, is told by `contradictions`.
+`contradictions` finds rules that are valid alone but cannot hold together.
 """
 
 from __future__ import annotations

@@ -119,7 +119,7 @@ class Compiler:
     def run(self, script: Script) -> Compiled:
         """Compile a script that was read; problems are in the result."""
         self.result.problems += script.problems
-        # A variable whose assignment is at fault stays unknown in silence: its error is told already.
+        # A variable whose assignment is at fault stays unknown in silence: its error is reported.
         self.scope.variables |= dict.fromkeys(script.broken)
         statement: Node | None = None
         try:
@@ -378,7 +378,7 @@ class Compiler:
             self._block(otherwise)
 
     def _skip(self, block: Node | Token | None) -> None:
-        """Pass over a block that cannot be run: what it would have assigned is unknown, and that is told."""
+        """Pass over a block that cannot be run. Its variables become unknown, without further errors."""
         if isinstance(block, Tree):
             for assignment in block.find_data("assignment"):
                 target = assignment.children[0]

@@ -1,4 +1,4 @@
-"""Expressions: syntax tree -> value. `None` is a value that could not be told; why, is reported already."""
+"""Expressions: syntax tree -> value. `None` stands for one whose error is reported already."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ class Expressions:
         if self._muted:
             return
         start, end = place if isinstance(place, tuple) else self.extent(place)
-        # Of one place one problem is told: the rounds of a loop find it again and again.
+        # Report one problem for each place: the rounds of a loop find it again and again.
         if all((known.start, known.end) != (start, end) for known in self.problems):
             self.problems.append(Problem(start, end, message))
         if len(self.problems) >= PROBLEMS_MAX:

@@ -33,7 +33,7 @@ class _Piece(msgspec.Struct):
 
 
 def format_script(source: Source) -> str:
-    """The script laid out anew; raises `PlasmaErrors` when it cannot be read."""
+    """The script in the standard layout; raises `PlasmaErrors` when it cannot be read."""
     problems = parse(source.text).problems
     if problems:
         raise PlasmaErrors([(source, problems)])

@@ -170,7 +170,7 @@ class _Session:
         if made.problems:
             self._failed.add(namespace)
         self._declared |= made.vms.keys()
-        exports = {name: Export(_abroad(e.value, scope), e.scopes) for name, e in made.exports.items()}
+        exports = {name: Export(_exported(e.value, scope), e.scopes) for name, e in made.exports.items()}
         return Module(namespace, tuple(made.constraints), made.vms, made.nodes, exports)
 
     def _import(self, compiler: Compiler, tree: Node, pattern: str) -> None:
@@ -218,10 +218,10 @@ class _Session:
         return mine
 
 
-def _abroad(value: Value, scope: Scope) -> Value:
+def _exported(value: Value, scope: Scope) -> Value:
     """A value as other scripts see it: own VMs by their full names, without places in this script."""
     if isinstance(value, Group):
-        return group_of((_abroad(v, scope) for v in value.items.values()), Budget())
+        return group_of((_exported(v, scope) for v in value.items.values()), Budget())
     if isinstance(value, Name):
         full = value.text if value.is_node else scope.vms.get(value.text, value.text)
         return Name(full, is_node=value.is_node)

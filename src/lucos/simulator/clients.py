@@ -1,4 +1,4 @@
-"""Those who ask simulated hosts for VMs, as people do: VMs that come and go, and VMs that boot again.
+"""Simulated users, who ask hosts for VMs: VMs that come and go, and VMs that boot again.
 
 They are an actor on a machine of their own, and know of VMs only what host actors answer.
 """
@@ -39,7 +39,7 @@ class _Asker(Actor):
 class Clients:
     """The [arrivals] of `scenario` in `luc`, their times counted from now, and `restart` for others.
 
-    `begins` and `ends` are told a VM that runs, and one that is about to be stopped. `wanted_pct` is what the
+    `begins` and `ends` are called with a VM that has booted, or is about to stop. `wanted_pct` is what the
     load last asked of each VM, `sizes` what each is promised.
     """
 

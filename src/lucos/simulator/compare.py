@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from math import sqrt
 from pathlib import Path
@@ -126,9 +126,6 @@ class Configuration(msgspec.Struct, frozen=True):
         return ",".join(kept)
 
 
-Read = Callable[[str], Spread]
-
-
 def compare(folders: Sequence[Path]) -> list[Configuration]:
     """The configurations found in folders of runs and sweeps; raises `InputError` for what is none.
 
@@ -195,6 +192,7 @@ def _configuration(key: tuple[Any, ...], runs: list[Run]) -> Configuration:
     scenario, strategy, settings, hosts, vms = key
     values = {name: [v for run in runs if (v := _figure(run, name)) is not None] for name in FIGURES}
     measured = (figures for name, figures in values.items() if name != "wall_s")
+    load = runs[0].summary.get("settings", {}).get("load") or {}
     alike = len(runs) > 1 and all(len(set(figures)) < 2 for figures in measured)
     return Configuration(
         scenario,
@@ -205,13 +203,8 @@ def _configuration(key: tuple[Any, ...], runs: list[Run]) -> Configuration:
         tuple(int(run.summary.get("seed", 0)) for run in runs),
         **{name: spread(figures) for name, figures in values.items()},
         alike=alike,
-        one_load=len(runs) > 1 and _load_kind(runs[0]) in ("planetlab", "csv"),
+        one_load=len(runs) > 1 and load.get("kind") in ("planetlab", "csv"),
     )
-
-
-def _load_kind(run: Run) -> str:
-    load = run.summary.get("settings", {}).get("load") or {}
-    return str(load.get("kind", ""))
 
 
 def remarks(rows: Sequence[Configuration]) -> list[str]:

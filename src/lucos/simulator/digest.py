@@ -10,6 +10,7 @@ import msgspec
 
 from lucos.errors import InputError
 from lucos.simulator.rows import VIOLATIONS, Row, read_rows
+from lucos.simulator.traces.downloads import natural_order
 from lucos.texts import parse_toml, read_text
 
 INDEX = "sweep.json"
@@ -149,16 +150,10 @@ def find_runs(folder: Path) -> list[Run]:
     """All finished runs in a folder, its own or those of its sweep; raises `InputError` for none."""
     if not folder.is_dir():
         raise InputError(f"{folder} is not a folder", hint="name the folder given to luc sim run -o")
-    found = sorted(folder.rglob(SUMMARY), key=lambda path: _natural(path))
+    found = sorted(folder.rglob(SUMMARY), key=natural_order)
     if not found:
         raise InputError(f"no finished run in {folder}", hint=f"luc sim run SCENARIO -o {folder} makes one")
     return [read_run(path.parent) for path in found]
-
-
-def _natural(path: Path) -> list[tuple[int, str]]:
-    """Numbers inside names in their order: seed-2 before seed-10."""
-    words = str(path).replace("=", "-").replace(",", "-").replace("/", "-").split("-")
-    return [(int(word), "") if word.isdigit() else (-1, word) for word in words]
 
 
 def timelines(path: Path, hosts: list[str]) -> dict[str, dict[str, list[tuple[float, float, str]]]]:

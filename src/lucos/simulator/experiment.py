@@ -180,14 +180,13 @@ def _resolved(document: Document, key: str, sweep: Mapping[str, Any], origin: st
     """The same; raises `InputError` when it does not concern the scenario."""
     kind = str(document.data.get("kind", "luc"))
     path, short = _path(document, key), SHORT.get(kind, {})
-    known = [*short]
     steps = tuple(path.split("."))
     info = field_info(Scenario, steps)
     elsewhere = steps[0] not in TABLES.get(kind, ()) if len(steps) > 1 else path not in short.values()
     if info is None or isinstance(info, StructType) or elsewhere:
         tables = ", ".join(TABLES.get(kind, ()))
-        hint = f"keys are {', '.join(known)}; fields of the tables {tables} are written TABLE.FIELD"
-        raise InputError(f"{origin}: this scenario has no {key}{suggestion(key, known)}", hint=hint)
+        hint = f"keys are {', '.join(short)}; fields of the tables {tables} are written TABLE.FIELD"
+        raise InputError(f"{origin}: this scenario has no {key}{suggestion(key, short)}", hint=hint)
     if len(steps) == 3 and steps[0] == "scheduler":
         table = document.data.get("scheduler", {})
         chosen = next((sweep[each] for each in ("strategy", "scheduler.strategy") if each in sweep), None)

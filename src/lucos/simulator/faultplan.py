@@ -6,9 +6,9 @@ from collections import Counter
 from collections.abc import Callable
 from functools import partial
 from random import Random
-from typing import Protocol
 
 from lucos.model import VmSpec, VmState
+from lucos.simulator.clients import Clients
 from lucos.simulator.cluster import SimulatedLuc
 from lucos.simulator.scenario import Fault, Scenario
 
@@ -16,20 +16,14 @@ from lucos.simulator.scenario import Fault, Scenario
 UPGRADE_S = 3.0
 
 
-class Restarts(Protocol):
-    """Boots a VM on a host, or on another if it is refused there (`clients.Clients`)."""
-
-    def restart(self, spec: VmSpec, host: str) -> None: ...
-
-
 class FaultPlan:
     """Injects the faults of `scenario` into `luc`, their times counted from now.
 
-    `crashes` are told a host just before it loses power, `counts` says what was done. Random faults are drawn
+    `crashes` are called with a host before it loses power; `counts` has all faults. Random faults are drawn
     from the seed alone, so that all strategies meet the same.
     """
 
-    def __init__(self, luc: SimulatedLuc, scenario: Scenario, seed: int, clients: Restarts) -> None:
+    def __init__(self, luc: SimulatedLuc, scenario: Scenario, seed: int, clients: Clients) -> None:
         self.crashes: list[Callable[[str], None]] = []
         self.counts: Counter[str] = Counter()
         self._luc = luc
@@ -67,8 +61,7 @@ class FaultPlan:
         self._simulation.schedule(delay_s, strike)
 
     def _inject(self, fault: Fault) -> None:
-        targets = (fault.target,) if isinstance(fault.target, str) else fault.target
-        hosts = [host for target in targets for host in self._by_site.get(target, [target])]
+        hosts = [host for target in fault.targets for host in self._by_site.get(target, [target])]
         self._act(fault.kind, hosts, fault.duration_s, fault.share)
 
     def _act(self, kind: str, hosts: list[str], duration_s: float, share: float = 0.0) -> None:
@@ -117,7 +110,7 @@ class FaultPlan:
 
     def _return(self, name: str) -> None:
         self._luc.repair_host(name)
-        # Who starts those that are leased again is the agents' affair.
+        # The agents restart leased VMs themselves.
         lost = [spec for spec in self._lost.pop(name, []) if not spec.leased]
         if self._table.restart_vms:
             self.counts["vms_restarted"] += len(lost)

@@ -99,7 +99,7 @@ class Driver:
 
     `around` is called with True before and with False after each batch of changes, so that an observer can
     tell them from what migrations change. `wanted_pct` is the last demand of each VM, whether it runs or not;
-    `hears` are told each instant's.
+    `hears` are called with the changes of each instant.
     """
 
     def __init__(

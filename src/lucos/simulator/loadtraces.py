@@ -1,6 +1,6 @@
 """Recorded loads: PlanetLab's files and tables of `time_s,vm,cpu_pct`, as streams of changes.
 
-What a run leaves out of a trace is told to `notes`, a list of sentences.
+What a run leaves out of a trace goes into `notes`, a list of sentences.
 """
 
 from __future__ import annotations
@@ -26,8 +26,8 @@ _DEMAND = "a demand is from 0 to 100"
 _MISSING = "-1, 101 and nan often stand for a sample that is missing: put the one before it there"
 _NO_ROW = "leave the row out if the sample is missing: the VM keeps its last load"
 _OF_ALL = "percent are of all virtual CPUs of the VM: 250 % of one core is 62.5 for a VM with 4"
-# What file managers leave in folders and archives.
 _AFTER = {"last": "keep their last load", "idle": "want nothing then", "repeat": "begin theirs again"}
+# What file managers leave in folders and archives.
 _CLUTTER = ("thumbs.db", "desktop.ini", ".ds_store")
 
 

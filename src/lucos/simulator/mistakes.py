@@ -127,13 +127,12 @@ def _owner_problems(scenario: Scenario) -> Iterator[tuple[str, str, str]]:
 def _fault_problems(scenario: Scenario, known: list[str]) -> Iterator[tuple[str, str, str]]:
     for n, fault in enumerate(scenario.faults.at):
         field = f"faults.at.{n}."
-        targets = (fault.target,) if isinstance(fault.target, str) else fault.target
-        for target in targets:
+        for target in fault.targets:
             if target not in known:
                 hint = f"hosts are {known[0]} to {known[len(scenario.host_sites) - 1]}"
                 hint += f", sites {', '.join(site.name for site in scenario.sites)}"
                 yield field + "target", f"there is no host or site {target}{suggestion(target, known)}", hint
-        if not targets and fault.kind not in ("loss", "heal"):
+        if not fault.targets and fault.kind not in ("loss", "heal"):
             yield field + "kind", f"a fault of kind {fault.kind} needs a target", 'add target = "h3"'
         if fault.kind == "loss" and scenario.overlay.fidelity == "oracle":
             hint = 'set fidelity = "full" in [overlay]'

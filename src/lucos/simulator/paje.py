@@ -28,43 +28,20 @@ _COLOURS = {
     "migrate": "0.20 0.65 0.65",
 }
 _VARIABLES = ("LOAD", "NB_MIG", "NB_MC", "NB_VM", "NB_ON", "NB_OFF", "ENERGY")
-_DEFINITIONS = (
-    ("PajeDefineContainerType", "Alias string", "Type string", "Name string"),
-    ("PajeDefineVariableType", "Alias string", "Type string", "Name string", "Color color"),
-    ("PajeDefineStateType", "Alias string", "Type string", "Name string"),
-    (
-        "PajeDefineLinkType",
-        "Alias string",
-        "Type string",
-        "StartContainerType string",
-        "EndContainerType string",
-        "Name string",
-    ),
-    ("PajeDefineEntityValue", "Alias string", "Type string", "Name string", "Color color"),
-    ("PajeCreateContainer", "Time date", "Alias string", "Type string", "Container string", "Name string"),
-    ("PajeDestroyContainer", "Time date", "Type string", "Name string"),
-    ("PajeSetVariable", "Time date", "Type string", "Container string", "Value double"),
-    ("PajeSetState", "Time date", "Type string", "Container string", "Value string"),
-    (
-        "PajeStartLink",
-        "Time date",
-        "Type string",
-        "Container string",
-        "StartContainer string",
-        "Value string",
-        "Key string",
-    ),
-    (
-        "PajeEndLink",
-        "Time date",
-        "Type string",
-        "Container string",
-        "EndContainer string",
-        "Value string",
-        "Key string",
-    ),
-)
-_NUMBERS = {name: number for number, (name, *_) in enumerate(_DEFINITIONS)}
+_DEFINITIONS = {
+    "DefineContainerType": "Alias Type Name",
+    "DefineVariableType": "Alias Type Name Color",
+    "DefineStateType": "Alias Type Name",
+    "DefineLinkType": "Alias Type StartContainerType EndContainerType Name",
+    "DefineEntityValue": "Alias Type Name Color",
+    "CreateContainer": "Time Alias Type Container Name",
+    "DestroyContainer": "Time Type Name",
+    "SetVariable": "Time Type Container Value",
+    "SetState": "Time Type Container Value",
+    "StartLink": "Time Type Container StartContainer Value Key",
+    "EndLink": "Time Type Container EndContainer Value Key",
+}
+_NUMBERS = {name: number for number, name in enumerate(_DEFINITIONS)}
 _ROOT = "luc"
 
 
@@ -77,9 +54,14 @@ class PajeTrace:
         self._sites = list(dict.fromkeys(site for _, site in hosts))
         self._keys = 0
         self._flights: dict[str, tuple[str, str]] = {}
-        for name, *fields in _DEFINITIONS:
-            self._file.write(f"%EventDef {name} {_NUMBERS[name]}\n")
-            self._file.writelines(f"%       {field}\n" for field in fields)
+        for name, fields in _DEFINITIONS.items():
+            types = {
+                "Time": "date",
+                "Color": "color",
+                "Value": "double" if name == "SetVariable" else "string",
+            }
+            self._file.write(f"%EventDef Paje{name} {_NUMBERS[name]}\n")
+            self._file.writelines(f"%       {key} {types.get(key, 'string')}\n" for key in fields.split())
             self._file.write("%EndEventDef\n")
         self._types()
         begin = f"{now_s:.6f}"
@@ -92,7 +74,7 @@ class PajeTrace:
             self.state(now_s, name, "SERVICE", "free")
 
     def _put(self, event: str, *fields: str) -> None:
-        self._file.write(f"{_NUMBERS['Paje' + event]} {' '.join(fields)}\n")
+        self._file.write(f"{_NUMBERS[event]} {' '.join(fields)}\n")
 
     def _types(self) -> None:
         for alias, parent in (("LUC", "0"), ("SITE", "LUC"), ("HOST", "SITE")):
@@ -115,12 +97,10 @@ class PajeTrace:
     def migration(self, event: Event) -> None:
         """Draw a link from the source of a migration to its destination, as long as the migration."""
         vm = event.subject
+        self._land(event.time_s, vm)
         if event.kind == "migration.start":
-            self._land(event.time_s, vm)
             source, destination = str(event.data["source"]), str(event.data["destination"])
             self._flights[vm] = self._start(event.time_s, "MIGRATION", source, f'"{vm}"'), destination
-        else:
-            self._land(event.time_s, vm)
 
     def message(self, now_s: float, to: str, sender: str, message: Message) -> None:
         """Draw the delivery of a message from one node to another."""

@@ -66,22 +66,17 @@ class ParquetRows:
 
     def _flush(self) -> None:
         rows, self._rows = self._rows, []
-        words = [row.value if isinstance(row.value, str) else None for row in rows]
-        numbers = [None if isinstance(row.value, str) else float(row.value) for row in rows]
         columns = [
             [row.event for row in rows],
             [row.origin for row in rows],
             [row.state_name for row in rows],
             [row.time for row in rows],
-            words,
-            numbers,
+            [row.value if isinstance(row.value, str) else None for row in rows],
+            [None if isinstance(row.value, str) else float(row.value) for row in rows],
             [msgspec.json.encode(row.data).decode() for row in rows],
             [row.duration for row in rows],
         ]
-        arrays = [
-            self._pa.array(column, kind) for column, kind in zip(columns, self._schema.types, strict=True)
-        ]
-        self._file.write_table(self._pa.Table.from_arrays(arrays, schema=self._schema))
+        self._file.write_table(self._pa.table(columns, schema=self._schema))
 
     def close(self) -> None:
         if self._rows:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections import Counter
+
 import numpy as np
 
 from lucos.overlay import Coordinate
@@ -25,11 +27,10 @@ def coordinates_of(platform: Platform) -> dict[str, Coordinate]:
     values, vectors = np.linalg.eigh(-0.5 * centring @ rtt_s**2 @ centring)
     largest = np.argsort(values)[::-1][:2]
     at_s = vectors[:, largest] * np.sqrt(np.maximum(values[largest], 0.0))
-    places = {name: (float(x_s), float(y_s)) for name, (x_s, y_s) in zip(names, _two(at_s), strict=True)}
+    at_s = np.pad(at_s, ((0, 0), (0, 2 - at_s.shape[1])))  # a single site has one column
+    places = {name: (float(x_s), float(y_s)) for name, (x_s, y_s) in zip(names, at_s, strict=True)}
     local_s = {site.name: site.local_rtt_ms / 1000.0 for site in platform.sites}
-    counts: dict[str, int] = {}
-    for host in platform.hosts:
-        counts[host.site] = counts.get(host.site, 0) + 1
+    counts = Counter(host.site for host in platform.hosts)
     found: dict[str, Coordinate] = {}
     met: dict[str, int] = {}
     for host in platform.hosts:
@@ -39,8 +40,3 @@ def coordinates_of(platform: Platform) -> dict[str, Coordinate]:
         offset_s = local_s[host.site] * (rank / counts[host.site] - 0.5)
         found[host.name] = Coordinate(x_s + offset_s, y_s, HEIGHT_S, 0.1)
     return found
-
-
-def _two(at_s: np.ndarray) -> np.ndarray:
-    """Two columns, also of a single site."""
-    return np.pad(at_s, ((0, 0), (0, 2 - at_s.shape[1])))

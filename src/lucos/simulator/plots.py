@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import io
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from importlib import import_module
 from math import ceil, isfinite
@@ -143,22 +143,15 @@ def _migrations(digest: Digest) -> str:
     def paint(over_time: Any, durations: Any) -> None:
         width_s = max((digest.end_s - digest.begin_s) / 60.0, 1.0)
         bins = np.arange(digest.begin_s, digest.end_s + width_s, width_s)
-        intra: list[float] = []
-        inter: list[float] = []
-        failed: list[float] = []
+        starts_s: defaultdict[str, list[float]] = defaultdict(list)
         for move in digest.moves:
             same = digest.sites.get(move.source) == digest.sites.get(move.destination)
-            kind = failed if move.outcome != "done" else intra if same else inter
-            kind.append(move.start_s)
-        shown = [(intra, GREEN, "within a site"), (inter, BLUE, "between sites"), (failed, RED, "not done")]
-        shown = [series for series in shown if series[0]]
-        over_time.hist(
-            [times for times, _, _ in shown],
-            bins=bins,
-            stacked=True,
-            color=[colour for _, colour, _ in shown],
-            label=[f"{label} ({len(times)})" for times, _, label in shown],
-        )
+            kind = "not done" if move.outcome != "done" else "within a site" if same else "between sites"
+            starts_s[kind].append(move.start_s)
+        colours = {"within a site": GREEN, "between sites": BLUE, "not done": RED}
+        shown = [kind for kind in colours if kind in starts_s]
+        series, labels = [starts_s[k] for k in shown], [f"{k} ({len(starts_s[k])})" for k in shown]
+        over_time.hist(series, bins=bins, stacked=True, color=[colours[k] for k in shown], label=labels)
         over_time.legend()
         over_time.set(title="Migrations begun", xlabel="seconds", ylabel=f"per {width_s:.0f} s")
         _whole(over_time.yaxis)

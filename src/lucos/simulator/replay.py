@@ -1,4 +1,4 @@
-"""A run told anew around an instant: who said what to whom, with loads and partitions before and after."""
+"""Replays a run around an instant: its messages, with loads and partitions before and after."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def replay(
 ) -> str:
     """Run the scenario of a finished run again and tell the `for_s` seconds around `at_s`, its trace's time.
 
-    Told are events, and messages between nodes from or to their schedulers; with `everything` all deliveries
+    Shows events, and messages between nodes from or to their schedulers; with `everything` all deliveries
     but those of timers. With `node`, only what concerns that host. Raises `InputError` when the run is not
     there, is of another kind or does not reach that instant, `UnknownObject` for a host it does not have.
     """

@@ -114,6 +114,10 @@ class Fault(Table, frozen=True):
     duration_s: NotNegative = 0.0
     share: Share = 0.0
 
+    @property
+    def targets(self) -> tuple[str, ...]:
+        return (self.target,) if isinstance(self.target, str) else self.target
+
 
 class FaultsTable(Table, frozen=True):
     """[faults]: planned ones, and random ones: each host has each kind at a mean of its period; 0: never.

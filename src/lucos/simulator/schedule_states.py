@@ -85,14 +85,11 @@ class ScheduleStates:
         elif family == "migration":
             self._migration(what, event)
         elif event.kind in ("round.planned", "round.ended"):
-            self._steer(event.node, what == "planned")
-
-    def _steer(self, node: str, begins: bool) -> None:
-        (self._steering.add if begins else self._steering.discard)(node)
-        self._changed(node)
+            (self._steering.add if what == "planned" else self._steering.discard)(event.node)
+            self._changed(event.node)
 
     def node_died(self, node: str, now_s: float) -> None:
-        """What it led, held or sent is gone; what was on its way to it is told by its source."""
+        """What it led, held or sent is gone; the sources report migrations to it."""
         self._now_s = now_s
         self._solving.pop(node, None)
         self._steering.discard(node)

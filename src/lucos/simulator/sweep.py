@@ -56,7 +56,7 @@ R = TypeVar("R", bound=Swept)
 
 
 class SweepIndex(Generic[R]):
-    """The runs, their folders under `out_dir` and their states; `changed` is told each change of a state.
+    """The runs, their folders under `out_dir` and their states; `changed` is called at each change.
 
     Raises `InputError` when two runs would share a folder, or the folder cannot be written to.
     """
@@ -232,11 +232,11 @@ def _reason(error: Exception) -> str:
 
 
 class _Orphaned(BaseException):
-    """Whoever started this process is gone."""
+    """The parent process has ended."""
 
 
 def _work(run: Run, path: Path, laws: LawsMode, parent: int) -> None:
-    """One run in a process of its own; ctrl-C is its parent's affair."""
+    """One run in a process of its own; the parent handles ctrl-C."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     (path / FAILURE).unlink(missing_ok=True)
 

@@ -73,7 +73,7 @@ class TraceWriter:
         self._loads = [0.0] * len(hosts)
         self._on = [host.up and not host.standby for host in hosts]
         self._capacity_pct = np.array([host.capacity.cpu_pct for host in hosts])
-        self._counts: dict[str, float] = {}
+        self._vms: int | None = None
         self._sample_s = sample_s
         self._samples = 0
         self._next_s = now_s
@@ -186,16 +186,9 @@ class TraceWriter:
                 self._turn(self._nodes, i, "violation-det")
         lasted_s = event.data.get("duration_s", 0.0)
         duration_s = float(lasted_s) if isinstance(lasted_s, float | int) else 0.0
+        began_s, lasted_s = round(event.time_s - duration_s, 6), round(duration_s, 6)
         self._write(
-            Row(
-                "event",
-                event.node,
-                event.kind,
-                round(event.time_s - duration_s, 6),
-                event.subject,
-                {"text": event.text},
-                round(duration_s, 6),
-            )
+            Row("event", event.node, event.kind, began_s, event.subject, {"text": event.text}, lasted_s)
         )
 
     def _deliver(self, now_s: float, to: str, sender: str, message: Message) -> None:
@@ -277,8 +270,8 @@ class TraceWriter:
             }
             self._variable(at_s, "LOAD", 100.0 * wanted_pct / whole_pct, data)
         vms = sum(len(host.domains) for host in self._hosts) - len(self._luc.fleet.migrations())
-        if self._counts.get("NB_VM") != vms:
-            self._counts["NB_VM"] = vms
+        if self._vms != vms:
+            self._vms = vms
             self._variable(at_s, "NB_VM", vms, {})
 
     def _energy(self, now_s: float) -> None:

@@ -15,7 +15,7 @@ Show = Callable[[Message], str | None]
 class Transcript:
     """Records the events of `simulation` from now on, and the deliveries for which `show` has words.
 
-    `hears(to, sender)` says which deliveries are told and `sees(event)` which events; by default all are.
+    `hears(to, sender)` says which deliveries it records and `sees(event)` which events; by default all are.
     """
 
     def __init__(
@@ -23,8 +23,8 @@ class Transcript:
         simulation: Simulation,
         show: Show | None = None,
         *,
-        hears: Callable[[str, str], bool] | None = None,
-        sees: Callable[[Event], bool] | None = None,
+        hears: Callable[[str, str], bool] = lambda _to, _sender: True,
+        sees: Callable[[Event], bool] = lambda _event: True,
     ) -> None:
         self._simulation = simulation
         self._show = show
@@ -40,14 +40,11 @@ class Transcript:
         self._rows.append((f"--- {self._simulation.now_s:.3f} {text}",))
 
     def _deliver(self, now_s: float, to: str, sender: str, message: Message) -> None:
-        if self._hears is not None and not self._hears(to, sender):
-            return
-        text = self._show(message) if self._show else None
-        if text is not None:
+        if self._show and self._hears(to, sender) and (text := self._show(message)) is not None:
             self._rows.append((f"{now_s:8.3f}", sender, f"-> {to}", text))
 
     def _hear(self, event: Event) -> None:
-        if self._sees is not None and not self._sees(event):
+        if not self._sees(event):
             return
         data = ", ".join(f"{name}={value}" for name, value in event.data.items())
         text = f"{event.text} ({data})" if data else event.text

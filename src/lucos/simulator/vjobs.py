@@ -16,6 +16,7 @@ from random import Random
 import msgspec
 
 from lucos.actors import address
+from lucos.errors import OperationFailed
 from lucos.hypervisors.program import Phase, Program
 from lucos.hypervisors.simulated_host import FleetSettings, Host
 from lucos.model import Constraint, Event, Resources, Vjob, VmSpec, VmState
@@ -101,7 +102,7 @@ class JobResult(msgspec.Struct, frozen=True):
 class VjobsResult(msgspec.Struct, frozen=True):
     """`makespan_s` is when the last vjob ended. `cpu_used` are (time, cores in use), `used_share` its mean.
 
-    `spread_broken` tells each instant at which two VMs that shall be apart began to share a host.
+    `spread_broken` tells each instant at which two VMs that must be apart began to share a host.
     """
 
     policy: str
@@ -266,11 +267,14 @@ def run_vjobs(seed: int, settings: VjobsSettings, jobs: list[Job] | None = None)
 
     simulation.listeners.append(heard)
     everything = simulation.run(began_s + settings.simulated_s_max, stop=lambda: len(ended) == len(jobs))
-    if not everything or simulation.failures or luc.fleet.broken:
+    if simulation.failures or luc.fleet.broken:
         raise RuntimeError(
             f"seed {seed}: after {simulation.now_s:.0f} s {sorted(ended)} have ended; "
             f"{simulation.failures[:1]} {luc.fleet.broken[:1]}"
         )
+    if not everything:
+        words = f"only {len(ended)} of {len(jobs)} vjobs ended within {settings.simulated_s_max:g} s"
+        raise OperationFailed(words, hint="raise vjobs.simulated_s_max or vjobs.hosts")
     return _result(seed, settings, luc, guests, jobs, began_s)
 
 

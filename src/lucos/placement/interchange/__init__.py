@@ -27,7 +27,7 @@ _ORDER = "name the cluster first, then its plan: luc check cluster.json plan.jso
 def load(source: Path | str | bytes, *, validated: bool = True) -> Problem:
     """The problem in a file or in bytes; `InputError` names the file and the place of what is wrong.
 
-    Who hands it to `solve`, which validates what it is given, may leave that out here.
+    `solve` validates, too, so its callers may skip that here.
     """
     return _of(source, lambda data: _problem(data, validated))
 

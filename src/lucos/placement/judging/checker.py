@@ -23,7 +23,7 @@ from lucos.placement.judging.judges import (
 )
 from lucos.placement.judging.orders import check_orders
 from lucos.placement.judging.replay import Replay
-from lucos.placement.judging.timeline import Fault, Step, carried_out, nonsense
+from lucos.placement.judging.timeline import Fault, Step, carried_out, malformed
 from lucos.placement.judging.traffic import Traffic
 from lucos.placement.problem import Problem
 
@@ -39,7 +39,7 @@ def check(problem: Problem, plan: Plan) -> list[Fault]:
     Each rule, and each resource of a node, is reported at the first instant at which it is broken; what does
     not hold in the result, at the end of the plan. Raises `UnknownObject` for an unknown kind of rule.
     """
-    if faults := nonsense(problem, plan):
+    if faults := malformed(problem, plan):
         return sorted(faults, key=attrgetter("at_s"))
     steps, faults = carried_out(problem, plan)
     replay, traffic = Replay.started(problem, plan), Traffic(problem)

@@ -1,4 +1,4 @@
-"""Whether rules hold at an instant, in words; and what of a rule can be told of a part of the cluster."""
+"""Whether rules hold at an instant, in words; and what a rule means for a part of the cluster."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ def _of(names: tuple[str, ...], known: Container[str]) -> tuple[str, ...]:
 
 @lru_cache(maxsize=4096)
 def _one(names: tuple[str, ...]) -> tuple[str, ...]:
-    """Equal tuples as one: who judges remembers what it made of each."""
+    """Equal tuples as one: the checker caches by identity."""
     return names
 
 

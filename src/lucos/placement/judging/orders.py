@@ -27,7 +27,7 @@ from lucos.placement.judging.judges import (
     rules_of,
 )
 from lucos.placement.judging.replay import Replay
-from lucos.placement.judging.timeline import Fault, Stand, Step, carried_out, nonsense
+from lucos.placement.judging.timeline import Fault, Step, VmStatus, carried_out, malformed
 from lucos.placement.judging.traffic import limits_on
 from lucos.placement.moment import Moment
 from lucos.placement.problem import Limits, Problem
@@ -58,7 +58,7 @@ def check_orders(problem: Problem, plan: Plan) -> list[Fault]:
     for granted). A fault's time is the planned start of an action concerned.
     Raises `UnknownObject` for an unknown kind of rule.
     """
-    if faults := nonsense(problem, plan, by_time=False):
+    if faults := malformed(problem, plan, by_time=False):
         return faults
     steps, faults = carried_out(problem, plan, by_time=False)
     if faults:
@@ -76,7 +76,7 @@ def check_orders(problem: Problem, plan: Plan) -> list[Fault]:
     rules, capacities = rules_of(problem, origin), Capacities(problem, origin)
     faults += _capacity_faults(orders, origin, capacities)
     faults += _node_faults(orders, origin)
-    faults += _crowds(orders, problem.limits)
+    faults += _limit_faults(orders, problem.limits)
     for rule in rules:
         if rule.sound and not rule.constraint.relocate:
             faults += _instant_faults(rule, orders, origin)
@@ -121,7 +121,7 @@ class _Orders:
                 self._add_change((i, False), step.before, step.during)
             self._add_change((i, True), step.during, step.after)
 
-    def _add_change(self, event: Event, old: Stand | None, new: Stand | None) -> None:
+    def _add_change(self, event: Event, old: VmStatus | None, new: VmStatus | None) -> None:
         for stand, sign in ((old, -1), (new, 1)) if old is not new else ():
             for node, amounts in stand.held if stand is not None else ():
                 for resource, amount in amounts.items():
@@ -159,7 +159,7 @@ class _Orders:
         return min((self.steps[i].start_s for i in indexes if i >= 0), default=0.0)
 
 
-def _stage(last: int, following: int, stand: Stand | None) -> Stage:
+def _stage(last: int, following: int, stand: VmStatus | None) -> Stage:
     if stand is None:
         return Stage(last, following)
     return Stage(last, following, frozenset(node for node, _ in stand.held), stand.image)
@@ -208,7 +208,7 @@ def _node_faults(orders: _Orders, origin: Replay) -> Iterator[Fault]:
             continue
         users = (*origin.present[node], *origin.images.get(node, ()), *orders.visitors[node])
         for vm in dict.fromkeys(users):
-            for p in orders.movers.get(vm) or [_stage(-1, -1, Stand.of(origin.cluster.vms[vm]))]:
+            for p in orders.movers.get(vm) or [_stage(-1, -1, VmStatus.of(origin.cluster.vms[vm]))]:
                 resumes = p.under_way and isinstance(orders.steps[p.last].planned.action, Resume)
                 if node in p.nodes or (resumes and p.image == node):
                     why, bad = "may be off while it is needed by", [*before, *booting, *shut]
@@ -219,7 +219,7 @@ def _node_faults(orders: _Orders, origin: Replay) -> Iterator[Fault]:
                     break
 
 
-def _crowds(orders: _Orders, limits: Limits) -> Iterator[Fault]:
+def _limit_faults(orders: _Orders, limits: Limits) -> Iterator[Fault]:
     """More migrations that may run at once than are allowed: in all, out of a node, into one."""
     groups: defaultdict[tuple[str, int], list[int]] = defaultdict(list)
     for i, step in enumerate(orders.steps):

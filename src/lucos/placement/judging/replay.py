@@ -9,7 +9,7 @@ import msgspec
 from lucos.model import Plan, VmState
 from lucos.model.lifecycle import HOLDING
 from lucos.placement.cluster import Quantities
-from lucos.placement.judging.timeline import Stand, Step
+from lucos.placement.judging.timeline import Step, VmStatus
 from lucos.placement.moment import Moment
 from lucos.placement.problem import Problem
 from lucos.placement.units import ratios_of, units_of
@@ -101,7 +101,7 @@ class Replay(Moment):
         assert step.after is not None
         return self._change(step.vm, step.during, step.after)
 
-    def _change(self, vm: str, old: Stand, new: Stand) -> tuple[str, ...]:
+    def _change(self, vm: str, old: VmStatus, new: VmStatus) -> tuple[str, ...]:
         self.states[vm] = new.state
         if old is new:
             return ()

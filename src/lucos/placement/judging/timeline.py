@@ -51,7 +51,7 @@ class Fault(msgspec.Struct, frozen=True):
         return f"at {self.at_s:.10g} s: {rule}{self.text}"
 
 
-class Stand(msgspec.Struct, frozen=True, gc=False):
+class VmStatus(msgspec.Struct, frozen=True, gc=False):
     """How a VM stands: its state, its allocation, the nodes it holds with the amounts, its image's node."""
 
     state: VmState
@@ -60,7 +60,7 @@ class Stand(msgspec.Struct, frozen=True, gc=False):
     image: str = ""
 
     @classmethod
-    def of(cls, vm: Vm) -> Stand:
+    def of(cls, vm: Vm) -> VmStatus:
         """How a VM of a cluster stands."""
         place = vm.node or ""
         if vm.state in HOLDING:
@@ -85,9 +85,9 @@ class Step(msgspec.Struct, frozen=True, gc=False):
     end_s: float
     ongoing: bool
     node: str = ""
-    before: Stand | None = None
-    during: Stand | None = None
-    after: Stand | None = None
+    before: VmStatus | None = None
+    during: VmStatus | None = None
+    after: VmStatus | None = None
 
     @property
     def vm(self) -> str:
@@ -104,7 +104,7 @@ def kind_of(action: AnyAction) -> str:
     return str(type(action).__struct_config__.tag)
 
 
-def outcome(action: AnyAction, now: Stand) -> tuple[Stand, Stand] | str:
+def outcome(action: AnyAction, now: VmStatus) -> tuple[VmStatus, VmStatus] | str:
     """How the VM of `action` stands during it and after it; in words why it cannot be done."""
     kind, vm = kind_of(action), action.vm
     if isinstance(action, Allocate):
@@ -124,20 +124,20 @@ def outcome(action: AnyAction, now: Stand) -> tuple[Stand, Stand] | str:
             if there == place:
                 return f"{vm} is already on {there}"
             here = (there, amounts)
-            return msgspec.structs.replace(now, held=(*now.held, here)), Stand(state, amounts, (here,))
+            return msgspec.structs.replace(now, held=(*now.held, here)), VmStatus(state, amounts, (here,))
         case Allocate():
             most = {name: max(amounts.get(name, 0.0), now.amounts.get(name, 0.0)) for name in amounts}
-            return Stand(state, most, ((place, most),)), Stand(state, amounts, ((place, amounts),))
+            return VmStatus(state, most, ((place, most),)), VmStatus(state, amounts, ((place, amounts),))
         case Boot(node=there) | Resume(node=there):
-            after = Stand(state, amounts, ((there, amounts),))
+            after = VmStatus(state, amounts, ((there, amounts),))
             return msgspec.structs.replace(after, image=now.image), after
         case Suspend():
-            return now, Stand(state, amounts, image=place)
+            return now, VmStatus(state, amounts, image=place)
         case _:
-            return now, Stand(state, amounts, now.held if state in HOLDING else ())
+            return now, VmStatus(state, amounts, now.held if state in HOLDING else ())
 
 
-def _place_said(action: AnyAction, now: Stand) -> str:
+def _place_said(action: AnyAction, now: VmStatus) -> str:
     """Where the action takes its VM to be."""
     match action:
         case Boot():
@@ -157,14 +157,14 @@ def read(problem: Problem, plan: Plan) -> tuple[list[Step], list[Fault]]:
 
     There are no steps when it makes no sense; one that is impossible when it is due is a fault and left out.
     """
-    faults = nonsense(problem, plan)
+    faults = malformed(problem, plan)
     return ([], faults) if faults else carried_out(problem, plan)
 
 
-def nonsense(problem: Problem, plan: Plan, *, by_time: bool = True) -> list[Fault]:
+def malformed(problem: Problem, plan: Plan, *, by_time: bool = True) -> list[Fault]:
     """Names, numbers, amounts, dependencies and (when they matter) times that make no sense."""
-    faults = [fault for step in (*problem.ongoing, *plan.actions) for fault in _nonsense(problem, step)]
-    return faults or _tangles(problem, plan, by_time)
+    faults = [fault for step in (*problem.ongoing, *plan.actions) for fault in _action_faults(problem, step)]
+    return faults or _dependency_faults(problem, plan, by_time)
 
 
 def carried_out(problem: Problem, plan: Plan, *, by_time: bool = True) -> tuple[list[Step], list[Fault]]:
@@ -189,7 +189,7 @@ def needs_of(plan: Plan) -> dict[int, list[int]]:
     return {step.number: [n for n in step.depends_on if n in numbers] for step in plan.actions}
 
 
-def _nonsense(problem: Problem, step: PlannedAction) -> Iterator[Fault]:
+def _action_faults(problem: Problem, step: PlannedAction) -> Iterator[Fault]:
     """What is wrong with an action by itself."""
     action, cluster, wrong = step.action, problem.cluster, []
     if action.vm not in cluster.vms and not isinstance(action, ON_NODES):
@@ -215,7 +215,7 @@ def _nonsense(problem: Problem, step: PlannedAction) -> Iterator[Fault]:
         yield Fault(at_s, f"{who}: {text}", vms=(action.vm,) * bool(action.vm))
 
 
-def _tangles(problem: Problem, plan: Plan, by_time: bool) -> list[Fault]:
+def _dependency_faults(problem: Problem, plan: Plan, by_time: bool) -> list[Fault]:
     """What is wrong with numbers, dependencies and the times they are to have."""
     faults = []
     ends_s = {step.number: step.end_s for step in problem.ongoing}
@@ -252,7 +252,7 @@ def _replay(problem: Problem, due: list[Step], by_time: bool) -> tuple[list[Step
     """Each action in turn, from how what came before left its VM or node."""
     steps: list[Step] = []
     faults: list[Fault] = []
-    stands: dict[str, Stand] = {}
+    stands: dict[str, VmStatus] = {}
     online: dict[str, bool] = {}
     busy_until_s: dict[tuple[str, str], float] = {}
     for one in due:
@@ -267,7 +267,7 @@ def _replay(problem: Problem, due: list[Step], by_time: bool) -> tuple[list[Step
                 why = f"{node} is already {'online' if boots else 'offline'}"
             online[node] = boots
         else:
-            now = stands.get(action.vm) or Stand.of(problem.cluster.vms[action.vm])
+            now = stands.get(action.vm) or VmStatus.of(problem.cluster.vms[action.vm])
             then = outcome(action, now)
             if isinstance(then, str):
                 why = then

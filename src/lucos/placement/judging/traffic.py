@@ -47,7 +47,7 @@ class Traffic:
             self._add(step.planned.action, 1 if begins else -1)
 
     def judge(self, happened: Sequence[tuple[Step, bool]], at_s: float) -> Iterator[Fault]:
-        """What is exceeded once these steps started (True) or ended; each limit is told once."""
+        """What is exceeded once these steps started (True) or ended; one fault for each limit."""
         self.take(happened)
         for step, begins in happened:
             action = step.planned.action

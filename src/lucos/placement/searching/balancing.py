@@ -7,7 +7,7 @@ import numpy as np
 from lucos.placement.objectives import balanced_nodes, fair_shares, node_worth, result_value
 from lucos.placement.problem import Objective
 from lucos.placement.searching.exchanges import Aim, approach
-from lucos.placement.searching.state import State
+from lucos.placement.searching.state import Assignment
 
 # By how much of an average node a migration has to even out loads. Where the first brake lets nothing move,
 # all stay; else it is released step by step until the result clearly beats making every move that helps.
@@ -15,7 +15,7 @@ BRAKES = (0.02, 0.01, 0.005, 0.0025, 0.0)
 CLEARLY = 0.75
 
 
-def balance(state: State, moves_max: int | None = None, *, stays: bool = False) -> bool:
+def balance(state: Assignment, moves_max: int | None = None, *, stays: bool = False) -> bool:
     """Bring loads nearer to an even spread; whether anything changed. Rules and capacities keep holding.
 
     With `moves_max` the best single moves are made until so many VMs are migrated. What is where it runs
@@ -43,12 +43,17 @@ def balance(state: State, moves_max: int | None = None, *, stays: bool = False) 
     return True
 
 
-def _unevenness(state: State) -> int:
+def _unevenness(state: Assignment) -> int:
     return result_value(Objective.BALANCE, state.arrays, state.place, state.online)
 
 
 def _even_out(
-    state: State, brake: float, *, exchanges: bool = True, moves_max: int | None = None, stays: bool = False
+    state: Assignment,
+    brake: float,
+    *,
+    exchanges: bool = True,
+    moves_max: int | None = None,
+    stays: bool = False,
 ) -> bool:
     """Moves, and exchanges, while one is worth it; whether there was any."""
     nodes = np.flatnonzero(balanced_nodes(state.arrays)).astype(np.int32)

@@ -10,7 +10,7 @@ from lucos.placement.objectives import memory_of, milliwatts, objectives_of
 from lucos.placement.primitives import Allow, Amounts, Apart, Ints, Mask, ints
 from lucos.placement.problem import Objective
 from lucos.placement.searching.covers import Cover, cheapest
-from lucos.placement.searching.state import State, usable_amounts
+from lucos.placement.searching.state import Assignment, usable_amounts
 
 # In one cost for all objectives a move counts one, the second objective this much, the first so much more.
 SECOND = 1 << 12
@@ -82,7 +82,7 @@ def static_mask(arrays: Arrays, rules: list[Allow], online: Mask) -> Mask:
     return np.asarray(mask)
 
 
-def leavers(state: State, cost: Amounts, unit: int = 1) -> Leavers:
+def leavers(state: Assignment, cost: Amounts, unit: int = 1) -> Leavers:
     """What must leave where it is, given where all is now."""
     arrays, place = state.arrays, state.place
     forced = np.zeros(len(arrays.vms), dtype=np.bool_)
@@ -104,7 +104,7 @@ def leavers(state: State, cost: Amounts, unit: int = 1) -> Leavers:
 
 
 def _cover(
-    state: State, node: int, load: Amounts, costs: tuple[Amounts, int], forced: Mask, rules: list[Apart]
+    state: Assignment, node: int, load: Amounts, costs: tuple[Amounts, int], forced: Mask, rules: list[Apart]
 ) -> tuple[int, Ints, Cover]:
     """The cheapest set to leave one node, what must leave because another cannot included."""
     arrays = state.arrays
@@ -142,7 +142,7 @@ def _cover(
     return node, movable, Cover(chosen, spent + more.cost, spent + more.bound)
 
 
-def _can_leave(state: State, vm: int, node: int) -> bool:
+def _can_leave(state: Assignment, vm: int, node: int) -> bool:
     rules = [rule for rule in state.rules_of[vm] if isinstance(rule, Allow)]
     if not rules:
         return True
@@ -150,7 +150,7 @@ def _can_leave(state: State, vm: int, node: int) -> bool:
     return bool(mask.sum() > mask[node])
 
 
-def lower_bound(objective: Objective, start: State, costs: Costs, found: Leavers) -> int:
+def lower_bound(objective: Objective, start: Assignment, costs: Costs, found: Leavers) -> int:
     """No result costs less than this. `found` are the leavers of the start by `costs`."""
     arrays = start.arrays
     if objective is Objective.NODES_USED:
@@ -191,7 +191,7 @@ def _least_ticks(arrays: Arrays) -> list[Amounts]:
     ]
 
 
-def _longest(state: State) -> int:
+def _longest(state: Assignment) -> int:
     arrays = state.arrays
     ticks = _least_ticks(arrays)
     found = leavers(state, np.ones(len(arrays.vms), np.int64))

@@ -12,7 +12,7 @@ from lucos.placement.primitives import Allow, Ints, Mask, ints
 from lucos.placement.searching.bounds import nodes_needed, static_mask
 from lucos.placement.searching.exchanges import BLOCK
 from lucos.placement.searching.fitting import crowd, relieve
-from lucos.placement.searching.state import State
+from lucos.placement.searching.state import Assignment
 
 # Numbers of nodes that are tried, from the fewest that sums allow.
 COUNTS_TRIED = 4
@@ -22,7 +22,7 @@ SPARE = (0.02, 0.005, 0.0)
 CHOOSING = 0.05
 
 
-def use_fewer_nodes(state: State) -> bool:
+def use_fewer_nodes(state: Assignment) -> bool:
     """Empty as many nodes as sums allow, or nearly; whether any is."""
     before = state.place.copy()
     used = len(np.unique(before[before >= 0]))
@@ -46,7 +46,7 @@ def use_fewer_nodes(state: State) -> bool:
     return False
 
 
-def _nodes_to_keep(state: State, count: int, named: Mask, spare: float) -> Ints | None:
+def _nodes_to_keep(state: Assignment, count: int, named: Mask, spare: float) -> Ints | None:
     """So many nodes, those named among them, that offer a part more than is needed and hold most VMs."""
     # Imported late, as everywhere: most problems need no model.
     from lucos.placement.searching.exact.cpsat import Effort, Model
@@ -66,7 +66,7 @@ def _nodes_to_keep(state: State, count: int, named: Mask, spare: float) -> Ints 
     return nodes[np.flatnonzero(answer.values)].astype(np.int32) if answer.solved else None
 
 
-def _masks(state: State) -> list[Mask]:
+def _masks(state: Assignment) -> list[Mask]:
     """The nodes left to VMs by rules that name nodes, each set once, the smallest first."""
     found: dict[bytes, Mask] = {}
     for vm in np.flatnonzero(state.arrays.runs).tolist():

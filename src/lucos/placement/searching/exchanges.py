@@ -11,7 +11,7 @@ import numpy as np
 from lucos.placement.arrays import NOWHERE
 from lucos.placement.objectives import moves_of
 from lucos.placement.primitives import Allow, Amounts, Ints, Mask, ints
-from lucos.placement.searching.state import State
+from lucos.placement.searching.state import Assignment
 
 # Nodes that are looked at together: the fullest and the emptiest of those that are left.
 BLOCK = 64
@@ -32,7 +32,7 @@ class Aim(msgspec.Struct, frozen=True, eq=False):
 
 
 def approach(
-    state: State,
+    state: Assignment,
     nodes: Ints,
     aim: Aim,
     worth: int = 0,
@@ -64,7 +64,7 @@ def approach(
 class _Block:
     """Some nodes, the VMs on them, and what moving each VM to each node changes (below 0: better)."""
 
-    def __init__(self, state: State, nodes: Ints, aim: Aim, worth: int, held: Mask) -> None:
+    def __init__(self, state: Assignment, nodes: Ints, aim: Aim, worth: int, held: Mask) -> None:
         self.state, self.nodes = state, nodes
         self.aim, self.wanted = aim, aim.loads[nodes]
         self.room = np.full_like(self.wanted, NEVER) if aim.relief else state.room[nodes]
@@ -195,7 +195,7 @@ class _Block:
         return True
 
 
-def _held(state: State, stays: bool) -> Mask:
+def _held(state: Assignment, stays: bool) -> Mask:
     """[VMs] that a rule allows only the node where they are, and with `stays` all that are where they run."""
     arrays = state.arrays
     held: Mask = np.asarray((state.place == arrays.host) & arrays.runs_now & stays)

@@ -6,13 +6,13 @@ import numpy as np
 
 from lucos.placement.primitives import Amounts, Ints
 from lucos.placement.searching.exchanges import BLOCK, Aim, approach
-from lucos.placement.searching.state import State
+from lucos.placement.searching.state import Assignment
 
 # Parts of a node's capacity that loads are counted in, so that resources weigh alike.
 PARTS = 1 << 40
 
 
-def crowd(state: State, vms: Ints, nodes: Ints) -> int | None:
+def crowd(state: Assignment, vms: Ints, nodes: Ints) -> int | None:
     """Put the VMs on these nodes, full or not, the largest first; the first one that rules allow on none."""
     among = np.zeros(len(state.arrays.nodes), dtype=np.bool_)
     among[nodes] = True
@@ -25,7 +25,7 @@ def crowd(state: State, vms: Ints, nodes: Ints) -> int | None:
     return None
 
 
-def relieve(state: State, nodes: Ints) -> bool:
+def relieve(state: Assignment, nodes: Ints) -> bool:
     """Move and exchange VMs among these nodes until none holds too much; whether that was possible."""
     weight = np.maximum(PARTS * len(nodes) // np.maximum(state.capacity[nodes].sum(axis=0), 1), 1)
     relief = Aim(state.room, weight, relief=True)
@@ -36,7 +36,7 @@ def relieve(state: State, nodes: Ints) -> bool:
     return not len(state.overloaded())
 
 
-def _even(state: State, nodes: Ints) -> Amounts:
+def _even(state: Assignment, nodes: Ints) -> Amounts:
     """[N, R] the loads of these nodes when all are equally full."""
     total = np.maximum(state.capacity[nodes].sum(axis=0), 1)
     return np.asarray(state.capacity * (state.load.sum(axis=0) / total), dtype=np.int64)

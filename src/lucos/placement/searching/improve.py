@@ -37,7 +37,7 @@ from lucos.placement.searching.reasons import add_reasons
 from lucos.placement.searching.repair import repair
 from lucos.placement.searching.search import JOINT_MAX, Search
 from lucos.placement.searching.shaping import shape
-from lucos.placement.searching.state import State
+from lucos.placement.searching.state import Assignment
 
 # VMs times nodes up to which one model places all VMs.
 WHOLE_MAX = 60_000
@@ -61,7 +61,7 @@ WHOLE_WORK = 2.0
 JOINT_WORK = 2.0
 # The same where some actions take no time and others cross a network: a unit then takes up to ten seconds.
 INSTANTS_WORK = 0.4
-# Who gives less work than this hears what is at fault after so many questions.
+# With a budget below this, the search for a minimal core ends after so many questions.
 EXPLAINED_WORK = 1.0
 QUESTIONS_MAX = 4
 # Work of one question whether a subset of the rules can hold.
@@ -197,7 +197,7 @@ def _find(search: Search) -> Solution | None:
     for nodes in _growing(search, repaired):
         whole, status = nodes is None, Status.UNKNOWN
         while not search.meter.over and len(forbidden) < TARGETS_MAX:
-            result = _place_anew(search, nodes, repaired, forbidden)
+            result = _place_part(search, nodes, repaired, forbidden)
             status = result.status
             search.meter.spend(result.work + BUILDING)
             if result.target is None:
@@ -251,19 +251,19 @@ def _can_hold(problem: Problem) -> bool | None:
     arrays = arrays_of(problem)
     if arrays.clashes:
         return False
-    state = State(arrays)
+    state = Assignment(arrays)
     if not repair(state, np.ones(len(arrays.vms), np.int64)) and state.sound():
         return True
     result = place(arrays, objective=(), effort=Effort(work=QUESTION))
     return None if result.status is Status.UNKNOWN else result.target is not None
 
 
-Repaired = tuple[State, list[int]]
+Repaired = tuple[Assignment, list[int]]
 """What repair made of the start, and the VMs that it could not place."""
 
 
 def _repaired(search: Search) -> Repaired:
-    state = State(search.arrays, search.kept)
+    state = Assignment(search.arrays, search.kept)
     return state, repair(state, search.costs.amounts, first=search.found)
 
 
@@ -284,7 +284,7 @@ def _growing(search: Search, repaired: Repaired | None) -> Iterator[Ints | None]
         yield None
 
 
-def _place_anew(
+def _place_part(
     search: Search, nodes: Ints | None, repaired: Repaired | None, forbidden: list[dict[int, int]]
 ) -> PlaceResult:
     arrays = search.arrays
@@ -322,7 +322,7 @@ def _improve(search: Search, scope: Scope, rng: np.random.Generator) -> None:
         found = _round(search, scope, rng)
         stale = 0 if found else stale + 1
     if search.braked and search.best is not None:
-        state = State(search.arrays, search.kept)
+        state = Assignment(search.arrays, search.kept)
         state.online = search.best.target.online.copy()
         state.put_all(search.best.target.place)
         if shape(state, search.objectives, search.moves_max) and state.sound():

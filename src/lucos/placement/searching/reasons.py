@@ -1,4 +1,4 @@
-"""Why a VM is acted on and why it goes where it goes: told from start and result, not from the search."""
+"""Why a VM is acted on and why it goes where it goes: derived from start and result, not from the search."""
 
 from __future__ import annotations
 
@@ -13,25 +13,25 @@ from lucos.placement.primitives import Allow, AnyPrimitive, Apart, Ints, Online,
 from lucos.placement.problem import UNNAMED, Objective
 from lucos.placement.searching.bounds import static_mask
 from lucos.placement.searching.holding import holds, total_on
-from lucos.placement.searching.state import State
+from lucos.placement.searching.state import Assignment
 
 # Rules and VMs named in one reason.
 NAMED_MAX = 2
 
 
-def add_reasons(start: State, target: Target) -> None:
+def add_reasons(start: Assignment, target: Target) -> None:
     """Fill `target.why` for every VM whose place or state changes."""
     arrays = start.arrays
-    teller = _Teller(start, target)
+    reasons_of = _Reasons(start, target)
     arrives = (target.place >= 0) & (target.place != arrays.place_now)
     for vm in np.flatnonzero(arrives):
-        reasons = (teller.why_it_goes(int(vm)), teller.why_there(int(vm)))
+        reasons = (reasons_of.why_it_goes(int(vm)), reasons_of.why_there(int(vm)))
         target.why[int(vm)] = "; ".join(filter(None, reasons))
     for vm in np.flatnonzero((arrays.target != arrays.state) & (arrays.target != RUNNING)):
-        target.why[int(vm)] = teller.wanted(int(vm))
+        target.why[int(vm)] = reasons_of.wanted(int(vm))
     for asked in arrays.need_rules:
         if target.place[asked[0]] == arrays.host[asked[0]] and arrays.need[asked] != arrays.use[asked]:
-            target.why[asked[0]] = teller.needs(*asked)
+            target.why[asked[0]] = reasons_of.needs(*asked)
 
 
 def name_of(rule: Constraint) -> str:
@@ -53,8 +53,8 @@ def bound_by(arrays: Arrays) -> dict[int, list[AnyPrimitive]]:
     return shared(arrays, "bound", (), make)
 
 
-class _Teller:
-    def __init__(self, start: State, target: Target) -> None:
+class _Reasons:
+    def __init__(self, start: Assignment, target: Target) -> None:
         self.start = start
         self.arrays: Arrays = start.arrays
         self.target = target

@@ -31,11 +31,11 @@ from lucos.placement.primitives import (
 )
 from lucos.placement.searching.bounds import Leavers, leavers
 from lucos.placement.searching.holding import holds, total_on
-from lucos.placement.searching.state import State
+from lucos.placement.searching.state import Assignment
 
 # Rounds of choosing leavers and placing them; each round may uncover what the last one moved into.
 ROUNDS_MAX = 6
-# On large clusters this many of the emptiest nodes are looked at first, chosen anew after so many moves.
+# On large clusters this many of the emptiest nodes are looked at first, chosen again after so many moves.
 FEW = 512
 FEW_RENEWED = 128
 # Nodes and their guests that are looked at to make room for one VM.
@@ -49,7 +49,7 @@ class Style(StrEnum):
 
 
 def repair(
-    state: State, cost: Amounts, style: Style = Style.EMPTIEST, first: Leavers | None = None
+    state: Assignment, cost: Amounts, style: Style = Style.EMPTIEST, first: Leavers | None = None
 ) -> list[int]:
     """Change `state` until nothing is violated; the VMs that could not be placed (empty: repaired).
 
@@ -71,7 +71,7 @@ def repair(
     return [int(vm) for vm in leavers(state, cost).chosen] or _rule_movers(state)
 
 
-def _place_all(state: State, movers: list[int], style: Style) -> list[int]:
+def _place_all(state: Assignment, movers: list[int], style: Style) -> list[int]:
     """Take all movers off, then place each, the largest first. Those that fit nowhere stay off."""
     arrays = state.arrays
     origin = {vm: int(state.place[vm]) for vm in movers}
@@ -90,7 +90,7 @@ def _place_all(state: State, movers: list[int], style: Style) -> list[int]:
     return stuck
 
 
-def _units(state: State, movers: list[int]) -> list[list[int]]:
+def _units(state: Assignment, movers: list[int]) -> list[list[int]]:
     """The movers, those that must share a node as one."""
     left = dict.fromkeys(movers)
     units = []
@@ -111,7 +111,7 @@ def _one_node_each(rule: AnyPrimitive) -> TypeGuard[Together]:
     return isinstance(rule, Together) and int(rule.group_of.max(initial=-1)) + 1 == len(rule.group_of)
 
 
-def _place_together(state: State, unit: list[int], style: Style) -> bool:
+def _place_together(state: Assignment, unit: list[int], style: Style) -> bool:
     """Put VMs that must share a node on one that takes them all; False when there is none."""
     allowed = np.logical_and.reduce([state.allowed(vm) for vm in unit])
     need = state.arrays.need[unit].sum(axis=0)
@@ -124,7 +124,7 @@ def _place_together(state: State, unit: list[int], style: Style) -> bool:
     return True
 
 
-def _place(state: State, vm: int, style: Style, origin: int, few: Ints) -> bool:
+def _place(state: Assignment, vm: int, style: Style, origin: int, few: Ints) -> bool:
     """Put `vm` on the best node, looking at `few` first; False when none can take it."""
     allowed = state.allowed(vm)
     if origin >= 0 and allowed[origin] and state.fits(vm, ints([origin]))[0]:
@@ -140,12 +140,12 @@ def _place(state: State, vm: int, style: Style, origin: int, few: Ints) -> bool:
     return _make_room(state, vm, allowed, style)
 
 
-def _best(state: State, vm: int, nodes: Ints, style: Style) -> int:
+def _best(state: Assignment, vm: int, nodes: Ints, style: Style) -> int:
     full = state.fullness(vm, nodes)
     return int(nodes[full.argmin() if style is Style.EMPTIEST else full.argmax()])
 
 
-def _make_room(state: State, vm: int, allowed: Mask, style: Style) -> bool:
+def _make_room(state: Assignment, vm: int, allowed: Mask, style: Style) -> bool:
     """Push one guest of an allowed node elsewhere, so that `vm` fits."""
     arrays = state.arrays
     nodes = np.flatnonzero(allowed)
@@ -171,7 +171,7 @@ def _make_room(state: State, vm: int, allowed: Mask, style: Style) -> bool:
     return False
 
 
-def _boot_nodes(state: State) -> None:
+def _boot_nodes(state: Assignment) -> None:
     """Nodes that may be online but are not are booted only when the others cannot hold all VMs."""
     arrays = state.arrays
     needed = arrays.need[arrays.target == RUNNING].sum(axis=0)
@@ -180,12 +180,12 @@ def _boot_nodes(state: State) -> None:
         state.online[sleeping.pop(0)] = True
 
 
-def _rule_movers(state: State) -> list[int]:
+def _rule_movers(state: Assignment) -> list[int]:
     """VMs to move for rules that bind several nodes at once (those of one node are `leavers`)."""
     return [vm for rule in state.hard for vm in _culprits(state, rule)]
 
 
-def _culprits(state: State, rule: AnyPrimitive) -> list[int]:
+def _culprits(state: Assignment, rule: AnyPrimitive) -> list[int]:
     place = state.place
     match rule:
         case Together():
@@ -202,7 +202,7 @@ def _culprits(state: State, rule: AnyPrimitive) -> list[int]:
             return []
 
 
-def _outside(state: State, vms: list[int], group_of: np.ndarray) -> list[int]:
+def _outside(state: Assignment, vms: list[int], group_of: np.ndarray) -> list[int]:
     """Those that are not in the group where most are; everyone when none is in a group."""
     groups = {vm: int(group_of[state.place[vm]]) for vm in vms if state.place[vm] >= 0}
     known = sorted(group for group in groups.values() if group >= 0)
@@ -212,7 +212,7 @@ def _outside(state: State, vms: list[int], group_of: np.ndarray) -> list[int]:
     return [vm for vm, group in groups.items() if group != home]
 
 
-def _surplus(state: State, rule: Total) -> list[int]:
+def _surplus(state: Assignment, rule: Total) -> list[int]:
     """The largest VMs on the limited nodes, until the rest is within the limit."""
     need = np.ones(len(state.place), np.int64) if rule.resource < 0 else state.arrays.need[:, rule.resource]
     over = total_on(rule, state.arrays, state.place) - rule.limit
@@ -231,7 +231,7 @@ def _surplus(state: State, rule: Total) -> list[int]:
     return chosen
 
 
-def _with_groups(state: State, movers: list[int]) -> list[int]:
+def _with_groups(state: Assignment, movers: list[int]) -> list[int]:
     """Movers, and those that must stay in one group with them when that group cannot take the mover back."""
     wanted = dict.fromkeys(movers)
     for vm in movers:

@@ -17,7 +17,7 @@ from lucos.placement.searching.bounds import busy_ticks, costs_of, leavers, lowe
 from lucos.placement.searching.lowering import arrays_of
 from lucos.placement.searching.planner import Deadlock, schedule
 from lucos.placement.searching.reasons import add_reasons
-from lucos.placement.searching.state import State, usable_amounts
+from lucos.placement.searching.state import Assignment, usable_amounts
 
 # What may be spent when nothing is said: seconds of deterministic work.
 WORK_DEFAULT = 5.0
@@ -61,7 +61,7 @@ class Meter:
         plain = budget.time_s is None and budget.work is None
         self.work: float | None = WORK_DEFAULT if plain else budget.work
         self.given = self.work or 0.0
-        # Whoever names a budget wants it used while a better plan may exist.
+        # An explicit budget is used up while a better plan may exist.
         self.patient = not plain
         self.moves = budget.moves
         self._end_s = None if budget.time_s is None else now_s() + budget.time_s
@@ -110,7 +110,7 @@ class Search:
     def _begin(self, kept: frozenset[int]) -> None:
         """Where all is now, and what must leave for the hard rules and these soft ones."""
         self.kept = kept
-        self.start = State(self.arrays, kept)
+        self.start = Assignment(self.arrays, kept)
         self.found = leavers(self.start, self.costs.amounts, self.costs.unit)
 
     def keep(self, kept: frozenset[int]) -> None:
@@ -220,7 +220,7 @@ class Search:
         return True
 
     def _check(self, plan: Plan) -> None:
-        """A plan that the checker refuses is a defect of the solver: never shown, always told."""
+        """A plan that the checker refuses is a defect of the solver: raise, and do not return it."""
         at_s = now_s()
         faults = check(self.problem, plan)
         if len(plan.actions) + len(self.problem.ongoing) > 1:

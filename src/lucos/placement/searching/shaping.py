@@ -14,10 +14,10 @@ from lucos.placement.objectives import moves_of
 from lucos.placement.problem import Objective
 from lucos.placement.searching.balancing import balance
 from lucos.placement.searching.emptying import use_fewer_nodes
-from lucos.placement.searching.state import State
+from lucos.placement.searching.state import Assignment
 
 
-def shape(state: State, objectives: Sequence[Objective], moves_max: int | None = None) -> bool:
+def shape(state: Assignment, objectives: Sequence[Objective], moves_max: int | None = None) -> bool:
     """Bring `state` nearer to the objectives; whether anything changed. Rules and capacities keep holding.
 
     At most `moves_max` VMs are migrated in the end.
@@ -37,11 +37,11 @@ def shape(state: State, objectives: Sequence[Objective], moves_max: int | None =
     return changed
 
 
-def _within(state: State, moves_max: int | None) -> bool:
+def _within(state: Assignment, moves_max: int | None) -> bool:
     return moves_max is None or moves_of(state.arrays, state.place) <= moves_max
 
 
-def _turn_off(state: State) -> bool:
+def _turn_off(state: Assignment) -> bool:
     """Switch off the nodes that hold nothing, keep no image and need not be on."""
     arrays = state.arrays
     busy = np.asarray([bool(there) for there in state.guests])
@@ -51,7 +51,7 @@ def _turn_off(state: State) -> bool:
     return bool(idle.any())
 
 
-def _consolidate(state: State, moves_max: int | None) -> bool:
+def _consolidate(state: Assignment, moves_max: int | None) -> bool:
     changed = False
     for node in state.emptiest(len(state.arrays.nodes)):
         before, guests = state.place.copy(), list(state.guests[node])
@@ -63,7 +63,7 @@ def _consolidate(state: State, moves_max: int | None) -> bool:
     return changed
 
 
-def _empty(state: State, node: int, guests: list[int]) -> bool:
+def _empty(state: Assignment, node: int, guests: list[int]) -> bool:
     """Move all guests to other used nodes, each to the fullest that takes it; all or none."""
     size = state.arrays.need.sum(axis=1)
     moved: list[int] = []

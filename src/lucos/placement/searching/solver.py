@@ -18,7 +18,7 @@ from lucos.placement.searching.fitting import crowd, relieve
 from lucos.placement.searching.repair import Style, repair
 from lucos.placement.searching.search import JOINT_MAX, Progress, Search
 from lucos.placement.searching.shaping import shape
-from lucos.placement.searching.state import State
+from lucos.placement.searching.state import Assignment
 from lucos.placement.validation import validate
 
 PLAIN = Budget()
@@ -61,7 +61,7 @@ def _repair(search: Search) -> None:
     search.stats["repair_s"] += now_s() - at_s
     for style in Style:
         at_s = now_s()
-        state = State(search.arrays, search.kept)
+        state = Assignment(search.arrays, search.kept)
         stuck = repair(state, search.costs.amounts, style, search.found)
         search.stats["repair_s"] += now_s() - at_s
         if not stuck and state.sound():
@@ -76,7 +76,7 @@ def _repair(search: Search) -> None:
         _squeeze(search, state)
 
 
-def _squeeze(search: Search, state: State) -> None:
+def _squeeze(search: Search, state: Assignment) -> None:
     """What repair found no room for is put where it may be, and others make room by exchanges."""
     homeless = np.flatnonzero(search.arrays.runs & (state.place == NOWHERE))
     nodes = ints(np.flatnonzero(state.online & ~search.arrays.closed))
@@ -103,5 +103,5 @@ def _soft_rules_to_keep(search: Search) -> frozenset[int]:
 
 
 def _can_keep(search: Search, kept: frozenset[int]) -> bool:
-    state = State(search.arrays, kept)
+    state = Assignment(search.arrays, kept)
     return not repair(state, search.costs.amounts) and state.sound()

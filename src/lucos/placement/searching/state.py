@@ -28,7 +28,7 @@ from lucos.placement.searching.holding import flattened, holds, total_on
 from lucos.placement.searching.lowering import rules_by_vm
 
 
-class State:
+class Assignment:
     """`place` of every VM, the `load` of every node, and the rules that say where a VM may go.
 
     `peak` is what a node would hold if all that was there when the plan begins stayed until its end: an

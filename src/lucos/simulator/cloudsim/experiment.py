@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from pathlib import Path
 
 import msgspec
@@ -14,12 +13,11 @@ from lucos.simulator.cloudsim.datacenter import (
     STEP_S,
     Datacenter,
     Floats,
-    Ints,
     make_datacenter,
 )
 from lucos.simulator.cloudsim.ours import Consolidate
-from lucos.simulator.cloudsim.rivals import Dvfs, LrMmt, Policy, ThrMmt, first_fit, least_power
-from lucos.simulator.cloudsim.settings import CloudSimSettings, Strategy
+from lucos.simulator.cloudsim.rivals import LrMmt, ThrMmt, first_fit, least_power
+from lucos.simulator.cloudsim.settings import CloudSimSettings
 from lucos.simulator.cloudsim.traces import read_day, synthetic_day
 
 _J_PER_KWH = 3.6e6
@@ -47,18 +45,10 @@ class CloudSimResult(msgspec.Struct, frozen=True):
     step_migrations: tuple[int, ...]
 
 
-_BEGIN: dict[Strategy, Callable[[Datacenter], Ints]] = {
-    "dvfs": first_fit,
-    "thr-mmt": least_power,
-    "lr-mmt": least_power,
-    "consolidate": least_power,
-}
-
-
-def _policy(settings: CloudSimSettings, centre: Datacenter) -> Policy:
+def _policy(settings: CloudSimSettings, centre: Datacenter) -> ThrMmt | LrMmt | Consolidate | None:
     match settings.strategy:
         case "dvfs":
-            return Dvfs()
+            return None  # no VM moves, and hosts without VMs are off
         case "thr-mmt":
             return ThrMmt(settings.threshold)
         case "lr-mmt":
@@ -76,24 +66,19 @@ def run_cloudsim(settings: CloudSimSettings, seed: int = 1) -> CloudSimResult:
 def run_day(settings: CloudSimSettings, load: Floats) -> CloudSimResult:
     """Run a day whose load is [V, SAMPLES], CPU as a share of each VM's size."""
     centre = make_datacenter(settings.hosts, len(load))
-    account = Account(centre, load, _BEGIN[settings.strategy](centre))
-    policy, totals = _policy(settings, centre), account.totals
+    policy = _policy(settings, centre)
+    account = Account(centre, load, least_power(centre) if policy else first_fit(centre))
+    totals = account.totals
     steps: list[tuple[float, int, float, int]] = []
     # CloudSim ends at 24 h, just before what would be the last step.
     for step in range(1, round(DAY_S / STEP_S)):
         joules, migrations = totals.energy_j, totals.migrations
         account.advance(OFFSET_S + step * STEP_S)
-        for end_s, moves in account.start(policy.decide(account)):
+        for end_s, moves in account.start(policy.decide(account) if policy else []):
             account.advance(end_s)
             account.finish(moves)
-        steps.append(
-            (
-                account.time_s,
-                int((account.utilisation > 0).sum()),
-                (totals.energy_j - joules) / _J_PER_KWH,
-                totals.migrations - migrations,
-            )
-        )
+        hosts, kwh = int((account.utilisation > 0).sum()), (totals.energy_j - joules) / _J_PER_KWH
+        steps.append((account.time_s, hosts, kwh, totals.migrations - migrations))
     otf = _percent(totals.overloaded_s, totals.active_s)
     pdm = _percent(totals.lost_in_migrations, totals.requested)
     return CloudSimResult(

@@ -8,7 +8,7 @@ first. They differ in what is overloaded: a static threshold, or a local regress
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import NamedTuple, Protocol
+from typing import NamedTuple
 
 import numpy as np
 
@@ -19,21 +19,6 @@ from lucos.simulator.cloudsim.datacenter import VMS_PER_HOST_MAX, Bools, Datacen
 _LR_SAMPLES = 10
 _LR_HISTORY = 30
 _LR_FALLBACK_SHARE = 0.7
-
-
-class Policy(Protocol):
-    """Decides once a step, when no migration is under way."""
-
-    def decide(self, account: Account) -> list[Move]:
-        """The moves to begin now: VM and destination."""
-        ...
-
-
-class Dvfs:
-    """No consolidation: hosts without VMs are off, the others draw what their load takes."""
-
-    def decide(self, _account: Account) -> list[Move]:
-        return []
 
 
 def first_fit(centre: Datacenter) -> Ints:

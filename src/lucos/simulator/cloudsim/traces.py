@@ -27,8 +27,6 @@ def read_day(path: Path) -> Floats:
     if load.shape[1] < SAMPLES:
         words = f"the trace has {load.shape[1]} samples a VM, a day has {SAMPLES}"
         raise InputError(words, file=str(path), hint=f"give one sample for each {STEP_S:g} s")
-    if not (load.min() >= 0 and load.max() <= 1):
-        raise InputError("the trace has values outside 0..100 %", file=str(path))
     return load[:, :SAMPLES]
 
 

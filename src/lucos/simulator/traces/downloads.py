@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import csv
 import gzip
 import io
 import re
 import tarfile
 import zlib
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Generator, Iterable, Iterator
+from contextlib import closing, contextmanager
 from pathlib import Path
-from typing import IO, TextIO, cast
+from typing import IO, Any, TextIO, cast
 from zipfile import BadZipFile, ZipFile
+
+import msgspec
 
 from lucos.errors import InputError
 
@@ -26,10 +29,10 @@ def files_in(path: Path, pattern: str) -> Iterator[tuple[str, Iterator[str]]]:
     """
     matches = re.compile(pattern, re.IGNORECASE).search
     found = False
-    for file in sorted(path.rglob("*"), key=_order) if path.is_dir() else [path]:
+    for file in sorted(path.rglob("*"), key=natural_order) if path.is_dir() else [path]:
         if file.is_file():
             inside = file.relative_to(path).as_posix() if path.is_dir() else file.name
-            with _told(file):
+            with _reading(file):
                 for name, data in _members(file, inside, matches):
                     found = True
                     with io.TextIOWrapper(data, "utf-8-sig", newline="") as text:
@@ -38,13 +41,35 @@ def files_in(path: Path, pattern: str) -> Iterator[tuple[str, Iterator[str]]]:
         raise InputError(f"{path} has no file {_plain(pattern)}", hint=DOWNLOADS)
 
 
+@contextmanager
+def rows_in(
+    path: Path, pattern: str, wrong: str, split: Callable[[Iterator[str]], Iterable[Any]] = csv.reader
+) -> Iterator[Iterator[Any]]:
+    """The rows of these files. If the block cannot convert one, raises `InputError(wrong)` with its line."""
+    file, line = "", 0
+
+    def rows() -> Generator[Any, None, None]:
+        nonlocal file, line
+        for name, lines in files_in(path, pattern):
+            file, line = name, 1
+            for row in split(lines):
+                yield row
+                line += 1
+
+    try:
+        with closing(rows()) as found:
+            yield found
+    except (ValueError, IndexError, csv.Error, msgspec.MsgspecError):
+        raise InputError(wrong, file=file, line=line, hint=DOWNLOADS) from None
+
+
 def _lines(file: Path, text: TextIO) -> Iterator[str]:
-    with _told(file):
+    with _reading(file):
         yield from text
 
 
 @contextmanager
-def _told(file: Path) -> Iterator[None]:
+def _reading(file: Path) -> Iterator[None]:
     try:
         yield
     except (OSError, EOFError, BadZipFile, tarfile.TarError, zlib.error, UnicodeDecodeError) as error:
@@ -62,7 +87,7 @@ def _members(file: Path, inside: str, matches: Callable[[str], object]) -> Itera
                     yield member.name, _unpacked(member.name, data)
     elif low.endswith(".zip"):
         with ZipFile(file) as archive:
-            for name in sorted(archive.namelist(), key=lambda name: _order(Path(name))):
+            for name in sorted(archive.namelist(), key=lambda name: natural_order(Path(name))):
                 if not name.endswith("/") and matches(name):
                     with archive.open(name) as data:
                         yield name, _unpacked(name, data)
@@ -75,7 +100,7 @@ def _unpacked(name: str, data: IO[bytes]) -> IO[bytes]:
     return cast(IO[bytes], gzip.GzipFile(fileobj=data)) if name.lower().endswith(".gz") else data
 
 
-def _order(path: Path) -> list[tuple[int, str]]:
+def natural_order(path: Path) -> list[tuple[int, str]]:
     """2.csv comes before 10.csv."""
     return [(int(part), "") if part.isdigit() else (-1, part) for part in re.split(r"(\d+)", path.as_posix())]
 

@@ -5,7 +5,6 @@ Times are in microseconds, CPU and memory are parts of the largest machine.
 
 from __future__ import annotations
 
-import csv
 from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
@@ -13,11 +12,11 @@ from typing import NamedTuple
 import msgspec
 import numpy as np
 
-from lucos.errors import InputError
-from lucos.simulator.traces.downloads import DOWNLOADS, files_in
+from lucos.simulator.traces.downloads import rows_in
 from lucos.simulator.traces.recorder import Recorder
 
 _US = 1e6
+_WRONG = "not a row of Google's trace"
 
 
 class _Event(NamedTuple):
@@ -34,27 +33,21 @@ class _Event(NamedTuple):
 def google_2011(path: Path, recorder: Recorder) -> None:
     """task_events and task_usage of clusterdata-2011-2."""
     _tasks(_events_2011(path), recorder)
-    for name, lines in files_in(path, r"task_usage/part[^/]*\.csv(\.gz)?$"):
-        for line, row in enumerate(csv.reader(lines), 1):
-            try:
-                start_us, _, job, index, _, cpu = row[:6]
-                _use(recorder, f"{job}/{index}", float(start_us), float(cpu or "nan"))
-            except ValueError:
-                raise _wrong(name, line) from None
+    with rows_in(path, r"task_usage/part[^/]*\.csv(\.gz)?$", _WRONG) as rows:
+        for row in rows:
+            start_us, _, job, index, _, cpu = row[:6]
+            _use(recorder, f"{job}/{index}", float(start_us), float(cpu or "nan"))
     recorder.cores_to_percent()
 
 
 def _events_2011(path: Path) -> Iterator[_Event]:
-    for name, lines in files_in(path, r"task_events/part[^/]*\.csv(\.gz)?$"):
-        for line, row in enumerate(csv.reader(lines), 1):
-            try:
-                time_us, _, job, index, _, kind, _, _, _, cpu, memory = row[:11]
-                # 1 schedule; 2 evict, 3 fail, 4 finish, 5 kill, 6 lost.
-                if 1 <= int(kind) <= 6:
-                    size = float(cpu or 0), float(memory or 0)
-                    yield _Event(float(time_us), f"{job}/{index}", job, kind == "1", *size)
-            except ValueError:
-                raise _wrong(name, line) from None
+    with rows_in(path, r"task_events/part[^/]*\.csv(\.gz)?$", _WRONG) as rows:
+        for row in rows:
+            time_us, _, job, index, _, kind, _, _, _, cpu, memory = row[:11]
+            # 1 schedule; 2 evict, 3 fail, 4 finish, 5 kill, 6 lost.
+            if 1 <= int(kind) <= 6:
+                size = float(cpu or 0), float(memory or 0)
+                yield _Event(float(time_us), f"{job}/{index}", job, kind == "1", *size)
 
 
 class _Resources(msgspec.Struct):
@@ -83,12 +76,8 @@ def google_2019(path: Path, recorder: Recorder) -> None:
     """instance_events and instance_usage of one cell, as JSON lines. Alloc sets only reserve room."""
     _tasks(_events_2019(path), recorder)
     decoder = msgspec.json.Decoder(_InstanceUsage, strict=False)
-    for name, lines in files_in(path, r"instance_usage[^/]*\.json(\.gz)?$"):
-        for line, words in enumerate(lines, 1):
-            try:
-                said = decoder.decode(words)
-            except msgspec.MsgspecError:
-                raise _wrong(name, line) from None
+    with rows_in(path, r"instance_usage[^/]*\.json(\.gz)?$", _WRONG, iter) as lines:
+        for said in map(decoder.decode, lines):
             cpu = said.average_usage.cpus if said.average_usage else None
             if not said.collection_type:
                 task = f"{said.collection_id}/{said.instance_index}"
@@ -98,12 +87,8 @@ def google_2019(path: Path, recorder: Recorder) -> None:
 
 def _events_2019(path: Path) -> Iterator[_Event]:
     decoder = msgspec.json.Decoder(_InstanceEvent, strict=False)
-    for name, lines in files_in(path, r"instance_events[^/]*\.json(\.gz)?$"):
-        for line, words in enumerate(lines, 1):
-            try:
-                said = decoder.decode(words)
-            except msgspec.MsgspecError:
-                raise _wrong(name, line) from None
+    with rows_in(path, r"instance_events[^/]*\.json(\.gz)?$", _WRONG, iter) as lines:
+        for said in map(decoder.decode, lines):
             # 3 schedule; 4 evict, 5 fail, 6 finish, 7 kill, 8 lost.
             if 3 <= said.type <= 8 and not said.collection_type:
                 job, asked = str(said.collection_id), said.resource_request or _Resources()
@@ -126,7 +111,7 @@ def _tasks(events: Iterator[_Event], recorder: Recorder) -> None:
         task[2], task[3] = max(task[2], event.cpu), max(task[3], event.memory)
     wishes = recorder.wishes
     for name, (start_us, end_us, cpu, memory) in tasks.items():
-        # Who only ends was there before the trace.
+        # A task without a start began before the trace.
         start_s = 0.0 if start_us == np.inf else start_us / _US
         end_s = np.inf if end_us == -np.inf else max(end_us / _US, start_s)
         size = cpu * wishes.machine_cores, memory * wishes.machine_memory_mib
@@ -138,8 +123,3 @@ def _use(recorder: Recorder, task: str, start_us: float, cpu: float) -> None:
     number = recorder.numbers.get(task)
     if number is not None:
         recorder.sample(number, start_us / _US, cpu * recorder.wishes.machine_cores)
-
-
-def _wrong(name: str, line: int) -> InputError:
-    words = "not a row of Google's trace"
-    return InputError(words, file=name, line=line, hint=DOWNLOADS)

@@ -41,7 +41,7 @@ def bitbrains(path: Path, recorder: Recorder) -> None:
     begin_s = min((start_s for start_s, *_ in known.values()), default=0.0)
     last_s = max((end_s for _, end_s, *_ in known.values()), default=0.0)
     for name, (start_s, end_s, cores, memory_mib) in known.items():
-        # Who is there at the end goes on.
+        # A VM that runs at the end goes on.
         end_s = np.inf if end_s >= last_s - STEP_S else end_s - begin_s
         recorder.vm(name, "bitbrains", start_s - begin_s, end_s, cores, memory_mib)
     recorder.choose()

@@ -13,10 +13,10 @@ from lucos.placement.searching.planner.bypass import Detours, planned
 from lucos.placement.searching.planner.deadlock import Deadlock
 from lucos.placement.searching.planner.listing import (
     Times,
+    drop_ample_pools,
     entangled,
     least_sum_of_ends,
     list_schedule,
-    tight_only,
 )
 from lucos.placement.searching.planner.network import Wires
 from lucos.placement.searching.planner.plans import plan_of
@@ -50,7 +50,7 @@ def schedule(arrays: Arrays, target: Target, *, work: float = 1.0, seed: int = 0
     stuck = [i for i, step in enumerate(todo.steps) if step.vm in todo.hopeless]
     if wires is not None:
         wires.connect(todo)
-    tight_only(todo)
+    drop_ample_pools(todo)
     if todo.hopeless and not (stuck and work):
         names = tuple(arrays.vms[vm] for vm in todo.hopeless)
         return Deadlock(names, "; ".join(todo.hopeless.values()))
@@ -58,7 +58,7 @@ def schedule(arrays: Arrays, target: Target, *, work: float = 1.0, seed: int = 0
     if not stuck:
         times, stuck = _listed(todo, wires)
         if work:
-            times, stuck = _bettered(todo, wires, times, stuck, work, seed)
+            times, stuck = _improved(todo, wires, times, stuck, work, seed)
         if not stuck:
             return plan_of(todo, times, target.why)
     if work and (found := _by_detours(arrays, target, stuck, todo, wires, work)) is not None:
@@ -78,7 +78,7 @@ def _listed(todo: Work, wires: Wires | None) -> tuple[Times, list[int]]:
     return times, stuck
 
 
-def _bettered(
+def _improved(
     todo: Work, wires: Wires | None, times: Times, stuck: list[int], work: float, seed: int
 ) -> tuple[Times, list[int]]:
     """The best times of steps that wait or are stuck, when the exact model of them is small enough."""

@@ -40,7 +40,7 @@ _STOPS: dict[int, type[Suspend] | type[Shutdown] | type[Kill]] = {
 class Step(msgspec.Struct, eq=False):
     """An action to schedule. `source`: the node it leaves at its end; `node`: the one it enters at its start.
 
-    Both are NOWHERE for what neither leaves nor enters; `image`: the node that no longer keeps the VM's image
+    Both are NOWHERE for what neither leaves nor enters; `image`: the node that gives up the VM's image
     at its end. `after` are steps (by position) that end before it starts; `latest` bounds its start,
     `deadline` its end (ticks). `path` are the pools of the links it crosses: it takes from each the bandwidth
     that is free when it starts. `ongoing` steps are under way since before the plan, with this `number`.
@@ -65,7 +65,7 @@ class Step(msgspec.Struct, eq=False):
 class Work(msgspec.Struct, eq=False):
     """Steps, the room of each pool when the plan begins, and sets of steps that start at one instant.
 
-    Pools in `loose` are bandwidth: whoever carries the plan out by its dependencies shares it as he goes.
+    Pools in `loose` are bandwidth: migrations share it while they run, so it causes no dependency.
     `turns` only bound how many run at once. With `ordered`, the steps of VMs are in an order in which they
     could run one by one; a VM may then have several, else it has one. `hopeless` says in words why some VMs
     cannot make their step in any order.

@@ -11,7 +11,7 @@ from itertools import pairwise
 
 from lucos.placement.arrays import NOWHERE, RUNNING, SLEEPING, Arrays, Target
 from lucos.placement.searching.planner.actions import Step, Work, amounts_of, start_together, step_of, work_of
-from lucos.placement.searching.planner.listing import Times, list_schedule, tight_only
+from lucos.placement.searching.planner.listing import Times, drop_ample_pools, list_schedule
 from lucos.placement.searching.planner.network import Wires
 from lucos.placement.searching.planner.plans import dependencies
 from lucos.placement.searching.planner.rules import bind_rules
@@ -139,11 +139,11 @@ def planned(
         wires.connect(work)
     if work.hopeless:
         return None
-    tight_only(work)
-    return pressed(work, wires, sets)
+    drop_ample_pools(work)
+    return compacted(work, wires, sets)
 
 
-def pressed(work: Work, wires: Wires | None, sets: list[list[int]]) -> tuple[Work, Times] | None:
+def compacted(work: Work, wires: Wires | None, sets: list[list[int]]) -> tuple[Work, Times] | None:
     """Times of steps that could run one set after the other, as early as that order allows.
 
     What each step depends on in that order makes any execution safe, so also the earliest.

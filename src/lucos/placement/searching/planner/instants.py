@@ -61,7 +61,7 @@ def _held_now(timeline: Timeline, vms: list[int]) -> Iterator[tuple[int, int, in
 
 
 def _keep_out(timeline: Timeline, rule: AnyPrimitive) -> None:
-    """Nobody comes before those have left with whom he may not be."""
+    """A VM arrives only after the VMs that conflict with it have left."""
     model, clash = timeline.model, conflict(rule)
     vms = rule.members
     held: dict[int, list[tuple[int, int, int]]] = {}

@@ -38,7 +38,7 @@ class Times(msgspec.Struct, eq=False):
         ]
 
 
-def tight_only(work: Work) -> None:
+def drop_ample_pools(work: Work) -> None:
     """Forget the pools that can take everything that comes, whatever leaves when: nobody waits for them."""
     asked: dict[int, int] = {}
     for step in work.steps:
@@ -62,7 +62,7 @@ def entangled(work: Work) -> list[int]:
 
 
 def least_sum_of_ends(work: Work) -> int:
-    """What the ends of the steps sum up to at least (ticks), after `tight_only`; O(takes log takes).
+    """What the ends of the steps sum up to at least (ticks), after `drop_ample_pools`; O(takes log takes).
 
     Each waits for what it comes after; of those that enter one pool, all but as many of the smallest as fit
     at first wait for the first departure. A step counts in one of the pools of its node: that adds up.

@@ -98,7 +98,7 @@ def bind_rules(work: Work) -> None:
 
 
 def _bind_conflicts(work: Work, rule: AnyPrimitive, stays: list[Stay]) -> None:
-    """Who may not come before another has left waits for him."""
+    """A VM arrives only after the VMs that conflict with it have left."""
     gone: dict[int, list[Stay]] = {}
     for stay in stays:
         if stay.until is not None:

@@ -23,7 +23,7 @@ from lucos.placement.searching.planner.rules import conflict, standing
 
 Place = tuple[int, int, bool]
 """A VM's state, its node (running on, or image kept on; NOWHERE) and whether it has what it is to get."""
-State = tuple[Place, ...]
+Places = tuple[Place, ...]
 """The places of all VMs; then, as (ON or OFF, node, False), the nodes that the target switches."""
 Hop = tuple[int, Place, Place]
 """A VM (or the position of a node in the state), its place before and after."""
@@ -50,10 +50,10 @@ def shortest_sequence(arrays: Arrays, target: Target, wires: Wires | None, state
     search = Moves(arrays, target, wires)
     start = search.start()
     cost = {start: 0}
-    before: dict[State, tuple[State, list[Hop]]] = {}
+    before: dict[Places, tuple[Places, list[Hop]]] = {}
     order = count()
     queue = [(search.missing(start) * ONE, next(order), start)]
-    done: set[State] = set()
+    done: set[Places] = set()
     while queue and len(done) < states_max:
         _, _, state = heappop(queue)
         if state in done:
@@ -74,7 +74,7 @@ def shortest_sequence(arrays: Arrays, target: Target, wires: Wires | None, state
     return Found(None, not queue, search.exact)
 
 
-def _path(before: dict[State, tuple[State, list[Hop]]], state: State) -> list[list[Hop]]:
+def _path(before: dict[Places, tuple[Places, list[Hop]]], state: Places) -> list[list[Hop]]:
     path = []
     while state in before:
         state, hops = before[state]
@@ -142,7 +142,7 @@ class Moves:
         counted = any(bool((rule.nodes & arrays.online & target.online).any()) for rule in self.onlines)
         return not (arrays.leaving or counted or idle.any() or (arrays.pinned & arrays.runs).any())
 
-    def start(self) -> State:
+    def start(self) -> Places:
         arrays = self.arrays
         rows = zip(arrays.state.tolist(), arrays.host.tolist(), strict=True)
         vms = [(state, host, same) for (state, host), same in zip(rows, self.same, strict=True)]
@@ -157,7 +157,7 @@ class Moves:
         state, node = self.goal[vm]
         return place[0] == state and (state != RUNNING or (place[1] == node and place[2]))
 
-    def missing(self, state: State) -> int:
+    def missing(self, state: Places) -> int:
         """How many VMs and nodes are not as they are to be: each needs an action of its own at least."""
         return sum(not self.there(vm, place) for vm, place in enumerate(state))
 
@@ -174,7 +174,7 @@ class Moves:
                 held.add(vm, place[1], self.amounts(vm, place))
         return held
 
-    def hops(self, state: State) -> Iterator[tuple[list[Hop], int]]:
+    def hops(self, state: Places) -> Iterator[tuple[list[Hop], int]]:
         """What can be done next, and what it costs."""
         held = self.held(state)
         for vm, place in enumerate(state):

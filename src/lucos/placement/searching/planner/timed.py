@@ -22,7 +22,7 @@ from lucos.placement.searching.exact.model import PlaceResult, node_states, solv
 from lucos.placement.searching.exact.rules import Encoder
 from lucos.placement.searching.planner.actions import vm_ticks, work_between
 from lucos.placement.searching.planner.instants import bind_instants
-from lucos.placement.searching.planner.listing import Times, tight_only
+from lucos.placement.searching.planner.listing import Times, drop_ample_pools
 from lucos.placement.searching.planner.network import Wires
 from lucos.placement.searching.planner.plans import plan_of
 from lucos.placement.searching.planner.rules import bind_rules
@@ -142,7 +142,7 @@ def _plan(timeline: Timeline, target: Target, variables: Sequence[int]) -> Plan:
     arrays, model = timeline.arrays, timeline.model
     work = work_between(arrays, target)
     bind_rules(work)
-    tight_only(work)
+    drop_ample_pools(work)
     start = []
     for step in work.steps:
         if step.ongoing:

@@ -1,6 +1,6 @@
 """CP-SAT models with intervals, and the best times of steps whose actions are known.
 
-What a pool holds is kept by one cumulative: who gives holds it from 0 to his end, who takes from his start
+Each pool is a cumulative. A step holds what it gives from 0 to its end, and what it takes from its start
 to the horizon. Times are divided by what all durations have in common, which makes domains small.
 """
 

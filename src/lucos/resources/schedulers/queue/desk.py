@@ -16,7 +16,15 @@ from lucos.model.vjob import Exit, meant_by
 from lucos.plain import counted
 from lucos.resources.messages import SCHEDULER
 from lucos.resources.records import amended, records
-from lucos.resources.schedulers.queue.records import HEAD, HISTORY_MAX, VJOBS, Shelf, forget, history, read
+from lucos.resources.schedulers.queue.records import (
+    HEAD,
+    HISTORY_MAX,
+    VJOBS,
+    QueueRecords,
+    forget,
+    history,
+    read,
+)
 from lucos.resources.schedulers.queue.vjob import (
     AskQueueClock,
     CancelVjob,
@@ -44,23 +52,23 @@ class Desk:
 
     async def answer(self, request: Request, sender: str) -> None:
         try:
-            shelf = await read(self._calls)
-            answer = Queued(request.call_id, tuple(await self._rows(request, shelf)))
+            queue = await read(self._calls)
+            answer = Queued(request.call_id, tuple(await self._rows(request, queue)))
             if not isinstance(request, ListVjobs):
-                self._wake(shelf.leader)
+                self._wake(queue.leader)
         except LucError as error:
             answer = Queued(request.call_id, (), error.message, error.kind, error.hint)
         self._world.send(sender, answer)
 
-    async def _rows(self, request: Request, shelf: Shelf) -> list[VjobRow]:
-        now_s = shelf.now_s
-        if shelf.leader:
-            clock = await self._calls.reply(address(shelf.leader, SCHEDULER), AskQueueClock, CLOCK_TIMEOUT_S)
+    async def _rows(self, request: Request, queue: QueueRecords) -> list[VjobRow]:
+        now_s = queue.now_s
+        if queue.leader:
+            clock = await self._calls.reply(address(queue.leader, SCHEDULER), AskQueueClock, CLOCK_TIMEOUT_S)
             now_s = max(now_s, clock.now_s if clock else 0.0)
-        rows = [record.row(shelf.head, now_s) for record in shelf.vjobs.values()]
+        rows = [record.row(queue.head, now_s) for record in queue.vjobs.values()]
         match request:
             case SubmitVjob():
-                return await self._submit((request.vjob, *request.more), shelf, now_s)
+                return await self._submit((request.vjob, *request.more), queue, now_s)
             case CancelVjob(name=name):
                 rows = await self._change(name, rows, partial(replace, cancelled=True))
                 self._world.emit("vjob.cancelled", name, "taken out of the queue")
@@ -73,7 +81,7 @@ class Desk:
                 return [replace(row, priority=new, why="") for row in rows]
             case ForgetVjob(name=name):
                 rows = meant_by(name, await history(self._calls, now_s))
-                _check_unneeded(rows, shelf)
+                _check_unneeded(rows, queue)
                 for row in rows:
                     await forget(self._calls, row)
                 return rows
@@ -82,11 +90,11 @@ class Desk:
                 # A vjob that ends is in both for a moment, and its name is not free yet.
                 return sorted({r.number: r for r in (*ended, *rows)}.values(), key=lambda r: r.number)
 
-    async def _submit(self, vjobs: Sequence[Vjob], shelf: Shelf, now_s: float) -> list[VjobRow]:
+    async def _submit(self, vjobs: Sequence[Vjob], queue: QueueRecords, now_s: float) -> list[VjobRow]:
         """Places in the queue first, then the vjobs: failing in between leaves a gap, which is harmless."""
         needs_history = any(vjob.after or vjob.command for vjob in vjobs)
         ended = await history(self._calls, now_s) if needs_history else []
-        _check_all(vjobs, [record.vjob for record in shelf.vjobs.values()], ended)
+        _check_all(vjobs, [record.vjob for record in queue.vjobs.values()], ended)
 
         def numbered(head: Head | None) -> Head:
             head = head or Head()
@@ -98,7 +106,7 @@ class Desk:
         new = {vjob.name: VjobRecord(vjob, rank, now_s, changed_s=now_s) for rank, vjob in ranked}
         rows = [record.row(Head(), now_s) for record in new.values()]
         try:
-            await shelf.write(new)
+            await queue.write(new)
         except RegistryFailed as error:
             with suppress(RegistryFailed):
                 await self._amend(rows, partial(replace, cancelled=True))
@@ -144,7 +152,7 @@ class Desk:
         for _ in range(REPORT_TRIES):
             try:
                 await amended(self._calls, VJOBS + vm.partition(".")[0], VjobRecord, mark)
-                self._wake(Shelf(self._calls, await records(self._calls, HEAD)).leader)
+                self._wake(QueueRecords(self._calls, await records(self._calls, HEAD)).leader)
                 return
             except UnknownObject:
                 return
@@ -156,8 +164,8 @@ class Desk:
             self._world.send(address(leader, SCHEDULER), QueueChanged())
 
 
-def _check_unneeded(rows: Sequence[VjobRow], shelf: Shelf) -> None:
-    for name, record in shelf.vjobs.items():
+def _check_unneeded(rows: Sequence[VjobRow], queue: QueueRecords) -> None:
+    for name, record in queue.vjobs.items():
         if not record.released and any(meant_by(before, rows) for before in record.vjob.after):
             raise Refused(f"{name} still waits for it", hint=f"wait, or luc queue cancel {name}")
 

@@ -1,4 +1,4 @@
-"""Who of the queue shall run now: all VMs of a vjob or none. Pure: nothing here knows a clock or an actor.
+"""Chooses the vjobs to run now: all VMs of a vjob or none. Pure: nothing here knows a clock or an actor.
 
 - `fcfs`: in order of submission, each on a static reservation of what it declares, until it ends (the base
   line of the context-switch paper);
@@ -6,7 +6,7 @@
   (Lifka, "The ANL/IBM SP scheduling system", JSSPP 1995);
 - `consolidation`: the sample scheduler of the context-switch paper (Hermenier, Lebre, Menaud, VTDC 2010): the
   queue in order of priority, each vjob taken if its VMs fit, first fit decreasing, beside those taken before
-  it with what they want *now*; who no longer fits is suspended as a whole and resumed when it fits again.
+  it with what they want *now*; one that does not fit is suspended as a whole and resumed when it fits again.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ class Candidate(msgspec.Struct, frozen=True):
 
 
 class Decision(msgspec.Struct, frozen=True):
-    """The vjobs that shall run (`run`, in order of precedence), and in words why the others shall not.
+    """The vjobs to `run`, in order of precedence, and in words why the others do not run.
 
     `places` show that they fit; where policies reserve (`static`), VMs that begin go there and stay.
     `crowded` says that those which run now do not fit any more.
@@ -95,7 +95,7 @@ Room = Mapping[str, Resources]
 
 
 def decide(vjobs: Sequence[Candidate], room: Room, settings: PolicySettings, crowded_s: float) -> Decision:
-    """Who shall run. `crowded_s` tells for how long those which run have wanted more than there is."""
+    """The vjobs to run. `crowded_s` tells for how long those which run have wanted more than there is."""
     if settings.policy == "consolidation":
         return _consolidation(vjobs, room, settings, crowded_s)
     if settings.policy in ("fcfs", "easy"):

@@ -27,7 +27,7 @@ class Conflict(RegistryFailed):
     """Another host changed a record meanwhile."""
 
 
-class Shelf:
+class QueueRecords:
     """The head and the vjobs as they were read, in order of submission."""
 
     def __init__(self, calls: Calls, found: Iterable[Record]) -> None:
@@ -62,8 +62,8 @@ class Shelf:
                 self.vjobs[name], self._versions[name] = value, reply.records[0].version
 
 
-async def read(calls: Calls) -> Shelf:
-    return Shelf(calls, await records(calls, PREFIX))
+async def read(calls: Calls) -> QueueRecords:
+    return QueueRecords(calls, await records(calls, PREFIX))
 
 
 async def history(calls: Calls, now_s: float) -> list[VjobRow]:

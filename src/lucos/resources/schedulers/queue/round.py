@@ -19,10 +19,10 @@ from lucos.resources.records import amended
 from lucos.resources.repair import ANSWER_MARGIN_S, tell_unresolved, why_not
 from lucos.resources.schedulers.queue.packing import Need, Packing
 from lucos.resources.schedulers.queue.policy import Candidate, Decision, decide
-from lucos.resources.schedulers.queue.records import VJOBS, Conflict, Shelf, read
+from lucos.resources.schedulers.queue.records import VJOBS, Conflict, QueueRecords, read
 from lucos.resources.schedulers.queue.settings import QueueSettings
-from lucos.resources.schedulers.queue.settling import Kept, Settling
-from lucos.resources.schedulers.queue.survey import Sight, Survey, candidate, never_fits
+from lucos.resources.schedulers.queue.settling import LeaderMemory, Settling
+from lucos.resources.schedulers.queue.survey import Survey, VjobView, candidate, never_fits
 from lucos.resources.schedulers.queue.switch import (
     Switch,
     Target,
@@ -57,7 +57,7 @@ class Round:
         calls: Calls,
         settings: QueueSettings,
         alive: Iterable[str],
-        kept: Kept,
+        kept: LeaderMemory,
         ended: Callable[[float], None],
     ) -> None:
         self._world = world
@@ -65,7 +65,7 @@ class Round:
         self._settings = settings
         self._kept = kept
         self._ended = ended
-        self._shelf: Shelf
+        self._queue: QueueRecords
         self._survey: Survey
         self._candidates: dict[str, Candidate] = {}
         self._why: dict[str, str] = {}
@@ -105,11 +105,11 @@ class Round:
         self._ended(again_s)
 
     async def _run(self, alive: Iterable[str]) -> float:
-        self._shelf = await read(self._calls)
-        settling = Settling(self._world, self._calls, self._settings, self._kept, self._shelf)
+        self._queue = await read(self._calls)
+        settling = Settling(self._world, self._calls, self._settings, self._kept, self._queue)
         await settling.look(alive)
         self._survey = survey = settling.survey
-        if survey.busy and any(sight.record.switching for sight in survey.sights):
+        if survey.busy and any(job.record.switching for job in survey.jobs):
             # Hosts still carry out orders of the former leader: what is true now will not be true then.
             return SOON_S
         await settling.settle()
@@ -158,7 +158,7 @@ class Round:
     def _execute(self, plan: Plan) -> Reply[dict[str, str]]:
         # A vjob has ended for good when it ends.
         specs = {
-            s.id: replace(s, fresh=True) for record in self._shelf.vjobs.values() for s in record.vjob.vms
+            s.id: replace(s, fresh=True) for record in self._queue.vjobs.values() for s in record.vjob.vms
         }
         timeout_s = self._settings.action_timeout_s
         # Hosts measure a little more than vjobs have declared, and would refuse what just fits.
@@ -179,18 +179,18 @@ class Round:
     def _gather(self) -> None:
         survey, kept, room = self._survey, self._kept, self._survey.room()
         self._candidates, self._why = {}, {}
-        for sight in survey.sights:
-            vjob = sight.record.vjob
-            if sight.held:
-                self._why[vjob.name] = sight.held
-            elif sight.record.state is VeState.WAITING and never_fits(vjob, survey.nodes.values()):
+        for job in survey.jobs:
+            vjob = job.record.vjob
+            if job.held:
+                self._why[vjob.name] = job.held
+            elif job.record.state is VeState.WAITING and never_fits(vjob, survey.nodes.values()):
                 self._why[vjob.name] = "it does not fit on these nodes even when they are empty"
             else:
-                found = candidate(sight, kept.now_s, room, self._settings.assumptions)
+                found = candidate(job, kept.now_s, room, self._settings.assumptions)
                 self._candidates[vjob.name] = replace(found, served_s=kept.served_s.get(vjob.user, 0.0))
 
-    def _leaving(self) -> dict[str, Sight]:
-        return {s.record.vjob.name: s for s in self._survey.sights if not s.held and self._survey.draining(s)}
+    def _leaving(self) -> dict[str, VjobView]:
+        return {s.record.vjob.name: s for s in self._survey.jobs if not s.held and self._survey.draining(s)}
 
     def _let_stay(self, names: Iterable[str]) -> None:
         """These vjobs cannot leave their draining nodes. A drain suspends none: it could not resume there."""
@@ -207,7 +207,7 @@ class Round:
         """The vjobs on draining nodes that do not fit in the free room of the others."""
         leaving, packing = self._leaving(), Packing(self._survey.room())
         reserving = self._settings.policy.policy != "consolidation"
-        stuck = [name for name, sight in leaving.items() if sight.asleep]
+        stuck = [name for name, job in leaving.items() if job.asleep]
         running = [v for v in self._candidates.values() if v.state is VeState.RUNNING and v.name not in stuck]
         for vjob in sorted(running, key=lambda v: (v.name in leaving, -v.priority)):
             needs, moves = vjob.declared if reserving else vjob.needs, vjob.name in leaving
@@ -227,12 +227,12 @@ class Round:
         self._why |= decision.why_not
         return decision
 
-    def _turning(self, run: Collection[str]) -> list[Sight]:
+    def _turning(self, run: Collection[str]) -> list[VjobView]:
         """The vjobs whose state has to change."""
         return [
-            sight
-            for sight in self._survey.sights
-            if not sight.held and (goal_of(sight, run) is not sight.record.state or not sight.whole)
+            job
+            for job in self._survey.jobs
+            if not job.held and (goal_of(job, run) is not job.record.state or not job.whole)
         ]
 
     # --- planning ---------------------------------------------------------------------------------------
@@ -256,7 +256,7 @@ class Round:
             plan, why = await self._solve(switch_problem(self._survey, target))
             if not why:
                 kept.stuck = 0
-                return with_unpauses(plan, self._survey.sights), run, needs
+                return with_unpauses(plan, self._survey.jobs), run, needs
             # Try with one less to begin or, when that happens again and again, to run.
             begins = [s.record.vjob.name for s in self._turning(run)]
             victims = [name for name in run if name in begins]
@@ -278,14 +278,12 @@ class Round:
         """Returns when to look again."""
         kept, turning = self._kept, self._turning(run)
         acting = {step.action.vm for step in plan.actions}
-        sights = {
-            s.record.vjob.name: s for s in self._survey.sights if s in turning or acting & s.present.keys()
-        }
-        changed = {n: begun_switch(s, goal_of(s, run), plan, needs, kept.now_s) for n, s in sights.items()}
+        jobs = {s.record.vjob.name: s for s in self._survey.jobs if s in turning or acting & s.present.keys()}
+        changed = {n: begun_switch(s, goal_of(s, run), plan, needs, kept.now_s) for n, s in jobs.items()}
         for name, record in changed.items():
-            await self._shelf.write({name: record})
-            if record.state is not sights[name].record.state:
-                self._tell_turn(record, sights[name].record.state)
+            await self._queue.write({name: record})
+            if record.state is not jobs[name].record.state:
+                self._tell_turn(record, jobs[name].record.state)
         if not plan.actions:
             return self._settings.period_s
         counts = counts_of(plan)
@@ -303,7 +301,7 @@ class Round:
         def ended(record: VjobRecord | None) -> VjobRecord | None:
             if record is None:
                 return None
-            clean = not (failures or sights[record.vjob.name].record.switching)
+            clean = not (failures or jobs[record.vjob.name].record.switching)
             return ended_switch(record, plan, outcomes, clean)
 
         for name in changed:

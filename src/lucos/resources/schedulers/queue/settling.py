@@ -16,9 +16,16 @@ from lucos.resources.claims import VMS, Claim, free
 from lucos.resources.messages import HOST, TakeSnapshot
 from lucos.resources.records import amended, records
 from lucos.resources.schedulers.queue.desk import obstacle
-from lucos.resources.schedulers.queue.records import HEAD, HISTORY_MAX, Shelf, forget, history, remember
+from lucos.resources.schedulers.queue.records import (
+    HEAD,
+    HISTORY_MAX,
+    QueueRecords,
+    forget,
+    history,
+    remember,
+)
 from lucos.resources.schedulers.queue.settings import QueueSettings
-from lucos.resources.schedulers.queue.survey import Sight, Survey
+from lucos.resources.schedulers.queue.survey import Survey, VjobView
 from lucos.resources.schedulers.queue.vjob import Head, VjobRecord
 
 SURVEY_TIMEOUT_S = 2.0
@@ -31,7 +38,7 @@ EXPIRY_PERIOD_S = 300.0
 STRAY_HOSTS_MAX = 256
 
 
-class Kept:
+class LeaderMemory:
     """What a leader remembers from round to round; its successor does without."""
 
     def __init__(self) -> None:
@@ -58,12 +65,14 @@ class Settling:
     The survey is `stale` when it does not show what was settled. `why` has words for people, by vjob.
     """
 
-    def __init__(self, world: World, calls: Calls, settings: QueueSettings, kept: Kept, shelf: Shelf) -> None:
+    def __init__(
+        self, world: World, calls: Calls, settings: QueueSettings, kept: LeaderMemory, queue: QueueRecords
+    ) -> None:
         self._world, self._calls, self._settings = world, calls, settings
-        self._kept, self._shelf = kept, shelf
-        self.now_s = max(shelf.now_s, kept.clock_s(world.now_s()))
+        self._kept, self._queue = kept, queue
+        self.now_s = max(queue.now_s, kept.clock_s(world.now_s()))
         kept.now_s, kept.read_s = self.now_s, world.now_s()
-        self._head = shelf.head
+        self._head = queue.head
         self._obstacles: dict[str, str] = {}
         self.survey: Survey
         self.actions: list[AnyAction] = []
@@ -76,7 +85,7 @@ class Settling:
         found = {n: s for n, s in (await self._calls.replies(questions, SURVEY_TIMEOUT_S)).items() if s}
         kept, head, now_s = self._kept, self._head, self.now_s
         missed = {vm for vm, since_s in kept.missed_s.items() if now_s - since_s >= MISSED_S}
-        self.survey = survey = Survey(found, self._shelf.vjobs.values(), missed, head.strays)
+        self.survey = survey = Survey(found, self._queue.vjobs.values(), missed, head.strays)
         strays = {node: vms for node, vms in head.strays.items() if node not in found}
         unseen = set(survey.missing)
         for node in sorted(head.strays.keys() & found.keys()):
@@ -88,9 +97,7 @@ class Settling:
         kept.missed_s = {vm: kept.missed_s.get(vm, now_s) for vm in unseen}
         if unseen - missed:
             self.stale, self.again_s = True, MISSED_S
-        used_pct = {
-            s.record.rank: sum(survey.views[vm].cpu_used_pct for vm in s.awake) for s in survey.sights
-        }
+        used_pct = {s.record.rank: sum(survey.views[vm].cpu_used_pct for vm in s.awake) for s in survey.jobs}
         cpu_s = {}
         for rank, pct in used_pct.items():
             mean_cores = (pct + kept.used_pct.get(rank, 0.0)) / 200.0
@@ -102,38 +109,38 @@ class Settling:
     async def write_head(self, why: dict[str, str] | None = None) -> None:
         """Without `why`, the reasons of the last decision stay."""
         said = (self._head.why_not if why is None else why) | self.why
-        new = replace(self._head, why_not={n: text for n, text in said.items() if n in self._shelf.vjobs})
+        new = replace(self._head, why_not={n: text for n, text in said.items() if n in self._queue.vjobs})
         await amended(self._calls, HEAD, Head, lambda old: replace(new, submitted=(old or new).submitted))
 
     async def settle(self) -> None:
         states = await self._run_tasks()
         earlier: set[str] = set()
-        for number, sight in enumerate(self.survey.sights):
-            vjob = sight.record.vjob
-            sight = await self._released(sight, earlier)
-            sight = replace(sight, record=self._judged(sight, states))
-            sight = self.survey.sights[number] = self._mended(await self._without_lost_hosts(sight))
+        for number, job in enumerate(self.survey.jobs):
+            vjob = job.record.vjob
+            job = await self._released(job, earlier)
+            job = replace(job, record=self._judged(job, states))
+            job = self.survey.jobs[number] = self._mended(await self._without_lost_hosts(job))
             earlier |= {vjob.name.lower(), vjob.array.lower()}
-            await self._shelf.write({vjob.name: sight.record})
-            if sight.record.ending or sight.ended:
-                await self._end(sight)
-                self.survey.sights[number] = replace(sight, held=sight.held or "it is ending")
+            await self._queue.write({vjob.name: job.record})
+            if job.record.ending or job.ended:
+                await self._end(job)
+                self.survey.jobs[number] = replace(job, held=job.held or "it is ending")
         if self.now_s >= self._kept.expired_s + EXPIRY_PERIOD_S:
             await self._expire()
 
-    async def _released(self, sight: Sight, earlier: set[str]) -> Sight:
+    async def _released(self, job: VjobView, earlier: set[str]) -> VjobView:
         """A vjob is held while one that it runs after is in the queue, and fails if that one did."""
-        record = sight.record
+        record = job.record
         if record.released or record.ending or not record.vjob.after:
-            return sight
+            return job
         if awaited := [name for name in record.vjob.after if name.lower() in earlier]:
-            return replace(sight, held=f"it runs after {', '.join(awaited)}")
+            return replace(job, held=f"it runs after {', '.join(awaited)}")
         for name in record.vjob.after:
             if name not in self._obstacles:
                 self._obstacles[name] = obstacle(name, await history(self._calls, self.now_s))
             if why := self._obstacles[name]:
-                return replace(sight, record=replace(record, failed=True, cause=why))
-        return replace(sight, record=replace(record, released=True))
+                return replace(job, record=replace(record, failed=True, cause=why))
+        return replace(job, record=replace(record, released=True))
 
     # --- commands ---------------------------------------------------------------------------------------
 
@@ -143,12 +150,12 @@ class Settling:
 
     async def _run_tasks(self) -> dict[str, TaskState]:
         tasks: dict[str, list[Task]] = {}
-        for sight in self.survey.sights:
-            record, vjob = sight.record, sight.record.vjob
-            if vjob.command is None or record.ending or not sight.whole:
+        for job in self.survey.jobs:
+            record, vjob = job.record, job.record.vjob
+            if vjob.command is None or record.ending or not job.whole:
                 continue
             for rank, spec in enumerate(vjob.vms, 1):
-                vm, instance = spec.id, sight.present.get(spec.id)
+                vm, instance = spec.id, job.present.get(spec.id)
                 if instance and instance.state is VmState.RUNNING and vm not in record.exits:
                     variables = {
                         "LUC_JOB": vjob.name,
@@ -167,10 +174,10 @@ class Settling:
         answers = await self._calls.replies(asked, SURVEY_TIMEOUT_S)
         return {vm: state for answer in answers.values() if answer for vm, state in answer.by_vm.items()}
 
-    def _judged(self, sight: Sight, states: dict[str, TaskState]) -> VjobRecord:
+    def _judged(self, job: VjobView, states: dict[str, TaskState]) -> VjobRecord:
         """The record with what became of its command, and of its time."""
-        record, vjob = sight.record, sight.record.vjob
-        if record.ending or (sight.ended and not vjob.command):
+        record, vjob = job.record, job.record.vjob
+        if record.ending or (job.ended and not vjob.command):
             return record
         for vm in record.begun if vjob.command else ():
             state = states.get(vm, TaskState())
@@ -178,7 +185,7 @@ class Settling:
                 return replace(record, crashed=True, cause=f"{vm} booted again while its command ran")
             if state.started and vm not in record.started:
                 record = replace(record, started=(*record.started, vm), started_s=self.now_s)
-            if not (vm in sight.present or vm in record.exits or sight.held):
+            if not (vm in job.present or vm in record.exits or job.held):
                 return replace(record, crashed=True, cause=f"{vm} disappeared from {record.places.get(vm)}")
             if state.exit:
                 record = replace(record, exits={**record.exits, vm: state.exit})
@@ -194,15 +201,15 @@ class Settling:
 
     # --- accidents --------------------------------------------------------------------------------------
 
-    async def _without_lost_hosts(self, sight: Sight) -> Sight:
+    async def _without_lost_hosts(self, job: VjobView) -> VjobView:
         """Give up VMs on hosts that were removed, and leased VMs on hosts that have been silent for long."""
-        record, strays = sight.record, self._head.strays
+        record, strays = job.record, self._head.strays
         places = {vm: record.places.get(vm, "") for vm in record.in_doubt}
         away = {
             vm: n for vm, n in places.items() if n not in self.survey.nodes and vm not in strays.get(n, ())
         }
         if not away:
-            return replace(sight, record=replace(record, doubt_s=0.0))
+            return replace(job, record=replace(record, doubt_s=0.0))
         record = replace(record, doubt_s=record.doubt_s or self.now_s)
         left_s = 0.0 if record.ending else record.doubt_s + self._settings.lost_s - self.now_s
         for vm, node in away.items():
@@ -214,7 +221,7 @@ class Settling:
         how = f"if it is gone for good: luc node remove {next(iter(away.values()))}"
         if record.vjob.command and left_s > 0.0:
             how = f"it starts again in {left_s:.0f} s"
-        return replace(sight, record=record, held=f"{sight.held}; {how}")
+        return replace(job, record=record, held=f"{job.held}; {how}")
 
     async def _removed(self, node: str) -> bool:
         """By the agents' roster; a host may have joined again under its name."""
@@ -231,31 +238,31 @@ class Settling:
             return False
         return True
 
-    def _mended(self, sight: Sight) -> Sight:
+    def _mended(self, job: VjobView) -> VjobView:
         """After a switch that did not end as planned, all VMs of a vjob run, or none."""
-        record = sight.record
-        if not record.switching or record.ending or sight.held:
-            return sight
-        for vm, instance in sight.present.items():
-            if sight.asleep and instance.state is VmState.RUNNING:
+        record = job.record
+        if not record.switching or record.ending or job.held:
+            return job
+        for vm, instance in job.present.items():
+            if job.asleep and instance.state is VmState.RUNNING:
                 self.actions.append(Pause(vm, instance.node or ""))
-            elif not sight.asleep and instance.state is VmState.PAUSED and record.state is VeState.RUNNING:
+            elif not job.asleep and instance.state is VmState.PAUSED and record.state is VeState.RUNNING:
                 self.actions.append(Unpause(vm, instance.node or ""))
-        paused = any(instance.state is VmState.PAUSED for instance in sight.present.values())
-        return replace(sight, record=replace(record, switching=paused or not sight.whole))
+        paused = any(instance.state is VmState.PAUSED for instance in job.present.values())
+        return replace(job, record=replace(record, switching=paused or not job.whole))
 
     # --- ends -------------------------------------------------------------------------------------------
 
-    async def _end(self, sight: Sight) -> None:
+    async def _end(self, job: VjobView) -> None:
         """Kill the vjob's VMs. When none is left, it starts again or goes to the history."""
-        record, vjob = sight.record, sight.record.vjob
-        self.actions += [Kill(vm, instance.node or "") for vm, instance in sight.present.items()]
+        record, vjob = job.record, job.record.vjob
+        self.actions += [Kill(vm, instance.node or "") for vm, instance in job.present.items()]
         leased = [spec.id for spec in vjob.vms if spec.leased and record.turns]
-        if sight.present or sight.held or not await self._freed(leased):
+        if job.present or job.held or not await self._freed(leased):
             return
         self.stale, self.again_s = True, 0.0
         if record.crashed and not (record.cancelled or record.failed) and record.restarts < RESTARTS_MAX:
-            await self._shelf.write({vjob.name: _restarted(record, self.now_s)})
+            await self._queue.write({vjob.name: _restarted(record, self.now_s)})
             cause = record.cause or "a VM was lost"
             self._world.emit("vjob.restarted", vjob.name, f"{cause}; all start again from the beginning")
             return
@@ -267,7 +274,7 @@ class Settling:
         state = "cancelled" if record.cancelled else "failed" if why else "finished"
         row = replace(record.row(self._head, self.now_s), state=state, why=why, ended=True)
         await remember(self._calls, row, self.now_s + vjob.keep_s)
-        await self._shelf.write({vjob.name: None})
+        await self._queue.write({vjob.name: None})
         self._kept.served_s[vjob.user] = self.now_s
         if why:
             self._world.emit("vjob.failed", vjob.name, why)
@@ -278,7 +285,7 @@ class Settling:
 
     async def _expire(self) -> None:
         """Delete the history and the files whose time is over."""
-        queued = self._shelf.vjobs.values()
+        queued = self._queue.vjobs.values()
         needed = {name.lower() for record in queued if not record.released for name in record.vjob.after}
         keys = {key for r in queued if r.vjob.command for key in (r.vjob.key, r.vjob.command.input)}
         rows = await history(self._calls, self.now_s)

@@ -19,7 +19,7 @@ from lucos.resources.schedulers.queue.vjob import VjobRecord
 IDLE_PCT = 5.0
 
 
-class Sight(msgspec.Struct, frozen=True):
+class VjobView(msgspec.Struct, frozen=True):
     """One vjob as it is: its VMs that are there, those still to be booted, and what is settled about it.
 
     `record` is up to date with what was seen. `held` says in words why nothing can be done with it now; it
@@ -75,15 +75,15 @@ class Survey:
         self._where = {vm: view.instance for vm, view in self.views.items()}
         self._coming = {vm for snapshot in snapshots.values() for vm in snapshot.incoming}
         self.missing: set[str] = set()
-        self.sights = [self._sight(record, missed) for record in records]
+        self.jobs = [self._view_of(record, missed) for record in records]
 
     def hold(self, names: Collection[str], why: str) -> None:
         """Leave these vjobs as they are in this round."""
-        self.sights = [replace(s, held=why) if s.record.vjob.name in names else s for s in self.sights]
+        self.jobs = [replace(s, held=why) if s.record.vjob.name in names else s for s in self.jobs]
 
-    def draining(self, sight: Sight) -> list[str]:
+    def draining(self, job: VjobView) -> list[str]:
         """The draining nodes that have VMs of a vjob."""
-        return sorted({i.node for i in sight.present.values() if i.node and self.nodes[i.node].draining})
+        return sorted({i.node for i in job.present.values() if i.node and self.nodes[i.node].draining})
 
     @property
     def busy(self) -> bool:
@@ -92,7 +92,7 @@ class Survey:
 
     def others(self) -> list[Instance]:
         """VMs that are not the queue's to move: of no vjob, or of one that is held."""
-        ours = {vm for sight in self.sights if not sight.held for vm in sight.present}
+        ours = {vm for job in self.jobs if not job.held for vm in job.present}
         return [i for vm, i in self._where.items() if vm not in ours]
 
     def room(self) -> dict[str, Resources]:
@@ -106,7 +106,7 @@ class Survey:
             if node.online and not node.draining
         }
 
-    def _sight(self, record: VjobRecord, missed: set[str]) -> Sight:
+    def _view_of(self, record: VjobRecord, missed: set[str]) -> VjobView:
         names = [spec.id for spec in record.vjob.vms]
         present = {vm: self._where[vm] for vm in names if vm in self._where}
         begun = set(record.begun) | present.keys()
@@ -140,7 +140,7 @@ class Survey:
             begun=tuple(vm for vm in names if vm in begun),
             in_doubt=tuple(vm for vm in names if vm in gone and (vm in doubt or vm in record.in_doubt)),
         )
-        return Sight(seen, present, unbegun, held, ended=not (present or unbegun or held))
+        return VjobView(seen, present, unbegun, held, ended=not (present or unbegun or held))
 
 
 class Assumptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -155,10 +155,10 @@ class Assumptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def candidate(
-    sight: Sight, now_s: float, room: Mapping[str, Resources], assumptions: Assumptions
+    job: VjobView, now_s: float, room: Mapping[str, Resources], assumptions: Assumptions
 ) -> Candidate:
     """The vjob for the policy, at this time of the queue's clock."""
-    record, vjob = sight.record, sight.record.vjob
+    record, vjob = job.record, job.record.vjob
     since_s = now_s - record.changed_s
     running = record.state is VeState.RUNNING
     ran_s = record.running_s(now_s)
@@ -170,8 +170,8 @@ def candidate(
     return Candidate(
         vjob.name,
         record.rank,
-        within(_needs(sight, working_s, assumptions), room),
-        within(_declared(sight), room),
+        within(_needs(job, working_s, assumptions), room),
+        within(_declared(job), room),
         rules_of(vjob),
         record.state,
         vjob.priority,
@@ -194,23 +194,23 @@ def never_fits(vjob: Vjob, nodes: Iterable[Node]) -> bool:
     return Packing({node.name: node.capacity for node in nodes}).put(needs, rules_of(vjob)) is None
 
 
-def _needs(sight: Sight, since_s: float, assumptions: Assumptions) -> Iterable[Need]:
-    record = sight.record
+def _needs(job: VjobView, since_s: float, assumptions: Assumptions) -> Iterable[Need]:
+    record = job.record
     settled = record.state is VeState.RUNNING and since_s >= assumptions.settle_s
-    for need in _declared(sight):
+    for need in _declared(job):
         # What it wanted when it was last suspended, else a share of what it declares.
         cpu_pct = record.wanted_pct.get(need.vm, need.cpu_pct * assumptions.assumed)
-        if need.vm in sight.present and not need.bound:
+        if need.vm in job.present and not need.bound:
             # Nobody has a right to more than is declared; on a busy host a little more is measured.
-            measured_pct = min(sight.present[need.vm].demand.cpu_pct, need.cpu_pct)
+            measured_pct = min(job.present[need.vm].demand.cpu_pct, need.cpu_pct)
             cpu_pct = max(measured_pct if measured_pct >= IDLE_PCT else 0.0, 0.0 if settled else cpu_pct)
         yield replace(need, cpu_pct=cpu_pct)
 
 
-def _declared(sight: Sight) -> Iterable[Need]:
-    for spec in sight.record.vjob.vms:
-        instance = sight.present.get(spec.id)
-        if instance is not None or spec.id in sight.unbegun:
+def _declared(job: VjobView) -> Iterable[Need]:
+    for spec in job.record.vjob.vms:
+        instance = job.present.get(spec.id)
+        if instance is not None or spec.id in job.unbegun:
             node = (instance.node or "") if instance else ""
             bound = instance is not None and instance.state is VmState.SLEEPING
-            yield Need(spec.id, sight.record.vjob.cpu_pct, spec.memory_mib, node, bound)
+            yield Need(spec.id, job.record.vjob.cpu_pct, spec.memory_mib, node, bound)

@@ -1,4 +1,4 @@
-"""The cluster-wide context switch: from who shall run to a problem of placement, and to what goes on record.
+"""The cluster-wide context switch: from the vjobs to run to a problem of placement, and to their records.
 
 Suspends, resumes and boots of a vjob go together; the placement engine finds the cheapest plan and its order.
 """
@@ -31,7 +31,7 @@ from lucos.resources.execution import Execution
 from lucos.resources.messages import Executed
 from lucos.resources.repair import holding, repair_problem
 from lucos.resources.schedulers.queue.packing import Need
-from lucos.resources.schedulers.queue.survey import Sight, Survey, rules_of
+from lucos.resources.schedulers.queue.survey import Survey, VjobView, rules_of
 from lucos.resources.schedulers.queue.vjob import VjobRecord
 
 # Moves cost what they copy; what is free of cost is spread over the nodes.
@@ -39,7 +39,7 @@ CHEAPEST = (Objective.MIGRATED_MEMORY, Objective.BALANCE)
 
 
 class Target(msgspec.Struct, frozen=True):
-    """Which vjobs shall `run`. `needs` are those of all VMs concerned, by name.
+    """The vjobs to `run`. `needs` are those of all VMs concerned, by name.
 
     With `places` VMs that begin do so there, and no VM that runs moves unless its node is draining. Nor do
     those that `stay`.
@@ -73,19 +73,19 @@ def switch_problem(survey: Survey, target: Target) -> Problem:
     running: list[str] = []
     resumed: list[str] = []
     suspended: list[str] = []
-    for sight in survey.sights:
-        runs = sight.record.vjob.name in target.run
-        if sight.held:
+    for job in survey.jobs:
+        runs = job.record.vjob.name in target.run
+        if job.held:
             continue
-        instances |= _instances(sight, target, runs)
-        rules += rules_of(sight.record.vjob)
+        instances |= _instances(job, target, runs)
+        rules += rules_of(job.record.vjob)
         if runs:
-            resumed += sight.asleep
-            settled = [vm for vm in sight.awake if target.reserved or vm in target.stay]
+            resumed += job.asleep
+            settled = [vm for vm in job.awake if target.reserved or vm in target.stay]
             fixed += [vm for vm in settled if instances[vm].node not in draining]
-            running += [*sight.present, *sight.unbegun]
+            running += [*job.present, *job.unbegun]
         else:
-            suspended += sight.awake
+            suspended += job.awake
     places = target.places.items()
     rules += [Constraint("fence", (vm,), (node,), continuous=False, label=UNNAMED) for vm, node in places]
     if draining and running:
@@ -105,7 +105,7 @@ def switch_problem(survey: Survey, target: Target) -> Problem:
 
 def relief_problem(survey: Survey) -> Problem | None:
     """End the violations of hosts with VMs that are no vjobs, by moving these alone; None: there are none."""
-    vjobs = {spec.id for sight in survey.sights for spec in sight.record.vjob.vms}
+    vjobs = {spec.id for job in survey.jobs for spec in job.record.vjob.vms}
     awake = {name: snapshot for name, snapshot in survey.snapshots.items() if snapshot.node.online}
     theirs = {name: [v for v in s.vms if v.instance.spec.id not in vjobs] for name, s in awake.items()}
     if not any((awake[name].violation and vms) or any(v.parked for v in vms) for name, vms in theirs.items()):
@@ -114,39 +114,39 @@ def relief_problem(survey: Survey) -> Problem | None:
     return repair_problem(awake, (stay,) if vjobs else (), partly=True)
 
 
-def _instances(sight: Sight, target: Target, runs: bool) -> dict[str, Instance]:
+def _instances(job: VjobView, target: Target, runs: bool) -> dict[str, Instance]:
     found = dict[str, Instance]()
-    for spec in sight.record.vjob.vms:
-        there, need = sight.present.get(spec.id), target.needs.get(spec.id)
+    for spec in job.record.vjob.vms:
+        there, need = job.present.get(spec.id), target.needs.get(spec.id)
         demand = Resources(need.cpu_pct if need else 0.0, float(spec.memory_mib))
         if there is not None:
             found[spec.id] = msgspec.structs.replace(there, demand=demand)
-        elif runs and spec.id in sight.unbegun:
+        elif runs and spec.id in job.unbegun:
             found[spec.id] = Instance(spec, None, VmState.READY, demand)
     return found
 
 
-def goal_of(sight: Sight, run: Collection[str]) -> VeState:
-    """What the record shall say of the vjob once the switch has begun."""
-    if sight.record.vjob.name in run:
+def goal_of(job: VjobView, run: Collection[str]) -> VeState:
+    """The vjob's state on record once the switch has begun."""
+    if job.record.vjob.name in run:
         return VeState.RUNNING
-    return VeState.SLEEPING if sight.record.begun else VeState.WAITING
+    return VeState.SLEEPING if job.record.begun else VeState.WAITING
 
 
 def begun_switch(
-    sight: Sight, goal: VeState, plan: Plan, needs: Mapping[str, Need], now_s: float
+    job: VjobView, goal: VeState, plan: Plan, needs: Mapping[str, Need], now_s: float
 ) -> VjobRecord:
     """The record before the plan is carried out: what becomes of the vjob, and where its VMs will be."""
-    names = {spec.id for spec in sight.record.vjob.vms}
-    places = dict(sight.record.places)
+    names = {spec.id for spec in job.record.vjob.vms}
+    places = dict(job.record.places)
     for step in plan.actions:
         match step.action:
             case Boot(vm=vm, node=node) | Migrate(vm=vm, destination=node) if vm in names:
                 places[vm] = node
-    wanted = {vm: needs[vm].cpu_pct for vm in sight.awake if vm in needs}
-    record = sight.record.turned(goal, now_s)
+    wanted = {vm: needs[vm].cpu_pct for vm in job.awake if vm in needs}
+    record = job.record.turned(goal, now_s)
     if goal is not VeState.SLEEPING:
-        wanted = sight.record.wanted_pct
+        wanted = job.record.wanted_pct
     return msgspec.structs.replace(record, places=places, wanted_pct=wanted, switching=True)
 
 
@@ -155,7 +155,7 @@ def ended_switch(
 ) -> VjobRecord:
     """The record afterwards: VMs whose boot is known to have worked have begun.
 
-    Unless all went as planned (`clean`), the next round looks whether the vjob is what it shall be.
+    Unless all went as planned (`clean`), the next round checks the vjob's state.
     """
     boots = {s.action.vm: outcomes.get(s.number) for s in plan.actions if isinstance(s.action, Boot)}
     worked = {vm for vm, answer in boots.items() if answer and answer.ok}
@@ -169,18 +169,18 @@ def ended_switch(
     return msgspec.structs.replace(record, begun=begun, places=places, switching=not clean)
 
 
-def with_unpauses(plan: Plan, sights: Iterable[Sight]) -> Plan:
+def with_unpauses(plan: Plan, jobs: Iterable[VjobView]) -> Plan:
     """VMs that a failed switch left paused go on when the others of their vjob do."""
     steps = list(plan.actions)
-    for sight in sights:
-        own = [step for step in plan.actions if step.action.vm in sight.present]
+    for job in jobs:
+        own = [step for step in plan.actions if step.action.vm in job.present]
         if not any(isinstance(step.action, Resume) for step in own):
             continue
         before = tuple(step.number for step in own if isinstance(step.action, Resume | Pause))
-        for vm in sight.awake:
-            if sight.present[vm].state is VmState.PAUSED and not any(s.action.vm == vm for s in own):
+        for vm in job.awake:
+            if job.present[vm].state is VmState.PAUSED and not any(s.action.vm == vm for s in own):
                 number = max(step.number for step in steps) + 1
-                unpause = Unpause(vm, sight.present[vm].node or "")
+                unpause = Unpause(vm, job.present[vm].node or "")
                 steps.append(PlannedAction(number, unpause, before, "all of its vjob go on"))
     return Plan(tuple(steps))
 

@@ -3,9 +3,9 @@
 The queue is in the registry, so it survives its leader. The leader is the lowest name that is present, and
 only while it holds the lease of the queue's head: two never lead at once. Each period it
 reads the queue and asks all hosts what runs -> settles what has ended, crashed or was cancelled -> decides
-who shall run -> has the solver plan the switch -> records what it is about to do -> does it -> records that
+which vjobs run -> has the solver plan the switch -> records what it is about to do -> does it -> records that
 it is done. A leader that takes over finds on record what its predecessor was doing, waits until hosts have
-finished what they were told, and goes on from what is true then.
+finished their orders, and goes on from what is true then.
 Source: Hermenier, Lebre, Menaud, Cluster-Wide Context Switch of Virtualized Jobs, VTDC 2010.
 """
 
@@ -23,7 +23,7 @@ from lucos.resources.schedulers.queue.desk import Desk, Request
 from lucos.resources.schedulers.queue.records import HEAD
 from lucos.resources.schedulers.queue.round import Round
 from lucos.resources.schedulers.queue.settings import QueueSettings
-from lucos.resources.schedulers.queue.settling import Kept
+from lucos.resources.schedulers.queue.settling import LeaderMemory
 from lucos.resources.schedulers.queue.vjob import AskQueueClock, Head, QueueChanged, QueueClock
 
 # So many of the lowest names that a node knows try to lead: the first may not reach the registry.
@@ -52,7 +52,7 @@ class Queue(Actor):
         self._timer: Timer | None = None
         self._hurried = False
         self._round: Round | None = None
-        self._kept = Kept()
+        self._kept = LeaderMemory()
         world.send(MEMBERSHIP, Watch())
         world.send(HYPERVISOR, Subscribe())
 
@@ -110,10 +110,10 @@ class Queue(Actor):
             return
         if reply.ok:
             led = self.leads
-            # Who cannot renew it has stopped at the next beat, before anybody else can have it.
+            # A leader that cannot renew the lease stops at the next beat, before another can get it.
             self._led_until_s = asked_s + 0.6 * self.settings.lease_s
             if not led:
-                self._kept = Kept()
+                self._kept = LeaderMemory()
                 self.world.emit("queue.leader", self.world.node, "leads the queue")
                 self._look_in(0.0)
         elif reply.records:
