@@ -250,7 +250,8 @@ def test_the_second_of_two_hosts_can_go_on_without_the_first(tmp_path: Path) -> 
         await h1.begin()
         await h1.put("ve/web", b"1")
         h2.join(h1)
-        await h1.put("ve/db", b"2")
+        large = b"2" * 2_000_000  # etcd holds it compressed
+        await h1.put("ve/db", large)
         await until(lambda: "ve/db" in h2.copy(), "a copy on h2")
         await h1.cut_power()
         found = await asyncio.to_thread(registry.health, h2.config)
@@ -259,7 +260,7 @@ def test_the_second_of_two_hosts_can_go_on_without_the_first(tmp_path: Path) -> 
         await asyncio.to_thread(registry.recover, h2.config)
         h2.start_agent()
         assert await h2.get("ve/web") == b"1"
-        assert await h2.get("ve/db") == b"2"
+        assert await h2.get("ve/db") == large
         assert h2.authority_key.exists(), "so that it can invite others"
 
     tell(tmp_path, story)

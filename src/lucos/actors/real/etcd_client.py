@@ -96,7 +96,7 @@ class EtcdClient:
             self._connection = None
 
     def _connect(self, endpoint: str, until_s: float) -> None:
-        """Have a connection to it; one that the member has closed meanwhile is made anew."""
+        """Connect to it, unless the last connection is still open."""
         if self._connection is not None and (self._connected_to != endpoint or _is_closed(self._connection)):
             self.close()
         if self._connection is None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import ssl
 import time
 from collections.abc import Sequence
+from contextlib import closing
 from typing import TypeVar
 
 import msgspec
@@ -94,17 +95,14 @@ class EtcdCluster:
 
     def members(self) -> tuple[EtcdMember, ...]:
         """The list as it is now, not as a member that lags behind knows it."""
-        client = EtcdClient(self._endpoints, self._tls)
         until_s = time.monotonic() + self._timeout_s
-        try:
+        with closing(EtcdClient(self._endpoints, self._tls)) as client:
             while True:
                 # A read that all agree on brings the member that is asked up to date.
                 fresh = client.ask("/v3/kv/range", {"key": b"\0"}, _Done, until_s, again=True)
                 listed = client.ask("/v3/cluster/member/list", {}, _Members, until_s, again=True)
                 if fresh.header.member_id == listed.header.member_id:
                     return listed.members
-        finally:
-            client.close()
 
     def add(self, peer_url: str) -> EtcdMember:
         """Add one that learns: it has no vote, and cannot harm the others. There can be one at a time."""
@@ -130,7 +128,7 @@ class EtcdCluster:
         return {kv.key.decode().removeprefix(prefix): kv.value for kv in found.kvs}
 
     def defragment(self, endpoint: str) -> None:
-        """Have one member write its file anew; it answers nobody meanwhile."""
+        """Have one member rewrite its file; it answers nobody meanwhile."""
         self._ask("/v3/maintenance/defragment", {}, _Done, endpoint, DEFRAGMENT_TIMEOUT_S)
 
     def compact(self) -> None:
@@ -149,10 +147,6 @@ class EtcdCluster:
         self._ask("/v3/maintenance/alarm", body, _Done)
 
     def _ask(self, path: str, body: object, answer: type[T], endpoint: str = "", timeout_s: float = 0.0) -> T:
-        client = EtcdClient([endpoint] if endpoint else self._endpoints, self._tls)
-        try:
-            return client.ask(
-                path, body, answer, time.monotonic() + (timeout_s or self._timeout_s), again=False
-            )
-        finally:
-            client.close()
+        until_s = time.monotonic() + (timeout_s or self._timeout_s)
+        with closing(EtcdClient([endpoint] if endpoint else self._endpoints, self._tls)) as client:
+            return client.ask(path, body, answer, until_s, again=False)

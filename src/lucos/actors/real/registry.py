@@ -2,7 +2,7 @@
 
 The agents must see the same directory, not only the same file: SQLite keeps its log beside it. The first use
 creates the file. Once it was open, a file that vanishes or cannot be read is an error in every reply and is
-never made anew, for an empty registry would give away leases that are still held.
+never created again, as an empty registry would give away leases that are still held.
 
 Leases run by the time since the machine's boot, which nobody can set; those of an earlier boot are over.
 """
@@ -12,8 +12,7 @@ from __future__ import annotations
 import os
 import sqlite3
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from pathlib import Path
 
 from lucos.actors.boot import boot_id, since_boot_s
@@ -126,15 +125,10 @@ def _use_write_ahead_log(connection: sqlite3.Connection) -> None:
             time.sleep(0.01)
 
 
-@contextmanager
-def _transaction(connection: sqlite3.Connection) -> Iterator[sqlite3.Connection]:
+def _transaction(connection: sqlite3.Connection) -> sqlite3.Connection:
+    """For a `with`, which commits or rolls back."""
     connection.execute("BEGIN IMMEDIATE")
-    try:
-        yield connection
-        connection.execute("COMMIT")
-    finally:
-        if connection.in_transaction:
-            connection.execute("ROLLBACK")
+    return connection
 
 
 def _end_leases_of_earlier_boots(connection: sqlite3.Connection) -> None:

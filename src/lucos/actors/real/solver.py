@@ -2,7 +2,7 @@
 
 Solving takes memory and CPU that an idle agent must not hold. The process is started for the first problem,
 or when told that one may come, and ended after `idle_s` without any. One that takes too long is killed, one
-that dies is replaced, and whoever waited for it is told so.
+that dies is replaced, and its caller gets an error.
 """
 
 from __future__ import annotations

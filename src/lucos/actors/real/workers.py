@@ -70,5 +70,7 @@ class ThreadedRegistry:
 
 def _answer(connection: Connection, request: Request, until_s: float) -> RegistryReply:
     if time.monotonic() > until_s:
-        return RegistryReply(request.call_id, False, error="the registry is busy: no turn in time")
+        return RegistryReply(
+            request.call_id, False, error="the registry is busy: the request waited too long"
+        )
     return connection.answer(request, until_s)

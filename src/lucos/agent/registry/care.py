@@ -1,4 +1,4 @@
-"""What the one agent whose turn it is does for the registry's members: a step at a time."""
+"""Adds and removes members of the registry, a step at a time. Only the agent with the lock does this."""
 
 from __future__ import annotations
 

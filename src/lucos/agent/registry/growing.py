@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import time
 from collections.abc import Mapping
+from contextlib import closing
 from pathlib import Path
 
 import msgspec
 
-from lucos.actors.ports import Record, RegistryGet, RegistryPut, RegistryReply
+from lucos.actors.ports import RegistryGet, RegistryPut, RegistryReply
 from lucos.actors.real.registry import SqliteRecords
 from lucos.actors.real.workers import Connection
 from lucos.agent import requests
@@ -37,7 +38,8 @@ def grow(config: AgentConfig) -> AgentConfig:
     try:
         member.begin(grown)
         if Path(settings.path).exists():
-            _copy(grown)
+            with closing(SqliteRecords(Path(settings.path))) as old:
+                fill(grown, _values(old))
     except BaseException:
         member.discard(config)
         raise
@@ -53,35 +55,21 @@ def refuse_running(config: AgentConfig) -> None:
     raise Refused("the agent of this host uses the registry", hint="systemctl stop luc-agent")
 
 
-def _copy(config: AgentConfig) -> None:
-    old = SqliteRecords(Path(config.registry.path))
-    try:
-        fill(config, _values(_all(old)))
-    finally:
-        old.close()
-
-
 def fill(config: AgentConfig, values: Mapping[str, bytes]) -> None:
     """Write records into the new registry that this host's member keeps alone.
 
     Raises `OperationFailed` unless all are there afterwards.
     """
-    new = member.records(config)
-    try:
+    with closing(member.records(config)) as new:
         for key, value in values.items():
             _check(new.answer(RegistryPut(1, key, value, 0), time.monotonic() + ANSWER_TIMEOUT_S))
-        if _values(_all(new)) != values:
+        if _values(new) != values:
             raise OperationFailed("the records were not copied whole", hint="the same command tries it again")
-    finally:
-        new.close()
 
 
-def _values(records: tuple[Record, ...]) -> dict[str, bytes]:
+def _values(registry: Connection) -> dict[str, bytes]:
+    records = _check(registry.answer(RegistryGet(1, ""), time.monotonic() + ANSWER_TIMEOUT_S)).records
     return {record.key: record.value for record in records if record.key != identity.KEY}
-
-
-def _all(registry: Connection) -> tuple[Record, ...]:
-    return _check(registry.answer(RegistryGet(1, ""), time.monotonic() + ANSWER_TIMEOUT_S)).records
 
 
 def _check(reply: RegistryReply) -> RegistryReply:

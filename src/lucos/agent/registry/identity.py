@@ -15,7 +15,7 @@ KEY = "registry"
 class Identity(msgspec.Struct, frozen=True):
     """`id` begins with when the registry was made, so the least of several is the oldest.
 
-    `gone` are hosts that keep it and shall not any more, as they left for good. `before` are the ids of the
+    `gone` are hosts that have left for good but are still its members. `before` are the ids of the
     registries that it was recovered from, which may still be somewhere.
     """
 
@@ -25,12 +25,6 @@ class Identity(msgspec.Struct, frozen=True):
 
     def encode(self) -> bytes:
         return msgspec.json.encode(self)
-
-    def with_gone(self, host: str) -> Identity:
-        return msgspec.structs.replace(self, gone=tuple(sorted({*self.gone, host})))
-
-    def without_gone(self, host: str) -> Identity:
-        return msgspec.structs.replace(self, gone=tuple(other for other in self.gone if other != host))
 
 
 def new_identity(now_s: float) -> Identity:

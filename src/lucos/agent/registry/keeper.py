@@ -1,5 +1,7 @@
-"""The agent's part in the registry: it follows the members, takes its turn to keep them in order, and ends
-where hosts of another registry are met."""
+"""The agent's part in the registry: it tracks etcd's members, and adds or removes them while it has the lock.
+
+It stops the agent when the other hosts use another registry.
+"""
 
 from __future__ import annotations
 
@@ -27,6 +29,7 @@ from lucos.agent.registry.opening import place_of
 from lucos.agent.registry.upkeep import Note
 from lucos.agent.surroundings import Surroundings
 from lucos.errors import LucError, Refused, Unreachable
+from lucos.resources.records import record_of
 
 T = TypeVar("T")
 
@@ -36,8 +39,8 @@ HURRY_S = 0.3
 HURRIES = 20
 # Hosts that only use the registry look rarely whether other hosts keep it now.
 FOLLOW_S = 20.0
-# Whoever has the turn renews it each round.
-TURN_S = 12.0
+# The lock's holder renews it each round.
+LOCK_S = 12.0
 ASKED_MAX = 3
 TRIES_MAX = 5
 ASK_TIMEOUT_S = 5.0
@@ -134,9 +137,9 @@ class Keeper:
         while True:
             record = await self._record()
             old = identity.decode(record.value)
-            new = old.with_gone(node) if gone else old.without_gone(node)
-            if new == old:
+            if (node in old.gone) == gone:
                 return
+            new = msgspec.structs.replace(old, gone=tuple(sorted({*old.gone} ^ {node})))
             put = RegistryPut(0, identity.KEY, new.encode(), record.version)
             if (await self._ask_registry(put)).ok:
                 return
@@ -175,7 +178,7 @@ class Keeper:
         if not keeps:
             return False
         try:
-            return await self._take_turn()
+            return await self._maintain()
         except Unreachable:
             # Reads are answered, but writes are not: it may be full.
             await self._care.relieve()
@@ -220,12 +223,12 @@ class Keeper:
             self._id = to.id
             self.endpoints[:] = nearest_first(self._config, to.members)
 
-    async def _take_turn(self) -> bool:
+    async def _maintain(self) -> bool:
         """Take the next step if no other agent is at it: whether something was done."""
         record = await self._record()
         if record.holder not in ("", self._node):
             return False
-        if not (await self._ask_registry(RegistryLease(0, identity.KEY, self._node, TURN_S))).ok:
+        if not (await self._ask_registry(RegistryLease(0, identity.KEY, self._node, LOCK_S))).ok:
             return False
         gone = identity.decode(record.value).gone
         hosts = {other.node: other.address for other in self._agent.members() if other.present}
@@ -273,19 +276,19 @@ class Keeper:
     async def _identify(self) -> str:
         """The registry's id; one that has none gets it now."""
         while not self._id:
-            get = await self._ask_registry(RegistryGet(0, identity.KEY))
-            found = [record for record in get.records if record.key == identity.KEY]
-            if found:
-                self._id = identity.decode(found[0].value).id
+            if record := await self._read_identity():
+                self._id = identity.decode(record.value).id
             else:
                 new = identity.new_identity(time.time())
                 await self._ask_registry(RegistryPut(0, identity.KEY, new.encode(), 0))
         return self._id
 
+    async def _read_identity(self) -> Record | None:
+        return record_of(await self._ask_registry(RegistryGet(0, identity.KEY)), identity.KEY)
+
     async def _record(self) -> Record:
         await self._identify()
-        records = (await self._ask_registry(RegistryGet(0, identity.KEY))).records
-        record = next((record for record in records if record.key == identity.KEY), None)
+        record = await self._read_identity()
         if record is None:
             raise Unreachable("the registry is being recovered", hint="try again in a few seconds")
         now = identity.decode(record.value)

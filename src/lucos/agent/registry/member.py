@@ -5,7 +5,7 @@ from __future__ import annotations
 import shutil
 import time
 from collections.abc import Collection, Mapping
-from contextlib import suppress
+from contextlib import closing, suppress
 from pathlib import Path
 from ssl import Purpose, SSLContext
 
@@ -182,8 +182,7 @@ def _delete(config: AgentConfig) -> None:
 def wait(config: AgentConfig, expected: str) -> None:
     """Wait until this host's member takes writes: the first is the registry's identity."""
     deadline_s = time.monotonic() + START_TIMEOUT_S
-    own = records(config)
-    try:
+    with closing(records(config)) as own:
         while True:
             until_s = min(time.monotonic() + 5.0, deadline_s)
             put = RegistryPut(1, identity.KEY, identity.Identity(expected).encode(), 0)
@@ -195,5 +194,3 @@ def wait(config: AgentConfig, expected: str) -> None:
                     f"this host's member of the registry does not answer: {reply.error}",
                     hint=f"systemctl status {UNIT} says why",
                 )
-    finally:
-        own.close()

@@ -27,7 +27,7 @@ class ThisRegistry(Message, frozen=True):
 
 
 class KeepRegistry(Message, frozen=True):
-    """To a host that shall keep the registry, too: it is `member` on the others' list; answered by `Keeping`.
+    """Ask a host to keep the registry, too: it is `member` on the others' list; answered by `Keeping`.
 
     `peers` are the URLs of all members by host, `authority_key` lets it take hosts into the LUC.
     """

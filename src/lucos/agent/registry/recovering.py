@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from contextlib import closing
 from pathlib import Path
 
 import msgspec
@@ -12,6 +13,7 @@ from lucos.actors.ports import RegistryPut
 from lucos.actors.real.etcd import RECORD
 from lucos.actors.real.etcd_client import EtcdFailed
 from lucos.actors.real.etcd_cluster import EtcdCluster
+from lucos.actors.real.packing import unpacked
 from lucos.agent.config import AgentConfig
 from lucos.agent.registry import identity, member
 from lucos.agent.registry.growing import fill, refuse_running
@@ -24,7 +26,7 @@ SAVED = "registry.saved"
 
 
 def recover(config: AgentConfig) -> None:
-    """Begin the registry anew with the records that this host has; others begin to keep it by themselves.
+    """Start a new registry with the records that this host has; others begin to keep it by themselves.
 
     The agent must be stopped meanwhile. Raises `Refused` if it runs, where nothing is to be recovered, or
     where this host has no records. The registry gets another id, so that lost hosts that come back give up
@@ -40,7 +42,7 @@ def recover(config: AgentConfig) -> None:
     old = identity.decode(values.pop(identity.KEY))
     member.discard(config)
     member.begin(config)
-    fill(config, values)
+    fill(config, {key: unpacked(value) for key, value in values.items()})
     _name(config, old)
     saved.unlink()
 
@@ -76,11 +78,8 @@ def _copy(config: AgentConfig) -> dict[str, bytes]:
 def _name(config: AgentConfig, old: identity.Identity) -> None:
     """Write down which registry the new one goes on with."""
     new = identity.Identity(known(config).id, before=(*old.before, old.id))
-    records = member.records(config)
-    try:
+    with closing(member.records(config)) as records:
         put = RegistryPut(1, identity.KEY, new.encode(), 1)
         reply = records.answer(put, time.monotonic() + ANSWER_TIMEOUT_S)
-    finally:
-        records.close()
     if not reply.ok:
         raise OperationFailed(f"the registry takes no records: {reply.error}", hint="luc recover again")

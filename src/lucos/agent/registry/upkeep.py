@@ -2,26 +2,24 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Sequence
 
 from lucos.actors.real.etcd_cluster import EtcdCluster, EtcdMember
 from lucos.actors.real.etcd_member import QUOTA_BYTES
 from lucos.agent.registry.survey import MemberState
 
-# A file is written anew when more than this and more than half of it is not in use.
+# A file is defragmented when more than this and more than half of it is not in use.
 SPARE_BYTES_MAX = 64 * 2**20
-# People are told when so much of the quota is in use.
+# An event warns when so much of the quota is in use.
 NEARLY_FULL = 0.7
 
-log = logging.getLogger("lucos.registry")
 
 # The kind and the text of an event.
 Note = Callable[[str, str], None]
 
 
 def next_to_shrink(states: Sequence[MemberState]) -> MemberState | None:
-    """The member whose file is to be written anew: one at a time, while all run, and the leader last."""
+    """The member whose file is to be defragmented: one at a time, while all run, and the leader last."""
     if not all(state.seat.answers for state in states):
         return None
     large = [
