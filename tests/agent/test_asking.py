@@ -109,5 +109,5 @@ def test_whether_a_host_runs_that_this_one_does_not_know() -> None:
     assert found.present
     assert find("h5") is None
     agent.others_answer = False
-    with pytest.raises(Unreachable, match="cannot be told whether h4 runs"):
+    with pytest.raises(Unreachable, match="unknown whether h4 runs"):
         find("h4")

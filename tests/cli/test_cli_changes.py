@@ -225,3 +225,7 @@ def test_more_cpus_than_any_host_has_get_a_warning(agent: FakeAgent, luc: Luc, f
         file.write_text(f'[ve]\nname = "shop"\nimage = "mini"\n[[vm]]\nname = "db"\ncpu = {cpu}\n')
         said = luc("plan", str(file)).err
         assert (f"shop.db asks for {cpu} CPUs, and the largest host has 4" in said) is warned
+    agent.requests.clear()
+    agent.answers["ping"] = {"cpus": 64}
+    assert luc("plan", file).code == 0
+    assert not agent.asked(requests.Nodes), "the asked host is large enough"

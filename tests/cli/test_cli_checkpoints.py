@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from types import SimpleNamespace
@@ -11,6 +12,7 @@ import msgspec
 import pytest
 
 from lucos.agent.protocol import CheckpointRow, Outcome
+from lucos.model import Event
 from lucos.resources.schedulers.strategies import SchedulerSettings
 from support.simulated_agent import SimulatedAgent
 
@@ -113,3 +115,25 @@ def test_a_disk_is_as_large_as_its_image(hosts: Any, luc: Luc) -> None:
     assert "64 MiB" in luc("disk", "ls").out
     luc("disk", "resize", "seed", "2g")
     assert "2 GiB" in luc("disk", "ls").out
+
+
+def test_info_shows_a_suspended_vm_whose_host_is_lost(hosts: SimulatedAgent, luc: Luc) -> None:
+    suspended = msgspec.json.decode(luc("suspend", "shop", "-o", "json").out, type=list[Outcome])
+    hosts.luc.crash_host("h2")
+    hosts.pass_time(10.0)
+    ran = luc("info", next(outcome.vm for outcome in suspended if outcome.node == "h2"))
+    assert ran.code == 0, ran.err
+    assert "none that answers; luc info shop" in ran.out
+
+
+def test_watch_shows_the_events_of_its_target_only(hosts: SimulatedAgent, luc: Luc) -> None:
+    def follow() -> asyncio.Queue[Event]:
+        queue = asyncio.Queue[Event]()
+        for subject in ("shop", "shop.db", "shop.web1", "blog.shop2", "h1"):
+            queue.put_nowait(Event(0.0, "h1", "vm.pause", subject, ""))
+        return queue
+
+    hosts.events.follow = follow
+    for target, shown in (("db", ["shop.db"]), ("shop", ["shop", "shop.db", "shop.web1"])):
+        lines = luc("stop", target, "--watch").err.splitlines()
+        assert [line.split()[-1] for line in lines] == shown

@@ -6,30 +6,23 @@ import asyncio
 import threading
 from collections.abc import Callable
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 from lucos.actors import Message
 from lucos.agent.api import Api
 from lucos.errors import UnknownObject, Unreachable
-from lucos.overlay import Member
 from lucos.resources.schedulers.strategies import SchedulerSettings
-from lucos.simulator import SimulatedLuc
+from lucos.simulator import SimulatedLuc, agent
 from support.asking import Client
 
 
-class SimulatedAgent:
+class SimulatedAgent(agent.SimulatedAgent):
     """The agent of `h1` in a simulated LUC, whose time passes only while somebody asks, or by `pass_time`."""
 
     def __init__(self, socket: Path, scheduler: SchedulerSettings, nodes: int = 2) -> None:
-        self.luc = SimulatedLuc.small(1, nodes, scheduler=scheduler)
-        self.luc.settle()
-        self.node = "h1"
-        self.config = SimpleNamespace(scheduler=scheduler, agent=SimpleNamespace(listen="192.0.2.1:7410"))
-        self.runtime = self
-        self.events = SimpleNamespace(
-            follow=asyncio.Queue, unfollow=lambda _queue: None, ask_peers=lambda _nodes: None
-        )
+        luc = SimulatedLuc.small(1, nodes, scheduler=scheduler)
+        luc.settle()
+        super().__init__(luc, "h1")
         self._client = Client(self.luc)
         self._loop = asyncio.new_event_loop()
         self._api = Api(self, socket)  # type: ignore[arg-type]
@@ -57,14 +50,6 @@ class SimulatedAgent:
             return self._client.ask(self.node, to, question, timeout_s)
         except AssertionError as error:  # as from the real runtime
             raise Unreachable(str(error)) from None
-
-    def members(self) -> list[Member]:
-        return [Member(name, "10.0.0.1", 7410, 7411, "s1") for name in self.luc.names]
-
-    whole = True
-
-    def present(self) -> list[str]:
-        return self.luc.names
 
     async def check_image(self, name: str) -> dict[str, str]:
         if "@" in name:

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import msgspec
 
+from lucos.agent.asking import Emit
 from lucos.agent.calling import call_from, carry
 from lucos.agent.checkpoints import CheckpointOperations
 from lucos.agent.console import SocketStream, pump
@@ -41,6 +42,10 @@ class AllOperations(
     HostOperations, CheckpointOperations, DiskOperations, QueueOperations, CallingOperations, FleetOperations
 ):
     """Whatever a client can ask."""
+
+    async def answer(self, request: Request[T], emit: Emit) -> T:
+        operation: Callable[..., Awaitable[T]] = getattr(self, request.op)
+        return await (operation(request, emit) if "emit" in operation.__annotations__ else operation(request))
 
 
 class Api:
@@ -110,8 +115,8 @@ class Api:
             except (ValueError, TimeoutError) as error:
                 raise InputError(f"not a request: {error}") from None
             if isinstance(request, Console | Screen):
-                full, node = await self._in_any_case(request, lambda r: self._operations.locate(r.vm))
-                await pump(self._agent, request.op, full, node, SocketStream(reader, writer))
+                spec, node = await self._in_any_case(request, lambda r: self._operations.locate(r.vm))
+                await pump(self._agent, request.op, spec.id, node, SocketStream(reader, writer))
                 return
             if isinstance(request, Connect):
                 node, called = await self._in_any_case(request, self._operations.called)
@@ -140,7 +145,7 @@ class Api:
             await line({"ok": True, "result": result})
 
     async def _in_any_case(self, request: Request[Any], answer: Callable[[Any], Awaitable[T]]) -> T:
-        """What is not known by the name that was typed may be known by it in other letters."""
+        """Try an unknown name again in the letter case that the LUC knows."""
         try:
             return await answer(request)
         except UnknownObject:
@@ -149,10 +154,8 @@ class Api:
                 raise
             return await answer(spelled)
 
-    async def _dispatch(self, request: Request[Any], reader: asyncio.StreamReader, emit: Any) -> Any:
-        operation = getattr(self._operations, request.op)
-        events = {"emit": emit} if "emit" in operation.__annotations__ else {}
-        work = asyncio.ensure_future(operation(request, **events))
+    async def _dispatch(self, request: Request[Any], reader: asyncio.StreamReader, emit: Emit) -> Any:
+        work = asyncio.ensure_future(self._operations.answer(request, emit))
         # A client that goes away ends what only it was waiting for.
         gone = asyncio.ensure_future(reader.read(1))
         try:

@@ -6,14 +6,16 @@ import asyncio
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeVar
 
+from lucos.actors.ports import REGISTRY, RegistryGet, RegistryReply
 from lucos.agent.protocol import WARNING
 from lucos.agent.registry import health
 from lucos.environments.messages import ENVIRONMENTS, Survey, Surveyed
 from lucos.errors import LucError, RegistryFailed, Unreachable, from_wire
 from lucos.model import Event
 from lucos.overlay.messages import MEMBERSHIP, LookedUp, Lookup
+from lucos.resources.records import TIMEOUT_S, decode
 
 if TYPE_CHECKING:
     from lucos.agent.surroundings import Surroundings
@@ -24,6 +26,7 @@ HEALTH_S = 1.0
 LOOKUP_S = 5.0
 NAMED_MAX = 5
 
+T = TypeVar("T")
 Emit = Callable[[Event], Awaitable[None]]
 
 
@@ -36,7 +39,7 @@ async def survey_of(agent: Surroundings) -> Surveyed:
 
 
 async def glance_at(agent: Surroundings, emit: Emit) -> Surveyed:
-    """The same for who only looks: what is there, and `emit` gets warnings of what did not answer."""
+    """A survey for listings: it returns what is known, and warns through `emit` of what did not answer."""
     answer = await _survey(agent)
     if answer.error:
         text = (
@@ -82,9 +85,19 @@ async def member_of(agent: Surroundings, node: str) -> Member | None:
     found = await agent.runtime.ask(MEMBERSHIP, partial(Lookup, key=node), LOOKUP_S)
     assert isinstance(found, LookedUp)
     if not found.holders:
-        why = f"it cannot be told whether {node} runs: the hosts that would know it do not answer"
+        why = f"it is unknown whether {node} runs: its neighbours on the ring do not answer"
         raise Unreachable(why, hint="try again in a moment; luc node ls shows who does not answer")
     return next((holder for holder in found.holders if holder.node == node), None)
+
+
+async def documents_of(agent: Surroundings, prefix: str, kind: type[T]) -> tuple[T, ...]:
+    """The registry's records with that prefix; raises `Unreachable`."""
+    reply = await agent.runtime.ask(REGISTRY, partial(RegistryGet, prefix=prefix), TIMEOUT_S)
+    assert isinstance(reply, RegistryReply)
+    found, error = decode(reply, kind)
+    if error:
+        raise await explained(agent, RegistryFailed.__name__, error)
+    return found
 
 
 async def _survey(agent: Surroundings) -> Surveyed:
@@ -94,7 +107,7 @@ async def _survey(agent: Surroundings) -> Surveyed:
 
 
 async def explained(agent: Surroundings, kind: str, error: str, hint: str = "") -> LucError:
-    """The error that a tracker tells. Of the registry trackers know that it failed, but not which members."""
+    """A tracker's error for people. When the registry failed, it names the members that do not answer."""
     if kind == RegistryFailed.__name__:
         return Unreachable(await _blame(agent, error), hint=hint or "luc doctor says what to do")
     return from_wire(kind, error, hint)

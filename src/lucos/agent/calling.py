@@ -27,12 +27,12 @@ if TYPE_CHECKING:
 
 CALL = "call"
 ENTER_S, CONNECT_S = 15.0, 5.0
-# One who has said all he has to say may wait so long for each word of the VM.
+# Once the caller has closed its side, the connection ends after so much silence of the VM.
 SILENCE_S = 600.0
 
 
 class Called(msgspec.Struct, frozen=True):
-    """Whom the host of a VM shall call."""
+    """The VM and the port that its host connects to."""
 
     vm: str
     interface: Interface

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 from functools import partial
 
-from lucos.actors.ports import REGISTRY, RegistryGet, RegistryReply
 from lucos.agent import requests
-from lucos.agent.asking import Emit, explained
+from lucos.agent.asking import Emit, documents_of
 from lucos.agent.operations import Operations
 from lucos.agent.protocol import CheckpointRow, Outcome
 from lucos.environments.checkpoints import FORGET_TIMEOUT_S, PREFIX, choose
@@ -14,9 +13,8 @@ from lucos.environments.locks import PATIENCE_S
 from lucos.environments.messages import RemoveCheckpoint, RestoreVe
 from lucos.environments.reconciler import SWITCH_TIMEOUT_S
 from lucos.environments.survey import find_ve, unknown
-from lucos.errors import Refused, RegistryFailed, UnknownObject
+from lucos.errors import Refused, UnknownObject
 from lucos.model import VeCheckpoint
-from lucos.resources.records import TIMEOUT_S, decode
 
 
 class CheckpointOperations(Operations):
@@ -48,11 +46,7 @@ class CheckpointOperations(Operations):
 
     async def _found(self, ve: str) -> list[VeCheckpoint]:
         """Raises `UnknownObject` for a VE that neither is there nor has left any."""
-        reply = await self._agent.runtime.ask(REGISTRY, lambda c: RegistryGet(c, PREFIX), TIMEOUT_S)
-        assert isinstance(reply, RegistryReply)
-        found, error = decode(reply, VeCheckpoint)
-        if error:
-            raise await explained(self._agent, RegistryFailed.__name__, error)
+        found = await documents_of(self._agent, PREFIX, VeCheckpoint)
         counted = [checkpoint for checkpoint in found if not checkpoint.void]
         mine = [checkpoint for checkpoint in counted if ve in ("", checkpoint.ve.name)]
         if ve and not mine:

@@ -7,7 +7,7 @@ import socket
 import subprocess
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import TypeVar
 
@@ -67,7 +67,7 @@ class Client:
         `answer_timeout_s` bounds each wait for a line (None: no bound). Raises `Unreachable`, or what the
         agent raised.
         """
-        with _Connection(self.path, answer_timeout_s) as connection:
+        with closing(_Connection(self.path, answer_timeout_s)) as connection:
             self._latest = connection.socket
             return connection.ask(request, on_event)
 
@@ -106,12 +106,6 @@ class _Connection:
         self.pending = bytearray()
         self.socket = _connect(path)
         self.socket.settimeout(timeout_s)
-
-    def __enter__(self) -> _Connection:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.close()
 
     def close(self) -> None:
         self.socket.close()

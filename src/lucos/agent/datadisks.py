@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
 from functools import partial
 
-from lucos.actors.ports import REGISTRY, RegistryGet, RegistryReply
 from lucos.agent import requests
-from lucos.agent.asking import Emit, explained
+from lucos.agent.asking import Emit, documents_of
 from lucos.agent.media import check_cd
 from lucos.agent.operations import Operations
 from lucos.agent.protocol import DiskRow, Info, Outcome
@@ -16,24 +14,15 @@ from lucos.agent.risk import tell_risk
 from lucos.environments.diskclaims import DISKS, DiskRecord
 from lucos.environments.messages import ChangeCd, ManageDisk
 from lucos.environments.survey import locations, unknown
-from lucos.errors import RegistryFailed, UnknownObject
+from lucos.errors import UnknownObject
 from lucos.model import DataDisk, Detail
 from lucos.model.datadisk import OF_DISK
 from lucos.resources.orders import CHECKPOINT_S
-from lucos.resources.records import TIMEOUT_S, decode
 
 
 class DiskOperations(Operations):
-    async def _records(self) -> Sequence[DiskRecord]:
-        reply = await self._agent.runtime.ask(REGISTRY, lambda c: RegistryGet(c, DISKS), TIMEOUT_S)
-        assert isinstance(reply, RegistryReply)
-        found, error = decode(reply, DiskRecord)
-        if error:
-            raise await explained(self._agent, RegistryFailed.__name__, error)
-        return found
-
     async def disks(self, _: requests.Disks) -> list[DiskRow]:
-        found = await self._records()
+        found = await documents_of(self._agent, DISKS, DiskRecord)
         where = locations(await self._survey()) if any(record.vm for record in found) else {}
         kept = [record.disk.kept for record in found]
         room = await asyncio.to_thread(self._agent.hypervisor.disks.room, kept) if kept else {}
@@ -67,7 +56,8 @@ class DiskOperations(Operations):
         try:
             return await super().info(request)
         except UnknownObject:
-            if name not in (known := [record.disk.name for record in await self._records()]):
+            known = [record.disk.name for record in await documents_of(self._agent, DISKS, DiskRecord)]
+            if name not in known:
                 if name == request.name:
                     raise
                 raise unknown("disk", name, known) from None

@@ -104,7 +104,7 @@ def open_images(config: AgentConfig) -> Library:
 
 
 class DiskService:
-    """Sees to it that the disk service runs; `close` leaves it running."""
+    """Keeps the disk service running; `close` leaves it running."""
 
     def __init__(self, config: AgentConfig) -> None:
         unit = os.environ.get(UNIT_VARIABLE, "")

@@ -15,15 +15,13 @@ from lucos.hypervisors.hostkeys import host_key
 class CallingOperations(Operations):
     async def called(self, request: requests.Connect) -> tuple[str, Called]:
         """The host of a VM, and how that calls it."""
-        full, node = await self.locate(request.vm)
-        survey = await self._survey()
-        spec = next((i.spec for i in survey.snapshots[node].instances if i.spec.id == full), None)
-        link = spec.interface if spec else None
+        spec, node = await self.locate(request.vm)
+        full, link = spec.id, spec.interface
         if link is None:
             hint = (
                 f"[network] in its VE file gives it one when it first starts; luc console {full} needs none"
             )
-            if spec and (address := address_of(spec)):
+            if address := address_of(spec):
                 hint = f"it is on a LAN, at {address}: type ssh {address}"
             raise Refused(f"{full} has no network of ours", hint=hint)
         return node, Called(full, link, request.port)
@@ -31,7 +29,7 @@ class CallingOperations(Operations):
     async def login(self, request: requests.Login) -> Login:
         survey = await self._survey()
         vm = resolve_vm(survey, request.vm)
-        # What runs does not tell what cloud-init was told.
+        # Only the record has the cloud-init settings; hosts do not report them.
         ve = find_ve(survey, vm.partition(".")[0])
         told = next((spec.cloud_init for spec in ve.vms if spec.id == vm), None) if ve else None
         if told is None:

@@ -1,4 +1,4 @@
-"""How a migration comes along, told to who asked for it: `luc events` hears of its beginning and end only."""
+"""The progress of a migration, for the client that asked. `luc events` shows only its start and end."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ from lucos.hypervisors import LibvirtHypervisor
 from lucos.model import Event
 
 MIGRATION_S = 86400.0
-"""For an answer to who wants a VM moved. People's patience ends when they hear no progress."""
+"""The agent's wait for a migration. The client times out earlier if no progress arrives."""
 _FIRST_S, _LAST_S = 1.0, 60.0
-"""Between two tellings, at the beginning and of a migration that lasts for hours."""
+"""Between two reports, at the beginning and of a migration that lasts for hours."""
 _ANSWER_S = 5.0
 
 

@@ -13,9 +13,8 @@ import msgspec
 
 import lucos
 from lucos.actors import address
-from lucos.actors.ports import REGISTRY, RegistryGet, RegistryReply
 from lucos.agent import requests
-from lucos.agent.asking import SURVEY_TIMEOUT_S, Emit, explained, glance_at, survey_of
+from lucos.agent.asking import SURVEY_TIMEOUT_S, Emit, documents_of, explained, glance_at, survey_of
 from lucos.agent.description import AGENT, Describe, Description
 from lucos.agent.executing import run_in_guests
 from lucos.agent.history import tell_events
@@ -45,16 +44,24 @@ from lucos.environments.messages import (
 )
 from lucos.environments.placing import SOLVE_TIMEOUT_S
 from lucos.environments.reconciler import SWITCH_TIMEOUT_S
-from lucos.environments.survey import find_ve, known_vms, locations, resolve_target, resolve_vm, unknown
-from lucos.errors import AlreadyExists, LucError, OperationFailed, Refused, Unreachable, from_wire
+from lucos.environments.survey import (
+    find_ve,
+    host_of,
+    instances_of,
+    known_vms,
+    locations,
+    resolve_target,
+    resolve_vm,
+    unknown,
+)
+from lucos.errors import AlreadyExists, LucError, Refused, Unreachable, from_wire
 from lucos.hypervisors.hostkeys import with_host_seed
-from lucos.model import Event, VeState, VirtualEnvironment, VmState
+from lucos.model import Event, VeCheckpoint, VeState, VirtualEnvironment, VmSpec, VmState
 from lucos.model.names import spelled
 from lucos.model.proposal import Proposal
 from lucos.model.workload import check_workload
-from lucos.resources.messages import HOST, Executed, RebootVm, SetDraining, SetLoad, TakeCheckpoint
+from lucos.resources.messages import HOST, Executed, RebootVm, SetDraining, SetLoad, TakeCheckpoint, VmView
 from lucos.resources.orders import CHECKPOINT_S, REBOOT_S
-from lucos.resources.records import TIMEOUT_S
 
 if TYPE_CHECKING:
     from lucos.agent.parts import Parts
@@ -65,7 +72,7 @@ MARGIN_S = 40.0
 
 
 class Operations:
-    """One method for each of `requests`, called as the operation; those that send events take `emit`."""
+    """One method for each of `requests`, with the operation's name; those that send events take `emit`."""
 
     def __init__(self, agent: Parts) -> None:
         self._agent = agent
@@ -74,7 +81,8 @@ class Operations:
         return await survey_of(self._agent)
 
     async def ping(self, _: requests.Ping) -> dict[str, Any]:
-        return {"node": self._agent.node, "version": lucos.__version__, "pid": os.getpid()}
+        cpus = self._agent.config.host.cpus or os.cpu_count()
+        return {"node": self._agent.node, "version": lucos.__version__, "pid": os.getpid(), "cpus": cpus}
 
     async def doctor(self, request: requests.Doctor) -> list[Finding]:
         return await self._agent.doctor.examine(request.everyone)
@@ -130,14 +138,16 @@ class Operations:
         if name not in known and not any(vm.partition(".")[2] == name for vm in known):
             raise unknown("VM, VE, vjob or node", name, known)
         vm = resolve_vm(survey, name)
-        vm_row = next(r for r in rows if r.id == vm)
-        specs = {i.spec.id: i.spec for s in survey.snapshots.values() for i in s.instances}
-        specs |= {v.id: v for e in survey.ves for v in e.vms if v.id not in specs}
-        ve = find_ve(survey, specs[vm].ve)
+        vm_row = next((r for r in rows if r.id == vm), None)  # none while it waits for a host
+        running = instances_of(survey).get(vm)
+        spec = running.spec if running else next(v for e in survey.ves for v in e.vms if v.id == vm)
+        ve = find_ve(survey, spec.ve)
         facts = ways_to(ve, self._agent.config.agent.listen, vm) if ve else {}
-        if vm_row.node and not specs[vm].adopted:
+        if vm_row is None:
+            facts["node"] = f"none that answers; luc info {spec.ve} shows the state of its VE"
+        elif vm_row.node and not spec.adopted:
             facts |= await tell_risk(self._agent.runtime, vm, vm_row.node)
-        return Info("vm", vm, vm_row, specs[vm], specs[vm].constraints, facts=facts)
+        return Info("vm", vm, vm_row, spec, spec.constraints, facts=facts)
 
     # --- events -----------------------------------------------------------------------------------------
 
@@ -145,7 +155,7 @@ class Operations:
         await tell_events(self._agent, request, emit)
 
     async def _narrated(self, emit: Emit, work: Awaitable[Any], about: set[str]) -> Any:
-        """Await `work` while the events of its subjects go to the client."""
+        """Await `work` and pass on the events `about` it. `shop.*` and `*.web1` stand for VMs."""
         log = self._agent.events
         queue = log.follow()
         log.ask_peers(self._agent.present())
@@ -156,7 +166,8 @@ class Operations:
                 await asyncio.wait({task, getter}, return_when=asyncio.FIRST_COMPLETED)
                 if getter.done():
                     event = getter.result()
-                    if event.subject in about:
+                    ve, dot, name = event.subject.partition(".")
+                    if event.subject in about or (dot and about & {f"{ve}.*", f"*.{name}"}):
                         await emit(event)
                 else:
                     getter.cancel()
@@ -180,17 +191,15 @@ class Operations:
     async def run(self, request: requests.Run, emit: Emit) -> VeRow:
         ve = with_host_seed(request.ve)
         await self._check(ve, emit)
-        about = {ve.name, *(vm.id for vm in ve.vms)}
+        about = {ve.name, f"{ve.name}.*"}
         outcomes = await self._managed(emit, lambda c: RunVe(c, ve), request.timeout_s, about)
         nodes = tuple(sorted({o.node for o in outcomes}))
         return VeRow(ve.name, "running", len(ve.vms), len(outcomes), nodes)
 
     async def plan(self, request: requests.Plan, emit: Emit) -> Proposal:
         await self._check(request.ve, emit)
-        asked = self._agent.runtime.ask(
-            ENVIRONMENTS, lambda c: PlanVe(c, request.ve), SURVEY_TIMEOUT_S + SOLVE_TIMEOUT_S
-        )
-        answer = await asked
+        question = partial(PlanVe, ve=request.ve)
+        answer = await self._agent.runtime.ask(ENVIRONMENTS, question, SURVEY_TIMEOUT_S + SOLVE_TIMEOUT_S)
         assert isinstance(answer, Planned)
         if answer.proposal is None:
             raise await explained(self._agent, answer.kind, answer.error, answer.hint)
@@ -199,7 +208,7 @@ class Operations:
     async def apply(self, request: requests.Apply, emit: Emit) -> list[Outcome]:
         ve, plan = with_host_seed(request.ve), request.plan
         await self._check(ve)
-        about = {ve.name, *(vm.id for vm in ve.vms), *(step.action.vm for step in plan.actions)}
+        about = {ve.name, f"{ve.name}.*", *(step.action.vm for step in plan.actions)}
         return await self._managed(emit, lambda c: ApplyVe(c, ve, plan), request.timeout_s, about)
 
     async def _check(self, ve: VirtualEnvironment | None, emit: Emit | None = None) -> None:
@@ -216,10 +225,8 @@ class Operations:
             raise AlreadyExists(f"a vjob called {vjob} is in the queue", hint=hint)
 
     async def _manage(self, emit: Emit, verb: str, target: str, *, keep: bool = False) -> list[Outcome]:
-        vms = {target}
-        survey = await self._survey()
-        vms |= {vm for vm in known_vms(survey) if vm.partition(".")[0] == target or vm.endswith(target)}
-        return await self._managed(emit, lambda c: ManageVms(c, verb, target, keep), 330.0, vms)
+        about = {target, f"{target}.*", f"*.{target}"}
+        return await self._managed(emit, lambda c: ManageVms(c, verb, target, keep), 330.0, about)
 
     async def pause(self, request: requests.Pause, emit: Emit) -> list[Outcome]:
         return await self._manage(emit, "pause", request.target)
@@ -236,9 +243,7 @@ class Operations:
         return await self._switch(emit, "suspend", request.ve)
 
     async def _switch(self, emit: Emit, event: str, ve: str) -> list[Outcome]:
-        found = find_ve(await self._survey(), ve)
-        about = {ve, *(vm.id for vm in found.vms)} if found else {ve}
-        return await self._managed(emit, lambda c: SwitchVe(c, ve, event), SWITCH_TIMEOUT_S, about)
+        return await self._managed(emit, lambda c: SwitchVe(c, ve, event), SWITCH_TIMEOUT_S, {ve, f"{ve}.*"})
 
     async def stop(self, request: requests.Stop, emit: Emit) -> list[Outcome]:
         return await self._manage(emit, "shutdown", request.target)
@@ -340,16 +345,16 @@ class Operations:
         deadline_s = time.monotonic() + wait_s
         told = False
         while True:
-            full, node = await self.locate(request.vm)
+            spec, node = await self.locate(request.vm)
             try:
-                answer = await self._executed(node, partial(SetLoad, vm=full, workload=workload), 30.0)
-                return Outcome(full, answer.ok, "running", node, answer.error)
+                await self._executed(node, partial(SetLoad, vm=spec.id, workload=workload), 30.0)
+                return Outcome(spec.id, True, "running", node)
             except Unreachable:
                 if time.monotonic() >= deadline_s:
                     raise
             if not told:
-                text = f"{full} does not answer yet: waiting until it has started, {wait_s:.0f} s at most"
-                await emit(Event(time.time(), node, "vm.starting", full, text))
+                text = f"{spec.id} does not answer yet: waiting until it has started, {wait_s:.0f} s at most"
+                await emit(Event(time.time(), node, "vm.starting", spec.id, text))
                 told = True
             await asyncio.sleep(AGAIN_S)
 
@@ -362,14 +367,16 @@ class Operations:
 
     # --- nodes -------------------------------------------------------------------------------------------
 
+    async def _vms_on(self, node: str) -> set[str]:
+        snapshots = (await self._survey()).snapshots
+        if node not in snapshots:
+            raise unknown("live node", node, snapshots)
+        return {instance.spec.id for instance in snapshots[node].instances}
+
     async def drain(self, request: requests.Drain, emit: Emit) -> DrainReport:
-        node = request.node
-        survey = await self._survey()
-        if node not in survey.snapshots:
-            raise unknown("live node", node, survey.snapshots)
-        before = {i.spec.id for i in survey.snapshots[node].instances}
-        work = self._drained(node, before, request.wait, request.timeout_s)
-        report: DrainReport = await self._narrated(emit, work, {node, *before})
+        before = await self._vms_on(request.node)
+        work = self._drained(request.node, before, request.wait, request.timeout_s)
+        report: DrainReport = await self._narrated(emit, work, {request.node, *before})
         return report
 
     async def _drained(self, node: str, before: set[str], wait: bool, timeout_s: float) -> DrainReport:
@@ -389,52 +396,37 @@ class Operations:
                         continue
                 except TimeoutError:
                     pass
-                survey = await self._survey()
-                if node in survey.snapshots:
-                    here = [i.spec for i in survey.snapshots[node].instances]
-                    left = {spec.id for spec in here}
-                    views = survey.snapshots[node].vms
-                    told = {
-                        v.instance.spec.id: f"on its way to {v.migrating_to}" for v in views if v.migrating_to
-                    }
-                    told |= {
-                        spec.id: spec.adopted.stays for spec in here if spec.adopted and spec.adopted.stays
-                    }
+                if snapshot := (await self._survey()).snapshots.get(node):
+                    told = {view.instance.spec.id: _why_here(view) for view in snapshot.vms}
+                    left = set(told)
         finally:
             self._agent.events.unfollow(queue)
-        stuck = {vm: told.get(vm, why) for vm in sorted(left)} if wait else {}
+        stuck = {vm: told.get(vm) or why for vm in sorted(left)} if wait else {}
         return DrainReport(node, tuple(sorted(before - left)), stuck)
 
     async def undrain(self, request: requests.Undrain) -> None:
-        node = request.node
-        survey = await self._survey()
-        if node not in survey.snapshots:
-            raise unknown("live node", node, survey.snapshots)
-        await self._executed(node, lambda c: SetDraining(c, False), 5.0)
+        await self._vms_on(request.node)
+        await self._executed(request.node, lambda c: SetDraining(c, False), 5.0)
 
-    async def locate(self, vm: str) -> tuple[str, str]:
-        """(full id, node) of a running VM, for `console`."""
+    async def locate(self, vm: str) -> tuple[VmSpec, str]:
+        """A running VM and its host."""
         survey = await self._survey()
         full = resolve_vm(survey, vm)
-        node = locations(survey).get(full)
-        if node is None:
-            hint = "luc ps shows whether it runs, luc node ls its host"
-            raise OperationFailed(f"{full} runs on no host that answers", hint=hint)
-        if any(i.spec.id == full and i.state is VmState.SLEEPING for i in survey.snapshots[node].instances):
-            raise Refused(f"{full} is suspended", hint=f"luc info {full.partition('.')[0]} shows more")
-        return full, node
+        node, instance = host_of(survey, full), instances_of(survey)[full]
+        if instance.state is VmState.SLEEPING:
+            raise Refused(f"{full} is suspended", hint=f"luc info {instance.spec.ve} shows more")
+        return instance.spec, node
 
     async def spelled(self, request: Request[Any]) -> Request[Any]:
         """The request with the names of VMs, VEs, vjobs and hosts as these are written."""
         survey = await self._survey()
-        checkpoints = await self._agent.runtime.ask(REGISTRY, lambda c: RegistryGet(c, PREFIX), TIMEOUT_S)
-        assert isinstance(checkpoints, RegistryReply)
+        hosts = (*survey.members, *self._agent.members())
         ids = known_vms(survey)
         known = {
-            *(record.key.removeprefix(PREFIX).partition("/")[0] for record in checkpoints.records),
+            *(each.ve.name for each in await documents_of(self._agent, PREFIX, VeCheckpoint)),
             *(ve.name for ve in survey.ves),
             *await vjobs_of(self._agent),
-            *(name for member in self._agent.members() for name in (member.node, f"@{member.node}")),
+            *(name for member in hosts for name in (member.node, f"@{member.node}")),
             *ids,
             *(vm.partition(".")[2] for vm in ids),
         }
@@ -448,3 +440,9 @@ class Operations:
 
 
 _NAMES = {"name", "node", "target", "ve", "vm"}
+
+
+def _why_here(view: VmView) -> str:
+    """Why a VM is still on a draining host, if the VM itself is the reason."""
+    adopted = view.instance.spec.adopted
+    return (adopted and adopted.stays) or (view.migrating_to and f"on its way to {view.migrating_to}")

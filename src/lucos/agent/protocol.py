@@ -14,27 +14,11 @@ from enum import StrEnum
 
 import msgspec
 
-from lucos.model import Constraint, Detail, Outcome, VjobRow, VmSpec
-from lucos.model.proposal import Proposal
+from lucos.model import Constraint, Detail, VmSpec
+from lucos.model import Outcome as Outcome
+from lucos.model import VjobRow as VjobRow
+from lucos.model.proposal import Proposal as Proposal
 from lucos.model.ready import ready
-
-__all__ = [
-    "API_VERSION",
-    "CheckpointRow",
-    "DrainReport",
-    "Envelope",
-    "Finding",
-    "Info",
-    "Invitation",
-    "Login",
-    "NodeRow",
-    "Outcome",
-    "Proposal",
-    "Status",
-    "VeRow",
-    "VjobRow",
-    "VmRow",
-]
 
 API_VERSION = 1
 REQUEST_BYTES_MAX = 4 * 1024 * 1024

@@ -52,7 +52,7 @@ class Request(msgspec.Struct, Generic[R], frozen=True, forbid_unknown_fields=Tru
 
 
 class Ping(Request[dict[str, Any]], frozen=True):
-    """Answers with `node`, `version` and `pid`."""
+    """Answers with `node`, `version`, `pid`, and the `cpus` that VMs may use there."""
 
 
 class Doctor(Request[list[Finding]], frozen=True):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
-import msgspec
+from msgspec.structs import replace
 
 from lucos.agent.protocol import NodeRow, VeRow, VmRow
 from lucos.environments.messages import Surveyed
@@ -18,21 +18,21 @@ from lucos.resources.repair import holding
 def vm_rows(survey: Surveyed, ve: str = "", *, stopped: bool = False) -> list[VmRow]:
     """All VMs, of one VE if given; those on record that no host has or expects are `lost`.
 
-    Those that are off are told of when they are asked for, as `stopped`.
+    `stopped` includes those that are off.
     """
     rows: dict[str, VmRow] = {}
     for record in survey.ves:
         if record.state in (VeState.RUNNING, VeState.PAUSED):
-            rows.update({vm.id: _absent_row(vm, "lost", "") for vm in record.vms if vm.id not in record.off})
+            rows.update({vm.id: _row(vm, "lost", "") for vm in record.vms if vm.id not in record.off})
         if stopped:
-            rows.update({vm.id: _absent_row(vm, "stopped", "") for vm in record.vms if vm.id in record.off})
+            rows.update({vm.id: _row(vm, "stopped", "") for vm in record.vms if vm.id in record.off})
     specs = {vm.id: vm for record in survey.ves for vm in record.vms}
     for vm, (node, state) in survey.away.items():
         if vm in rows:
-            rows[vm] = _absent_row(specs[vm], state, node)
+            rows[vm] = _row(specs[vm], state, node)
     for node, snapshot in survey.snapshots.items():
         # Between leaving its source and being seen at its destination a VM is on its way, not lost.
-        rows.update({vm: _absent_row(specs[vm], "running", node) for vm in snapshot.incoming if vm in specs})
+        rows.update({vm: _row(specs[vm], "running", node) for vm in snapshot.incoming if vm in specs})
     for node, snapshot in survey.snapshots.items():
         rows.update({view.instance.spec.id: _present_row(view, node) for view in snapshot.vms})
     return sorted((r for r in rows.values() if ve in ("", r.ve)), key=lambda r: r.id)
@@ -41,24 +41,17 @@ def vm_rows(survey: Surveyed, ve: str = "", *, stopped: bool = False) -> list[Vm
 def _present_row(view: VmView, node: str) -> VmRow:
     spec = view.instance.spec
     trouble = view.trouble if view.instance.state is VmState.RUNNING else ""
-    return VmRow(
-        spec.id,
-        spec.ve,
-        "stuck" if trouble else view.instance.state,
-        node,
-        spec.cpu,
-        spec.memory_mib,
-        round(view.instance.demand.cpu_pct, 1),
-        round(view.cpu_used_pct, 1),
-        _image(spec),
-        "" if spec.adopted else view.workload,
-        view.migrating_to,
-        address_of(spec),
-        trouble,
+    return replace(
+        _row(spec, "stuck" if trouble else view.instance.state, node),
+        cpu_demand_pct=round(view.instance.demand.cpu_pct, 1),
+        cpu_used_pct=round(view.cpu_used_pct, 1),
+        workload="" if spec.adopted else view.workload,
+        migrating_to=view.migrating_to,
+        trouble=trouble,
     )
 
 
-def _absent_row(spec: VmSpec, state: str, node: str) -> VmRow:
+def _row(spec: VmSpec, state: str, node: str) -> VmRow:
     return VmRow(
         spec.id,
         spec.ve,
@@ -68,21 +61,17 @@ def _absent_row(spec: VmSpec, state: str, node: str) -> VmRow:
         spec.memory_mib,
         0.0,
         0.0,
-        _image(spec),
+        f"{spec.adopted.name} (libvirt)" if spec.adopted else spec.image,
         spec.workload,
         address=address_of(spec),
     )
 
 
 def address_of(spec: VmSpec) -> str:
-    """By which people know it: that on a LAN is known to all."""
+    """The address that people use: on a LAN if it has one, else in its VE's network."""
     on_lan = next(filter(None, map(spec.address_on, spec.links)), "")
     inside = spec.interface.addresses[:1] if spec.interface else ()
     return "".join([on_lan] if on_lan else inside).partition("/")[0]
-
-
-def _image(spec: VmSpec) -> str:
-    return f"{spec.adopted.name} (libvirt)" if spec.adopted else spec.image
 
 
 def node_rows(survey: Surveyed, members: Iterable[Member]) -> list[NodeRow]:
@@ -93,24 +82,21 @@ def node_rows(survey: Surveyed, members: Iterable[Member]) -> list[NodeRow]:
         snapshot = survey.snapshots.get(member.node)
         row = NodeRow(member.node, member.site, member.status, member.address)
         if left := sum(node == member.node for node, _ in survey.away.values()):
-            row = msgspec.structs.replace(row, vms=left, violation="its agent is stopped")
+            row = replace(row, vms=left, violation="its agent is stopped")
         if snapshot is not None:
             load = holding(snapshot.instances)
-            row = NodeRow(
-                member.node,
-                member.site,
-                member.status,
-                member.address,
-                snapshot.node.capacity.cpu_pct,
-                round(load.cpu_pct, 1),
-                snapshot.node.capacity.memory_mib,
-                load.memory_mib,
-                len(snapshot.vms),
-                snapshot.node.draining,
-                snapshot.violation,
-                snapshot.partition,
-                round(snapshot.others.cpu_pct, 1),
-                snapshot.others.memory_mib,
+            row = replace(
+                row,
+                cpu_capacity_pct=snapshot.node.capacity.cpu_pct,
+                cpu_demand_pct=round(load.cpu_pct, 1),
+                memory_capacity_mib=snapshot.node.capacity.memory_mib,
+                memory_used_mib=load.memory_mib,
+                vms=len(snapshot.vms),
+                draining=snapshot.node.draining,
+                violation=snapshot.violation,
+                partition=snapshot.partition,
+                cpu_others_pct=round(snapshot.others.cpu_pct, 1),
+                memory_others_mib=snapshot.others.memory_mib,
             )
         rows.append(row)
     return rows
@@ -145,12 +131,8 @@ def ways_to(ve: VirtualEnvironment, host: str, vm: str = "") -> dict[str, Detail
 def ve_rows(survey: Surveyed, room: Mapping[str, int] | None = None) -> list[VeRow]:
     """`room` has the bytes that the disks of VMs take which are off."""
     where = locations(survey)
-    states = {
-        v.instance.spec.id: v.instance.state
-        for s in survey.snapshots.values()
-        for v in s.vms
-        if not v.trouble
-    }
+    views = (view for snapshot in survey.snapshots.values() for view in snapshot.vms)
+    states = {view.instance.spec.id: view.instance.state for view in views if not view.trouble}
     return [
         VeRow(
             ve.name,

@@ -8,9 +8,9 @@ import typer
 
 from lucos.agent import requests
 from lucos.agent.client import Client
-from lucos.cli.control import ACTION_TIMEOUT_S, report
+from lucos.cli.control import act, report
 from lucos.cli.options import Format, Output, Socket, Watch, examples
-from lucos.cli.render import show_rows, working
+from lucos.cli.render import show_rows
 from lucos.cli.rows import VM_COLUMNS
 
 app = typer.Typer()
@@ -29,12 +29,10 @@ def adopt(
 
     It starts if it is off. luc release gives it back.
     """
-    client = Client(socket)
-    with working(f"taking over {vm}", watch=watch, goes_on=True) as tell:
-        outcome = client.call(requests.Adopt(vm, ve, node), on_event=tell, answer_timeout_s=ACTION_TIMEOUT_S)
+    outcome = act(requests.Adopt(vm, ve, node), f"taking over {vm}", watch, socket)
     if output is Format.TABLE:
         name = outcome.vm.partition(".")[0]
-        show_rows(client.call(requests.Ps(name)), VM_COLUMNS, output)
+        show_rows(Client(socket).call(requests.Ps(name)), VM_COLUMNS, output)
     else:
         report([outcome], output)
 
@@ -47,6 +45,4 @@ def release(
     socket: Socket = "",
 ) -> None:
     """Give an adopted VM back to libvirt while it runs."""
-    with working(f"giving {vm} back", watch=watch, goes_on=True) as tell:
-        outcome = Client(socket).call(requests.Release(vm), on_event=tell, answer_timeout_s=ACTION_TIMEOUT_S)
-    report([outcome], output)
+    report([act(requests.Release(vm), f"giving {vm} back", watch, socket)], output)

@@ -12,7 +12,7 @@ import typer
 from lucos.agent import requests
 from lucos.agent.client import Client
 from lucos.agent.protocol import Proposal
-from lucos.cli.control import GRACE_S, report
+from lucos.cli.control import GRACE_S, act, report
 from lucos.cli.options import ForAll, Format, Output, Socket, TimeoutS, Watch, Yes, confirm, examples
 from lucos.cli.render import Column, colours_on, rows_for_people, say, show, width_of, working
 from lucos.cli.rows import seconds
@@ -20,7 +20,7 @@ from lucos.cli.vefiles import Described, described_by, warn_of_cpus
 from lucos.errors import OperationFailed, Refused
 from lucos.placement import gantt
 from lucos.placement.judging.timeline import kind_of
-from lucos.plain import one_line
+from lucos.plain import counted, one_line
 
 app = typer.Typer()
 
@@ -68,12 +68,8 @@ def apply(
             break
         confirm(f"do this to {ve.name}?", yes)
         try:
-            with working(f"changing {ve.name}", watch=watch, goes_on=True) as tell:
-                outcomes = client.call(
-                    requests.Apply(ve, proposal.plan, timeout_s),
-                    on_event=tell,
-                    answer_timeout_s=timeout_s + GRACE_S,
-                )
+            request = requests.Apply(ve, proposal.plan, timeout_s)
+            outcomes = act(request, f"changing {ve.name}", watch, client.path, timeout_s + GRACE_S)
         except Refused as refusal:
             if attempt + 1 == PLANS_MAX:
                 raise
@@ -110,7 +106,7 @@ _STEP_COLUMNS = (
     Column("START", lambda s: seconds(s.start_s) if s.start_s else "0 s", right=True),
     Column("ACTION", lambda s: kind_of(s.action), keep=True),
     Column("VM", lambda s: s.action.vm, keep=True),
-    Column("WHERE", lambda s: gantt.where(s)),
+    Column("WHERE", gantt.where),
     Column("TAKES", lambda s: seconds(s.end_s - s.start_s), right=True),
     Column("WHY", lambda s: s.reason),
 )
@@ -120,7 +116,7 @@ def _lines(proposal: Proposal) -> list[str]:
     lines = []
     if proposal.ve:
         parts = [
-            f"{_count(len(vms), 'VM')} {what}"
+            f"{counted(len(vms), 'VM')} {what}"
             for vms, what in (
                 (proposal.added, "to start"),
                 (proposal.removed, "to shut down"),
@@ -146,12 +142,8 @@ def _lines(proposal: Proposal) -> list[str]:
         "",
         gantt.text_of(proposal.plan, width=width_of(sys.stdout), colour=colours_on(sys.stdout)).rstrip(),
         "",
-        f"{_count(len(steps), 'action')} in about {seconds(proposal.plan.makespan_s)}; {quality}",
+        f"{counted(len(steps), 'action')} in about {seconds(proposal.plan.makespan_s)}; {quality}",
     ]
-
-
-def _count(number: int, what: str) -> str:
-    return f"{number} {what}{'s' if number != 1 else ''}"
 
 
 def _quality(proposal: Proposal) -> str:

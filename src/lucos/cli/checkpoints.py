@@ -8,9 +8,9 @@ import typer
 
 from lucos.agent import requests
 from lucos.agent.client import Client
-from lucos.cli.control import SWITCH_TIMEOUT_S, report
+from lucos.cli.control import SWITCH_TIMEOUT_S, act, report
 from lucos.cli.options import Format, Output, Socket, Watch, Yes, confirm, examples
-from lucos.cli.render import say, show_rows, working
+from lucos.cli.render import say, show_rows
 from lucos.cli.rows import CHECKPOINT_COLUMNS
 from lucos.errors import InputError
 
@@ -56,8 +56,5 @@ def restore(
     """Take a virtual environment back to a checkpoint: its VMs end, and start from it."""
     to = f"checkpoint {checkpoint}" if checkpoint else "its newest checkpoint"
     confirm(f"take {ve} back to {to}? what its VMs did since is lost, on data disks too", yes)
-    with working(f"restoring {ve}", watch=watch, goes_on=True) as tell:
-        outcomes = Client(socket).call(
-            requests.Restore(ve, checkpoint or 0), on_event=tell, answer_timeout_s=SWITCH_TIMEOUT_S
-        )
-    report(outcomes, output)
+    request = requests.Restore(ve, checkpoint or 0)
+    report(act(request, f"restoring {ve}", watch, socket, SWITCH_TIMEOUT_S), output)

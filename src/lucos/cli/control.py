@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, TypeVar
 
 import typer
 
@@ -27,6 +27,7 @@ ACTION_TIMEOUT_S = 345.0
 GRACE_S = 15.0
 SWITCH_TIMEOUT_S = 915.0
 
+T = TypeVar("T")
 Target = Annotated[str, typer.Argument(help="A VM, or a VE for all its VMs.")]
 Vm = Annotated[str, typer.Argument(help="The VM: VE.NAME, or NAME when only one VM has it.")]
 
@@ -54,8 +55,7 @@ def begin(ve: VirtualEnvironment, watch: bool, timeout_s: float, output: Format,
     """Start it, and show how to reach it."""
     client = Client(socket)
     warn_of_cpus(client, ve)
-    with working(f"starting {ve.name}", watch=watch, goes_on=True) as tell:
-        row = client.call(requests.Run(ve, timeout_s), on_event=tell, answer_timeout_s=timeout_s + GRACE_S)
+    row = act(requests.Run(ve, timeout_s), f"starting {ve.name}", watch, client.path, timeout_s + GRACE_S)
     if output is Format.TABLE:
         show_rows(client.call(requests.Ps(row.name)), VM_COLUMNS, output)
         if ve.network:
@@ -68,7 +68,7 @@ def begin(ve: VirtualEnvironment, watch: bool, timeout_s: float, output: Format,
 @app.command(epilog=examples("luc pause shop", "luc pause shop.web1"))
 def pause(target: Target, watch: Watch = False, output: Output = Format.TABLE, socket: Socket = "") -> None:
     """Freeze VMs. They keep their memory and use no CPU."""
-    _each(requests.Pause(target), "pausing", target, watch, output, socket)
+    report(act(requests.Pause(target), f"pausing {target}", watch, socket), output)
 
 
 @app.command(epilog=examples("luc suspend shop", "luc suspend shop --watch"))
@@ -79,17 +79,13 @@ def suspend(
     socket: Socket = "",
 ) -> None:
     """Save the memory of a whole VE and free its hosts, until luc resume."""
-    with working(f"suspending {ve}", watch=watch, goes_on=True) as tell:
-        outcomes = Client(socket).call(requests.Suspend(ve), on_event=tell, answer_timeout_s=SWITCH_TIMEOUT_S)
-    report(outcomes, output)
+    report(act(requests.Suspend(ve), f"suspending {ve}", watch, socket, SWITCH_TIMEOUT_S), output)
 
 
 @app.command(epilog=examples("luc resume shop", "luc resume shop.web1"))
 def resume(target: Target, watch: Watch = False, output: Output = Format.TABLE, socket: Socket = "") -> None:
     """Resume a suspended VE, or paused VMs."""
-    _each(
-        requests.Resume(target), "resuming", target, watch, output, socket, answer_timeout_s=SWITCH_TIMEOUT_S
-    )
+    report(act(requests.Resume(target), f"resuming {target}", watch, socket, SWITCH_TIMEOUT_S), output)
 
 
 @app.command(epilog=examples("luc stop shop", "luc stop shop.db2", "luc stop shop --keep"))
@@ -105,13 +101,10 @@ def stop(
     luc start goes on with their disks. Those that a VE file calls fresh are deleted.
     """
     if keep:
-        with working(f"keeping {target}", watch=watch, goes_on=True) as tell:
-            kept = Client(socket).call(
-                requests.Checkpoint(target), on_event=tell, answer_timeout_s=ACTION_TIMEOUT_S
-            )
+        kept = act(requests.Checkpoint(target), f"keeping {target}", watch, socket)
         if not all(outcome.ok for outcome in kept):
             report(kept, output)
-    _each(requests.Stop(target), "stopping", target, watch, output, socket)
+    report(act(requests.Stop(target), f"stopping {target}", watch, socket), output)
 
 
 @app.command(epilog=examples("luc start shop", "luc start shop.db2"))
@@ -119,16 +112,15 @@ def start(
     target: Target,
     from_store: Annotated[
         bool,
-        typer.Option("--from-store", help="Also where a host that is gone had newer data, which is lost."),
+        typer.Option("--from-store", help="Use the disks in the store; a lost host's newer data is lost."),
     ] = False,
     watch: Watch = False,
     output: Output = Format.TABLE,
     socket: Socket = "",
 ) -> None:
     """Start VMs that were stopped, or have failed, with their disks. Any host can."""
-    request = requests.Start(target, from_store)
-    empty = f"{target} is started already; luc ps shows its state"
-    _each(request, "starting", target, watch, output, socket, SWITCH_TIMEOUT_S, empty)
+    outcomes = act(requests.Start(target, from_store), f"starting {target}", watch, socket, SWITCH_TIMEOUT_S)
+    report(outcomes, output, empty=f"{target} is started already; luc ps shows its state")
 
 
 @app.command(epilog=examples("luc rm shop", "luc rm shop --keep-disks", "luc rm shop.db2 --yes"))
@@ -143,17 +135,16 @@ def rm(
     socket: Socket = "",
 ) -> None:
     """Delete a VE or a VM, with its disks and checkpoints. Data disks stay: luc disk ls."""
-    if not yes:
-        _check_target(target, socket)
     what = "and make images of its disks" if keep_disks else "with its disks"
-    confirm(f"delete {target} {what}? its checkpoints go, too", yes)
-    _each(requests.Delete(target, keep_disks), "deleting", target, watch, output, socket, SWITCH_TIMEOUT_S)
+    confirm_known(target, socket, f"delete {target} {what}? its checkpoints go, too", yes)
+    request = requests.Delete(target, keep_disks)
+    report(act(request, f"deleting {target}", watch, socket, SWITCH_TIMEOUT_S), output)
 
 
 @app.command(epilog=examples("luc reboot shop.web1", "luc reboot shop"))
 def reboot(target: Target, watch: Watch = False, output: Output = Format.TABLE, socket: Socket = "") -> None:
-    """Have VMs shut down and boot again, as from within."""
-    _each(requests.Reboot(target), "rebooting", target, watch, output, socket)
+    """Reboot VMs: their guests shut down in order, and boot again."""
+    report(act(requests.Reboot(target), f"rebooting {target}", watch, socket), output)
 
 
 @app.command(epilog=examples("luc reset shop.web1 --yes"))
@@ -164,11 +155,9 @@ def reset(
     output: Output = Format.TABLE,
     socket: Socket = "",
 ) -> None:
-    """Have VMs boot again at once, as their reset button would. For those that hang."""
-    if not yes:
-        _check_target(target, socket)
-    confirm(f"reset {target}? what it has not written to its disk yet is lost", yes)
-    _each(requests.Reboot(target, hard=True), "resetting", target, watch, output, socket)
+    """Reset VMs that hang, as their reset button would."""
+    confirm_known(target, socket, f"reset {target}? what it has not written to its disk yet is lost", yes)
+    report(act(requests.Reboot(target, hard=True), f"resetting {target}", watch, socket), output)
 
 
 @app.command(epilog=examples("luc kill shop.web1 --yes"))
@@ -181,7 +170,7 @@ def kill(
 ) -> None:
     """End VMs at once, as if their power was cut. luc start goes on with their disks."""
     confirm(f"cut the power of {target}?", yes)
-    _each(requests.Kill(target), "killing", target, watch, output, socket)
+    report(act(requests.Kill(target), f"killing {target}", watch, socket), output)
 
 
 @app.command(
@@ -206,7 +195,8 @@ def checkpoint(
 
     luc restore goes back to it. Other VMs can boot from it: image = "shop.db1@2".
     """
-    kept = _each(requests.Checkpoint(target, note, memory), "keeping", target, watch, output, socket)
+    kept = act(requests.Checkpoint(target, note, memory), f"keeping {target}", watch, socket)
+    report(kept, output)
     if output is Format.TABLE and kept and kept[0].vm.startswith(f"{target}."):
         rows = Client(socket).call(requests.Checkpoints(target))
         if number := max((row.number for row in rows if kept[0].image in row.images.values()), default=0):
@@ -223,11 +213,7 @@ def migrate(
     socket: Socket = "",
 ) -> None:
     """Move a running VM to another host."""
-    with working(f"moving {vm} to {node}", watch=watch, goes_on=True) as tell:
-        outcome = Client(socket).call(
-            requests.Migrate(vm, node, force), on_event=tell, answer_timeout_s=ACTION_TIMEOUT_S
-        )
-    report([outcome], output)
+    report([act(requests.Migrate(vm, node, force), f"moving {vm} to {node}", watch, socket)], output)
 
 
 @app.command(
@@ -272,20 +258,10 @@ def console(vm: Vm, socket: Socket = "") -> None:
         attach(line, said, vm)
 
 
-def _each(
-    request: Request[list[Outcome]],
-    doing: str,
-    target: str,
-    watch: bool,
-    output: Format,
-    socket: str,
-    answer_timeout_s: float = ACTION_TIMEOUT_S,
-    empty: str = "nothing",
-) -> list[Outcome]:
-    with working(f"{doing} {target}", watch=watch, goes_on=True) as tell:
-        outcomes = Client(socket).call(request, on_event=tell, answer_timeout_s=answer_timeout_s)
-    report(outcomes, output, empty)
-    return outcomes
+def act(request: Request[T], doing: str, watch: bool, socket: str, timeout_s: float = ACTION_TIMEOUT_S) -> T:
+    """Ask the agent for a change, and show its events meanwhile."""
+    with working(doing, watch=watch, goes_on=True) as tell:
+        return Client(socket).call(request, on_event=tell, answer_timeout_s=timeout_s)
 
 
 def report(outcomes: list[Outcome], output: Format, empty: str = "nothing") -> None:
@@ -298,6 +274,8 @@ def report(outcomes: list[Outcome], output: Format, empty: str = "nothing") -> N
         raise OperationFailed(f"failed for {what}", hint=f"luc events and luc info {failed[0].vm} say more")
 
 
-def _check_target(target: str, socket: str) -> None:
-    """Raise `UnknownObject` before anybody is asked about a name that nothing has."""
-    Client(socket).call(requests.Info(target))
+def confirm_known(name: str, socket: str, question: str, yes: bool) -> None:
+    """As `confirm`, but raises `UnknownObject` instead of asking about a name that nothing has."""
+    if not yes:
+        Client(socket).call(requests.Info(name))
+    confirm(question, yes)

@@ -9,8 +9,8 @@ import typer
 
 from lucos.agent import requests
 from lucos.agent.client import Client
-from lucos.cli.control import ACTION_TIMEOUT_S, Vm
-from lucos.cli.options import Format, Output, Socket, Yes, confirm, examples, group, mib_of
+from lucos.cli.control import ACTION_TIMEOUT_S, Vm, confirm_known
+from lucos.cli.options import Format, Output, Socket, Yes, examples, group, mib_of
 from lucos.cli.render import show, show_rows, working
 from lucos.cli.rows import DISK_COLUMNS
 from lucos.errors import InputError
@@ -104,19 +104,15 @@ def revert(
     name, _, number = saved.partition("@")
     if not number.isdecimal():
         raise InputError(f"{saved} names no snapshot", hint=f"luc disk revert {name or 'data'}@3")
-    _confirm(
-        name,
-        socket,
-        f"take the disk {name} back to snapshot {number}? what was written since stays a snapshot",
-        yes,
-    )
+    question = f"take the disk {name} back to snapshot {number}? what was written since stays a snapshot"
+    confirm_known(name + OF_DISK, socket, question, yes)
     _do("revert", name, output, socket, f"{name} is as it was in {saved}", version=int(number))
 
 
 @disk.command(epilog=examples("luc disk rm data --yes"))
 def rm(name: Name, yes: Yes = False, output: Output = Format.TABLE, socket: Socket = "") -> None:
     """Delete a data disk that no VM has, with its snapshots."""
-    _confirm(name, socket, f"delete the disk {name} with all that was written to it?", yes)
+    confirm_known(name + OF_DISK, socket, f"delete the disk {name} with all that was written to it?", yes)
     _do("rm", name, output, socket, f"deleted {name}")
 
 
@@ -125,12 +121,6 @@ def _gib(size: str, option: str, least: int) -> int:
     if not least <= size_gib <= 16384:
         raise InputError(f"{option}: a disk has 1 to 16384 GiB, not {size_gib}")
     return size_gib
-
-
-def _confirm(name: str, socket: str, question: str, yes: bool) -> None:
-    if not yes:
-        Client(socket).call(requests.Info(name + OF_DISK))  # no question about a disk that is not there
-    confirm(question, yes)
 
 
 def _do(verb: str, name: str, output: Format, socket: str, done: str, **what: Any) -> None:

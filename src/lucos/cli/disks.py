@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from lucos.cli.options import DIRECTORY, examples
+from lucos.cli.options import CONFIG, examples
 from lucos.cli.render import byte_bar, say, working
 from lucos.cli.rows import size
 from lucos.errors import EnvironmentMissing, InputError
@@ -19,7 +19,6 @@ if TYPE_CHECKING:
     from lucos.images.library import Library
     from lucos.images.mirrors import Mirror
 
-CONFIG = DIRECTORY / "agent.toml"
 Reference = Annotated[str, typer.Argument(help="NAME, NAME@VERSION or NAME@TAG.")]
 
 

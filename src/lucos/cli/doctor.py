@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from collections import Counter
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Annotated
@@ -15,10 +16,10 @@ from lucos.agent import requests
 from lucos.agent.client import Client
 from lucos.agent.config import load_config
 from lucos.agent.protocol import Finding, Status
-from lucos.cli.options import DIRECTORY, Format, Output, Socket, examples
+from lucos.cli.options import CONFIG, Format, Output, Socket, examples
 from lucos.cli.render import paint, say, show
 from lucos.errors import LucError, OperationFailed
-from lucos.plain import one_line
+from lucos.plain import counted, one_line
 
 app = typer.Typer()
 
@@ -31,8 +32,7 @@ _STYLES = {Status.OK: "green", Status.WARNING: "yellow", Status.ERROR: "red"}
 @app.command(epilog=examples("luc doctor", "luc doctor --all", "luc doctor -o json"))
 def doctor(
     everyone: Annotated[bool, typer.Option("--all", help="Let every host check itself too.")] = False,
-    config: Annotated[Path, typer.Option(help="The configuration of this host's agent.")] = DIRECTORY
-    / "agent.toml",
+    config: Annotated[Path, typer.Option(help="The configuration of this host's agent.")] = CONFIG,
     output: Output = Format.TABLE,
     socket: Socket = "",
 ) -> None:
@@ -92,11 +92,6 @@ def lines(findings: Sequence[Finding]) -> list[str]:
 
 def summary(findings: Sequence[Finding]) -> str:
     """`15 checks: 1 error, 2 warnings`."""
-    counts = {status: sum(finding.status is status for finding in findings) for status in Status}
-    wrong = [
-        f"{count} {status}{'s' if count > 1 else ''}"
-        for status, count in reversed(counts.items())
-        if count and status is not Status.OK
-    ]
-    many = "s" if len(findings) != 1 else ""
-    return f"{len(findings)} check{many}: {', '.join(wrong) or 'all is well'}"
+    counts = Counter(finding.status for finding in findings)
+    wrong = [counted(counts[status], status) for status in (Status.ERROR, Status.WARNING) if counts[status]]
+    return f"{counted(len(findings), 'check')}: {', '.join(wrong) or 'all is well'}"

@@ -11,7 +11,7 @@ import typer
 from lucos.agent import requests
 from lucos.agent.client import Client
 from lucos.agent.protocol import Invitation
-from lucos.cli.options import DIRECTORY, Format, Output, Socket, Yes, confirm, examples
+from lucos.cli.options import CONFIG, DIRECTORY, Format, Output, Socket, Yes, confirm, examples
 from lucos.cli.render import say, show
 from lucos.errors import Refused
 
@@ -37,8 +37,7 @@ Lan = Annotated[
 
 @app.command(epilog=examples("luc agent --config /etc/luc/agent.toml"))
 def agent(
-    config: Annotated[Path, typer.Option(help="The configuration that luc init wrote.")] = DIRECTORY
-    / "agent.toml",
+    config: Annotated[Path, typer.Option(help="The configuration that luc init wrote.")] = CONFIG,
 ) -> None:
     """Run this host's agent until SIGTERM or ctrl-C."""
     from lucos.agent.config import load_config
@@ -152,4 +151,4 @@ def _line(invitation: Invitation) -> str:
 def _check() -> None:
     from lucos.cli.doctor import check_after_setup
 
-    check_after_setup(DIRECTORY / "agent.toml")
+    check_after_setup(CONFIG)

@@ -11,7 +11,7 @@ import typer
 
 from lucos.cli.disks import Reference, add_to, library
 from lucos.cli.options import Format, Output, Yes, confirm, examples, group
-from lucos.cli.render import Column, byte_bar, say, show, show_rows, working
+from lucos.cli.render import Column, byte_bar, fact_lines, say, show, show_rows, working
 from lucos.cli.rows import moment, size
 from lucos.errors import InputError, OperationFailed
 from lucos.plain import one_line
@@ -159,7 +159,7 @@ def import_(
 
 def _name_of(file: Path) -> str:
     """disk.img.xz is called disk."""
-    packed = file.suffix in (".xz", ".gz", ".zst", ".bz2", ".zip") and Path(file.stem).suffix
+    packed = file.suffix.lower() in (".xz", ".gz", ".zst", ".bz2", ".zip") and Path(file.stem).suffix
     return Path(file.stem).stem if packed else file.stem
 
 
@@ -276,12 +276,7 @@ def _disk_lines(facts: dict[str, Any]) -> list[str]:
     }
     if facts["modified_bytes"]:
         pairs["modified"] = f"{size(facts['modified_bytes'])}, not committed"
-    return _facts(f"{facts['name']}@{facts['version']}", pairs)
-
-
-def _facts(title: str, pairs: dict[str, str]) -> list[str]:
-    width = max(map(len, pairs))
-    return [title, *(f"  {key:<{width}}  {value}" for key, value in pairs.items() if value)]
+    return fact_lines(f"{facts['name']}@{facts['version']}", pairs)
 
 
 @image.command(epilog=examples("luc image clone debian web", "luc image clone debian@2 web"))
@@ -306,7 +301,7 @@ def revert(reference: Reference, yes: Yes = False) -> None:
     with library() as images:
         images.catalogue.resolve(reference)
         lost = "? what was modified on its disk is lost" if images.has_disk(name) else "?"
-        confirm(f"have {name} be as {reference} again{lost}", yes)
+        confirm(f"revert {name} to {reference}{lost}", yes)
         version = images.revert(reference)
     print(f"{name}@{version.number} is the latest version")
 

@@ -12,7 +12,7 @@ from lucos.cli.control import begin
 from lucos.cli.options import Format, Output, Socket, TimeoutS, Watch, examples, mib_of
 from lucos.cli.render import say
 from lucos.cli.vefiles import read_as_typed
-from lucos.environments.writing import Table, toml_of
+from lucos.environments.writing import Rows, Table, toml_of
 from lucos.errors import AlreadyExists, InputError
 
 app = typer.Typer()
@@ -51,7 +51,9 @@ def launch(
 
     memory_mib, disk_mib = mib_of(memory, "--memory"), mib_of(disk, "--disk") if disk else 0
     keys = _own_keys()
-    text = _described(image, name, cpu, memory_mib, -(-disk_mib // 1024), publish or [], lan, keys)
+    disk_gib = -(-disk_mib // 1024)
+    vm: Rows = {"cpu": cpu, "memory_mib": memory_mib, "disk_gib": disk_gib or None, "lan": lan or None}
+    text = _described(image, name, vm, publish or [], keys)
     try:
         ve = parse_ve(text)
     except InputError as error:  # there is no file in which to look for a line
@@ -65,25 +67,10 @@ def launch(
         say(f"you have no ssh key here: ssh-keygen makes one; luc console {name} needs none")
 
 
-def _described(
-    image: str,
-    name: str,
-    cpu: int,
-    memory_mib: int,
-    disk_gib: int,
-    publish: list[str],
-    lan: str,
-    keys: list[str],
-) -> str:
+def _described(image: str, name: str, vm: Rows, publish: list[str], keys: list[str]) -> str:
     """The VE file."""
-    vm: dict[str, str | int] = {"name": name, "cpu": cpu, "memory_mib": memory_mib}
-    vm |= {"disk_gib": disk_gib} if disk_gib else {}
-    vm |= {"lan": lan} if lan else {}
-    tables: list[Table] = [
-        ("[ve]", {"name": name, "image": image}),
-        ("[[vm]]", {**vm}),
-    ]
-    if publish or not lan:
+    tables: list[Table] = [("[ve]", {"name": name, "image": image}), ("[[vm]]", {"name": name, **vm})]
+    if publish or not vm["lan"]:
         tables.append(("[network]", {"uplink": True}))
     for ports in publish:
         port, _, at = ports.partition(":")

@@ -65,7 +65,7 @@ def picture(client: Client) -> list[str]:
 
 
 def watch(draw: Callable[[], list[str]], *, interval_s: float = 1.0) -> None:
-    """Show what `draw` gives until q or ctrl-C. An agent that goes away is told of and asked again."""
+    """Show what `draw` gives until q or ctrl-C. While the agent is away, show that and ask again."""
     from rich.console import Console
     from rich.live import Live
     from rich.text import Text

@@ -9,9 +9,9 @@ import typer
 from lucos.agent import requests
 from lucos.agent.client import Client
 from lucos.agent.protocol import DrainReport
-from lucos.cli.control import GRACE_S
+from lucos.cli.control import GRACE_S, act
 from lucos.cli.options import Format, Output, Socket, TimeoutS, Watch, Yes, confirm, examples, group
-from lucos.cli.render import show, show_rows, warn, working
+from lucos.cli.render import show, show_rows, warn
 from lucos.cli.rows import NODE_COLUMNS, VE_COLUMNS
 from lucos.errors import OperationFailed
 
@@ -49,11 +49,8 @@ def drain(
     socket: Socket = "",
 ) -> None:
     """Move all VMs away from a host, and let no VM come."""
-    client = Client(socket)
-    with working(f"draining {name}", watch=watch, goes_on=True) as tell:
-        report = client.call(
-            requests.Drain(name, wait, timeout_s), on_event=tell, answer_timeout_s=timeout_s + GRACE_S
-        )
+    request = requests.Drain(name, wait, timeout_s)
+    report = act(request, f"draining {name}", watch, socket, timeout_s + GRACE_S)
     show(report, output, lambda: _drain_lines(report))
     if report.stuck:
         raise OperationFailed(

@@ -14,6 +14,7 @@ from typer.core import TyperGroup
 from lucos.errors import InputError
 
 DIRECTORY = Path("/etc/luc")
+CONFIG = DIRECTORY / "agent.toml"
 _MIB = {"m": 1, "g": 1024, "t": 1024 * 1024}
 
 

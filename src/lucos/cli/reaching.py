@@ -10,6 +10,7 @@ import sys
 import threading
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from typing import Annotated
 
 import typer
@@ -18,6 +19,7 @@ from lucos.agent import requests
 from lucos.agent.client import Client
 from lucos.cli.options import Socket, examples
 from lucos.cli.render import say
+from lucos.cli.terminal import write_all
 from lucos.errors import EnvironmentMissing, InputError, LucError, Refused
 from lucos.plain import one_line
 
@@ -87,7 +89,7 @@ def forward(
     if here == "-":
         line, said = client.connect(vm, port)
         with line:
-            _carry(line, said, lambda: os.read(0, _PIECE_BYTES), _write_out)
+            _carry(line, said, lambda: os.read(0, _PIECE_BYTES), partial(write_all, 1))
         return
     full = client.call(requests.Login(vm)).vm
     address, own = _place(here if ":" in here else f"127.0.0.1:{here}", "PORT or ADDRESS:PORT")
@@ -137,8 +139,3 @@ def _carry(
         write(said)
         while data := line.recv(_PIECE_BYTES):
             write(data)
-
-
-def _write_out(data: bytes) -> None:
-    while data:
-        data = data[os.write(1, data) :]

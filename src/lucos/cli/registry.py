@@ -7,7 +7,7 @@ from typing import Annotated
 
 import typer
 
-from lucos.cli.options import Yes, confirm, examples
+from lucos.cli.options import CONFIG, Yes, confirm, examples
 
 app = typer.Typer()
 
@@ -15,9 +15,7 @@ app = typer.Typer()
 @app.command(epilog=examples("luc recover", "luc recover --yes"))
 def recover(
     yes: Yes = False,
-    config: Annotated[Path, typer.Option(help="The configuration of this host.")] = Path(
-        "/etc/luc/agent.toml"
-    ),
+    config: Annotated[Path, typer.Option(help="The configuration of this host.")] = CONFIG,
 ) -> None:
     """Let this host keep the registry alone, when most hosts that had it are gone for good.
 

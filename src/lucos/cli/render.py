@@ -6,7 +6,7 @@ import os
 import shutil
 import sys
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any, NamedTuple, TextIO
 
@@ -102,6 +102,12 @@ def rows_for_people(rows: Sequence[Any], columns: Sequence[Column]) -> list[str]
     return table(rows, columns, width=width, colour=colours_on(sys.stdout))
 
 
+def fact_lines(title: str, facts: Mapping[str, str]) -> list[str]:
+    """A title, and below it the facts that have a value."""
+    width = max((len(key) for key, value in facts.items() if value), default=0)
+    return [title, *(f"  {key:<{width}}  {one_line(value)}" for key, value in facts.items() if value)]
+
+
 def say(line: str) -> None:
     """Tell a step of something long; on standard error, so that output stays clean."""
     print(line, file=sys.stderr, flush=True)
@@ -138,7 +144,7 @@ def warn(event: Event) -> None:
 
 @contextmanager
 def working(what: str, *, watch: bool = False, goes_on: bool = False) -> Iterator[Callable[[Event], None]]:
-    """Show that something long runs; the value is told its events.
+    """Show that something long runs; the function that it yields takes the events.
 
     With `watch` each event is a line of its own; else a terminal shows the last one beside a spinner.
     Work that `goes_on` does not end with this process.
@@ -172,7 +178,7 @@ def _shown(what: str, watch: bool) -> Iterator[Callable[[Event], None]]:
 
 @contextmanager
 def byte_bar(of: str) -> Iterator[Callable[[str, int, int], None]]:
-    """How far something with many bytes is: the value is told what is done, how many of how many bytes.
+    """A progress bar. The function that it yields takes the step's name, the bytes done and the total.
 
     On terminals only.
     """

@@ -23,14 +23,14 @@ def attach(line: socket.socket, said: bytes, vm: str) -> None:
     sources: list[int | socket.socket] = [line, keyboard]
     # A line that breaks is a line that ended.
     with key_by_key(raw=True), suppress(ConnectionResetError):
-        _write(screen, said)
+        write_all(screen, said)
         while True:
             ready, _, _ = select.select(sources, [], [])
             if line in ready:
                 data = line.recv(65536)
                 if not data:
                     break
-                _write(screen, data)
+                write_all(screen, data)
             if keyboard in ready:
                 typed = os.read(keyboard, 4096)
                 kept, detach, _ = typed.partition(DETACH) if interactive else (typed, b"", b"")
@@ -43,7 +43,7 @@ def attach(line: socket.socket, said: bytes, vm: str) -> None:
         say(f"\nleft the console of {vm}; it runs on")
 
 
-def _write(file: int, data: bytes) -> None:
+def write_all(file: int, data: bytes) -> None:
     while data:
         data = data[os.write(file, data) :]
 

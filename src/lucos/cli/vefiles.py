@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 
 class Described(NamedTuple):
-    """A VE, and the files whose text its VMs are told."""
+    """A VE, and the files whose text its VMs get."""
 
     ve: VirtualEnvironment
     files: tuple[str, ...]
@@ -63,7 +63,7 @@ def jobs_of(
 def warn_of_cpus(client: Client, ve: VirtualEnvironment) -> None:
     """Say so when a VM has more CPUs than any host. Such a VM runs, so its file stays valid."""
     largest = max(ve.vms, key=lambda vm: vm.cpu)
-    if largest.cpu > 1:
+    if largest.cpu > 1 and largest.cpu > client.call(requests.Ping()).get("cpus", 0):
         rows = client.call(requests.Nodes())
         most = math.ceil(max((row.cpu_capacity_pct + row.cpu_others_pct for row in rows), default=0) / 100)
         if 0 < most < largest.cpu:

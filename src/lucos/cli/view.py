@@ -13,7 +13,7 @@ from lucos.agent import requests
 from lucos.agent.client import Client
 from lucos.agent.protocol import WARNING, Info, VmRow
 from lucos.cli.options import Format, Output, Socket, examples
-from lucos.cli.render import event_line, rows_for_people, show, show_rows, warn
+from lucos.cli.render import event_line, fact_lines, rows_for_people, show, show_rows, warn
 from lucos.cli.rows import COLUMNS, VM_COLUMNS
 from lucos.errors import InputError
 from lucos.model import Event
@@ -93,10 +93,7 @@ def _info_lines(found: Info) -> list[str]:
     pairs |= {key: fact(value) for key, value in found.facts.items()}
     if found.kind == "ve" and len(found.vms) == 1:
         pairs["its vm"] = f"luc info {found.vms[0].id} says more"
-    pairs = {key: value for key, value in pairs.items() if value}
-    width = max(map(len, pairs), default=0)
-    lines = [f"{found.kind} {found.name}"]
-    lines += [f"  {key:<{width}}  {one_line(value)}" for key, value in pairs.items()]
+    lines = fact_lines(f"{found.kind} {found.name}", pairs)
     if found.constraints:
         lines += ["", "constraints", *(f"  {constraint}" for constraint in found.constraints)]
     if found.vms:

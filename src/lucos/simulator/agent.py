@@ -12,6 +12,7 @@ from typing import Any, TypeVar
 from lucos.actors import Actor, Message, World
 from lucos.actors.simulated import Simulation
 from lucos.agent.api import AllOperations
+from lucos.agent.config import AgentConfig, Host, Identity
 from lucos.agent.requests import Request
 from lucos.errors import Unreachable
 from lucos.model import Event
@@ -64,7 +65,8 @@ class SimulatedAgent:
 
     def __init__(self, luc: SimulatedLuc, node: str) -> None:
         self.luc, self.node, self.runtime = luc, node, self
-        self.config = SimpleNamespace(scheduler=luc.scheduler, agent=SimpleNamespace(listen="192.0.2.1:7410"))
+        cpus = next(host.capacity.cpu_pct for host in luc.platform.hosts if host.name == node) / 100
+        self.config = AgentConfig(Identity(node, "192.0.2.1"), host=Host(cpus), scheduler=luc.scheduler)
         self.events = SimpleNamespace(follow=asyncio.Queue, unfollow=lambda _: None, ask_peers=lambda _: None)
         self._operations = AllOperations(self)  # type: ignore[arg-type]
         self._selector = _Selector(luc.simulation)
@@ -82,9 +84,7 @@ class SimulatedAgent:
         async def emit(_: Event) -> None:
             pass
 
-        operation = getattr(self._operations, request.op)
-        result: T = await operation(request, *[emit] * ("emit" in operation.__annotations__))
-        return result
+        return await self._operations.answer(request, emit)
 
     def _received(self, message: Message) -> None:
         answer = self._waiting.get(getattr(message, "call_id", 0))

@@ -62,16 +62,8 @@ def judge_visits(me: Host, mine: About, visits: Sequence[Visit]) -> list[Finding
 def judge_stopped(nodes: Iterable[str]) -> list[Finding]:
     """Hosts whose agents said goodbye, and which are still members."""
     text = "it was stopped, or its host is off: other hosts soon start those of its VMs that may be restarted"
-    return [
-        Finding(
-            node,
-            "agent",
-            Status.WARNING,
-            text,
-            f"systemctl start luc-agent on {node}; luc node remove {node} if it is gone for good",
-        )
-        for node in nodes
-    ]
+    fix = "systemctl start luc-agent on {0}; luc node remove {0} if it is gone for good"
+    return [Finding(node, "agent", Status.WARNING, text, fix.format(node)) for node in nodes]
 
 
 def _ways(me: Host, visits: Sequence[Visit]) -> list[Finding]:

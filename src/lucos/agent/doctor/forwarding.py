@@ -11,6 +11,7 @@ from shutil import which
 
 from lucos.agent.doctor.finding import ok, warning
 from lucos.agent.protocol import Finding
+from lucos.hypervisors.bridging import ip
 from lucos.hypervisors.taps import lan_bridge
 
 _BRIDGED = Path("/proc/sys/net/bridge/bridge-nf-call-iptables")
@@ -47,8 +48,7 @@ def _closed(chain: dict[str, str], needed: Iterable[str]) -> Iterator[Finding]:
 
 def _lan_bridges() -> Iterator[str]:
     """By their own names, which firewalls know."""
-    said = subprocess.run(["ip", "-j", "link", "show", "type", "bridge"], capture_output=True, check=False)
-    for link in filter(None, json.loads(said.stdout or b"[]")):
+    for link in ip("link", "show", "type", "bridge"):
         if any(name.startswith(lan_bridge("")) for name in (link["ifname"], *link.get("altnames", ()))):
             yield link["ifname"]
 

@@ -10,6 +10,7 @@ from pathlib import Path
 from lucos.agent.config import (
     REGISTRY_PEER_PORT,
     REGISTRY_PORT,
+    STATE_DIR,
     AgentConfig,
     HypervisorConfig,
     load_config,
@@ -23,7 +24,6 @@ from lucos.errors import InputError
 from lucos.hypervisors.firewall import VXLAN_PORT
 
 TIMEOUT_S = 4.0
-STATE_DIR = "/var/lib/luc"
 FILE = Path("/etc/luc/agent.toml")
 NOTHING: Mapping[str, Check] = {}
 

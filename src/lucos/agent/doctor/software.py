@@ -8,6 +8,7 @@ import platform
 import re
 import shutil
 import subprocess
+from contextlib import closing
 from pathlib import Path
 
 from lucos.agent.doctor.finding import error, ok, warning
@@ -29,13 +30,8 @@ def check_libvirt(uri: str) -> list[Finding]:
         connection = module.open(uri)
     except module.libvirtError as failure:
         return [error(f"does not answer: {failure}", "systemctl start libvirtd")]
-    try:
-        return judge_libvirt(connection.getLibVersion())
-    finally:
-        connection.close()
-
-
-def judge_libvirt(version: int) -> list[Finding]:
+    with closing(connection):
+        version = connection.getLibVersion()
     if version < LIBVIRT_MIN * 1_000_000:
         text = f"libvirt {dotted(version)} is too old; version {LIBVIRT_MIN} or later is needed"
         return [error(text, "apt install libvirt-daemon-system")]

@@ -7,6 +7,7 @@ import time
 from collections.abc import Coroutine, Sequence
 from contextlib import suppress
 from functools import partial
+from itertools import chain
 from typing import TYPE_CHECKING, Any
 
 from lucos.actors import Message, address
@@ -68,33 +69,21 @@ class Doctor:
         for who in unknown:
             stopped.append(Finding(me, "hosts", Status.WARNING, f"nobody asked {who}", "luc doctor"))
         names = sorted({*members, *hosts})
-        share = {node: _next_half(names, node)[:OTHERS_MAX] for node in names}
-        asked = [node for node in hosts if node != me]
-        answers = await asyncio.gather(
-            self._examine(share[me]),
-            *(
-                self._agent.runtime.ask(
-                    address(node, DOCTOR), partial(Examine, others=tuple(share[node])), EXAMINE_S
-                )
-                for node in asked
-            ),
-            return_exceptions=True,
-        )
-        found: list[Finding] = []
-        for node, answer in zip([me, *asked], answers, strict=True):
-            match answer:
-                case Examined(findings=findings):
-                    found += findings
-                case list():
-                    found += answer
-                case LucError():
-                    fix = f"luc doctor on {node}"
-                    found.append(Finding(node, "agent", Status.ERROR, "its agent told nothing", fix))
-                case BaseException():
-                    raise answer
-                case _:
-                    pass
-        return list(dict.fromkeys([*found, *stopped]))
+        asked = [me, *(node for node in hosts if node != me)]
+        found = await asyncio.gather(*(self._findings_of(node, _next_half(names, node)) for node in asked))
+        return list(dict.fromkeys(chain(*found, stopped)))
+
+    async def _findings_of(self, node: str, others: Sequence[str]) -> Sequence[Finding]:
+        """Have a host check itself and its way to `others`."""
+        try:
+            if node == self._agent.node:
+                return await self._examine(others)
+            question = partial(Examine, others=tuple(others[:OTHERS_MAX]))
+            answer = await self._agent.runtime.ask(address(node, DOCTOR), question, EXAMINE_S)
+        except LucError:
+            return [Finding(node, "agent", Status.ERROR, "its agent did not answer", f"luc doctor on {node}")]
+        assert isinstance(answer, Examined)
+        return answer.findings
 
     async def _stopped(self) -> list[str]:
         """Hosts that said goodbye and were not taken out of the LUC; none while the registry is silent."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shutil
 from collections.abc import Callable
+from contextlib import closing, suppress
 from pathlib import Path
 
 from lucos.agent import registry, requests
@@ -76,16 +77,11 @@ def _own_vms(uri: str) -> list[str]:
     """The VMs of the LUC that run here, by libvirt."""
     module = libvirt()
     names = []
-    connection = module.open(uri)
-    try:
+    with closing(module.open(uri)) as connection:
         for domain in connection.listAllDomains(module.VIR_CONNECT_LIST_DOMAINS_ACTIVE):
-            try:
+            with suppress(module.libvirtError):  # somebody else's
                 domain.metadata(module.VIR_DOMAIN_METADATA_ELEMENT, METADATA_URI)
-            except module.libvirtError:  # somebody else's
-                continue
-            names.append(str(domain.name()))
-    finally:
-        connection.close()
+                names.append(str(domain.name()))
     return names
 
 

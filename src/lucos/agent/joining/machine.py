@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import ipaddress
-import json
 import os
 import re
 import shutil
 import socket
-import subprocess
 from collections.abc import Iterable, Sequence
 from typing import Any
 
@@ -16,6 +14,7 @@ from lucos.agent.doctor.software import PACKAGES, check_libvirt
 from lucos.agent.protocol import Status
 from lucos.errors import EnvironmentMissing, InputError
 from lucos.hypervisors.accel import QEMU
+from lucos.hypervisors.bridging import ip
 
 # Bridges and the like that software makes: no other host reaches their addresses.
 _INNER = re.compile(r"lo$|virbr|docker|br-|veth|vnet|luc(?!l-)|lxc|podman|cni|tap|tun")
@@ -90,11 +89,9 @@ def _version(address: str | None) -> int:
 
 def _ip(*words: str) -> list[Any]:
     try:
-        done = subprocess.run(["ip", "-j", *words], capture_output=True, check=False)
+        return ip(*words)
     except FileNotFoundError:
         raise EnvironmentMissing("the command ip is absent", hint="apt install iproute2") from None
-    found: list[Any] = json.loads(done.stdout or b"[]")
-    return found
 
 
 def check_interfaces(wanted: Iterable[str]) -> None:

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Awaitable, Callable
-from functools import partial
 from hashlib import sha256
-from typing import TypeVar
 
 import msgspec
 from cryptography import x509
@@ -14,13 +12,13 @@ from cryptography.hazmat.primitives.asymmetric.types import CertificatePublicKey
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from lucos.actors import Message
-from lucos.actors.ports import Record, RegistryDelete, RegistryGet, RegistryPut, RegistryReply
+from lucos.actors.ports import Record, RegistryGet, RegistryReply
 from lucos.environments.published import NUMBERS, Numbers
 from lucos.errors import AlreadyExists, Refused, Unreachable
 from lucos.model.ready import ready
 from lucos.resources.claims import HOSTS
 from lucos.resources.platforms import PREFIX as PLATFORMS
-from lucos.resources.records import failure, record_of
+from lucos.resources.records import failure, record_of, value_of, write
 
 INVITATIONS = "invitation/"
 NAMES = "member/"
@@ -30,7 +28,6 @@ KEPT_S = 24 * 3600.0
 _TRIES = 5
 
 Ask = Callable[[Callable[[int], Message]], Awaitable[Message]]
-T = TypeVar("T", bound=msgspec.Struct)
 
 
 @ready
@@ -82,24 +79,24 @@ class Roster:
     async def invite(self, public: bytes, invitation: Invitation, now_s: float) -> None:
         """Keep an invitation, and drop those that were over long ago."""
         for record in await self._records(INVITATIONS):
-            if _read(record, Invitation).until_s + KEPT_S < now_s:
-                await self._done(partial(RegistryDelete, key=record.key, expected_version=record.version))
+            if value_of(record, Invitation).until_s + KEPT_S < now_s:
+                await self._put(record.key, None, record)
         await self._put(INVITATIONS + public.hex(), invitation, None)
 
     async def invitation(self, public: bytes) -> Invitation | None:
         record = await self._record(INVITATIONS + public.hex())
-        return _read(record, Invitation) if record else None
+        return value_of(record, Invitation) if record else None
 
     async def last_invitation(self, node: str) -> float:
         """Until when (Unix time) an invitation that `node` made is valid; 0 when it made none."""
-        found = [_read(record, Invitation) for record in await self._records(INVITATIONS)]
+        found = [value_of(record, Invitation) for record in await self._records(INVITATIONS)]
         return max((each.until_s for each in found if each.node == node), default=0.0)
 
     async def claim(self, node: str, named: Named) -> None:
         """Give the name to the holder of a key; raises `AlreadyExists` when another one has it."""
         for _ in range(_TRIES):
             record = await self._record(NAMES + node)
-            if record is not None and (old := _read(record, Named)).key != named.key:
+            if record is not None and (old := value_of(record, Named)).key != named.key:
                 raise taken(node, old.address)
             if await self._put(NAMES + node, _with_serials_of(record, named), record):
                 return
@@ -109,7 +106,7 @@ class Roster:
         """Write down who has a name: for hosts that got their certificate without a door."""
         record = await self._record(NAMES + node)
         named = _with_serials_of(record, named)
-        if record is None or _read(record, Named) != named:
+        if record is None or value_of(record, Named) != named:
             await self._put(NAMES + node, named, record)
 
     async def remove(self, node: str, by: str, now_s: float) -> bool:
@@ -118,10 +115,10 @@ class Roster:
         VMs that begin from now on need not run there. Those that it was left with wait for it no more.
         """
         name = await self._record(NAMES + node)
-        serials = _read(name, Named).serials if name else ()
+        serials = value_of(name, Named).serials if name else ()
         for _ in range(_TRIES):
             before = await self._record(REMOVED + node)
-            earlier = _read(before, Removal).serials if before else ()
+            earlier = value_of(before, Removal).serials if before else ()
             removal = Removal(now_s, by, serials=_joined(earlier, serials))
             if await self._put(REMOVED + node, removal, before):
                 break
@@ -130,16 +127,14 @@ class Roster:
                 f"{node} is being removed by others, too", hint="luc node ls shows whether it is gone"
             )
         if shows := await self._record(PLATFORMS + node):
-            await self._done(partial(RegistryDelete, key=shows.key, expected_version=shows.version))
+            await self._put(shows.key, None, shows)
         if numbers := await self._record(NUMBERS):
-            others = {host: mine for host, mine in _read(numbers, Numbers).hosts.items() if host != node}
+            others = {host: mine for host, mine in value_of(numbers, Numbers).hosts.items() if host != node}
             await self._put(NUMBERS, Numbers(others), numbers)
         if note := await self._record(HOSTS + node):
-            await self._done(partial(RegistryPut, key=note.key, value=b"", expected_version=note.version))
+            await self._put(note.key, b"", note)
         record = await self._record(NAMES + node)
-        if record is None:
-            return False
-        return await self._done(partial(RegistryDelete, key=record.key, expected_version=record.version))
+        return record is not None and await self._put(record.key, None, record)
 
     async def knows(self, node: str) -> bool:
         return await self._record(NAMES + node) is not None
@@ -147,18 +142,18 @@ class Roster:
     async def addresses(self) -> dict[str, str]:
         """Of all hosts that joined and were not removed, by name, whether they run or not."""
         records = await self._records(NAMES)
-        return {record.key.removeprefix(NAMES): _read(record, Named).address for record in records}
+        return {record.key.removeprefix(NAMES): value_of(record, Named).address for record in records}
 
     async def removals(self) -> dict[str, Removal]:
         """Who was removed, by name."""
         records = await self._records(REMOVED)
-        return {record.key.removeprefix(REMOVED): _read(record, Removal) for record in records}
+        return {record.key.removeprefix(REMOVED): value_of(record, Removal) for record in records}
 
     async def came_back(self, node: str, now_s: float) -> None:
         """Write down that a removed host tried to take part."""
         record = await self._record(REMOVED + node)
         if record is not None:
-            removal = msgspec.structs.replace(_read(record, Removal), back_s=now_s)
+            removal = msgspec.structs.replace(value_of(record, Removal), back_s=now_s)
             await self._put(record.key, removal, record)
 
     async def _record(self, key: str) -> Record | None:
@@ -167,14 +162,9 @@ class Roster:
     async def _records(self, prefix: str) -> tuple[Record, ...]:
         return (await self._reply(lambda c: RegistryGet(c, prefix))).records
 
-    async def _put(self, key: str, content: msgspec.Struct, old: Record | None) -> bool:
-        """Write in the place of `old`; False when that has changed meanwhile."""
-        value, version = msgspec.json.encode(content), old.version if old else 0
-        return await self._done(partial(RegistryPut, key=key, value=value, expected_version=version))
-
-    async def _done(self, question: Callable[[int], Message]) -> bool:
-        """Whether a write was allowed."""
-        return (await self._reply(question)).ok
+    async def _put(self, key: str, content: object, old: Record | None) -> bool:
+        """Write in the place of `old`, or delete with None; False when it has changed meanwhile."""
+        return (await self._reply(write(key, content, old.version if old else 0))).ok
 
     async def _reply(self, question: Callable[[int], Message]) -> RegistryReply:
         reply = await self._ask(question)
@@ -192,13 +182,9 @@ def taken(node: str, address: str) -> AlreadyExists:
 
 
 def _with_serials_of(record: Record | None, named: Named) -> Named:
-    earlier = _read(record, Named).serials if record else ()
+    earlier = value_of(record, Named).serials if record else ()
     return msgspec.structs.replace(named, serials=_joined(earlier, named.serials))
 
 
 def _joined(*serials: tuple[str, ...]) -> tuple[str, ...]:
     return tuple(dict.fromkeys(itertools.chain(*serials)))
-
-
-def _read(record: Record, kind: type[T]) -> T:
-    return msgspec.json.decode(record.value, type=kind)

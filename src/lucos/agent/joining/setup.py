@@ -216,7 +216,7 @@ def rewrite(directory: Path, config: AgentConfig) -> None:
     link_certificate(folder, Path(config.security.certificate), Path(config.security.key))
     images = config.images
     if not images.stores:
-        store = _store(images.address or config.agent.listen, images.port, folder)
+        store = f"luc://{at_port(images.address or config.agent.listen, images.port)}?tls={folder}"
         images = msgspec.structs.replace(images, stores=(store,), offer=True)
     path = directory / CONFIG
     write_durably(path.with_suffix(".toml.old"), path.read_bytes())
@@ -228,10 +228,6 @@ def link_certificate(folder: Path, certificate: Path, key: Path) -> None:
     for file, name in ((certificate, "host.pem"), (key, "host.key")):
         if not (folder / name).exists():
             (folder / name).symlink_to(file.absolute())
-
-
-def _store(address: str, port: int, folder: Path) -> str:
-    return f"luc://{at_port(address, port)}?tls={folder}"
 
 
 def _config(directory: Path, wishes: Wishes, membership: Membership | None = None) -> AgentConfig:
