@@ -15,6 +15,8 @@ from lucos.model import (
     Migrate,
     Network,
     Plan,
+    Publish,
+    Reliability,
     Restart,
     Shutdown,
     VeState,
@@ -320,6 +322,30 @@ def test_removed_vms_are_shut_down(story: Story) -> None:
 
 def test_every_field_of_a_vm_says_when_it_changes() -> None:
     assert set(VM_FIELDS) == set(VmSpec.__struct_fields__)
+
+
+def test_every_field_of_a_ve_changes_live_or_needs_a_restart(story: Story) -> None:
+    ve = story.started("shop", "a")
+    live = {
+        "vms": environment("shop", "a", "b").vms,
+        "constraints": (Constraint("root", ("shop.a",)),),
+        "reliability": Reliability(checkpoints_kept=9),
+        "publish": (Publish(8080, ("shop.a",), 80),),
+    }
+    restart = {"network": Network(uplink=True)}
+    not_settings = {"name", "source", "state", "settled", "leaving", "life", "restored", "sleep", "off"}
+    assert {*live, *restart, *not_settings} == set(VirtualEnvironment.__struct_fields__)
+    for field, value in live.items():
+        assert proposed(story, msgspec.structs.replace(ve, **{field: value})).changes, field
+    for field, value in restart.items():
+        assert "cannot change" in plan(story, msgspec.structs.replace(ve, **{field: value})).error
+
+
+def test_a_fresh_disk_does_not_become_kept_while_it_runs(story: Story) -> None:
+    kept = environment("shop", "a")
+    vms = tuple(msgspec.structs.replace(vm, fresh=True) for vm in kept.vms)
+    applied(story, msgspec.structs.replace(kept, vms=vms))
+    assert plan(story, kept).error == 'shop.a runs with disk "fresh", and the file says "kept"'
 
 
 def test_vms_that_run_are_restarted_from_now_on(story: Story) -> None:

@@ -239,6 +239,9 @@ def _check_growth(old: VmSpec, new: VmSpec, emulated: bool, again: str) -> None:
 
 def _same_machine(old: VmSpec, new: VmSpec, emulated: bool) -> None:
     _same_size(old, new)
+    if old.fresh and not new.fresh:
+        hint = f"luc stop {old.id} deletes its disk, and luc apply then starts it with one that is kept"
+        raise Refused(f'{old.id} runs with disk "fresh", and the file says "kept"', hint=hint)
     again = f"luc stop {old.id} and luc apply start it again with its disk"
     _check_growth(old, new, emulated, again)
     for field, was, wanted in _set_at_start(old, new):
