@@ -19,7 +19,7 @@ from lucos.errors import EnvironmentMissing, InputError, OperationFailed, Unreac
 from lucos.simulator.compare import caveats
 from lucos.simulator.experiment import Run, load_runs
 from lucos.simulator.run import SUMMARY, WALL_CLOCK, run_one
-from lucos.simulator.sweep import INDEX, State, Sweep
+from lucos.simulator.sweep import INDEX, RunState, Sweep
 
 Write = Callable[..., Path]
 QUICK = (("duration_s = 120", "duration_s = 20"),)
@@ -46,14 +46,14 @@ def test_runs_are_made_in_processes_and_what_is_done_stays(runs: list[Run], tmp_
     out = tmp_path / "out"
     run_one(runs[1].scenario, runs[1].seed, out / runs[1].folder)
     before = written_ns(out)
-    seen: list[list[State]] = []
+    seen: list[list[RunState]] = []
     sweep = Sweep(runs, out, changed=lambda sweep: seen.append(list(sweep.states.values())))
     assert sweep.todo() == ["hosts=3/seed-1", "hosts=3/seed-3"]
     sweep.run_here(2)
     sweep.raise_failed()
     assert states(out) == ["done"] * 3
-    assert seen[0] == [State.TODO, State.DONE, State.TODO]
-    assert [State.RUNNING, State.DONE, State.RUNNING] in seen
+    assert seen[0] == [RunState.TODO, RunState.DONE, RunState.TODO]
+    assert [RunState.RUNNING, RunState.DONE, RunState.RUNNING] in seen
     assert [said["seed"] for said in sweep.summaries()] == [1, 2, 3]
     assert written_ns(out)["seed-2"] == before["seed-2"]
     # Another process does exactly what this one would have done.
@@ -67,9 +67,9 @@ def test_runs_are_made_in_processes_and_what_is_done_stays(runs: list[Run], tmp_
 def test_other_settings_are_done_again(runs: list[Run], write: Write, tmp_path: Path) -> None:
     out = tmp_path / "out"
     run_one(runs[0].scenario, 1, out / runs[0].folder)
-    assert Sweep(runs, out, changed=ignore).count(State.DONE) == 1
+    assert Sweep(runs, out, changed=ignore).count(RunState.DONE) == 1
     others = load_runs(write(*QUICK, more="[sweep]\nhosts = [3]\nseeds = 3\n"), ["mean_pct=50"])
-    assert Sweep(others, out, changed=ignore).count(State.DONE) == 0
+    assert Sweep(others, out, changed=ignore).count(RunState.DONE) == 0
 
 
 def test_a_run_that_fails_is_told_and_the_others_go_on(write: Write, tmp_path: Path) -> None:
@@ -109,7 +109,7 @@ def test_a_killed_sweep_goes_on_where_it_was(write: Write, tmp_path: Path) -> No
     wait_for(lambda: not any(alive(int(child)) for child in children))
     assert written_ns(out) == before
     sweep = Sweep(load_runs(path), out, changed=ignore)
-    assert list(sweep.states.values()) == [State.DONE, State.TODO]
+    assert list(sweep.states.values()) == [RunState.DONE, RunState.TODO]
     assert "has only 1 of its 2 runs" in caveats([out])[0]
 
 

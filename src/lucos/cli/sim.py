@@ -165,11 +165,11 @@ def _sweep(runs: list[Run], directory: Path, laws: LawsMode, jobs: int, dask: st
 @contextmanager
 def _states() -> Iterator[Any]:
     """How many runs are in which state: a line that changes on terminals, a line at each end elsewhere."""
-    from lucos.simulator.sweep import State
+    from lucos.simulator.sweep import RunState
 
     def line(sweep: Sweep) -> str:
-        counts = (f"{sweep.count(state)} {state}" for state in State)
-        under_way = [folder for folder, state in sweep.states.items() if state is State.RUNNING]
+        counts = (f"{sweep.count(state)} {state}" for state in RunState)
+        under_way = [folder for folder, state in sweep.states.items() if state is RunState.RUNNING]
         return ", ".join(counts) + (f": {' '.join(under_way[:3])}" if under_way else "")
 
     if not sys.stderr.isatty():
@@ -177,7 +177,7 @@ def _states() -> Iterator[Any]:
 
         def told(sweep: Sweep) -> None:
             nonlocal ended
-            now = sweep.count(State.DONE) + sweep.count(State.FAILED)
+            now = sweep.count(RunState.DONE) + sweep.count(RunState.FAILED)
             if now != ended:
                 ended = now
                 say(line(sweep))

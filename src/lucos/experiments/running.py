@@ -20,7 +20,7 @@ from lucos.experiments.results import HEADING, Heading, Results, finished
 from lucos.experiments.steps import Steps
 from lucos.experiments.testbeds import Simulator, Testbed
 from lucos.simulator.run import SUMMARY, write_atomically
-from lucos.simulator.sweep import State, SweepIndex
+from lucos.simulator.sweep import RunState, SweepIndex
 
 
 class Experiment:
@@ -98,14 +98,14 @@ def _perform(run: Run, testbed: Testbed, index: SweepIndex[Run], say: Callable[[
         result = await Steps(run, testbed, say).perform()
         write_atomically(path / SUMMARY, msgspec.json.format(msgspec.json.encode(result)))
 
-    index.enter(run.folder, State.RUNNING)
+    index.enter(run.folder, RunState.RUNNING)
     try:
         testbed.perform(run, work)
     except LucError as error:
         say(f"  failed: {error.in_full}")
-        index.enter(run.folder, State.FAILED, error.message)
+        index.enter(run.folder, RunState.FAILED, error.message)
     else:
-        index.enter(run.folder, State.DONE)
+        index.enter(run.folder, RunState.DONE)
 
 
 def _check_folder(directory: Path, settings: dict[str, Any]) -> None:

@@ -30,7 +30,7 @@ FAILURE = "failure.json"
 DASK_TIMEOUT_S = 10.0
 
 
-class State(StrEnum):
+class RunState(StrEnum):
     TODO = "todo"
     RUNNING = "in progress"
     DONE = "done"
@@ -66,33 +66,33 @@ class SweepIndex(Generic[R]):
         if len(self.runs) < len(runs):
             raise InputError("two runs of the sweep are the same", hint="a value or a seed is there twice")
         self.out_dir = out_dir
-        self.states = dict.fromkeys(self.runs, State.TODO)
+        self.states = dict.fromkeys(self.runs, RunState.TODO)
         self.reasons: dict[str, str] = {}
         self._changed = changed
         for folder, run in self.runs.items():
             if _is_done(out_dir / folder, run):
-                self.states[folder] = State.DONE
+                self.states[folder] = RunState.DONE
         try:
             out_dir.mkdir(parents=True, exist_ok=True)
             self._tell()
         except OSError as error:
             raise InputError(f"cannot write to {out_dir}: {error.strerror}") from None
 
-    def count(self, state: State) -> int:
+    def count(self, state: RunState) -> int:
         return list(self.states.values()).count(state)
 
     def todo(self) -> list[str]:
         """The folders of the runs that are not done."""
-        return [folder for folder, state in self.states.items() if state is not State.DONE]
+        return [folder for folder, state in self.states.items() if state is not RunState.DONE]
 
     def summaries(self) -> list[dict[str, Any]]:
         """The summaries of all runs that are done, in their order."""
-        done = (folder for folder, state in self.states.items() if state is State.DONE)
+        done = (folder for folder, state in self.states.items() if state is RunState.DONE)
         return [json.loads((self.out_dir / folder / SUMMARY).read_bytes()) for folder in done]
 
-    def enter(self, folder: str, state: State, reason: str = "") -> None:
+    def enter(self, folder: str, state: RunState, reason: str = "") -> None:
         self.states[folder] = state
-        if state is State.FAILED:
+        if state is RunState.FAILED:
             self.reasons[folder] = reason
         self._tell()
 
@@ -114,7 +114,7 @@ class SweepIndex(Generic[R]):
 
     def raise_failed(self) -> None:
         """Raises `OperationFailed` when runs failed."""
-        failed = [folder for folder, state in self.states.items() if state is State.FAILED]
+        failed = [folder for folder, state in self.states.items() if state is RunState.FAILED]
         if failed:
             first = failed[0]
             raise OperationFailed(
@@ -153,7 +153,7 @@ class Sweep(SweepIndex[Run]):
                     process = context.Process(target=_work, args=arguments)
                     process.start()
                     under_way[folder] = process
-                    self.enter(folder, State.RUNNING)
+                    self.enter(folder, RunState.RUNNING)
                 wait([process.sentinel for process in under_way.values()])
                 for folder, process in list(under_way.items()):
                     if not process.is_alive():
@@ -164,17 +164,17 @@ class Sweep(SweepIndex[Run]):
                 process.terminate()
             for folder, process in under_way.items():
                 process.join()
-                self.enter(folder, State.TODO)
+                self.enter(folder, RunState.TODO)
 
     def _ended(self, folder: str, process: SpawnProcess) -> None:
         process.join()
         path = self.out_dir / folder
         if process.exitcode == 0 and _is_done(path, self.runs[folder]):
-            self.enter(folder, State.DONE)
+            self.enter(folder, RunState.DONE)
         elif (path / FAILURE).exists():
-            self.enter(folder, State.FAILED, json.loads((path / FAILURE).read_bytes())["reason"])
+            self.enter(folder, RunState.FAILED, json.loads((path / FAILURE).read_bytes())["reason"])
         else:
-            self.enter(folder, State.FAILED, f"its process ended with {process.exitcode}")
+            self.enter(folder, RunState.FAILED, f"its process ended with {process.exitcode}")
 
     # --- Over a Dask cluster --------------------------------------------------------------------------------
 
@@ -197,7 +197,7 @@ class Sweep(SweepIndex[Run]):
             for folder in self.todo():
                 future = client.submit(_work_away, self.runs[folder], self._laws, pure=False, retries=0)
                 futures[future] = folder
-                self.enter(folder, State.RUNNING)
+                self.enter(folder, RunState.RUNNING)
             try:
                 for future in dask.as_completed(list(futures), loop=client.loop):
                     self._came_back(futures[future], future)
@@ -208,14 +208,14 @@ class Sweep(SweepIndex[Run]):
         try:
             files: dict[str, bytes] = future.result()
         except Exception as error:
-            self.enter(folder, State.FAILED, _reason(error))
+            self.enter(folder, RunState.FAILED, _reason(error))
             return
         path = self.out_dir / folder
         path.mkdir(parents=True, exist_ok=True)
         # The summary last: it says that the run is done.
         for name in sorted(files, key=lambda name: name == SUMMARY):
             write_atomically(path / name, files[name])
-        self.enter(folder, State.DONE)
+        self.enter(folder, RunState.DONE)
 
 
 def _is_done(path: Path, run: Swept) -> bool:

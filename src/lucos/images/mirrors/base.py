@@ -19,7 +19,7 @@ UNSURE = "unsure"
 
 
 @ready
-class State(msgspec.Struct, kw_only=True):
+class MirrorState(msgspec.Struct, kw_only=True):
     """What `state.json` says."""
 
     id: str
@@ -47,7 +47,7 @@ class Base:
         self._blobs = blobs
         self._snapshot: Snapshot | None = None
         try:
-            self.state = msgspec.json.decode((folder / FILE).read_bytes(), type=State)
+            self.state = msgspec.json.decode((folder / FILE).read_bytes(), type=MirrorState)
         except FileNotFoundError:
             raise UnknownObject(f"there is no mirror in {folder}") from None
         except msgspec.MsgspecError as error:
@@ -120,5 +120,5 @@ class Base:
             self.move(version)
 
 
-def write_state(folder: Path, state: State) -> None:
+def write_state(folder: Path, state: MirrorState) -> None:
     write_durably(folder / FILE, msgspec.json.encode(state))

@@ -17,7 +17,7 @@ from lucos.actors.boot import boot_id
 from lucos.errors import AlreadyExists, InputError, LucError, OperationFailed, Refused
 from lucos.images.blobs import Blobs, Snapshot, Version
 from lucos.images.mirrors import learning
-from lucos.images.mirrors.base import FILE, UNSURE, Base, State, write_state
+from lucos.images.mirrors.base import FILE, UNSURE, Base, MirrorState, write_state
 from lucos.images.mirrors.committing import Instant
 from lucos.images.mirrors.fetching import RETRY_S, Plan
 from lucos.images.mirrors.handover import Handover, Source
@@ -132,7 +132,7 @@ class Mirror(LazyDisk):
             # Left from a mirror that was never finished. What the disk's file has counts for nothing without.
             if path.name != DISK:
                 path.unlink()
-        state = State(
+        state = MirrorState(
             id=uuid.uuid4().hex[:16],
             blob=snapshot.blob,
             number=snapshot.number,
