@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from lucos.errors import EnvironmentMissing, InputError, LucError, OperationFailed
-from lucos.images import mini
+from lucos.images import loader, mini
 from lucos.images.cpio import Cpio
 from lucos.images.library import Library
 from lucos.model.workload import parse_workload
@@ -30,6 +30,13 @@ def test_cpio_is_read_by_cpio(tmp_path: Path) -> None:
     assert (tmp_path / "bin/tool").stat().st_mode & 0o777 == 0o755
     assert (tmp_path / "empty").read_bytes() == b""
     assert (tmp_path / "pipe").is_fifo()
+
+
+def test_the_boot_sector_is_what_its_source_says(tmp_path: Path) -> None:
+    source, made, code = Path(loader.__file__).parent / "guest/loader.S", tmp_path / "o", tmp_path / "code"
+    subprocess.run(["as", "--64", source, "-o", made], check=True)
+    subprocess.run(["ld", "-Ttext=0x7c3e", "--oformat=binary", "-e", "0", made, "-o", code], check=True)
+    assert code.read_bytes() == loader.CODE
 
 
 def _deb(folder: Path) -> Path:
@@ -83,9 +90,9 @@ def test_what_has_to_be_installed_is_named_at_once(tmp_path: Path, monkeypatch: 
         monkeypatch.setattr(mini, "BUSYBOX", tmp_path / "busybox")
         if content:
             mini.BUSYBOX.write_bytes(content)
-        with pytest.raises(EnvironmentMissing, match="syslinux, a static busybox") as caught:
+        with pytest.raises(EnvironmentMissing, match="mcopy, a static busybox") as caught:
             mini.build_mini(tmp_path / "mini.raw", progress=print)
-        assert caught.value.hint == "apt-get install busybox-static mtools syslinux"
+        assert caught.value.hint == "apt-get install busybox-static mtools"
 
 
 def _guest_accepts(workload: str) -> bool:

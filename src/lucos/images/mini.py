@@ -17,6 +17,7 @@ from pathlib import Path
 from blake3 import blake3
 
 from lucos.errors import EnvironmentMissing, InputError, OperationFailed, UnknownObject
+from lucos.images import loader
 from lucos.images.blobs import Version
 from lucos.images.cpio import Cpio
 from lucos.images.formats.importing import open_disks
@@ -25,7 +26,7 @@ from lucos.images.programs import run_program
 
 META_PACKAGE = "linux-image-cloud-amd64"
 BUSYBOX = Path("/bin/busybox")
-TOOLS = {"mformat": "mtools", "mcopy": "mtools", "syslinux": "syslinux"}
+TOOLS = {"mformat": "mtools", "mcopy": "mtools"}
 """What else it takes, and the Debian package that has it."""
 GUEST_SCRIPTS = tuple(
     Path(__file__).with_name("guest") / name for name in ("init.sh", "peers.sh", "agent.awk")
@@ -48,20 +49,19 @@ _APPLETS_CONSOLE = ("cttyhack", "dmesg", "free", "kill", "ls", "mkdir", "ps", "t
 # What the kernel prepares and this guest never uses: an emulated one boots a fifth faster without.
 _LEFT_OUT = (
     "ftrace_check_for_weak_functions,trace_eval_init,tracer_init_tracefs,slab_sysfs_init,crypto_kdf108_init,"
-    "load_system_certificate_list,blake2s_mod_init,nvme_core_init,nvme_init,"
+    "load_system_certificate_list,blake2s_mod_init,nvme_core_init,nvme_init,init_ima,init_evm,"
+    "vga_arb_device_init,hugetlb_init,init_kprobes,dmi_sysfs_init,ksm_init,"
     # The first of these would parse the kernel's BTF. TCP uses Reno without Cubic.
     "cubictcp_register,btf_module_init,bpf_rstat_kfunc_init,bpf_key_sig_kfuncs_init,kfunc_init,"
     "bpf_prog_test_run_init,bpf_tcp_ca_kfunc_init"
 )
-_SYSLINUX = f"""\
-DEFAULT mini
-LABEL mini
-KERNEL vmlinuz
-INITRD initrd
-APPEND console=ttyS0 quiet panic=-1 mitigations=off tsc=reliable no_timer_check cryptomgr.notests \
-noreplace-smp nokaslr lsm=none rodata=off init_on_alloc=0 audit=0 edd=off 8250.nr_uarts=1 \
-initcall_blacklist={_LEFT_OUT}
-"""
+_OPTIONS = (
+    "console=ttyS0 quiet panic=-1 mitigations=off tsc=reliable no_timer_check cryptomgr.notests edd=off "
+    "noreplace-smp nokaslr lsm=none rodata=off init_on_alloc=0 audit=0 8250.nr_uarts=1 "
+    # These timers would wake an idle guest.
+    "nowatchdog sysctl.vm.compaction_proactiveness=0 sysctl.vm.stat_interval=30 "
+    f"initcall_blacklist={_LEFT_OUT}"
+)
 
 _SIGNED = b"~Module signature appended~\n"
 _SIGNATURE_ABOUT_BYTES = 12
@@ -72,7 +72,7 @@ Progress = Callable[[str], None]
 
 def install_mini(images: Library, *, progress: Progress) -> Version:
     """Have the latest version of the image `mini` be what the sources here make; quick when it is."""
-    sources = (Path(__file__), Path(__file__).with_name("cpio.py"), *GUEST_SCRIPTS)
+    sources = (*map(Path(__file__).with_name, ("mini.py", "cpio.py", "loader.py")), *GUEST_SCRIPTS)
     note = f"sources {blake3(b''.join(path.read_bytes() for path in sources)).hexdigest()[:16]}"
     with suppress(UnknownObject):
         latest = images.catalogue.resolve("mini").version
@@ -105,25 +105,24 @@ def build_mini(disk: Path, *, kernel_package: Path | None = None, progress: Prog
         if len(kernels) != 1:
             raise InputError(f"{kernel_package} is not a Debian kernel package: no boot/vmlinuz-* in it")
         progress("packing the guest's disk")
-        kernels[0].rename(work / "vmlinuz")
-        (work / "initrd").write_bytes(_initramfs(BUSYBOX.read_bytes(), tree))
-        (work / "syslinux.cfg").write_text(_SYSLINUX)
-        _make_disk(work, ("vmlinuz", "initrd", "syslinux.cfg"))
+        _make_disk(work, kernels[0].read_bytes(), _initramfs(BUSYBOX.read_bytes(), tree))
         (work / "disk").rename(disk)
 
 
-def _make_disk(work: Path, files: tuple[str, ...]) -> None:
-    """A FAT file system with `files` and the boot loader that reads them, in the file `disk`.
-
-    Clusters of 32 KiB let the boot loader read in long runs, which saves an emulated guest a second.
-    """
+def _make_disk(work: Path, kernel: bytes, initrd: bytes) -> None:
+    """A FAT file system with both and their boot loader, in the file `disk`."""
+    files = {"loader": bytes(loader.HEAD_BYTES), "vmlinuz": kernel, "initrd": initrd}
     with (work / "disk").open("wb") as disk:
         disk.truncate(DISK_MIB << 20)
-    for file in files:
+    for file, content in files.items():
+        (work / file).write_bytes(content)
         os.utime(work / file, (1e9, 1e9))  # so that the same files make the same disk
-    _run("mformat", "-i", "disk", "-v", "LUC", "-N", "4C554300", "-c", "64", "::", cwd=work)
+    cluster = str(loader.CLUSTER_BYTES // loader.SECTOR_BYTES)
+    _run("mformat", "-i", "disk", "-v", "LUC", "-N", "4C554300", "-c", cluster, "::", cwd=work)
     _run("mcopy", "-m", "-i", "disk", *files, "::", cwd=work)
-    _run("syslinux", "--install", "disk", cwd=work)
+    made = bytearray((work / "disk").read_bytes())
+    loader.install(made, kernel, initrd, _OPTIONS)
+    (work / "disk").write_bytes(made)
 
 
 def _check_tools() -> None:
@@ -160,7 +159,7 @@ def _run(*command: str, cwd: Path) -> str:
 
 def _initramfs(busybox: bytes, tree: Path) -> bytes:
     archive = Cpio()
-    for name in ("bin", "dev", "disk", "etc", "modules", "proc", "root", "run", "run/peers", "sys"):
+    for name in ("bin", "dev", "disk", "etc", "modules", "proc", "root", "run", "run/peers", "sys", "tmp"):
         archive.directory(name)
     archive.character_device("dev/console", 5, 1)
     archive.fifo("never")

@@ -207,13 +207,14 @@ done
 dd if="$button" of=/dev/null bs=24 count=1 2>/dev/null && poweroff -f &
 while :; do read -r _ && setsid cttyhack sh; done </dev/ttyS0 >/dev/ttyS0 2>&1 & # a shell after Enter
 
+hello() { echo "lucos-guest up name=$name workload=$workload boot=$boot"; }
 # A clone has another description and boot id, and begins its workload again.
 echo 'echo "$*" >/run/words; echo "${1#*=}" >/proc/sys/kernel/hostname; kill -USR1 1' >/etc/luc-cloned
 cloned() {
     read -r words </run/words
     describe
     run idle; run "$workload"
-    echo "lucos-guest up name=$name workload=$workload boot=$boot" >/dev/ttyS0
+    hello >/dev/ttyS0
 }
 trap cloned USR1
 
@@ -227,14 +228,14 @@ port() { # the device by the name that the host gave it; its name may come after
     device=''
 }
 
-hello="lucos-guest up name=$name workload=$workload boot=$boot"
-echo "$hello" >/dev/ttyS0
+hello >/dev/ttyS0
 { port org.qemu.guest_agent.0; [ -z "$device" ] || exec awk -f /agent.awk <>"$device" >&0; } &
 port org.lucos.guest.0
 [ -n "$device" ] || while :; do rest 1000; done
 exec 3<>"$device"
-echo "$hello" >&3 & # blocks until the host opens the port
 while :; do
-    # Without a host at the other end a read returns at once.
-    if read -r line <&3; then answer "$line" >&3; else rest 1.5; fi
+    # Without a host at the other end a read returns at once, but a write waits. A signal ends only `wait`.
+    hello >&3 &
+    wait $! || rest 1
+    while read -r line <&3; do answer "$line" >&3; done
 done
