@@ -104,7 +104,7 @@ def rows_for_people(rows: Sequence[Any], columns: Sequence[Column]) -> list[str]
 
 def fact_lines(title: str, facts: Mapping[str, str]) -> list[str]:
     """A title, and below it the facts that have a value."""
-    width = max((len(key) for key, value in facts.items() if value), default=0)
+    width = max(map(len, facts), default=0)
     return [title, *(f"  {key:<{width}}  {one_line(value)}" for key, value in facts.items() if value)]
 
 

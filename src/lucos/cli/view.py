@@ -93,7 +93,7 @@ def _info_lines(found: Info) -> list[str]:
     pairs |= {key: fact(value) for key, value in found.facts.items()}
     if found.kind == "ve" and len(found.vms) == 1:
         pairs["its vm"] = f"luc info {found.vms[0].id} says more"
-    lines = fact_lines(f"{found.kind} {found.name}", pairs)
+    lines = fact_lines(f"{found.kind} {found.name}", {key: value for key, value in pairs.items() if value})
     if found.constraints:
         lines += ["", "constraints", *(f"  {constraint}" for constraint in found.constraints)]
     if found.vms:
