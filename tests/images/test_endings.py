@@ -10,11 +10,13 @@ from test_guests import CHUNK, HostOfDisks
 from test_guests import blobs as blobs
 from test_guests import hosts as hosts
 
-from lucos.errors import Refused
+from lucos.errors import OperationFailed, Refused
 from lucos.images.blobs import Blobs
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.blobs.collect import collect
 from lucos.images.serving import ending
+from lucos.images.stores.wire import Op
+from lucos.lab.processes import wait_until
 from support.memory_store import HookedStore, MemoryStore
 
 VM = "shop.db"
@@ -153,3 +155,33 @@ def test_disks_are_deleted_or_stay_as_images(hosts: Pair, blobs: Blobs, runs: bo
     h1.write("c", 3)
     h1.end("c", VM)
     assert h1.disks.images.discard([VM], keep=True) == ["shop-db-2"]
+
+
+def test_a_service_that_restarts_after_a_move_fetches_the_rest_of_the_disk(hosts: Pair) -> None:
+    h1, h2 = hosts
+    h1.disks.attach("a", "base", VM)
+    h1.qemu("a", f"write -P 2 {3 * CHUNK} {CHUNK}")
+    written = h1.read("a")
+    h1.disks.send("a", h2.address)
+    read = h1.handlers.pop(Op.DISK_READ)
+    h2.disks.take("a")
+    h2.stop()
+    h1.handlers[Op.DISK_READ] = read
+    h2.start()
+    assert h2.read("a")[::CHUNK] == written[::CHUNK]
+
+
+def test_a_vm_that_moved_starts_again_only_with_all_of_its_disk(hosts: Pair) -> None:
+    h1, h2 = hosts
+    h1.disks.attach("a", "base", VM)
+    h1.write("a", 2)
+    h1.disks.send("a", h2.address)
+    read = h1.handlers.pop(Op.DISK_READ)
+    h2.disks.take("a")
+    h2.disks.end("a", VM, "base")
+    with pytest.raises(OperationFailed, match="still on its former host"):
+        h2.disks.attach("b", "base", VM, again="left")
+    h1.handlers[Op.DISK_READ] = read
+    wait_until(lambda: not (h1.folder / "disks" / "a").exists(), 30.0, "the copy of the disk")
+    h2.disks.attach("b", "base", VM, again="left")
+    assert h2.has("b", 2, 0)

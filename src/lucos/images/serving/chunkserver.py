@@ -182,6 +182,15 @@ class _Session(BaseRequestHandler):
             connection.send(Answer.FAILED, payload=f"{error}\n{hint}".encode())
 
 
+def handler(answer: Callable[[Frame, bytearray], bytes | None]) -> Handler:
+    """For an operation with one request and one answer: `answer` gets the payload and returns one."""
+
+    def handle(connection: Connection, frame: Frame) -> None:
+        connection.send(Answer.OK, payload=answer(frame, connection.read(frame.payload_bytes)) or b"")
+
+    return handle
+
+
 def store_handlers(store: FileStore) -> dict[int, Handler]:
     """All operations of `store`."""
 
@@ -202,10 +211,6 @@ def store_handlers(store: FileStore) -> dict[int, Handler]:
                 pass
         connection.send(Answer.OK)
 
-    def create(connection: Connection, frame: Frame) -> None:
-        created = store.create(frame.key, connection.read(frame.payload_bytes))
-        connection.send(Answer.OK, payload=b"1" if created else b"0")
-
     def get(connection: Connection, frame: Frame) -> None:
         file = store.open_file(frame.key)
         try:
@@ -213,9 +218,6 @@ def store_handlers(store: FileStore) -> dict[int, Handler]:
             connection.send_file(file, frame.offset, min(left, frame.size_bytes))
         finally:
             os.close(file)
-
-    def has(connection: Connection, frame: Frame) -> None:
-        connection.send(Answer.OK, payload="\n".join(store.has(_keys(connection, frame))).encode())
 
     def list_(connection: Connection, frame: Frame) -> None:
         page = bytearray()
@@ -228,32 +230,20 @@ def store_handlers(store: FileStore) -> dict[int, Handler]:
             connection.send(Answer.OK, payload=page)
         connection.send(Answer.OK)
 
-    def delete(connection: Connection, frame: Frame) -> None:
-        store.delete(_keys(connection, frame))
-        connection.send(Answer.OK)
-
-    def rename(connection: Connection, frame: Frame) -> None:
-        store.rename(frame.key, connection.read(frame.payload_bytes).decode())
-        connection.send(Answer.OK)
-
-    def free(connection: Connection, _frame: Frame) -> None:
-        free_bytes = store.free_bytes()
-        connection.send(Answer.OK, payload=b"" if free_bytes is None else str(free_bytes).encode())
-
     return {
         Op.PUT: put,
-        Op.CREATE: create,
+        Op.CREATE: handler(lambda frame, data: b"1" if store.create(frame.key, data) else b"0"),
         Op.GET: get,
-        Op.HAS: has,
+        Op.HAS: handler(lambda _, keys: "\n".join(store.has(keys.decode().split())).encode()),
         Op.LIST: list_,
-        Op.DELETE: delete,
-        Op.RENAME: rename,
-        Op.FREE: free,
+        Op.DELETE: handler(lambda _, keys: store.delete(keys.decode().split())),
+        Op.RENAME: handler(lambda frame, to: store.rename(frame.key, to.decode())),
+        Op.FREE: handler(lambda *_: str(store.free_bytes()).encode()),
     }
 
 
 def taking_handlers(store: FileStore, takes: Callable[[], bool]) -> dict[int, Handler]:
-    """Those of a store that sometimes only gives: what is asked of it by writers fails unless it `takes`."""
+    """As `store_handlers`, but writes fail unless the store `takes` them."""
 
     def refuse(connection: Connection, frame: Frame | None) -> None:
         while frame is not None and frame.code != Op.PUT_END:
@@ -266,7 +256,3 @@ def taking_handlers(store: FileStore, takes: Callable[[], bool]) -> dict[int, Ha
 
     handlers = store_handlers(store)
     return handlers | {op: guarded(handlers[op]) for op in (Op.PUT, Op.CREATE, Op.HAS, Op.RENAME)}
-
-
-def _keys(connection: Connection, frame: Frame) -> list[str]:
-    return connection.read(frame.payload_bytes).decode().split()

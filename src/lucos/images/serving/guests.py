@@ -1,7 +1,6 @@
 """The disks of a host's VMs: each the mirror of a clone of the image that the VM boots from, served over NBD.
 
-One process does this for all VMs of a host, apart from the agent: guests run on while an agent is started
-anew.
+One process does this for all VMs of a host, apart from the agent: guests run on while an agent restarts.
 """
 
 from __future__ import annotations
@@ -180,7 +179,7 @@ class GuestDisks:
         return self._endings.wait(disk, timeout_s)
 
     def prepare(self, disk: str, vm: str, origin: str) -> None:
-        """Have checkpoints of the disk be versions of the image called as the VM.
+        """Have checkpoints of the disk be versions of the image named after the VM.
 
         `origin` is the image that the VM booted from, which tells how to boot its checkpoints. Raises
         `Refused` when the VM was started again since.
@@ -344,7 +343,7 @@ class GuestDisks:
     # --- Within -----------------------------------------------------------------------------------------
 
     def _keep(self, disk: str, vm: str, image: str) -> None:
-        """Have all of a disk be in the image called as its VM, unless that has another disk by now."""
+        """Have all of a disk be in the image named after its VM, unless that has another disk by now."""
         if disk not in self._disks and (self._folder / disk / MIRROR_STATE).exists():
             self._serve(disk, self._open(self._folder / disk))  # the store was away
         mirror = mirror_of(self._disks.get(disk))
@@ -375,7 +374,9 @@ class GuestDisks:
                 RemoteDisk(self.reach(came_from), disk).release()
 
     def _revive(self, left: str, disk: str) -> None:
-        """Have the disk that a VM left here be `disk`."""
+        """Rename the disk that a VM left here to `disk`."""
+        if mirror := mirror_of(self._disks.get(left)):
+            mirror.gather()  # the host that it came from knows only its old name
         self._endings.undo(left)
         self._stop(left)
         for name in (SOURCE, BEGUN, REPLICATED):
@@ -387,15 +388,17 @@ class GuestDisks:
 
     def _take_over(self, folder: Path, there: RemoteDisk, source: str) -> Mirror:
         frozen = there.freeze()
-        folder.with_suffix(SOURCE).write_text(source)
+        write_durably(folder.with_suffix(SOURCE), source.encode())
         return self._beginnings.take_over(folder, frozen, there)
 
     def _holder(self, disk: str, vm: str, origin: str) -> Holder:
         return Holder(self.replication, vm, disk, partial(self.save, disk, vm, origin))
 
     def _open(self, folder: Path) -> Mirror:
-        source = folder.with_suffix(SOURCE)
-        there = RemoteDisk(self.reach(source.read_text()), folder.name) if source.exists() else None
+        source, there = folder.with_suffix(SOURCE), None
+        if source.exists():
+            chunk_bytes = Base(folder, self._blobs).state.chunk_bytes
+            there = RemoteDisk(self.reach(source.read_text()), folder.name, chunk_bytes)
         return Mirror.open(folder, self._blobs, source=there, peers=self._peers)
 
     def _reopen(self, folder: Path) -> None:
@@ -433,7 +436,7 @@ class GuestDisks:
         self.exports.remove(name)
         try:
             disk.close()
-        except OSError as error:  # its guest was told, and other disks are not held up
+        except OSError as error:  # its guest got an error, and other disks are not held up
             log.error("not all of the disk %s could be kept: %s", name, error.strerror)
         return True
 

@@ -10,9 +10,9 @@ import msgspec
 
 from lucos.images.blobs import Version
 from lucos.images.mirrors.handover import Handover
-from lucos.images.serving.chunkserver import Handler
+from lucos.images.serving.chunkserver import Handler, handler
 from lucos.images.stores.base import StoreFailed
-from lucos.images.stores.wire import Answer, Connection, Dialler, Frame, Op
+from lucos.images.stores.wire import Dialler, Frame, Op
 from lucos.model.ready import ready
 
 _Address = Annotated[str, msgspec.Meta(pattern=r"^[0-9A-Za-z.:%\[\]_-]+:[0-9]{1,5}(?!\n)$", max_length=255)]
@@ -110,6 +110,7 @@ class RemoteDisk:
         return frozen
 
     def read_chunk(self, index: int, into: memoryview) -> int:
+        assert self._chunk_bytes, "known from `freeze`, or from the mirror's state"
         data = self._ask(Op.DISK_READ, index * self._chunk_bytes, len(into))
         if len(data) > len(into):
             raise StoreFailed("the other host sent more of a disk than it was asked for")
@@ -130,29 +131,13 @@ class RemoteDisk:
 
 
 def disk_handlers(keeper: Keeper) -> Mapping[int, Handler]:
-    def expect(connection: Connection, frame: Frame) -> None:
-        expected = msgspec.json.decode(connection.read(frame.payload_bytes), type=Expected)
-        keeper.expect(frame.key, expected)
-        connection.send(Answer.OK)
-
-    def cancel(connection: Connection, frame: Frame) -> None:
-        keeper.cancel(frame.key, connection.read(frame.payload_bytes).decode())
-        connection.send(Answer.OK)
-
-    def read(connection: Connection, frame: Frame) -> None:
-        connection.send(Answer.OK, payload=keeper.read(frame.key, frame.offset, frame.size_bytes))
-
-    def freeze(connection: Connection, frame: Frame) -> None:
-        connection.send(Answer.OK, payload=msgspec.json.encode(keeper.freeze(frame.key)))
-
-    def release(connection: Connection, frame: Frame) -> None:
-        keeper.release(frame.key)
-        connection.send(Answer.OK)
+    def expect(frame: Frame, payload: bytearray) -> None:
+        keeper.expect(frame.key, msgspec.json.decode(payload, type=Expected))
 
     return {
-        Op.DISK_EXPECT: expect,
-        Op.DISK_CANCEL: cancel,
-        Op.DISK_READ: read,
-        Op.DISK_FREEZE: freeze,
-        Op.DISK_RELEASE: release,
+        Op.DISK_EXPECT: handler(expect),
+        Op.DISK_CANCEL: handler(lambda frame, meeting: keeper.cancel(frame.key, meeting.decode())),
+        Op.DISK_READ: handler(lambda frame, _: keeper.read(frame.key, frame.offset, frame.size_bytes)),
+        Op.DISK_FREEZE: handler(lambda frame, _: msgspec.json.encode(keeper.freeze(frame.key))),
+        Op.DISK_RELEASE: handler(lambda frame, _: keeper.release(frame.key)),
     }

@@ -165,7 +165,7 @@ class FileStore:
             except FileNotFoundError:
                 raise NoObject(key) from None
 
-    def free_bytes(self) -> int | None:
+    def free_bytes(self) -> int:
         with self._failures():
             room = os.statvfs(self.root)
             return room.f_bavail * room.f_frsize

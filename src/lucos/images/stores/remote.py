@@ -48,11 +48,7 @@ class RemoteStore:
             self._ask(put)
 
     def create(self, key: str, data: Data) -> bool:
-        def create(connection: Connection) -> bool:
-            connection.send(Op.CREATE, key, payload=data)
-            return connection.answer() == b"1"
-
-        return self._ask(create, tries=1)
+        return self._request(Op.CREATE, key, data, tries=1) == b"1"
 
     def get(self, key: str, offset: int = 0, size_bytes: int | None = None) -> bytes:
         def get(connection: Connection) -> bytes:
@@ -76,13 +72,7 @@ class RemoteStore:
         return False
 
     def has(self, keys: Iterable[str]) -> set[str]:
-        asked = "\n".join(keys).encode()
-
-        def has(connection: Connection) -> set[str]:
-            connection.send(Op.HAS, payload=asked)
-            return set(connection.answer().decode().split())
-
-        return self._ask(has, small=True)
+        return set(self._request(Op.HAS, payload="\n".join(keys).encode(), small=True).decode().split())
 
     def list(self, prefix: str = "") -> Iterator[Entry]:
         # Not tried again: some of it was given away already.
@@ -97,31 +87,26 @@ class RemoteStore:
             raise self._failed(error) from error
 
     def delete(self, keys: Iterable[str]) -> None:
-        gone = "\n".join(keys).encode()
-
-        def delete(connection: Connection) -> None:
-            connection.send(Op.DELETE, payload=gone)
-            connection.answer()
-
-        self._ask(delete)
+        self._request(Op.DELETE, payload="\n".join(keys).encode())
 
     def rename(self, key: str, to: str) -> None:
-        def rename(connection: Connection) -> None:
-            connection.send(Op.RENAME, key, payload=to.encode())
-            connection.answer()
-
-        self._ask(rename, tries=1)
+        self._request(Op.RENAME, key, to.encode(), tries=1)
 
     def free_bytes(self) -> int | None:
-        def free(connection: Connection) -> int | None:
-            connection.send(Op.FREE)
-            answer = connection.answer()
-            return int(answer) if answer else None
-
-        return self._ask(free)
+        answer = self._request(Op.FREE)
+        return int(answer) if answer else None
 
     def close(self) -> None:
         self._dialler.close()
+
+    def _request(
+        self, op: Op, key: str = "", payload: Data = b"", *, tries: int = TRIES, small: bool = False
+    ) -> bytearray:
+        def exchange(connection: Connection) -> bytearray:
+            connection.send(op, key, payload=payload)
+            return connection.answer()
+
+        return self._ask(exchange, tries, small=small)
 
     def _ask(self, question: Callable[[Connection], _T], tries: int = TRIES, *, small: bool = False) -> _T:
         for attempt in range(tries):

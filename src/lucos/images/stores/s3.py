@@ -17,6 +17,7 @@ from lucos.errors import EnvironmentMissing
 from lucos.images.stores.base import Data, Entry, NoObject, StoreFailed
 
 if TYPE_CHECKING:
+    from obstore import GetOptions
     from obstore.store import S3Config
     from obstore.store import S3Store as Bucket
 
@@ -80,14 +81,13 @@ class S3Store:
         self._threads = ThreadPoolExecutor(THREADS, thread_name_prefix="s3")
 
     def put(self, objects: Iterable[tuple[str, Data]]) -> None:
-        import obstore
 
         if self.home:
             self._prove()
 
         def put(item: tuple[str, Data]) -> None:
             key, data = item
-            self._ask(key, lambda: obstore.put(self._bucket, key, data, use_multipart=False))
+            self._ask(key, lambda: self._bucket.put(key, data, use_multipart=False))
 
         try:
             self._each(put, objects)
@@ -110,7 +110,6 @@ class S3Store:
             self._proven = True
 
     def _create(self, key: str, data: Data) -> bool:
-        import obstore
         from obstore.exceptions import AlreadyExistsError, BaseError, GenericError
 
         failure: Exception | None = None
@@ -120,9 +119,7 @@ class S3Store:
             if failure is not None:
                 time.sleep(self._settings.pause_s * 2**attempt)
             try:
-                obstore.put(
-                    self._bucket_once, key, data, mode="create", use_multipart=False, attributes={MARK: mark}
-                )
+                self._bucket_once.put(key, data, mode="create", use_multipart=False, attributes={MARK: mark})
                 return True
             except AlreadyExistsError as error:
                 # Also said of a write that met another one (409), whichever of them was done.
@@ -144,22 +141,20 @@ class S3Store:
 
     def _creator(self, key: str) -> str | None:
         """The mark of who created an object, "" if it has none; None when it is not there."""
-        import obstore
 
         try:
-            found = self._ask(key, lambda: obstore.get(self._bucket, key).attributes)
+            found = self._ask(key, lambda: self._bucket.get(key).attributes)
         except NoObject:
             return None
         return str(found.get(MARK, ""))
 
     def get(self, key: str, offset: int = 0, size_bytes: int | None = None) -> bytes:
-        import obstore
 
         def part() -> bytes:
             if size_bytes is not None:
-                return bytes(obstore.get_range(self._bucket, key, start=offset, length=size_bytes))
-            options: obstore.GetOptions = {"range": {"offset": offset}} if offset else {}
-            return bytes(obstore.get(self._bucket, key, options=options).bytes())
+                return bytes(self._bucket.get_range(key, start=offset, length=size_bytes))
+            options: GetOptions = {"range": {"offset": offset}} if offset else {}
+            return bytes(self._bucket.get(key, options=options).bytes())
 
         try:
             return self._ask(key, part) if size_bytes != 0 else b""
@@ -170,9 +165,8 @@ class S3Store:
             raise
 
     def read_into(self, key: str, buffer: memoryview) -> int:
-        import obstore
 
-        data = self._ask(key, lambda: obstore.get(self._bucket, key).bytes())
+        data = self._ask(key, lambda: self._bucket.get(key).bytes())
         size_bytes = min(len(data), len(buffer))
         buffer[:size_bytes] = memoryview(data)[:size_bytes]
         return size_bytes
@@ -191,24 +185,21 @@ class S3Store:
         return {key for key in self._each(known, keys) if key is not None}
 
     def list(self, prefix: str = "") -> Iterator[Entry]:
-        import obstore
 
-        pages = iter(obstore.list(self._bucket, prefix or None, chunk_size=LISTED))
+        pages = iter(self._bucket.list(prefix or None, chunk_size=LISTED))
         while page := self._ask(prefix, lambda: next(pages, None)):
             for found in page:
                 if found["path"] != PROOF:
                     yield Entry(found["path"], found["size"])
 
     def delete(self, keys: Iterable[str]) -> None:
-        import obstore
 
         if gone := [*keys]:
-            self._ask(gone[0], lambda: obstore.delete(self._bucket, gone))
+            self._ask(gone[0], lambda: self._bucket.delete(gone))
 
     def rename(self, key: str, to: str) -> None:
-        import obstore
 
-        self._ask(key, lambda: obstore.rename(self._bucket, key, to))
+        self._ask(key, lambda: self._bucket.rename(key, to))
 
     def free_bytes(self) -> int | None:
         return None
@@ -217,9 +208,8 @@ class S3Store:
         self._threads.shutdown()
 
     def _size(self, key: str) -> int:
-        import obstore
 
-        return self._ask(key, lambda: obstore.head(self._bucket, key))["size"]
+        return self._ask(key, lambda: self._bucket.head(key))["size"]
 
     def _each(self, function: Callable[[_S], _T], items: Iterable[_S]) -> Sequence[_T]:
         """Call `function` for all at once; returns when none is under way any more, also after a failure."""
