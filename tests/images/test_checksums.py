@@ -8,7 +8,9 @@ from pathlib import Path
 
 import pytest
 
+from lucos.errors import InputError
 from lucos.images.blobs import Blobs
+from lucos.images.formats.checksums import compare
 from lucos.images.serving.chunkserver import ChunkServer, store_handlers
 from lucos.images.stores import FileStore, StoreFailed
 from lucos.images.stores.remote import RemoteStore
@@ -87,3 +89,8 @@ def test_what_other_hosts_bring_is_compared_with_its_hash(blob: tuple[Blobs, str
         blobs.read(name, 1, 0, SMALL)
     other.close()
     server.close()
+
+
+def test_a_file_that_is_listed_but_missing_is_named(tmp_path: Path) -> None:
+    with pytest.raises(InputError, match=r"disk\.img: cannot read"):
+        compare(tmp_path / "disk.img", "0" * 64, lambda *_: None)

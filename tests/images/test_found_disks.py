@@ -180,3 +180,12 @@ def test_snapshots_in_a_file_are_told_of(raw: Path, tmp_path: Path) -> None:
     (disk,) = open_disks(path)
     assert disk.snapshots == ("before",)
     assert is_read(path, raw)
+
+
+@pytest.mark.parametrize(("field", "value"), [(8, 1), (10, 9)], ids=["password", "deflate64"])
+def test_a_zip_that_python_cannot_read_is_refused(tmp_path: Path, field: int, value: int) -> None:
+    packed = bytearray(_zip(bytes(512)))
+    packed[packed.rindex(b"PK\1\2") + field] = value
+    (tmp_path / "disk.zip").write_bytes(packed)
+    with pytest.raises(InputError, match="password, or a compression"):
+        open_disks(tmp_path / "disk.zip")

@@ -16,6 +16,7 @@ import pytest
 
 from lucos.errors import OperationFailed
 from lucos.images.mirrors import Mirror, kept
+from lucos.images.mirrors.unflushed import NOTES_MAX
 from support.disk_history import CELL, SIZE, History
 from support.mirrors import QUIET, read
 
@@ -184,3 +185,9 @@ def test_what_is_written_again_beside_a_flush_stays(
     disk.write(9984, memoryview(b"a" * 128))
     disk.flush()
     assert read(disk, 0, 640) == b"a" * 640
+
+
+def test_the_notes_of_a_guest_that_never_flushes_stay_few(history: History) -> None:
+    for _ in range(2 * NOTES_MAX):
+        history.disk.zero(CELL, 1, punch=False)
+    assert len(history.disk._notes) <= NOTES_MAX

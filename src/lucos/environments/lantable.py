@@ -85,13 +85,10 @@ class Cards:
         return found
 
     def _mac(self, text: str, vms: Sequence[str], fault: Fault) -> str:
-        """Linux, Windows and switches each write one in their own way."""
-        digits, leave = re.sub(r"[-:.]", "", text.strip()), "without mac, each VM gets one"
-        if not re.fullmatch(r"[0-9A-Fa-f]{12}", digits):
+        mac, leave = parse_mac(text), "without mac, each VM gets one"
+        if not mac:
             raise fault("mac", f"{text!r} is no MAC address", 'one is like "52:54:00:12:34:56"')
-        octets = bytes.fromhex(digits)
-        mac = octets.hex(":")
-        if octets[0] & 1 or not any(octets) or mac.startswith(RESERVED_MACS):
+        if not is_assignable(mac):
             raise fault("mac", f"{mac} is a multicast or reserved address", leave)
         if len(vms) > 1:
             raise fault("mac", f"{len(vms)} VMs cannot share a MAC address", leave)
@@ -102,6 +99,17 @@ class Cards:
         if other := self._owners.get((lan, address)):
             raise fault(field, f"{address} is for {other} already", "")
         self._owners[lan, address] = vm
+
+
+def parse_mac(text: str) -> str:
+    """Linux, Windows and switches each write a MAC address in their own way. "" if the text is none."""
+    digits = re.sub(r"[-:.]", "", text.strip())
+    return bytes.fromhex(digits).hex(":") if re.fullmatch(r"[0-9A-Fa-f]{12}", digits) else ""
+
+
+def is_assignable(mac: str) -> bool:
+    """Whether a card may have it: it is unicast, not zero and not reserved."""
+    return bool(mac.strip("0:")) and not int(mac[:2], 16) & 1 and not mac.startswith(RESERVED_MACS)
 
 
 def _address(card: CardTable, fault: Fault) -> IPv4Interface:

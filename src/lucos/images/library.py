@@ -68,8 +68,7 @@ class Library:
 
     def open(self, reference: str) -> Snapshot:
         """A version, to read."""
-        version = self.catalogue.resolve(reference).version
-        return self.blobs.open(version.blob, version.number)
+        return self.blobs.snapshot(self.catalogue.resolve(reference).version)
 
     def check_free(self, name: str) -> None:
         """Raise `AlreadyExists` when there is an image of that name, `InputError` when there can be none."""
@@ -108,14 +107,13 @@ class Library:
         return added
 
     def revert(self, reference: str) -> Version:
-        """Have a version be the latest again, and forget what was modified on the image's disk.
+        """Make a version the latest again, and forget what was modified on the image's disk.
 
         Later versions stay. Raises `Refused` while the disk is served, or a VM runs with it.
         """
         found = self.catalogue.resolve(reference)
         name = found.image.name
-        if other := self.serving(name):
-            raise Refused(f"{name} is being served, at {other.uri}", hint=f"end process {other.pid} first")
+        self._check_not_served(name)
         self._check_no_vm_has(name)
         if self.has_disk(name):
             Mirror.delete(self._disks_dir / name, self.blobs)
@@ -133,7 +131,7 @@ class Library:
         codec: str = "none",
         progress: Progress = lambda *_: None,
     ) -> Version:
-        """Have an image be a disk: a new one, or the next version of the one of that name.
+        """Import a disk as a new image, or as the next version of the image of that name.
 
         Raises `Refused` while a VM runs with that one.
         """
@@ -150,6 +148,10 @@ class Library:
             if (was := _kind(named.about)) and (now := _kind(found)) and was != now:
                 raise Refused(f"{name} is {was}, and this is {now}", hint="import it under another --name")
             return self.blobs.succeed(named.blob, version, note)
+
+    def _check_not_served(self, disk: str) -> None:
+        if other := self.serving(disk):
+            raise Refused(f"{disk} is being served, at {other.uri}", hint=f"end process {other.pid} first")
 
     def _check_no_vm_has(self, name: str) -> None:
         """A new version would part the VM from its disk: what it writes could not be kept."""
@@ -206,8 +208,7 @@ class Library:
         if (folder / MIRROR_STATE).exists():
             mirror = Mirror.open(folder, self.blobs)
         else:
-            snapshot = self.blobs.open(found.version.blob, found.version.number)
-            mirror = Mirror.create(folder, self.blobs, snapshot)
+            mirror = Mirror.create(folder, self.blobs, self.blobs.snapshot(found.version))
         with closing(mirror):
             yield name, mirror
 
@@ -215,16 +216,11 @@ class Library:
     def answering(self, disk: str, mirror: Mirror, uri: str) -> Iterator[None]:
         """Let other processes of this machine commit and prefetch a disk that this one serves."""
 
-        def status() -> Serving:
-            return Serving(uri, os.getpid(), mirror.modified_bytes)
-
-        def commit(note: str) -> Version:
-            return mirror.commit(note)
-
-        def prefetch() -> None:
-            _fetch(mirror, lambda *_: None)
-
-        operations: control.Operations = {"status": status, "commit": commit, "prefetch": prefetch}
+        operations: control.Operations = {
+            "status": lambda: Serving(uri, os.getpid(), mirror.modified_bytes),
+            "commit": mirror.commit,
+            "prefetch": lambda: _fetch(mirror, lambda *_: None),
+        }
         with control.answering(self._disks_dir / disk, operations):
             yield
 
@@ -287,10 +283,7 @@ class Library:
             raise Refused(f"{name} is the disk of a VM that is stopped", hint=hint)
         disks = [disk for disk in self._disks() if disk.partition("@")[0] == name]
         for disk in disks:
-            if other := self.serving(disk):
-                raise Refused(
-                    f"{disk} is being served, at {other.uri}", hint=f"end process {other.pid} first"
-                )
+            self._check_not_served(disk)
         # The name goes last: another image of that name must not find an old disk.
         for disk in disks:
             Mirror.delete(self._disks_dir / disk, self.blobs)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 from typing import NamedTuple
 
 import msgspec
@@ -92,10 +93,8 @@ class Catalogue:
     def all(self) -> Iterator[Named]:
         """All images, by name."""
         for entry in self._records.list("names/"):
-            try:
+            with suppress(NoObject):  # removed meanwhile
                 yield unpack_name(entry.key, self._records.get(entry.key))
-            except NoObject:  # removed meanwhile
-                continue
 
     def remove(self, name: str) -> None:
         """Forget a name; the next collection gives back what only it needed."""
@@ -139,10 +138,8 @@ class Catalogue:
         """Tag -> number of its version."""
         found = {}
         for entry in self._records.list(f"tags/{image.blob}/"):
-            try:
+            with suppress(NoObject):
                 found[entry.key.rpartition("/")[2]] = int(self._records.get(entry.key))
-            except NoObject:
-                continue
         return found
 
     def drop(self, reference: str) -> None:

@@ -7,6 +7,7 @@ import math
 import os
 import time
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
 from itertools import islice
 from threading import Event
 
@@ -82,10 +83,8 @@ class Copies:
 
     def _resolve(self, images: Iterable[str]) -> Iterator[Reference]:
         for image in images:
-            try:
+            with suppress(UnknownObject):  # removed
                 yield self._catalogue.resolve(image)
-            except UnknownObject:  # removed
-                continue
 
     def _names(self, found: Reference) -> dict[str, Data]:
         """The records by which an image is found, and their keys."""

@@ -83,7 +83,7 @@ class Provider:
         return time.monotonic() < self._silent_until_s
 
     def good(self) -> bool:
-        """Whether it did well of late. After a while a single caller is told so, and finds out."""
+        """Whether it did well of late. After a pause one caller gets True, and so probes it."""
         if not self._avoided_s:
             return True
         now_s = time.monotonic()

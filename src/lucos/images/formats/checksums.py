@@ -39,12 +39,14 @@ def find_checksum(text: str, source: str) -> str:
 def compare(path: Path, checksum: str, progress: Progress) -> None:
     """Raise `InputError` unless a file has this checksum."""
     digest = hashlib.new(_ALGORITHMS[len(checksum)])
-    total, done = path.stat().st_size, 0
-    with path.open("rb") as file:
-        while block := file.read(_BLOCK_BYTES):
-            digest.update(block)
-            done += len(block)
-            progress("checking", done, total)
+    try:
+        with path.open("rb") as file:
+            total = path.stat().st_size
+            while block := file.read(_BLOCK_BYTES):
+                digest.update(block)
+                progress("checking", file.tell(), total)
+    except OSError as error:
+        raise InputError(f"cannot read: {error.strerror}", file=str(path)) from None
     if digest.hexdigest() != checksum:
         raise InputError(
             f"damaged or another release: its {digest.name.upper()} is {digest.hexdigest()}, not {checksum}",

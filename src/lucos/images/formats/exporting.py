@@ -8,12 +8,13 @@ import os
 import shutil
 import struct
 import tempfile
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import IO, Protocol
 
 from lucos.errors import AlreadyExists, InputError, OperationFailed, Refused
 from lucos.images.formats.qemu import FORMATS, Progress, check_format, convert
+from lucos.images.serving.plainfile import write_all
 
 _SUFFIXES = {**{f".{name}": name for name in FORMATS}, ".img": "raw"}
 _BLOCK_BYTES = 8 * 1024 * 1024
@@ -82,8 +83,7 @@ def export_disk(
                     fd = file.fileno()
                     file.truncate(disk.size_bytes)
                     _write_raw(disk, fd, progress)
-                    told = _percent_of(disk.size_bytes, progress)
-                    convert(f"/dev/fd/{fd}", made, format, told, fd=fd)
+                    convert(fd, made, format, progress)
             _sync(made)
             _put_in_place(made, target, force=force)
             _sync(target.absolute().parent)
@@ -146,9 +146,7 @@ def _fill_device(disk: Readable, device: Path, progress: Progress) -> None:
 
 def _write_raw(disk: Readable, fd: int, progress: Progress) -> None:
     for offset, block in _blocks(disk, progress):
-        written = 0
-        while written < len(block):
-            written += os.pwrite(fd, block[written:], offset + written)
+        write_all(fd, offset, block)
 
 
 def _blocks(disk: Readable, progress: Progress) -> Iterator[tuple[int, memoryview]]:
@@ -160,10 +158,6 @@ def _blocks(disk: Readable, progress: Progress) -> Iterator[tuple[int, memoryvie
             disk.read_into(offset, block)
             yield offset, block
             progress("reading", offset + len(block), disk.size_bytes)
-
-
-def _percent_of(total: int, progress: Progress) -> Callable[[int], None]:
-    return lambda percent: progress("writing", total * percent // 100, total)
 
 
 def _sync(path: Path) -> None:

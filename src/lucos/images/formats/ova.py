@@ -9,6 +9,7 @@ import tarfile
 from collections.abc import Container
 from itertools import islice
 from pathlib import Path
+from posixpath import normpath
 from typing import NamedTuple
 from urllib.parse import unquote
 from xml.etree.ElementTree import Element
@@ -49,10 +50,10 @@ def disk_members(path: Path, progress: Progress) -> list[Member]:
     found = _members(path)
     if len(found) == 1 and not found[0].name.lower().endswith(".ovf"):
         return found
-    members = {_plain(member.name): member for member in found if not member.sparse}
+    members = {normpath(member.name): member for member in found if not member.sparse}
     ovf = _description(path, found)
     # Names in the description and the manifest are meant from where it is.
-    folder = posixpath.dirname(_plain(ovf.name))
+    folder = posixpath.dirname(normpath(ovf.name))
     members = {posixpath.relpath(name, folder or "."): member for name, member in members.items()}
     if manifest := next((member for name, member in members.items() if name.lower().endswith(".mf")), None):
         _verify(path, _checksums(_read(path, manifest)), members, progress)
@@ -97,11 +98,6 @@ def _description(path: Path, found: list[Member]) -> Member:
     return ovf
 
 
-def _plain(name: str) -> str:
-    """A name in the archive, without `./` in front."""
-    return posixpath.normpath(name)
-
-
 def _read(path: Path, member: Member) -> bytes:
     if member.size_bytes > TEXT_BYTES_MAX:
         raise InputError(
@@ -124,7 +120,7 @@ def verify_beside(ovf: Path, progress: Progress) -> None:
 def _checksums(manifest: bytes) -> list[tuple[str, str, str]]:
     """Algorithm, file and checksum."""
     lines = _CHECKSUM.findall(manifest.decode("utf-8-sig", errors="replace"))
-    return list(dict.fromkeys((algorithm, _plain(name), value.lower()) for algorithm, name, value in lines))
+    return list(dict.fromkeys((algorithm, normpath(name), value.lower()) for algorithm, name, value in lines))
 
 
 def _verify(

@@ -119,7 +119,11 @@ def _opened(path: Path, file: IO[bytes], packer: str) -> IO[bytes]:
     names = [info for info in archive.infolist() if not info.is_dir()]
     if len(names) != 1:
         raise InputError(f"it has {len(names)} files, not one disk", file=str(path), hint="unpack it first")
-    return archive.open(names[0])
+    try:
+        return archive.open(names[0])
+    except RuntimeError:  # also NotImplementedError, for Deflate64
+        why = "it has a password, or a compression that luc does not read"
+        raise InputError(why, file=str(path), hint="unpack it first, with unzip") from None
 
 
 def _unpack_zstd(file: IO[bytes]) -> Iterator[bytes]:

@@ -21,7 +21,7 @@ CHECKED = ("qcow2", "vmdk")
 
 
 _OPTIONS: dict[str, Node] = {"vpc": {"force_size_calc": "current_size"}}
-"""What a format's driver is told: of a VHD its own size, not that of the geometry which its maker gave it."""
+"""Options by driver. A VHD has its own size, not the size that its geometry gives."""
 _REASONS = (
     ("another process using", "in use by another process", "stop the VM that has it"),
     (

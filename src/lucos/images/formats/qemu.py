@@ -21,7 +21,7 @@ from lucos.errors import EnvironmentMissing, InputError, OperationFailed
 Node = dict[str, object]
 """A block node in the terms of QEMU's `blockdev-add`."""
 Progress = Callable[[str, int, int], None]
-"""Told what is being done, and how many of how many bytes are."""
+"""Takes the name of the step, the bytes done and the total."""
 
 FORMATS = ("raw", "qcow2", "vmdk", "vdi", "vhdx")
 # The kind of vmdk, and the controller, with which ESXi takes a disk; others take it, too.
@@ -56,14 +56,15 @@ def lines(*arguments: str) -> Iterator[bytes]:
         yield from output
 
 
-def convert(source: str, target: Path, format: str, told: Callable[[int], None], *, fd: int) -> None:
-    """Write `source` (raw, readable through `fd`) as a new file `target`; `told` the percentage."""
+def convert(fd: int, target: Path, format: str, progress: Progress) -> None:
+    """Write the raw disk in `fd` as a new file `target`."""
+    source, total = f"/dev/fd/{fd}", os.fstat(fd).st_size
     arguments = ("convert", "-p", "-f", "raw", "-O", format, *_WRITTEN.get(format, ()), source, str(target))
     with _started(arguments, (fd,), (0,)) as output:
         # One line that is written over and over, each time begun with a carriage return.
         while text := output.read(32):
             for found in _PERCENT.findall(text):
-                told(int(found))
+                progress("writing", total * int(found) // 100, total)
 
 
 @contextmanager

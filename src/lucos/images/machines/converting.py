@@ -2,17 +2,16 @@
 
 from __future__ import annotations
 
-import re
 import textwrap
 from collections.abc import Iterator, Mapping
 from hashlib import sha256
 from itertools import count
 from typing import NamedTuple
 
-from lucos.environments.lantable import RESERVED_MACS
+from lucos.environments.lantable import is_assignable, parse_mac
 from lucos.environments.writing import Rows, Table, toml_of
 from lucos.errors import InputError
-from lucos.images.machines.machine import Card, Machine
+from lucos.images.machines.machine import Machine
 from lucos.model import HOST_CPU
 from lucos.plain import one_line
 
@@ -88,7 +87,7 @@ def _cards(machine: Machine, vm: Rows, lans: Mapping[str, str], changed: list[st
     network: list[Table] = []
     for number, card in enumerate(machine.cards, 1):
         lan = lans.get(card.network, lans.get("")) if card.connected else None
-        rows: Rows = {"mac": _mac(card), "lan": lan}
+        rows: Rows = {"mac": mac if is_assignable(mac := parse_mac(card.mac)) else None, "lan": lan}
         was = f"card {number} was on {card.network or 'a network'}"
         if model not in card.model:
             changed.append(f"card {number} is now {model}, not {card.model or 'the default model'}")
@@ -109,13 +108,6 @@ def _cards(machine: Machine, vm: Rows, lans: Mapping[str, str], changed: list[st
             elif not lan:
                 changed.append(f"{was}, and is now unplugged (see --lan)")
     return further + network
-
-
-def _mac(card: Card) -> str | None:
-    digits = re.sub("[:.-]", "", card.mac.lower())
-    unicast = re.fullmatch("[0-9a-f][02468ace][0-9a-f]{10}", digits) and int(digits, 16)
-    mac = bytes.fromhex(digits).hex(":") if unicast else ""
-    return mac if mac and not mac.startswith(RESERVED_MACS) else None
 
 
 def _data_disks(machine: Machine, name: str) -> Iterator[Table]:

@@ -61,12 +61,8 @@ class Gate:
 
     def end(self) -> None:
         """Refuse writers from now on, until `reopen`; returns when none is inside."""
-        with self._shutting:
-            self.shut = True
-            with self._moved:
-                self._moved.wait_for(lambda: not self._inside)
-                self._ended = True
-                self._moved.notify_all()
+        with self.closed():
+            self._ended = True
 
     def reopen(self) -> None:
         with self._shutting:

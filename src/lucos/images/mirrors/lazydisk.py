@@ -27,7 +27,7 @@ AHEAD_BYTES = 8 << 20
 AHEAD_S = 1.0
 """Neighbouring chunks first read within this time of each other belong to one sequential read."""
 AWAY_S = 30.0
-"""How long a read waits for a store that is away, before its guest is told."""
+"""How long a read waits for a store that is away, before it fails."""
 
 log = logging.getLogger(__name__)
 
@@ -223,6 +223,7 @@ class LazyDisk(ABC):
                 if here != WHOLE:
                     self._local.add(chunk, self._local.covered(chunk, offset, end))
             self._touched[chunk] = now
+            self._unflushed.shorten()
 
     def _fetch(self, chunk: int, buffer: memoryview) -> bool:
         """Complete a chunk, if it still needs it; whether that took data from elsewhere.
@@ -236,7 +237,7 @@ class LazyDisk(ABC):
             failures = self._unflushed.failures
             try:
                 found = self._patiently(chunk, data)
-            except Exception as error:  # a guest is told of any trouble in the one way it understands
+            except Exception as error:  # a guest understands only I/O errors
                 log.error("chunk %d cannot be had: %s", chunk, error)
                 raise OSError(errno.EIO, os.strerror(errno.EIO)) from error
             with self._local.lock(chunk):

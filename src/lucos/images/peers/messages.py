@@ -37,7 +37,7 @@ class Ask(msgspec.Struct, frozen=True, array_like=True):
 
 @ready
 class News(msgspec.Struct, frozen=True, array_like=True):
-    """Pages of chunks held that changed since. Another `instance` than before counts anew."""
+    """Pages of chunks held that changed since. Stamps restart with a new `instance`."""
 
     instance: bytes
     stamp: int

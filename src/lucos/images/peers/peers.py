@@ -128,7 +128,7 @@ class Peers:
         image = self._image(snapshot, holder)
         data = into[: min(snapshot.chunk_bytes, snapshot.size_bytes - index * snapshot.chunk_bytes)]
         with image.lock:
-            image.discard(holder, index)  # it says so itself; nobody shall wait for it now
+            image.discard(holder, index)  # it says so itself; nobody must wait for it now
         while not image.read(index, ref.hash, data):
             with image.lock:
                 running = image.fetches.get(index)
@@ -201,7 +201,7 @@ class Peers:
                 with image.lock:
                     image.join(holder)
                 if not image.asked_s:
-                    # Who begins at the same time hears of this host now, or tells it when he asks himself.
+                    # Of two hosts that begin together, the later question introduces them to each other.
                     wait(self._ask_news(image, self._links.values()), self._settings.news_s)
                     image.asked_s = time.monotonic()
         elif now - image.asked_s > self._settings.news_s:
@@ -219,7 +219,9 @@ class Peers:
         known = (theirs.instance, theirs.stamp) if theirs else ()
         try:
             with link.dialler.connection() as connection:
-                connection.send(Op.PEER_NEWS, payload=_pack(Ask(self.name, image.root, *known)))
+                connection.send(
+                    Op.PEER_NEWS, payload=msgspec.msgpack.encode(Ask(self.name, image.root, *known))
+                )
                 news = msgspec.msgpack.decode(connection.answer(), type=News)
             with image.lock:
                 image.learn(link.peer.name, news)
@@ -239,7 +241,7 @@ class Peers:
                 image.interested(ask.sender)
             since = ask.stamp if ask.instance == image.instance else 0
             news = News(image.instance, image.here.stamp, image.here.news(since))
-        connection.send(Answer.OK, payload=_pack(news))
+        connection.send(Answer.OK, payload=msgspec.msgpack.encode(news))
 
     def _read_elsewhere(self, image: Image, index: int, hash_: bytes, into: memoryview, fetch: Fetch) -> bool:
         """Read a chunk from another host; False when it should come from the store."""
@@ -287,7 +289,7 @@ class Peers:
             return None
         try:
             with link.dialler.connection() as connection:
-                connection.send(Op.PEER_READ, payload=_pack(ask))
+                connection.send(Op.PEER_READ, payload=msgspec.msgpack.encode(ask))
                 answer = connection.receive()
                 if answer is None:
                     raise ConnectionError("left")
@@ -339,7 +341,7 @@ class Peers:
             if fetched is None:
                 fetched = image.delegated[ask.index] = self._fetching.submit(holder.fetch, ask.index)
                 fetched.add_done_callback(lambda _: image.delegated.pop(ask.index, None))
-        # A store that takes long is no fault of this host, which shall not be shunned for it.
+        # A store that takes long is no fault of this host, so answer before the reader's deadline.
         wait([fetched], self._settings.deadline_s / 2)
         return "" if fetched.done() and not fetched.exception() else None
 
@@ -365,7 +367,3 @@ class Peers:
     def _shun(self, link: _Link, reason: str) -> None:
         log.warning("%s is left alone for %g s: %s", link.peer.name, self._settings.shun_s, reason)
         link.shunned_until_s = time.monotonic() + self._settings.shun_s
-
-
-def _pack(message: msgspec.Struct) -> bytes:
-    return msgspec.msgpack.encode(message)

@@ -105,7 +105,7 @@ class Beginnings:
             begun.unlink()
 
     def prepare(self, folder: Path, mirror: Mirror, vm: str, origin: str) -> None:
-        """Make the image called as the VM the one that the disk is committed to."""
+        """Make the image named after the VM the one that the disk is committed to."""
 
         def in_image(base: Version) -> Version:
             if not self._catalogue.has(vm):

@@ -68,8 +68,7 @@ def ask(folder: Path, op: str, result: type[T], **args: object) -> T:
     except (OSError, msgspec.DecodeError):
         raise Unreachable(f"no process serves the disk in {folder}") from None
     if answer.error:
-        kind, message, hint = answer.error
-        raise from_wire(kind, message, hint)
+        raise from_wire(*answer.error)
     return msgspec.json.decode(answer.result, type=result)
 
 

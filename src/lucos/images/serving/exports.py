@@ -13,7 +13,8 @@ from lucos.images.mirrors import Mirror
 from lucos.images.serving.arriving import ArrivingDisk
 from lucos.images.serving.nbd import Export, NbdServer
 from lucos.images.serving.plainfile import PlainFile
-from lucos.images.serving.replicated import Keeping, ReplicatedDisk
+from lucos.images.serving.replicated import ReplicatedDisk
+from lucos.images.serving.replication import Holder
 from lucos.images.serving.seeds import SEED
 
 REPLICATED = ".replicated"
@@ -21,12 +22,12 @@ REPLICATED = ".replicated"
 
 
 class Exports:
-    """`keeping(disk, vm, image)` serves a replicated disk."""
+    """`holder(disk, vm, image)` serves a replicated disk."""
 
-    def __init__(self, folder: Path, server: NbdServer, keeping: Callable[[str, str, str], Keeping]) -> None:
+    def __init__(self, folder: Path, server: NbdServer, holder: Callable[[str, str, str], Holder]) -> None:
         self._folder = folder
         self._server = server
-        self._keeping = keeping
+        self._holder = holder
         self._seeds: dict[str, PlainFile] = {}
         self.replicated: dict[str, ReplicatedDisk] = {}
 
@@ -36,7 +37,7 @@ class Exports:
             write_durably(self._folder / f"{name}{REPLICATED}", owner.encode())
         if owner := self.owner(name):
             vm, _, image = owner.partition("\n")
-            self.replicated[name] = ReplicatedDisk(disk, self._keeping(name, vm, image))
+            self.replicated[name] = ReplicatedDisk(disk, self._holder(name, vm, image))
         self._server.add(Export(name, self.replicated.get(name, disk)))
         path = self._folder / f"{name}{SEED}"
         if seed:

@@ -44,7 +44,7 @@ class Mending:
         self._due_s = time.monotonic() + MISSED_S
 
     def look(self) -> None:
-        """Begin, or see what became of it, if it is this host's turn. Raises `StoreFailed`."""
+        """Start a repair or check on it. Only the first keeper by name repairs. Raises `StoreFailed`."""
         keepers = self._keepers
         if self._process is not None:
             if self._process.poll() is None:

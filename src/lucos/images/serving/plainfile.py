@@ -14,7 +14,7 @@ KEEP_SIZE, PUNCH_HOLE, ZERO_RANGE = 0x01, 0x02, 0x10
 """Modes of fallocate(2), which Python's `os` leaves out."""
 _ZEROS = memoryview(bytes(1 << 20))
 _SMALL_BYTES = 64 << 10
-"""Up to here writing zeros is quicker than having the file system see to it."""
+"""Up to here writing zeros is quicker than fallocate."""
 _WAIT_BEFORE = 1
 """SYNC_FILE_RANGE_WAIT_BEFORE of sync_file_range(2)."""
 _libc = ctypes.CDLL(None, use_errno=True)
@@ -28,7 +28,7 @@ def fallocate(fd: int, mode: int, offset: int, size_bytes: int) -> None:
 
 
 def check_written(fd: int) -> None:
-    """Raise `OSError` if the kernel has failed to write something of a file since somebody was last told so.
+    """Raise `OSError` if the kernel has failed to write something of a file since it last reported that.
 
     If not, all that was read from the file before is as it was written: nothing is dropped from memory
     before it is on the medium, or has failed to get there.

@@ -13,12 +13,12 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from threading import Event, Lock, RLock, Thread
-from typing import Protocol
 
 from lucos.errors import LucError, Refused
 from lucos.images.mirrors import Mirror
 from lucos.images.serving.arriving import ArrivingDisk, mirror_of
 from lucos.images.serving.journals import BATCH_BYTES, CHANGE, JournalWriter
+from lucos.images.serving.replication import Holder
 from lucos.images.stores.base import Data
 
 JOURNAL_BYTES, MODIFIED_BYTES = 256 << 20, 1 << 30
@@ -32,29 +32,17 @@ PATIENCE_S, RETRY_S = 8.0, 0.5
 log = logging.getLogger(__name__)
 
 
-class Keeping(Protocol):
-    """What a replicated disk needs of the store and of other hosts. Calls raise `LucError`."""
-
-    def commit(self, mirror: Mirror) -> None: ...
-
-    def renew(self, mirror: Mirror) -> JournalWriter:
-        """Commit, and replace the disk's journals by a new one."""
-
-    def retire(self, mirror: Mirror) -> None:
-        """Commit, and drop the disk's journals."""
-
-
 class ReplicatedDisk:
     """A `Disk` around another one, which it leaves open at `close`."""
 
-    def __init__(self, disk: Mirror | ArrivingDisk, keeping: Keeping) -> None:
+    def __init__(self, disk: Mirror | ArrivingDisk, holder: Holder) -> None:
         self.size_bytes, self.fd = disk.size_bytes, disk.fd
         self.has, self.ready, self.extents = disk.has, disk.ready, disk.extents
         self.journal: JournalWriter | None = None
         self.trouble = ""
         """Why it has no journal."""
         self._disk = disk
-        self._keeping = keeping
+        self._holder = holder
         self._batch = bytearray()
         self._order = Lock()  # a batch has writes in the order in which the disk got them
         self._sending = RLock()
@@ -104,7 +92,7 @@ class ReplicatedDisk:
         with self._sending:
             if not self._retired and (mirror := mirror_of(self._disk)):
                 self._drop()
-                self._keeping.retire(mirror)
+                self._holder.retire(mirror)
                 self._retired = True
 
     def close(self) -> None:
@@ -154,7 +142,7 @@ class ReplicatedDisk:
             if self.journal or self._retired or mirror is None:
                 return
             try:
-                self.journal = self._keeping.renew(mirror)
+                self.journal = self._holder.renew(mirror)
             except LucError as error:
                 self.trouble = error.message
                 self._failing_since_s = self._failing_since_s or time.monotonic()
@@ -169,7 +157,7 @@ class ReplicatedDisk:
             and (journal.size_bytes > JOURNAL_BYTES or mirror.modified_bytes > MODIFIED_BYTES)
         ):
             sent = journal.sent
-            self._keeping.commit(mirror)
+            self._holder.commit(mirror)
             journal.committed = max(sent, journal.committed)
 
     def _run(self) -> None:

@@ -132,7 +132,7 @@ class Replication:
 
 
 class Holder:
-    """The `Keeping` of the disk `disk` of `vm`; `save` commits it to the VM's image."""
+    """Commits and journals of one replicated disk. `save` commits it. Calls raise `LucError`."""
 
     def __init__(self, replication: Replication, vm: str, disk: str, save: Callable[[Mirror], None]) -> None:
         self._replication = replication
@@ -147,6 +147,7 @@ class Holder:
         self._save(mirror)
 
     def renew(self, mirror: Mirror) -> JournalWriter:
+        """Commit, and replace the disk's journals by a new one."""
         before = self._lives.journals(self._vm)
         self._lives.require(self._vm, self._disk)
         journal, writer = self._replication.create(self._vm, before, self._node)

@@ -95,7 +95,7 @@ class SharedUpkeep:
         self._address = address
         self._leaves_until_s = 0.0
         self._stay()
-        self._turn = Lock()
+        self._lock = Lock()
         self._closing = Event()
         self._thread = Thread(target=self._run, name="upkeep", daemon=True)
         self._thread.start()
@@ -116,7 +116,7 @@ class SharedUpkeep:
         if store is None:
             return
         self._leaves_until_s = time.monotonic() + STAYS_S
-        with self._turn:
+        with self._lock:
             keepers.look()
             if alone:
                 stand_alone(self._blobs, store)
@@ -145,11 +145,11 @@ class SharedUpkeep:
     def _run(self) -> None:
         while not self._closing.wait(LOOK_S * (1 + self._peers.others / MANY_HOSTS)):
             try:
-                with self._turn:
+                with self._lock:
                     self._look()
                 self._disks.catch_up()
             except (LucError, OSError, NoObject) as error:
-                log.warning("it cannot be said who keeps images: %s", error)
+                log.warning("cannot find out which hosts keep images: %s", error)
 
     def _stay(self) -> None:
         """This host does not leave, or not now."""

@@ -1,4 +1,4 @@
-"""The images that are called as VMs: what the store has of their disks and memory."""
+"""The images that are named after VMs: what the store has of their disks and memory."""
 
 from __future__ import annotations
 
@@ -31,13 +31,13 @@ class VmImages:
         self.nvram = Nvram(blobs)
 
     def of(self, vm: str) -> str:
-        """The image that has what the store knows of a VM's disk, which is called as the VM; "" for none."""
+        """The image that has what the store knows of a VM's disk, named after the VM; "" for none."""
         with suppress(StoreAway):
             return vm if self._catalogue.has(vm) else ""
         return ""
 
     def make(self, disk: str, size_bytes: int, image: str = "") -> None:
-        """Have there be an image for what is written to a data disk, which begins as `image`, or empty."""
+        """Create the image of a data disk unless it exists. It begins as `image`, or empty."""
         if self._catalogue.has(disk):
             return
         about = {"of": "vm"}
@@ -54,7 +54,7 @@ class VmImages:
                 self._catalogue.add(disk, blob, about=about)
 
     def revert(self, image: str) -> int:
-        """Have the image of a VM or data disk that is off be what it was as `NAME@VERSION`.
+        """Revert the image of a stopped VM or a detached data disk to `NAME@VERSION`.
 
         Returns the version that it is then, also for `NAME` alone, which changes no data.
         """
