@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from ipaddress import IPv4Network
 
 import pytest
 from msgspec.structs import replace
@@ -11,7 +12,7 @@ from ve_stories import Story, environment
 from lucos.actors import Message, node_of
 from lucos.agent.rows import node_rows, vm_rows
 from lucos.environments.messages import ENVIRONMENTS, ApplyVe, PlanVe, SurveyPart
-from lucos.model import Constraint, Network, Restart, VmState
+from lucos.model import Constraint, Network, Publish, Restart, VmState
 from lucos.overlay import MEMBERSHIP, Membership, MembershipSettings, successor_order
 from lucos.resources.messages import TakeSnapshot
 
@@ -160,10 +161,17 @@ def test_vms_reach_each_other_wherever_they_move(crowd: Crowd) -> None:
     assert all(outcome.ok for outcome in crowd.manage("kill", "net", "h9").outcomes)
 
 
-def test_vms_of_a_lost_host_are_started_again_by_guardians_that_did_not_know_it(crowd: Crowd) -> None:
+def test_a_ve_that_publishes_gets_addresses_for_hosts_beyond_the_view(crowd: Crowd) -> None:
+    door = replace(environment("door", "web"), network=Network(), publish=(Publish(443, ("door.web",), 443),))
+    assert not crowd.run(door).error
+    assert IPv4Network(crowd.records["ve/door"].network.subnet).num_addresses > 10_000
+    assert not crowd.manage("remove", "door").error
+
+
+def test_vms_of_a_lost_host_are_started_again_by_reconcilers_that_did_not_know_it(crowd: Crowd) -> None:
     vms = [vm.id for vm in crowd.started("kept", "a", "b", "c", restart=Restart.ON_FAILURE).vms]
-    guardian = successor_order(crowd.luc.names, "kept")[0]
-    home = next(name for name in crowd.strangers(guardian) if name not in map(crowd.where, vms))
+    reconciler = successor_order(crowd.luc.names, "kept")[0]
+    home = next(name for name in crowd.strangers(reconciler) if name not in map(crowd.where, vms))
     assert crowd.move("kept.a", home).outcomes[0].ok
     crowd.luc.fleet.crash_host(home)
     crowd.until(lambda: crowd.where("kept.a") not in ("", home), 25.0)

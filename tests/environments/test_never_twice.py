@@ -24,7 +24,7 @@ def claim(story: Story, vm: str) -> Claim | None:
     return msgspec.json.decode(record.value, type=Claim) if record else None
 
 
-def guardian_of(story: Story, ve: str) -> str:
+def reconciler_of(story: Story, ve: str) -> str:
     return Ring(story.luc.names).after(ring_position(ve), 1)[0]
 
 
@@ -53,14 +53,14 @@ def test_a_vm_whose_host_dies_is_started_again_when_the_lease_of_that_host_is_ov
 
 
 @pytest.mark.parametrize("later_s", [0.0, 2.5, 5.0, 7.5])
-def test_a_guardian_that_dies_with_its_vm_has_a_successor_at_once(story: Story, later_s: float) -> None:
+def test_a_reconciler_that_dies_with_its_vm_has_a_successor_at_once(story: Story, later_s: float) -> None:
     """That had no VE to look after, and so looked at the records now and then only."""
     shop(story, "web")
-    guardian = guardian_of(story, "shop")
-    if story.where("shop.web") != guardian:
-        assert not story.move("shop.web", guardian).error
+    reconciler = reconciler_of(story, "shop")
+    if story.where("shop.web") != reconciler:
+        assert not story.move("shop.web", reconciler).error
     story.pass_time(later_s)
-    story.luc.crash_host(guardian)
+    story.luc.crash_host(reconciler)
     assert until_runs(story, "shop.web") < LEASE.ttl_s + 1.0
 
 
@@ -152,8 +152,8 @@ def test_a_guest_that_dies_is_started_again_and_ever_more_slowly(story: Story) -
 
 
 def test_who_loses_its_host_again_and_again_does_not_wait_for_that(story: Story) -> None:
-    guardian = guardian_of(story, "shop")  # it remembers, so it lives on
-    others = tuple(name for name in story.luc.names if name != guardian)
+    reconciler = reconciler_of(story, "shop")  # it remembers, so it lives on
+    others = tuple(name for name in story.luc.names if name != reconciler)
     story.started(
         "shop", "web", rules=(Constraint("fence", ("shop.web",), others),), restart=Restart.ON_FAILURE
     )
@@ -227,9 +227,9 @@ def test_a_switch_whose_leader_dies_is_finished_by_another() -> None:
 
 def test_what_waits_for_a_host_is_told_once(story: Story) -> None:
     shop(story, "a", "b", "c")
-    guardian = guardian_of(story, "shop")
-    away = next(home for vm in "abc" if (home := story.where(f"shop.{vm}")) != guardian)
-    story.client.tell(guardian, ENVIRONMENTS, lambda c: SwitchVe(c, "shop", "suspend"))
+    reconciler = reconciler_of(story, "shop")
+    away = next(home for vm in "abc" if (home := story.where(f"shop.{vm}")) != reconciler)
+    story.client.tell(reconciler, ENVIRONMENTS, lambda c: SwitchVe(c, "shop", "suspend"))
     simulation = story.luc.simulation
     assert simulation.run(simulation.now_s + 20.0, stop=lambda: "vm.suspend" in story.kinds("shop.a"))
     story.isolate(away)
@@ -282,7 +282,7 @@ def test_only_a_whole_ve_is_suspended_and_only_a_sleeping_one_resumed(story: Sto
 
 
 def test_what_ves_lost_with_one_host_does_not_go_to_one_host() -> None:
-    """Though not all of them have their guardian on the same."""
+    """Though not all of them have their reconciler on the same."""
     story, names = Story(nodes=4), ("shop", "mail", "wiki")
     ring = Ring(["h2", "h3", "h4"])
     assert len({ring.after(ring_position(name), 1)[0] for name in names}) > 1

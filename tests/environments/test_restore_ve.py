@@ -180,7 +180,7 @@ def test_a_lost_vm_starts_again_as_it_was_at_its_newest_checkpoint_if_the_ve_ask
     assert story.disk("shop.db").written == (2 if restart_from is RestartFrom.CHECKPOINT else 0)
 
 
-def test_checkpoints_are_made_in_time_whoever_is_guardian(story: Story) -> None:
+def test_checkpoints_are_made_in_time_whoever_is_reconciler(story: Story) -> None:
     story.started("shop", *VMS, restart=Restart.ON_FAILURE, checkpoint_every_s=60.0, checkpoints_kept=2)
 
     def made() -> list[float]:

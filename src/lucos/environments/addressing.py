@@ -165,9 +165,9 @@ async def give_addresses(luc: Luc, survey: Surveyed, ve: VirtualEnvironment) -> 
     check_range(luc, survey, ve)
     others = [other for other in survey.ves if other.network]
     number = await _next_number(luc.calls, {other.network.number for other in others if other.network})
-    # Hosts that take connections for VMs have addresses there, too.
-    members = len(ve.vms) + (len(luc.members) if ve.publish else 0)
-    subnet = wanted.subnet or _free_range(number, members, _ranges_in_use(luc, others, LAN_PREFIX))
+    subnet = wanted.subnet or _free_range(
+        number, _prefix_for(luc, ve), _ranges_in_use(luc, others, LAN_PREFIX)
+    )
     network = replace(wanted, number=number, subnet=subnet, mtu=guest_mtu(luc.members))
     return with_addresses(replace(ve, network=network), {})
 
@@ -225,9 +225,15 @@ def _range(network: Network | None) -> tuple[str, str, bool] | None:
     return (network.subnet, network.subnet6, network.uplink) if network else None
 
 
-def _free_range(number: int, members: int, used: Mapping[str, IPv4Network]) -> str:
-    """A range for so many VMs and hosts that no other VE has, as long as there are any."""
-    prefix = 24 if members <= 200 else 32 - NUMBER_BITS
+def _prefix_for(luc: Luc, ve: VirtualEnvironment) -> int:
+    """With published ports each host needs an address in the range, too, also those outside the view."""
+    if len(ve.vms) + (len(luc.members) if ve.publish else 0) > 200:
+        return 32 - NUMBER_BITS
+    return 18 if ve.publish and not luc.surveyor.whole else 24
+
+
+def _free_range(number: int, prefix: int, used: Mapping[str, IPv4Network]) -> str:
+    """A range that no other VE has, as long as there are any."""
     count, size = 2 ** (prefix - _POOL.prefixlen), 2 ** (32 - prefix)
     first = int(_POOL.network_address)
     ranges = (IPv4Network((first + (number + n) % count * size, prefix)) for n in range(count))
