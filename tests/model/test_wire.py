@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 from pathlib import Path
 from typing import Any
@@ -103,3 +104,12 @@ def test_damaged_documents_are_input_errors(junk: bytes, document: msgspec.Struc
 def test_a_bottomless_document_is_an_input_error(opening: bytes) -> None:
     with pytest.raises(InputError, match="not a valid Node document"):
         from_json(opening * 100_000, Node)
+
+
+if __name__ == "__main__":  # after a field was added: keep the old files, and write today's
+    for example in EXAMPLES:
+        path = GOLDEN / f"{type(example).__name__}.json"
+        if path.read_bytes().rstrip(b"\n") != to_json(example):
+            names = (GOLDEN / "earlier" / f"{path.stem}.{number}.json" for number in itertools.count(2))
+            path.rename(next(name for name in names if not name.exists()))
+            path.write_bytes(to_json(example) + b"\n")

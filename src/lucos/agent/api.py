@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
 import msgspec
 
@@ -21,14 +21,12 @@ from lucos.agent.datadisks import DiskOperations
 from lucos.agent.deploying import FleetOperations
 from lucos.agent.entering import CallingOperations
 from lucos.agent.hosts import HostOperations
+from lucos.agent.parts import Parts
 from lucos.agent.protocol import REQUEST_BYTES_MAX
 from lucos.agent.queueing import QueueOperations
 from lucos.agent.requests import Connect, Console, Request, Screen, read_request
 from lucos.errors import InputError, LucError, Refused, UnknownObject
 from lucos.model import Event
-
-if TYPE_CHECKING:
-    from lucos.agent.parts import Parts
 
 CONNECTIONS_MAX = 64
 # To VMs, besides: a browser opens many.

@@ -6,20 +6,19 @@ import asyncio
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, TypeVar
+from typing import TypeVar
 
 from lucos.actors.ports import REGISTRY, RegistryGet, RegistryReply
 from lucos.agent.protocol import WARNING
 from lucos.agent.registry import health
+from lucos.agent.surroundings import Surroundings
 from lucos.environments.messages import ENVIRONMENTS, Survey, Surveyed
 from lucos.errors import LucError, RegistryFailed, Unreachable, from_wire
 from lucos.model import Event
+from lucos.overlay import Member
 from lucos.overlay.messages import MEMBERSHIP, LookedUp, Lookup
+from lucos.plain import listed
 from lucos.resources.records import TIMEOUT_S, decode
-
-if TYPE_CHECKING:
-    from lucos.agent.surroundings import Surroundings
-    from lucos.overlay import Member
 
 SURVEY_TIMEOUT_S = 6.0
 HEALTH_S = 1.0
@@ -53,8 +52,7 @@ async def glance_at(agent: Surroundings, emit: Emit) -> Surveyed:
 
 async def warn_of_silent(agent: Surroundings, silent: Sequence[str], emit: Emit) -> None:
     if silent:
-        more = f" and {len(silent) - NAMED_MAX} more" if len(silent) > NAMED_MAX else ""
-        text = f"no answer from {', '.join(silent[:NAMED_MAX])}{more}: what is there is missing here"
+        text = f"no answer from {listed(silent, NAMED_MAX)}: what is there is missing here"
         await emit(Event(time.time(), agent.node, WARNING, "hosts", text))
 
 

@@ -10,20 +10,17 @@ import asyncio
 import errno
 import os
 from functools import partial
-from typing import TYPE_CHECKING
 
 import msgspec
 
 from lucos.agent.console import ByteStream, SocketStream
+from lucos.agent.parts import Parts
 from lucos.errors import InputError, OperationFailed, Refused, Unreachable
 from lucos.hypervisors.links import host_device
 from lucos.hypervisors.reaching import connect
 from lucos.model import Interface
 from lucos.model.network import TcpPort
 from lucos.networks.messages import NETWORKS, Enter, Entered, Exit
-
-if TYPE_CHECKING:
-    from lucos.agent.parts import Parts
 
 CALL = "call"
 ENTER_S, CONNECT_S = 15.0, 5.0

@@ -1,4 +1,4 @@
-"""What the local API can do with checkpoints that were made."""
+"""What the local API can do with checkpoints."""
 
 from __future__ import annotations
 
@@ -6,18 +6,36 @@ from functools import partial
 
 from lucos.agent import requests
 from lucos.agent.asking import Emit, documents_of
-from lucos.agent.operations import Operations
+from lucos.agent.operations import MARGIN_S, Operations
 from lucos.agent.protocol import CheckpointRow, Outcome
 from lucos.environments.checkpoints import FORGET_TIMEOUT_S, PREFIX, choose
 from lucos.environments.locks import PATIENCE_S
-from lucos.environments.messages import RemoveCheckpoint, RestoreVe
+from lucos.environments.messages import CheckpointVe, RemoveCheckpoint, RestoreVe
 from lucos.environments.reconciler import SWITCH_TIMEOUT_S
-from lucos.environments.survey import find_ve, unknown
+from lucos.environments.survey import find_ve, locations, resolve_target, unknown
 from lucos.errors import Refused, UnknownObject
 from lucos.model import VeCheckpoint
+from lucos.resources.messages import TakeCheckpoint
+from lucos.resources.orders import CHECKPOINT_S
 
 
 class CheckpointOperations(Operations):
+    async def checkpoint(self, request: requests.Checkpoint, emit: Emit) -> list[Outcome]:
+        """Keep the disk of a VM as it is now, or all VMs of a VE as they are at one instant."""
+        target, note, memory = request.target, request.note, request.memory
+        survey = await self._survey()
+        where = locations(survey)
+        vms = resolve_target(survey, target)
+        if find_ve(survey, target) is not None:
+            question = partial(CheckpointVe, ve=target, note=note, memory=memory)
+            return await self._managed(emit, question, CHECKPOINT_S + MARGIN_S, {target, *vms})
+        if memory:
+            raise Refused(
+                "memory is kept of whole VEs only", hint=f"luc checkpoint {target.partition('.')[0]} --memory"
+            )
+
+        return await self._each(emit, vms, where, partial(TakeCheckpoint, note=note), CHECKPOINT_S + 5.0)
+
     async def checkpoints(self, request: requests.Checkpoints) -> list[CheckpointRow]:
         return [
             CheckpointRow(c.ve.name, c.number, c.time_s, c.note, c.disks, c.memory)

@@ -5,12 +5,10 @@ from __future__ import annotations
 import asyncio
 import os
 from contextlib import suppress
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
 
+from lucos.agent.parts import Parts
 from lucos.errors import LucError
-
-if TYPE_CHECKING:
-    from lucos.agent.parts import Parts
 
 READ_BYTES = 65536
 

@@ -5,18 +5,15 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 from functools import partial
-from typing import TYPE_CHECKING
 
 from lucos.actors import address
 from lucos.agent import requests
 from lucos.agent.asking import Emit, all_hosts, warn_of_silent
 from lucos.agent.events import EVENTS, Events, QueryEvents
+from lucos.agent.parts import Parts
+from lucos.agent.surroundings import Surroundings
 from lucos.errors import Unreachable
 from lucos.model import Event
-
-if TYPE_CHECKING:
-    from lucos.agent.parts import Parts
-    from lucos.agent.surroundings import Surroundings
 
 # A host that asks all others needs a while to connect to those that it never met.
 EVENTS_S, MANY_EVENTS_S = 2.0, 10.0

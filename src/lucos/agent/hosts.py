@@ -1,4 +1,4 @@
-"""What the local API can do with hosts that come and go."""
+"""What the local API can do with hosts: invite, drain, remove."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from lucos.agent.config import TRANSPORT_PORT
 from lucos.agent.disks import shares_images
 from lucos.agent.joining.door import VALID_S
 from lucos.agent.operations import Operations
-from lucos.agent.protocol import Invitation, Outcome
+from lucos.agent.protocol import DrainReport, Invitation, Outcome
 from lucos.environments.evacuating import SUSPEND_TIMEOUT_S
 from lucos.environments.messages import Evacuate
 from lucos.environments.survey import unknown
@@ -21,7 +21,7 @@ from lucos.errors import Refused
 from lucos.model.places import at_port
 from lucos.networks.messages import NETWORKS, PORTS, TakePorts
 from lucos.overlay.messages import MEMBERSHIP, Remove, Removed
-from lucos.resources.messages import HOST, Snapshot, TakeSnapshot
+from lucos.resources.messages import HOST, SetDraining, Snapshot, TakeSnapshot, VmView
 
 REMOVAL_TIMEOUT_S = 10.0
 EVACUATIONS_MAX = 3
@@ -84,6 +84,47 @@ class HostOperations(Operations):
                 hint=f"luc node drain {self._agent.node} moves them first",
             )
 
+    async def _vms_on(self, node: str) -> set[str]:
+        snapshots = (await self._survey()).snapshots
+        if node not in snapshots:
+            raise unknown("live node", node, snapshots)
+        return {instance.spec.id for instance in snapshots[node].instances}
+
+    async def drain(self, request: requests.Drain, emit: Emit) -> DrainReport:
+        before = await self._vms_on(request.node)
+        work = self._drained(request.node, before, request.wait, request.timeout_s)
+        report: DrainReport = await self._narrated(emit, work, {request.node, *before})
+        return report
+
+    async def _drained(self, node: str, before: set[str], wait: bool, timeout_s: float) -> DrainReport:
+        queue = self._agent.events.follow()
+        why, nowhere = "has not moved yet", False
+        told: dict[str, str] = {}
+        try:
+            await self._executed(node, lambda c: SetDraining(c, True), 5.0)
+            deadline_s = time.monotonic() + timeout_s
+            left = before
+            while wait and left and time.monotonic() < deadline_s and not nowhere:
+                try:
+                    event = await asyncio.wait_for(queue.get(), 1.0)
+                    if event.kind == "violation.unresolved" and event.subject == node:
+                        why, nowhere = event.text, bool(event.data.get("nowhere"))
+                    elif event.kind not in ("migration.end", "vm.left"):
+                        continue
+                except TimeoutError:
+                    pass
+                if snapshot := (await self._survey()).snapshots.get(node):
+                    told = {view.instance.spec.id: _why_here(view) for view in snapshot.vms}
+                    left = set(told)
+        finally:
+            self._agent.events.unfollow(queue)
+        stuck = {vm: told.get(vm) or why for vm in sorted(left)} if wait else {}
+        return DrainReport(node, tuple(sorted(before - left)), stuck)
+
+    async def undrain(self, request: requests.Undrain) -> None:
+        await self._vms_on(request.node)
+        await self._executed(request.node, lambda c: SetDraining(c, False), 5.0)
+
     async def evacuate(self, request: requests.Evacuate, emit: Emit) -> list[Outcome]:
         move_s = request.move_s
         snapshot = await self._snapshot()
@@ -113,3 +154,9 @@ class HostOperations(Operations):
         for view in (await self._snapshot()).vms:
             if view.migrating_to:
                 self._agent.runtime.deliver(HYPERVISOR, AbortMigration(view.instance.spec.id), HOST)
+
+
+def _why_here(view: VmView) -> str:
+    """Why a VM is still on a draining host, if the VM itself is the reason."""
+    adopted = view.instance.spec.adopted
+    return (adopted and adopted.stays) or (view.migrating_to and f"on its way to {view.migrating_to}")

@@ -5,16 +5,13 @@ from __future__ import annotations
 import shlex
 import time
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
 from lucos.agent.asking import Emit
+from lucos.agent.parts import Parts
 from lucos.agent.protocol import WARNING
 from lucos.errors import InputError, UnknownObject
 from lucos.images.booting import CD, lacks_loader
 from lucos.model import Event, VmSpec
-
-if TYPE_CHECKING:
-    from lucos.agent.parts import Parts
 
 
 async def check_images(agent: Parts, vms: Sequence[VmSpec]) -> None:

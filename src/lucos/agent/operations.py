@@ -7,7 +7,7 @@ import os
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 
@@ -20,7 +20,8 @@ from lucos.agent.executing import run_in_guests
 from lucos.agent.history import tell_events
 from lucos.agent.media import check_images, warn_of_firmware
 from lucos.agent.moving import MIGRATION_S, tell_progress
-from lucos.agent.protocol import DrainReport, Finding, GuestRan, Info, NodeRow, Outcome, VeRow, VmRow
+from lucos.agent.parts import Parts
+from lucos.agent.protocol import Finding, GuestRan, Info, NodeRow, Outcome, VeRow, VmRow
 from lucos.agent.queueing import vjobs_of
 from lucos.agent.requests import Request
 from lucos.agent.risk import tell_risk
@@ -31,7 +32,6 @@ from lucos.environments.messages import (
     ENVIRONMENTS,
     AdoptVm,
     ApplyVe,
-    CheckpointVe,
     Managed,
     ManageVms,
     MoveVm,
@@ -60,11 +60,8 @@ from lucos.model import Event, VeCheckpoint, VeState, VirtualEnvironment, VmSpec
 from lucos.model.names import spelled
 from lucos.model.proposal import Proposal
 from lucos.model.workload import check_workload
-from lucos.resources.messages import HOST, Executed, RebootVm, SetDraining, SetLoad, TakeCheckpoint, VmView
-from lucos.resources.orders import CHECKPOINT_S, REBOOT_S
-
-if TYPE_CHECKING:
-    from lucos.agent.parts import Parts
+from lucos.resources.messages import HOST, Executed, RebootVm, SetLoad
+from lucos.resources.orders import REBOOT_S
 
 AGAIN_S = 0.5
 # For what surrounds an action whose own limit is known.
@@ -289,22 +286,6 @@ class Operations:
         finally:
             telling.cancel()
 
-    async def checkpoint(self, request: requests.Checkpoint, emit: Emit) -> list[Outcome]:
-        """Keep the disk of a VM as it is now, or all VMs of a VE as they are at one instant."""
-        target, note, memory = request.target, request.note, request.memory
-        survey = await self._survey()
-        where = locations(survey)
-        vms = resolve_target(survey, target)
-        if find_ve(survey, target) is not None:
-            question = partial(CheckpointVe, ve=target, note=note, memory=memory)
-            return await self._managed(emit, question, CHECKPOINT_S + MARGIN_S, {target, *vms})
-        if memory:
-            raise Refused(
-                "memory is kept of whole VEs only", hint=f"luc checkpoint {target.partition('.')[0]} --memory"
-            )
-
-        return await self._each(emit, vms, where, partial(TakeCheckpoint, note=note), CHECKPOINT_S + 5.0)
-
     async def reboot(self, request: requests.Reboot, emit: Emit) -> list[Outcome]:
         """Have guests boot again, of VMs that run."""
         survey = await self._survey()
@@ -365,49 +346,6 @@ class Operations:
             raise from_wire(answer.kind, answer.error)
         return answer
 
-    # --- nodes -------------------------------------------------------------------------------------------
-
-    async def _vms_on(self, node: str) -> set[str]:
-        snapshots = (await self._survey()).snapshots
-        if node not in snapshots:
-            raise unknown("live node", node, snapshots)
-        return {instance.spec.id for instance in snapshots[node].instances}
-
-    async def drain(self, request: requests.Drain, emit: Emit) -> DrainReport:
-        before = await self._vms_on(request.node)
-        work = self._drained(request.node, before, request.wait, request.timeout_s)
-        report: DrainReport = await self._narrated(emit, work, {request.node, *before})
-        return report
-
-    async def _drained(self, node: str, before: set[str], wait: bool, timeout_s: float) -> DrainReport:
-        queue = self._agent.events.follow()
-        why, nowhere = "has not moved yet", False
-        told: dict[str, str] = {}
-        try:
-            await self._executed(node, lambda c: SetDraining(c, True), 5.0)
-            deadline_s = time.monotonic() + timeout_s
-            left = before
-            while wait and left and time.monotonic() < deadline_s and not nowhere:
-                try:
-                    event = await asyncio.wait_for(queue.get(), 1.0)
-                    if event.kind == "violation.unresolved" and event.subject == node:
-                        why, nowhere = event.text, bool(event.data.get("nowhere"))
-                    elif event.kind not in ("migration.end", "vm.left"):
-                        continue
-                except TimeoutError:
-                    pass
-                if snapshot := (await self._survey()).snapshots.get(node):
-                    told = {view.instance.spec.id: _why_here(view) for view in snapshot.vms}
-                    left = set(told)
-        finally:
-            self._agent.events.unfollow(queue)
-        stuck = {vm: told.get(vm) or why for vm in sorted(left)} if wait else {}
-        return DrainReport(node, tuple(sorted(before - left)), stuck)
-
-    async def undrain(self, request: requests.Undrain) -> None:
-        await self._vms_on(request.node)
-        await self._executed(request.node, lambda c: SetDraining(c, False), 5.0)
-
     async def locate(self, vm: str) -> tuple[VmSpec, str]:
         """A running VM and its host."""
         survey = await self._survey()
@@ -440,9 +378,3 @@ class Operations:
 
 
 _NAMES = {"name", "node", "target", "ve", "vm"}
-
-
-def _why_here(view: VmView) -> str:
-    """Why a VM is still on a draining host, if the VM itself is the reason."""
-    adopted = view.instance.spec.adopted
-    return (adopted and adopted.stays) or (view.migrating_to and f"on its way to {view.migrating_to}")

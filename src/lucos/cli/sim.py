@@ -9,11 +9,10 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
-import msgspec
 import typer
 
 from lucos.cli.options import Format, examples, group
-from lucos.cli.render import Column, rows_for_people, say
+from lucos.cli.render import Column, rows_for_people, say, show
 from lucos.cli.simreport import add_to, compared_lines
 from lucos.errors import InputError, OperationFailed
 from lucos.plain import one_line
@@ -83,15 +82,10 @@ def run(
     else:
         summaries = _sweep(runs, directory, mode, jobs or os.cpu_count() or 1, dask)
     _show(summaries, directory, output)
-    broken = [
-        f"{said['scenario']} seed {said['seed']}: {said['laws_broken'][0]}" for said in _guilty(summaries)
-    ]
-    if broken:
-        raise OperationFailed(f"laws were broken: {broken[0]}", hint="luc sim replay shows what led to it")
-
-
-def _guilty(summaries: list[dict[str, Any]]) -> list[dict[str, Any]]:
-    return [said for said in summaries if said["laws_broken"]]
+    for said in summaries:
+        if said["laws_broken"]:
+            first = f"{said['scenario']} seed {said['seed']}: {said['laws_broken'][0]}"
+            raise OperationFailed(f"laws were broken: {first}", hint="luc sim replay shows what led to it")
 
 
 # --- One run ----------------------------------------------------------------------------------------
@@ -196,16 +190,12 @@ def _states() -> Iterator[Any]:
 
 def _show(summaries: list[dict[str, Any]], directory: Path | None, output: Format) -> None:
     if output is not Format.TABLE:
-        value = summaries[0] if len(summaries) == 1 else summaries
-        if output is Format.JSON:
-            print(msgspec.json.format(msgspec.json.encode(value), indent=2).decode())
-        else:
-            import yaml
-
-            print(yaml.safe_dump(value, sort_keys=False, allow_unicode=True), end="")
+        show(summaries[0] if len(summaries) == 1 else summaries, output, list)
         return
     if len(summaries) > 1 and directory is not None:
-        lines = _comparison(directory)
+        from lucos.simulator.compare import caveats, compare
+
+        lines = [*compared_lines(compare([directory])), *caveats([directory])]
     else:
         lines = _facts(summaries[0])
     print("\n".join(lines))
@@ -308,12 +298,6 @@ def _facts(summary: dict[str, Any]) -> list[str]:
 
 def _number(value: float) -> str:
     return f"{value:,.0f}" if value == int(value) or abs(value) >= 1000 else f"{value:.3g}"
-
-
-def _comparison(directory: Path) -> list[str]:
-    from lucos.simulator.compare import caveats, compare
-
-    return [*compared_lines(compare([directory])), *caveats([directory])]
 
 
 add_to(sim)

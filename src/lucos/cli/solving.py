@@ -108,18 +108,17 @@ def solve(
     from lucos.placement.problem import OUT_OF_BUDGET, Budget
     from lucos.placement.searching.solver import solve as solved
 
-    clock = _Clock()
+    began_s = time.perf_counter()
     problem = _loaded(instance, rules, objective)
-    clock.lap("load_s")
+    loaded_s = time.perf_counter()
     with working("solving") as tell, _about(instance):
         solution = solved(problem, Budget(time_s=budget, seed=seed, moves=moves), _teller(tell, problem))
-    clock.lap("solve_s")
-    for part in ("plan_s", "check_s"):
-        clock.took[part] = solution.stats.get(part, 0.0)
-        clock.took["solve_s"] = max(clock.took["solve_s"] - clock.took[part], 0.0)
+    took = {part: solution.stats.get(part, 0.0) for part in ("plan_s", "check_s")}
+    took["solve_s"] = max(time.perf_counter() - loaded_s - sum(took.values()), 0.0)
+    took["load_s"] = loaded_s - began_s
     if output is not None and solution.solved:
         _write(output, problem, solution, f"{instance.name}: {solution.status}")
-    said = _summary(solution, clock.took)
+    said = _summary(solution, took)
     if summary:
         print(msgspec.json.encode(said).decode())
     elif form is Shown.JSON:
@@ -200,18 +199,6 @@ def explain(
     for name in (*problem.cluster.vms, *problem.cluster.nodes):
         text = text if name.isprintable() else text.replace(name, one_line(name))
     print(text)
-
-
-class _Clock:
-    """Seconds of each part, from one lap to the next."""
-
-    def __init__(self) -> None:
-        self.took: dict[str, float] = {}
-        self._since_s = time.perf_counter()
-
-    def lap(self, part: str) -> None:
-        now_s = time.perf_counter()
-        self.took[part], self._since_s = now_s - self._since_s, now_s
 
 
 @contextmanager

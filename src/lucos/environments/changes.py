@@ -52,6 +52,7 @@ from lucos.resources.messages import Executed, Redescribe, SetLoad
 from lucos.resources.repair import repair_problem
 
 TELLING_TIMEOUT_S = 35.0
+_MAKE_ROOM = "make room with luc migrate or luc stop, then run luc plan again"
 CHANGED = "the LUC has changed since the plan was made"
 
 
@@ -80,7 +81,7 @@ async def _propose(luc: Luc, request: PlanVe, survey: Surveyed) -> Proposal:
     answer, problem = await ask_solver(luc.calls, survey, pose, ve)
     solution = solution_of(answer, problem, what)
     if beyond := beyond_hosts(solution.plan):
-        raise Refused(f"{what}: hosts cannot carry out the plan, in which {beyond}")
+        raise Refused(f"{what}: hosts cannot carry out the plan, in which {beyond}", hint=_MAKE_ROOM)
     proposal = Proposal(
         request.ve.name if request.ve else "",
         solution.plan,
@@ -153,7 +154,7 @@ def _check_plan(plan: Plan, problem: Problem) -> None:
     if faults := check(problem, plan):
         raise Refused(f"{CHANGED}: {faults[0]}", hint="luc plan shows what would be done now")
     if beyond := beyond_hosts(plan):
-        raise Refused(f"hosts cannot carry out this plan, in which {beyond}")
+        raise Refused(f"hosts cannot carry out this plan, in which {beyond}", hint=_MAKE_ROOM)
 
 
 def _state(known: VirtualEnvironment | None) -> VeState:

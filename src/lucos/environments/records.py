@@ -63,7 +63,7 @@ async def amend(
 
     def changed(ve: VirtualEnvironment | None) -> VirtualEnvironment | None:
         if ve is None:
-            raise Gone(f"{failing}the VE was stopped meanwhile", hint=hint)
+            raise Gone(f"{failing}the VE was removed meanwhile", hint="luc events shows when")
         return change(ve)
 
     try:

@@ -301,7 +301,7 @@ class Custody:
 
         def written(error: LucError | None, _claim: Claim | None) -> None:
             if error is None and not self.lasts:
-                error = Refused(f"{self._world.node} has lost its lease")
+                error = Refused(f"{self._world.node} has lost its lease; luc doctor there says why")
             if error is None:
                 self._held.add(vm)
                 self._guard()

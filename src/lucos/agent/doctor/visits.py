@@ -8,7 +8,7 @@ from collections.abc import Coroutine, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import chain
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from lucos.actors import Message, address
 from lucos.actors.message import node_of
@@ -21,13 +21,11 @@ from lucos.agent.doctor.messages import DOCTOR, Examine, Examined, Knock, Meet, 
 from lucos.agent.doctor.packets import Ear, Voice
 from lucos.agent.protocol import Finding, Status
 from lucos.agent.registry import known
+from lucos.agent.surroundings import Surroundings
 from lucos.errors import LucError
 from lucos.networks.underlay import MTU_TAG, MTU_USUAL
 from lucos.overlay import Member
 from lucos.overlay import Status as MemberStatus
-
-if TYPE_CHECKING:
-    from lucos.agent.surroundings import Surroundings
 
 CONNECT_S = 1.5
 MEET_S = 4.0
