@@ -1,7 +1,7 @@
 """How long a fleet of mini guests takes to start, to run commands and to copy: `python -m benchmarks.fleet`.
 
 Root only; the machine has to be idle, with 200 MiB of memory for each guest. It times whole `luc` commands,
-and counts the CPU time of the whole machine.
+and counts the CPU time of each part of the lab.
 """
 
 from __future__ import annotations
@@ -13,10 +13,13 @@ import subprocess
 import sys
 import tempfile
 import time
+from collections import Counter
+from contextlib import suppress
 from pathlib import Path
 
-from lucos.lab import lab_down, lab_together, lab_up
+from lucos.lab import cgroups, lab_down, lab_together, lab_up
 
+_LAB = f"b{os.getpid()}"
 _FLEET = """
 [ve]
 name = "{name}"
@@ -42,16 +45,25 @@ IDENTITY = {
 
 
 def luc(*words: str, title: str = "") -> str:
-    began_s, before_s = time.monotonic(), busy_s()
+    began_s, before = time.monotonic(), busy()
     out = subprocess.check_output([sys.executable, "-m", "lucos.cli", *words], text=True)
     if title:
-        print(f"{title}: {time.monotonic() - began_s:.1f} s, {busy_s() - before_s:.1f} s of CPU", flush=True)
+        took_s, used = time.monotonic() - began_s, busy() - before
+        parts = ", ".join(f"{part} {n / os.sysconf('SC_CLK_TCK'):.1f}" for part, n in used.most_common())
+        print(f"{title}: {took_s:.1f} s; seconds of CPU: {parts}", flush=True)
     return out
 
 
-def busy_s() -> float:
-    user, nice, system = map(int, Path("/proc/stat").read_text().split()[1:4])
-    return (user + nice + system) / os.sysconf("SC_CLK_TCK")
+def busy() -> Counter[str]:
+    """Clock ticks of the whole machine, and of the lab's programs with what they ran."""
+    ticks = Counter(machine=sum(map(int, Path("/proc/stat").read_text().split()[1:4])))
+    for group in cgroups.tree(_LAB).glob("h*-*"):
+        part = group.name.partition("-")[2]
+        for pid in cgroups.pids(group):
+            with suppress(OSError):
+                program, _, fields = Path(f"/proc/{pid}/stat").read_text().partition("(")[2].rpartition(")")
+                ticks[program if part == "guests" else part] += sum(map(int, fields.split()[11:15]))
+    return ticks
 
 
 def measure(name: str, file: Path, start: str) -> None:
@@ -80,7 +92,7 @@ def main() -> None:
     parser.add_argument("--cpus", type=float, default=1.0, help="cores that a host may take")
     parser.add_argument("--image", default="mini")
     asked = parser.parse_args()
-    name = f"b{os.getpid()}"
+    name = _LAB
     with tempfile.TemporaryDirectory() as folder:
         file = Path(folder, "storm.luc")
         for part in asked.parts:
