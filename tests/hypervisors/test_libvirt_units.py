@@ -47,7 +47,7 @@ GOLDEN = """\
   </os>
   <sysinfo type='smbios'><system><entry name='serial'>luc.name=web.1 luc.workload=tick+cpu:20</entry>\
 </system></sysinfo>
-  <features><acpi/><tcg><tb-cache unit='MiB'>30</tb-cache></tcg></features>
+  <features><acpi/><tcg><tb-cache unit='MiB'>34</tb-cache></tcg></features>
   <clock offset='utc'><timer name='hpet' present='no'/></clock>
   <on_poweroff>destroy</on_poweroff>
   <on_reboot>restart</on_reboot>

@@ -29,7 +29,8 @@ METADATA_URI = "urn:lucos:vm:1"
 METADATA_KEY = "lucos"
 GUEST_PORT = "org.lucos.guest.0"
 # Translated code of one guest. QEMU's default under emulation is a gigabyte for each.
-_TB_CACHE_MIB = 30
+# With less, the mini guest fills it a second time at its first commands, and QEMU translates all again.
+_TB_CACHE_MIB = 34
 # From 2 MiB on, video memory takes a whole huge page of the host. A VM too small for a desktop gets less.
 _DESKTOP_MIB = 256
 

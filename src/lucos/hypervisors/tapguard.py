@@ -29,12 +29,17 @@ NO_TAP_RULES = _NO_VE + _NO_LAN
 _ROGUES = """    udp sport { 67, 547 } drop
     icmpv6 type { nd-router-advert, nd-redirect } drop
 """
+# QEMU announces a VM that resumes by RARP (0x8035). That is for bridges, and would wake every guest.
 _VE = """table bridge luc_ve {{
 {chains}  chain guests {{
 {rogues}{jumps}  }}
   chain incoming {{
     type filter hook prerouting priority dstnat
     iifname "{tap}*" jump guests
+  }}
+  chain outgoing {{
+    type filter hook postrouting priority srcnat
+    ether type 0x8035 oifname "{tap}*" drop
   }}
 }}
 """
