@@ -58,6 +58,21 @@ def test_an_image_without_the_agent(lab: GuestLab, tmp_path: Path) -> None:
     assert lab.ve not in lab.luc("ps", "-a")
 
 
+def test_debian_without_the_agent_is_named_when_it_has_booted(lab: GuestLab, tmp_path: Path) -> None:
+    disk, options = (
+        tmp_path / "bare.raw",
+        "root=LABEL=root console=ttyS0 systemd.mask=qemu-guest-agent.service",
+    )
+    run(["cp", "--sparse=always", str(bios_disk()), str(disk)])
+    (tmp_path / "syslinux.cfg").write_text(f"DEFAULT vmlinuz initrd=initrd.img {options}\n")
+    run(["mcopy", "-o", "-i", f"{disk}@@1M", f"{tmp_path}/syslinux.cfg", "::"])
+    more = 'start = "clone"\ntimeout_s = 600\n[cloud-init]'
+    done = lab.attempt("deploy", "--watch", describe(lab, disk, "count = 2\nmemory_mib = 384", more))
+    print(said := done.stdout + done.stderr)
+    assert said.count("has booted, and runs no qemu-guest-agent") == 1
+    assert (done.returncode, "agent = false" in said) == (6, True)
+
+
 def test_clones_of_debian_with_cloud_init(lab: GuestLab, tmp_path: Path) -> None:
     run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", f"{tmp_path}/key"])
     more = f'start = "clone"\ntimeout_s = {BOOT_S}\n[cloud-init]\nssh_keys = ["{tmp_path}/key.pub"]'

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from lucos.hypervisors.symptoms import runs_no_system, symptoms
+from lucos.hypervisors.symptoms import has_booted, runs_no_system, symptoms
 
 PANIC = "[ 1.2] ---[ end Kernel panic - not syncing: No working init found. ]---\r\n"
 
@@ -24,6 +24,14 @@ PANIC = "[ 1.2] ---[ end Kernel panic - not syncing: No working init found. ]---
 def test_only_the_last_words_count(output: str, cause: str) -> None:
     assert str(symptoms("", output)[0]) == cause
     assert not symptoms(f"{output}\nDebian GNU/Linux 12\nweb login: ")
+
+
+def test_a_boot_ends_with_the_login_prompt_or_with_cloud_init() -> None:
+    prompt = "Debian GNU/Linux 12 w1 ttyS0\r\n\r\nw1 login: "
+    assert not has_booted("Starting User Login Management", cloud_init=False)
+    assert has_booted("", prompt, cloud_init=False)
+    assert not has_booted(f"{prompt}Cloud-init v. 22.4.2 running 'modules:final'", cloud_init=True)
+    assert has_booted(f"{prompt}Cloud-init v. 22.4.2 finished at Fri", cloud_init=True)
 
 
 def test_registers_show_whether_a_system_runs() -> None:

@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from lucos.actors import Message
 from lucos.actors.jobs import KeepJobFiles, RunTasks, Task, TaskChanged, TaskState, TaskStates
 from lucos.actors.ports import Ran
-from lucos.errors import LucError, UnknownObject
+from lucos.errors import EnvironmentMissing, LucError, UnknownObject
 from lucos.images.jobfiles import JobFiles
 from lucos.model.vjob import GUEST_FILES, LOG_BYTES_MAX, RESULTS_BYTES_MAX, Exit
 
@@ -140,7 +140,10 @@ class _Run:
                 await self._step()
                 silent_s = 0.0
             except _Silent as error:
-                self._note(f"waiting for the guest agent of {self.task.vm}")
+                absent = isinstance(error.__cause__, EnvironmentMissing)
+                self._note(
+                    f"waiting for the guest agent of {self.task.vm}" + ", which booted without one" * absent
+                )
                 silent_s = silent_s or time.monotonic()
                 if time.monotonic() > silent_s + SILENT_S or (self.task.stop and not self.state.started):
                     why = f"its guest hangs, has a full disk, or lacks qemu-guest-agent ({error.message})"
@@ -159,7 +162,7 @@ class _Run:
         try:
             ran = await self._port.shell(self.task.vm, f"{self._places}\n{line}", data)
         except LucError as error:
-            raise _Silent(error.message) from None
+            raise _Silent(error.message) from error
         if ran.code:
             raise _Broken(f"its files cannot be copied: {_first_line(ran.err)}")
         return ran.out

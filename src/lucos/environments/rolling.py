@@ -7,7 +7,7 @@ from collections.abc import Callable, Coroutine, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from heapq import heapreplace
-from math import ceil
+from math import ceil, inf
 from statistics import fmean
 from typing import Any
 
@@ -18,7 +18,15 @@ from lucos.environments.checkpointing import READY_S
 from lucos.environments.identity import AFTER_CLOUD_INIT, identity_script
 from lucos.environments.luc import ACTION_TIMEOUT_S, Luc
 from lucos.environments.survey import locations
-from lucos.errors import LucError, OperationFailed, Refused, UnknownObject, Unreachable, from_wire
+from lucos.errors import (
+    EnvironmentMissing,
+    LucError,
+    OperationFailed,
+    Refused,
+    UnknownObject,
+    Unreachable,
+    from_wire,
+)
 from lucos.model import Boot, Kill, Outcome, Resume, VmSpec, VmState
 from lucos.model.fleet import Fleet
 from lucos.resources import claims
@@ -31,6 +39,8 @@ STRIKES = 2
 HUNG_TIMES, HUNG_MIN_S = 5.0, 60.0
 # What a guest without an agent is given to boot, before its host starts the next one.
 BLIND_BOOT_S = 10.0
+# Of `timeout_s`: how long an agent may still take after the end of its guest's boot.
+LATE_SHARE = 0.1
 POLL_S = 0.3
 # A VM that migrates cannot be killed.
 KILLS_MAX, BUSY_S = 10, 3.0
@@ -160,7 +170,8 @@ class Rolling:
         """Wait until the guest answers, and give it its identity."""
         vm, began_s, pid, heard = spec.id, self._now_s(), 0, False
         line = f"set -e\n{AFTER_CLOUD_INIT if spec.cloud_init else ''}{identity_script(spec)}"
-        while (waited_s := self._now_s() - began_s) < self._patience_s(spec):
+        last_s = inf
+        while (waited_s := self._now_s() - began_s) < min(self._patience_s(spec), last_s):
             await self._luc.calls.pause(max(POLL_S, waited_s / 10))
             if self.interrupted:
                 raise OperationFailed(INTERRUPTED)
@@ -168,20 +179,24 @@ class Rolling:
                 ran = (await self._ask(vm, partial(RunInVm, vm=vm, line=line, pid=pid))).ran
             except UnknownObject:
                 await self._follow(vm)
+            except EnvironmentMissing as error:
+                if last_s == inf and not heard and spec.image not in self._slowest_s:
+                    last_s = self._now_s() - began_s + LATE_SHARE * self._rollout.timeout_s
+                    self._luc.world.emit("fleet.agentless", self._name, error.message, vm=vm)
             except LucError:
-                pid = 0  # cloud-init may have rebooted the guest
+                pid, last_s = 0, inf  # cloud-init may have rebooted the guest
                 if self._where[vm] in self._luc.gone:
                     raise
             else:
                 assert ran is not None
-                pid, heard = ran.pid, True
+                pid, heard, last_s = ran.pid, True, inf
                 if ran.code:
                     raise OperationFailed(f"its identity cannot be set: {ran.err_tail}")
                 if ran.code == 0:
                     took_s = self._now_s() - began_s
                     self._slowest_s[spec.image] = max(took_s, self._slowest_s.get(spec.image, 0.0))
                     return
-        self._silent[spec.image] += not heard
+        self._silent[spec.image] += STRIKES if waited_s >= last_s else not heard
         raise OperationFailed(
             f"its guest did not {'finish its set-up' if heard else 'answer'} in {waited_s:.0f} s"
         )

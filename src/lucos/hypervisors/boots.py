@@ -25,7 +25,7 @@ from lucos.hypervisors.migration import Call
 from lucos.hypervisors.processes import Processes
 from lucos.hypervisors.screens import open_screen
 from lucos.hypervisors.settings import HypervisorSettings
-from lucos.hypervisors.symptoms import LOADER, PANIC, Symptom, panic_in, runs_no_system, symptoms
+from lucos.hypervisors.symptoms import LOADER, PANIC, Symptom, has_booted, panic_in, runs_no_system, symptoms
 from lucos.model import VmState
 from lucos.screens.picture import Picture
 from lucos.screens.rfb import Screen
@@ -54,7 +54,7 @@ class Watch:
         self._settings = settings
         self.picture = settings.console_dir / f"{vm}.png"
         self.trouble = ""
-        self.over = False
+        self.over = self.booted = False
         self.began_s = time.monotonic()
         self._log = settings.console_dir / f"{vm}.log"
         self._offset = self._log_bytes()
@@ -65,7 +65,7 @@ class Watch:
         self._seen_at_s = self._seen_at_cpu_s = 0.0
 
     def rebooted(self) -> None:
-        now_s = time.monotonic()
+        now_s, self.booted = time.monotonic(), False
         # SeaBIOS resets the machine a second time, and prints nothing before that.
         if printed := self._printed():
             panic = panic_in(printed)
@@ -90,7 +90,9 @@ class Watch:
         if not (self.trouble or self._panics or self._looks_stuck(domain, printed)):
             return
         picture = self._shot(domains)
-        symptom = self._lasting(domain, printed, picture.text() if picture else "")
+        shown = picture.text() if picture else ""
+        self.booted |= has_booted(printed, shown, cloud_init=domains.spec_of(self.vm).cloud_init is not None)
+        symptom = self._lasting(domain, printed, shown)
         if len(self._panics) == PANICS_MAX and time.monotonic() < self._next_panic_by_s:
             symptom = self._panics[-1]
         if picture and symptom and str(symptom) != self.trouble:
@@ -190,6 +192,11 @@ class Boots:
             return msgspec.structs.replace(sample, trouble=watched[0].trouble) if watched else sample
 
         return reading._replace(vms=tuple(map(mark, reading.vms)))
+
+    def lacks_agent(self, vm: str) -> bool:
+        """Whether the guest has finished its boot, and no agent has connected."""
+        watched = self._watches.get(vm)
+        return watched is not None and watched[0].booted
 
     def found(self, vms: Iterable[str]) -> None:
         """These were here before the agent started."""

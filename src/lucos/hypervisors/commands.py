@@ -7,13 +7,14 @@ import json
 import secrets
 import time
 from base64 import b64decode, b64encode
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from threading import local
 from typing import Any
 
 from lucos.actors.ports import Ran, RunCommand
-from lucos.errors import InputError, LucError, OperationFailed
+from lucos.errors import EnvironmentMissing, InputError, LucError, OperationFailed
 from lucos.hypervisors.connection import libvirt
 from lucos.hypervisors.domains import Domains
 from lucos.hypervisors.migration import Call
@@ -39,8 +40,8 @@ exit $({{ {{ run 2>&1 >&3 | first >&2; }} 3>&1 | first >&5; }} 4>&1)"""
 class Commands:
     """Each thread has its own connection, as libvirtd carries out only five calls of a client at once."""
 
-    def __init__(self, uri: str, call: Call) -> None:
-        self._uri, self._call = uri, call
+    def __init__(self, uri: str, call: Call, lacks_agent: Callable[[str], bool]) -> None:
+        self._uri, self._call, self._lacks_agent = uri, call, lacks_agent
         self._threads = ThreadPoolExecutor(_THREADS, "hypervisor-command")
         self._thread = local()
         self._running = 0
@@ -115,6 +116,9 @@ class Commands:
             except lv.libvirtError as error:
                 if error.get_error_code() != lv.VIR_ERR_AGENT_UNRESPONSIVE:
                     raise OperationFailed(f"{vm}: its guest's agent: {error.get_error_message()}") from None
+                if self._lacks_agent(vm):
+                    said = f"{vm}: its guest has booted, and runs no qemu-guest-agent"
+                    raise EnvironmentMissing(said, hint="luc exec --ssh needs none") from None
                 hint = "it may boot or hang; if it lacks qemu-guest-agent, luc exec --ssh needs none"
                 raise OperationFailed(f"{vm}: its guest has no agent that answers", hint=hint) from None
 

@@ -100,11 +100,11 @@ class LibvirtHypervisor:
         self._checkpoints = Checkpoints(config.saved_dir, self._call, self.disks, self._quick)
         self.savings = Savings(self._call, self.disks)
         self._endings = Endings(self._call, self._ask, self.disks)
-        self._commands = Commands(config.uri, self._call)
+        self._boots = Boots(config, self._call, self._publish, self._busy)
+        self._commands = Commands(config.uri, self._call, self._boots.lacks_agent)
         parts = self.disks, self._checkpoints, config.disks_socket, self._commands
         self._changing = Changing(self._call, self._ask, *parts)
         self._changes = Changes()
-        self._boots = Boots(config, self._call, self._publish, self._busy)
         self._verdict = accel.Verdict("undecided", "not connected")
         self.platform = Platform()
         self._connection: Connection | None = None

@@ -67,6 +67,12 @@ def panic_in(output: str) -> Symptom | None:
     return Symptom(PANIC, found[0], found[1][:_WHY_MAX]) if found else None
 
 
+def has_booted(*outputs: str, cloud_init: bool) -> bool:
+    """Whether a guest has started all its services. cloud-init may install more after the login prompt."""
+    end = r"Cloud-init v\. \S+ finished at" if cloud_init else r"(?m)^\S+ login:"
+    return any(re.search(end, _readable(output)) for output in outputs)
+
+
 def _readable(output: str) -> str:
     return _ESCAPE.sub("", _CURSOR_MOVE.sub("\n", output)).strip()
 
