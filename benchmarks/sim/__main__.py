@@ -32,7 +32,6 @@ PARTS: dict[str, Part] = {
     "detection": overlay.show_detection,
     "false-positives": overlay.show_quiet,
     "vivaldi": overlay.show_vivaldi,
-    "migrations": module("migrations"),
 }
 
 

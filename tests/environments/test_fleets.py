@@ -10,7 +10,7 @@ from ve_stories import Story
 
 from lucos.environments.messages import ENVIRONMENTS, InterruptFleet
 from lucos.environments.vefile import parse_fleet
-from lucos.errors import InputError, OperationFailed, Refused
+from lucos.errors import InputError, OperationFailed, Refused, Unreachable
 from lucos.model import Event, Outcome
 from lucos.simulator.fleets import deploy_simulated
 
@@ -100,7 +100,7 @@ def test_an_image_without_the_agent_is_named_after_the_first_guests(start: str) 
 def test_half_of_the_hosts_are_full() -> None:
     story = Story(4)
     story.started("big", "a", "b", memory_mib=1024)
-    with pytest.raises(Refused, match="memory for 64; full hosts: 2 of 4"):
+    with pytest.raises(Refused, match="room for 64 VMs of 32 MiB; full hosts: 2 of 4"):
         deploy(story, count=65)
     assert not story.kinds("storm")
     assert all(each.ok for each in deploy(story))
@@ -120,7 +120,7 @@ def test_an_interrupted_fleet_keeps_what_is_up() -> None:
 def test_the_reconciler_finishes_when_the_agent_dies() -> None:
     story = Story()
     story.luc.simulation.schedule(1.5, story.luc.simulation.nodes["h1"].crash)
-    with pytest.raises(OperationFailed):
+    with pytest.raises(Unreachable):
         deploy(story)
     story.mend()
     story.until(lambda: len(story.luc.fleet.running()) == 12)

@@ -184,7 +184,7 @@ def test_the_report_has_intervals_and_published_results(capsys: pytest.CaptureFi
 @pytest.mark.parametrize(
     ("old", "new", "message"),
     [
-        ("[1, 2, 4]", "[1, 11]", "with guests = 11, size = 200, link = 50: 11 VMs need 2,200 MiB"),
+        ("[1, 2, 4]", "[1, 11]", "with guests = 11, size = 200, link = 50: 11 VMs would need 2,200 MiB"),
         ("[100, 200]", "[100, 2000]", "room for 0 VMs of 2000 MiB"),
         ("[1, 2, 4]", "[1, 0]", r"x.toml:15:1: vm.count.*with guests = 0"),
         ("[1, 2, 4]", "4", "x.toml:4:1: guests: must be a list"),

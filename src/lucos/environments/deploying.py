@@ -22,9 +22,9 @@ from lucos.environments.records import amend, create
 from lucos.environments.rolling import INTERRUPTED, STRIKES, Rolling
 from lucos.environments.starting import undo
 from lucos.environments.survey import check_placeable, find_ve, locations
-from lucos.errors import AlreadyExists, InputError, LucError, OperationFailed, Refused
+from lucos.errors import AlreadyExists, InputError, LucError, OperationFailed
 from lucos.model import Boot, Constraint, Outcome, VeState, VirtualEnvironment, VmSpec
-from lucos.model.fleet import Fleet
+from lucos.model.fleet import Fleet, check_memory
 from lucos.plain import counted
 from lucos.resources import claims
 from lucos.resources.repair import holding
@@ -57,7 +57,9 @@ async def _deploy(luc: Luc, fleet: Fleet) -> tuple[Outcome, ...]:
         hint = f"luc rm {ve.name} removes it, luc start {ve.name} starts its VMs that are off"
         raise AlreadyExists(f"a VE called {ve.name} exists already", hint=hint)
     check_placeable(survey, ve)
-    _check_memory(survey, ve)
+    if not any(rule.kind == "overbook" for rule in ve.constraints):
+        free = (s.node.capacity - s.reserved - holding(s.instances) for s in survey.snapshots.values())
+        check_memory(ve.vms, [room.memory_mib for room in free], "lower count or memory_mib, or add hosts")
     where = await _place(luc, survey, ve)
     ve = await give_addresses(luc, survey, ve)
     await create(luc.calls, ve)
@@ -84,23 +86,6 @@ async def _deploy(luc: Luc, fleet: Fleet) -> tuple[Outcome, ...]:
         await amend(luc.calls, ve.name, runs, f"{ve.name} was started, but ")
         luc.world.emit("ve.running", ve.name, f"{len(rolling.up)} of {counted(len(ve.vms), 'VM')} running")
     return outcomes
-
-
-def _check_memory(survey: Surveyed, ve: VirtualEnvironment) -> None:
-    """Say how many VMs would fit, which the solver does not."""
-    if any(rule.kind == "overbook" for rule in ve.constraints):
-        return
-    size_mib = min(vm.memory_mib for vm in ve.vms)
-    free = [
-        each.node.capacity - each.reserved - holding(each.instances) for each in survey.snapshots.values()
-    ]
-    places = [max(int(room.memory_mib // size_mib), 0) for room in free]
-    if sum(places) < len(ve.vms):
-        full = f"; full hosts: {places.count(0)} of {len(places)}" if 0 in places else ""
-        raise Refused(
-            f"{ve.name} has {len(ve.vms):,} VMs, and the hosts have memory for {sum(places):,}{full}",
-            hint="lower count or memory_mib, or add hosts",
-        )
 
 
 async def _place(luc: Luc, survey: Surveyed, ve: VirtualEnvironment) -> dict[str, str]:

@@ -13,6 +13,7 @@ from lucos.agent.requests import Deploy, Request
 from lucos.errors import InputError, Refused
 from lucos.experiments.file import Run
 from lucos.model import Resources
+from lucos.model.fleet import check_memory
 from lucos.resources.host_settings import HostSettings
 from lucos.simulator import SimulatedLuc
 from lucos.simulator.agent import SimulatedAgent
@@ -57,15 +58,7 @@ class Testbed:
 
 def check_hosts(run: Run, free_mib: Mapping[str, float]) -> None:
     """Refuse a run that needs more hosts or memory than there is."""
-    for size_mib in sorted({vm.memory_mib for vm in run.vms}):
-        large = [vm.memory_mib for vm in run.vms if vm.memory_mib >= size_mib]
-        places = sum(int(free // size_mib) for free in free_mib.values())
-        if len(large) > places or sum(large) > sum(free_mib.values()):
-            raise Refused(
-                f"{len(large)} VMs need {sum(large):,} MiB of memory, and {len(free_mib)} hosts with "
-                f"{sum(free_mib.values()):,.0f} MiB free have room for {places} VMs of {size_mib} MiB",
-                hint="take more or larger hosts, or leave the value out with --set",
-            )
+    check_memory(run.vms, free_mib.values(), "take more or larger hosts, or leave the value out with --set")
     for step in run.tables.step:
         if step.do == "migrate" and len(free_mib) < 2:
             raise Refused("migrate needs two hosts, and there is one")

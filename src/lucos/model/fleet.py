@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection, Sequence
 from typing import Annotated, Literal
 
 import msgspec
 
-from lucos.model.entities import VirtualEnvironment
+from lucos.errors import Refused
+from lucos.model.entities import VirtualEnvironment, VmSpec
+from lucos.plain import counted
 
 
 class Rollout(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -34,3 +37,16 @@ class Fleet(msgspec.Struct, frozen=True):
                 if has:
                     return f"{vm.id} has {what}, which a clone cannot have"
         return ""
+
+
+def check_memory(vms: Sequence[VmSpec], free_mib: Collection[float], hint: str) -> None:
+    """Refuse VMs that cannot fit on hosts with so much free memory, and say how many would."""
+    for size_mib in sorted({vm.memory_mib for vm in vms}):
+        large = [vm.memory_mib for vm in vms if vm.memory_mib >= size_mib]
+        places = [max(int(free // size_mib), 0) for free in free_mib]
+        all_mib = sum(max(free, 0) for free in free_mib)
+        if len(large) > sum(places) or sum(large) > all_mib:
+            room = f", room for {counted(sum(places), 'VM')} of {size_mib} MiB" * (len(large) > sum(places))
+            full = f"; full hosts: {places.count(0)} of {len(places)}" * (0 in places)
+            need = f"{counted(len(large), 'VM')} would need {sum(large):,} MiB of memory"
+            raise Refused(f"{need}, and the hosts have {all_mib:,.0f} MiB free{room}{full}", hint=hint)

@@ -19,7 +19,6 @@ from lucos.model import Event
 from lucos.overlay import Member
 from lucos.simulator.cluster import MEMBERSHIP_PORT, SimulatedLuc
 
-_API = "api"
 _SLICE_S = 10.0
 T = TypeVar("T")
 
@@ -72,7 +71,8 @@ class SimulatedAgent:
         self._selector = _Selector(luc.simulation)
         self._calls = count(1)
         self._waiting: dict[int, asyncio.Future[Message]] = {}
-        luc.simulation.nodes[node].spawn(_API, lambda world: _Receiver(world, self._received))
+        self._actor = f"api-{luc.simulation.events_processed}"
+        luc.simulation.nodes[node].spawn(self._actor, lambda world: _Receiver(world, self._received))
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:
         with asyncio.Runner(loop_factory=lambda: _Loop(self._selector)) as runner:
@@ -97,10 +97,15 @@ class SimulatedAgent:
     async def ask(self, to: str, question: Callable[[int], Message], timeout_s: float) -> Message:
         call = next(self._calls)
         self._waiting[call] = asyncio.get_running_loop().create_future()
-        self.luc.simulation.transmit(self.node, _API, to, question(call))
+        self.luc.simulation.transmit(self.node, self._actor, to, question(call))
         try:
             async with asyncio.timeout(timeout_s):
-                return await self._waiting[call]
+                while not (await asyncio.wait([self._waiting[call]], timeout=_SLICE_S))[0]:
+                    if (failures := self.luc.simulation.failures) or not self.luc.simulation.nodes[
+                        self.node
+                    ].up:
+                        raise Unreachable(f"the simulated agent has ended: {failures or self.node}")
+                return self._waiting[call].result()
         except TimeoutError:
             raise Unreachable(f"{to} did not answer within {timeout_s:g} s") from None
         finally:

@@ -6,29 +6,16 @@ from collections.abc import Callable
 
 import msgspec
 
-from lucos.actors import Actor, Message, World
-from lucos.environments.messages import ENVIRONMENTS, DeployFleet, Managed
-from lucos.errors import OperationFailed, from_wire
+from lucos.agent.requests import Deploy
 from lucos.hypervisors.simulated_host import FleetSettings
 from lucos.model import Event, Outcome, Resources
 from lucos.model.fleet import Fleet
 from lucos.resources.host_settings import HostSettings
+from lucos.simulator.agent import SimulatedAgent
 from lucos.simulator.cluster import SimulatedLuc
 from lucos.simulator.platform import HostPlan, Platform, SitePlan
 
 _MINI = FleetSettings(boot_cpu_s=3.3, boot_read_mib=17.0)
-_DEPLOY_S = 86_400.0
-
-
-class _Deployer(Actor):
-    def __init__(self, world: World, fleet: Fleet, answers: list[Managed]) -> None:
-        super().__init__(world)
-        self._answers = answers
-        world.send(ENVIRONMENTS, DeployFleet(1, fleet))
-
-    def receive(self, message: Message, _sender: str) -> None:
-        assert isinstance(message, Managed)
-        self._answers.append(message)
 
 
 def simulated_hosts(hosts: int, cores: float = 8, memory_mib: int = 32768, seed: int = 1) -> SimulatedLuc:
@@ -52,21 +39,14 @@ def deploy_simulated(
 ) -> list[Outcome]:
     """Let time pass until the fleet is deployed. Returns and raises as `requests.Deploy` does."""
     simulation = luc.simulation
-    answers: list[Managed] = []
 
     def listen(event: Event) -> None:
         if on_event and event.subject == fleet.ve.name:
             on_event(event)
 
-    node = next(simulation.nodes[name] for name in luc.names if simulation.nodes[name].up)
-    node.spawn(f"deploy-{simulation.events_processed}", lambda world: _Deployer(world, fleet, answers))
+    agent = SimulatedAgent(luc, next(name for name in luc.names if simulation.nodes[name].up))
     simulation.listeners.append(listen)
-    simulation.run(
-        simulation.now_s + _DEPLOY_S, stop=lambda: bool(answers or simulation.failures) or not node.up
-    )
-    simulation.listeners.remove(listen)
-    if not answers:
-        raise OperationFailed(f"{node.name} failed while it deployed {fleet.ve.name}: {simulation.failures}")
-    if answers[0].error:
-        raise from_wire(answers[0].kind, answers[0].error, answers[0].hint)
-    return list(answers[0].outcomes)
+    try:
+        return agent.run(agent.call(Deploy(fleet)))
+    finally:
+        simulation.listeners.remove(listen)
