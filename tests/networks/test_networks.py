@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from network_stories import Story, spec
@@ -239,3 +240,18 @@ def test_at_rest_every_entry_is_right_whatever_happened(
     # Until members know each other, actions have ended, and what was expected in vain is given up.
     story.pass_time(EXPECTED_S + 60.0)
     story.assert_exact()
+
+
+@pytest.mark.parametrize("hosts", [3, 120])
+def test_a_vm_is_reached_when_it_restarts_on_a_host_that_died_with_it_before(hosts):
+    story = Story(hosts, crowd=hosts > 3)
+    story.boot("shop.vm1", "h1")
+    for host in ("h2", "h3"):
+        story.boot("shop.vm2", host)
+        story.pass_time(5.0)
+        story.luc.crash_host(host)
+    story.luc.repair_host("h2")
+    story.pass_time(0.5)
+    story.boot("shop.vm2", "h2")
+    story.pass_time(35.0)
+    assert story.neighbours("h1") == {"4": "h2"}

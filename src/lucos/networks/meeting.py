@@ -8,9 +8,8 @@ Where that is not what these said themselves, it learns whom to ask. So it need 
 from __future__ import annotations
 
 import zlib
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from functools import partial
-from typing import NamedTuple
 
 import msgspec
 
@@ -25,28 +24,65 @@ STAYS_S = 180.0
 PLACES = 2
 LOOKUP_S = 5.0
 
-
-class Guest(NamedTuple):
-    """A host that takes part, until when that is taken to be true, and which VMs it `says` that it has."""
-
-    member: Member
-    until_s: float
-    says: tuple[str, ...] | None = None
+Says = dict[str, tuple[str, ...]]
 
 
-Guests = dict[str, Guest]
+class Group:
+    """The hosts that take part in one network. At a meeting place, `says` has the VMs that each named."""
+
+    def __init__(self) -> None:
+        self.members: dict[str, Member] = {}
+        self.says: Says = {}
+        self._until_s: dict[str, float] = {}
+        self._all_until_s = 0.0  # no member expires earlier
+        self._summed: Says | None = None
+        self._sum = 0
+
+    def add(self, member: Member, now_s: float) -> None:
+        if member.node not in self.members:
+            self._summed = None
+        self.members[member.node] = member
+        self._until_s[member.node] = now_s + STAYS_S
+
+    def renew(self, now_s: float) -> None:
+        self._all_until_s = now_s + STAYS_S
+
+    def expire(self, now_s: float) -> None:
+        """Drop the hosts of which nothing was heard for long."""
+        if now_s < self._all_until_s:
+            return
+        for node in [node for node, until_s in self._until_s.items() if until_s <= now_s]:
+            del self.members[node], self._until_s[node]
+            self.says = {other: macs for other, macs in self.says.items() if other != node}
+            self._summed = None
+        self._all_until_s = min(self._until_s.values(), default=0.0)
+
+    def checksum(self, says: Says, visitor: str) -> int:
+        """The same for the same VMs on the members and the visitor. `says` must never change in place."""
+        if says is not self._summed:
+            text = ";".join(f"{n} {' '.join(says.get(n, ()))}" for n in sorted({visitor, *self.members}))
+            self._summed, self._sum = says, zlib.crc32(text.encode())
+        return self._sum
 
 
 class Meeting:
-    """`met` are by network the hosts that take part in it."""
+    """This host as a visitor, and as a meeting place."""
 
     def __init__(self, world: World, calls: Calls, whereabouts: Whereabouts) -> None:
         self._world = world
         self._calls = calls
         self._whereabouts = whereabouts
-        self._guests: dict[int, Guests] = {}
+        self._guests: dict[int, Group] = {}
         self._visits = 0
-        self.met: dict[int, Guests] = {}
+        self._met: dict[int, Group] = {}
+
+    def met(self, network: int) -> Iterable[str]:
+        """The other hosts that take part in a network of this one."""
+        return self._met[network].members if network in self._met else ()
+
+    def addresses(self) -> dict[str, str]:
+        """The address of each host that shares a network with this one."""
+        return {node: m.address for group in self._met.values() for node, m in group.members.items()}
 
     def visit(self, networks: Iterable[int], me: Member, *, news: bool) -> None:
         """Say that this host takes part in these: at all places if that is `news`, else at each by turns."""
@@ -59,8 +95,8 @@ class Meeting:
 
     def _found(self, network: int, me: Member, which: slice, place: LookedUp | None) -> None:
         taken = self._whereabouts.by_host(network)
-        belief = {node: taken.get(node, ()) for node in (me.node, *self.met.get(network, ()))}
-        part = TakePart(network, me, belief[me.node], _sum(belief))
+        belief = (self._met.get(network) or Group()).checksum(taken, me.node)
+        part = TakePart(network, me, taken.get(me.node, ()), belief)
         for number, host in enumerate(place.holders[which] if place else ()):
             said = msgspec.structs.replace(part, quiet=True) if number else part
             self._world.send(address(host.node, NETWORKS), said)
@@ -68,55 +104,51 @@ class Meeting:
     def welcome(self, part: TakePart) -> None:
         """This is the meeting place: introduce who comes."""
         here, network = part.member.node, part.network
-        guests = self._living(self._guests, network)
-        new = here not in guests
-        guests[here] = Guest(part.member, self._world.now_s() + STAYS_S, part.says)
-        macs = {node: guest.says for node, guest in guests.items() if guest.says is not None}
+        group = self._living(self._guests, network)
+        guests, new = group.members, here not in group.members
+        group.add(part.member, self._world.now_s())
+        if part.says is not None and part.says != group.says.get(here):
+            group.says = {**group.says, here: part.says}
         if new and not part.quiet:
             told = {here: part.says} if part.says is not None else None
             for node in guests:
                 if node != here:
                     self._world.send(address(node, NETWORKS), TakingPart(network, (part.member,), told))
-        if part.says is not None and len(macs) == len(guests) and _sum(macs) == part.belief:
+        if len(group.says) == len(guests) and group.checksum(group.says, here) == part.belief:
             answer = TakingPart(network, (), agreed=True)
         else:
-            others = (guest.member for node, guest in guests.items() if node != here)
-            answer = TakingPart(network, tuple(others), macs)
+            others = (member for node, member in guests.items() if node != here)
+            answer = TakingPart(network, tuple(others), group.says)
         self._world.send(address(here, NETWORKS), answer)
 
     def introduced(self, part: TakingPart) -> list[str]:
         """Hosts that take part in a network of this one; those to ask which VMs they have."""
-        known = self._living(self.met, part.network)
-        until_s = self._world.now_s() + STAYS_S
+        group, now_s = self._living(self._met, part.network), self._world.now_s()
         if part.agreed:
-            known.update({node: Guest(guest.member, until_s) for node, guest in known.items()})
+            group.renew(now_s)
             return []
-        named = {member.node: Guest(member, until_s) for member in part.members}
+        known, named = group.members, [member.node for member in part.members]
         taken, said = self._whereabouts.by_host(part.network), part.says
         wrong = [n for n in named if said is None or n not in known or taken.get(n, ()) != said.get(n)]
         if said is not None and self._world.node in said:
             # These are all that the place knows: others may have left.
             wrong += [node for node in known if node not in named and taken.get(node)]
-        known.update(named)
+        for member in part.members:
+            group.add(member, now_s)
         return wrong
 
     def keep(self, networks: Iterable[int]) -> None:
         """This host takes part in no others."""
-        for network in self.met.keys() - set(networks):
-            del self.met[network]
+        for network in self._met.keys() - set(networks):
+            del self._met[network]
 
-    def _living(self, parts: dict[int, Guests], network: int) -> Guests:
-        """Those of a network, without those of whom nothing was heard for long."""
-        now_s = self._world.now_s()
-        for number in [network] if network in parts else [*parts]:
-            for node in [node for node, guest in parts[number].items() if guest.until_s <= now_s]:
-                del parts[number][node]
-            if not parts[number]:
-                del parts[number]
-        return parts.setdefault(network, {})
-
-
-def _sum(macs: Mapping[str, tuple[str, ...]]) -> int:
-    """The same for the same VMs on the same hosts."""
-    text = ";".join(f"{node} {' '.join(here)}" for node, here in sorted(macs.items()))
-    return zlib.crc32(text.encode())
+    def _living(self, groups: dict[int, Group], network: int) -> Group:
+        """The group of a network. A new one first clears out those that are empty."""
+        if network not in groups:
+            for number, group in [*groups.items()]:
+                group.expire(self._world.now_s())
+                if not group.members:
+                    del groups[number]
+            groups[network] = Group()
+        groups[network].expire(self._world.now_s())
+        return groups[network]

@@ -46,8 +46,7 @@ class Standing:
         self._checks = Checks(world, calls, changed)
         self._here: Collection[str] = ()
 
-    def receive(self, message: Message, sender: str) -> bool:
-        """Whether the message was for this."""
+    def receive(self, message: Message, sender: str) -> None:
         mine = node_of(sender) == self._world.node
         match message:
             case CheckDue():
@@ -65,8 +64,7 @@ class Standing:
                     del self._visitors[network]
                 self.look(self._here)
             case _:
-                return False
-        return True
+                pass
 
     def look(self, here: Collection[str], *, save: bool = False) -> None:
         """Have the links that are needed. VMs with the MAC addresses `here` are on this host."""

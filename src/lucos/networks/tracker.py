@@ -20,6 +20,7 @@ from lucos.actors.links import Arrange, Arranged, Neighbour, Passing, Segment
 from lucos.actors.ports import HYPERVISOR, LINKS, DomainChanged, Sample, Sampled, Subscribe
 from lucos.model import Interface, VmSpec, VmState
 from lucos.model.names import host_name
+from lucos.networks.disputes import AnswerDue, Disputes
 from lucos.networks.lans import LanGuests, LeasesDue
 from lucos.networks.meeting import Meeting
 from lucos.networks.messages import (
@@ -81,7 +82,9 @@ class Networks(Actor):
     def __init__(self, world: World) -> None:
         super().__init__(world)
         self._calls = Calls(world)
-        self._view: tuple[Member, ...] = ()
+        self._me: Member | None = None
+        self._view: dict[str, str] = {}  # present hosts in the view: their addresses
+        self._met: dict[str, str] = {}  # the same of those that share a network with this one
         self._whole = True
         self._hosts: dict[str, str] = {}  # present ones: their addresses
         self._away: dict[str, tuple[str, float]] = {}  # lately present ones: their addresses, and since when
@@ -92,6 +95,7 @@ class Networks(Actor):
         self._expected: dict[str, tuple[Interface, float]] = {}  # by MAC address, with the end of patience
         self._whereabouts = Whereabouts()
         self._meeting = Meeting(world, self._calls, self._whereabouts)
+        self._disputes = Disputes(world, self._whereabouts)
         self._standing = Standing(world, self._calls, self._whereabouts, self._announce)
         self._lans = LanGuests(world, self._calls, self._arrange)
         self._neighbours: dict[int, tuple[Neighbour, ...]] = {}  # as long as nothing changes
@@ -110,7 +114,7 @@ class Networks(Actor):
         self._sample()
 
     def receive(self, message: Message, sender: str) -> None:
-        if self._calls.settle(message) or self._standing.receive(message, sender):
+        if self._calls.settle(message):
             return
         match message:
             case DomainChanged():
@@ -121,7 +125,8 @@ class Networks(Actor):
                 self._meeting.welcome(message)
             case TakingPart(network=network) if network in self._joined:
                 wrong = self._meeting.introduced(message)
-                if any(self._hosts.get(member.node) != member.address for member in message.members):
+                if any(self._met.get(member.node) != member.address for member in message.members):
+                    self._met = self._meeting.addresses()
                     self._hosts_changed()
                 self._compare(wrong, {network})
             case Described(spec=spec):
@@ -138,6 +143,7 @@ class Networks(Actor):
                 # Of others that take part nothing is believed until they are known to be there.
                 if network in self._joined and node_of(sender) in self._hosts:
                     self._said(node_of(sender), network, interfaces, silent)
+                    self._disputes.heard(node_of(sender), network)
                     self._look_around()
                     self._arrange()
             case Compare(known=known, silent=silent_ones):
@@ -150,8 +156,14 @@ class Networks(Actor):
                 self._lans.receive(message, _GONE)
             case _CompareDue():
                 self._comparing = False
+                self._met = self._meeting.addresses()
                 self._hosts_changed()
                 self._follow(compare=True)
+                self._disputes.ask_earlier(sorted(self._joined), self._hosts)
+            case AnswerDue():
+                self._disputes.decide(message)
+                self._forget_entries()
+                self._arrange()
             case _ArrangeDue() if self._listening and self._here and not (self._whole or self._finding):
                 self._finding = True
                 self.world.after(FIND_S, message)
@@ -169,7 +181,7 @@ class Networks(Actor):
                     self._forget_entries()
                     self._arrange()
             case _:
-                pass
+                self._standing.receive(message, sender)
 
     # --- the VMs of this host ---------------------------------------------------------------------------
 
@@ -242,7 +254,7 @@ class Networks(Actor):
         for network in sorted(changed):
             here = self._attached(network)
             self._said(self.world.node, network, here.interfaces, here.silent)
-            for node in self._others() if self._whole else self._meeting.met.get(network, ()):
+            for node in self._others() if self._whole else self._meeting.met(network):
                 self.world.send(address(node, NETWORKS), here)
         self._follow(changed)
 
@@ -270,35 +282,39 @@ class Networks(Actor):
 
     def _members_changed(self, message: MembersChanged) -> None:
         was_whole, self._whole = self._whole, message.whole
-        self._view = tuple(member for member in message.members if member.present)
+        self._view = {member.node: member.address for member in message.members if member.present}
+        self._me = next((m for m in message.members if m.node == self.world.node and m.present), None)
         self._hosts_changed()
         if was_whole:
             self._visit(self._joined, news=True)
 
     def _visit(self, networks: set[int], *, news: bool) -> None:
         """Meet the others that take part in these, if they are not all known."""
-        me = next((member for member in self._view if member.node == self.world.node), None)
-        if me and networks and not self._whole:
-            self._meeting.visit(sorted(networks), me, news=news)
+        if self._me and networks and not self._whole:
+            self._meeting.visit(sorted(networks), self._me, news=news)
 
     def _hosts_changed(self) -> None:
-        met = (guest.member for known in self._meeting.met.values() for guest in known.values())
-        before, self._hosts = self._hosts, {m.node: m.address for m in (*met, *self._view)}
-        if before == self._hosts:
+        before, self._hosts = self._hosts, self._met | self._view
+        changed = sorted({node for node, _ in before.items() ^ self._hosts.items()})
+        if not changed:
             return
-        now_s = self.world.now_s()
+        now_s, known = self.world.now_s(), True
         self._passing.clear()
-        known = {node: address for node, (address, _) in self._away.items()} | before
-        if any(known.get(node, address) != address for node, address in self._hosts.items()):
-            self._neighbours.clear()
-        for node in [node for node in before if node not in self._hosts]:
-            self._away[node] = before[node], now_s
-            self.world.after(AWAY_S, _AwayTooLong(node, now_s))
-        self._away = {node: away for node, away in self._away.items() if node not in self._hosts}
-        self._addresses = self._all_addresses()
+        for node in changed:
+            if node not in self._hosts:
+                self._away[node] = before[node], now_s
+                self.world.after(AWAY_S, _AwayTooLong(node, now_s))
+                continue
+            was = self._away.pop(node)[0] if node in self._away else before.get(node)
+            known &= was == self._hosts[node]
+            if was not in (None, self._hosts[node]):
+                self._neighbours.clear()
+        if not known:
+            self._addresses = self._all_addresses()
         if self._whole:
             self._compare([node for node in self._others() if node not in before], self._joined)
-        self._arrange()
+        if self._standing.links or not known:
+            self._arrange()
 
     def _compare(self, nodes: list[str], networks: set[int]) -> None:
         """Have `nodes` correct what is believed of them."""
@@ -331,7 +347,10 @@ class Networks(Actor):
             del self._neighbours[network]
             self._passing.pop(network, None)
         self._meeting.keep(self._joined)
-        due, others = self._joined if compare else self._joined - before, self._others()
+        due, others = (
+            self._joined if compare else self._joined - before,
+            self._others() if self._whole else [],
+        )
         if self._whole:
             self._compare(others, due)
         else:

@@ -17,7 +17,7 @@ class Whereabouts:
         # Network -> MAC address -> host, the latest claim last.
         self._claims: dict[int, dict[str, dict[str, Interface]]] = {}
         self._silent: dict[tuple[int, str], tuple[str, ...]] = {}
-        self._by_host: dict[int, dict[str, tuple[str, ...]]] = {}  # as long as nothing changes
+        self._by_host: dict[int, dict[str, tuple[str, ...]]] = {}
 
     def said(
         self, node: str, network: int, interfaces: Iterable[Interface], silent: tuple[str, ...] = ()
@@ -36,11 +36,12 @@ class Whereabouts:
         self._silent.pop((network, node), None)
         if silent:
             self._silent[network, node] = silent
-        for mac in [mac for mac, nodes in claims.items() if node in nodes and mac not in here]:
-            del claims[mac][node]
+        for mac in claims.keys() & known - here.keys():
+            claims[mac].pop(node, None)
         for mac, interface in here.items():
             claims.setdefault(mac, {})[node] = interface
-        self._by_host.pop(network, None)
+        others = {host: macs for host, macs in self.by_host(network).items() if host != node}
+        self._by_host[network] = {**others, node: (*sorted(here), *silent)} if here else others
         return True
 
     def macs(self, node: str, network: int) -> tuple[str, ...]:
@@ -54,24 +55,28 @@ class Whereabouts:
 
     def by_host(self, network: int) -> dict[str, tuple[str, ...]]:
         """What each host says in short: its VMs, in order, and those that do not answer."""
-        if network not in self._by_host:
-            found: dict[str, list[str]] = {}
-            for mac, nodes in sorted(self._claims.get(network, {}).items()):
-                for node in nodes:
-                    found.setdefault(node, []).append(mac)
-            said = {node: (*macs, *self.silent(node, network)) for node, macs in found.items()}
-            self._by_host[network] = said
-        return self._by_host[network]
+        return self._by_host.get(network, {})
 
     def hosts(self, network: int, mac: str) -> tuple[str, ...]:
         """Who claims to have it, the latest last."""
         return tuple(self._claims.get(network, {}).get(mac, ()))
 
+    def disputes(self, network: int) -> list[tuple[str, str]]:
+        """Pairs of hosts that claim one VM: an earlier one, and the latest."""
+        several = ([*nodes] for nodes in self._claims.get(network, {}).values() if len(nodes) > 1)
+        return sorted({(earlier, nodes[-1]) for nodes in several for earlier in nodes[:-1]})
+
+    def prefer(self, node: str, network: int, over: str) -> None:
+        """`node` is right about the VMs for which `over` was."""
+        for nodes in self._claims.get(network, {}).values():
+            if node in nodes and next(reversed(nodes)) == over:
+                nodes[node] = nodes.pop(node)
+
     def places(self, network: int) -> Iterator[tuple[str, Interface]]:
         """The host of each VM of `network`, by MAC address."""
         for _, nodes in sorted(self._claims.get(network, {}).items()):
             if nodes:
-                yield list(nodes.items())[-1]
+                yield next(reversed(nodes.items()))
 
     def forget(self, nodes: set[str]) -> None:
         """These hosts are gone, and with them their VMs."""
