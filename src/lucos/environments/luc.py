@@ -35,7 +35,6 @@ class Luc:
         self.calls = Calls(world)
         self.placer = Placer(world, self.calls)
         self.locks = Locks(world, self.calls)
-        self.members: tuple[Member, ...] = ()
         self.gone: set[str] = set()  # hosts that have died or left
         self.left: set[str] = set()  # of these, hosts that said goodbye: their VMs run on
         self.surveyor = Surveyor(world, self.calls)
@@ -44,11 +43,16 @@ class Luc:
         self._asked: dict[int, str] = {}
         self._executions: list[Execution] = []
 
+    @property
+    def members(self) -> tuple[Member, ...]:
+        """The present hosts in this node's view."""
+        return tuple(m for m in self.surveyor.members.values() if m.present)
+
     def members_changed(self, message: MembersChanged) -> None:
         members = message.members
-        self.members = tuple(m for m in members if m.present)
-        self.gone = {m.node for m in members if not m.present}
-        self.left = {m.node for m in members if m.status is Status.LEFT}
+        absent = [m for m in members if not m.present]
+        self.gone = {m.node for m in absent}
+        self.left = {m.node for m in absent if m.status is Status.LEFT}
         # Dead hosts outside the view appear only among the changes.
         self.gone |= {change.node for change in message.changed if change.after is Status.DEAD}
         self.surveyor.members = {m.node: m for m in members}

@@ -100,6 +100,10 @@ class SimulatedHypervisor(Actor):
                     if self._told[asker].version != self._host.version:
                         self._node.deliver(actor_of(asker), self._address, self._changes(asker, call_id))
                     self._host.watcher = self._look
+            case Guard(until_s=until_s, vms=vms, call_id=call_id):
+                self._fleet.guard(self.world.node, until_s, vms)
+                if call_id:
+                    self._answer(call_id, sender)
             case Perform():
                 self._fleet.perform(self.world.node, message, lambda done: self.world.send(sender, done))
             case AbortMigration(vm=vm):
@@ -121,10 +125,6 @@ class SimulatedHypervisor(Actor):
             case Ping(call_id=call_id, vm=vm):
                 if self._fleet.answers(self.world.node, vm):
                     self.world.send(sender, Performed(call_id, True))
-            case Guard(until_s=until_s, vms=vms, call_id=call_id):
-                self._fleet.guard(self.world.node, until_s, vms)
-                if call_id:
-                    self._answer(call_id, sender)
             case Curb(call_id=call_id, until_s=until_s):
                 host = self._host
                 self._fleet.guard(host.name, min(until_s, host.guard_until_s), tuple(host.guarded))

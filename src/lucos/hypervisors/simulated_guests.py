@@ -78,8 +78,11 @@ class Guests:
 
     def guard(self, host: Host, until_s: float, vms: Iterable[str]) -> None:
         """Freeze the leased VMs of `host` but `vms`, and all at `until_s`; others go on."""
-        host.guard_until_s, host.guarded = until_s, frozenset(vms)
-        self._freeze(host)
+        guarded, lasts = frozenset(vms), self.simulation.now_s < min(host.guard_until_s, until_s)
+        same, host.guard_until_s = lasts and guarded == host.guarded, until_s
+        if not same:
+            host.guarded = guarded
+            self._freeze(host)
         if host in self._freezes:
             self._freezes[host].cancel()
         self._freezes[host] = self.simulation.schedule(

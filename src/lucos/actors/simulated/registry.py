@@ -19,6 +19,7 @@ from lucos.actors.records import Request, after_write, without_values
 from lucos.actors.world import Actor, World
 
 LAST = "\U0010ffff"  # after every other character
+_REQUESTS = (RegistryLease, RegistryGet, RegistryPut, RegistryDelete)
 
 
 class SimulatedRegistryStore:
@@ -88,13 +89,11 @@ class SimulatedRegistry(Actor):
 
     def receive(self, message: Message, sender: str) -> None:
         half_s = self._store.delay_s / 2
-        match message:
-            case RegistryGet() | RegistryPut() | RegistryDelete() | RegistryLease():
+        if not isinstance(message, SimulatedRegistryHop):
+            if isinstance(message, _REQUESTS):
                 self.world.after(half_s, SimulatedRegistryHop(message, sender))
-            case SimulatedRegistryHop(request=request, sender=asked_by, reply=None):
-                reply = self._store.answer(self.world.node, request, self.world.now_s())
-                self.world.after(half_s, SimulatedRegistryHop(request, asked_by, reply))
-            case SimulatedRegistryHop(sender=asked_by, reply=RegistryReply() as reply):
-                self.world.send(asked_by, reply)
-            case _:
-                pass
+        elif message.reply is None:
+            reply = self._store.answer(self.world.node, message.request, self.world.now_s())
+            self.world.after(half_s, SimulatedRegistryHop(message.request, message.sender, reply))
+        else:
+            self.world.send(message.sender, message.reply)
