@@ -48,7 +48,7 @@ def test_a_vm_whose_host_dies_is_started_again_when_the_lease_of_that_host_is_ov
     took_s = until_runs(story, "shop.web")
     assert LEASE.ttl_s * 0.7 < took_s < LEASE.ttl_s + 10.0
     assert story.where("shop.web") not in ("", home)
-    assert claim(story, "shop.web") == Claim((story.where("shop.web"),), 2)
+    assert claim(story, "shop.web") == Claim((story.where("shop.web"),), 2, fenced=(home,))
     story.check()
 
 
@@ -340,3 +340,33 @@ def test_a_lost_host_costs_what_the_ve_file_allows(story: Story, durability: str
     story.luc.crash_host(home)
     story.until(lambda: story.where("shop.web") not in ("", home))
     assert story.disk("shop.web").written == kept
+
+
+@pytest.mark.parametrize("verb", ["remove", "shutdown"])
+@pytest.mark.parametrize("after_s", [5.0, 30.0], ids=["before its restart", "after its restart"])
+def test_a_vm_that_was_stopped_while_its_host_was_cut_off_stays_off(story, verb, after_s):
+    shop(story, "web")
+    assert story.where("shop.web") == "h3" or not story.move("shop.web", "h3").error
+    story.isolate("h3")
+    story.pass_time(after_s)
+    assert not story.manage(verb, "shop").error
+    story.pass_time(20.0)
+    story.mend()
+    simulation = story.luc.simulation
+    assert not simulation.run(simulation.now_s + 30.0, stop=lambda: bool(story.luc.fleet.running()))
+    assert not story.luc.fleet.lives("shop.web")
+    assert claim(story, "shop.web") is None
+
+
+def test_a_dead_host_does_not_keep_the_name_of_a_removed_vm(story):
+    shop(story, "web")
+    assert story.where("shop.web") == "h3" or not story.move("shop.web", "h3").error
+    story.luc.crash_host("h3")
+    story.pass_time(5.0)
+    assert not story.manage("remove", "shop").error
+    story.pass_time(LEASE.ttl_s)
+    shop(story, "web")
+    story.luc.repair_host("h3")
+    story.pass_time(30.0)
+    assert claim(story, "shop.web") == Claim((story.where("shop.web"),), 2)
+    assert len(story.luc.fleet.lives("shop.web")) == 1

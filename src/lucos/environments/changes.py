@@ -47,6 +47,7 @@ from lucos.model.proposal import Proposal
 from lucos.placement.judging.checker import check
 from lucos.placement.problem import Problem
 from lucos.plain import counted
+from lucos.resources import claims
 from lucos.resources.execution import beyond_hosts, nodes_of
 from lucos.resources.messages import Executed, Redescribe, SetLoad
 from lucos.resources.repair import repair_problem
@@ -138,6 +139,8 @@ async def apply(luc: Luc, request: ApplyVe) -> tuple[Outcome, ...]:
             raise
         if known is not None:
             luc.world.emit("ve.submitted", ve.name, submitted)
+            unseen = {vm.id for vm in known.vms} - {vm.id for vm in goal.vms}
+            await claims.fence(luc.world, luc.calls, sorted(unseen))
             await overwrite(luc.calls, goal)
         new = known is None and not change.before
         own = {vm.id: LEFT for vm in known.vms if not vm.fresh} if known else {}
@@ -183,7 +186,9 @@ async def _change(
     if failed := [outcome for outcome in outcomes if not outcome.ok]:
         if new:
             steps = zip(plan.actions, outcomes, strict=True)
-            begun = (step.action for step, o in steps if o.ok or o.state == UNSURE)
+            begun = (
+                step.action for step, o in steps if o.ok or o.state == UNSURE or o.node in luc.gone - luc.left
+            )
             boots = {boot.vm: boot.node for boot in begun if isinstance(boot, Boot)}
             await undo(luc, ve.name, boots, failed[0].error)
         else:

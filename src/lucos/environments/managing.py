@@ -39,6 +39,7 @@ from lucos.model import (
     VmState,
     after_ve_event,
 )
+from lucos.resources import claims
 
 # For a host that is back to drop VMs that others have taken over.
 DROPPING_S, AGAIN_S = 15.0, 0.5
@@ -99,6 +100,8 @@ async def manage(luc: Luc, request: ManageVms) -> tuple[Outcome, ...]:
         elif event == "remove" and record:
             outcomes = tuple(_with_disks(record, o) if o.ok else o for o in outcomes)
         done = {o.vm for o in outcomes if o.ok or o.state == LOST}
+        if event in _GOALS:
+            await claims.fence(luc.world, luc.calls, [o.vm for o in outcomes if o.state == LOST])
         change: Callable[[VirtualEnvironment], VirtualEnvironment | None]
         if ve is not None and len(done) == len(vms):
             change = partial(_after, luc, event)

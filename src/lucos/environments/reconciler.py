@@ -43,7 +43,7 @@ from lucos.model import Restart, VeState, VirtualEnvironment
 from lucos.overlay.members import Status
 from lucos.overlay.messages import MEMBERSHIP, LookedUp, Lookup, MembersChanged, Watch
 from lucos.overlay.ring import POSITIONS, Ring, ring_distance, ring_position
-from lucos.resources.claims import HOSTS, VMS, Claim, claimed_by
+from lucos.resources.claims import HOSTS, VMS, Claim, naming
 from lucos.resources.records import TIMEOUT_S, failure, value_of
 
 RECONCILER = "guardian"  # its address in earlier releases, too
@@ -130,8 +130,10 @@ class Reconciler(Actor):
         self._whole = message.whole
         here = {self.world.node, *(member.node for member in message.members if member.present)}
         gone = [node for node in self._ring.names if node not in here]
-        if gone or len(here) > len(self._ring):
-            self._ring = Ring(here)
+        for node in gone:
+            self._ring.discard(node)
+        for node in here.difference(self._ring.names):
+            self._ring.add(node)
         if any(self._reconciler_of(node) == self.world.node for node in gone):
             self._look_in(0.0, new=True)  # the VEs of that node are now this one's
         departed = {member.node: member.status for member in message.members if not member.present}
@@ -156,7 +158,9 @@ class Reconciler(Actor):
         }
         if died:
             claims = _records(await self._calls.reply(REGISTRY, partial(RegistryGet, prefix=VMS), TIMEOUT_S))
-            concerned |= {ve_of(vm): HostLost(node) for vm in claimed_by(node, claims)}
+            concerned |= {
+                ve_of(vm): HostLost(node) for vm, c in naming(node, claims).items() if node in c.nodes
+            }
         for ve, news in concerned.items():
             perform(self._tell(ve, news))
 
@@ -367,7 +371,8 @@ def _records(reply: RegistryReply | None) -> tuple[Record, ...]:
 
 def _claims(reply: RegistryReply | None) -> dict[str, Claim]:
     """By VM."""
-    return {record.key.removeprefix(VMS): value_of(record, Claim) for record in _records(reply)}
+    found = {record.key.removeprefix(VMS): value_of(record, Claim) for record in _records(reply)}
+    return {vm: claim for vm, claim in found.items() if claim.nodes or claim.ended}
 
 
 class _Backoff:

@@ -21,6 +21,8 @@ from lucos.environments.switching import switch
 from lucos.errors import AlreadyExists, LucError, OperationFailed, Refused, from_wire
 from lucos.model import Boot, Kill, Outcome, VeState, VirtualEnvironment, VmState
 from lucos.plain import counted
+from lucos.resources import claims
+from lucos.resources.records import records
 from lucos.resources.repair import why_not
 
 PLACEMENTS_MAX = 3
@@ -88,6 +90,7 @@ async def _start_again(
 
 async def reserve(luc: Luc, ve: VirtualEnvironment, before: VirtualEnvironment | None = None) -> None:
     """Take the VE's published ports and data disks. After a refusal it has those that it had `before`."""
+    await _free_names(luc, ve, before)
     await publish(luc, ve)
     try:
         await claim(luc, ve)
@@ -96,6 +99,15 @@ async def reserve(luc: Luc, ve: VirtualEnvironment, before: VirtualEnvironment |
             await let_go(luc, ve.name, before.vms)
             await publish(luc, before)
         raise
+
+
+async def _free_names(luc: Luc, ve: VirtualEnvironment, before: VirtualEnvironment | None) -> None:
+    """A dead host may still own a removed VM whose name a new VM takes."""
+    new = {vm.id for vm in ve.vms if vm.leased} - {vm.id for vm in (before.vms if before else ())}
+    for record in await records(luc.calls, f"{claims.VMS}{ve.name}.") if new else ():
+        if (vm := record.key.removeprefix(claims.VMS)) in new:
+            with suppress(Refused):  # if the owner still has it then, the boot is refused
+                await claims.free(luc.calls, vm)
 
 
 async def _boot_all(luc: Luc, ve: VirtualEnvironment, survey: Surveyed, where: dict[str, str]) -> None:
@@ -139,6 +151,7 @@ async def undo(luc: Luc, name: str, where: Mapping[str, str], why: str) -> list[
     left = {vm for vm, answer in answers.items() if answer is None and where[vm] not in luc.gone - luc.left}
     luc.world.emit("ve.refused", name, why)
     with suppress(LucError):
+        await claims.fence(luc.world, luc.calls, [vm for vm in where if not answers[vm] and vm not in left])
         await amend(luc.calls, name, partial(only, kept=left))
         if not left:
             await unpublish(luc, name)

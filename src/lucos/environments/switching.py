@@ -41,6 +41,7 @@ from lucos.model import (
     after_ve_event,
 )
 from lucos.plain import counted
+from lucos.resources import claims
 from lucos.resources.admission import NO_SLEEP
 from lucos.resources.execution import nodes_of
 from lucos.resources.messages import Executed
@@ -123,6 +124,7 @@ async def _end_leaving(luc: Luc, ve: VirtualEnvironment, here: dict[str, Instanc
     answers = await luc.act(kills, where, f"{ve.name} does without it")
     left = tuple(vm for vm, answer in answers.items() if answer is None or not answer.ok)
     gone = set(ve.leaving) - set(left)
+    await claims.fence(luc.world, luc.calls, sorted(gone - where.keys()))
     return replace(ve, vms=tuple(vm for vm in ve.vms if vm.id not in gone), leaving=left)
 
 

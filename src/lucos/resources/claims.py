@@ -12,9 +12,10 @@ from collections.abc import Callable, Iterable, Mapping
 
 import msgspec
 
-from lucos.actors import Calls
+from lucos.actors import Calls, World, address
 from lucos.actors.ports import Record
 from lucos.errors import Refused
+from lucos.resources.messages import HOST, CheckClaim
 from lucos.resources.records import amend, amended, put, records, value_of
 
 # How long the lease of a host that is gone may last.
@@ -27,18 +28,32 @@ class Claim(msgspec.Struct, frozen=True, omit_defaults=True):
     """The VM runs on one of `nodes` or nowhere. `epoch` grows each time that it begins on a host.
 
     With no nodes, `ended` says how it ended: crashed, stopped (by its guest), or lost (with its host).
+    `fenced` hosts were away when the VM was taken from them. The record stays until they have ended their
+    copies: a host that finds no record lets its copy run on.
     """
 
     nodes: tuple[str, ...] = ()
     epoch: int = 0
     ended: str = ""
+    fenced: tuple[str, ...] = ()
+
+    def joined(self, node: str) -> Claim:
+        """The claim with one more host that may run the VM."""
+        return Claim(_union(self.nodes, (node,)), self.epoch, "", _other(self.fenced, node))
 
 
-def claimed_by(node: str, found: Iterable[Record]) -> list[str]:
-    """The VMs whose claims name the node."""
-    # Few of them do, so only those are decoded that may.
-    some = (record for record in found if node.encode() in record.value)
-    return [record.key.removeprefix(VMS) for record in some if node in value_of(record, Claim).nodes]
+def _union(some: tuple[str, ...], more: tuple[str, ...]) -> tuple[str, ...]:
+    return tuple(dict.fromkeys((*some, *more)))
+
+
+def _other(nodes: tuple[str, ...], node: str) -> tuple[str, ...]:
+    return tuple(other for other in nodes if other != node)
+
+
+def naming(node: str, found: Iterable[Record]) -> dict[str, Claim]:
+    """By VM, the claims that name the node."""
+    name = msgspec.json.encode(node)
+    return {r.key.removeprefix(VMS): value_of(r, Claim) for r in found if name in r.value}
 
 
 def leave_note(calls: Calls, node: str, vms: Mapping[str, str], then: Callable[[], None]) -> None:
@@ -60,8 +75,8 @@ def read_note(value: bytes) -> dict[str, str]:
 
 def without(claim: Claim, node: str, ended: str = "") -> Claim | None:
     """The claim once the VM is not on `node` any more; None when nothing is left to tell of it."""
-    nodes = tuple(other for other in claim.nodes if other != node)
-    return Claim(nodes, claim.epoch, "" if nodes else ended) if nodes or ended else None
+    nodes, fenced = _other(claim.nodes, node), _other(claim.fenced, node)
+    return Claim(nodes, claim.epoch, "" if nodes else ended, fenced) if nodes or ended or fenced else None
 
 
 async def give_up(calls: Calls, vm: str, node: str) -> None:
@@ -71,6 +86,19 @@ async def give_up(calls: Calls, vm: str, node: str) -> None:
         return without(before, node) if before and node in before.nodes else before
 
     await amended(calls, VMS + vm, Claim, gone)
+
+
+async def fence(world: World, calls: Calls, vms: Iterable[str]) -> None:
+    """End VMs whose hosts do not answer: each host ends its copy when it is back."""
+
+    def fenced(claim: Claim | None) -> Claim | None:
+        return claim and msgspec.structs.replace(claim, fenced=_union(claim.fenced, claim.nodes))
+
+    for vm in vms:
+        claim = await amended(calls, VMS + vm, Claim, fenced)
+        for node in claim.nodes if claim else ():
+            # It may have come back a moment ago.
+            world.send(address(node, HOST), CheckClaim(vm))
 
 
 async def free(calls: Calls, vm: str) -> None:
@@ -84,5 +112,6 @@ async def free(calls: Calls, vm: str) -> None:
     if alive := [node for node in claim.nodes if node in holders]:
         hint = f"try again in {FREE_S:g} s, when hosts that are gone have lost their leases"
         raise Refused(f"{vm} may run on {' or '.join(alive)}", hint=hint)
-    if claim.nodes and not await put(calls, record.key, Claim((), claim.epoch, "lost"), record.version):
+    lost = Claim((), claim.epoch, "lost", _union(claim.fenced, claim.nodes))
+    if claim.nodes and not await put(calls, record.key, lost, record.version):
         raise Refused(f"a host of {vm} came back", hint="luc ps shows where it runs")

@@ -30,7 +30,7 @@ from lucos.actors.ports import (
 )
 from lucos.errors import LucError, Refused
 from lucos.model import Kill
-from lucos.resources.claims import HOSTS, VMS, Claim, claimed_by, leave_note, without
+from lucos.resources.claims import HOSTS, VMS, Claim, leave_note, naming, without
 from lucos.resources.inventory import Inventory
 from lucos.resources.records import TIMEOUT_S, amend, failure, record_of
 
@@ -103,6 +103,7 @@ class Custody:
         self._keeping: set[str] = set()  # whose claims are being written anew
         self._shared: set[str] = set()  # with the other end of a migration
         self._missed: set[str] = set()  # held, but not here at the last beat
+        self._fenced: set[str] = set()  # whose claims wait until the copy here has ended
         self._leaving: dict[str, str] = {}  # whose claims are to be given up, and why
 
     @property
@@ -116,7 +117,7 @@ class Custody:
 
     @property
     def _has_leased(self) -> bool:
-        return self._inventory.traits.leased
+        return bool(self._inventory.traits.leased)
 
     # --- what the host actor tells and asks ---------------------------------------------------------------
 
@@ -127,7 +128,8 @@ class Custody:
         def claim(before: Claim | None) -> Claim:
             if before is not None and before.nodes not in ((), (here,)):
                 raise Refused(f"{vm} may still run on {' or '.join(before.nodes)}")
-            return Claim((here,), before.epoch + 1 if before else 1)
+            joined = (before or Claim()).joined(here)
+            return msgspec.structs.replace(joined, epoch=joined.epoch + 1)
 
         self._have_lease(lambda why: then(why) if why else self._write(vm, claim, then))
 
@@ -135,16 +137,15 @@ class Custody:
         """Join the claim of a VM that will move here from `source`; `then` as in `begin`."""
 
         def join(before: Claim | None) -> Claim:
-            if before is None or source not in before.nodes:
+            if before is None or source not in before.nodes or source in before.fenced:
                 raise Refused(f"{vm} is not on record as {source}'s")
-            nodes = dict.fromkeys((*before.nodes, self._world.node))
-            return msgspec.structs.replace(before, nodes=tuple(nodes))
+            return before.joined(self._world.node)
 
         self._shared.add(vm)
         self._have_lease(lambda why: then(why) if why else self._write(vm, join, then))
 
-    def stays(self, vm: str) -> None:
-        """A migration of the VM away from here has failed."""
+    def check(self, vm: str) -> None:
+        """Read the VM's claim at the next beat: a migration has failed, or another host has changed it."""
         if vm in self._held:
             self._shared.add(vm)
 
@@ -166,7 +167,7 @@ class Custody:
             self._lost = True
             text = f"{len(self._held)} VMs are frozen: the registry does not answer"
             self._world.emit("lease.lost", self._world.node, text)
-        self._beating = bool(self._has_leased or self._held or self._leaving)
+        self._beating = bool(self._has_leased or self._held or self._leaving or self._fenced)
         if self._beating:
             self._world.after(self._settings.ttl_s / 4, Beat())
             self._renew(lambda why: self._mend() if self._seen and not why else None)
@@ -312,8 +313,16 @@ class Custody:
 
     def _mend(self) -> None:
         """Claim what is here and not held; let go what is held and, for the second time, not here."""
+        traits = self._inventory.traits
+        pending = self._leaving or self._fenced or self._shared or self._missed or self._unread
+        if self._held == traits.leased and not (pending or traits.moving):
+            self._guard()
+            return
         for vm, how in list(self._leaving.items()):
             self._give_up(vm, how)
+        for vm in sorted(self._fenced):
+            if self._inventory.get(vm) is None:
+                self._unfence(vm)
         for sample in self._inventory.present():
             if not sample.spec.leased:
                 self.ended(sample.spec.id)  # its VE wants no lease any more
@@ -340,6 +349,8 @@ class Custody:
                 return Claim((here,), 1)
             if here not in before.nodes:
                 raise _TakenOver(f"taken over by {' or '.join(before.nodes) or 'others'}: it ends here")
+            if here in before.fenced:
+                raise _TakenOver(f"it was stopped while {here} was away")
             return msgspec.structs.replace(before, nodes=(here,)) if alone else before
 
         def kept(error: LucError | None, _claim: Claim | None) -> None:
@@ -349,6 +360,7 @@ class Custody:
                 if alone:
                     self._shared.discard(vm)
             elif isinstance(error, _TakenOver):
+                self._fenced.add(vm)
                 self._world.emit("vm.fenced", vm, error.message)
                 end_here(self._world, self._calls, vm)
             self._guard()
@@ -372,13 +384,28 @@ class Custody:
         self._leaving[vm] = how
         amend(self._calls, VMS + vm, Claim, left, written)
 
+    def _unfence(self, vm: str) -> None:
+        here = self._world.node
+
+        def ended(before: Claim | None) -> Claim | None:
+            return without(before, here, before.ended) if before and here in before.fenced else before
+
+        def written(error: LucError | None, _claim: Claim | None) -> None:
+            if error is None:
+                self._fenced.discard(vm)
+
+        amend(self._calls, VMS + vm, Claim, ended, written)
+
     def _read(self, reply: RegistryReply | None) -> None:
         """What is on record as this host's and not here will be missed, and given up, at the next beats."""
         if reply is None or reply.error:
             return
         self._unread = False
-        present = {sample.spec.id for sample in self._inventory.present()}
-        self._held.update(set(claimed_by(self._world.node, reply.records)) - present)
+        for vm, claim in naming(self._world.node, reply.records).items():
+            if self._world.node in claim.fenced:
+                self._fenced.add(vm)
+            elif self._world.node in claim.nodes and self._inventory.get(vm) is None:
+                self._held.add(vm)
 
 
 class _TakenOver(Refused):

@@ -44,6 +44,7 @@ from lucos.resources.inventory import Inventory
 from lucos.resources.messages import (
     HOST,
     SCHEDULER,
+    CheckClaim,
     Execute,
     Executed,
     Granted,
@@ -99,6 +100,8 @@ class Host(Actor):
             case Sampled(call_id=call_id) if call_id == self._asked.call_id:
                 self._sampled(message)
                 self._wait()
+            case Beat():
+                self._custody.beat()
             case Tick() if self._settings.notices:
                 self._ticks.came()
                 self._monitor.quiet = False
@@ -119,8 +122,8 @@ class Host(Actor):
                 self._admission.granted = partition
             case DomainChanged():
                 self._domain_changed(message)
-            case Beat():
-                self._custody.beat()
+            case CheckClaim(vm=vm):
+                self._custody.check(vm)
             case Pulse(vm=vm):
                 self._heartbeats.beat(vm)
             case TakeSnapshot(call_id=call_id):
@@ -339,7 +342,7 @@ class Host(Actor):
                 text = f"on {action.destination} after {answer.duration_s:.1f} s"
                 text += f", frozen for {answer.downtime_ms:.0f} ms"
             else:
-                self._custody.stays(vm)
+                self._custody.check(vm)
                 self.world.send(address(action.destination, HOST), Unreserve(vm))
                 text = f"{action.source} -> {action.destination}: {answer.error}"
             self.world.emit(

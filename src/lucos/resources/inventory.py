@@ -28,10 +28,10 @@ class Reservation(msgspec.Struct, frozen=True):
 
 
 class Traits(msgspec.Struct):
-    """Whether any VM of a node has rules, a lease or heartbeats, and which VMs are on their way in or out."""
+    """Whether any VM of a node has rules or heartbeats, which VMs are leased, and which are moving."""
 
     ruled: bool = False
-    leased: bool = False
+    leased: frozenset[str] = frozenset()
     beating: bool = False
     moving: tuple[VmSample, ...] = ()
 
@@ -100,7 +100,7 @@ class Inventory:
                 spec = sample.spec
                 if spec.constraints or spec.leased or spec.heartbeat_s:
                     found.ruled |= bool(spec.constraints)
-                    found.leased |= spec.leased
+                    found.leased |= {spec.id} if spec.leased else set()
                     found.beating |= bool(spec.heartbeat_s)
                 if sample.incoming or sample.migrating:
                     found.moving += (sample,)

@@ -84,6 +84,12 @@ class Unreserve(Message, frozen=True):
     vm: str
 
 
+class CheckClaim(Message, frozen=True):
+    """The sender has changed the ownership record of a VM of this host."""
+
+    vm: str
+
+
 class TakeSnapshot(Message, frozen=True):
     """Ask for the node as its host actor knows it; answered by `Snapshot`."""
 

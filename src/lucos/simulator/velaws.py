@@ -10,6 +10,7 @@ from array import array
 from collections.abc import Callable, Iterator
 from typing import Any
 
+from lucos.actors.links import Neighbour
 from lucos.environments.records import PREFIX
 from lucos.hypervisors.simulated_host import Domain
 from lucos.model import VeState, VmState
@@ -36,6 +37,7 @@ class VeLaws:
         self._owners = owners
         self._fail = fail
         self._wishes: dict[str, Wish] = {}
+        self._vms: dict[str, dict[str, None]] = {}  # by VE, all that it ever had
         self._since_s: dict[tuple[int, str], float] = {}  # by law and VE
         self._reached: dict[str, object] = {}  # by VE, how things were when law 7 last held
         self._took_s = {6: array("d"), 7: array("d")}
@@ -50,6 +52,7 @@ class VeLaws:
         for name, wish in self._owners.wishes.items():
             if self._wishes.get(name) is not wish:
                 self._wishes[name] = wish
+                self._vms.setdefault(name, {}).update(dict.fromkeys(vm.id for vm in wish.ve.vms))
                 self._since_s.pop((6, name), None)
             places = self._places(wish)
             self._note(6, name, LATE_S, self._missing(wish, places))
@@ -67,33 +70,34 @@ class VeLaws:
 
     def _places(self, wish: Wish) -> dict[str, Domain]:
         """The VMs that run."""
-        lives = ((vm.id, life) for vm in wish.ve.vms for life in self._luc.fleet.lives(vm.id))
+        lives = ((vm, life) for vm in self._vms[wish.ve.name] for life in self._luc.fleet.lives(vm))
         return {vm: life for vm, life in lives if life.state is VmState.RUNNING}
 
     def _missing(self, wish: Wish, places: dict[str, Domain]) -> Iterator[str]:
         """Why a VE is not what its owner wants."""
         record = self._luc.registry.records.get(PREFIX + wish.ve.name)
-        if wish.state is VeState.RUNNING:
-            for vm in wish.ve.vms:
-                if vm.id not in places:
-                    yield f"{vm.id} does not run"
-        else:
-            for running, life in places.items():
-                yield f"{running} runs on {life.host.name}"
+        wanted = {vm.id for vm in wish.ve.vms} if wish.state is VeState.RUNNING else set()
+        for vm in sorted(wanted ^ places.keys()):
+            yield f"{vm} runs on {places[vm].host.name}" if vm in places else f"{vm} does not run"
         if (record is None) is not (wish.state is VeState.TERMINATED):
             yield f"it is {'not ' if record is None else ''}on record"
 
+    def _neighbours(self, life: Domain) -> tuple[Neighbour, ...]:
+        """What the host of a VM knows of the others in its network."""
+        link = life.spec.interface
+        for segment in self._luc.segments.get(life.host.name, ()):
+            if link and segment.network == link.network:
+                return segment.neighbours
+        return ()
+
     def _unreached(self, name: str, places: dict[str, Domain]) -> Iterator[str]:
         """The first VM whose host does not know where another of their VE is."""
-        things = [(life, life.spec, self._luc.segments.get(life.host.name)) for life in places.values()]
+        things = [(life, life.spec, self._neighbours(life)) for life in places.values()]
         if things == self._reached.get(name):
             return
-        hosts = {life.host.name for life in places.values()}
         links = {vm: life.spec.interface for vm, life in places.items()}
-        networks = {link.network for link in links.values() if link}
-        for host in sorted(hosts):
-            segments = [s for s in self._luc.segments.get(host, ()) if s.network in networks]
-            known = {neighbour.mac: neighbour.host for s in segments for neighbour in s.neighbours}
+        for life, _, neighbours in things:
+            host, known = life.host.name, {neighbour.mac: neighbour.host for neighbour in neighbours}
             for vm, link in links.items():
                 if link is None or (there := places[vm].host.name) == host:
                     continue

@@ -12,7 +12,7 @@ from lucos.actors import Calls, World, address
 from lucos.actors.jobs import JOBS, KeepJobFiles, RunTasks, Task, TaskState
 from lucos.errors import Refused
 from lucos.model import AnyAction, Kill, Pause, Unpause, VeState, VmState
-from lucos.resources.claims import VMS, Claim, free
+from lucos.resources.claims import VMS, Claim, free, without
 from lucos.resources.messages import HOST, TakeSnapshot
 from lucos.resources.records import amended, records
 from lucos.resources.schedulers.queue.desk import obstacle
@@ -267,9 +267,7 @@ class Settling:
             self._world.emit("vjob.restarted", vjob.name, f"{cause}; all start again from the beginning")
             return
         for vm in leased:
-            await amended(
-                self._calls, VMS + vm, Claim, lambda claim: claim if claim and claim.nodes else None
-            )
+            await amended(self._calls, VMS + vm, Claim, lambda claim: claim and without(claim, ""))
         why = "" if record.cancelled else _failure(record)
         state = "cancelled" if record.cancelled else "failed" if why else "finished"
         row = replace(record.row(self._head, self.now_s), state=state, why=why, ended=True)
