@@ -45,11 +45,15 @@ class LanGuest(msgspec.Struct, frozen=True):
 
 
 class Rate(msgspec.Struct, frozen=True):
-    """A VM sends at most `mbps` over all its cards, and receives as much. `mac` is its `Interface.mac`."""
+    """A VM sends at most `mbps` over all its cards, and receives as much (0: no limit).
+
+    `mac` is its `Interface.mac`. Either all VMs of a host have `shares` of its interfaces, or none has.
+    """
 
     mbps: int
     mac: str = ""
     lan_macs: tuple[str, ...] = ()
+    shares: int = 0
 
 
 class Passing(msgspec.Struct, frozen=True):

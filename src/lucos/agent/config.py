@@ -149,9 +149,11 @@ class NetworkConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     `lans`: names of LANs, each with the interface of this host that leads there: `eth1`, a bridge such as
     `br0`, or a VLAN such as `eth1.20`.
+    `link_mbps`: the interfaces that VMs share by `network_shares`, each with the Mbit/s that it can send.
     """
 
     lans: dict[LanName, Device] = {}
+    link_mbps: dict[Device, Annotated[int, msgspec.Meta(ge=1, le=400_000)]] = {}
 
 
 @ready

@@ -58,6 +58,7 @@ from lucos.hypervisors import HypervisorSettings, LibvirtHypervisor
 from lucos.hypervisors.firewall import HOST_PORTS
 from lucos.hypervisors.lans import Lans
 from lucos.hypervisors.links import LinuxLinks, link_mtu
+from lucos.hypervisors.rates import Queues
 from lucos.images.jobfiles import JobFiles
 from lucos.model import Detail, Event
 from lucos.model.places import at_port
@@ -174,10 +175,13 @@ class Agent:
             ),
             lambda to, message: self.runtime.deliver(to, message, HYPERVISOR),
         )
+        complain = partial(self._note, "network.failed")
         self._links = LinuxLinks(
-            lambda to, message: self.runtime.deliver(to, message, LINKS), _host_ports(config)
+            lambda to, message: self.runtime.deliver(to, message, LINKS),
+            _host_ports(config),
+            Queues(config.network.link_mbps, complain),
         )
-        self._lans = Lans(config.network.lans, lambda text: self._note("network.failed", text))
+        self._lans = Lans(config.network.lans, complain)
         self.keeper = Keeper(self, self._note)
         self._registry = open_registry(
             config, self.keeper.endpoints, lambda to, message: self.runtime.deliver(to, message, REGISTRY)

@@ -120,6 +120,10 @@ class Disks:
         """`NAME@NUMBER` of a CD; "" for none, or for one that was removed."""
         return image and self._ask("cd", str, image=image)
 
+    def share(self, shares: dict[str, int]) -> None:
+        """Give these disks their shares of the service's time, and all others the usual ones."""
+        self._ask("share", object, shares=shares)
+
     def save_nvram(self, disk: str, spec: VmSpec) -> None:
         """Copy a VM's UEFI variables and TPM to the store if they have changed."""
         self._ask("save_nvram", object, disk=disk, vm=spec.id, origin=spec.image)

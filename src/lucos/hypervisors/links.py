@@ -47,7 +47,7 @@ from lucos.hypervisors.firewall import (
     rules_for,
 )
 from lucos.hypervisors.names import write_names
-from lucos.hypervisors.rates import rate_rules
+from lucos.hypervisors.rates import Queues, rate_rules
 from lucos.hypervisors.reaching import answers, listeners
 from lucos.hypervisors.ruleset import TableWatch
 from lucos.hypervisors.tapguard import NO_TAP_RULES, leases, tap_rules
@@ -172,7 +172,10 @@ class LinuxLinks:
     Guests reach nobody at `ports`, those where hosts of the LUC listen.
     """
 
-    def __init__(self, deliver: Deliver, ports: Iterable[int] = HOST_PORTS) -> None:
+    def __init__(
+        self, deliver: Deliver, ports: Iterable[int] = HOST_PORTS, queues: Queues | None = None
+    ) -> None:
+        self._queues = queues
         self._deliver = deliver
         self._ports = tuple(ports)
         self._closed: Closed | None = None
@@ -241,6 +244,8 @@ class LinuxLinks:
                 rules += access.access_rules(segments) + tap_rules(segments, request.lan_guests)
                 rules += access.lan_access_rules(request.lan_guests) + rate_rules(request.rates)
                 await self._protect(rules)
+                if self._queues:
+                    await self._queues.arrange(request.rates)
                 if forward:
                     _FORWARDING.write_text("1")
                 await self._arrange(entries_of(request.address, segments))

@@ -1,6 +1,7 @@
 """The store gets the disks of VMs every so often, if they are to lose no more than that with their host.
 
-It always gets UEFI variables and TPMs: they are small, and an encrypted disk is lost without them.
+It always gets UEFI variables and TPMs: they are small, and an encrypted disk is lost without them. The same
+round gives the disk service the shares of disks, also after a move or a restart of the service.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from lucos.hypervisors.domains import Domains
 from lucos.hypervisors.migration import Call
 from lucos.model import VmSpec
 from lucos.model.durability import REPLICATED, every_s
+from lucos.model.limits import USUAL_SHARES
 
 LOOK_S, RETRY_S = 5.0, 30.0
 _AT_ONCE = 2
@@ -29,10 +31,11 @@ class Savings:
         self._disks = disks
         self._threads = ThreadPoolExecutor(_AT_ONCE, "saving")
         self._due_s: dict[str, float] = {}
+        self._shares: dict[str, int] | None = None
         self._tasks: list[asyncio.Task[None]] = []
 
     def start(self) -> None:
-        self._tasks = [asyncio.create_task(self._run()), asyncio.create_task(self._save_nvram())]
+        self._tasks = [asyncio.create_task(self._run()), asyncio.create_task(self._tend())]
 
     def close(self) -> None:
         for task in self._tasks:
@@ -61,11 +64,21 @@ class Savings:
                 self._due_s = {uuid: self._due_s.get(uuid, 0.0) for uuid in wanted}
                 await asyncio.gather(*(self._save(uuid, spec) for uuid, spec in wanted.items()))
 
-    async def _save_nvram(self) -> None:
+    def _share(self, here: list[tuple[str, VmSpec]]) -> None:
+        unusual = [(uuid, spec) for uuid, spec in here if spec.limits.disk_shares != USUAL_SHARES]
+        shares = {disk: spec.limits.disk_shares for uuid, spec in unusual for disk in names_of(uuid, spec)}
+        if shares or shares != self._shares:
+            with suppress(LucError):  # the next round tries again
+                self._disks.share(shares)
+                self._shares = shares
+
+    async def _tend(self) -> None:
         """Apart from the disks, which may take long."""
 
         def save(domains: Domains) -> None:
-            for uuid, spec in domains.machines(asleep=False):
+            here = domains.machines(asleep=False)
+            self._share(here)
+            for uuid, spec in here:
                 if spec.hardware.has_nvram and not spec.fresh:
                     with suppress(LucError):  # it is moving, or the store is away: the next round tries again
                         self._disks.save_nvram(uuid, spec)

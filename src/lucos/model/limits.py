@@ -11,19 +11,22 @@ MEMORY_STEP_MIB = 128
 """Linux takes more memory in blocks of this size."""
 
 _Amount = Annotated[int, msgspec.Meta(ge=0, le=10_000_000)]
+_Shares = Annotated[int, msgspec.Meta(ge=2, le=10_000)]
 
 
 class Limits(msgspec.Struct, frozen=True, omit_defaults=True):
-    """0 is no limit. Where CPU is short, VMs get it in proportion to their `cpu_shares`.
+    """0 is no limit. What a host is short of, its VMs get in proportion to their shares.
 
     `cpu_pct` is in percent of one core. Limits of disks count for each disk, that of the network each way.
     """
 
     cpu_pct: Annotated[int, msgspec.Meta(ge=0, le=25_600)] = 0
-    cpu_shares: Annotated[int, msgspec.Meta(ge=2, le=10_000)] = USUAL_SHARES
+    cpu_shares: _Shares = USUAL_SHARES
     disk_iops: _Amount = 0
     disk_mibps: _Amount = 0
     network_mbps: Annotated[int, msgspec.Meta(ge=0, le=100_000)] = 0
+    disk_shares: _Shares = USUAL_SHARES
+    network_shares: _Shares = USUAL_SHARES
 
     def __str__(self) -> str:
         return ", ".join(f"{field} = {value}" for field, value in msgspec.to_builtins(self).items()) or "none"

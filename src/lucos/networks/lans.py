@@ -15,11 +15,13 @@ from lucos.actors import Calls, Message, Reminder, World
 from lucos.actors.links import FindLeases, LanGuest, Leases, Rate
 from lucos.actors.ports import HYPERVISOR, LINKS, DomainChanged, Performed, SetSpec
 from lucos.model import VmSpec
+from lucos.model.limits import USUAL_SHARES
 
 LEASES_S = 10.0
 # For a VM to begin to come after its host was told of it.
 EXPECTED_S = 60.0
 TIMEOUT_S = 5.0
+_COME = ("started", "arrived", "resumed")
 
 
 class LeasesDue(Reminder, frozen=True):
@@ -37,7 +39,7 @@ def _asking(spec: VmSpec) -> list[str]:
 
 
 def _matters(spec: VmSpec) -> bool:
-    return bool(spec.links or spec.limits.network_mbps)
+    return bool(spec.links or spec.limits.network_mbps or spec.limits.network_shares != USUAL_SHARES)
 
 
 class LanGuests:
@@ -48,6 +50,7 @@ class LanGuests:
         self._calls = calls
         self._changed = changed
         self._here: dict[str, VmSpec] = {}
+        self._plain: dict[str, VmSpec] = {}  # the others, which only count beside VMs with other shares
         self._expected: dict[LanGuest, float] = {}  # until when
         self._due = False
 
@@ -59,11 +62,17 @@ class LanGuests:
         return tuple(guest for _, guest in sorted(here.items()))
 
     def rates(self) -> tuple[Rate, ...]:
-        """Of the VMs here that have a limit."""
+        """Of the VMs here that have a limit; of all, if any has other shares than the usual ones."""
+        shared = any(spec.limits.network_shares != USUAL_SHARES for spec in self._here.values())
         return tuple(
-            Rate(mbps, spec.interface.mac if spec.interface else "", tuple(link.mac for link in spec.links))
-            for _, spec in sorted(self._here.items())
-            if (mbps := spec.limits.network_mbps) and (spec.interface or spec.links)
+            Rate(
+                spec.limits.network_mbps,
+                spec.interface.mac if spec.interface else "",
+                tuple(link.mac for link in spec.links),
+                spec.limits.network_shares if shared else 0,
+            )
+            for _, spec in sorted((self._plain | self._here if shared else self._here).items())
+            if (shared or spec.limits.network_mbps) and (spec.interface or spec.links)
         )
 
     def expect(self, guests: Iterable[LanGuest]) -> None:
@@ -79,7 +88,9 @@ class LanGuests:
 
     def sampled(self, here: Iterable[VmSpec]) -> None:
         """These VMs run here, and no others."""
-        self._here = {spec.id: spec for spec in here if _matters(spec)}
+        self._here, self._plain = {}, {}
+        for spec in here:
+            (self._here if _matters(spec) else self._plain)[spec.id] = spec
         self._look()
 
     def receive(self, message: Message, gone: Iterable[str]) -> None:
@@ -89,6 +100,7 @@ class LanGuests:
             self._calls.ask(LINKS, FindLeases, TIMEOUT_S, self._leased)
             self._look()
         elif isinstance(message, DomainChanged) and message.change in gone:
+            self._plain.pop(message.vm, None)
             if self._here.pop(message.vm, None):
                 self._changed()
         elif isinstance(message, DomainChanged) and message.spec and _matters(message.spec):
@@ -98,6 +110,8 @@ class LanGuests:
                 self._here[message.vm] = message.spec
                 self._look()
             self._changed()
+        elif isinstance(message, DomainChanged) and message.spec and message.change in _COME:
+            self._plain[message.vm] = message.spec
 
     def _look(self) -> None:
         """Ask from time to time while there are VMs that DHCP may give another address."""

@@ -15,6 +15,7 @@ from urllib.parse import quote
 from lucos.errors import AlreadyExists, InputError, OperationFailed, Refused, UnknownObject
 from lucos.images.serving.access import QemuUser, reserve
 from lucos.images.serving.handshake import Handshake
+from lucos.images.serving.shares import Shares
 from lucos.images.serving.transmission import Export, Malformed, Transmission
 
 __all__ = ["Export", "NbdServer"]
@@ -46,6 +47,7 @@ class NbdServer:
         lend: Callable[[str], AbstractContextManager[Export | None]] = lambda _: nullcontext(),
     ) -> None:
         self._lend = lend
+        self.shares = Shares()
         self._exports = {export.name: export for export in exports}
         self._clients: set[_Client] = set()
         self._lock = Lock()
@@ -157,7 +159,7 @@ class NbdServer:
             transmission = Handshake(sock, self._exports, borrow).run()
             sock.settimeout(None)
             if transmission is not None and self._admit(client, transmission):
-                transmission.run()
+                transmission.run(self.shares)
         except (Malformed, OSError) as error:
             log.info("an NBD client was dropped: %s", error)
         finally:

@@ -205,6 +205,7 @@ def serve(settings: ServiceSettings, ended: Event) -> None:
         operations["recall_shared"] = stack.enter_context(closing(memories)).copy
         operations["restore_nvram"] = disks.images.nvram.restore
         operations["detach"] = disks.end  # as agents of earlier releases call it
+        operations["share"] = server.shares.set
         operations["hold"] = upkeep.hold
         if isinstance(upkeep, SharedUpkeep):
             operations["hand_over"] = upkeep.hand_over

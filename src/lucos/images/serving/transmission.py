@@ -32,6 +32,7 @@ from lucos.images.serving.nbdwire import (
     SIMPLE_MAGIC,
     WRITE,
 )
+from lucos.images.serving.shares import Shares
 
 MAX_REQUEST_BYTES = 32 << 20
 PIECE_BYTES = 256 << 10
@@ -94,21 +95,24 @@ class Transmission:
         self._inbox = memoryview(bytearray(wire.REQUEST.size + PIECE_BYTES))
         self._piece = memoryview(bytearray(wire.DATA.size + PIECE_BYTES))
         self._pipe = Pipe()
-        self._leaving = False
+        self._leaving = self._has_turn = False
         self._looks = 0
         self._answering = Lock()
         self._sending = Lock()
         self._aside: set[Future[None]] = set()
         self._threads = ThreadPoolExecutor(ASIDE, "nbd-aside")
 
-    def run(self) -> None:
+    def run(self, shares: Shares) -> None:
         """Until the client leaves. Raises `Malformed`, or `OSError` when the connection breaks."""
+        self._shares = shares
         try:
             self._serve()
         except BaseException:
             self._cut()  # threads may be sending, to a client that does not listen
             raise
         finally:
+            if self._has_turn:
+                shares.end(self.export.name)
             self._threads.shutdown()
             self._pipe.close()
 
@@ -134,11 +138,12 @@ class Transmission:
         receive, unpack, request_bytes = self._receive, wire.REQUEST.unpack_from, wire.REQUEST.size
         pack_data, pack_simple = wire.DATA.pack_into, wire.SIMPLE.pack_into
         head_bytes = wire.DATA.size if structured else wire.SIMPLE.size
-        end, wanted = 0, len(inbox)
+        end, wanted, shares, name = 0, len(inbox), self._shares, self.export.name
         while not self._leaving and (received := receive(inbox[end:wanted])):
             end, wanted = end + received, len(inbox)
             begin = used = gathered = 0
             with self._answering:
+                self._has_turn = shares.begin(name)
                 while end - begin >= request_bytes:
                     magic, command, cookie, offset, length = unpack(inbox, begin)
                     begin += request_bytes
@@ -188,6 +193,9 @@ class Transmission:
                         used = gathered = 0
                 if used:
                     self._send(outbox[:used])
+            if self._has_turn:
+                self._has_turn = False
+                shares.end(name)
             end -= begin
             if end:
                 inbox[:end] = inbox[begin : begin + end]
@@ -306,6 +314,8 @@ class Transmission:
             what(*request)
 
     def _alone(self, what: Callable[[int, int, int, int], None], *request: int) -> None:
+        # A read that is done aside waits for other hosts, not for this one's medium.
+        has_turn = what == self._do and self._shares.begin(self.export.name)
         try:
             what(*request)
         except BaseException as error:
@@ -313,6 +323,9 @@ class Transmission:
             self._cut()
             if not isinstance(error, OSError):
                 log.exception("a request could not be answered")
+        finally:
+            if has_turn:
+                self._shares.end(self.export.name)
 
     def _cut(self) -> None:
         with suppress(OSError):
