@@ -64,9 +64,7 @@ def show_groups(h1: Host) -> None:
     config = h1.root_dir / "etc/libvirt/qemu.conf"
     config.write_text(config.read_text().replace("cgroup_controllers = []", 'cgroup_controllers = ["cpu"]'))
     host.kill_libvirtd(h1)
-    script = (
-        "mount -t tmpfs none $0; mkdir $0/cpu; mount -t cgroup -o cpu none $0/cpu; exec libvirtd"
-    )
+    script = "mount -t tmpfs none $0; mkdir $0/cpu; mount -t cgroup -o cpu none $0/cpu; exec libvirtd"
     command = host.inside(h1, "unshare", "--cgroup", "sh", "-ec", script, "/sys/fs/cgroup")
     start(host.guests_group(h1), command, log=h1.libvirtd_log)
     ask = ["virsh", "-c", host.libvirt_uri(h1), "capabilities"]
