@@ -254,9 +254,7 @@ def test_a_read_that_waits_for_data_holds_up_nothing(server: NbdServer, path: st
         assert client.answer().cookie == 3
         assert disk.asked.acquire(timeout=10)
         assert disk.asked.acquire(timeout=10), "both are fetched at the same time"
-        assert not server.drain("", timeout_s=0.01)
         disk.arrived.set()
-        assert server.drain("")
         answers = {answer.cookie: answer for answer in (client.answer(), client.answer())}
         assert answers[1].data == os.pread(disk.fd, 4096, disk.far)
         assert answers[2].data == os.pread(disk.fd, 100_000, disk.far + 4096)

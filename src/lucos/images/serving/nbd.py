@@ -93,14 +93,6 @@ class NbdServer:
             clients = [client for client in self._clients if client.uses(name)]
         self._end(clients, timeout_s)
 
-    def drain(self, name: str, timeout_s: float = 10.0) -> bool:
-        """Wait until all requests received by now are answered; False when time ran out."""
-        until_s = monotonic() + timeout_s
-        with self._lock:
-            using = [client.transmission for client in self._clients if client.transmission is not None]
-        using = [transmission for transmission in using if transmission.export.name == name]
-        return all(transmission.drain(max(0.0, until_s - monotonic())) for transmission in using)
-
     def wait_left(self, name: str, timeout_s: float) -> None:
         """Wait until those who use an export now have left it, or time runs out."""
         until_s = monotonic() + timeout_s

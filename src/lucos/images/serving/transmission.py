@@ -12,7 +12,7 @@ import logging
 import os
 import socket
 from collections.abc import Callable
-from concurrent.futures import Future, ThreadPoolExecutor, wait
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
 from fcntl import F_SETPIPE_SZ, fcntl
@@ -97,7 +97,6 @@ class Transmission:
         self._pipe = Pipe()
         self._leaving = self._has_turn = False
         self._looks = 0
-        self._answering = Lock()
         self._sending = Lock()
         self._aside: set[Future[None]] = set()
         self._threads = ThreadPoolExecutor(ASIDE, "nbd-aside")
@@ -122,14 +121,6 @@ class Transmission:
         with suppress(OSError):
             self._sock.shutdown(socket.SHUT_RD)
 
-    def drain(self, timeout_s: float) -> bool:
-        """Wait until all that was received by now is answered; False when time ran out."""
-        if not self._answering.acquire(timeout=timeout_s):
-            return False
-        aside = list(self._aside)
-        self._answering.release()
-        return not wait(aside, timeout_s).not_done
-
     def _serve(self) -> None:
         """The loop that all speed depends on: locals, and no object per request that can be spared."""
         inbox, outbox = self._inbox, memoryview(bytearray(GATHERED * (wire.DATA.size + SMALL_BYTES)))
@@ -142,57 +133,56 @@ class Transmission:
         while not self._leaving and (received := receive(inbox[end:wanted])):
             end, wanted = end + received, len(inbox)
             begin = used = gathered = 0
-            with self._answering:
-                self._has_turn = shares.begin(name)
-                while end - begin >= request_bytes:
-                    magic, command, cookie, offset, length = unpack(inbox, begin)
-                    begin += request_bytes
-                    if magic != REQUEST_MAGIC:
-                        raise Malformed("not a request")
-                    inside = 0 < length <= size_bytes - offset
-                    if command == READ and inside and length < SMALL_BYTES and has(offset, length):
-                        data = used + head_bytes
-                        try:
-                            got = preadv(fd, (outbox[data : data + length],), offset)
-                        except OSError:
-                            got = -1
-                        if got != length:
-                            self._answer(command, cookie, errno.EIO)
-                            continue
-                        if structured:
-                            pack_data(outbox, used, CHUNK_MAGIC, DONE_DATA, cookie, length + 8, offset)
-                        else:
-                            pack_simple(outbox, used, SIMPLE_MAGIC, 0, cookie)
-                        used = data + length
-                    elif command == WRITE and inside and length < SMALL_BYTES and writable:
-                        if length > end - begin:
-                            begin -= request_bytes
-                            break  # its data is on the way
-                        try:
-                            write(offset, inbox[begin : begin + length])
-                        except OSError as error:
-                            self._answer(command, cookie, error.errno)
-                        else:
-                            pack_simple(outbox, used, SIMPLE_MAGIC, 0, cookie)
-                            used += SIMPLE_BYTES
-                        begin += length
+            self._has_turn = shares.begin(name)
+            while end - begin >= request_bytes:
+                magic, command, cookie, offset, length = unpack(inbox, begin)
+                begin += request_bytes
+                if magic != REQUEST_MAGIC:
+                    raise Malformed("not a request")
+                inside = 0 < length <= size_bytes - offset
+                if command == READ and inside and length < SMALL_BYTES and has(offset, length):
+                    data = used + head_bytes
+                    try:
+                        got = preadv(fd, (outbox[data : data + length],), offset)
+                    except OSError:
+                        got = -1
+                    if got != length:
+                        self._answer(command, cookie, errno.EIO)
+                        continue
+                    if structured:
+                        pack_data(outbox, used, CHUNK_MAGIC, DONE_DATA, cookie, length + 8, offset)
                     else:
-                        if used:
-                            self._send(outbox[:used])
-                            used = 0
-                        if command & wire.COMMAND == WRITE:
-                            begin, end = self._write(command, cookie, offset, length, begin, end)
-                            wanted = request_bytes  # what follows the next one may be better left where it is
-                        elif command & wire.COMMAND == wire.DISC:
-                            return
-                        else:
-                            self._handle(command, cookie, offset, length)
-                    gathered += 1
-                    if gathered == GATHERED:
+                        pack_simple(outbox, used, SIMPLE_MAGIC, 0, cookie)
+                    used = data + length
+                elif command == WRITE and inside and length < SMALL_BYTES and writable:
+                    if length > end - begin:
+                        begin -= request_bytes
+                        break  # its data is on the way
+                    try:
+                        write(offset, inbox[begin : begin + length])
+                    except OSError as error:
+                        self._answer(command, cookie, error.errno)
+                    else:
+                        pack_simple(outbox, used, SIMPLE_MAGIC, 0, cookie)
+                        used += SIMPLE_BYTES
+                    begin += length
+                else:
+                    if used:
                         self._send(outbox[:used])
-                        used = gathered = 0
-                if used:
+                        used = 0
+                    if command & wire.COMMAND == WRITE:
+                        begin, end = self._write(command, cookie, offset, length, begin, end)
+                        wanted = request_bytes  # what follows the next one may be better left where it is
+                    elif command & wire.COMMAND == wire.DISC:
+                        return
+                    else:
+                        self._handle(command, cookie, offset, length)
+                gathered += 1
+                if gathered == GATHERED:
                     self._send(outbox[:used])
+                    used = gathered = 0
+            if used:
+                self._send(outbox[:used])
             if self._has_turn:
                 self._has_turn = False
                 shares.end(name)
