@@ -64,7 +64,7 @@ class Endings:
         vm, until_s = action.vm, time.monotonic() + timeout_s + _KEEPING_S
         spec = await self._call(vm, lambda d: d.spec_of(vm))
         disk = "" if spec.adopted else await self._call(vm, lambda d: d.uuid(vm))
-        names = names_of(disk, spec)
+        names = [*names_of(disk, spec)]
         if isinstance(action, Shutdown):
             await self._shut_down(vm, timeout_s)
         else:
@@ -77,8 +77,8 @@ class Endings:
             self._disks.follow(disk, "stopped", spec)
             # In short waits, for which an agent that stops can wait.
             while names and not self._closing and (left_s := until_s - time.monotonic()) > 0:
-                if self._disks.settled(next(iter(names)), min(left_s, _WAIT_S)):
-                    names.popitem()
+                if self._disks.settled(names[-1], min(left_s, _WAIT_S)):
+                    names.pop()
 
         await self.in_thread(settle)
 
