@@ -178,12 +178,12 @@ def test_schedstat(tmp_path: Path) -> None:
 
 
 def test_statistics() -> None:
-    assert state_of({"state.state": 1, "state.reason": 1}) == (VmState.RUNNING, False)
-    assert state_of({"state.state": 3, "state.reason": 1}) == (VmState.PAUSED, False)
-    assert state_of({"state.state": 3, "state.reason": 2}) == (VmState.PAUSED, True)
-    assert state_of({"state.state": 3, "state.reason": 11}) == (None, False)
-    assert state_of({"state.state": 4, "state.reason": 1}) == (None, False)
-    assert state_of({"state.state": 5, "state.reason": 1}) == (None, False)
+    assert state_of(1, 1) == (VmState.RUNNING, False)
+    assert state_of(3, 1) == (VmState.PAUSED, False)
+    assert state_of(3, 2) == (VmState.PAUSED, True)
+    assert state_of(3, 11) == (None, False)
+    assert state_of(4, 1) == (None, False)
+    assert state_of(5, 1) == (None, False)
     assert memory_used_mib({"balloon.current": 96 * 1024}) == 96.0
     reported = {"balloon.current": 98304, "balloon.available": 65536, "balloon.unused": 40960}
     assert memory_used_mib(reported) == 24.0

@@ -130,8 +130,7 @@ class Domains:
         """Raises libvirtError or `UnknownObject` when this host has no such VM."""
         if vm in self.sleeping:
             return VmState.SLEEPING
-        state, reason = self.find(vm).state()
-        found, incoming = state_of({"state.state": state, "state.reason": reason})
+        found, incoming = state_of(*self.find(vm).state())
         if incoming:
             raise Refused(f"{vm} is still being received here", hint="wait for its migration to end")
         return found or VmState.KILLED
@@ -277,7 +276,7 @@ class Domains:
             disks.recall(request.image, memory)
             _, spec = disks.equip(disk, spec, request.image, seed_files(spec))
             try:
-                renew(memory, self._saved_xml(memory), disk, spec)
+                renew(memory, disk, spec)
                 self.restore(memory)
             except BaseException:
                 disks.follow(disk, "stopped", spec)
@@ -311,7 +310,7 @@ class Domains:
     ) -> None:
         """Live migration by those sockets, returning at its end; `abort` ends it sooner.
 
-        QEMU slows a guest down that writes too much. With `post_copy`, `go_on_there` can end the copying.
+        QEMU slows a guest down that writes too much. With `post_copy`, it may switch before all is copied.
         """
         domain = self.find(vm)
         qemu = self._qemu_version // 1_000_000
@@ -331,10 +330,6 @@ class Domains:
         with closing(lv.open(self._settings.uri)) as apart:
             leaving = apart.lookupByUUIDString(domain.UUIDString())
             leaving.migrateToURI3(f"qemu+unix:///system?socket={quote(way.libvirt)}", parameters, flags)
-
-    def go_on_there(self, vm: str) -> None:
-        """Have a VM that is migrating run at its destination at once, and its memory follow."""
-        self.find(vm).migrateStartPostCopy()
 
     def abort(self, vm: str) -> None:
         self.find(vm).abortJob()
@@ -379,7 +374,7 @@ class Domains:
                 set_aside_mib -= self._others.on_huge_pages_mib(domain) if spec.adopted else 0.0
         for domain, statistics in self._raw.domainListGetStats(awake, wanted, flags) if awake else ():
             spec = self.specs.of(domain)
-            state, incoming = state_of(statistics)
+            state, incoming = state_of(statistics.get("state.state", 0), statistics.get("state.reason", 0))
             if spec is None or state is None or (incoming and spec.id in asleep):
                 continue  # nobody's yet, or still being woken from disk
             by_disk = statistics.get("state.reason") in _PAUSED_BY_DISK and not spec.adopted
@@ -408,8 +403,7 @@ class Domains:
     def _frozen_sample(self, domain: Any, leaving: set[str]) -> list[VmSample]:
         """Of a VM whose process would answer no question."""
         spec = self.specs.of(domain)
-        state, reason = domain.state()
-        found, incoming = state_of({"state.state": state, "state.reason": reason})
+        found, incoming = state_of(*domain.state())
         if spec is None or found is None:
             return []
         migrating = spec.id in leaving or spec.id in self.outgoing

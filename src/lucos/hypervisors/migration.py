@@ -137,7 +137,7 @@ class Migrations:
                 return
             if post_copy and pace.wants_post_copy:
                 with suppress(LucError):  # it has just ended
-                    await self._call(vm, lambda d: d.go_on_there(vm), self._quick)
+                    await self._call(vm, lambda d: d.find(vm).migrateStartPostCopy(), self._quick)
                 # From here on there is no way back.
                 await asyncio.wait({copying})
 

@@ -43,7 +43,7 @@ class OtherVms:
         if not domain.isActive():
             self.forget(domain.UUIDString())  # it may begin as another
             return VmSample(spec, VmState.READY)
-        state, _ = state_of({"state.state": number})
+        state, _ = state_of(number)
         # Huge pages are set aside already.
         used_mib = 0.0 if facts.on_huge_pages else float(memory_mib)
         run_delay_s = self._processes.run_delay_s(domain)

@@ -42,19 +42,16 @@ def redescribe(path: Path, xml: str) -> None:
         file.write(_HEADER.pack(*header) + (first + cookie).ljust(len(texts), b"\0"))
 
 
-def renew(path: Path, xml: str, uuid: str, spec: VmSpec) -> None:
-    """Give the VM in a file, which has the description `xml`, a new UUID and the data disks of `spec`.
+def renew(path: Path, uuid: str, spec: VmSpec) -> None:
+    """Give the VM in a file a new UUID and the data disks of `spec`.
 
     Its former life may still be on another host: the disks of both must not have the same name.
     """
+    xml = description(path)
     was, lives = spec_of_domain(xml) or spec, {disk.name: disk.life for disk in spec.disks}
     if lives.keys() != {disk.name for disk in was.disks}:
         raise Refused(f"{spec.id} had other data disks when its memory was saved", hint=f"luc stop {spec.ve}")
     names = {uuid_of_domain(xml): uuid} | {disk.life: lives[disk.name] for disk in was.disks}
-    with path.open("r+b") as file:
-        texts_bytes = _HEADER.unpack(file.read(_HEADER.size))[2]
-        texts = file.read(texts_bytes)
-        for old, new in names.items():
-            texts = texts.replace(old.encode(), new.encode())
-        file.seek(_HEADER.size)
-        file.write(texts)
+    for old, new in names.items():
+        xml = xml.replace(old, new)
+    redescribe(path, xml)

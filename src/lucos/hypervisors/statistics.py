@@ -40,9 +40,8 @@ def run_delay_s(pid: int, proc: Path = Path("/proc")) -> float:
     return total_s
 
 
-def state_of(stats: Mapping[str, int]) -> tuple[VmState | None, bool]:
-    """(state, whether it is only being received) of a domain's statistics; None when it starts or ended."""
-    state, reason = stats.get("state.state", 0), stats.get("state.reason", 0)
+def state_of(state: int, reason: int = 0) -> tuple[VmState | None, bool]:
+    """(state, whether it is only being received) by libvirt's numbers; None when it starts or ended."""
     if state in _RUNNING_STATES:
         return VmState.RUNNING, False
     if state in _PAUSED_STATES and (state, reason) != (3, _REASON_STARTING):
