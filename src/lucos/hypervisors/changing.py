@@ -42,21 +42,24 @@ _SWITCH_ON = """cd /sys/devices/system && for pause in 0 1 4 10; do
 done"""
 
 
+def _note(domains: Domains, vm: str, **fields: object) -> VmSpec:
+    """Change these fields in the VM's record, and return that."""
+    domains.set_spec(vm, msgspec.structs.replace(domains.spec_of(vm), **fields))
+    return domains.spec_of(vm)
+
+
 def _enlarge(wanted: VmSpec, domains: Domains) -> VmSpec:
     """Give a VM more CPUs and memory. Its record follows each step, as the next one may fail."""
     for field, add in (("cpu", sizing.add_cpus), ("memory_mib", sizing.add_memory)):
-        known, amount = domains.spec_of(wanted.id), getattr(wanted, field)
-        if amount > getattr(known, field):
+        if (amount := getattr(wanted, field)) > getattr(domains.spec_of(wanted.id), field):
             add(domains.find(wanted.id), amount)
-            domains.set_spec(wanted.id, msgspec.structs.replace(known, **{field: amount}))
+            _note(domains, wanted.id, **{field: amount})
     return domains.spec_of(wanted.id)
 
 
 def _limit(wanted: VmSpec, domains: Domains) -> VmSpec:
-    known = domains.spec_of(wanted.id)
-    sizing.limit(domains.find(wanted.id), known.limits, wanted.limits)
-    domains.set_spec(wanted.id, msgspec.structs.replace(known, limits=wanted.limits))
-    return domains.spec_of(wanted.id)
+    sizing.limit(domains.find(wanted.id), domains.spec_of(wanted.id).limits, wanted.limits)
+    return _note(domains, wanted.id, limits=wanted.limits)
 
 
 class Changing:
@@ -84,9 +87,8 @@ class Changing:
         known = await self._call(vm, lambda d: d.spec_of(vm))
         if request.only:
             spec = msgspec.structs.replace(known, **{field: getattr(spec, field) for field in request.only})
-        if known.hardware.disk_bus == "sata" and {d.name for d in spec.disks} != {
-            d.name for d in known.disks
-        }:
+        disks, wanted = {disk.name: disk for disk in known.disks}, {disk.name for disk in spec.disks}
+        if known.hardware.disk_bus == "sata" and disks.keys() != wanted:
             raise Refused(
                 f"{vm} has SATA disks, which cannot come or go while it runs", hint=f"luc stop {vm}"
             )
@@ -104,14 +106,11 @@ class Changing:
             await self._grow(vm, disk, FIRST_DISK, spec.disk_gib)
         if spec.durability != known.durability and REPLICATED in (spec.durability, known.durability):
             known = await self._replicate(known, spec.durability)
-        disks = {disk.name: disk for disk in known.disks}
-        wanted = {disk.name for disk in spec.disks}
         if disks.keys() != wanted:
             await self._check_runs(vm, "its disks change")
 
         async def note() -> None:
-            now = msgspec.structs.replace(known, disks=tuple(disks.values()))
-            await self._call(vm, lambda d: d.set_spec(vm, now))
+            await self._call(vm, lambda d: _note(d, vm, disks=tuple(disks.values())))
 
         for name in disks.keys() - wanted:
             await self._unplug(vm, disks[name])
@@ -136,11 +135,7 @@ class Changing:
         parse_workload(request.workload)
         await self._call(vm, lambda d: d.running(vm, "only a running guest takes a workload"))
         await self._ask(vm, f"workload {request.workload}", _GUEST_S)
-
-        def remember(domains: Domains) -> None:
-            domains.set_spec(vm, msgspec.structs.replace(domains.spec_of(vm), workload=request.workload))
-
-        await self._call(vm, remember)
+        await self._call(vm, lambda d: _note(d, vm, workload=request.workload))
 
     def _change_cds(self, wanted: VmSpec, domains: Domains) -> VmSpec:
         """A drive that the description lacks is emptied. Returns the VM as it is then."""
@@ -151,7 +146,7 @@ class Changing:
                 domain = domains.running(vm, "CDs change while a VM runs or is stopped")
                 domain.updateDeviceFlags(cdrom_xml(drive, cd, self._socket), flags)
                 cds[drive] = cd
-                domains.set_spec(vm, msgspec.structs.replace(domains.spec_of(vm), cdroms=tuple(cds)))
+                _note(domains, vm, cdroms=tuple(cds))
         return domains.spec_of(vm)
 
     async def _check_runs(self, vm: str, what: str) -> None:

@@ -37,10 +37,8 @@ class Relay:
             with suppress(OSError):
                 self._greet(title.encode())
                 while True:
-                    if (
-                        self._viewer.socket
-                        in select.select([self._viewer.socket, self._screen.socket], [], [])[0]
-                    ):
+                    readable, _, _ = select.select([self._viewer.socket, self._screen.socket], [], [])
+                    if self._viewer.socket in readable:
                         self._from_viewer()
                     else:
                         self._from_screen()
