@@ -142,9 +142,9 @@ def fit(
 
 def _lines(results: Results) -> list[str]:
     from lucos.experiments.file import label_of
-    from lucos.experiments.report import INTERVALS, cells_of, figures_by_step, measure_of
+    from lucos.experiments.report import caption_of, cells_of, figures_by_step, measure_of
 
-    lines = [f"{results.heading.about.name}; testbed: {results.heading.testbed}. {INTERVALS}"]
+    lines = [f"{results.heading.about.name}: {caption_of(results)}"]
     if results.missing:
         lines.append(f"{results.missing} runs failed or are not done.")
     for step, figures in figures_by_step(results).items():

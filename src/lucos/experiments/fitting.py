@@ -182,6 +182,8 @@ def _cases(batch: Batch, guest: Guest) -> Iterator[str]:
     if batch.kind == "migration":
         yield f"migrations, {len(batch.durations_s)} at once"
         workload = parse_workload(guest.workload)
+        if batch.hosts.post_copy:
+            yield "migrations, post-copy allowed"
         if workload.dirty_mib_per_s:
             yield "migrations, memory writes"
         if workload.disk_mib_per_s:

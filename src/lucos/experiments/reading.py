@@ -75,6 +75,8 @@ def _sweep(document: Document, sets: Mapping[str, Any]) -> dict[str, list[Value]
         if key not in sweep:
             hint = f"there are {', '.join([*sweep, 'repeat'])}"
             raise InputError(f"--set {key}: [sweep] has no {key}{suggestion(key, sweep)}", hint=hint)
+        if isinstance(value, str) and re.fullmatch(r"[\d.]+(, ?[\d.]+)+", value):
+            raise InputError(f"--set {key}: a list needs brackets", hint=f"--set '{key}=[{value}]'")
         document.override(f"sweep.{key}", value if isinstance(value, list) else [value], f"--set {key}")
     _filled(document.data, dict.fromkeys(sweep, 0), document, "")
     used = _PARAMETER.findall(repr(document.data))

@@ -13,13 +13,20 @@ import msgspec
 from lucos.errors import InputError
 from lucos.experiments.file import Published, Value, label_of
 from lucos.experiments.results import Results
+from lucos.plain import counted
 from lucos.simulator.compare import Spread
 from lucos.simulator.parquet import write_table
 from lucos.simulator.plots import RED, draw, draw_series
 from lucos.simulator.report import REPORT, document, section
 
 Points = Sequence[tuple[dict[str, Value], Spread]]
-INTERVALS = "Means over repetitions, ± half of their 95 % confidence interval."
+
+
+def caption_of(results: Results) -> str:
+    said = "Each combination ran once, so there are no confidence intervals."
+    if any(row.runs > 1 for row in results.combinations()):
+        said = "Means over repetitions, ± half of their 95 % confidence interval."
+    return f"{counted(len(results.runs), 'run')}; testbed: {results.heading.testbed}. {said}"
 
 
 def write_report(results: Results, *, parquet: bool = False) -> list[Path]:
@@ -96,10 +103,9 @@ def _page(results: Results) -> str:
         parts.append(section(f"Published: {published.claim}", body))
     for step, names in figures_by_step(results).items():
         plots = {name: [(row.keys, row.figures[name]) for row in rows] for name in names}
+        plots = {name: points for name, points in plots.items() if len({s.mean for _, s in points}) > 1}
         parts.append(section(f"Step {step}", _table(cells_of(results, names)) + _plot(plots)))
-    return document(
-        about.name, f"{len(results.runs)} runs; testbed: {results.heading.testbed}. {INTERVALS}", parts
-    )
+    return document(about.name, caption_of(results), parts)
 
 
 def _table(rows: Iterable[Sequence[str]]) -> str:
@@ -107,22 +113,24 @@ def _table(rows: Iterable[Sequence[str]]) -> str:
     for n, row in enumerate(rows):
         tag = "td" if n else "th"
         lines.append("".join(f'<{tag} class="number">{escape(cell)}</{tag}>' for cell in row))
-    return f'<div class="wide"><table><tr>{"</tr><tr>".join(lines)}</tr></table></div>'
+    return f'<div class="wide"><table><tr>{"</tr><tr>".join(lines)}</tr></table></div><p></p>'
 
 
 def _plot(plots: Mapping[str, Points], published: float | None = None) -> str:
     """The first parameter with several values is along the x axis. The others make the lines."""
-    first = next(iter(plots.values()))
-    varied = [key for key in first[0][0] if len({keys[key] for keys, _ in first}) > 1]
+    first = next(iter(plots.values()), ())
+    varied = [key for keys, _ in first[:1] for key in keys if len({each[key] for each, _ in first}) > 1]
     shown = {title: points for title, points in plots.items() if any(spread.mean for _, spread in points)}
     if not (varied and shown):
         return ""
     x, *others = varied
+    alone = "" if published is None else "ours"
 
     def paint(*all_axes: Any) -> None:
         for axes, (title, points) in zip(all_axes, shown.items(), strict=False):
             draw_series(
-                axes, [(label_of({k: keys[k] for k in others}), str(keys[x]), s) for keys, s in points]
+                axes,
+                [(label_of({k: keys[k] for k in others}) or alone, str(keys[x]), s) for keys, s in points],
             )
             axes.set(title=title, xlabel=x)
             if published is not None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from itertools import groupby
+import os
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
@@ -80,9 +81,10 @@ class Results:
 
     def __init__(self, directory: Path | str) -> None:
         self.directory = Path(directory)
-        lacking = InputError(
-            f"{directory} has no results of an experiment", hint="luc experiment run FILE -o DIR makes them"
-        )
+        near = [Path("results", self.directory.stem + end) for end in ("", "-simulated")]
+        found = " or ".join(str(p) for p in near if p != self.directory and os.path.exists(p / HEADING))
+        hint = f"did you mean {found}?" if found else "luc experiment run FILE -o DIR makes them"
+        lacking = InputError(f"{directory} has no results of an experiment", hint=hint)
         try:
             self.heading = msgspec.json.decode((self.directory / HEADING).read_bytes(), type=Heading)
         except (OSError, msgspec.DecodeError):
