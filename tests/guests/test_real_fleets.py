@@ -58,16 +58,13 @@ def test_an_image_without_the_agent(lab: GuestLab, tmp_path: Path) -> None:
     assert lab.ve not in lab.luc("ps", "-a")
 
 
-def test_debian_without_the_agent_is_named_when_it_has_booted(lab: GuestLab, tmp_path: Path) -> None:
-    disk, options = (
-        tmp_path / "bare.raw",
-        "root=LABEL=root console=ttyS0 systemd.mask=qemu-guest-agent.service",
-    )
-    run(["cp", "--sparse=always", str(bios_disk()), str(disk)])
-    (tmp_path / "syslinux.cfg").write_text(f"DEFAULT vmlinuz initrd=initrd.img {options}\n")
-    run(["mcopy", "-o", "-i", f"{disk}@@1M", f"{tmp_path}/syslinux.cfg", "::"])
-    more = 'start = "clone"\ntimeout_s = 600\n[cloud-init]'
-    done = lab.attempt("deploy", "--watch", describe(lab, disk, "count = 2\nmemory_mib = 384", more))
+def test_a_missing_agent_is_named_at_the_login_prompt(lab: GuestLab, mini: Path, tmp_path: Path) -> None:
+    disk, options = tmp_path / "bare.raw", 'console=ttyS0 rdinit=/bin/sh -- -c "echo w1 login:; read name"'
+    run(["cp", "--sparse=always", str(mini), str(disk)])
+    (tmp_path / "syslinux.cfg").write_text(f"DEFAULT vmlinuz initrd=initrd quiet {options}\n")
+    run(["mcopy", "-i", str(disk), f"{tmp_path}/syslinux.cfg", "::"])
+    run(["syslinux", "--install", str(disk)])
+    done = lab.attempt("deploy", "--watch", describe(lab, disk, "count = 2", 'start = "clone"'))
     print(said := done.stdout + done.stderr)
     assert said.count("has booted, and runs no qemu-guest-agent") == 1
     assert (done.returncode, "agent = false" in said) == (6, True)

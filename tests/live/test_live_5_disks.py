@@ -8,8 +8,8 @@ import os
 import signal
 import subprocess
 import time
-from contextlib import suppress
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from itertools import count
 from pathlib import Path
 from threading import Event

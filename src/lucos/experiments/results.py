@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator
 from itertools import groupby
-import os
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
