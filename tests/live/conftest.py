@@ -5,16 +5,18 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import closing, suppress
 
 import pytest
 from live_luc import LiveLuc, figure, figures
 
 from lucos.environments.vefile import parse_ve
+from lucos.errors import OperationFailed
 from lucos.images.library import Library
 from lucos.images.mini import install_mini
 from lucos.lab import lab_down, lab_heal, lab_revive, lab_together, lab_up
 from lucos.lab.host import STORE
+from lucos.lab.processes import wait_until
 
 VE = """
 [ve]
@@ -68,6 +70,10 @@ def luc_of_three(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LiveLuc]:
         figure(
             f"lab up in {lab_s:.1f} s, {len(luc.vms)} guests {time.monotonic() - began_s - lab_s:.1f} s later"
         )
+        # The measured demand still includes the boots. On a busy machine it may never get this low.
+        with suppress(OperationFailed):
+            nodes = luc.nodes
+            wait_until(lambda: all(n.cpu_demand_pct < 30 for n in nodes().values()), 15.0, "rest", poll_s=0.5)
         yield luc
     finally:
         lab_down(name)
