@@ -83,8 +83,10 @@ class _Host:
 
 
 def free_pct(room: Room, policy: RepairPolicy) -> float:
-    """The CPU that a host has for newcomers."""
-    return room.capacity_pct * (1.0 - policy.headroom) - room.load_pct + _ROUNDING_PCT
+    """The CPU that a host has for newcomers; below 0, what must leave it."""
+    if room.load_pct > room.capacity_pct:
+        return room.capacity_pct * policy.relief - room.load_pct
+    return max(room.capacity_pct * (1.0 - policy.headroom) - room.load_pct + _ROUNDING_PCT, 0.0)
 
 
 def direct_moves(

@@ -42,8 +42,8 @@ class Visit(Message, frozen=True):
 
     In the locality variant it carries what the leaders so far know of the nodes around the initiator.
     A node with less free CPU than `needed_pct` can take no VM of the initiator; 0 if that is not known.
-    Such a node joins only if it needs help itself, or if `everyone` must. `full` are those that did not join.
-    `spare_pct` is the free CPU of these together.
+    Such a node joins only if `everyone` must, or if it needs help and the partition is still small.
+    `full` are those that did not join, and `spare_pct` is their free CPU less their overloads.
     """
 
     isp: Isp

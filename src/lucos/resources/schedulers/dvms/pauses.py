@@ -6,6 +6,8 @@ from lucos.actors import World
 from lucos.resources.schedulers.dvms.messages import Dissolve, Purpose
 from lucos.resources.schedulers.dvms.settings import DvmsSettings
 
+_GIVES_WAY_MAX = 16
+
 
 class Pauses:
     def __init__(self, world: World, settings: DvmsSettings) -> None:
@@ -14,6 +16,7 @@ class Pauses:
         self._not_before_s = 0.0
         self._settled_s = 0.0
         self._failures = 0
+        self._gave_way = 0
 
     def left_s(self, *, measured: bool = False) -> float:
         """How long until the node may ask; with `measured` for a load that it has just measured."""
@@ -30,6 +33,7 @@ class Pauses:
     def after_own(self, how: Dissolve, members: int) -> None:
         """The partition that this node began, of so many members, has ended."""
         settings, now_s = self._settings, self._world.now_s()
+        self._gave_way = 0
         if how.purpose is Purpose.EMPTY:
             # It serves nobody at once: patience keeps it out of the way.
             self._not_before_s = now_s + settings.empty_backoff_s * (0.5 + self._world.random.random())
@@ -48,6 +52,12 @@ class Pauses:
         """Another node's partition has just looked for room on so many hosts, for this node's VMs too."""
         wait_s = min(self._least_s(members), self._settings.backoff_max_s)
         self._settled_s = max(self._settled_s, self._world.now_s() + wait_s)
+
+    def after_crowd(self, *, violated: bool) -> None:
+        """Many hosts nearby are searching for room. An overloaded node gives way only so often in a row."""
+        self._gave_way = self._gave_way + 1 if violated else 0
+        if self._gave_way <= _GIVES_WAY_MAX:
+            self.after_search(self._settings.members_max)
 
     def after_full(self, how: Dissolve, members: int, *, violated: bool) -> None:
         """The partition of another had no room, be this node `violated` or not."""

@@ -34,6 +34,7 @@ from lucos.resources.messages import (
     Underload,
     Violation,
 )
+from lucos.resources.schedulers.dvms.attempts import FEW
 from lucos.resources.schedulers.dvms.direct import free_pct
 from lucos.resources.schedulers.dvms.grant import ENDED, Grant, Phase, Versions
 from lucos.resources.schedulers.dvms.leader import Leading
@@ -289,9 +290,11 @@ class Dvms(Actor):
             timeout_s = self.settings.state_timeout_s
             self.calls.ask(HOST, AskRoom, timeout_s, lambda r: self._visit(message, leader, r) if r else None)
             return
-        here, spare_pct = self.world.node, max(free_pct(room, self.settings.repair), 0.0) if room else 0.0
-        full = spare_pct < message.needed_pct
-        if full and not (self._violated or message.everyone):
+        here, spare_pct = self.world.node, free_pct(room, self.settings.repair) if room else 0.0
+        full, crowded = spare_pct < message.needed_pct, len(message.members) >= FEW
+        if full and not message.everyone and (crowded or not self._violated):
+            if crowded:
+                self._pauses.after_crowd(violated=self._violated)
             answer = Busy(message.isp, message.version, Holder(here, None, "", ()), True, spare_pct)
             self.world.send(address(leader, SCHEDULER), answer)
             return
