@@ -255,3 +255,17 @@ def test_a_vm_is_reached_when_it_restarts_on_a_host_that_died_with_it_before(hos
     story.boot("shop.vm2", "h2")
     story.pass_time(35.0)
     assert story.neighbours("h1") == {"4": "h2"}
+
+
+def test_agents_that_restart_one_after_the_other_soon_find_their_vms_again():
+    story = Story(120, crowd=True)
+    story.boot("shop.vm1", "h1")
+    story.boot("shop.vm2", "h2")
+    story.pass_time(5.0)
+    for act in (story.luc.stop_agent, story.luc.start_agent):
+        for host in ("h1", "h2"):
+            act(host)
+            story.pass_time(1.0)
+    for _ in range(10):
+        story.pass_time(1.0)
+        assert (story.neighbours("h1"), story.neighbours("h2")) == ({"4": "h2"}, {"3": "h1"})

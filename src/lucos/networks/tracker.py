@@ -15,7 +15,7 @@ from collections.abc import Collection, Iterator
 
 import msgspec
 
-from lucos.actors import Actor, Calls, Message, Reminder, World, address, node_of
+from lucos.actors import Actor, Calls, Message, World, address, node_of
 from lucos.actors.links import Arrange, Arranged, Neighbour, Passing, Segment
 from lucos.actors.ports import HYPERVISOR, LINKS, DomainChanged, Sample, Sampled, Subscribe
 from lucos.model import Interface, VmSpec, VmState
@@ -33,12 +33,15 @@ from lucos.networks.messages import (
     TakePart,
     TakingPart,
 )
+from lucos.networks.reminders import ArrangeDue, AwayTooLong, CompareDue, SampleAgain
 from lucos.networks.standing import Standing
 from lucos.networks.whereabouts import Whereabouts
 from lucos.overlay.members import Member
 from lucos.overlay.messages import MEMBERSHIP, MembersChanged, Watch
 
 COMPARE_S, VISIT_S = 10.0, 30.0
+# A new agent visits sooner, at pauses that grow by this: in a rolling restart others miss its questions.
+EARLY_S = 3.0
 # With more others each is asked more rarely.
 MANY_OTHERS = 64
 # An agent that starts leaves everything as it finds it until the others have told it where VMs are.
@@ -54,23 +57,6 @@ SAMPLE_TIMEOUT_S = 10.0
 RETRY_S = 3.0
 
 _GONE = ("left", "stopped", "crashed", "suspended")
-
-
-class _CompareDue(Reminder, frozen=True):
-    pass
-
-
-class _ArrangeDue(Reminder, frozen=True):
-    pass
-
-
-class _AwayTooLong(Reminder, frozen=True):
-    node: str
-    since_s: float
-
-
-class _SampleAgain(Reminder, frozen=True):
-    pass
 
 
 def _link(spec: VmSpec | None) -> Interface | None:
@@ -107,6 +93,7 @@ class Networks(Actor):
         self._finding = False
         self._waiting: list[tuple[int, str]] = []
         self._changes = 0
+        self._visit_s = VISIT_S
         self._comparing = False
         self._joined: set[int] = set()
         world.send(HYPERVISOR, Subscribe())
@@ -154,7 +141,7 @@ class Networks(Actor):
                         self.world.send(sender, here)
             case LeasesDue():
                 self._lans.receive(message, _GONE)
-            case _CompareDue():
+            case CompareDue():
                 self._comparing = False
                 self._met = self._meeting.addresses()
                 self._hosts_changed()
@@ -164,16 +151,16 @@ class Networks(Actor):
                 self._disputes.decide(message)
                 self._forget_entries()
                 self._arrange()
-            case _ArrangeDue() if self._listening and self._here and not (self._whole or self._finding):
+            case ArrangeDue() if self._listening and self._here and not (self._whole or self._finding):
                 self._finding = True
                 self.world.after(FIND_S, message)
-            case _ArrangeDue():
+            case ArrangeDue():
                 self._listening = False
                 self._look_around()
                 self._arrange()
-            case _SampleAgain():
+            case SampleAgain():
                 self._sample()
-            case _AwayTooLong(node=node, since_s=since_s):
+            case AwayTooLong(node=node, since_s=since_s):
                 if node in self._away and self._away[node][1] == since_s:
                     del self._away[node]
                     self._addresses = self._all_addresses()
@@ -191,7 +178,7 @@ class Networks(Actor):
 
         def sampled(answer: Sampled | None) -> None:
             if answer is None or answer.error:
-                self.world.after(RETRY_S, _SampleAgain())
+                self.world.after(RETRY_S, SampleAgain())
             elif self._changes != changes:
                 self._sample()
             else:
@@ -203,9 +190,11 @@ class Networks(Actor):
                     if not vm.incoming and vm.state is not VmState.SLEEPING
                 }
                 self._lans.sampled(vm.spec for vm in answer.vms if vm.state is not VmState.SLEEPING)
+                if here and self._listening:
+                    self._visit_s = 0.0
                 self._attach(here)
                 if self._listening:
-                    self.world.after(LISTEN_S, _ArrangeDue())
+                    self.world.after(LISTEN_S, ArrangeDue())
 
         self._calls.ask(HYPERVISOR, Sample, SAMPLE_TIMEOUT_S, sampled)
 
@@ -303,7 +292,7 @@ class Networks(Actor):
         for node in changed:
             if node not in self._hosts:
                 self._away[node] = before[node], now_s
-                self.world.after(AWAY_S, _AwayTooLong(node, now_s))
+                self.world.after(AWAY_S, AwayTooLong(node, now_s))
                 continue
             was = self._away.pop(node)[0] if node in self._away else before.get(node)
             known &= was == self._hosts[node]
@@ -358,7 +347,8 @@ class Networks(Actor):
         if self._joined and not self._comparing:
             self._comparing = True
             crowd = max(1.0, len(others) / MANY_OTHERS)
-            self.world.after(COMPARE_S * crowd if self._whole else VISIT_S, _CompareDue())
+            self._visit_s = min(self._visit_s + EARLY_S, VISIT_S)
+            self.world.after(COMPARE_S * crowd if self._whole else self._visit_s, CompareDue())
         self._arrange()
 
     def _all_addresses(self) -> tuple[str, ...]:
@@ -434,7 +424,7 @@ class Networks(Actor):
                 self._arranged = None
                 self.world.emit("network.failed", self.world.node, error)
                 self._answer(error)
-                self.world.after(RETRY_S, _ArrangeDue())
+                self.world.after(RETRY_S, ArrangeDue())
             else:
                 self._arranged = wanted
                 self._arrange()
