@@ -223,6 +223,10 @@ class Disks:
             if way:
                 self._ask("keep", object, disk=disk, address=there, meeting=Path(way.memory).name)
 
+    def take(self, disk: str) -> None:
+        """Its VM has arrived here."""
+        self._ask("take", object, disk=disk)
+
     def follow(self, disk: str, change: str, spec: VmSpec) -> None:
         """The VM with that domain ("": none yet) has arrived, or has ended."""
         for name, whose in names_of(disk, spec).items():
@@ -230,10 +234,8 @@ class Disks:
 
     def _follow(self, disk: str, change: str, vm: str = "", image: str = "") -> None:
         try:
-            if disk and change == "arrived":
-                self._ask("take", object, disk=disk)
-            elif disk:
-                self.end(disk, vm, image)
+            if disk:
+                self.take(disk) if change == "arrived" else self.end(disk, vm, image)
         except LucError as error:  # the agent looks after what is left when it starts
             log.warning("the disk %s of a VM that has %s: %s", disk, change, error)
 
