@@ -29,8 +29,9 @@ METADATA_URI = "urn:lucos:vm:1"
 METADATA_KEY = "lucos"
 GUEST_PORT = "org.lucos.guest.0"
 # Translated code of one guest. QEMU's default under emulation is a gigabyte for each.
+_TB_CACHE_MIB = 30
 # With less, the mini guest fills it a second time at its first commands, and QEMU translates all again.
-_TB_CACHE_MIB = 34
+_MINI_TB_CACHE_MIB = 34
 # From 2 MiB on, video memory takes a whole huge page of the host. A VM too small for a desktop gets less.
 _DESKTOP_MIB = 256
 
@@ -121,7 +122,8 @@ def domain_xml(spec: VmSpec, uuid: str, accel: str, console_log: Path, disks_soc
         disks.append(data_disk_xml(data, device, disks_socket, hardware.disk_bus))
     cds = [cdrom_xml(drive, image, disks_socket) for drive, image in enumerate(spec.cdroms)]
     cards = list(_interfaces(spec))
-    features = f"<tcg><tb-cache unit='MiB'>{_TB_CACHE_MIB}</tb-cache></tcg>" if tcg else ""
+    cache_mib = _MINI_TB_CACHE_MIB if spec.image.partition("@")[0] == "mini" else _TB_CACHE_MIB
+    features = f"<tcg><tb-cache unit='MiB'>{cache_mib}</tb-cache></tcg>" if tcg else ""
     features += "<smm state='on'/>" if hardware.firmware == "secure-boot" else ""
     xml = _DOMAIN.format(
         type=quoteattr("qemu" if tcg else "kvm"),
