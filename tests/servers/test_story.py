@@ -148,6 +148,7 @@ def test_a_server_is_upgraded_and_rebooted_and_no_guest_begins_again(servers: Se
 
 def test_the_first_server_loses_power_and_its_vms_run_elsewhere(servers: Servers) -> None:
     lost = ["shop.web3", "shop.db3"]
+    servers.wait_calm("h2")  # it may not know yet that h1 is back from its reboot
     for vm in lost:
         if servers.where()[vm] != "h1":
             servers.luc("h2", "migrate", vm, "h1")
