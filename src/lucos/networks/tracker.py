@@ -336,10 +336,8 @@ class Networks(Actor):
             del self._neighbours[network]
             self._passing.pop(network, None)
         self._meeting.keep(self._joined)
-        due, others = (
-            self._joined if compare else self._joined - before,
-            self._others() if self._whole else [],
-        )
+        due = self._joined if compare else self._joined - before
+        others = self._others() if self._whole else []
         if self._whole:
             self._compare(others, due)
         else:

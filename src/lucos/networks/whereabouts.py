@@ -17,6 +17,7 @@ class Whereabouts:
         # Network -> MAC address -> host, the latest claim last.
         self._claims: dict[int, dict[str, dict[str, Interface]]] = {}
         self._silent: dict[tuple[int, str], tuple[str, ...]] = {}
+        # Each change makes a new dict: meetings keep a checksum for as long as they see the same one.
         self._by_host: dict[int, dict[str, tuple[str, ...]]] = {}
 
     def said(
@@ -36,7 +37,7 @@ class Whereabouts:
         self._silent.pop((network, node), None)
         if silent:
             self._silent[network, node] = silent
-        for mac in claims.keys() & known - here.keys():
+        for mac in (claims.keys() & known) - here.keys():
             claims[mac].pop(node, None)
         for mac, interface in here.items():
             claims.setdefault(mac, {})[node] = interface
