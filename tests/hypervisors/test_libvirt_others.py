@@ -13,6 +13,7 @@ from test_libvirt import LibvirtDriver, Play
 
 from lucos.actors.ports import GiveBack
 from lucos.hypervisors.connection import libvirt
+from lucos.hypervisors.specs import Specs
 from lucos.model import Adopted, Boot, Kill, Pause, Unpause, VmSpec, VmState
 
 pytestmark = pytest.mark.lab
@@ -98,7 +99,10 @@ def test_a_vm_of_libvirt_is_adopted_as_it_runs_and_given_back_as_it_was(play: Pl
 
             # Off, it is libvirt's; adopted again it starts.
             await client.done(Boot(VM, "h1"), spec=spec)
+            unaware = Specs(connection)  # it gets no events, as if they were late
+            assert unaware.of(connection.lookupByName(domain.name())) == spec
             await client.done(Kill(VM, "h1"))
+            assert unaware.of(connection.lookupByName(domain.name())) is None
             assert (await client.reading()).others[0].state is VmState.READY
             assert domain.XMLDesc() == before[1]
             await client.done(Boot(VM, "h1"), spec=spec)

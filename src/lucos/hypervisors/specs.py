@@ -21,7 +21,9 @@ class Specs:
     def of(self, domain: Any) -> VmSpec | None:
         """The spec in the domain's metadata; None when the domain is not ours (or gone)."""
         uuid = domain.UUIDString()
-        if uuid not in self._known:
+        try:
+            spec = self._known[uuid]
+        except KeyError:
             spec = None
             try:
                 if not domain.isActive():
@@ -35,8 +37,11 @@ class Specs:
                 pass
             if spec and domain.name() != (spec.adopted.name if spec.adopted else spec.id):
                 spec = None  # somebody has defined a copy
-            self._note(uuid, spec)
-        return self._known[uuid]
+            # Another thread may have adopted it meanwhile.
+            spec = self._known.setdefault(uuid, spec)
+            self._name(spec)
+        # An adopted domain outlives its VM, and libvirt reports that end a moment later.
+        return None if spec and spec.adopted and domain.ID() < 0 else spec
 
     def by_uuid(self, uuid: str) -> VmSpec | None:
         """The same for a domain known by its UUID, which may have ended since."""
@@ -60,7 +65,8 @@ class Specs:
         """Have another spec in the metadata of the domain as it runs, or none: it is not ours any more."""
         flags, element = self._lv.VIR_DOMAIN_AFFECT_LIVE, self._lv.VIR_DOMAIN_METADATA_ELEMENT
         domain.setMetadata(element, spec and metadata_xml(spec), METADATA_KEY, METADATA_URI, flags)
-        self._note(domain.UUIDString(), spec and shown(spec))
+        self._name(spec)
+        self._known[domain.UUIDString()] = spec and shown(spec)
 
     def hide(self, uuid: str) -> None:
         """Take out of a domain what cloud-init is told: earlier releases wrote it there."""
@@ -69,10 +75,9 @@ class Specs:
             with suppress(self._lv.libvirtError):  # it has ended
                 self.write(self._raw.lookupByUUIDString(uuid), spec)
 
-    def _note(self, uuid: str, spec: VmSpec | None) -> None:
+    def _name(self, spec: VmSpec | None) -> None:
         if spec and spec.adopted:
             self._names[spec.id] = spec.adopted.name
-        self._known[uuid] = spec
 
     def forget(self, uuid: str) -> None:
         self._known.pop(uuid, None)
