@@ -13,11 +13,13 @@ from itertools import pairwise
 
 from lucos.model import Constraint
 from lucos.model.lifecycle import HOLDING
+from lucos.model.signature import Role
+from lucos.placement.arrays import RUNNING
+from lucos.placement.constraints import meaning_of
+from lucos.placement.constraints.states import WantedVmState
+from lucos.placement.primitives import When
 from lucos.placement.cluster import Cluster
 from lucos.placement.constraints.checked import group_of, names_in
-
-_NOT_RUNNING = frozenset({"ready", "sleeping", "killed"})
-_BEFORE = ("before", "precedence")
 
 Rules = Sequence[Constraint]
 
@@ -50,16 +52,17 @@ def _both(first: Constraint, second: Constraint, why: str) -> str:
 
 def _states(rules: Rules) -> Iterator[str]:
     """A VM or node wanted in two states; more nodes wanted online than allowed."""
-    for kinds, field in ((("running", *_NOT_RUNNING), "vms"), (("online", "offline"), "nodes")):
+    asking = [(rule, kind) for rule in rules if (kind := meaning_of(rule)).states and not kind.total]
+    for role in (Role.VMS, Role.NODES):
         wanted: dict[str, Constraint] = {}
-        for rule in rules:
-            for name in getattr(rule, field) if rule.kind in kinds else ():
+        for rule, kind in asking:
+            for name in (rule.vms or rule.nodes) if kind.states is role else ():
                 first = wanted.setdefault(name, rule)
                 if first.kind != rule.kind:
                     yield _both(first, rule, f"{name} cannot be {first.kind} and {rule.kind}")
-    online = {name: rule for rule in rules if rule.kind == "online" for name in rule.nodes}
+    online = {name: rule for rule, kind in asking if not kind.closes for name in rule.nodes}
     for rule in rules:
-        if rule.kind == "maxOnline":
+        if meaning_of(rule).states and meaning_of(rule).total:
             forced = [name for name in rule.nodes if name in online]
             if len(forced) > rule.amount:
                 others = ", ".join(dict.fromkeys(named(online[name]) for name in forced))
@@ -70,10 +73,10 @@ def _meetings(rules: Rules) -> Iterator[str]:
     """Two VMs that have to share a node and must not."""
     gathers: defaultdict[str, list[Constraint]] = defaultdict(list)
     for rule in rules:
-        for vm in rule.vms if rule.kind == "gather" else ():
+        for vm in rule.vms if meaning_of(rule).gathers else ():
             gathers[vm].append(rule)
     for rule in rules:
-        if rule.kind not in ("spread", "split", "splitAmong"):
+        if not meaning_of(rule).separates:
             continue
         seen: dict[int, tuple[int, str]] = {}
         for side, vms in enumerate([(vm,) for vm in rule.vms] or rule.sets):
@@ -89,9 +92,10 @@ def _orders(rules: Rules) -> Iterator[str]:
     edges: dict[tuple[str, str], Constraint] = {}
     sorter: TopologicalSorter[str] = TopologicalSorter()
     for rule in rules:
-        if rule.kind == "deadline" and rule.amount == 0:
+        kind = meaning_of(rule)
+        if kind.when is When.DEADLINE and rule.amount == 0:
             yield f"{named(rule)} leaves no time for any action"
-        if rule.kind in _BEFORE or rule.kind == "seq":
+        if kind.ordered and kind.when is not When.SERIALIZE:
             for first, second in pairwise(rule.vms):
                 edges.setdefault((first, second), rule)
                 sorter.add(second, first)
@@ -103,10 +107,10 @@ def _orders(rules: Rules) -> Iterator[str]:
         yield f"{' and '.join(involved)} go round in a circle: {' before '.join(circle)}"
     in_turn: dict[str, list[Constraint]] = defaultdict(list)
     for rule in rules:
-        for vm in rule.vms if rule.kind in (*_BEFORE, "serialize") else ():
+        for vm in rule.vms if meaning_of(rule).when in (When.SEQUENCE, When.SERIALIZE) else ():
             in_turn[vm].append(rule)
     for rule in rules:
-        if rule.kind == "sync":
+        if meaning_of(rule).when is When.SYNC:
             seen: dict[int, str] = {}
             for vm in rule.vms:
                 for other in in_turn.get(vm, ()):
@@ -126,16 +130,18 @@ class _Places:
     def __init__(self, rules: Rules, cluster: Cluster) -> None:
         self._rules = rules
         self._cluster = cluster
-        self._stops = {vm for rule in rules if rule.kind in _NOT_RUNNING for vm in rule.vms}
-        self._starts = {vm for rule in rules if rule.kind == "running" for vm in rule.vms}
+        self._stops, self._starts = set[str](), set[str]()
         # Nodes that are closed to everybody, each with the first rule that closes it.
         self._closed: dict[str, Constraint] = {}
         self._by_vm: defaultdict[str, list[Constraint]] = defaultdict(list)
         for rule in rules:
-            if rule.kind in ("drain", "offline"):
+            kind = meaning_of(rule)
+            if isinstance(kind, WantedVmState):
+                (self._starts if kind.wanted == RUNNING else self._stops).update(rule.vms)
+            elif kind.closes:
                 for node in rule.nodes:
                     self._closed.setdefault(node, rule)
-            elif rule.kind in ("fence", "ban", "among", "latency") and (rule.nodes or rule.groups):
+            elif (kind.confines or kind.excludes) and (rule.nodes or rule.groups):
                 for vm in rule.vms:
                     self._by_vm[vm].append(rule)
         self._known: dict[tuple[int, ...], tuple[frozenset[str], list[int], Iterable[Constraint]]] = {}
@@ -143,7 +149,7 @@ class _Places:
     def _left(self, vm: str) -> tuple[frozenset[str], list[Constraint]]:
         """The nodes left to a VM, and the rules that took something away; until nothing is left."""
         own = self._by_vm.get(vm, [])
-        key = tuple(number for rule in own for number in (rule.kind == "ban", id(_nodes_in(rule))))
+        key = tuple(number for rule in own for number in (meaning_of(rule).excludes, id(_nodes_in(rule))))
         if key not in self._known:
             self._known[key] = self._narrowed(own)
         left, told, closing = self._known[key]
@@ -151,9 +157,9 @@ class _Places:
 
     def _narrowed(self, own: list[Constraint]) -> tuple[frozenset[str], list[int], Iterable[Constraint]]:
         left, told = frozenset(self._cluster.nodes), []
-        for number, rule in sorted(enumerate(own), key=lambda pair: pair[1].kind == "ban"):
+        for number, rule in sorted(enumerate(own), key=lambda pair: meaning_of(pair[1]).excludes):
             names = _nodes_in(rule)
-            smaller = left.difference(names) if rule.kind == "ban" else left.intersection(names)
+            smaller = left.difference(names) if meaning_of(rule).excludes else left.intersection(names)
             if left and smaller != left:
                 left = smaller
                 told.append(number)
@@ -179,15 +185,15 @@ class _Places:
     def rooted(self) -> Iterator[str]:
         """VMs that must stay on a node where they may not be."""
         for rule in self._rules:
-            for vm in rule.vms if rule.kind == "root" else self._inside(rule):
+            for vm in self._pinned(rule) if meaning_of(rule).pins else ():
                 now = self._cluster.vms.get(vm)
                 if now is None or now.place is None or not self._runs(vm):
                     continue
                 yield from self._away(rule, vm, now.place)
 
-    def _inside(self, rule: Constraint) -> list[str]:
-        if rule.kind != "quarantine":
-            return []
+    def _pinned(self, rule: Constraint) -> Sequence[str]:
+        if not rule.nodes:
+            return rule.vms
         closed = names_in(rule.nodes)
         return [vm.name for vm in self._cluster.vms.values() if vm.place in closed]
 
@@ -196,13 +202,13 @@ class _Places:
         if node in self._closed:
             yield _both(stay, self._closed[node], why)
         for rule in self._by_vm.get(vm, ()):
-            if (node in _nodes_in(rule)) == (rule.kind == "ban"):
+            if (node in _nodes_in(rule)) == meaning_of(rule).excludes:
                 yield _both(stay, rule, why)
 
     def crowded(self) -> Iterator[str]:
         """Spreads of more running VMs than the nodes that are left to them."""
         for rule in self._rules:
-            if rule.kind == "spread":
+            if meaning_of(rule).separates:
                 running = [vm for vm in rule.vms if self._runs(vm)]
                 left = [self._left(vm) for vm in running]
                 if any(len(nodes) >= len(running) for nodes, _ in left):

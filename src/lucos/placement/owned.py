@@ -29,11 +29,12 @@ class Owned:
 
     def plain(self, rule: Constraint) -> Iterable[Constraint]:
         """Rules that ask the same of the VMs of `rule`, and nothing of others."""
-        if not rule.vms or not meaning_of(rule).owned:
+        kind = meaning_of(rule)
+        if not rule.vms or not kind.owned:
             return (rule,)
-        if rule.kind == "quarantine":
+        if kind.pins:
             return self._quarantine(rule)
-        if rule.kind == "headroom":
+        if kind.room:
             return self._headroom(rule)
         return (self._limit(rule, rule.nodes, rule.resource, rule.amount),)
 

@@ -25,7 +25,7 @@ _RULE = Constraint("ban", ("A", "B"), ("N1",))
 
 class Ban(Kind):
     signature = Signature("ban", (Role.VMS, Role.NODES))
-    local = private = direct = True
+    local = private = direct = excludes = True
     examples = (
         Example("both elsewhere", _RULE, cluster({"A": "N2", "B": "N3"}), True),
         Example("A is on N1", _RULE, cluster({"A": "N1", "B": "N3"}), False),

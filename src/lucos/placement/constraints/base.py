@@ -18,7 +18,7 @@ from lucos.model.signature import Role, Signature
 from lucos.placement.arrays import Arrays
 from lucos.placement.cluster import Cluster
 from lucos.placement.moment import Moment
-from lucos.placement.primitives import AnyPrimitive
+from lucos.placement.primitives import AnyPrimitive, When
 
 
 class Breach(msgspec.Struct, frozen=True):
@@ -45,31 +45,43 @@ class Kind:
     signature: ClassVar[Signature]
     examples: ClassVar[tuple[Example, ...]] = ()
 
-    # What others ask of a kind; the defaults suit most.
+    # What the checker, the solver and the hosts may assume of a rule. The defaults suit most.
     neighbours: ClassVar[bool] = False
-    """VMs that the rule does not name can break it, by being on a node of those it names."""
+    """Other VMs can break the rule by sharing a node with its VMs."""
     local: ClassVar[bool] = False
-    """Only who shares a node with its VMs can break it: nothing that happens elsewhere."""
+    """Only changes on the nodes of its VMs can break the rule."""
     fewest: ClassVar[int] = 1
-    """With fewer VMs, or sets of them, it says nothing."""
+    """With fewer VMs, or sets of VMs, the rule always holds."""
     confines: ClassVar[bool] = False
-    """Its VMs may be nowhere but on the nodes it names."""
+    """Its VMs may run only on the nodes that it names."""
+    excludes: ClassVar[bool] = False
+    """Its VMs may not run on the nodes that it names."""
+    closes: ClassVar[bool] = False
+    """No VM may run on the nodes that it names."""
+    pins: ClassVar[bool] = False
+    """Its VMs, or the VMs on its nodes, may not move."""
+    gathers: ClassVar[bool] = False
+    """Its VMs must share one node."""
+    separates: ClassVar[bool] = False
+    """No two of its VMs, or of its sets, may share a node."""
     total: ClassVar[bool] = False
-    """It limits a sum over its nodes."""
+    """The rule limits a sum over its nodes."""
     room: ClassVar[bool] = False
-    """It says how much room there is, which plans, admission and the detection of overloads account for."""
+    """The rule changes the free capacity that plans, admission and the detection of overloads count on."""
     states: ClassVar[Role | None] = None
-    """It asks for states, of VMs or of nodes. Without one, they keep their own."""
+    """The rule asks for states of VMs or of nodes. Without such a rule, they keep their states."""
+    when: ClassVar[When | None] = None
+    """How the rule restricts the times of all actions on its VMs."""
     ordered: ClassVar[bool] = False
-    """It says which action comes before which."""
+    """The rule says which action comes before which."""
     timed: ClassVar[bool] = False
-    """Whether it holds depends on the seconds at which actions run."""
+    """Whether the rule holds depends on the seconds at which actions run."""
     owned: ClassVar[bool] = False
-    """Though it names no VMs, that of a VE binds the VMs of this VE alone: they are its `vms`."""
+    """The rule is written without VMs. In a VE it binds only that VE's VMs, which become its `vms`."""
     private: ClassVar[bool] = False
-    """It only says where its own VMs may be: other VMs may come and go beside them."""
+    """The rule restricts only its own VMs: others may come and go beside them."""
     direct: ClassVar[bool] = False
-    """It is private, and `admits` decides where one of its VMs may go: such a move needs no solver."""
+    """The rule is private, and `admits` decides where one of its VMs may go, without the solver."""
 
     def admits(self, _rule: Constraint, _node: str, _guests: Set[str]) -> bool:
         """For a `direct` kind: whether one of the rule's VMs may move to a node that runs these guests."""

@@ -27,7 +27,7 @@ _LEAVE = (Migrate("A", "N1", "N3"), 0, 3)
 
 class Drain(Kind):
     signature = wanted_signature("drain", Role.NODES)
-    local = True
+    local = closes = True
     examples = (
         Example("A leaves N1", _RULE, _CLUSTER, True, plan(_LEAVE)),
         Example("A stays on N1", _RULE, _CLUSTER, False),

@@ -31,6 +31,7 @@ _MOVE_A, _MOVE_B = Migrate("A", "N1", "N2"), Migrate("B", "N1", "N2")
 class Gather(Together):
     signature = Signature("gather", (Role.VMS,), relocates=True)
     apart = ""
+    gathers = True
     examples = (
         Example("both on N1", _RULE, _BOTH, True),
         Example("on two nodes", _RULE, cluster({"A": "N1", "B": "N2"}), False),

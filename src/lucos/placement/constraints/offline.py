@@ -25,6 +25,7 @@ _RULE = Constraint("offline", nodes=("N2",), continuous=False)
 class Offline(WantedNodeState):
     signature = wanted_signature("offline", Role.NODES)
     wanted = 0
+    closes = True
     examples = (
         Example("N2 is offline", _RULE, cluster({"A": "N1"}, offline="N2"), True),
         Example("N2 is online", _RULE, cluster({"A": "N1"}), False),

@@ -25,7 +25,7 @@ _CLUSTER = cluster({"A": "N1", "B": "N2"})
 
 class Quarantine(Kind):
     signature = Signature("quarantine", (Role.NODES,), Modes.CONTINUOUS, soft=False)
-    owned = True
+    owned = pins = True
     local = True
     examples = (
         Example("B moves elsewhere", _RULE, _CLUSTER, True, plan((Migrate("B", "N2", "N3"), 0, 3))),

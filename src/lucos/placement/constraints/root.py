@@ -27,7 +27,7 @@ _CLUSTER = cluster({"A": "N1", "B": "N1"})
 
 class Root(Kind):
     signature = Signature("root", (Role.VMS,), Modes.CONTINUOUS, soft=False)
-    local = private = True
+    local = private = pins = True
     examples = (
         Example("another VM leaves N1", _RULE, _CLUSTER, True, plan((Migrate("B", "N1", "N2"), 0, 3))),
         Example("A leaves N1", _RULE, _CLUSTER, False, plan((Migrate("A", "N1", "N2"), 0, 3))),

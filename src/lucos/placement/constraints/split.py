@@ -27,7 +27,7 @@ _RULE = Constraint("split", sets=(("A", "B"), ("C", "D")))
 class Split(Kind):
     signature = Signature("split", (Role.SETS,))
     fewest = 2
-    local = private = True
+    local = private = separates = True
     examples = (
         Example("no node in common", _RULE, cluster({"A": "N1", "B": "N1", "C": "N2", "D": "N3"}), True),
         Example("A and C meet on N1", _RULE, cluster({"A": "N1", "B": "N2", "C": "N1", "D": "N3"}), False),

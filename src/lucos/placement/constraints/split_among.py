@@ -29,7 +29,7 @@ _RULE = Constraint("splitAmong", sets=(("A", "B"), ("C",)), groups=(("N1", "N2")
 
 class SplitAmong(Kind):
     signature = Signature("splitAmong", (Role.SETS, Role.GROUPS))
-    confines = private = True
+    confines = private = separates = True
     examples = (
         Example(
             "a group for each set", _RULE, cluster({"A": "N1", "B": "N2", "C": "N3"}, nodes=_NODES), True

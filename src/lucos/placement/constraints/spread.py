@@ -26,7 +26,7 @@ _RULE = Constraint("spread", ("A", "B"))
 
 class Spread(Kind):
     signature = Signature("spread", (Role.VMS,))
-    local = private = direct = True
+    local = private = direct = separates = True
     examples = (
         Example("each on its own node", _RULE, cluster({"A": "N1", "B": "N2"}), True),
         Example("both on N1", _RULE, cluster({"A": "N1", "B": "N1"}), False),

@@ -9,6 +9,7 @@ from math import floor
 import msgspec
 
 from lucos.model import Constraint, Resources
+from lucos.placement.constraints import meaning_of
 from lucos.placement.lazy import np
 
 # Amounts may exceed the room by this much: what rounding adds.
@@ -53,7 +54,7 @@ class Packing:
     """The room that is left on nodes (`room`) as VMs are put there; `places` says where each was put.
 
     Bound VMs go to their node. Others stay where they are if they can, and are put first fit decreasing
-    elsewhere if not. Of rules, spread, ban and fence are kept; the placement engine knows them all.
+    elsewhere if not. Only rules of `direct` kinds are kept here; the solver keeps the others.
     """
 
     def __init__(self, room: Mapping[str, Resources]) -> None:
@@ -110,16 +111,12 @@ class Packing:
     ) -> None:
         """Strike out the nodes where a rule does not let `vm` be."""
         for rule in rules:
-            if vm not in rule.vms or rule.weight:
+            if vm not in rule.vms or rule.weight or not (kind := meaning_of(rule)).direct:
                 continue
-            if rule.kind == "spread":
+            if kind.separates:
                 others = (placed.get(other) or self.places.get(other) for other in rule.vms if other != vm)
                 fits[[self._index[node] for node in others if node]] = False
-            elif rule.kind in ("ban", "fence"):
-                named = [self._index[node] for node in rule.nodes if node in self._index]
-                if rule.kind == "ban":
-                    fits[named] = False
-                else:
-                    kept = fits[named]
-                    fits[:] = False
-                    fits[named] = kept
+            elif kind.confines or kind.excludes:
+                named = np.zeros_like(fits)
+                named[[self._index[node] for node in rule.nodes if node in self._index]] = True
+                fits &= named if kind.confines else ~named
