@@ -11,7 +11,7 @@ from lucos.actors import Message, address
 from lucos.actors.real import RealRuntime
 from lucos.agent.description import AGENT
 from lucos.errors import LucError
-from lucos.hypervisors import LibvirtHypervisor
+from lucos.hypervisors.adapters import Hypervisor
 from lucos.model import Event
 
 MIGRATION_S = 86400.0
@@ -48,7 +48,7 @@ class Progress(Message, frozen=True):
         return f"{self.done_pct:.0f} %, {self.rate_mibps:.0f} MiB/s, {end}"
 
 
-async def progress_of(hypervisor: LibvirtHypervisor, question: AskProgress) -> Progress:
+async def progress_of(hypervisor: Hypervisor, question: AskProgress) -> Progress:
     with suppress(LucError):  # it has just left
         if found := await hypervisor.migration_progress(question.vm):
             return Progress(question.call_id, found.done_pct, found.rate_mibps, found.left_s)

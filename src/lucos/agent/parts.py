@@ -15,12 +15,12 @@ if TYPE_CHECKING:
     from lucos.agent.joining.door import Door
     from lucos.agent.joining.exclusion import Exclusion
     from lucos.agent.registry.keeper import Keeper
-    from lucos.hypervisors.libvirt_adapter import LibvirtHypervisor
+    from lucos.hypervisors.adapters import Hypervisor
 
 
 class Parts(Surroundings, Protocol):
     transport: GrpcTransport
-    hypervisor: LibvirtHypervisor
+    hypervisor: Hypervisor
     disk_service: DiskService
     events: EventLog
     jobs: Jobs

@@ -9,7 +9,7 @@ from lucos.actors import Message, address
 from lucos.actors.real import RealRuntime
 from lucos.agent.description import AGENT
 from lucos.errors import LucError
-from lucos.hypervisors import LibvirtHypervisor
+from lucos.hypervisors.adapters import Hypervisor
 
 _ANSWER_S = 5.0
 
@@ -41,9 +41,9 @@ class Risk(Message, frozen=True):
         return f"{self.size_bytes / 2**20:.1f} MiB{since}"
 
 
-async def risk_of(hypervisor: LibvirtHypervisor, question: AskRisk) -> Risk:
+async def risk_of(hypervisor: Hypervisor, question: AskRisk) -> Risk:
     with suppress(LucError):  # it has just left
-        size_bytes, since_s, replicas = await hypervisor.savings.unsaved(question.vm, question.disk)
+        size_bytes, since_s, replicas = await hypervisor.unsaved(question.vm, question.disk)
         return Risk(question.call_id, size_bytes, since_s, known=True, replicas=replicas)
     return Risk(question.call_id)
 

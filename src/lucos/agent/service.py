@@ -54,7 +54,8 @@ from lucos.environments.publisher import Publisher
 from lucos.environments.reconciler import RECONCILER, Reconciler
 from lucos.environments.tracker import Environments
 from lucos.errors import EnvironmentMissing, LucError, UnknownObject, Unreachable
-from lucos.hypervisors import HypervisorSettings, LibvirtHypervisor
+from lucos.hypervisors import HypervisorSettings
+from lucos.hypervisors.adapters import open_hypervisor
 from lucos.hypervisors.firewall import HOST_PORTS
 from lucos.hypervisors.lans import Lans
 from lucos.hypervisors.links import LinuxLinks, link_mtu
@@ -160,7 +161,7 @@ class Agent:
             lambda to, message: self.runtime.deliver(to, message, EVENTS),
             self.runtime.loop.time,
         )
-        self.hypervisor = LibvirtHypervisor(
+        self.hypervisor = open_hypervisor(
             HypervisorSettings(
                 uri=config.hypervisor.uri,
                 accel=config.hypervisor.accel,

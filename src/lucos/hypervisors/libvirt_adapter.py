@@ -99,6 +99,7 @@ class LibvirtHypervisor:
         self._migrations = Migrations(config, self._call, self._publish, self._quick, self.disks)
         self._checkpoints = Checkpoints(config.saved_dir, self._call, self.disks, self._quick)
         self.savings = Savings(self._call, self.disks)
+        self.unsaved = self.savings.unsaved
         self._endings = Endings(self._call, self._ask, self.disks)
         self._boots = Boots(config, self._call, self._publish, self._busy)
         self._commands = Commands(config.uri, self._call, self._boots.lacks_agent)

@@ -1,0 +1,34 @@
+"""What the agent needs of a hypervisor, and which adapter it gets."""
+
+from __future__ import annotations
+
+import socket
+from typing import Protocol
+
+from lucos.actors import Message
+from lucos.hypervisors.disks import Disks
+from lucos.hypervisors.libvirt_adapter import Deliver, LibvirtHypervisor
+from lucos.hypervisors.pace import MigrationProgress
+from lucos.hypervisors.settings import HypervisorSettings
+from lucos.model.platform import Platform
+
+
+class Hypervisor(Protocol):
+    """`receive` answers the messages of the port. `LibvirtHypervisor` describes each method."""
+
+    platform: Platform
+    disks: Disks
+
+    def receive(self, message: Message, sender: str) -> None: ...
+    def describe(self) -> dict[str, str]: ...
+    async def start(self) -> None: ...
+    async def close(self) -> None: ...
+    async def console(self, vm: str) -> int: ...
+    async def screen(self, vm: str) -> socket.socket: ...
+    async def migration_progress(self, vm: str) -> MigrationProgress | None: ...
+    async def unsaved(self, vm: str, data: str = "") -> tuple[int, float, str]: ...
+
+
+def open_hypervisor(settings: HypervisorSettings, deliver: Deliver) -> Hypervisor:
+    """The adapter for `settings.uri`."""
+    return LibvirtHypervisor(settings, deliver)
