@@ -9,6 +9,7 @@
      │   └─ RegistryFailed        4   the registry does not answer, or a record cannot be read
      ├─ Refused                   5   understood, but cannot be done now: no room, busy, constraints
      └─ OperationFailed           6   begun and ended in a definite state other than the one wanted
+         └─ ResultLost            6   a guest has forgotten a command that it began
 
 A message says what is at fault and what to do; `hint` is printed on a line of its own.
 """
@@ -83,6 +84,10 @@ class OperationFailed(LucError):
     exit_code = 6
 
 
+class ResultLost(OperationFailed):
+    pass
+
+
 _BY_NAME: dict[str, type[LucError]] = {
     cls.__name__: cls
     for cls in (
@@ -95,6 +100,7 @@ _BY_NAME: dict[str, type[LucError]] = {
         RegistryFailed,
         Refused,
         OperationFailed,
+        ResultLost,
     )
 }
 

@@ -15,7 +15,7 @@ from lucos.actors import address
 from lucos.agent.asking import survey_of
 from lucos.agent.protocol import GuestRan
 from lucos.environments.survey import known_vms, locations, resolve_target
-from lucos.errors import LucError, OperationFailed, UnknownObject, Unreachable, from_wire
+from lucos.errors import LucError, OperationFailed, ResultLost, UnknownObject, Unreachable, from_wire
 from lucos.model.names import matches
 from lucos.resources.messages import HOST, Executed, RunInVm
 from lucos.resources.orders import COMMAND_MARGIN_S
@@ -99,12 +99,10 @@ async def run_in_guest(
             answer = await agent.runtime.ask(address(node, HOST), question, for_s + 2 * COMMAND_MARGIN_S)
         assert isinstance(answer, Executed)
         if answer.ran is None:
-            moved = f"is not on {node}" in answer.error and not asked
-            if not (pid or moved) or now_s() > until_s:
-                raise from_wire(answer.kind, answer.error)
-            # While a checkpoint freezes the guest, its agent calls the question disabled.
-            if "command 'guest-exec-status'" in answer.error and "disabled" not in answer.error:
-                raise OperationFailed("the result is lost: its guest may have rebooted")
+            error = from_wire(answer.kind, answer.error)
+            moved = isinstance(error, UnknownObject) and not asked
+            if not (pid or moved) or isinstance(error, ResultLost) or now_s() > until_s:
+                raise error
             asked = True
             # The VM may just move: the command goes on there.
             await asyncio.sleep(MOVING_S)

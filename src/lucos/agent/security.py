@@ -218,7 +218,8 @@ def read_authority(directory: Path) -> Authority:
         certificate = x509.load_pem_x509_certificate(certificate_path.read_bytes())
         key = serialization.load_pem_private_key(key_path.read_bytes(), password=None)
     except FileNotFoundError as error:
-        raise InputError("no authority here", file=error.filename, hint="luc init makes one") from None
+        hint = "use a host that keeps the registry; for a new LUC, luc init makes the authority"
+        raise InputError("this host has no certificate authority", file=error.filename, hint=hint) from None
     except ValueError as error:
         hint = "copy ca.pem and ca.key from another host that keeps the registry"
         raise InputError(f"not an authority: {error}", file=str(directory), hint=hint) from None

@@ -140,13 +140,14 @@ def _files(machine: Machine, file: Path, pairs: Sequence[str], yes: bool) -> dic
 def _opened(file: Path, files: dict[Path, str], progress: Progress) -> list[DiskFile]:
     from lucos.images.formats import open_disks
     from lucos.images.formats.ova import verify_beside
+    from lucos.images.formats.probing import NeedsConverting
 
     if file.suffix.lower() == ".ovf":
         verify_beside(file, progress)
     try:
         return [disk for path, format in files.items() for disk in open_disks(path, format, progress)]
-    except InputError as error:
-        if "qemu-img convert" in error.hint and file not in files:
+    except NeedsConverting as error:
+        if file not in files:
             error.hint += "; then name that with --disk NAME=FILE"
         raise
 

@@ -14,7 +14,7 @@ from threading import local
 from typing import Any
 
 from lucos.actors.ports import Ran, RunCommand
-from lucos.errors import EnvironmentMissing, InputError, LucError, OperationFailed
+from lucos.errors import EnvironmentMissing, InputError, LucError, OperationFailed, ResultLost, UnknownObject
 from lucos.hypervisors.connection import libvirt
 from lucos.hypervisors.domains import Domains
 from lucos.hypervisors.migration import Call
@@ -54,7 +54,12 @@ class Commands:
         self._running += 1
         try:
             until_s = time.monotonic() + request.for_s
-            return await self._wait(request.vm, request.pid or await self._begin(request), until_s)
+            if request.pid:
+                return await self._wait(request.vm, request.pid, until_s)
+            pid = await self._begin(request)
+            with suppress(UnknownObject):  # The VM has moved: the caller must not run the line again.
+                return await self._wait(request.vm, pid, until_s)
+            return Ran(pid)
         finally:
             self._running -= 1
 
@@ -114,8 +119,12 @@ class Commands:
             try:
                 return str(libvirt_qemu.qemuAgentCommand(domain, question, _ANSWER_S, 0))
             except lv.libvirtError as error:
+                said = error.get_error_message() or ""
+                # The guest's agent has no error codes. It says "disabled" while a checkpoint freezes it.
+                if f"command '{_STATUS}'" in said and "disabled" not in said:
+                    raise ResultLost("the result is lost: its guest may have rebooted") from None
                 if error.get_error_code() != lv.VIR_ERR_AGENT_UNRESPONSIVE:
-                    raise OperationFailed(f"{vm}: its guest's agent: {error.get_error_message()}") from None
+                    raise OperationFailed(f"{vm}: its guest's agent: {said}") from None
                 if self._lacks_agent(vm):
                     said = f"{vm}: its guest has booted, and runs no qemu-guest-agent"
                     raise EnvironmentMissing(said, hint="luc exec --ssh needs none") from None

@@ -15,11 +15,11 @@ from lucos.model import Constraint
 from lucos.model.lifecycle import HOLDING
 from lucos.model.signature import Role
 from lucos.placement.arrays import RUNNING
+from lucos.placement.cluster import Cluster
 from lucos.placement.constraints import meaning_of
+from lucos.placement.constraints.checked import group_of, names_in
 from lucos.placement.constraints.states import WantedVmState
 from lucos.placement.primitives import When
-from lucos.placement.cluster import Cluster
-from lucos.placement.constraints.checked import group_of, names_in
 
 Rules = Sequence[Constraint]
 

@@ -44,11 +44,10 @@ class Moments:
             )
         if _SHORT.fullmatch(text):
             raise ValueError(f"{text} may be hours or minutes: write 0:05:00, or seconds")
+        iso = self._iso(text)
         try:
-            date = datetime.fromisoformat(self._iso(text))
-        except ValueError as error:
-            if "may be" in str(error):
-                raise
+            date = datetime.fromisoformat(iso)
+        except ValueError:
             raise ValueError(f"{text!r} is not a time: write seconds, or 2024-03-31 13:05:00") from None
         if date.tzinfo is None:
             return Moment("date", date.replace(tzinfo=UTC).timestamp())

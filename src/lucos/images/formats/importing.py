@@ -18,7 +18,7 @@ from lucos.images.formats import vhd
 from lucos.images.formats.ova import MAGIC as OVA_MAGIC
 from lucos.images.formats.ova import Member, disk_members
 from lucos.images.formats.packed import Unpacked, packer_of, unpack
-from lucos.images.formats.probing import Probed, broken, check_unused, probe
+from lucos.images.formats.probing import NeedsConverting, Probed, broken, check_unused, probe
 from lucos.images.formats.qemu import FORMATS, Node, Progress, QemuFailed, check_format, named, run
 
 WINDOW_BYTES = 256 * 1024 * 1024
@@ -177,7 +177,7 @@ def _unpacked(
         disks = open_disks(unpacked.path, format, progress, packed=packed + 1)
     except InputError as error:
         message = error.message.replace(str(unpacked.path), f"{unpacked.name}, unpacked")
-        raise InputError(message, hint=error.hint) from None
+        raise type(error)(message, hint=error.hint) from None
     for disk in disks:
         disk.kept_in += (unpacked,)
     return disks
@@ -185,7 +185,7 @@ def _unpacked(
 
 def _check_parts(path: Path, text: bytes) -> None:
     if len(text) > VMDK_TEXT_BYTES_MAX or len(_VMDK_PART.findall(text)) > VMDK_PARTS_MAX:
-        raise InputError(
+        raise NeedsConverting(
             f"too large: a vmdk may have {VMDK_PARTS_MAX:,} files, which its text names in 1 MiB",
             file=str(path),
             hint="qemu-img convert -O qcow2 makes one file of them",

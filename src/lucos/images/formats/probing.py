@@ -42,6 +42,10 @@ _REASONS = (
 )
 
 
+class NeedsConverting(InputError):
+    """luc reads this disk only after `qemu-img convert`."""
+
+
 class Probed(NamedTuple):
     """`node` reads as the disk; `windows` are the beginnings of those parts of it that have data.
 
@@ -115,9 +119,11 @@ def _judge(path: Path, found: dict[str, Any], kept_in: Node) -> None:
     """Refuse formats that are not ours, encryption, and data in files that are not clearly the disk's own."""
     format, special = found["format"], found["format-specific"]["data"]
     if found.get("encrypted") or format == "luks":
-        raise InputError("encrypted", file=str(path), hint="qemu-img convert with its secret decrypts it")
+        raise NeedsConverting(
+            "encrypted", file=str(path), hint="qemu-img convert with its secret decrypts it"
+        )
     if format not in (*FORMATS, *_OPTIONS):
-        raise InputError(
+        raise NeedsConverting(
             f"its format is {format}, which luc does not read",
             file=str(path),
             hint="qemu-img convert -O qcow2 makes a file that it reads",
@@ -132,7 +138,7 @@ def _judge(path: Path, found: dict[str, Any], kept_in: Node) -> None:
         elif extent["format"] in FLAT and part.stat().st_size < extent["virtual-size"]:
             raise broken(part, f"{part.stat().st_size} of {extent['virtual-size']} bytes")
     for name in filter(None, outside):
-        raise InputError(
+        raise NeedsConverting(
             f"it needs the file {name}, which is not read: it could be any file of this host",
             file=str(path),
             hint="if you trust it, qemu-img convert -O qcow2 makes one whole file of both",
