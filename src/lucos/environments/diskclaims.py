@@ -13,11 +13,11 @@ from msgspec.structs import replace
 
 from lucos.environments.disks import discard
 from lucos.environments.luc import Luc
-from lucos.environments.records import PREFIX, find_record
+from lucos.environments.records import PREFIX
 from lucos.environments.survey import ve_of
 from lucos.errors import LucError, Refused, UnknownObject
 from lucos.model import DataDisk, VirtualEnvironment, VmSpec
-from lucos.resources.records import amended, put, records, value_of
+from lucos.resources.records import amended, find_record, put, records, value_of
 
 DISKS = "disk/"
 

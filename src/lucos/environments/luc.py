@@ -9,7 +9,7 @@ from lucos.actors import Calls, Message, Reply, World, address
 from lucos.environments.locks import Lock, Locks
 from lucos.environments.messages import Surveyed
 from lucos.environments.placing import Placer, hosts_named
-from lucos.environments.records import PREFIX, decode, read_each
+from lucos.environments.records import PREFIX, decode
 from lucos.environments.survey import left_behind, locations, once_each
 from lucos.environments.surveying import Surveyor
 from lucos.errors import OperationFailed, RegistryFailed
@@ -20,6 +20,7 @@ from lucos.resources.claims import HOSTS, VMS, Claim
 from lucos.resources.execution import AGAIN_S, Execution
 from lucos.resources.messages import HOST, Execute, Executed
 from lucos.resources.records import decode as records_of
+from lucos.resources.records import read_each
 
 # The scheduler of this node attends to others.
 ATTENDED_MAX = 32

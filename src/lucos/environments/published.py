@@ -16,14 +16,14 @@ from lucos.environments.addressing import check_apart, number_of
 from lucos.environments.holding import ADDRESSES, PLACE_S
 from lucos.environments.luc import Luc
 from lucos.environments.messages import LookAgain
-from lucos.environments.records import PREFIX, find_record
+from lucos.environments.records import PREFIX
 from lucos.errors import LucError, Refused
 from lucos.model import Publish, Row, VirtualEnvironment
 from lucos.model.access import callers
 from lucos.model.names import host_name
 from lucos.model.network import TCP
 from lucos.networks.messages import PORTS, Entrance
-from lucos.resources.records import amended, put, value_of
+from lucos.resources.records import amended, find_record, put, value_of
 
 PUBLISHED = "published"
 NUMBERS = "network/hosts"

@@ -24,11 +24,10 @@ from lucos.environments.published import (
     Published,
     with_numbers,
 )
-from lucos.environments.records import read_each, read_keys
 from lucos.errors import LucError
 from lucos.networks.messages import NETWORKS, NeedNumber, TakePorts
 from lucos.resources.custody import LeaseSettings
-from lucos.resources.records import amended, failure, record_of, value_of
+from lucos.resources.records import amended, failure, read_each, read_keys, record_of, value_of
 
 # Those who do not hear of a change find it by themselves.
 LOOK_S, RETRY_S = 60.0, 3.0

@@ -18,12 +18,10 @@ from math import inf
 from lucos.actors import Actor, Calls, Message, Reminder, Timer, World, address, node_of, perform
 from lucos.actors.ports import (
     HYPERVISOR,
-    REGISTRY,
     SOLVER,
     SWITCHED_OFF,
     DomainChanged,
     Record,
-    RegistryGet,
     RegistryReply,
     Subscribe,
     Warm,
@@ -36,7 +34,7 @@ from lucos.environments.messages import (
     RestoreVe,
     SwitchVe,
 )
-from lucos.environments.records import PREFIX, decode, read_each, read_keys
+from lucos.environments.records import PREFIX, decode
 from lucos.environments.returning import resume_own_vms
 from lucos.environments.survey import ve_of
 from lucos.model import Restart, VeState, VirtualEnvironment
@@ -44,7 +42,7 @@ from lucos.overlay.members import Status
 from lucos.overlay.messages import MEMBERSHIP, LookedUp, Lookup, MembersChanged, Watch
 from lucos.overlay.ring import POSITIONS, Ring, ring_distance, ring_position
 from lucos.resources.claims import HOSTS, VMS, Claim, naming
-from lucos.resources.records import TIMEOUT_S, failure, value_of
+from lucos.resources.records import TIMEOUT_S, failure, read_each, read_keys, value_of
 
 RECONCILER = "guardian"  # its address in earlier releases, too
 LOOK_S = 2.0
@@ -157,7 +155,7 @@ class Reconciler(Actor):
             record.key.removeprefix(PREFIX): VmEnded() for record in listed if record.holder == node
         }
         if died:
-            claims = _records(await self._calls.reply(REGISTRY, partial(RegistryGet, prefix=VMS), TIMEOUT_S))
+            claims = _records((await read_each(self._calls, [VMS]))[VMS])
             concerned |= {
                 ve_of(vm): HostLost(node) for vm, c in naming(node, claims).items() if node in c.nodes
             }

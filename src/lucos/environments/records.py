@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
-from functools import partial
+from collections.abc import Callable
 
-from lucos.actors import Calls, Reply
-from lucos.actors.ports import REGISTRY, Record, RegistryGet, RegistryReply
+from lucos.actors import Calls
+from lucos.actors.ports import RegistryReply
 from lucos.errors import AlreadyExists, RegistryFailed, UnknownObject
 from lucos.model import VirtualEnvironment
 from lucos.resources import records
@@ -21,21 +20,6 @@ class Gone(UnknownObject):
 def decode(reply: RegistryReply | None) -> tuple[tuple[VirtualEnvironment, ...], str]:
     """The VEs of a registry's answer, and why not all of them."""
     return records.decode(reply, VirtualEnvironment)
-
-
-async def read_each(calls: Calls, prefixes: Iterable[str]) -> dict[str, RegistryReply | None]:
-    """The registry's answer for each prefix. All questions go out at once."""
-    questions = {prefix: (REGISTRY, partial(RegistryGet, prefix=prefix)) for prefix in prefixes}
-    return await calls.replies(questions, records.TIMEOUT_S)
-
-
-def read_keys(calls: Calls, prefix: str) -> Reply[RegistryReply | None]:
-    """The records with that prefix, without their values."""
-    return calls.reply(REGISTRY, partial(RegistryGet, prefix=prefix, keys_only=True), records.TIMEOUT_S)
-
-
-async def find_record(calls: Calls, key: str) -> Record | None:
-    return next((record for record in await records.records(calls, key) if record.key == key), None)
 
 
 async def overwrite(calls: Calls, ve: VirtualEnvironment, hint: str = "") -> None:

@@ -13,13 +13,12 @@ from lucos.actors import Calls
 from lucos.actors.ports import HYPERVISOR, Sample, Sampled
 from lucos.environments.luc import Luc, outcome_of
 from lucos.environments.messages import ENVIRONMENTS, Managed, WakeVms
-from lucos.environments.records import find_record
 from lucos.environments.survey import find_ve
 from lucos.errors import Refused
 from lucos.model import AnyAction, Kill, Outcome, Pause, Resume, VeState, VmState
 from lucos.resources.execution import AGAIN_S
 from lucos.resources.messages import Execute
-from lucos.resources.records import TIMEOUT_S
+from lucos.resources.records import TIMEOUT_S, find_record
 from lucos.resources.schedulers.queue.records import VJOBS
 
 WAKE_TIMEOUT_S = 300.0

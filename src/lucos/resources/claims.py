@@ -2,7 +2,7 @@
 
 A leased VM runs only on hosts that its claim names, and only while the lease of that host lasts. So one that
 is to be started again elsewhere is first taken away from hosts whose leases are over: by a compare-and-swap
-of its claim, which fails if such a host came back meanwhile, as hosts that come back write their claims anew
+of its claim, which fails if such a host came back meanwhile, as hosts that come back write their claims again
 before they let VMs go on.
 """
 
@@ -16,7 +16,7 @@ from lucos.actors import Calls, World, address
 from lucos.actors.ports import Record
 from lucos.errors import Refused
 from lucos.resources.messages import HOST, CheckClaim
-from lucos.resources.records import amend, amended, put, records, value_of
+from lucos.resources.records import amend, amended, find_record, put, records, value_of
 
 # How long the lease of a host that is gone may last.
 FREE_S = 10.0
@@ -103,7 +103,7 @@ async def fence(world: World, calls: Calls, vms: Iterable[str]) -> None:
 
 async def free(calls: Calls, vm: str) -> None:
     """Make sure that the VM runs nowhere. Raises `Refused` while one of its hosts has its lease."""
-    record = next((r for r in await records(calls, VMS + vm) if r.key == VMS + vm), None)
+    record = await find_record(calls, VMS + vm)
     if record is None:
         return
     claim = value_of(record, Claim)

@@ -23,16 +23,14 @@ from lucos.actors.ports import (
     Guard,
     Perform,
     Performed,
-    RegistryGet,
     RegistryLease,
-    RegistryPut,
     RegistryReply,
 )
 from lucos.errors import LucError, Refused
 from lucos.model import Kill
 from lucos.resources.claims import HOSTS, VMS, Claim, leave_note, naming, without
 from lucos.resources.inventory import Inventory
-from lucos.resources.records import TIMEOUT_S, amend, failure, record_of
+from lucos.resources.records import TIMEOUT_S, amend, failure, read, record_of, write
 
 KILL_TIMEOUT_S = 60.0
 
@@ -100,7 +98,7 @@ class Custody:
         # Claims may name this host though their VMs are gone: since before its agent, or its lease, ended.
         self._unread = True
         self._held: set[str] = set()
-        self._keeping: set[str] = set()  # whose claims are being written anew
+        self._keeping: set[str] = set()  # whose claims are being written again
         self._shared: set[str] = set()  # with the other end of a migration
         self._missed: set[str] = set()  # held, but not here at the last beat
         self._fenced: set[str] = set()  # whose claims wait until the copy here has ended
@@ -226,8 +224,7 @@ class Custody:
                 self._renewed(asked_s + self._settings.safe_part_s(ttl_s))
                 then("")
             else:
-                put = partial(RegistryPut, key=HOSTS + here, value=b"", expected_version=0)
-                self._calls.ask(REGISTRY, put, TIMEOUT_S, made)
+                self._calls.ask(REGISTRY, write(HOSTS + here, b"", 0), TIMEOUT_S, made)
 
         def made(reply: RegistryReply | None) -> None:
             if why := failure(reply):
@@ -246,7 +243,7 @@ class Custody:
         """
         here = self._world.node
 
-        def read(reply: RegistryReply | None) -> None:
+        def found(reply: RegistryReply | None) -> None:
             record = record_of(reply, HOSTS + here)
             if why := failure(reply):
                 then(why)
@@ -266,11 +263,11 @@ class Custody:
             self._curbed = True
             leave_note(self._calls, here, {}, lambda: self._renew(then))
 
-        self._calls.ask(REGISTRY, lambda c: RegistryGet(c, HOSTS + here), TIMEOUT_S, read)
+        read(self._calls, HOSTS + here, found)
 
     def _renewed(self, until_s: float) -> None:
         if not self.lasts:
-            # Others may have taken the VMs meanwhile: each claim has to be written anew first.
+            # Others may have taken the VMs meanwhile: each claim has to be written again first.
             self._held.clear()
             self._unread = True
         if self._lost:
@@ -337,7 +334,7 @@ class Custody:
             self.ended(vm, "lost")
         self._missed = missing
         if self._unread:
-            self._calls.ask(REGISTRY, lambda c: RegistryGet(c, VMS), TIMEOUT_S, self._read)
+            read(self._calls, VMS, self._read)
         self._guard()
 
     def _keep(self, vm: str, alone: bool) -> None:

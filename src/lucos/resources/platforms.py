@@ -10,10 +10,10 @@ from collections.abc import Callable
 import msgspec
 
 from lucos.actors import Calls
-from lucos.actors.ports import REGISTRY, RegistryGet, RegistryReply
+from lucos.actors.ports import RegistryReply
 from lucos.errors import LucError
 from lucos.model import Node, Platform, Resources, VmSpec, shared
-from lucos.resources.records import amend, decode, failure
+from lucos.resources.records import amend, decode, failure, read
 
 PREFIX = "platform/"
 TIMEOUT_S = 2.0
@@ -57,4 +57,4 @@ class Platforms:
                 )
             )
 
-        self._calls.ask(REGISTRY, lambda call_id: RegistryGet(call_id, PREFIX), TIMEOUT_S, answered)
+        read(self._calls, PREFIX, answered, TIMEOUT_S)

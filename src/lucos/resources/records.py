@@ -5,13 +5,13 @@ Whatever is wrong with the registry is `RegistryFailed`: no answer, an error, or
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import lru_cache, partial
 from typing import Any, TypeVar
 
 import msgspec
 
-from lucos.actors import Calls, Message, success
+from lucos.actors import Calls, Message, Reply, success
 from lucos.actors.ports import REGISTRY, Record, RegistryDelete, RegistryGet, RegistryPut, RegistryReply
 from lucos.errors import InputError, LucError, RegistryFailed
 from lucos.model import from_json, to_json
@@ -64,6 +64,12 @@ def record_of(reply: RegistryReply | None, key: str) -> Record | None:
     return next((r for r in reply.records if r.key == key), None) if reply else None
 
 
+def read(
+    calls: Calls, prefix: str, then: Callable[[RegistryReply | None], None], timeout_s: float = TIMEOUT_S
+) -> None:
+    calls.ask(REGISTRY, partial(RegistryGet, prefix=prefix), timeout_s, then)
+
+
 def amend(
     calls: Calls,
     key: str,
@@ -104,7 +110,7 @@ def amend(
         else:
             then(RegistryFailed(why or f"registry: others kept changing {key}"), None)
 
-    calls.ask(REGISTRY, lambda c: RegistryGet(c, key), TIMEOUT_S, found)
+    read(calls, key, found)
 
 
 async def amended(calls: Calls, key: str, kind: type[T], change: Callable[[T | None], T | None]) -> T | None:
@@ -124,12 +130,26 @@ async def amended(calls: Calls, key: str, kind: type[T], change: Callable[[T | N
 
 
 async def records(calls: Calls, prefix: str) -> tuple[Record, ...]:
-    """All whose keys begin so."""
-    reply = await calls.reply(REGISTRY, partial(RegistryGet, prefix=prefix), TIMEOUT_S)
+    """The records with that prefix."""
+    reply = await Reply(partial(read, calls, prefix))
     if why := failure(reply):
         raise RegistryFailed(why)
-    found: tuple[Record, ...] = reply.records
-    return found
+    return reply.records if reply else ()
+
+
+async def find_record(calls: Calls, key: str) -> Record | None:
+    return next((record for record in await records(calls, key) if record.key == key), None)
+
+
+async def read_each(calls: Calls, prefixes: Iterable[str]) -> dict[str, RegistryReply | None]:
+    """The registry's answer for each prefix. All questions go out at once."""
+    questions = {prefix: (REGISTRY, partial(RegistryGet, prefix=prefix)) for prefix in prefixes}
+    return await calls.replies(questions, TIMEOUT_S)
+
+
+def read_keys(calls: Calls, prefix: str) -> Reply[RegistryReply | None]:
+    """The records with that prefix, without their values."""
+    return calls.reply(REGISTRY, partial(RegistryGet, prefix=prefix, keys_only=True), TIMEOUT_S)
 
 
 async def put(calls: Calls, key: str, value: object, version: int = 0) -> bool:
