@@ -27,11 +27,10 @@ from lucos.environments.placing import (
     with_rules,
 )
 from lucos.environments.records import amend, create, overwrite
-from lucos.environments.starting import reserve, running, undo
+from lucos.environments.starting import boot, reserve, running, undo
 from lucos.environments.survey import check_durability, check_placeable, find_ve, locations
 from lucos.errors import AlreadyExists, LucError, Refused
 from lucos.model import (
-    Boot,
     Constraint,
     Outcome,
     Plan,
@@ -142,10 +141,14 @@ async def apply(luc: Luc, request: ApplyVe) -> tuple[Outcome, ...]:
             unseen = {vm.id for vm in known.vms} - {vm.id for vm in goal.vms}
             await claims.fence(luc.world, luc.calls, sorted(unseen))
             await overwrite(luc.calls, goal)
-        new = known is None and not change.before
         own = {vm.id: LEFT for vm in known.vms if not vm.fresh} if known else {}
-        outcomes = await _change(luc, ve, change, request.plan, locations(survey), own, new=new)
+        if known or change.before:
+            outcomes = await _change(luc, ve, change, request.plan, locations(survey), own)
+        else:
+            outcomes = await _start(luc, ve, request.plan)
         if all(outcome.ok for outcome in outcomes):
+            await amend(luc.calls, ve.name, partial(_done, ve), f"{ve.name} is as described, but ", _AGAIN)
+            luc.world.emit("ve.running", ve.name, f"{counted(len(ve.vms), 'VM')} as described")
             await discard(luc, sorted(own.keys() - {vm.id for vm in ve.vms}), keep=True)
             if has_disks(known):
                 await let_go(luc, ve.name, ve.vms)
@@ -167,6 +170,15 @@ def _state(known: VirtualEnvironment | None) -> VeState:
     return VeState.RUNNING if known.state is VeState.STOPPED else known.state
 
 
+async def _start(luc: Luc, ve: VirtualEnvironment, plan: Plan) -> tuple[Outcome, ...]:
+    where: dict[str, str] = {}
+    answers = await boot(luc, ve, plan, where)
+    outcomes = tuple(_outcome(step, answers) for step in plan.actions)
+    if failed := [outcome for outcome in outcomes if not outcome.ok]:
+        await undo(luc, ve.name, where, failed[0].error)
+    return outcomes
+
+
 async def _change(
     luc: Luc,
     ve: VirtualEnvironment,
@@ -174,36 +186,22 @@ async def _change(
     plan: Plan,
     where: dict[str, str],
     images: Mapping[str, str],
-    *,
-    new: bool,
 ) -> tuple[Outcome, ...]:
     await _tell(luc, _described(_loosened(change)), where, "rules")
     # As the plan does: a rule that does not hold yet binds when all is done.
-    pending = set() if new else set(change.rules_added)
-    specs = {vm.id: _unbound(vm, pending) for vm in ve.vms}
-    answers = await luc.carry_out(plan, specs, images=images)
+    pending = set(change.rules_added)
+    answers = await luc.carry_out(plan, {vm.id: _unbound(vm, pending) for vm in ve.vms}, images=images)
     outcomes = tuple(_outcome(step, answers) for step in plan.actions)
     if failed := [outcome for outcome in outcomes if not outcome.ok]:
-        if new:
-            steps = zip(plan.actions, outcomes, strict=True)
-            begun = (
-                step.action for step, o in steps if o.ok or o.state == UNSURE or o.node in luc.gone - luc.left
-            )
-            boots = {boot.vm: boot.node for boot in begun if isinstance(boot, Boot)}
-            await undo(luc, ve.name, boots, failed[0].error)
-        else:
-            luc.world.emit("ve.unfinished", ve.name, f"{failed[0].vm}: {failed[0].error}")
+        luc.world.emit("ve.unfinished", ve.name, f"{failed[0].vm}: {failed[0].error}")
         return outcomes
-    if not new:
-        where = where | {outcome.vm: outcome.node for outcome in outcomes}
-        # People may have given it another workload meanwhile, which only the file's own change overrules.
-        loads = {vm: spec.workload for vm, spec in change.before.items()}
-        specs = {vm.id: replace(vm, workload=loads.get(vm.id, vm.workload)) for vm in ve.vms}
-        await _tell(luc, _described(specs), where, "new description")
-        orders = {vm: partial(SetLoad, vm=vm, workload=load) for vm, load in change.workloads.items()}
-        await _tell(luc, orders, where, "workload")
-    await amend(luc.calls, ve.name, partial(_done, ve), f"{ve.name} is as described, but ", _AGAIN)
-    luc.world.emit("ve.running", ve.name, f"{counted(len(ve.vms), 'VM')} as described")
+    where = where | {outcome.vm: outcome.node for outcome in outcomes}
+    # A workload from luc load stays, unless the file changes it.
+    loads = {vm: spec.workload for vm, spec in change.before.items()}
+    specs = {vm.id: replace(vm, workload=loads.get(vm.id, vm.workload)) for vm in ve.vms}
+    await _tell(luc, _described(specs), where, "new description")
+    orders = {vm: partial(SetLoad, vm=vm, workload=load) for vm, load in change.workloads.items()}
+    await _tell(luc, orders, where, "workload")
     return outcomes
 
 

@@ -184,21 +184,22 @@ class Luc:
         *,
         images: Mapping[str, str] | None = None,
         rest: bool = False,
+        boot_at_once: bool = False,
     ) -> dict[int, Executed | None]:
         """Have hosts do what a plan says, by its dependencies; what came of it, by number of action.
 
         After a failure nothing new begins: what the plan rested on is no longer true.
         """
         begun: list[Execution] = []
+        execute = partial(Execution, images=images, rest=rest, boot_at_once=boot_at_once)
 
         def begin(then: Callable[[dict[str, str]], None]) -> None:
-            execution = Execution(
-                plan, "", self.calls, ACTION_TIMEOUT_S, then, specs, images=images, rest=rest
-            )
+            execution = execute(plan, "", self.calls, ACTION_TIMEOUT_S, then, specs)
             begun.append(execution)
             self._executions.append(execution)
             self._attend()
             execution.start()
+            execution.nodes_died(execution.nodes & self.gone)
 
         await Reply(begin)
         self._executions.remove(begun[0])

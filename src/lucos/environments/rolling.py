@@ -146,9 +146,7 @@ class Rolling:
         except LucError as error:
             self.strikes[node] += 1
             self.fail(vm, node, error.message.removeprefix(f"{vm}: "))
-            if not exists and "no answer in time" in error.message:  # its hypervisor may start it yet
-                self.unsure[vm] = node
-            elif exists or not isinstance(error, Refused):
+            if vm not in self.unsure and (exists or not isinstance(error, Refused)):
                 await self._end(vm)
         else:
             self.strikes[node] = 0
@@ -162,6 +160,8 @@ class Rolling:
         answer = (await self._luc.ask_hosts({vm: order}, self._where, ACTION_TIMEOUT_S, again_s))[vm]
         if answer is None:
             raise Unreachable(f"{self._where[vm]} does not answer")
+        if answer.unsure:
+            self.unsure[vm] = self._where[vm]
         if not answer.ok:
             raise from_wire(answer.kind, answer.error)
         return answer
@@ -236,7 +236,7 @@ class Rolling:
                     await self._follow(vm)
                     await self._luc.calls.pause(BUSY_S)
                     continue
-                if "is not on" not in answer.error and answer.kind != UnknownObject.__name__:
+                if answer.kind != UnknownObject.__name__:
                     continue
             if self._specs[vm].leased:
                 with suppress(LucError):  # its host writes that, too

@@ -19,9 +19,10 @@ from lucos.environments.records import amend, create, overwrite
 from lucos.environments.survey import check_placeable, find_ve, locations
 from lucos.environments.switching import switch
 from lucos.errors import AlreadyExists, LucError, OperationFailed, Refused, from_wire
-from lucos.model import Boot, Kill, Outcome, VeState, VirtualEnvironment, VmState
+from lucos.model import Boot, Kill, Outcome, Plan, PlannedAction, VeState, VirtualEnvironment, VmState
 from lucos.plain import counted
 from lucos.resources import claims
+from lucos.resources.messages import Executed
 from lucos.resources.records import records
 from lucos.resources.repair import why_not
 
@@ -44,7 +45,7 @@ async def run(luc: Luc, request: RunVe) -> tuple[Outcome, ...]:
         where: dict[str, str] = {}
         try:
             await reserve(luc, ve)
-            await _boot_all(luc, ve, survey, where)
+            await _place_and_boot(luc, ve, survey, where)
             await amend(luc.calls, ve.name, running, f"{ve.name} was started, but ")
         except LucError as error:
             if left := await undo(luc, ve.name, where, error.message):
@@ -110,9 +111,8 @@ async def _free_names(luc: Luc, ve: VirtualEnvironment, before: VirtualEnvironme
                 await claims.free(luc.calls, vm)
 
 
-async def _boot_all(luc: Luc, ve: VirtualEnvironment, survey: Surveyed, where: dict[str, str]) -> None:
-    """Boot all VMs. `where` gets those that run or may do so, also when this raises."""
-    specs = {vm.id: vm for vm in ve.vms}
+async def _place_and_boot(luc: Luc, ve: VirtualEnvironment, survey: Surveyed, where: dict[str, str]) -> None:
+    """`where` is as in `boot`, also when this raises."""
     for placement in range(1, PLACEMENTS_MAX + 1):
         seen = locations(survey)
         if lost := [vm for vm in where if vm not in seen]:
@@ -122,23 +122,32 @@ async def _boot_all(luc: Luc, ve: VirtualEnvironment, survey: Surveyed, where: d
             survey = await luc.survey()
             posed = await luc.placer.place(survey, partial(start_problem, ve=ve), ve)
         solution = solution_of(*posed, f"{ve.name} cannot be placed")
-        boots = {s.action.vm: s.action for s in solution.plan.actions if isinstance(s.action, Boot)}
-        nodes = {vm: boot.node for vm, boot in boots.items()}
-        answers = await luc.act(boots, nodes, "asked to run", specs=specs)
-        failed = {vm: answer for vm, answer in answers.items() if answer is None or not answer.ok}
-        where |= {vm: nodes[vm] for vm in answers if vm not in failed}
+        boots = [step.action for step in solution.plan.actions if isinstance(step.action, Boot)]
+        steps = (PlannedAction(number, action, reason="asked to run") for number, action in enumerate(boots))
+        answers = await boot(luc, ve, Plan(tuple(steps)), where)
+        failed = {boots[n]: answer for n, answer in sorted(answers.items()) if not (answer and answer.ok)}
         if not failed:
             return
         refused = all(answer is not None and answer.kind == Refused.__name__ for answer in failed.values())
         if placement == PLACEMENTS_MAX or not refused:
-            where |= {vm: nodes[vm] for vm, answer in failed.items() if answer is None}
-            vm, first = next(iter(failed.items()))
-            if first is None:
-                hint = "luc node ls shows whether it is alive"
-                raise OperationFailed(f"{vm}: {nodes[vm]} did not answer", hint=hint)
-            raise from_wire(first.kind, f"{vm}: {first.error}")
+            action, answer = next(iter(failed.items()))
+            if answer and answer.kind:
+                raise from_wire(answer.kind, f"{action.vm}: {answer.error}")
+            hint = "luc node ls shows whether it is alive"
+            raise OperationFailed(f"{action.vm}: {action.node} did not answer", hint=hint)
         # A host promised its room to others meanwhile: place what is left with what is true now.
         survey = await luc.survey_for(ve)
+
+
+async def boot(
+    luc: Luc, ve: VirtualEnvironment, plan: Plan, where: dict[str, str]
+) -> dict[int, Executed | None]:
+    """Carry out the plan of a new VE. `where` gets the VMs that run or may do so, for `undo`."""
+    answers = await luc.carry_out(plan, {vm.id: vm for vm in ve.vms}, boot_at_once=True)
+    begun = {number for number, answer in answers.items() if answer is None or answer.ok or answer.unsure}
+    actions = (step.action for step in plan.actions if step.number in begun)
+    where |= {action.vm: action.node for action in actions if isinstance(action, Boot)}
+    return answers
 
 
 async def undo(luc: Luc, name: str, where: Mapping[str, str], why: str) -> list[str]:

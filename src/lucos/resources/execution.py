@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 
 from lucos.actors import Calls, address
-from lucos.model import Allocate, Migrate, Pause, Plan, PlannedAction, Resume, Unpause, VmSpec
+from lucos.model import Allocate, Boot, Migrate, Pause, Plan, PlannedAction, Resume, Unpause, VmSpec
 from lucos.resources.messages import HOST, Execute, Executed
 
 PER_NODE_MAX = 2
@@ -51,9 +51,12 @@ class Execution:
         images: Mapping[str, str] | None = None,
         rest: bool = False,
         overbook: bool = False,
+        boot_at_once: bool = False,
     ) -> None:
         self._plan = plan
         self._rest = rest
+        # The VMs of a vjob pause and go on at one instant.
+        self._unlimited = (Pause, Unpause, Boot) if boot_at_once else (Pause, Unpause)
         self._overbook = overbook
         self._partition = partition
         self._calls = calls
@@ -99,12 +102,11 @@ class Execution:
         """Nodes that carry out actions are gone: these failed, and what their VMs are now is not known."""
         for step in self.in_flight:
             if nodes_of(step)[0] in nodes:
-                self._settle(step, Executed(0, False, f"{nodes_of(step)[0]} is gone"))
+                self._settle(step, Executed(0, False, f"{nodes_of(step)[0]} is gone", unsure=True))
 
     def _has_slot(self, step: PlannedAction) -> bool:
-        # What takes but a moment waits for nobody: VMs of one vjob stop, and go on, at one instant.
-        brief = isinstance(step.action, Pause | Unpause)
-        return brief or all(self._busy.get(node, 0) < PER_NODE_MAX for node in nodes_of(step))
+        unlimited = isinstance(step.action, self._unlimited)
+        return unlimited or all(self._busy.get(node, 0) < PER_NODE_MAX for node in nodes_of(step))
 
     def _launch(self, step: PlannedAction) -> None:
         self._started[step.number] = step

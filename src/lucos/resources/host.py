@@ -24,6 +24,7 @@ from lucos.actors.ports import (
 from lucos.model import (
     Boot,
     BootNode,
+    Kill,
     Migrate,
     Node,
     Resume,
@@ -226,7 +227,9 @@ class Host(Actor):
             return
         refusal = self._admission.objection(order)
         if refusal:
-            self.world.send(sender, Executed(order.call_id, False, refusal, "Refused"))
+            absent = isinstance(order.action, Kill) and not (vm in self._flights or self._inventory.get(vm))
+            kind = "UnknownObject" if absent else "Refused"
+            self.world.send(sender, Executed(order.call_id, False, refusal, kind))
             return
         destination = order.action.destination if isinstance(order.action, Migrate) else ""
         what = type(order.action).__name__.lower()
@@ -328,7 +331,7 @@ class Host(Actor):
         )
 
     def _finish(self, order: Execute, sender: str, answer: Performed | None) -> None:
-        vm, action = order.action.vm, order.action
+        vm, action, unsure = order.action.vm, order.action, answer is None
         self._flights.pop(vm, None)
         if answer is None:
             answer = Performed(
@@ -381,9 +384,8 @@ class Host(Actor):
             text = f"{order.cause}{'' if answer.ok else ': ' + answer.error}"
             if vm:
                 self.world.emit(f"vm.{what}" if answer.ok else f"vm.{what}-failed", vm, text)
-        executed = Executed(
-            order.call_id, answer.ok, answer.error, answer.kind, answer.duration_s, answer.downtime_ms
-        )
+        times = answer.duration_s, answer.downtime_ms
+        executed = Executed(order.call_id, answer.ok, answer.error, answer.kind, *times, unsure=unsure)
         self._flights.keep((sender, order.call_id), executed)
         self.world.send(sender, executed)
         self._tell_flights()

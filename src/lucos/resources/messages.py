@@ -53,6 +53,7 @@ class Executed(Message, frozen=True):
     time_s: float = 0.0
     ran: Ran | None = None
     images: tuple[str, ...] = ()
+    unsure: bool = False  # the action failed without an answer, and may happen all the same
 
 
 class Reserve(Message, frozen=True):
