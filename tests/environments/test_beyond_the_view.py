@@ -168,6 +168,17 @@ def test_a_ve_that_publishes_gets_addresses_for_hosts_beyond_the_view(crowd: Cro
     assert not crowd.manage("remove", "door").error
 
 
+def test_a_ve_publishes_no_port_in_the_range_of_another(crowd: Crowd) -> None:
+    closed, open_ = (Network(subnet="172.20.0.0/24", uplink=uplink) for uplink in (False, True))
+    first, second = (environment(name, "vm", restart=Restart.ON_FAILURE) for name in ("first", "second"))
+    assert not crowd.run(replace(first, network=open_)).error
+    assert not crowd.run(replace(second, network=closed)).error
+    assert not crowd.manage("kill", "second").error
+    door = (Publish(444, ("second.vm",), 443),)
+    assert "first" in crowd.run(replace(second, network=closed, publish=door)).error
+    assert not any(crowd.manage("remove", name).error for name in ("first", "second"))
+
+
 def test_vms_of_a_lost_host_are_started_again_by_reconcilers_that_did_not_know_it(crowd: Crowd) -> None:
     vms = [vm.id for vm in crowd.started("kept", "a", "b", "c", restart=Restart.ON_FAILURE).vms]
     reconciler = successor_order(crowd.luc.names, "kept")[0]

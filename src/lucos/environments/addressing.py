@@ -16,13 +16,14 @@ from lucos.actors import Calls
 from lucos.environments.lans import with_lans
 from lucos.environments.luc import Luc
 from lucos.environments.messages import Surveyed
+from lucos.environments.records import PREFIX
 from lucos.environments.survey import find_ve
 from lucos.errors import InputError, Refused
 from lucos.model import Interface, Network, Row, VirtualEnvironment, mac_of
 from lucos.model.access import within
 from lucos.model.names import host_name
 from lucos.networks.underlay import guest_mtu
-from lucos.resources.records import amended
+from lucos.resources.records import amended, records, value_of
 
 # A VM's number is the last two bytes of its MAC address.
 NUMBER_BITS = 16
@@ -162,7 +163,7 @@ async def give_addresses(luc: Luc, survey: Surveyed, ve: VirtualEnvironment) -> 
     wanted = ve.network
     if wanted is None or find_ve(survey, ve.name):
         return keep_addresses(survey, ve)
-    check_range(luc, survey, ve)
+    await check_range(luc, survey, ve)
     others = [other for other in survey.ves if other.network]
     number = await _next_number(luc.calls, {other.network.number for other in others if other.network})
     subnet = wanted.subnet or _free_range(
@@ -172,10 +173,13 @@ async def give_addresses(luc: Luc, survey: Surveyed, ve: VirtualEnvironment) -> 
     return with_addresses(replace(ve, network=network), {})
 
 
-def check_range(luc: Luc, survey: Surveyed, ve: VirtualEnvironment) -> None:
+async def check_range(luc: Luc, survey: Surveyed, ve: VirtualEnvironment) -> None:
     """Raise `Refused` when hosts know the VE's VMs by addresses of a range of which others have a part."""
     if ve.network and _is_known(ve) and ve.network.subnet:
-        others = [other for other in survey.ves if other.name != ve.name and _is_known(other)]
+        ves = survey.ves
+        if survey.partial:
+            ves = tuple(value_of(record, VirtualEnvironment) for record in await records(luc.calls, PREFIX))
+        others = [other for other in ves if other.name != ve.name and _is_known(other)]
         check_apart([IPv4Network(ve.network.subnet)], _ranges_in_use(luc, others))
 
 

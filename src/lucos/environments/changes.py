@@ -112,7 +112,7 @@ async def apply(luc: Luc, request: ApplyVe) -> tuple[Outcome, ...]:
     hosts = (node for step in request.plan.actions for node in nodes_of(step))
     survey = await luc.survey_for(request.ve, hosts)
     ve = await give_addresses(luc, survey, with_rules(request.ve))
-    check_range(luc, survey, ve)
+    await check_range(luc, survey, ve)
     change = _checked_difference(survey, ve)
     _check_plan(request.plan, change_problem(survey, ve, change.removed))
     known = find_ve(survey, ve.name)

@@ -42,7 +42,7 @@ async def restore(luc: Luc, request: RestoreVe) -> tuple[Outcome, ...]:
         check_still(survey, name)
         disks = await read_disks(luc) if has_disks(checkpoint.ve) else {}
         ve = _as_it_was(checkpoint, disks, life=luc.calls.number())
-        check_range(luc, survey, ve)
+        await check_range(luc, survey, ve)
         posed = await luc.placer.place(without(survey, ending), partial(start_problem, ve=ve), ve)
         plan = solution_of(*posed, f"{name} cannot be placed").plan
         try:

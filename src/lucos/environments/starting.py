@@ -76,7 +76,7 @@ async def _start_again(
     check_disks(known, ve)
     check_placeable(survey, ve)
     ve = await give_addresses(luc, survey, ve)
-    check_range(luc, survey, ve)
+    await check_range(luc, survey, ve)
     async with luc.lock(ve.name):
         await reserve(luc, ve, known)
         await overwrite(luc.calls, replace(ve, state=known.state, off=known.off, life=known.life))
