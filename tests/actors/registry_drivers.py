@@ -7,7 +7,7 @@ import time
 from collections.abc import Awaitable, Callable, Sequence
 
 from lucos.actors import Message
-from lucos.actors.ports import RegistryReply
+from lucos.actors.ports import RegistryChanged, RegistryReply
 from lucos.actors.real.workers import Deliver, ThreadedRegistry
 
 
@@ -17,11 +17,15 @@ class RealDriver:
     def __init__(self, open_one: Sequence[Callable[[Deliver], ThreadedRegistry]], lease_s: float) -> None:
         self._waiting: dict[str, asyncio.Future[Message]] = {}
         self._calls = 0
+        self.changes: asyncio.Queue[Message] = asyncio.Queue()
         self.lease_s = lease_s
         self.users = [open_user(self._deliver) for open_user in open_one]
 
     def _deliver(self, to: str, message: Message) -> None:
-        self._waiting.pop(to).set_result(message)
+        if isinstance(message, RegistryChanged):
+            self.changes.put_nowait(message)
+        else:
+            self._waiting.pop(to).set_result(message)
 
     async def call(self, user: int, request: Message) -> RegistryReply:
         self._calls += 1

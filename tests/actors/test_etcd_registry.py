@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import ssl
 import time
@@ -14,7 +15,7 @@ import pytest
 from conformance_registry import SCENARIOS, Client, Scenario
 from registry_drivers import RealDriver, use
 
-from lucos.actors.ports import RegistryGet, RegistryPut
+from lucos.actors.ports import RegistryGet, RegistryLease, RegistryPut, RegistryWatch
 from lucos.actors.real import EtcdRegistry
 from lucos.actors.real.etcd_client import EtcdClient
 from lucos.agent.security import create_authority, issue_certificate
@@ -83,6 +84,41 @@ def test_another_member_answers_for_one_that_died(etcd: EtcdMembers) -> None:
             reply = await client.put("k", b"v", version)
             assert reply.ok, "what was never sent is no unknown outcome"
         etcd.start(asked)
+
+    run(etcd.endpoints, scenario)
+
+
+async def follow_writes(driver: RealDriver) -> None:
+    """The first user watches, the second writes."""
+    writer = Client(driver, 1)
+    driver.users[0].receive(RegistryWatch(tuple(f"ve/{number}." for number in range(32))), "watcher")
+    await asyncio.wait_for(driver.changes.get(), 30.0)
+    await writer.put("ve/31.a", b"v", 0)
+    await asyncio.wait_for(driver.changes.get(), 30.0)
+
+
+def test_a_watch_reports_writes_and_goes_on_at_another_member(etcd: EtcdMembers) -> None:
+    async def until_silent(driver: RealDriver) -> None:
+        """A watch without a member reports every second. Leases and other records are no news."""
+        for number in range(30):
+            await driver.call(1, RegistryPut(1, f"other{number}", b"v", 0))
+            await driver.call(1, RegistryLease(1, "ve/31.a", "h1", 5.0))
+            try:
+                await asyncio.wait_for(driver.changes.get(), 1.5)
+            except TimeoutError:
+                return
+        pytest.fail("the watch keeps reporting")
+
+    async def scenario(driver: RealDriver) -> None:
+        await follow_writes(driver)
+        etcd.kill(etcd.names[0])
+        try:
+            await asyncio.wait_for(driver.changes.get(), 30.0)
+            await until_silent(driver)
+            await Client(driver, 1).put("ve/0.a", b"v", 0)
+            await asyncio.wait_for(driver.changes.get(), 30.0)
+        finally:
+            etcd.start(etcd.names[0])
 
     run(etcd.endpoints, scenario)
 
@@ -171,6 +207,7 @@ def test_members_with_certificates_of_the_luc(tmp_path: Path) -> None:
     async def served(driver: RealDriver) -> None:
         assert (await driver.call(0, RegistryPut(1, "k", b"v", 0))).ok
         assert (await Client(driver, 1).get("k")).records[0].value == b"v"
+        await follow_writes(driver)
 
     async def refused(driver: RealDriver) -> None:
         assert "certificate verify failed" in (await driver.call(0, RegistryGet(1, "k"))).error

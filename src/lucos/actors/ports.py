@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import msgspec
 
-from lucos.actors.message import Message
+from lucos.actors.message import Message, Reminder
 from lucos.model import AnyAction, Resume, VmSpec, VmState
 from lucos.placement.problem import Budget, Problem, Solution
 from lucos.plain import one_line
@@ -365,6 +365,19 @@ class RegistryLease(Message, frozen=True):
     key: str
     holder: str
     ttl_s: float
+
+
+class RegistryWatch(Message, frozen=True):
+    """Watch the records with these prefixes, instead of those that the sender watched before.
+
+    A registry that cannot watch, such as SQLite, does not answer.
+    """
+
+    prefixes: tuple[str, ...]
+
+
+class RegistryChanged(Reminder, frozen=True):
+    """A watch has begun, was interrupted, or has seen a put or a delete. It does not see leases."""
 
 
 class RegistryReply(Message, frozen=True):

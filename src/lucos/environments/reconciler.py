@@ -18,11 +18,14 @@ from math import inf
 from lucos.actors import Actor, Calls, Message, Reminder, Timer, World, address, node_of, perform
 from lucos.actors.ports import (
     HYPERVISOR,
+    REGISTRY,
     SOLVER,
     SWITCHED_OFF,
     DomainChanged,
     Record,
+    RegistryChanged,
     RegistryReply,
+    RegistryWatch,
     Subscribe,
     Warm,
 )
@@ -50,6 +53,8 @@ IDLE_LOOK_S = 10.0
 # In a LUC larger than a view, the successor of a lost host on the ring notifies the reconcilers concerned.
 # In case that fails, they also list all VEs and read leases now and then; less often above MANY_VES.
 LOST_S, LEASES_S, LIST_S, MANY_VES = 60.0, 60.0, 60.0, 250
+# With fewer VEs in the LUC, reads cost less than a watch. With more of its own, a host watches all VEs.
+WATCH_FROM_VES, WATCHED_VES_MAX = 20, 16
 _DEPARTED = {Status.DEAD, Status.LEFT}
 # The lease of a host that is gone ends within seconds.
 SOON_S = 0.5
@@ -94,6 +99,11 @@ class Reconciler(Actor):
         self._leases_due_s = 0.0
         self._mine: list[str] = []
         self._list_due_s = 0.0
+        self._watched: tuple[str, ...] = ()
+        self._watching = False
+        self._read_due_s = 0.0  # while a watch reports no change
+        self._claimants: set[str] = set()
+        self._holders: set[str] | None = None
         perform(resume_own_vms(self._calls))
         self._due_s = inf
         self._timer: Timer | None = None
@@ -119,8 +129,10 @@ class Reconciler(Actor):
                 self._lost[node] = node_of(sender), self.world.now_s() + LOST_S
                 self._look_in(ATTEND_S, new=True)
             case _Round():
-                self._due_s = inf
-                perform(self._look())
+                due_s, self._due_s = self._due_s, inf
+                perform(self._look(due_s))
+            case RegistryChanged():
+                self._watching, self._read_due_s = bool(self._watched), 0.0
             case _:
                 pass
 
@@ -130,6 +142,8 @@ class Reconciler(Actor):
         gone = [node for node in self._ring.names if node not in here]
         for node in gone:
             self._ring.discard(node)
+            if self._whole:  # it may be the member of the registry that serves the watch
+                self._read_due_s = 0.0
         for node in here.difference(self._ring.names):
             self._ring.add(node)
         if any(self._reconciler_of(node) == self.world.node for node in gone):
@@ -173,24 +187,30 @@ class Reconciler(Actor):
 
     # --- looking ----------------------------------------------------------------------------------------
 
-    async def _look(self) -> None:
+    async def _look(self, at_s: float) -> None:
         """Read the records of this node's VEs, and reconcile each."""
         if (self._whole or self.world.now_s() >= self._list_due_s) and not await self._list():
             self._look_in(LOOK_S)
             return
         mine = self._mine
-        self._look_in(LOOK_S if mine and self._whole else IDLE_LOOK_S)
+        self._wake_at(self.world.now_s() + (LOOK_S if mine and self._whole else IDLE_LOOK_S))
         self._checkpoint_due_s = {ve: due_s for ve, due_s in self._checkpoint_due_s.items() if ve in mine}
         if not mine:
             return
-        keys = [key for ve in mine for key in (PREFIX + ve, f"{VMS}{ve}.")]
-        replies = await read_each(self._calls, keys)
+        unchanged = self._watching and at_s < self._read_due_s
+        if unchanged and (not self._whole or await self._leases(self._claimants) == self._holders):
+            self._wake_at(self._read_due_s)
+            return
+        now_s = self.world.now_s()
+        self._read_due_s = self._leases_due_s if self._leases_due_s > now_s + SOON_S else now_s + LEASES_S
+        replies = await read_each(self._calls, _prefixes(mine))
         ves = [ve for name in mine for ve in decode(replies[PREFIX + name])[0] if ve.name == name]
         holders = {
             r.key.removeprefix(PREFIX): r.holder for name in mine for r in _records(replies[PREFIX + name])
         }
         known = {vm: claim for name in mine for vm, claim in _claims(replies[f"{VMS}{name}."]).items()}
-        leases = await self._leases({node for claim in known.values() for node in claim.nodes})
+        self._claimants = {node for claim in known.values() for node in claim.nodes}
+        leases = self._holders = await self._leases(self._claimants)
         if leases is None or any(failure(reply) for reply in replies.values()):
             self._look_in(LOOK_S)
             return
@@ -214,6 +234,11 @@ class Reconciler(Actor):
         reach = ring_distance(start, end) or POSITIONS
         self._mine = [ve for ve in names if 0 < ring_distance(start, ring_position(ve)) <= reach]
         self._said = {ve: self._said[ve] for ve in self._mine if ve in self._said}
+        watched = _prefixes(self._mine) if len(self._mine) <= WATCHED_VES_MAX else (PREFIX, VMS)
+        watched = watched if len(names) >= WATCH_FROM_VES else ()
+        if watched != self._watched:
+            self._watched, self._watching = watched, False
+            self.world.send(REGISTRY, RegistryWatch(watched))
         return True
 
     async def _leases(self, claimants: set[str]) -> set[str] | None:
@@ -225,7 +250,7 @@ class Reconciler(Actor):
         self._lost = {node: lost for node, lost in self._lost.items() if lost[1] > now_s}
         if self._whole:
             keys = [HOSTS]
-        elif now_s >= self._leases_due_s:
+        elif now_s + SOON_S >= self._leases_due_s:
             self._leases_due_s = now_s + LEASES_S
             keys = [HOSTS + node for node in sorted(claimants)]
         else:
@@ -248,11 +273,15 @@ class Reconciler(Actor):
         """Look after so long at the latest; `new`: also for VEs that were not this node's."""
         self._list_due_s = 0.0 if new else self._list_due_s
         due_s = self.world.now_s() + delay_s
+        self._read_due_s = min(self._read_due_s, due_s)
+        self._wake_at(due_s)
+
+    def _wake_at(self, due_s: float) -> None:
         if due_s < self._due_s:
             self._due_s = due_s
             if self._timer:
                 self._timer.cancel()
-            self._timer = self.world.after(delay_s, _Round())
+            self._timer = self.world.after(max(0.0, due_s - self.world.now_s()), _Round())
 
     def _reconciler_of(self, ve: str) -> str:
         return self._ring.after(ring_position(ve), 1)[0]
@@ -361,6 +390,11 @@ class Reconciler(Actor):
         self._ve_tries.note(ve.name, now_s)
         timeout_s = SWITCH_TIMEOUT_S if node == here else ELSEWHERE_TIMEOUT_S
         self._busy[ve.name] = node, self._calls.ask(address(node, ENVIRONMENTS), question, timeout_s, done)
+
+
+def _prefixes(ves: list[str]) -> tuple[str, ...]:
+    """Of the records of these VEs, and the ownership records of their VMs."""
+    return tuple(prefix for ve in ves for prefix in (PREFIX + ve, f"{VMS}{ve}."))
 
 
 def _records(reply: RegistryReply | None) -> tuple[Record, ...]:

@@ -20,25 +20,31 @@ and did not write how long it lasts. They wait for etcd to delete the keys.
 
 from __future__ import annotations
 
+import asyncio
 import math
 import ssl
 import time
 from collections.abc import Sequence
 from contextlib import suppress
+from functools import partial
 from threading import Event, Thread
 from typing import Any
 
 import msgspec
 
+from lucos.actors.message import Message
 from lucos.actors.ports import (
     Record,
+    RegistryChanged,
     RegistryDelete,
     RegistryGet,
     RegistryLease,
     RegistryPut,
     RegistryReply,
+    RegistryWatch,
 )
 from lucos.actors.real.etcd_client import EtcdClient, EtcdFailed
+from lucos.actors.real.etcd_watch import watch
 from lucos.actors.real.packing import packed, unpacked
 from lucos.actors.real.revisions import Revisions
 from lucos.actors.real.workers import Deliver, ThreadedRegistry
@@ -75,8 +81,22 @@ class EtcdRegistry(ThreadedRegistry):
         listening = EtcdRecords(EtcdClient(endpoints, tls), revisions), revisions, self._over
         self._listener = Thread(target=_listen, args=listening, name="revisions", daemon=True)
         self._listener.start()
+        self._watch = partial(watch, endpoints, tls)
+        self._watches: dict[str, asyncio.Task[None]] = {}  # by watcher
+
+    def receive(self, message: Message, sender: str) -> None:
+        if not isinstance(message, RegistryWatch):
+            super().receive(message, sender)
+            return
+        if former := self._watches.pop(sender, None):
+            former.cancel()
+        if ranges := [_range(RECORD, prefix) for prefix in message.prefixes]:
+            changed = partial(self._deliver, sender, RegistryChanged())
+            self._watches[sender] = asyncio.create_task(self._watch(ranges, changed))
 
     async def close(self) -> None:
+        for task in self._watches.values():
+            task.cancel()
         self._over.set()
         await super().close()
         self._listener.join()
@@ -152,10 +172,10 @@ def _read(key: str) -> list[Json]:
     return reads
 
 
-def _read_prefix(prefix: str) -> list[Json]:
-    starts = [_key(space, prefix) for space in _SPACES]
+def _range(space: str, prefix: str) -> Json:
+    start = _key(space, prefix)
     # UTF-8 has no byte 255, so the last one can grow.
-    return [{"request_range": {"key": s, "range_end": s[:-1] + bytes([s[-1] + 1])}} for s in starts]
+    return {"key": start, "range_end": start[:-1] + bytes([start[-1] + 1])}
 
 
 def _put(space: str, key: str, value: bytes = b"", lease: int = 0) -> Json:
@@ -230,7 +250,7 @@ class EtcdRecords:
         return done.succeeded, [response.response_range.kvs for response in done.responses[-len(_SPACES) :]]
 
     def _get(self, request: RegistryGet, until_s: float) -> tuple[Record, ...]:
-        ranges = _read_prefix(request.prefix)
+        ranges = [{"request_range": _range(space, request.prefix)} for space in _SPACES]
         ranges[_SPACES.index(RECORD)]["request_range"]["keys_only"] = request.keys_only
         txn = {"success": ranges}
         read = self._carry_out(txn, until_s, again=True)[1]

@@ -9,11 +9,13 @@ import msgspec
 from lucos.actors.message import Message, Reminder
 from lucos.actors.ports import (
     Record,
+    RegistryChanged,
     RegistryDelete,
     RegistryGet,
     RegistryLease,
     RegistryPut,
     RegistryReply,
+    RegistryWatch,
 )
 from lucos.actors.records import Request, after_write, without_values
 from lucos.actors.world import Actor, World
@@ -36,6 +38,17 @@ class SimulatedRegistryStore:
         self.requests = 0
         self._keys: list[str] = []  # those of the records, in order
         self._lease_ends_s: dict[str, float] = {}
+        self._watches: dict[str, tuple[World, tuple[str, ...]]] = {}  # by watcher
+        self._watchers: dict[str, list[str]] = {}  # by prefix
+
+    def watch(self, world: World, watcher: str, prefixes: tuple[str, ...]) -> None:
+        for prefix in self._watches.get(watcher, (world, ()))[1]:
+            self._watchers[prefix].remove(watcher)
+        self._watches[watcher] = world, prefixes
+        for prefix in prefixes:
+            self._watchers.setdefault(prefix, []).append(watcher)
+        if prefixes:
+            world.send(watcher, RegistryChanged())
 
     def answer(self, node: str, request: Request, now_s: float) -> RegistryReply:
         if self.unavailable or node in self.cut_off:
@@ -56,6 +69,10 @@ class SimulatedRegistryStore:
             self.records[request.key] = after
             if isinstance(request, RegistryLease):
                 self._lease_ends_s[request.key] = now_s + request.ttl_s
+        if allowed and not isinstance(request, RegistryLease):
+            for end in range(len(request.key) + 1):
+                for watcher in self._watchers.get(request.key[:end], ()):
+                    self._watches[watcher][0].send(watcher, RegistryChanged())
         return RegistryReply(request.call_id, allowed, (after,) if after else ())
 
     def _begin_with(self, prefix: str) -> list[str]:
@@ -92,6 +109,8 @@ class SimulatedRegistry(Actor):
         if not isinstance(message, SimulatedRegistryHop):
             if isinstance(message, _REQUESTS):
                 self.world.after(half_s, SimulatedRegistryHop(message, sender))
+            elif isinstance(message, RegistryWatch):
+                self._store.watch(self.world, sender, message.prefixes)
         elif message.reply is None:
             reply = self._store.answer(self.world.node, message.request, self.world.now_s())
             self.world.after(half_s, SimulatedRegistryHop(message.request, message.sender, reply))
