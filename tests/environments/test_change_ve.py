@@ -406,7 +406,7 @@ def test_other_cloud_init_is_for_vms_that_start_from_now_on(story: Story) -> Non
 def test_a_plan_refuses_another_network(story: Story) -> None:
     ve = story.started("shop", "a")
     changed = msgspec.structs.replace(ve, network=Network(subnet="10.1.0.0/24"))
-    assert plan(story, changed).error == "shop runs, and its network cannot change meanwhile"
+    assert plan(story, changed).error == "shop exists, and its network cannot change"
 
 
 def test_disks_grow_and_never_shrink(story: Story) -> None:

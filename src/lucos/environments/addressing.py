@@ -138,8 +138,8 @@ def keep_addresses(survey: Surveyed, ve: VirtualEnvironment) -> VirtualEnvironme
     if had and wanted and not wanted.subnet:
         wanted = replace(wanted, subnet=had.subnet)
     if _range(had) != _range(wanted):
-        hint = f"luc stop {ve.name} ends it; luc run then starts it again"
-        raise Refused(f"{ve.name} runs, and its network cannot change meanwhile", hint=hint)
+        hint = f"luc rm {ve.name} --keep-disks keeps its disks as images; luc run then starts a new VE"
+        raise Refused(f"{ve.name} exists, and its network cannot change", hint=hint)
     if had is None or wanted is None:
         return ve
     network = replace(wanted, number=had.number)
