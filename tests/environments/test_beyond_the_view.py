@@ -11,7 +11,7 @@ from ve_stories import Story, environment
 
 from lucos.actors import Message, node_of
 from lucos.agent.rows import node_rows, vm_rows
-from lucos.environments.messages import ENVIRONMENTS, ApplyVe, PlanVe, SurveyPart
+from lucos.environments.messages import ENVIRONMENTS, ApplyVe, PlanVe, Survey, SurveyPart
 from lucos.model import Constraint, Network, Publish, Restart, VmState
 from lucos.overlay import MEMBERSHIP, Membership, MembershipSettings, successor_order
 from lucos.resources.messages import TakeSnapshot
@@ -86,6 +86,7 @@ def test_who_changes_a_leased_ve_asks_only_hosts_that_it_concerns(crowd: Crowd) 
 
     crowd.luc.simulation.observers.append(watch)
     assert all(outcome.ok for outcome in crowd.manage("pause", "few", "h6").outcomes)
+    assert crowd.client.ask("h6", ENVIRONMENTS, lambda call: Survey(call, "few")).partial
     assert set(asked) == {crowd.luc.fleet.where(vm.id) for vm in ve.vms}
     assert all(outcome.ok for outcome in crowd.manage("unpause", "few", "h6").outcomes)
     crowd.luc.simulation.observers.remove(watch)

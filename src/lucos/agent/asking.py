@@ -29,9 +29,9 @@ T = TypeVar("T")
 Emit = Callable[[Event], Awaitable[None]]
 
 
-async def survey_of(agent: Surroundings) -> Surveyed:
-    """All hosts that answer and all VEs on record; raises `Unreachable`."""
-    answer = await _survey(agent)
+async def survey_of(agent: Surroundings, ve: str = "") -> Surveyed:
+    """All hosts that answer and all VEs on record, or at least those of `ve`. Raises `Unreachable`."""
+    answer = await _survey(agent, ve)
     if answer.error:
         raise await explained(agent, RegistryFailed.__name__, answer.error)
     return answer
@@ -98,8 +98,8 @@ async def documents_of(agent: Surroundings, prefix: str, kind: type[T]) -> tuple
     return found
 
 
-async def _survey(agent: Surroundings) -> Surveyed:
-    answer = await agent.runtime.ask(ENVIRONMENTS, Survey, SURVEY_TIMEOUT_S)
+async def _survey(agent: Surroundings, ve: str = "") -> Surveyed:
+    answer = await agent.runtime.ask(ENVIRONMENTS, partial(Survey, ve=ve), SURVEY_TIMEOUT_S)
     assert isinstance(answer, Surveyed)
     return answer
 

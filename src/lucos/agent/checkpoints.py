@@ -12,7 +12,7 @@ from lucos.environments.checkpoints import FORGET_TIMEOUT_S, PREFIX, choose
 from lucos.environments.locks import PATIENCE_S
 from lucos.environments.messages import CheckpointVe, RemoveCheckpoint, RestoreVe
 from lucos.environments.reconciler import SWITCH_TIMEOUT_S
-from lucos.environments.survey import find_ve, locations, resolve_target, unknown
+from lucos.environments.survey import find_ve, locations, resolve_target, unknown, ve_of
 from lucos.errors import Refused, UnknownObject
 from lucos.model import VeCheckpoint
 from lucos.resources.messages import TakeCheckpoint
@@ -23,16 +23,14 @@ class CheckpointOperations(Operations):
     async def checkpoint(self, request: requests.Checkpoint, emit: Emit) -> list[Outcome]:
         """Keep the disk of a VM as it is now, or all VMs of a VE as they are at one instant."""
         target, note, memory = request.target, request.note, request.memory
-        survey = await self._survey()
+        survey = await self._survey(ve_of(target))
         where = locations(survey)
         vms = resolve_target(survey, target)
         if find_ve(survey, target) is not None:
             question = partial(CheckpointVe, ve=target, note=note, memory=memory)
             return await self._managed(emit, question, CHECKPOINT_S + MARGIN_S, {target, *vms})
         if memory:
-            raise Refused(
-                "memory is kept of whole VEs only", hint=f"luc checkpoint {target.partition('.')[0]} --memory"
-            )
+            raise Refused("memory is kept of whole VEs only", hint=f"luc checkpoint {ve_of(target)} --memory")
 
         return await self._each(emit, vms, where, partial(TakeCheckpoint, note=note), CHECKPOINT_S + 5.0)
 

@@ -53,6 +53,7 @@ from lucos.environments.survey import (
     resolve_target,
     resolve_vm,
     unknown,
+    ve_of,
 )
 from lucos.errors import AlreadyExists, LucError, Refused, Unreachable, from_wire
 from lucos.hypervisors.hostkeys import with_host_seed
@@ -74,8 +75,8 @@ class Operations:
     def __init__(self, agent: Parts) -> None:
         self._agent = agent
 
-    async def _survey(self) -> Surveyed:
-        return await survey_of(self._agent)
+    async def _survey(self, ve: str = "") -> Surveyed:
+        return await survey_of(self._agent, ve)
 
     async def ping(self, _: requests.Ping) -> dict[str, Any]:
         cpus = self._agent.config.host.cpus or os.cpu_count()
@@ -231,7 +232,7 @@ class Operations:
     async def resume(self, request: requests.Resume, emit: Emit) -> list[Outcome]:
         """Let a VE that sleeps, or VMs that are paused, go on."""
         target = request.target
-        ve = find_ve(await self._survey(), target)
+        ve = find_ve(await self._survey(ve_of(target)), target)
         if ve is not None and ve.state is VeState.SLEEPING:
             return await self._switch(emit, "resume", target)
         return await self._manage(emit, "unpause", target)
@@ -250,9 +251,9 @@ class Operations:
 
     async def start(self, request: requests.Start, emit: Emit) -> list[Outcome]:
         """Let VMs that were stopped, or have failed, go on with their disks."""
-        survey = await self._survey()
+        survey = await self._survey(ve_of(request.target))
         vms = resolve_target(survey, request.target)
-        ve = vms[0].partition(".")[0]
+        ve = ve_of(vms[0])
         lost = tuple(vms) if request.from_store else ()
         question = partial(SwitchVe, ve=ve, event="start", restart=tuple(vms), lost=lost)
         return await self._managed(emit, question, SWITCH_TIMEOUT_S, {ve, *vms})
@@ -276,7 +277,7 @@ class Operations:
         return (await self._managed(emit, lambda c: ReleaseVm(c, request.vm), 60.0, {request.vm}))[0]
 
     async def migrate(self, request: requests.Migrate, emit: Emit) -> Outcome:
-        survey = await self._survey()
+        survey = await self._survey(request.vm.rpartition(".")[0])
         full = resolve_vm(survey, request.vm)
         source = locations(survey).get(full, self._agent.node)
         telling = asyncio.create_task(tell_progress(self._agent.runtime, full, source, emit))
@@ -288,7 +289,7 @@ class Operations:
 
     async def reboot(self, request: requests.Reboot, emit: Emit) -> list[Outcome]:
         """Have guests boot again, of VMs that run."""
-        survey = await self._survey()
+        survey = await self._survey(ve_of(request.target))
         where, vms = locations(survey), resolve_target(survey, request.target)
         on = [vm for vm in vms if vm in where] or vms
         question = partial(RebootVm, hard=request.hard)
@@ -348,7 +349,7 @@ class Operations:
 
     async def locate(self, vm: str) -> tuple[VmSpec, str]:
         """A running VM and its host."""
-        survey = await self._survey()
+        survey = await self._survey(vm.rpartition(".")[0])
         full = resolve_vm(survey, vm)
         node, instance = host_of(survey, full), instances_of(survey)[full]
         if instance.state is VmState.SLEEPING:

@@ -19,7 +19,7 @@ async def change_cd(luc: Luc, request: ChangeCd) -> tuple[Outcome, ...]:
     def changed(cds: tuple[str, ...]) -> tuple[str, ...]:
         return tuple(request.image if drive == request.drive else cd for drive, cd in enumerate(cds, 1))
 
-    vm = resolve_vm(await luc.survey(), request.vm)
+    vm = resolve_vm(await luc.survey(request.vm.rpartition(".")[0]), request.vm)
     async with luc.lock(ve_of(vm)):
         survey, ve, spec = await look_up(luc, vm)
         if not spec.cdroms:

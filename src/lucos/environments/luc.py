@@ -66,8 +66,16 @@ class Luc:
         """`async with` it to change a VE. Raises `Refused` when others do."""
         return Lock(self.locks, ve)
 
-    async def look(self) -> Surveyed:
-        """What hosts and records say now; `error` is why not all records could be read."""
+    async def look(
+        self, ve: str = "", nodes: Iterable[str] = (), *, room: bool = False, new: bool = False
+    ) -> Surveyed:
+        """What hosts and records say now; `error` is why not all records could be read.
+
+        With `ve`, in a LUC larger than the view, it asks only that VE's hosts and `nodes`. `room` adds the
+        hosts in the view. This needs a VE on record, or a `new` one whose VMs are all leased.
+        """
+        if ve and not self.surveyor.whole and (part := await self._look_at(ve, nodes, room=room, new=new)):
+            return part
         # Records first: a host that comes back deletes its note, and then reports its VMs itself.
         stopped = any(m.status is Status.LEFT for m in self.surveyor.members.values())
         wanted = (PREFIX, HOSTS) if stopped or not self.surveyor.whole else (PREFIX,)
@@ -92,14 +100,8 @@ class Luc:
     async def survey(
         self, ve: str = "", nodes: Iterable[str] = (), *, room: bool = False, new: bool = False
     ) -> Surveyed:
-        """As `look`. Raises `RegistryFailed` when the records cannot be read.
-
-        With `ve`, in a LUC larger than the view, it asks only that VE's hosts and `nodes`. `room` adds the
-        hosts in the view. This needs a VE on record, or a `new` one whose VMs are all leased.
-        """
-        if ve and not self.surveyor.whole and (part := await self._look_at(ve, nodes, room=room, new=new)):
-            return part
-        survey = await self.look()
+        """As `look`. Raises `RegistryFailed` when the records cannot be read."""
+        survey = await self.look(ve, nodes, room=room, new=new)
         if survey.error:
             raise RegistryFailed(survey.error)
         return survey

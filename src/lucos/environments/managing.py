@@ -182,7 +182,7 @@ async def move(luc: Luc, request: MoveVm) -> tuple[Outcome]:
         outcome = outcome_of(vm, node, answers[vm], VmState.RUNNING)
         if outcome.ok:
             return (outcome,)
-        survey = await luc.look()
+        survey = await luc.look(ve_of(vm), (node,))
         if vm not in survey.dropped.get(node, ()) or luc.world.now_s() > until_s:
             return (replace(outcome, node=where[vm]),)
         # It ran there before that host was lost, and is about to be dropped.

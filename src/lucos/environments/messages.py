@@ -207,6 +207,7 @@ class Survey(Message, frozen=True):
     """Ask for the whole LUC as its live nodes tell it; answered by `Surveyed`."""
 
     call_id: int
+    ve: str = ""  # a partial survey with this VE is enough
 
 
 class SurveyPart(Message, frozen=True):
