@@ -3,17 +3,16 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable, Sequence
-from functools import partial
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
 
-from lucos.actors.ports import REGISTRY, RegistryGet, RegistryReply
-from lucos.actors.real import RealRuntime
+from lucos.agent.asking import all_hosts, documents_of
 from lucos.agent.disks import DiskService
+from lucos.agent.surroundings import Surroundings
 from lucos.environments import checkpoints
 from lucos.environments.records import PREFIX as VES
 from lucos.errors import Unreachable
 from lucos.model import Restart, RestartFrom, VeCheckpoint, VeState, VirtualEnvironment
-from lucos.resources.records import TIMEOUT_S, decode
 
 LOOK_S = 10.0
 MANY_HOSTS = 10
@@ -34,21 +33,12 @@ def images_to_hold(ves: Iterable[VirtualEnvironment], found: Sequence[VeCheckpoi
     return [image for image in images if image]
 
 
-async def keep_holding(runtime: RealRuntime, disks: DiskService, present: Callable[[], list[str]]) -> None:
+async def keep_holding(agent: Surroundings, disks: DiskService) -> None:
     """Tell the disk service what is needed, as long as this runs."""
     while True:
-        try:
-            ves, checkpointed = [
-                await runtime.ask(REGISTRY, partial(RegistryGet, prefix=prefix), TIMEOUT_S)
-                for prefix in (VES, checkpoints.PREFIX)
-            ]
-        except Unreachable:
-            pass
-        else:
-            assert isinstance(ves, RegistryReply)
-            assert isinstance(checkpointed, RegistryReply)
-            known, error = decode(ves, VirtualEnvironment)
-            found, wrong = decode(checkpointed, VeCheckpoint)
-            if not (error or wrong):
-                await asyncio.to_thread(disks.hold, images_to_hold(known, found))
-        await asyncio.sleep(LOOK_S * (1 + len(present()) / MANY_HOSTS))
+        with suppress(Unreachable):
+            ves = await documents_of(agent, VES, VirtualEnvironment)
+            found = await documents_of(agent, checkpoints.PREFIX, VeCheckpoint)
+            await asyncio.to_thread(disks.hold, images_to_hold(ves, found))
+        hosts, _ = await all_hosts(agent)
+        await asyncio.sleep(LOOK_S * (1 + len(hosts) / MANY_HOSTS))

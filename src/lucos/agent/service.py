@@ -226,7 +226,7 @@ class Agent:
         runtime.spawn(RECONCILER, Reconciler)
         self._following = asyncio.create_task(self._keep_following())
         if any(url.startswith("luc://") for url in self.config.images.stores):
-            self._holding = asyncio.create_task(keep_holding(runtime, self.disk_service, self.present))
+            self._holding = asyncio.create_task(keep_holding(self, self.disk_service))
         await self._api.start()
         self._note("agent.started", f"luc {lucos.__version__}")
         self.door.start()
