@@ -77,7 +77,7 @@ def test_a_host_where_nothing_runs_is_told_what_to_start(config: AgentConfig, tm
 def test_a_host_that_got_another_address_or_name_is_told_so(config: AgentConfig, tmp_path: Path) -> None:
     moved = msgspec.structs.replace(config.agent, node="h2", listen="192.0.2.7")
     found = _examined(msgspec.structs.replace(config, agent=moved), tmp_path)
-    assert "192.0.2.7 (agent.listen) is no address of this host" in found["configuration"].text
+    assert "192.0.2.7 (agent.listen) is not an address of this host" in found["configuration"].text
     assert "is for h1, 127.0.0.1, not for h2" in found["certificates"].text
 
 
@@ -85,7 +85,7 @@ def test_files_that_are_gone_or_broken_are_named(config: AgentConfig, tmp_path: 
     Path(config.security.key).unlink()
     assert config.security.key in _examined(config, tmp_path)["certificates"].text
     Path(config.security.certificate).write_text("nonsense")
-    assert "is no certificate" in _examined(config, tmp_path)["certificates"].text
+    assert "is not a certificate" in _examined(config, tmp_path)["certificates"].text
     (tmp_path / "agent.toml").write_text("[agent]\nnode = 7\n")
     findings = examine_host(tmp_path / "agent.toml")
     assert findings[0].status is Status.ERROR

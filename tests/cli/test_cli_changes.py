@@ -76,9 +76,9 @@ def test_plan_names_the_files_that_vms_are_told(agent: FakeAgent, luc: Luc, file
     secret.write_text("#!/bin/sh\n")
     told = f'\n[cloud-init]\nuser_data = "{secret}"\n'
     file.write_text(file.read_text() + told)
-    assert f"  its VMs get what is in {secret}" in luc("plan", file).out.splitlines()
+    assert f"  its VMs get the contents of {secret}" in luc("plan", file).out.splitlines()
     assert msgspec.json.decode(luc("plan", file, "-o", "json").out)["files"] == [str(secret)]
-    assert f"its VMs get what is in {secret}" in luc("run", file).err
+    assert f"its VMs get the contents of {secret}" in luc("run", file).err
     file.write_text(file.read_text().replace(str(secret), "elsewhere/setup.sh"))
     assert luc("plan", file).code == 0
     assert agent.asked(requests.Plan)[-1].ve.vms[0].cloud_init.user_data == "#!/bin/sh\n"
@@ -103,7 +103,7 @@ def test_sudo_luc_reads_files_as_the_user_who_types(
         ran = luc("plan", file)
         assert ran.code == 2
         assert "secret.sh: cannot read: Permission denied" in ran.err
-        assert "are read as nobody, who types, not as root" in ran.err
+        assert "are read as nobody, who ran the command, not as root" in ran.err
         assert os.geteuid() == 0
         secret.chmod(0o644)
         assert luc("plan", file).code == 0

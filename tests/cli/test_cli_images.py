@@ -193,7 +193,7 @@ def test_no_running_vm_is_parted_from_its_disk(luc: Luc, disk: Path, tmp_path: P
     with closing(Library(tmp_path / "state")) as images:
         Lives(images.blobs).begin("shop.web1", "disk")
     for command in (("import", disk, "--name", "shop.web1", "--as-version"), ("revert", "shop.web1@1", "-y")):
-        assert "shop.web1 is the disk of a VM, and its host has" in refused(luc("image", *command), 5)
+        assert "shop.web1 is the disk of a VM, and its latest" in refused(luc("image", *command), 5)
     with closing(Library(tmp_path / "state")) as images:
         Lives(images.blobs).end("shop.web1", "disk")
     assert "shop.web1@2" in said(luc("image", "import", disk, "--name", "shop.web1", "--as-version"))

@@ -117,7 +117,7 @@ def test_a_count_of_one_is_numbered() -> None:
         (PORT + PORT.removeprefix(ONE), "10:1: port 443 is published twice"),
         (ONE + 'allow = ["tcp/80"]\n', "6:1: vm.allow needs a network"),
         (NET + 'allow = ["http"]\n', "7:1: network.allow: must be a protocol and port, such as tcp/22"),
-        (NET + 'allow = ["tcp/80-70"]\n', "7:1: tcp/80-70: 80-70 is no port"),
+        (NET + 'allow = ["tcp/80-70"]\n', "7:1: tcp/80-70: 80-70 is not a port"),
         (
             NET + 'allow = ["tcp/80 from 10.1.0.1/24"]\n',
             "7:1: tcp/80 from 10.1.0.1/24: 10.1.0.1/24 has",

@@ -111,7 +111,7 @@ def test_a_disk_is_taken_over_from_no_host_that_lies(answer: bytes) -> None:
         dialler = Dialler(LOCALHOST, server.port, None, Timeouts())
         with closing(dialler):
             disk = RemoteDisk(dialler, "a", 4096)
-            with pytest.raises(StoreFailed, match="does not say what it hands over"):
+            with pytest.raises(StoreFailed, match="sent an invalid handover"):
                 disk.freeze()
             if len(answer) > 4096:
                 with pytest.raises(StoreFailed, match="more of a disk"):

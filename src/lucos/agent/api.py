@@ -39,8 +39,6 @@ log = logging.getLogger("lucos.api")
 class AllOperations(
     HostOperations, CheckpointOperations, DiskOperations, QueueOperations, CallingOperations, FleetOperations
 ):
-    """Whatever a client can ask."""
-
     async def answer(self, request: Request[T], emit: Emit) -> T:
         operation: Callable[..., Awaitable[T]] = getattr(self, request.op)
         return await (operation(request, emit) if "emit" in operation.__annotations__ else operation(request))

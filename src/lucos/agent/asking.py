@@ -1,4 +1,4 @@
-"""Questions to the trackers that several kinds of operations ask, and what is said when nobody answers."""
+"""Queries to the trackers that several operations share, and their errors and warnings."""
 
 from __future__ import annotations
 
@@ -52,14 +52,14 @@ async def glance_at(agent: Surroundings, emit: Emit) -> Surveyed:
 
 async def warn_of_silent(agent: Surroundings, silent: Sequence[str], emit: Emit) -> None:
     if silent:
-        text = f"no answer from {listed(silent, NAMED_MAX)}: what is there is missing here"
+        text = f"no answer from {listed(silent, NAMED_MAX)}: this list is incomplete"
         await emit(Event(time.time(), agent.node, WARNING, "hosts", text))
 
 
 async def all_hosts(agent: Surroundings) -> tuple[list[str], list[str]]:
-    """The names of all hosts but those that are known to be gone, and whose names could not be found out.
+    """The names of all hosts that may be present, and a description of any that could not be listed.
 
-    Where this host knows only a part of them, the registry has the others.
+    Names outside this host's view come from the registry.
     """
     present = agent.present()
     if agent.whole:
@@ -73,10 +73,7 @@ async def all_hosts(agent: Surroundings) -> tuple[list[str], list[str]]:
 
 
 async def member_of(agent: Surroundings, node: str) -> Member | None:
-    """The record of a host, also of one that this host does not know; None when there is none.
-
-    Raises `Unreachable` when nobody can tell.
-    """
+    """The membership record of a host, even outside the view; None if unknown. Raises `Unreachable`."""
     known = next((member for member in agent.members() if member.node == node), None)
     if known or agent.whole:
         return known
@@ -84,7 +81,7 @@ async def member_of(agent: Surroundings, node: str) -> Member | None:
     assert isinstance(found, LookedUp)
     if not found.holders:
         why = f"it is unknown whether {node} runs: its neighbours on the ring do not answer"
-        raise Unreachable(why, hint="try again in a moment; luc node ls shows who does not answer")
+        raise Unreachable(why, hint="try again in a moment; luc node ls shows which hosts do not answer")
     return next((holder for holder in found.holders if holder.node == node), None)
 
 

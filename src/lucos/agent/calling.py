@@ -1,7 +1,7 @@
-"""TCP connections of people to VMs, carried from a client's socket to the host where the VM runs.
+"""Carries a user's TCP connection from the agent's socket to the host of a VM.
 
-That host talks to the VM by an address of its own in the VE's network. So the connection goes on when the VM
-moves, and VMs need no way outside.
+That host connects from its own address in the VE's network. So the connection survives a migration, and the
+VM needs no uplink.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What VMs may use of the machine that an agent runs on."""
+"""Computes how much CPU and memory this host offers to VMs."""
 
 from __future__ import annotations
 

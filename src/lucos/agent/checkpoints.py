@@ -1,4 +1,4 @@
-"""What the local API can do with checkpoints."""
+"""API operations on checkpoints."""
 
 from __future__ import annotations
 

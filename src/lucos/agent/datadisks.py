@@ -1,4 +1,4 @@
-"""What the local API can do with data disks and CDs."""
+"""API operations on data disks and CDs."""
 
 from __future__ import annotations
 

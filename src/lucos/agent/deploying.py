@@ -1,4 +1,4 @@
-"""What the local API can do for fleets."""
+"""API operations on fleets."""
 
 from __future__ import annotations
 

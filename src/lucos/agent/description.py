@@ -1,4 +1,4 @@
-"""What an agent tells of itself: hypervisor, versions, resources of its own process."""
+"""Messages that ask an agent for its hypervisor, versions and memory use."""
 
 from __future__ import annotations
 

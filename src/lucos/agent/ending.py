@@ -1,4 +1,4 @@
-"""Why an agent ended, in a file beside its socket: `luc` tells it when no agent answers there."""
+"""Records why an agent ended, in a file beside its socket. `luc` shows it when no agent answers."""
 
 from __future__ import annotations
 

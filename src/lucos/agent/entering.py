@@ -1,4 +1,4 @@
-"""What the local API can do for people who call a VM."""
+"""API operations that connect users to a VM."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ class CallingOperations(Operations):
             )
             if address := address_of(spec):
                 hint = f"it is on a LAN, at {address}: type ssh {address}"
-            raise Refused(f"{full} has no network of ours", hint=hint)
+            raise Refused(f"{full} is not on a VE network", hint=hint)
         return node, Called(full, link, request.port)
 
     async def login(self, request: requests.Login) -> Login:

@@ -1,4 +1,4 @@
-"""The events of all hosts in one stream: what `luc events` prints."""
+"""Merges the events of all hosts for `luc events`."""
 
 from __future__ import annotations
 

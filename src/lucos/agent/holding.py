@@ -1,4 +1,4 @@
-"""Which images a host keeps copies of: those from which VMs would start again on it."""
+"""Keeps local copies of the images that this host would need to restart VMs."""
 
 from __future__ import annotations
 

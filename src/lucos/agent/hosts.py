@@ -1,4 +1,4 @@
-"""What the local API can do with hosts: invite, drain, remove."""
+"""API operations on hosts: invite, drain, remove."""
 
 from __future__ import annotations
 

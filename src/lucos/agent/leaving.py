@@ -1,7 +1,7 @@
-"""What a host's units do about its VMs when the machine shuts down, and only then.
+"""Handles a host's VMs when the machine shuts down. The systemd units call it.
 
-`python -m lucos.agent.leaving guests CONFIG` has the agent move them away or suspend them. After the agent
-`python -m lucos.agent.leaving frozen CONFIG` ends those that nobody could ask: they boot again with the host.
+`python -m lucos.agent.leaving guests CONFIG` asks the agent to migrate or suspend the VMs. After the agent
+has stopped, `frozen CONFIG` ends the VMs that could not be asked; they boot again with the host.
 """
 
 from __future__ import annotations

@@ -29,10 +29,7 @@ class AskProgress(Message, frozen=True):
 
 
 class Progress(Message, frozen=True):
-    """`done_pct` is how much of the memory is the same at both ends; None when no migration is under way.
-
-    `left_s` is how long it takes still, None when that cannot be said.
-    """
+    """The share of memory already copied (None: no migration), and the time left (None: unknown)."""
 
     call_id: int
     done_pct: float | None = None

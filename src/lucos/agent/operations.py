@@ -1,4 +1,4 @@
-"""What the local API can do: each operation asks the trackers and shapes the answer for people."""
+"""API operations on VMs and VEs. Each asks the trackers and builds the answer for the client."""
 
 from __future__ import annotations
 
@@ -210,7 +210,7 @@ class Operations:
         return await self._managed(emit, lambda c: ApplyVe(c, ve, plan), request.timeout_s, about)
 
     async def _check(self, ve: VirtualEnvironment | None, emit: Emit | None = None) -> None:
-        """Raise when an image of the VE is not there, or its name a vjob's."""
+        """Raise if an image of the VE is missing, or a batch job has its name."""
         if ve:
             await check_images(self._agent, ve.vms)
             await self._check_name(ve.name)
@@ -230,7 +230,7 @@ class Operations:
         return await self._manage(emit, "pause", request.target)
 
     async def resume(self, request: requests.Resume, emit: Emit) -> list[Outcome]:
-        """Let a VE that sleeps, or VMs that are paused, go on."""
+        """Resume a suspended VE, or unpause VMs."""
         target = request.target
         ve = find_ve(await self._survey(ve_of(target)), target)
         if ve is not None and ve.state is VeState.SLEEPING:
@@ -250,7 +250,7 @@ class Operations:
         return await self._manage(emit, "kill", request.target)
 
     async def start(self, request: requests.Start, emit: Emit) -> list[Outcome]:
-        """Let VMs that were stopped, or have failed, go on with their disks."""
+        """Start stopped or failed VMs with their disks."""
         survey = await self._survey(ve_of(request.target))
         vms = resolve_target(survey, request.target)
         ve = ve_of(vms[0])
@@ -259,7 +259,6 @@ class Operations:
         return await self._managed(emit, question, SWITCH_TIMEOUT_S, {ve, *vms})
 
     async def delete(self, request: requests.Delete, emit: Emit) -> list[Outcome]:
-        """Forget VMs with their disks, or stop them first and make images of those."""
         if request.keep_disks:
             stopped = await self._manage(emit, "shutdown", request.target)
             if not all(outcome.ok for outcome in stopped):
@@ -267,13 +266,11 @@ class Operations:
         return await self._manage(emit, "remove", request.target, keep=request.keep_disks)
 
     async def adopt(self, request: requests.Adopt, emit: Emit) -> Outcome:
-        """Make a VE of a VM that libvirt runs without us."""
         vm, ve, node = request.vm, request.ve, request.node
         await self._check_name(ve_name(vm, ve))
         return (await self._managed(emit, lambda c: AdoptVm(c, vm, ve, node), 330.0, {vm}))[0]
 
     async def release(self, request: requests.Release, emit: Emit) -> Outcome:
-        """Leave a VM that was adopted to libvirt again."""
         return (await self._managed(emit, lambda c: ReleaseVm(c, request.vm), 60.0, {request.vm}))[0]
 
     async def migrate(self, request: requests.Migrate, emit: Emit) -> Outcome:
@@ -288,7 +285,6 @@ class Operations:
             telling.cancel()
 
     async def reboot(self, request: requests.Reboot, emit: Emit) -> list[Outcome]:
-        """Have guests boot again, of VMs that run."""
         survey = await self._survey(ve_of(request.target))
         where, vms = locations(survey), resolve_target(survey, request.target)
         on = [vm for vm in vms if vm in where] or vms
@@ -307,7 +303,7 @@ class Operations:
         question: Callable[..., Any],
         timeout_s: float,
     ) -> list[Outcome]:
-        """Ask the hosts of VMs for something that is done to each where it is."""
+        """Send `question` to the host of each VM, in parallel."""
 
         async def one(vm: str) -> Outcome:
             if vm not in where:
@@ -357,7 +353,7 @@ class Operations:
         return instance.spec, node
 
     async def spelled(self, request: Request[Any]) -> Request[Any]:
-        """The request with the names of VMs, VEs, vjobs and hosts as these are written."""
+        """The request with the letter case of its names corrected."""
         survey = await self._survey()
         hosts = (*survey.members, *self._agent.members())
         ids = known_vms(survey)

@@ -1,4 +1,4 @@
-"""The parts of an agent that its local API speaks to."""
+"""The parts of an agent that API operations use."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What this host keeps of VMs and its keys are for root alone; earlier releases let local users read some."""
+"""Restricts VM data and keys to root. Earlier releases let local users read some of them."""
 
 from __future__ import annotations
 

@@ -162,11 +162,9 @@ class Info(msgspec.Struct, frozen=True):
 
 @ready
 class GuestRan(msgspec.Struct, frozen=True):
-    """What a command in a guest came to.
+    """The result of a command in a guest.
 
-    `code`: with which it ended.
-    `out`, `err`: what it printed.
-    `error`: why that is not all.
+    `code`: its exit code. `out`, `err`: its output. `error`: why the result is missing or incomplete.
     """
 
     vm: str
@@ -178,7 +176,7 @@ class GuestRan(msgspec.Struct, frozen=True):
 
 @ready
 class Login(msgspec.Struct, frozen=True):
-    """`user`: the account that the VE file names. `host_key`: what the VM shows, if it got that from us."""
+    """`user`: the account that the VE file names. `host_key`: the VM's ssh host key, if LUC OS made it."""
 
     vm: str
     user: str = ""
@@ -187,7 +185,7 @@ class Login(msgspec.Struct, frozen=True):
 
 @ready
 class Invitation(msgspec.Struct, frozen=True):
-    """What is typed on other hosts within `valid_s`: `luc join ADDRESS TOKEN`. `node` invites."""
+    """The arguments of `luc join ADDRESS TOKEN`, valid for `valid_s`. `node` is the inviting host."""
 
     node: str
     address: str

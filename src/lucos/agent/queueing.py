@@ -1,4 +1,4 @@
-"""What the local API can do with the queue of vjobs."""
+"""API operations on batch jobs."""
 
 from __future__ import annotations
 
@@ -43,8 +43,6 @@ async def vjobs_of(agent: Parts) -> dict[str, VjobRow]:
 
 
 class QueueOperations:
-    """As `Operations`."""
-
     def __init__(self, agent: Parts) -> None:
         self._agent = agent
 
@@ -53,7 +51,7 @@ class QueueOperations:
 
     async def submit(self, request: requests.Submit) -> list[VjobRow]:
         if len(await self._ask(ListVjobs)) + len(request.vjobs) > VJOBS_MAX:
-            raise Refused(f"the queue has room for {VJOBS_MAX} vjobs", hint="luc queue ls shows who waits")
+            raise Refused(f"the queue has room for {VJOBS_MAX} vjobs", hint="luc queue ls lists the jobs")
         if not request.vjobs:
             return []
         vjobs = tuple(

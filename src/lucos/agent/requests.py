@@ -1,4 +1,4 @@
-"""What a client can ask an agent: a class for each operation, called like it in small letters.
+"""The requests of the API: one class per operation. The operation's name is the class name in lower case.
 
 Its fields are the arguments. Most operations also send events while they work.
 """
@@ -46,7 +46,7 @@ class Request(msgspec.Struct, Generic[R], frozen=True, forbid_unknown_fields=Tru
 
     @property
     def args(self) -> dict[str, Any]:
-        """Without those at their default: an older agent refuses the arguments it does not know."""
+        """The arguments that differ from their defaults: an older agent refuses those it does not know."""
         fields = msgspec.structs.fields(self)
         return {f.name: value for f in fields if (value := getattr(self, f.name)) != f.default}
 
@@ -60,7 +60,7 @@ class Doctor(Request[list[Finding]], frozen=True):
 
 
 class Ps(Request[list[VmRow]], frozen=True):
-    """`stopped`: tell of those that are off, too."""
+    """`stopped`: include stopped VMs."""
 
     ve: str = ""
     stopped: bool = False
@@ -95,7 +95,7 @@ class Disks(Request[list[DiskRow]], frozen=True):
 class Disk(Request[Outcome], frozen=True):
     """`verb`: create, attach, detach, resize, snapshot, revert or rm.
 
-    `from_store`: attach it as the store has it, as a host that is gone had newer data.
+    `from_store`: attach the stored version, even if a lost host had newer data.
     """
 
     verb: str
@@ -109,7 +109,7 @@ class Disk(Request[Outcome], frozen=True):
 
 
 class Events(Request[None], frozen=True):
-    """`near`: only those of hosts that the asked one knows, without a word of those that do not answer."""
+    """`near`: ask only hosts in the agent's view, and do not warn of silent ones."""
 
     since_s: float = 0.0
     limit: int = 100
@@ -161,7 +161,7 @@ class Kill(Request[list[Outcome]], frozen=True):
 
 
 class Reboot(Request[list[Outcome]], frozen=True):
-    """`hard`: without a word to the guests."""
+    """`hard`: reset the VMs without shutting their guests down."""
 
     target: str
     hard: bool = False
@@ -184,14 +184,14 @@ class Exec(Request[list[protocol.GuestRan]], frozen=True):
 
 
 class Start(Request[list[Outcome]], frozen=True):
-    """`from_store`: begin with what the store has, as a host that is gone had newer data."""
+    """`from_store`: use the stored disks, even if a lost host had newer data."""
 
     target: str
     from_store: bool = False
 
 
 class Delete(Request[list[Outcome]], frozen=True):
-    """Forget VMs, and delete their disks or make images of them."""
+    """Delete VMs. With `keep_disks`, their disks become images."""
 
     target: str
     keep_disks: bool = False
@@ -208,7 +208,7 @@ class Checkpoint(Request[list[Outcome]], frozen=True):
 
 
 class Checkpoints(Request[list[CheckpointRow]], frozen=True):
-    """Without a VE: of all."""
+    """Without `ve`, lists the checkpoints of all VEs."""
 
     ve: str = ""
 
@@ -269,7 +269,7 @@ class Connect(Request[None], frozen=True):
 
 
 class Login(Request[protocol.Login], frozen=True):
-    """How `ssh` finds a VM and knows it."""
+    """Returns what `ssh` needs to reach and verify a VM."""
 
     vm: str
 
@@ -315,7 +315,7 @@ class Queue(Request[list[VjobRow]], frozen=True):
 
 
 class Submit(Request[list[VjobRow]], frozen=True):
-    """All of the jobs, or none when something is wrong with one."""
+    """Submits all jobs, or none if one is invalid."""
 
     vjobs: list[Vjob]
 
@@ -361,7 +361,7 @@ REQUESTS: dict[str, type[Request[Any]]] = {kind.__name__.lower(): kind for kind 
 
 
 def read_request(line: bytes) -> Request[Any]:
-    """What a client sent; raises `InputError`."""
+    """Decode a client's request; raises `InputError`."""
     try:
         envelope = msgspec.json.decode(line, type=Envelope)
     except ValueError as error:

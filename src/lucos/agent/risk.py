@@ -1,4 +1,4 @@
-"""How much of what a VM wrote would be lost with its host."""
+"""Reports how much of a VM's data would be lost if its host failed now."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""From a survey of the LUC to the rows people see."""
+"""Turns a survey of the LUC into the rows of listings."""
 
 from __future__ import annotations
 

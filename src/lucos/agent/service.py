@@ -92,7 +92,7 @@ def _read(path: str, what: str) -> bytes:
 
 
 def _host_ports(config: AgentConfig) -> set[int]:
-    """Where the hosts of a LUC listen, if all are set up as this one."""
+    """The ports on which hosts listen, if all are configured like this one."""
     me = config.agent
     return {
         *HOST_PORTS,
@@ -232,7 +232,7 @@ class Agent:
         self.door.start()
 
     async def _keep_following(self) -> None:
-        """Renew what others were asked to push here while somebody follows, and tell who they are."""
+        """Renew event subscriptions, and pass changes of membership on to the agent's parts."""
         met_s = float("-inf")
         while True:
             await asyncio.sleep(FOLLOW_LEASE_S / 3)
@@ -286,7 +286,7 @@ class Agent:
         await self._solver.close()
 
     async def _step_aside(self) -> str:
-        """Have the guests run on without an agent; what there is to say of it."""
+        """Prepare the guests to run without an agent. Returns the text of the event."""
         try:
             aside = await self.runtime.ask(HOST, StepAside, ASIDE_TIMEOUT_S)
         except Unreachable as error:

@@ -1,4 +1,4 @@
-"""What the parts of an agent see of it, so that they need not know who puts it together."""
+"""The interface through which an agent's parts use the agent without importing it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What people type and see: the `luc` command. It talks to an agent's socket and is quick to start.
+"""The `luc` command. It talks to an agent's socket, and must start quickly.
 
 Each module holds the commands of one concern and is imported only when one of them runs.
 """

@@ -1,4 +1,4 @@
-"""Commands for VMs that libvirt ran before us: adopt, release."""
+"""Commands that take VMs over from libvirt and return them: adopt, release."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ app = typer.Typer()
 
 @app.command(epilog=examples("luc adopt db1", 'luc adopt "Windows Server" --ve files'))
 def adopt(
-    vm: Annotated[str, typer.Argument(help="What libvirt calls the VM (virsh list --all).")],
+    vm: Annotated[str, typer.Argument(help="The VM's name in libvirt (virsh list --all).")],
     ve: Annotated[str, typer.Option(help="Name of its VE. Default: the VM's name.")] = "",
     node: Annotated[str, typer.Option(help="Its host, when several have a VM of that name.")] = "",
     watch: Watch = False,
@@ -39,7 +39,7 @@ def adopt(
 
 @app.command(epilog=examples("luc release db1"))
 def release(
-    vm: Annotated[str, typer.Argument(help="The VM or its VE, or what libvirt calls it.")],
+    vm: Annotated[str, typer.Argument(help="The VM or its VE, or its name in libvirt.")],
     watch: Watch = False,
     output: Output = Format.TABLE,
     socket: Socket = "",

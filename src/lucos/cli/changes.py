@@ -1,4 +1,4 @@
-"""Commands that show what would be done before it is done: plan, apply."""
+"""Commands that preview and make changes to a VE: plan, apply."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def apply(
     output: Output = Format.TABLE,
     socket: Socket = "",
 ) -> None:
-    """Make a virtual environment what its file says: show the plan, ask, then carry it out."""
+    """Update a virtual environment to match its file: show the plan, ask, then carry it out."""
     client, described = Client(socket), described_by(file, for_all=for_all)
     ve = described.ve
     for attempt in range(PLANS_MAX):
@@ -125,7 +125,7 @@ def _lines(proposal: Proposal) -> list[str]:
             if vms
         ]
         lines.append(f"{proposal.ve}: {', '.join(parts)}")
-        lines += [f"  its VMs get what is in {one_line(file)}" for file in proposal.files]
+        lines += [f"  its VMs get the contents of {one_line(file)}" for file in proposal.files]
         lines += [f"  + {one_line(str(rule))}" for rule in proposal.rules_added]
         lines += [f"  - {one_line(str(rule))}" for rule in proposal.rules_removed]
         lines += [f"  ~ {one_line(setting)}" for setting in proposal.settings]

@@ -23,7 +23,14 @@ REMOVAL_TIMEOUT_S = 90.0
 def checkpoints(
     ve: Annotated[str, typer.Argument(help="The VE; all when none is given.", show_default=False)] = "",
     remove: Annotated[
-        int | None, typer.Option("--rm", min=1, metavar="NUMBER", help="Remove this one.", show_default=False)
+        int | None,
+        typer.Option(
+            "--rm",
+            min=1,
+            metavar="NUMBER",
+            help="Remove the checkpoint with this number.",
+            show_default=False,
+        ),
     ] = None,
     yes: Yes = False,
     output: Output = Format.TABLE,

@@ -43,11 +43,11 @@ def run(
 ) -> None:
     """Start the virtual environment that a file describes, and wait until its VMs run.
 
-    One that was stopped goes on with its disks.
+    A stopped VE starts with its existing disks.
     """
     ve, told = described_by(file, for_all=for_all)
     for path in told:
-        say(f"{ve.name}: its VMs get what is in {one_line(path)}")
+        say(f"{ve.name}: its VMs get the contents of {one_line(path)}")
     begin(ve, watch, timeout_s, output, socket)
 
 
@@ -98,7 +98,7 @@ def stop(
 ) -> None:
     """Shut VMs down, as their power button would.
 
-    luc start goes on with their disks. Those that a VE file calls fresh are deleted.
+    Their disks are kept for luc start, unless the VE file says disk = "fresh".
     """
     if keep:
         kept = act(requests.Checkpoint(target), f"keeping {target}", watch, socket)
@@ -118,7 +118,7 @@ def start(
     output: Output = Format.TABLE,
     socket: Socket = "",
 ) -> None:
-    """Start VMs that were stopped, or have failed, with their disks. Any host can."""
+    """Start stopped or failed VMs with their disks, on any host."""
     outcomes = act(requests.Start(target, from_store), f"starting {target}", watch, socket, SWITCH_TIMEOUT_S)
     report(outcomes, output, empty=f"{target} is started already; luc ps shows its state")
 
@@ -127,7 +127,8 @@ def start(
 def rm(
     target: Target,
     keep_disks: Annotated[
-        bool, typer.Option("--keep-disks", help="Make images of the disks: shop-db2 of that of shop.db2.")
+        bool,
+        typer.Option("--keep-disks", help="Make images of the disks: shop.db2 becomes the image shop-db2."),
     ] = False,
     yes: Yes = False,
     watch: Watch = False,
@@ -143,7 +144,7 @@ def rm(
 
 @app.command(epilog=examples("luc reboot shop.web1", "luc reboot shop"))
 def reboot(target: Target, watch: Watch = False, output: Output = Format.TABLE, socket: Socket = "") -> None:
-    """Reboot VMs: their guests shut down in order, and boot again."""
+    """Reboot VMs: their guests shut down cleanly, and boot again."""
     report(act(requests.Reboot(target), f"rebooting {target}", watch, socket), output)
 
 
@@ -168,7 +169,7 @@ def kill(
     output: Output = Format.TABLE,
     socket: Socket = "",
 ) -> None:
-    """End VMs at once, as if their power was cut. luc start goes on with their disks."""
+    """End VMs at once, as if their power was cut. Their disks are kept for luc start."""
     confirm(f"cut the power of {target}?", yes)
     report(act(requests.Kill(target), f"killing {target}", watch, socket), output)
 
@@ -185,7 +186,9 @@ def checkpoint(
     note: Annotated[str, typer.Option(help="A few words, for luc image log.")] = "",
     memory: Annotated[
         bool,
-        typer.Option("--memory", help="Save the memory too: after luc restore VMs go on instead of booting."),
+        typer.Option(
+            "--memory", help="Save the memory too: after luc restore VMs resume instead of booting."
+        ),
     ] = False,
     watch: Watch = False,
     output: Output = Format.TABLE,
@@ -206,8 +209,10 @@ def checkpoint(
 @app.command(epilog=examples("luc migrate shop.web1 h3"))
 def migrate(
     vm: Vm,
-    node: Annotated[str, typer.Argument(help="The host it should go to.")],
-    force: Annotated[bool, typer.Option("--force", help="Also when QEMU is too old to be safe.")] = False,
+    node: Annotated[str, typer.Argument(help="The destination host.")],
+    force: Annotated[
+        bool, typer.Option("--force", help="Migrate even if QEMU is too old to be safe.")
+    ] = False,
     watch: Watch = False,
     output: Output = Format.TABLE,
     socket: Socket = "",
@@ -228,7 +233,7 @@ def load(
     output: Output = Format.TABLE,
     socket: Socket = "",
 ) -> None:
-    """Change the workload of VMs that run the mini image, in a lab say."""
+    """Change the workload of VMs that run the mini image."""
     from lucos.model.workload import check_workload
 
     check_workload(workload)
@@ -250,7 +255,7 @@ def load(
 
 @app.command(epilog=examples("luc console shop.web1", "luc console tick.clock | head"))
 def console(vm: Vm, socket: Socket = "") -> None:
-    """Talk to a VM's serial console; ctrl-] leaves. Piped, it prints what the VM says."""
+    """Connect to a VM's serial console; ctrl-] quits. In a pipe, print the console's output."""
     from lucos.cli.terminal import attach
 
     line, said = Client(socket).console(vm)

@@ -36,11 +36,11 @@ def disk_ls(output: Output = Format.TABLE, socket: Socket = "") -> None:
 def create(
     name: Name,
     size: Annotated[str, typer.Option(help=_SIZE, show_default=False)] = "0",
-    image: Annotated[str, typer.Option(help="Begin as this image.", show_default=False)] = "",
+    image: Annotated[str, typer.Option(help="Create the disk from this image.", show_default=False)] = "",
     output: Output = Format.TABLE,
     socket: Socket = "",
 ) -> None:
-    """Make a data disk. It takes room when something is written to it."""
+    """Create a data disk. It takes space only for the data written to it."""
     try:
         msgspec.convert(name, DiskName)
     except msgspec.ValidationError:
@@ -64,12 +64,12 @@ def attach(
     vm: Vm,
     from_store: Annotated[
         bool,
-        typer.Option("--from-store", help="Also if a host that is gone had newer data, which is lost."),
+        typer.Option("--from-store", help="Use the disk in the store; a lost host's newer data is lost."),
     ] = False,
     output: Output = Format.TABLE,
     socket: Socket = "",
 ) -> None:
-    """Give a VM a data disk, while it runs or for its next start.
+    """Attach a data disk to a running or stopped VM.
 
     Its guest finds it at /dev/disk/by-id/virtio-NAME.
     """
@@ -78,7 +78,7 @@ def attach(
 
 @disk.command(epilog=examples("luc disk detach data"))
 def detach(name: Name, output: Output = Format.TABLE, socket: Socket = "") -> None:
-    """Take a data disk away from its VM. Unmount it in the guest first."""
+    """Detach a data disk from its VM. Unmount it in the guest first."""
     _do("detach", name, output, socket, f"detached {name}")
 
 
@@ -89,18 +89,20 @@ def snapshot(
     output: Output = Format.TABLE,
     socket: Socket = "",
 ) -> None:
-    """Save a data disk as it is now, for luc disk revert. luc image log NAME+disk lists what was saved."""
+    """Take a snapshot of a data disk, for luc disk revert. luc image log NAME+disk lists snapshots."""
     _do("snapshot", name, output, socket, "saved", note=note)
 
 
 @disk.command(epilog=examples("luc disk revert data@3"))
 def revert(
-    saved: Annotated[str, typer.Argument(metavar="NAME@NUMBER", help="What luc disk snapshot printed.")],
+    saved: Annotated[
+        str, typer.Argument(metavar="NAME@NUMBER", help="The snapshot, as luc disk snapshot printed it.")
+    ],
     yes: Yes = False,
     output: Output = Format.TABLE,
     socket: Socket = "",
 ) -> None:
-    """Take a data disk that no VM has back to what it was."""
+    """Revert a detached data disk to a snapshot."""
     name, _, number = saved.partition("@")
     if not number.isdecimal():
         raise InputError(f"{saved} names no snapshot", hint=f"luc disk revert {name or 'data'}@3")
@@ -111,7 +113,7 @@ def revert(
 
 @disk.command(epilog=examples("luc disk rm data --yes"))
 def rm(name: Name, yes: Yes = False, output: Output = Format.TABLE, socket: Socket = "") -> None:
-    """Delete a data disk that no VM has, with its snapshots."""
+    """Delete a detached data disk with its snapshots."""
     confirm_known(name + OF_DISK, socket, f"delete the disk {name} with all that was written to it?", yes)
     _do("rm", name, output, socket, f"deleted {name}")
 

@@ -1,4 +1,4 @@
-"""luc doctor: what is wrong here, and the command that mends it."""
+"""`luc doctor`: prints faults, and the commands that repair them."""
 
 from __future__ import annotations
 
@@ -36,9 +36,9 @@ def doctor(
     output: Output = Format.TABLE,
     socket: Socket = "",
 ) -> None:
-    """Check this host and its ways to others, and name the command that repairs what is wrong.
+    """Check this host and its connections to others, and name the command that repairs each fault.
 
-    It needs neither an agent nor a registry. Exit code 6 says that something is an error.
+    It needs neither an agent nor a registry. It exits with 6 if it finds an error.
     """
     findings = examine(config, socket, everyone=everyone)
     show(findings, output, lambda: [*lines(findings), "", summary(findings)])

@@ -1,4 +1,4 @@
-"""The command that lays scripts out: fmt."""
+"""`luc fmt`: formats Plasma scripts."""
 
 from __future__ import annotations
 

@@ -24,7 +24,7 @@ Listen = Annotated[
 ]
 Site = Annotated[str, typer.Option(help="The site of this host.")]
 MigrationAddress = Annotated[
-    str, typer.Option(help="The IP address for VMs that move here.", show_default="that of --listen")
+    str, typer.Option(help="The IP address for incoming migrations.", show_default="that of --listen")
 ]
 StorageAddress = Annotated[
     str, typer.Option(help="The IP address for disks and images.", show_default="that of --listen")
@@ -123,7 +123,8 @@ def leave(
         bool, typer.Option("--images", help="Delete the images that this host keeps, too.")
     ] = False,
     force: Annotated[
-        bool, typer.Option("--force", help="Also when its LUC does not answer, or needs its images.")
+        bool,
+        typer.Option("--force", help="Leave even if the LUC does not answer, or needs this host's images."),
     ] = False,
 ) -> None:
     """Take this host out of its LUC: stop its services, delete its keys.

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from lucos.images.library import Library
 
 app = typer.Typer()
-image = group("Images of disks, with versions; and what VMs boot from.", "luc image ls")
+image = group("Versioned disk images, from which VMs boot.", "luc image ls")
 app.add_typer(image, name="image")
 
 _IMAGE_COLUMNS = (
@@ -114,7 +114,7 @@ def import_(
     ],
     name: Annotated[str, typer.Option(help="The image's name. Default: the file's name.")] = "",
     format: Annotated[
-        str, typer.Option(help="raw, qcow2, vmdk, vdi or vhdx. Default: what the file is.")
+        str, typer.Option(help="raw, qcow2, vmdk, vdi or vhdx. Default: detect the format.")
     ] = "",
     codec: Annotated[str, typer.Option(help="How to compress it: none, lz4 or zstd.")] = "none",
     as_version: Annotated[
@@ -124,10 +124,10 @@ def import_(
         str, typer.Option(help="A list to compare the file with, as SHA256SUMS: a file, or beside FILE.")
     ] = "",
 ) -> None:
-    """Make an image of a disk file, here or on the web.
+    """Make an image from a disk file or a URL.
 
-    Of an OVA, the disk it boots from becomes NAME, further ones NAME-2 and so on.
-    A download that breaks off goes on where it was when the command is repeated.
+    The boot disk of an OVA becomes NAME, further disks NAME-2 and so on.
+    Repeat the command to resume an interrupted download.
     """
     from lucos.images.formats import open_disks
     from lucos.images.formats.fetching import name_in, opened
@@ -178,9 +178,7 @@ def export(
         typer.Argument(help="The file to write; its ending says the format. Or a device, or - for a pipe."),
     ],
     format: Annotated[str, typer.Option(help="raw, qcow2, vmdk, vdi or vhdx.")] = "",
-    force: Annotated[
-        bool, typer.Option("--force", help="Replace the file if it is there, or what a device has.")
-    ] = False,
+    force: Annotated[bool, typer.Option("--force", help="Overwrite an existing file or a device.")] = False,
 ) -> None:
     """Write a version as a disk file that any hypervisor boots."""
     from lucos.images.formats import export_disk, export_to_pipe
@@ -205,13 +203,15 @@ def export(
 
 @image.command("ls", epilog=examples("luc image ls", "luc image ls --all --room", "luc image ls -o json"))
 def image_ls(
-    everything: Annotated[bool, typer.Option("--all", "-a", help="Disks and memory of VMs, too.")] = False,
+    everything: Annotated[
+        bool, typer.Option("--all", "-a", help="Also list the disks and memory of VMs.")
+    ] = False,
     room: Annotated[
-        bool, typer.Option("--room", help="What only this image has, and what it shares. It takes a while.")
+        bool, typer.Option("--room", help="Measure exclusive and shared space. This takes a while.")
     ] = False,
     output: Output = Format.TABLE,
 ) -> None:
-    """List the images of this host's LUC, or of this machine where there is none."""
+    """List the images of this host's LUC. Outside a LUC, list the images of this machine."""
     from lucos.images.blobs.room import room_of
 
     with library() as images:
@@ -242,7 +242,7 @@ def _image_row(images: Library, found: Named) -> dict[str, Any]:
 
 @image.command(epilog=examples("luc image info debian", "luc image info debian@2 -o json"))
 def info(reference: Reference, output: Output = Format.TABLE) -> None:
-    """Show everything known of an image, or of one version."""
+    """Show the details of an image or of one version."""
     with library() as images:
         found, version = images.catalogue.resolve(reference)
         snapshot = images.blobs.open(version.blob, version.number)
@@ -284,7 +284,7 @@ def clone(
     source: Reference,
     name: Annotated[str, typer.Argument(help="The new image's name.")],
 ) -> None:
-    """Copy an image, at once and without taking room."""
+    """Copy an image instantly, without using more space."""
     with library() as images:
         found = images.clone(source, name)
         _say_what_is_left_out(images, source)
@@ -293,14 +293,14 @@ def clone(
 
 @image.command(epilog=examples("luc image revert web@3", "luc image revert web"))
 def revert(reference: Reference, yes: Yes = False) -> None:
-    """Make a version the latest again, and forget what was modified since it was served.
+    """Make a version the latest again, and discard changes that were not committed.
 
     Later versions stay: luc image log lists them.
     """
     name = reference.partition("@")[0]
     with library() as images:
         images.catalogue.resolve(reference)
-        lost = "? what was modified on its disk is lost" if images.has_disk(name) else "?"
+        lost = "? uncommitted changes to its disk are lost" if images.has_disk(name) else "?"
         confirm(f"revert {name} to {reference}{lost}", yes)
         version = images.revert(reference)
     print(f"{name}@{version.number} is the latest version")
@@ -386,12 +386,12 @@ def rm(reference: Reference, yes: Yes = False) -> None:
 
 @image.command(epilog=examples("luc image gc"))
 def gc() -> None:
-    """Free the room of removed images. Others may be in use meanwhile."""
-    with library() as images, working("looking for what no image needs"):
+    """Free the space of removed images. Other images can stay in use."""
+    with library() as images, working("looking for unused data"):
         done = images.collect()
     print(f"gave back {size(done.size_bytes)}" if done.objects else "nothing to give back")
     if done.waiting_for:
-        say("something is being written; what it may need was kept: run it again later")
+        say("an image is being written, so some data was kept: run luc image gc again later")
 
 
 @image.command(epilog=examples("luc image verify", "luc image verify --repair"))

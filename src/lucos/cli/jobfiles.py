@@ -1,4 +1,4 @@
-"""The files of batch jobs on their way: input to the agent, output and results from it."""
+"""Uploads the input of batch jobs, and downloads their output and results."""
 
 from __future__ import annotations
 

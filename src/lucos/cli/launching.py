@@ -29,13 +29,13 @@ _KEYS = ("id_ed25519.pub", "id_ecdsa.pub", "id_rsa.pub", "authorized_keys")
 )
 def launch(
     image: Annotated[str, typer.Argument(help="The image: luc image ls lists them.")],
-    name: Annotated[str, typer.Argument(help="What to call it.")],
+    name: Annotated[str, typer.Argument(help="The VM's name.")],
     cpu: Annotated[int, typer.Option(min=1, help="Virtual CPUs.")] = 1,
     memory: Annotated[str, typer.Option(help="Such as 512m or 2g.")] = "1g",
-    disk: Annotated[str, typer.Option(help="Such as 20g. Default: as much as the image has.")] = "",
+    disk: Annotated[str, typer.Option(help="Such as 20g. Default: the size of the image.")] = "",
     publish: Annotated[
         list[str] | None,
-        typer.Option(help="PORT or PORT:PORT: a port of all hosts leads to one of the VM. Repeat it."),
+        typer.Option(help="PORT or PORT:PORT: forward a port of all hosts to the VM. May be repeated."),
     ] = None,
     lan: Annotated[str, typer.Option(help="Put it on this LAN of the hosts.")] = "",
     watch: Watch = False,

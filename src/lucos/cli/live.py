@@ -1,4 +1,4 @@
-"""Pictures drawn again and again; that of `luc top`: hosts, VMs and the last events."""
+"""Screens that refresh, such as that of `luc top`."""
 
 from __future__ import annotations
 

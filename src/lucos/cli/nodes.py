@@ -35,7 +35,7 @@ def node_ls(output: Output = Format.TABLE, socket: Socket = "") -> None:
 
 @ve.command("ls", epilog=examples("luc ve ls"))
 def ve_ls(output: Output = Format.TABLE, socket: Socket = "") -> None:
-    """List virtual environments, how many of their VMs run, and the room that disks of stopped VMs take."""
+    """List virtual environments, their running VMs, and the disk space of their stopped VMs."""
     show_rows(Client(socket).call(requests.Ves()), VE_COLUMNS, output, empty="no VE; luc run FILE starts one")
 
 
@@ -48,7 +48,7 @@ def drain(
     output: Output = Format.TABLE,
     socket: Socket = "",
 ) -> None:
-    """Move all VMs away from a host, and let no VM come."""
+    """Move all VMs off a host, and keep new VMs away."""
     request = requests.Drain(name, wait, timeout_s)
     report = act(request, f"draining {name}", watch, socket, timeout_s + GRACE_S)
     show(report, output, lambda: _drain_lines(report))
@@ -75,7 +75,7 @@ def undrain(name: Node, socket: Socket = "") -> None:
 
 @node.command(epilog=examples("luc node leave --yes --socket /run/luc/agent.sock"))
 def leave(yes: Yes = False, socket: Socket = "") -> None:
-    """Stop the asked agent. luc leave takes its host out for good."""
+    """Stop the agent. To take its host out of the LUC, use luc leave."""
     client = Client(socket)
     confirm(f"take the host of {client.path} out of the LUC?", yes)
     client.call(requests.Leave())

@@ -24,7 +24,7 @@ class Format(StrEnum):
     YAML = "yaml"
 
 
-Output = Annotated[Format, typer.Option("-o", "--output", help="How to print: for people or for programs.")]
+Output = Annotated[Format, typer.Option("-o", "--output", help="The output format.")]
 Socket = Annotated[
     str,
     typer.Option("--socket", envvar="LUC_SOCKET", help="Socket of the agent to ask.", show_default=False),

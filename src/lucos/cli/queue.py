@@ -71,12 +71,14 @@ _HISTORY_COLUMNS = (
 )
 def submit(
     files: Annotated[list[Path], typer.Argument(help="VE files (.luc), one job each.")],
-    name: Annotated[str, typer.Option(help="Another name than the file's.", show_default=False)] = "",
+    name: Annotated[
+        str, typer.Option(help="Use this name instead of the one in the file.", show_default=False)
+    ] = "",
     priority: Annotated[
         int | None, typer.Option(min=-1000, max=1000, help="The highest goes first.", show_default="0")
     ] = None,
     duration: Annotated[
-        str, typer.Option(help="How long it runs at the longest: 90s, 10m, 2h.", show_default=False)
+        str, typer.Option(help="The longest run time: 90s, 10m, 2h.", show_default=False)
     ] = "",
     deadline: Annotated[str, typer.Option(help="Deadline, from now: 10m, 2h, 1d.", show_default=False)] = "",
     only: Annotated[str, typer.Option(help="Only these jobs of an array: 3,7-9.", show_default=False)] = "",
@@ -135,7 +137,7 @@ def _table(rows: Sequence[VjobRow]) -> list[str]:
 @queue.command("ls", epilog=examples("luc queue ls", "luc queue ls --watch", "luc queue ls -o json"))
 def queue_ls(
     watch: Annotated[
-        bool, typer.Option("--watch", "-w", help="Draw it again and again; q or ctrl-C leaves.")
+        bool, typer.Option("--watch", "-w", help="Refresh the list; q or ctrl-C quits.")
     ] = False,
     output: Output = Format.TABLE,
     socket: Socket = "",
@@ -189,7 +191,7 @@ def wait(
     names: Annotated[
         list[str] | None, typer.Argument(help="Jobs or arrays.", show_default="all in the queue")
     ] = None,
-    timeout: Annotated[str, typer.Option(help="Give up after so long: 90s, 2h.", show_default=False)] = "",
+    timeout: Annotated[str, typer.Option(help="Give up after this time: 90s, 2h.", show_default=False)] = "",
     output: Output = Format.TABLE,
     socket: Socket = "",
 ) -> None:
@@ -213,7 +215,7 @@ def wait(
                     raise
             if time.monotonic() >= until_s:
                 raise Unreachable(
-                    f"not all jobs have ended within {timeout}", hint="they go on: luc queue ls"
+                    f"not all jobs have ended within {timeout}", hint="the jobs continue: luc queue ls"
                 )
             time.sleep(POLL_S)
     show(rows, output, lambda: [_states(rows) or _EMPTY])

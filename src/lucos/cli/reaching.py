@@ -35,12 +35,12 @@ _WORDS = {"ignore_unknown_options": True, "allow_interspersed_args": False}
 )
 def ssh(
     vm: Annotated[str, typer.Argument(help="The VM, or USER@VM.")],
-    command: Annotated[list[str] | None, typer.Argument(help="What to run there.")] = None,
+    command: Annotated[list[str] | None, typer.Argument(help="The command to run in the VM.")] = None,
     socket: Socket = "",
 ) -> None:
-    """Log in to a VM with ssh, also where the VM has no way outside. The VM may move meanwhile.
+    """Log in to a VM with ssh, even if it has no uplink. The session survives migrations.
 
-    Without USER it is cloud-init.user of the VE file.
+    USER defaults to cloud-init.user of the VE file.
     """
     user, _, name = vm.rpartition("@")
     words = ssh_command(Client(socket), name, user)

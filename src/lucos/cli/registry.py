@@ -1,4 +1,4 @@
-"""What people do to the registry themselves: only when hosts that kept it are lost."""
+"""`luc recover`: rebuilds the registry after most of its hosts were lost."""
 
 from __future__ import annotations
 

@@ -49,7 +49,7 @@ def run(
     ] = None,
     jobs: Annotated[
         int | None,
-        typer.Option(min=1, help="Runs at a time. Default: as many as cores.", show_default=False),
+        typer.Option(min=1, help="Runs at a time. Default: the number of cores.", show_default=False),
     ] = None,
     dask: Annotated[
         str, typer.Option(help="Run on the Dask cluster with this scheduler.", show_default=False)
@@ -60,7 +60,7 @@ def run(
     directory: Annotated[
         Path | None, typer.Option("-o", help="Write summary and traces here.", show_default=False)
     ] = None,
-    output: Annotated[Format, typer.Option("--format", help="For people or for programs.")] = Format.TABLE,
+    output: Annotated[Format, typer.Option("--format", help="The output format.")] = Format.TABLE,
 ) -> None:
     """Run a scenario, or all runs of its sweep.
 

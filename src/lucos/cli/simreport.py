@@ -135,7 +135,7 @@ def compare(
         ),
     ] = None,
     facets: Annotated[
-        str, typer.Option(help="A setting with pictures of its own for each value.", show_default=False)
+        str, typer.Option(help="Draw separate plots for each value of this setting.", show_default=False)
     ] = "",
     against: Annotated[
         str,
@@ -143,7 +143,7 @@ def compare(
             help="Show differences to this strategy, or to KEY=VALUE, seed by seed.", show_default=False
         ),
     ] = "",
-    output: Annotated[Shown, typer.Option("--format", help="For people or for programs.")] = Shown.TABLE,
+    output: Annotated[Shown, typer.Option("--format", help="The output format.")] = Shown.TABLE,
 ) -> None:
     """Compare configurations, one row each: means over seeds, ± one standard deviation."""
     from lucos.simulator.compare import caveats, differences

@@ -90,7 +90,7 @@ def solve(
         typer.Option(min=0.001, max=1e6, help="Seconds to search. Default: a fixed amount of work."),
     ] = None,
     moves: Annotated[
-        int | None, typer.Option(min=0, help="Migrate at most so many VMs, beyond those that rules need.")
+        int | None, typer.Option(min=0, help="Migrate at most this many VMs, beyond those that rules need.")
     ] = None,
     seed: Annotated[int, typer.Option(min=0, max=2**31 - 1, help="Seed of the search.")] = 0,
     output: Annotated[

@@ -1,4 +1,4 @@
-"""This terminal key by key, and the raw line between it and a VM's serial console."""
+"""Raw terminal input, and its connection to a VM's serial console."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Commands on recorded loads: make traces of the public ones, and of tables."""
+"""Commands that convert recorded loads into traces."""
 
 from __future__ import annotations
 
@@ -35,10 +35,12 @@ def import_(
     ],
     source: Annotated[Path, typer.Argument(help="A file or folder, as it was downloaded.")],
     file: Annotated[Path, typer.Option("-o", help="Write the trace here.")] = Path("trace.npz"),
-    begin_s: Annotated[float, typer.Option(min=0, help="Begin so long after the trace's beginning.")] = 0.0,
-    duration_s: Annotated[float, typer.Option(min=0, help="Take so much time of it; 0: all.")] = 0.0,
-    vms: Annotated[int, typer.Option(min=0, help="Draw so many of its VMs; 0: all.")] = 0,
-    seed: Annotated[int, typer.Option(min=0, help="Decides which VMs are drawn.")] = 1,
+    begin_s: Annotated[
+        float, typer.Option(min=0, help="Skip this much time at the start of the trace.")
+    ] = 0.0,
+    duration_s: Annotated[float, typer.Option(min=0, help="The length of time to import; 0: all.")] = 0.0,
+    vms: Annotated[int, typer.Option(min=0, help="Sample this many VMs; 0: all.")] = 0,
+    seed: Annotated[int, typer.Option(min=0, help="The seed of the sample.")] = 1,
     cpu: Annotated[float, typer.Option(min=0.01, help="Virtual CPUs, where the trace does not say.")] = 1.0,
     memory_mib: Annotated[float, typer.Option(min=1, help="Memory, where the trace does not say.")] = 1024.0,
     machine_cores: Annotated[
@@ -50,9 +52,9 @@ def import_(
     idle_ends: Annotated[
         bool, typer.Option("--idle-ends", help="End VMs that want nothing twice in a row, as CloudSim does.")
     ] = False,
-    output: Annotated[Format, typer.Option("--format", help="For people or for programs.")] = Format.TABLE,
+    output: Annotated[Format, typer.Option("--format", help="The output format.")] = Format.TABLE,
 ) -> None:
-    """Make a trace for the simulator of a public one, as it was downloaded, or of a table of your own."""
+    """Convert a downloaded public trace, or your own table, into a trace for the simulator."""
     from lucos.simulator.traces.formats import import_trace
     from lucos.simulator.traces.recorder import Wishes
 

@@ -1,4 +1,4 @@
-"""VE files as the user who types a command may read them, also when sudo makes that command root's."""
+"""Reads VE files with the permissions of the calling user, even under sudo."""
 
 from __future__ import annotations
 
@@ -88,7 +88,9 @@ def read_as_typed(path: Path) -> str:
         try:
             return read_file(path)
         except InputError as error:
-            hint = f"files that a VE file names are read as {typing.pw_name}, who types, not as root"
+            hint = (
+                f"files that a VE file names are read as {typing.pw_name}, who ran the command, not as root"
+            )
             raise InputError(error.message, hint=hint) from None
 
 

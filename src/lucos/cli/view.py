@@ -1,4 +1,4 @@
-"""Commands that look: ps, top, info, events."""
+"""Commands that only read: ps, top, info, events."""
 
 from __future__ import annotations
 
@@ -28,13 +28,13 @@ _SECONDS = {"s": 1, "m": 60, "h": 3600, "d": 86400}
 @app.command(epilog=examples("luc ps", "luc ps shop -o json", "luc ps -a"))
 def ps(
     ve: Annotated[str, typer.Argument(help="Only the VMs of this VE.", show_default=False)] = "",
-    everything: Annotated[bool, typer.Option("--all", "-a", help="Those that are stopped, too.")] = False,
+    everything: Annotated[bool, typer.Option("--all", "-a", help="Also list stopped VMs.")] = False,
     output: Output = Format.TABLE,
     socket: Socket = "",
 ) -> None:
-    """List VMs: their hosts, their state, what they want and what they get."""
+    """List VMs with their hosts, states, and CPU demand and use."""
     rows = Client(socket).call(requests.Ps(ve, everything), on_event=warn)
-    empty = "no VM" if everything else "no VM runs; luc ps -a lists those that are stopped, too"
+    empty = "no VM" if everything else "no VM runs; luc ps -a lists stopped VMs, too"
     show_rows(rows, VM_COLUMNS, output, empty=f"{empty}; luc run FILE starts a virtual environment")
     if output is Format.TABLE and (stuck := [row for row in rows if row.trouble]):
         print("", *(one_line(f"{row.id}: {row.trouble}") for row in stuck), sep="\n")
@@ -50,11 +50,11 @@ def info(
     output: Output = Format.TABLE,
     socket: Socket = "",
 ) -> None:
-    """Show everything known of one VM, VE, vjob, node or data disk."""
+    """Show the details of a VM, VE, batch job, host or data disk."""
     found = Client(socket).call(requests.Info(name))
     if file:
         if not found.file:
-            raise InputError(f"{found.name} is no VE with a file", hint="luc ve ls lists VEs")
+            raise InputError(f"{found.name} is not a VE with a file", hint="luc ve ls lists VEs")
         print(plain(found.file.rstrip("\n")))
         return
     show(found, output, lambda: _info_lines(found))
@@ -113,15 +113,15 @@ def fact(value: object) -> str:
 
 @app.command(epilog=examples("luc events --since 10m", "luc events --follow -o json"))
 def events(
-    follow: Annotated[bool, typer.Option("--follow", "-f", help="Go on with events as they happen.")] = False,
+    follow: Annotated[bool, typer.Option("--follow", "-f", help="Keep printing new events.")] = False,
     since: Annotated[str, typer.Option(help="How far back: 30s, 10m, 2h, 1d.")] = "1h",
-    limit: Annotated[int, typer.Option(min=1, max=10_000, help="At most so many past events.")] = 100,
+    limit: Annotated[int, typer.Option(min=1, max=10_000, help="Print at most this many past events.")] = 100,
     output: Output = Format.TABLE,
     socket: Socket = "",
 ) -> None:
-    """Print what happened, one line an event.
+    """Print events, one per line.
 
-    With -o json each line is an object, with -o yaml each event a document.
+    With -o json each line is an object. With -o yaml each event is a document.
     """
 
     since_s = time.time() - duration_s(since)
@@ -159,7 +159,7 @@ def top(
     interval: Annotated[float, typer.Option(min=0.2, max=60, help="Seconds between two updates.")] = 1.0,
     socket: Socket = "",
 ) -> None:
-    """Watch hosts, VMs and events live; q or ctrl-C leaves."""
+    """Watch hosts, VMs and events live; q or ctrl-C quits."""
     from lucos.cli import live
 
     client = Client(socket)

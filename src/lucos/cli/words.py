@@ -1,4 +1,4 @@
-"""What people type who know other tools, and what they mean here."""
+"""Hints for users who type the commands of other tools."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _MEANT = {
     "luc forward PORT VM:PORT leads there": "port-forward tunnel proxy",
     "luc stop shuts VMs down, luc kill cuts their power": "shutdown shut halt poweroff down destroy",
     "luc rm deletes VMs with their disks": "delete remove undefine",
-    "luc apply FILE makes a VE what its file says": "update edit set change scale",
+    "luc apply FILE updates a VE to match its file": "update edit set change scale",
     "luc events shows what happened": "log logs history",
     "luc info NAME shows all that is known": "show describe inspect dominfo",
     "luc checkpoint keeps the disks of VMs": "snapshot backup",

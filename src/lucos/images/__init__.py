@@ -1,1 +1,1 @@
-"""Images as versioned disks: their store, lazy copies on hosts, and how VMs and people get at them."""
+"""Images as versioned disks: their store, lazy copies on hosts, and the servers that export them."""

@@ -1,4 +1,4 @@
-"""What the first sectors of a disk or CD say about the machine that it needs.
+"""Detects from the first sectors of a disk or CD which machine it needs.
 
 The layouts are those of the UEFI specification (MBR and GPT), ECMA-119 (ISO 9660) and El Torito.
 """

@@ -1,4 +1,4 @@
-"""What a disk is to those that serve it: NBD and FUSE see a `Disk`, a mirror is one, a plain file another."""
+"""The `Disk` interface that NBD and FUSE serve. Mirrors and plain files implement it."""
 
 from __future__ import annotations
 

@@ -157,7 +157,7 @@ class Library:
         """A new version would part the VM from its disk: what it writes could not be kept."""
         if Lives(self.blobs).is_open(name):
             hint = f"luc stop {name} first; luc restore goes back to a checkpoint"
-            raise Refused(f"{name} is the disk of a VM, and its host has what that wrote", hint=hint)
+            raise Refused(f"{name} is the disk of a VM, and its latest data is on that VM's host", hint=hint)
 
     def clone(self, source: str, name: str) -> Reference:
         """A new image that begins as a version of another; copies nothing. Tells that version."""
@@ -277,7 +277,7 @@ class Library:
         self.catalogue.get(name)
         if name.endswith(OF_DISK):
             disk = name.removesuffix(OF_DISK)
-            raise Refused(f"{name} has what was written to the disk {disk}", hint=f"luc disk rm {disk}")
+            raise Refused(f"{name} holds the data of the disk {disk}", hint=f"luc disk rm {disk}")
         if Lives(self.blobs).has_ended(name):
             hint = f"luc rm {name} deletes both, luc rm {name} --keep-disks makes an image of it"
             raise Refused(f"{name} is the disk of a VM that is stopped", hint=hint)

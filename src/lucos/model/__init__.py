@@ -1,6 +1,6 @@
-"""The vocabulary every other folder speaks: nodes, VMs, VEs, configurations, life cycles, plans, events.
+"""The shared data types: nodes, VMs, VEs, configurations, life cycles, plans and events.
 
-Immutable structs, no I/O, imports nothing of ours but the errors.
+All are immutable structs and do no I/O.
 """
 
 from lucos.model.actions import (

@@ -1,4 +1,4 @@
-"""Who may reach a VM: `tcp/443`, `tcp/22 from 192.0.2.0/24`, `udp/8000-8100 from ve:shop`."""
+"""Firewall rules of VMs: `tcp/443`, `tcp/22 from 192.0.2.0/24`, `udp/8000-8100 from ve:shop`."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ Allow = Annotated[
 
 
 class Rule(NamedTuple):
-    """Callers from the range `net` or the VE `ve`, or all if it names neither, reach these ports."""
+    """Opens these ports to the range `net` or to the VE `ve`. Without either, it opens them to all."""
 
     protocol: str
     first: int
@@ -32,13 +32,13 @@ class Rule(NamedTuple):
 
 
 def rule_of(text: str) -> Rule:
-    """What an `Allow` means; raises `InputError`."""
+    """Parse an `Allow`; raises `InputError`."""
     what, _, source = text.partition(" from ")
     protocol, _, ports = what.partition("/")
     first, _, last = ports.partition("-")
     rule = Rule(protocol, int(first), int(last or first))
     if not 0 < rule.first <= rule.last <= 65535:
-        raise InputError(f"{ports} is no port", hint="ports are 1 to 65535, as in tcp/8000-8100")
+        raise InputError(f"{ports} is not a port", hint="ports are 1 to 65535, as in tcp/8000-8100")
     if source.startswith(_VE):
         return rule._replace(ve=source.removeprefix(_VE))
     if not source:

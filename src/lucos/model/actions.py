@@ -1,4 +1,4 @@
-"""Actions on VMs, plans of them, and events: what happened and why."""
+"""Actions on VMs, plans, outcomes and events."""
 
 from __future__ import annotations
 
@@ -15,10 +15,7 @@ Amounts = tuple[tuple[str, float], ...]
 
 
 class Action(msgspec.Struct, frozen=True, tag=True, omit_defaults=True):
-    """One step on one VM, or on a node (then `vm` is empty).
-
-    `amounts` is what the VM gets where it will be, when that differs from what it had.
-    """
+    """One step on a VM, or on a node (then `vm` is empty). `amounts` is the VM's new allocation, if any."""
 
     vm: VmId
 
@@ -38,7 +35,7 @@ class Shutdown(Action, frozen=True, tag="shutdown"):
 
 
 class Kill(Action, frozen=True, tag="kill"):
-    """`node` is empty when the VM holds none. With `discard` nothing that it wrote since it began is kept."""
+    """`node` is empty for a VM without a host. `discard` drops all writes since the VM started."""
 
     node: str
     discard: bool = False
@@ -76,7 +73,7 @@ class Migrate(Action, frozen=True, tag="migrate"):
 
 
 class Allocate(Action, frozen=True, tag="allocate"):
-    """Change in place what the VM is allocated."""
+    """Change the VM's allocation without moving it."""
 
     node: str
     amounts: Amounts
@@ -98,7 +95,7 @@ AnyAction = (
 
 
 class PlannedAction(msgspec.Struct, frozen=True, omit_defaults=True):
-    """An action with its number in the plan, its times, what must end before it starts, and why it is there.
+    """An action with its number, times, dependencies and reason.
 
     Times are seconds from the start of the plan. A plan may be carried out by time or by dependencies.
     """

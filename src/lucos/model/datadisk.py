@@ -1,4 +1,4 @@
-"""Data disks: apart from the disks of VMs, which they outlive."""
+"""Data disks: additional disks that outlive the VMs to which they are attached."""
 
 from __future__ import annotations
 
@@ -20,10 +20,10 @@ DISKS_MAX = 16
 
 
 class DataDisk(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A data disk as a VM has it, of `size_gib` at least. It began as `image`, or empty.
+    """An attached data disk of at least `size_gib`, created from `image` or empty.
 
-    `life` is its name on the host where the VM runs, another each time that it is attached. Before that
-    it may say what the disk goes on from: `ports.LAST`, or a version of its image (`NAME+disk@NUMBER`).
+    `life` is the disk's name on the VM's host, and is new at each attachment. Before the attachment it may
+    name the data to start from: `ports.LAST`, or a version of the disk's image (`NAME+disk@NUMBER`).
     """
 
     name: DiskName
@@ -33,5 +33,5 @@ class DataDisk(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @property
     def kept(self) -> str:
-        """The image that has what was written to it."""
+        """The name of the image that stores the disk's data."""
         return f"{self.name}{OF_DISK}"

@@ -1,4 +1,4 @@
-"""How much of what a VM writes may be lost with its host."""
+"""Durability: how many of a VM's writes may be lost when its host fails."""
 
 from __future__ import annotations
 
@@ -24,6 +24,6 @@ Durability = Annotated[
 
 
 def every_s(durability: str) -> float:
-    """How often the store gets what the VM has written; 0 for not before it ends."""
+    """How often the host commits the VM's disk to the store; 0 means only when the VM ends."""
     found = re.fullmatch(_EVERY, durability)
     return max(int(found[1]) * _UNITS_S[found[2]], LEAST_S) if found else 0.0

@@ -76,9 +76,9 @@ def _braced(names: Sequence[str], shown_max: int = 8) -> str:
 
 
 class CloudInit(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The settings for cloud-init. `ssh_keys` open the account `user`, "" for the image's own.
+    """The settings for cloud-init. `ssh_keys` open the account `user`; "" is the image's default account.
 
-    From `host_seed` follow the keys by which the VMs' ssh servers are known (`lucos.hypervisors.hostkeys`).
+    `lucos.hypervisors.hostkeys` derives the VMs' ssh host keys from `host_seed`.
     """
 
     user_data: str = ""
@@ -88,27 +88,24 @@ class CloudInit(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Adopted(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A VM that libvirt ran before us, called `name` there. `stays` says why it cannot leave its host."""
+    """A VM taken over from libvirt, where it has this `name`. `stays` says why it cannot leave its host."""
 
     name: str
     stays: str = ""
 
 
 class VmSpec(msgspec.Struct, frozen=True):
-    """What a VM is, wherever it runs; travels in the hypervisor's own record of the VM.
+    """The description of a VM. The hypervisor stores it with the VM, so it follows every migration.
 
-    `id` is unique in the LUC: `VE.name`. `constraints` are those of its VE that speak about it.
-    `cpu` counts virtual CPUs. One that is `leased` may be started again elsewhere when its host is lost: it
-    runs only while its host holds its lease. Each `heartbeat_s` (0: never) its guest gives a sign of life.
-    `interface` links it to the network of its VE, if there is one. `cpu_model` has libvirt's name, or is
-    "host"; a VM without it or a `machine` type is given what all hosts have when it boots. One that was
-    `adopted` keeps what libvirt knows of it: its disks, its networks, its definition. A `fresh` one begins
-    with its image each time: nothing is kept of its disk when it ends. Its disk has `disk_gib` at least, 0
-    for as much as its image. `lan` links it to a LAN of its hosts, and so do further `cards`; `leases` is
-    what DHCP gave these. `disks` are its data disks. It can grow to `cpu_max` and `memory_max_mib`.
-    `lan_allow` says who may reach it on LANs (None: all). Its guest reads `uuid` from the mainboard.
-    `durability` says how much of what it writes may be lost with its host. `cdroms` has the image in each CD
-    drive, "" for an empty drive. A VM without an `image` begins with an empty disk.
+    docs/ve-files.md describes the fields that users set. The others:
+    `id`: `VE.name`, unique in the LUC.
+    `constraints`: the rules of the VE that concern this VM.
+    `leased`: the VM runs only while its host holds a lease, so another host may safely restart it.
+    `interface`: the link to the VE's network. `lan`, `cards`: links to LANs. `leases`: their DHCP addresses.
+    `cpu_model`, `machine`: libvirt's names. If empty, the VM boots with what all hosts offer.
+    `adopted`: the VM keeps its libvirt definition, with disks and networks.
+    `fresh`: the disk is deleted when the VM ends. `disks`: data disks.
+    `lan_allow`: firewall rules on LANs; None allows all. `cdroms`: the image in each drive, or "".
     """
 
     id: VmId
@@ -156,7 +153,7 @@ class VmSpec(msgspec.Struct, frozen=True):
 
 
 class Node(msgspec.Struct, frozen=True):
-    """A host: `capacity` is what its VMs may use; a draining node must end up empty.
+    """A host. Its VMs may use `capacity`. A draining host must end up empty.
 
     One that is not `online` is in standby: it runs nothing until it is woken.
     """
@@ -199,11 +196,10 @@ class Configuration(msgspec.Struct, frozen=True):
 
 
 class Reliability(msgspec.Struct, frozen=True):
-    """What is done so that nothing of a VE is lost; 0 seconds mean not at all.
+    """[reliability] of a VE file. A period of 0 turns its feature off.
 
-    Checkpoints of the whole VE are taken every `checkpoint_every_s` (with `checkpoint_memory` they hold its
-    memory too), and the newest `checkpoints_kept` remain. A guest that gives no sign of life for three times
-    `heartbeat_s` has failed.
+    The VE gets a checkpoint every `checkpoint_every_s`, and the newest `checkpoints_kept` remain. A guest
+    that does not answer for three times `heartbeat_s` has failed.
     """
 
     restart: Restart = Restart.NEVER
@@ -215,13 +211,13 @@ class Reliability(msgspec.Struct, frozen=True):
 
 
 class VirtualEnvironment(msgspec.Struct, frozen=True):
-    """A group of VMs with one life (the seeds' VE, or vjob). `constraints` speak of full VM ids.
+    """A group of VMs with one life cycle. `constraints` use full VM ids.
 
-    On record, `state` is its goal; it is `settled` when it is known to have become that. `life` tells
-    it from others that had its name before, and from itself before it was restored. `restored` is the number
-    of the checkpoint that this life began from (0: its images), `sleep` that of the sleep from which not all
-    of its VMs are known to have woken (0: none). VMs that are `off` stay so until somebody starts them.
-    What it does `publish` can be reached through any host.
+    `state`: in the registry, the goal. `settled`: the VE has reached that goal.
+    `life`: distinguishes the VE from earlier ones of its name, and changes at each restore.
+    `restored`: the checkpoint from which this life started; 0 for the images.
+    `sleep`: the number of a suspension from which some VMs may not have resumed yet; 0 for none.
+    `off`: VMs that stay stopped until a user starts them.
     """
 
     name: str
@@ -241,12 +237,11 @@ class VirtualEnvironment(msgspec.Struct, frozen=True):
 
 
 class VeCheckpoint(msgspec.Struct, frozen=True):
-    """All VMs of a VE as they were at one instant; numbers grow.
+    """All VMs of a VE at one instant. Later checkpoints have higher numbers.
 
-    `ve` is what it was then, `disks` has the version of an image (`NAME@N`) for each VM, `time_s` is Unix
-    time, for people. One that is `void` is no checkpoint: it keeps its number from being used.
-    The memory of VMs that slept is kept beside their disks, with `memory` that of all.
-    Data disks are in `disks` under the names of their images.
+    `disks` maps each VM, and the image name of each data disk, to an image version (`NAME@N`). `time_s` is
+    Unix time, for display. A `void` checkpoint only reserves its number. The memory of suspended VMs is
+    always stored; with `memory`, that of all VMs.
     """
 
     number: int

@@ -1,7 +1,7 @@
 """The life cycles as tables: (state, event) -> state. Diagrams in docs/ are generated from them.
 
-A VM follows BtrPlace's states with the seeds' paused added; a virtual environment (VE, the seeds' vjob)
-follows the context-switch paper (VTDC 2010): paused is inside running, sleeping holds no node.
+A VM has BtrPlace's states, and `paused`. A VE follows the vjob of the context-switch paper (VTDC 2010): a
+paused VE keeps its hosts, a suspended (`sleeping`) one holds none.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ class VeState(StrEnum):
 
 
 class Restart(StrEnum):
-    """When a VM that ended by itself is started again: after a failure, or also when its guest went off."""
+    """When a VM restarts automatically: never, after a failure, or also after its guest powered off."""
 
     NEVER = "never"
     ON_FAILURE = "on-failure"
@@ -45,10 +45,9 @@ class Restart(StrEnum):
 
 
 class RestartFrom(StrEnum):
-    """What the disk of a VM that is started again after a failure is: its own, or its image again.
+    """Which disk a VM restarts with after a failure: its own, or a new copy of its image.
 
-    Its own is as the VM left it. What was lost with a host is as the store had it last, mostly since the
-    newest checkpoint.
+    If the host was lost, its own disk is the last version in the store, usually the newest checkpoint.
     """
 
     CHECKPOINT = "checkpoint"

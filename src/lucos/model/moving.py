@@ -1,4 +1,4 @@
-"""How long a live migration may take, by memory and bandwidth: one that gets anywhere is not ended."""
+"""Time limits of live migrations. They are generous, so that a migration that makes progress can finish."""
 
 from __future__ import annotations
 
@@ -13,5 +13,5 @@ BESIDES_S = 120.0
 
 
 def migration_limit_s(memory_mib: float, bandwidth_mibps: float = 0.0) -> float:
-    """By when the migration of a VM has ended, one way or the other."""
+    """The time after which a migration has either finished or been aborted."""
     return BESIDES_S + COPIES_MAX * memory_mib / (bandwidth_mibps or SLOWEST_MIBPS)

@@ -1,6 +1,6 @@
-"""What VEs and their VMs may be called. Their names are kept as typed, and compared without letter case.
+"""Valid names of VEs and VMs. Names are stored as typed, and compared without letter case.
 
-A VM is known as `VE.NAME`, so that only its own name may have points.
+A VM's full name is `VE.NAME`, so only NAME may contain dots.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ def is_ve_name(name: str) -> bool:
 
 
 def host_name(vm: str) -> str:
-    """What a VM's guest is called: DNS knows neither letter case nor _, and a point ends a name."""
+    """The guest's host name. DNS ignores letter case, and allows neither _ nor dots in a label."""
     return re.sub("[._]", "-", vm.lower())
 
 

@@ -24,7 +24,7 @@ def mac_at(network: int, address: str) -> str:
 
 
 def lan_mac(number: int) -> str:
-    """A MAC address for a LAN, where others number their devices, too: `number` has 40 bits of chance."""
+    """A MAC address for a LAN. `number` has 40 random bits, to avoid the LAN's other devices."""
     return f"06:{number.to_bytes(5, 'big').hex(':')}"
 
 
@@ -33,7 +33,7 @@ TCP = "tcp"
 
 
 class Row(msgspec.Struct, frozen=True, array_like=True):
-    """VMs whose names and addresses count on together: `count` from `name` and `first` (None: no number)."""
+    """`count` VMs with consecutive names and addresses, from `name` and `first` (None: no number)."""
 
     name: str
     first: int | None
@@ -42,13 +42,12 @@ class Row(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Interface(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A VM's link to the network of its VE: assigned once, the same wherever the VM runs.
+    """A VM's link to the network of its VE. It is assigned once, and stays the same on every host.
 
-    `network` is the network's number on the wire (VXLAN's 24 bits). `addresses` have a prefix length, IPv4
-    comes first. `gateway`, with the same, leads outside if the network has an uplink. `mtu` in bytes.
-    `hosts` are the VMs of the network by their short names, as of when this was described. `allow` says what
-    others in the network reach of the VM (None: all); hosts do, whose links are `of_host`. Hosts know the
-    link by `mac`, also where its card has an `own_mac`.
+    `network` is the VXLAN id. `addresses` have prefix lengths, IPv4 first. So has `gateway`, which leads
+    outside if the network has an uplink. `mtu` is in bytes. `hosts` lists the network's VMs by short name, as
+    of when this struct was written. `allow` restricts other VMs of the network (None: no restriction), but
+    not the links of hosts (`of_host`). Hosts identify the link by `mac`, even if the card has an `own_mac`.
     """
 
     network: Annotated[int, msgspec.Meta(ge=0, lt=2**24)]
@@ -63,15 +62,15 @@ class Interface(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @property
     def card_mac(self) -> str:
-        """The address in its frames."""
+        """The MAC address that the guest uses."""
         return self.own_mac or self.mac
 
 
 class LanLink(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A VM's link to the LAN that its hosts call `lan`; "" is a card without a cable.
+    """A VM's link to the hosts' LAN `lan`; "" is a card without a cable.
 
-    `address` (IPv4, with its prefix length) and `gateway` are what its VE's file gives it; without them the
-    LAN's own DHCP does. `mac` is given once and kept, "" until then.
+    `address` (IPv4, with prefix length) and `gateway` come from the VE file; without them the guest uses the
+    LAN's DHCP. `mac` is assigned once, and is "" until then.
     """
 
     lan: LanOrNothing
@@ -84,10 +83,10 @@ class LanLink(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Publish(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Connections to the TCP `port` of every host go on to one of `vms`, at its port `at`.
+    """Every host forwards connections on its TCP `port` to port `at` of one of `vms`.
 
-    `check` says what makes a VM one that answers: `tcp`, or `http:` and a path. With an `address` the port is
-    taken there alone: one host has it at a time.
+    `check` is the health check: `tcp`, or `http:` and a path. With an `address`, the port is open only on
+    that address, which one host holds at a time.
     """
 
     port: TcpPort
@@ -108,12 +107,12 @@ class Publish(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Network(msgspec.Struct, frozen=True, omit_defaults=True):
-    """What a VE asks of its network, and on record what it was given.
+    """The network that a VE file asks for. In the registry it also has the assigned values.
 
-    `subnet` is an IPv4 range, "" for any; `subnet6` one of IPv6, "" for none. With `uplink` hosts pass on
-    what goes outside by IPv4. `fixed` holds the IPv4 addresses that VMs ask for, by id. `number` is 0 until
-    one is given. `mtu` is that of the guests, in bytes. `allow` says who may reach a VM, by id, and
-    those that it does not name with "". `macs` holds the MAC addresses that VMs ask for.
+    `subnet` is an IPv4 range ("": any), `subnet6` an IPv6 range ("": none). With `uplink`, hosts forward IPv4
+    traffic to the outside. `fixed` and `macs` hold the IPv4 and MAC addresses that VMs ask for, by id.
+    `number` is 0 until it is assigned. `mtu` is the guests' MTU in bytes. `allow` holds firewall rules by VM
+    id; the key "" applies to all other VMs.
     """
 
     subnet: str = ""

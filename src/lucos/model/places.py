@@ -1,4 +1,4 @@
-"""Where something listens, as text."""
+"""Formats an address with a port."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What hosts can show their guests: processors, boards and LANs. A guest keeps its own while it lives."""
+"""The CPU models, machine types and LANs that hosts offer. A running guest cannot change them."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ _RANKED = (
 
 
 class Platform(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Of one host: `cpu_models` it can show by libvirt's names, and the newest version of its `machine`.
+    """One host's `cpu_models`, by libvirt's names, its newest `machine` type, and its `lans`.
 
-    `processor` tells its own kind from others, `accel` is kvm or tcg. One without a machine is not known, and
-    nothing of the machine is refused there. `lans` are the names of the LANs that its VMs can be on.
+    `processor` identifies the physical CPU; `accel` is kvm or tcg. An empty `machine` means that the platform
+    is unknown: such a host accepts every CPU model and machine type.
     """
 
     cpu_models: tuple[str, ...] = ()
@@ -32,9 +32,9 @@ class Platform(msgspec.Struct, frozen=True, omit_defaults=True):
     lans: tuple[str, ...] = ()
 
     def lacks(self, cpu_model: str, machine: str, processor: str = "", lans: Iterable[str] = ()) -> str:
-        """What a guest has that this host cannot show it, "" for nothing.
+        """What the guest needs and this host cannot offer; "" if nothing.
 
-        `processor` is that of its host, which counts if the guest has the same.
+        `processor` is the CPU of the guest's present host. It matters only for the CPU model "host".
         """
         for lan in lans:
             if lan not in self.lans:
@@ -51,7 +51,7 @@ class Platform(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 def shared(here: Platform, others: Iterable[Platform]) -> tuple[str, str]:
-    """The best CPU model and the newest machine that a guest begun here can have on the other hosts too.
+    """The best CPU model and the newest machine type that this host shares with the others.
 
     Guests of one kind of acceleration cannot move to hosts of the other.
     """

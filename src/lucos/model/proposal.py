@@ -1,4 +1,4 @@
-"""What would be done to have things as somebody wants them, before it is done."""
+"""The result of `luc plan`: the changes that `luc apply` would make."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Types that are decoded in threads.
+"""Prepares types that threads decode.
 
-msgspec learns how to decode a type when that is first asked for, and crashes the process when several threads
-ask at once (seen with 0.18 to 0.22). So it is made to learn it where the type is defined.
+msgspec builds a type's decoder at first use, and crashes the process if several threads do so at once (seen
+with 0.18 to 0.22). `ready` builds the decoder where the type is defined.
 """
 
 from __future__ import annotations
@@ -14,6 +14,6 @@ T = TypeVar("T")
 
 
 def ready(kind: type[T]) -> type[T]:
-    """Have `kind`, and the types within it, ready to be decoded in any thread. A decorator."""
+    """Class decorator: build the decoders of `kind` and of the types within it."""
     msgspec.json.Decoder(kind)
     return kind

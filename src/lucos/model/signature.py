@@ -1,4 +1,4 @@
-"""What a kind of constraint takes, for those who read constraints: Plasma, JSON, messages and docs."""
+"""The arguments of each kind of constraint. Plasma, JSON, messages and docs all use them."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import msgspec
 
 
 class Role(StrEnum):
-    """What an argument is. The value is the field of `Constraint` it fills."""
+    """The type of an argument. The value is the field of `Constraint` that it fills."""
 
     VMS = "vms"
     VM = "vm"

@@ -1,4 +1,4 @@
-"""Virtual jobs (vjobs): what the queue is given, and what it tells people of each."""
+"""Batch jobs (vjobs): their descriptions, and their rows in listings."""
 
 from __future__ import annotations
 
@@ -48,14 +48,14 @@ class Exit(msgspec.Struct, frozen=True):
 
 
 class Vjob(msgspec.Struct, frozen=True):
-    """A job in VMs that run, sleep and end together. Its VMs are called `NAME.vm`.
+    """A job whose VMs run, are suspended and end together. The VMs are named `NAME.vm`.
 
-    Each VM carries the rules that bind it. `cpu_pct` is what each declares to take while it computes, in
-    percent of a core. The greater `priority` goes first. `duration_s` is how long the vjob runs at the
-    longest (0: not said), `deadline_s` how long after its submission it should have ended (0: whenever).
+    Each VM carries its own rules. `cpu_pct` is the declared demand of each VM, in percent of a core. A higher
+    `priority` goes first. `duration_s` is the longest run time, and `deadline_s` counts from the submission;
+    0 means none.
 
-    It starts when the jobs and arrays in `after` have finished. It may be job `index` of the `array_size`
-    jobs of an `array`. The agent that takes it sets `time_s` (Unix time) and the `key` of its stored files.
+    The job starts when the jobs and arrays in `after` have finished. It may be job `index` of the
+    `array_size` jobs of an `array`. The receiving agent sets `time_s` (Unix time) and the `key` of its files.
     """
 
     name: str

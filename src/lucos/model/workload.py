@@ -38,9 +38,9 @@ class Step(msgspec.Struct, frozen=True):
 
 
 class Workload(msgspec.Struct, frozen=True):
-    """What a guest does: percent of one virtual CPU, MiB written per second, whether it counts aloud.
+    """A guest's load: percent of one virtual CPU, MiB written per second, and whether it prints ticks.
 
-    With `steps` it does these one after the other, and ends; `cpu_pct` is the most it wants then.
+    A guest with `steps` runs them in order and then ends; `cpu_pct` is then its highest demand.
     """
 
     cpu_pct: int = 0
@@ -90,7 +90,7 @@ def _step(workload: str, text: str) -> Step:
     found = _STEP.fullmatch(text)
     if found is None:
         raise InputError(
-            f"workload {workload!r}: {text!r} is no step of a job",
+            f"workload {workload!r}: {text!r} is not a step of a job",
             hint="steps are work:SECONDS, work:SECONDS@PERCENT and rest:SECONDS, joined by commas",
         )
     work, cpu_pct, rest = found.groups()

@@ -1,4 +1,4 @@
-"""A problem as arrays: what the solver and the planner work on. Indexes for names, integers for amounts.
+"""A problem as arrays, for solver and planner. Indexes replace names, and integers replace amounts.
 
 Shapes: V VMs, N nodes, R resources. Amounts are scaled to integers per resource; times are ticks.
 """
@@ -25,7 +25,7 @@ ROUNDING = 1e-6
 
 
 class Arrays(msgspec.Struct, eq=False):
-    """Everything a problem says. Filled by `lowering.arrays_of`; kinds change it in `prepare` only."""
+    """`lowering.arrays_of` fills these. Kinds may change them only in `prepare`."""
 
     problem: Problem
     resources: tuple[str, ...]

@@ -1,4 +1,4 @@
-"""The wall clock of time budgets and statistics. With a work budget nothing that is decided depends on it."""
+"""The wall clock, for time budgets and statistics. Under a work budget, no decision depends on it."""
 
 from __future__ import annotations
 

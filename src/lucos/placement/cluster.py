@@ -1,4 +1,4 @@
-"""What placement reasons about: nodes with capacities, VMs with allocations, and how they are joined.
+"""The input of placement: nodes with capacities, VMs with allocations, and the network.
 
 Resources have any names (`cpu`, `memory`, `storage-cache`, ...); amounts are numbers >= 0 in one unit per
 resource. Everything is plain data: build it by hand, read it from files, or from a live configuration.

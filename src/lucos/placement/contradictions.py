@@ -116,7 +116,9 @@ def _orders(rules: Rules) -> Iterator[str]:
                 for other in in_turn.get(vm, ()):
                     first = seen.setdefault(id(other), vm)
                     if first != vm:
-                        yield _both(other, rule, f"{first} and {vm} cannot start together and in turn")
+                        yield _both(
+                            other, rule, f"{first} and {vm} cannot start both together and one by one"
+                        )
 
 
 def _nodes_in(rule: Constraint) -> Collection[str]:
@@ -125,7 +127,7 @@ def _nodes_in(rule: Constraint) -> Collection[str]:
 
 
 class _Places:
-    """Where each VM may run, by the rules that say so of it alone."""
+    """The nodes on which each VM may run, by rules that do not depend on other VMs."""
 
     def __init__(self, rules: Rules, cluster: Cluster) -> None:
         self._rules = rules

@@ -1,4 +1,4 @@
-"""How long actions take: formulas linear in memory, overridden by what a VM or node says itself."""
+"""Durations of actions: formulas linear in memory, which a VM or node may override."""
 
 from __future__ import annotations
 

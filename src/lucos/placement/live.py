@@ -1,7 +1,7 @@
-"""The live system's configurations as problems of placement, and its rules judged at an instant.
+"""Turns configurations of a running LUC into placement problems, and checks its rules at an instant.
 
-What the live system measures and promises are CPU (percent of a core) and memory (MiB). Rules travel with the
-VMs they bind, so a part of the system may know rules about VMs and nodes it knows nothing else of.
+The resources are CPU (percent of a core) and memory (MiB). Rules travel with their VMs, so a rule may name
+VMs and nodes outside the configuration.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""An instant of a cluster, as the checker sees it: who holds what where. Shares nothing with the solver."""
+"""A cluster at one instant, as the checker sees it. This module shares nothing with the solver."""
 
 from __future__ import annotations
 

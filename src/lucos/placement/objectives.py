@@ -1,4 +1,4 @@
-"""What objectives are worth: the definitions that solver and planner share, and the value of a plan.
+"""The definitions of objectives that solver and planner share, and the value of a plan.
 
 In arrays every objective is an integer: ticks, counts, units of memory, milliwatts, parts of capacity;
 `shown` turns it into the number that people see.

@@ -1,7 +1,7 @@
-"""Rules about nodes that count and move only the VMs they name, so that one VE's rules do not bind others.
+"""Restricts rules about nodes to one VE's VMs, so that they do not bind other VEs.
 
-The solver knows these kinds for all VMs alone. In its problems nodes therefore offer plenty of one
-resource more, of which only the VMs of a rule take something, and that is limited.
+The solver applies such rules to all VMs. So each node gets plenty of an extra resource that only the rule's
+VMs use, and the rewritten rule limits that resource.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ _PLENTY = 1000.0
 
 
 class Owned:
-    """Puts such rules of a problem in terms of its solver; `cluster` has the resources that they need."""
+    """Rewrites such rules for the solver. `cluster` gains the extra resources."""
 
     def __init__(self, cluster: Cluster, now: Moment) -> None:
         self.cluster = cluster
@@ -28,7 +28,7 @@ class Owned:
         self._resources: dict[tuple[str, tuple[str, ...]], str] = {}
 
     def plain(self, rule: Constraint) -> Iterable[Constraint]:
-        """Rules that ask the same of the VMs of `rule`, and nothing of others."""
+        """Equivalent rules for the VMs of `rule`, which leave other VMs free."""
         kind = meaning_of(rule)
         if not rule.vms or not kind.owned:
             return (rule,)

@@ -1,4 +1,4 @@
-"""What is asked of placement and what it answers."""
+"""The solver's input and output: `Problem`, `Budget` and `Solution`."""
 
 from __future__ import annotations
 

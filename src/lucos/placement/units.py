@@ -1,7 +1,7 @@
-"""Amounts as whole numbers: what is equal on paper is equal here, for solver and checker alike.
+"""Converts amounts to integers, so that solver and checker compare them exactly.
 
-A resource's unit is the largest of which every amount that VMs take is a multiple: a ten-thousandth for
-0.3333, a third for 1/3. Limits are rounded down to it, which no sum of such amounts can tell.
+A resource's unit is the largest that divides every VM's amount: a ten-thousandth for 0.3333, a third for 1/3.
+Limits are rounded down to the unit, which changes no comparison with a sum of such amounts.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ def _within(limit: float | Fraction, scale: float) -> int:
 
 
 class Units(msgspec.Struct, frozen=True):
-    """How many units one of each resource has. `slack`: units that rounding may add to a sum; mostly none."""
+    """Units per 1.0 of each resource. `slack` is how many units rounding may add to a sum, usually 0."""
 
     scale: dict[str, float] = {}
     slack: dict[str, int] = {}

@@ -1,4 +1,4 @@
-"""Whether a problem makes sense: every name known, every amount a number, every rule as its kind is written.
+"""Validates a problem: its names, its amounts, and the arguments of its rules.
 
 `contradictions` finds rules that are valid alone but cannot hold together.
 """
@@ -182,7 +182,7 @@ def _suggestion(word: str, known: Iterable[str]) -> str:
 
 
 class _Rules:
-    """Looks at rules; tuples of names that were found sound are not looked at again."""
+    """Validates rules. Each tuple of names is checked only once."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster

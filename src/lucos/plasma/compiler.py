@@ -34,7 +34,7 @@ STATEMENT_WORK = 20
 
 
 class Template(msgspec.Struct, frozen=True):
-    """What scripts may instantiate: VMs, or nodes. `options` are those it takes, None when it takes any."""
+    """A template of VMs or nodes. `options` lists the accepted options; None accepts any."""
 
     options: tuple[str, ...] | None = None
     nodes: bool = False
@@ -61,8 +61,6 @@ class Export(msgspec.Struct, frozen=True):
 
 
 class Compiled(msgspec.Struct):
-    """What came out of one script."""
-
     constraints: list[Constraint] = []
     vms: dict[str, Declared] = {}
     nodes: dict[str, Declared] = {}
@@ -71,7 +69,7 @@ class Compiled(msgspec.Struct):
 
 
 class Language(msgspec.Struct, frozen=True):
-    """What scripts may speak of: kinds of constraints; resources and templates, None when any may be named.
+    """The constraint kinds, resources and templates that scripts may name; None allows any.
 
     `declares`: whether scripts may declare VMs and nodes.
     """

@@ -1,4 +1,4 @@
-"""What is wrong in scripts: every problem at its place, shown with the line and a caret."""
+"""Errors in scripts, each shown with its line and a caret."""
 
 from __future__ import annotations
 

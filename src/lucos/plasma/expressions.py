@@ -45,7 +45,7 @@ _PREFIXES: dict[str, Callable[[Value], Value]] = {
 
 
 class Enough(Exception):
-    """So many problems are found that no more are looked for."""
+    """Stops compiling after too many errors."""
 
 
 class Expressions:

@@ -1,4 +1,4 @@
-"""The one way to lay out a script: same tokens, same comments, one statement a line."""
+"""Formats a script with one statement per line. Tokens and comments stay."""
 
 from __future__ import annotations
 

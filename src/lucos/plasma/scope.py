@@ -1,4 +1,4 @@
-"""What the names of a script mean: its variables, its own VMs, and the VMs and nodes known from elsewhere."""
+"""Resolves the names in a script: variables, its own VMs, and outside VMs and nodes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The parser: text -> trees of statements. What cannot be read is reported, blanked, and the rest read on."""
+"""The parser. It reports and blanks out a statement with a syntax error, then continues."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ _BEFORE_SETS = frozenset(["in", "if", *"([{,+-*/%^=!<>&|#"])
 
 
 class Script(msgspec.Struct):
-    """What was read: statements with the offset that their positions count from, and what was not."""
+    """The parsed statements, each with the offset that its positions count from, and the syntax errors."""
 
     statements: list[tuple[int, Node]]
     problems: list[Problem]

@@ -1,4 +1,4 @@
-"""What expressions are worth: numbers, texts, names and sets of them; what operators do to them.
+"""The values of expressions (numbers, strings, names and sets), and the operators on them.
 
 Sets keep the order they were written in. A set holds names, texts and numbers, or sets: what holds both is
 made flat. Operators raise `Fault`, whose text is for the user. A `Budget` bounds the work of a script.
@@ -24,7 +24,7 @@ class Fault(Exception):
 
 
 class Exhausted(Exception):
-    """The script does more than a script may."""
+    """The script exceeds its budget."""
 
 
 class Budget:

@@ -52,8 +52,8 @@ CONTRADICT = [
     ([rule("before", "A B"), rule("seq", "B C A")], "go round in a circle: "),
     ([rule("before", "A B"), rule("precedence", "B A")], "go round in a circle: "),
     ([rule("deadline", "A", amount=0)], "leaves no time for any action"),
-    ([rule("sync", "A B C"), rule("before", "A C")], "A and C cannot start together and in turn"),
-    ([rule("serialize", "B C"), rule("sync", "C B")], "C and B cannot start together and in turn"),
+    ([rule("sync", "A B C"), rule("before", "A C")], "A and C cannot start both together and one by one"),
+    ([rule("serialize", "B C"), rule("sync", "C B")], "C and B cannot start both together and one by one"),
 ]
 
 

@@ -1,4 +1,4 @@
-"""`luc doctor`: what is wrong with a host, or between hosts, and the command that mends it.
+"""`luc doctor` finds faults of a host or between hosts, and names the command that repairs each.
 
 A check is a small function that reads one thing and returns findings; its `judge_` function decides alone.
 """

@@ -1,4 +1,4 @@
-"""What a host tells others of itself when they check each other."""
+"""Collects the facts that a host reports when two hosts check each other."""
 
 from __future__ import annotations
 

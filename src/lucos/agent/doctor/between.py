@@ -1,4 +1,4 @@
-"""What is wrong between hosts, judged from what they saw of each other."""
+"""Finds faults between two hosts from the observations of both."""
 
 from __future__ import annotations
 
@@ -135,7 +135,9 @@ def _clocks(me: Host, visits: Sequence[Visit]) -> list[Finding]:
     if found or not visits:
         return found
     most_s = max(abs(visit.behind_s) for visit in visits)
-    return [Finding(me.name, "clocks", Status.OK, f"those of hosts differ by {most_s * 1000:.0f} ms at most")]
+    return [
+        Finding(me.name, "clocks", Status.OK, f"the clocks of hosts differ by {most_s * 1000:.0f} ms at most")
+    ]
 
 
 def _grouped(everybody: dict[str, About], field: str) -> dict[str, list[str]]:
@@ -173,5 +175,5 @@ def _registries(me: Host, everybody: dict[str, About]) -> list[Finding]:
         return []
     apart = "; ".join(", ".join(names) for names in groups.values())
     text = f"hosts keep separate registries, so that one does not know the VEs of another: {apart}"
-    fix = "luc leave on those with the wrong one, then luc join there"
+    fix = "run luc leave, then luc join, on the hosts with the wrong registry"
     return [Finding(me.name, "registry", Status.ERROR, text, fix)]

@@ -1,4 +1,4 @@
-"""What a check found, and how checks are run: all at once, and none for longer than a few seconds."""
+"""Builds findings, and runs checks in parallel with a time limit."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Checks of who this host is: its configuration and certificates."""
+"""Checks of this host's configuration and certificates."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def check_configuration(me: Identity, file: Path) -> list[Finding]:
     """That it can be read is known already."""
     if not _is_own(me.listen):
         fix = f"ip address shows them; write one of them into {file}"
-        return [error(f"{me.listen} (agent.listen) is no address of this host", fix)]
+        return [error(f"{me.listen} (agent.listen) is not an address of this host", fix)]
     return [ok(f"{me.node} at {me.listen}")]
 
 
@@ -39,7 +39,7 @@ def _is_own(address: str) -> bool:
 
 
 class Papers(NamedTuple):
-    """What a certificate says, and whether the authority has signed it."""
+    """The contents of a certificate, and whether the authority has signed it."""
 
     names: Sequence[str]
     begins: datetime.datetime
@@ -55,7 +55,7 @@ def check_certificates(me: Identity, security: Security) -> list[Finding]:
         except OSError as failure:
             return [_unreadable(file, failure)]
         except ValueError:
-            return [error(f"{file} is no certificate", "luc join gives this host a new one")]
+            return [error(f"{file} is not a certificate", "luc join gives this host a new one")]
     for file in (security.key, security.keyring):
         try:
             Path(file).read_bytes()

@@ -1,4 +1,4 @@
-"""Whether the LANs that this host's configuration names are there for its VMs."""
+"""Checks that the configured LANs are ready for VMs."""
 
 from __future__ import annotations
 

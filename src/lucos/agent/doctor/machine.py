@@ -77,7 +77,7 @@ def judge_clock(synchronised: bool, chrony: bool) -> list[Finding]:
 
 
 class Listener(NamedTuple):
-    """`command` is that of the program that has the port, "" when that is the kernel or nobody may know."""
+    """`command` is the program that holds the port; "" for the kernel, or without permission to see it."""
 
     protocol: str
     port: int
@@ -99,7 +99,7 @@ def judge_ports(taken: Iterable[Listener], needed: Iterable[tuple[str, int]]) ->
         for protocol, port, command in sorted(set(taken))
         if (protocol, port) in wanted and command and not _OURS.search(command)
     ]
-    return problems or [ok("no other program has one that LUC OS needs")]
+    return problems or [ok("no other program uses a port that LUC OS needs")]
 
 
 def listeners() -> list[Listener]:

@@ -1,4 +1,4 @@
-"""What hosts that check each other say."""
+"""Messages between hosts that check each other."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ DOCTOR = "doctor"
 
 
 class About(msgspec.Struct, frozen=True):
-    """A host in the words of its own agent. `registry` is the same on all that share one, "" if unknown."""
+    """An agent's report on its host. `registry` is the registry's id, "" if unknown."""
 
     version: str
     clock_s: float
@@ -22,9 +22,9 @@ class About(msgspec.Struct, frozen=True):
 
 
 class Sight(msgspec.Struct, frozen=True):
-    """What one host saw of another: TCP ports that cannot be reached, and why; what came by datagram.
+    """One host's observations of another: unreachable TCP ports with reasons, and received datagrams.
 
-    `packet_bytes` is the longest packet that came to VXLAN's port, 0 for none, -1 when nobody could look.
+    `packet_bytes` is the longest packet received on VXLAN's port: 0 for none, -1 if listening failed.
     """
 
     closed: dict[str, str] = {}
@@ -33,7 +33,7 @@ class Sight(msgspec.Struct, frozen=True):
 
 
 class Meet(Message, frozen=True):
-    """Try to reach the sender, and listen to it, which does the same; answered by `Met`."""
+    """Start a connectivity test with the sender, in both directions; answered by `Met`."""
 
     call_id: int
 
@@ -45,7 +45,7 @@ class Met(Message, frozen=True):
 
 
 class Knock(Datagram, frozen=True):
-    """Says that datagrams come through."""
+    """A test datagram."""
 
 
 class Examine(Message, frozen=True):

@@ -27,7 +27,7 @@ def _family(address: str) -> socket.AddressFamily:
 
 
 class Ear:
-    """Listens to what comes from `address`; use it in a `with`. `longest_bytes` is -1 if nobody may."""
+    """Receives packets from `address`, in a `with`. `longest_bytes` is -1 without permission to listen."""
 
     def __init__(self, address: str) -> None:
         self._address = address

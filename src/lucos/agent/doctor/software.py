@@ -1,4 +1,4 @@
-"""Checks of what runs VMs: libvirt, QEMU, and whether the processor helps."""
+"""Checks of libvirt, QEMU and KVM."""
 
 from __future__ import annotations
 

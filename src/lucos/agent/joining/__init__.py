@@ -1,6 +1,6 @@
-"""How hosts become members of a LUC, and how they leave it: invitations, certificates by request, set-up.
+"""Joining and leaving a LUC: invitations, certificates, and the set-up of a host.
 
-`setup` and `leaving` are what `luc init`, `luc join` and `luc leave` do on a host. `door` is the inviting
-agent's side of a join and `guest` the newcomer's; they speak `wire`, and a `token` proves the invitation.
-`roster` keeps in the registry who was invited, who has which name, and who was removed.
+`host`, `setup` and `leaving` implement `luc init`, `luc join` and `luc leave`. `door` is the server of a
+join, `guest` the client, and `wire` their protocol. A `token` proves the invitation. `roster` stores
+invitations, host names and removals in the registry.
 """

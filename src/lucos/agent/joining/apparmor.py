@@ -1,4 +1,4 @@
-"""AppArmor confines each guest to what libvirt knows of it, which leaves out the socket of its disks."""
+"""Lets guests open the disk service's socket, which libvirt's AppArmor profile leaves out."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Where new hosts come in: a server that the agent of an inviting host runs while an invitation is valid."""
+"""The server that admits new hosts. The inviting agent runs it while an invitation is valid."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ log = logging.getLogger("lucos.joining")
 
 
 class Door:
-    """`members` gives who is in the LUC; `note(kind, text, subject)` tells everybody what happened here."""
+    """`members()` lists the LUC's hosts; `note(kind, text, subject)` emits an event."""
 
     def __init__(
         self,
@@ -136,7 +136,7 @@ class Door:
             except OSError as error:
                 raise Refused(
                     f"cannot listen on {listen}, port {self.port}, for new hosts: {error.strerror}",
-                    hint=f"ss -tlnp 'sport = :{self.port}' shows who has the port",
+                    hint=f"ss -tlnp 'sport = :{self.port}' shows which program has the port",
                 ) from None
             self.port = self._server.sockets[0].getsockname()[1]
         if self._closing is not None:
@@ -257,7 +257,7 @@ def _keepers(config: AgentConfig) -> list[str]:
 
 
 def _check_addresses(application: Application) -> None:
-    hint = "--listen ADDRESS names one that other hosts reach"
+    hint = "--listen ADDRESS names an address that other hosts reach"
     if not 1 <= len(application.addresses) <= 8:
         raise InputError("a host joins with its addresses", hint=hint)
     for address in application.addresses:
@@ -266,4 +266,4 @@ def _check_addresses(application: Application) -> None:
         except ValueError as error:
             raise InputError(str(error), hint=hint) from None
         if read.is_unspecified or read.is_multicast or read.is_link_local:
-            raise InputError(f"{address} is no address of a host", hint=hint)
+            raise InputError(f"{address} is not an address of a host", hint=hint)

@@ -1,4 +1,4 @@
-"""Hosts that were removed stay out until they join again: the certificates they had count no more."""
+"""Rejects the certificates of removed hosts, which must join again."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ log = logging.getLogger("lucos.joining")
 
 
 class Exclusion:
-    """Follows who was removed. `refuse(error)` ends this agent, `note(kind, text, subject)` says it."""
+    """Tracks removals. `refuse(error)` stops this agent; `note(kind, text, subject)` emits an event."""
 
     def __init__(
         self,

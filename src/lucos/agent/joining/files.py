@@ -19,7 +19,7 @@ _DRAFT = ".new"
 
 
 class Draft:
-    """What will be in `directory`. Raises `EnvironmentMissing` where it cannot be written."""
+    """The future files of `directory`. Raises `EnvironmentMissing` if they cannot be written."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory

@@ -1,4 +1,4 @@
-"""The newcomer's side of a join: who is at that address, and is it the LUC that the token names?"""
+"""The client of a join. It checks that the server belongs to the LUC that the token names."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ T = TypeVar("T")
 
 
 class Place(NamedTuple):
-    """Where the inviting host's agent is."""
+    """The address of the inviting agent."""
 
     host: str
     port: int = TRANSPORT_PORT
@@ -157,8 +157,8 @@ def _connected(place: Place, context: ssl.SSLContext) -> Iterator[ssl.SSLSocket]
         ) from None
     except ssl.SSLCertVerificationError as error:
         raise Refused(
-            f"who answers at {place.host} is not of the LUC that it says: {error.verify_message}",
-            hint="somebody may stand between the hosts",
+            f"the server at {place.host} cannot prove that it belongs to the LUC: {error.verify_message}",
+            hint="the connection may have been intercepted",
         ) from None
     except OSError:
         raise _stranger(place) from None
@@ -181,7 +181,7 @@ def _read(connection: ssl.SSLSocket, kind: type[T]) -> T:
 
 def _stranger(place: Place) -> Unreachable:
     return Unreachable(
-        f"what answers at {place.host}, port {place.joining_port}, is no agent that takes new hosts",
+        f"the server at {place.host}, port {place.joining_port}, is not an agent that takes new hosts",
         hint="luc invite on a member prints the line to type here",
     )
 

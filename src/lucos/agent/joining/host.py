@@ -1,4 +1,4 @@
-"""What `luc init` and `luc join` do on a host, from first to last. Typed again, each goes on."""
+"""The steps of `luc init` and `luc join`. A repeated command continues where it stopped."""
 
 from __future__ import annotations
 

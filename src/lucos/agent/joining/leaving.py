@@ -1,4 +1,4 @@
-"""What `luc leave` does on a host: its part goes to others, then its services and files go."""
+"""The steps of `luc leave`: hand the host's duties to others, then remove its services and files."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What `luc init` finds out about the server it is typed on: name, address, what is missing."""
+"""Detects this server's name, address and missing programs for `luc init`."""
 
 from __future__ import annotations
 

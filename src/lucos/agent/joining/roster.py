@@ -1,4 +1,4 @@
-"""What the registry keeps of hosts: who was invited, who has which name, who was removed."""
+"""The registry's records of invitations, host names and removals."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ class Invitation(msgspec.Struct, frozen=True):
 
 @ready
 class Named(msgspec.Struct, frozen=True):
-    """Who has a name: the SHA-256 of its public key, the address of its agent.
+    """The owner of a host name: the SHA-256 of its public key, and its agent's address.
 
     `serials` are the numbers (hexadecimal) of all certificates that it had under the name.
     """
@@ -58,10 +58,9 @@ def named(public: CertificatePublicKeyTypes, address: str, *certificates: x509.C
 
 @ready
 class Removal(msgspec.Struct, frozen=True):
-    """Certificates made for the name until `time_s` (Unix time) count no more.
+    """Revokes the certificates issued for a name until `time_s` (Unix time); `serials` lists the known ones.
 
-    `by` is the host whose agent was asked for it, `back_s` when the removed host last tried to take part.
-    `serials` are the numbers of those certificates, as far as they are known.
+    `by` is the host that did the removal. `back_s` is when the removed host last tried to connect.
     """
 
     time_s: float

@@ -1,4 +1,4 @@
-"""The keys and the configuration of a host: those of the first one, and those of one that joins."""
+"""Writes the keys and the configuration of a first or joining host."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ Say = Callable[[str], None]
 
 
 class Wishes(msgspec.Struct, frozen=True):
-    """What was chosen for this host; what is empty is found out."""
+    """The user's options for this host. Empty values are detected."""
 
     node: str = ""
     listen: str = ""
@@ -80,7 +80,7 @@ def read_lans(texts: tuple[str, ...]) -> NetworkConfig:
     """From `NAME=INTERFACE` each; raises `InputError`."""
     for text in texts:
         if "=" not in text:
-            raise InputError(f"--lan {text}: what is the LAN called?", hint=f"--lan office={text}")
+            raise InputError(f"--lan {text}: the LAN's name is missing", hint=f"--lan office={text}")
     lans = dict(text.split("=", 1) for text in texts)
     try:
         return msgspec.convert({"lans": lans}, NetworkConfig)

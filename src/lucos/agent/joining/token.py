@@ -1,7 +1,7 @@
-"""What an invitation is typed as: 43 characters that name the LUC's authority and prove the invitation.
+"""The token of an invitation: 43 characters that identify the LUC's authority and prove the invitation.
 
-They hold the beginning of the SHA-256 of the authority's certificate, the seed of a signing key, and a check
-sum against typing errors. The registry keeps the public half of the key only: who reads it cannot join.
+A token holds a prefix of the SHA-256 of the authority's certificate, the seed of a signing key, and a
+checksum against typing errors. The registry stores only the public key, so its readers cannot join.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""What passes between a host that joins and the agent that lets it in: lines of JSON over TLS.
+"""The join protocol: lines of JSON over TLS.
 
-The agent greets each connection with its authority's certificate. The newcomer compares that with its token
-before it says anything, connects again to a server that this authority vouches for, and sends one `Plea`.
-Its signature covers the server's certificate: whoever stands between the two can pass it on to nobody.
+The agent greets each connection with its authority's certificate. The new host compares that with its token,
+reconnects with verification by this authority, and sends one `Plea`. The plea's signature covers the server's
+certificate, so a man in the middle cannot relay it.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ class Greeting(msgspec.Struct, frozen=True):
 
 @ready
 class Application(msgspec.Struct, frozen=True):
-    """Who wants to join: its name, its IP addresses (that of its agent first), its certificate request."""
+    """The new host's name, IP addresses (the agent's first) and certificate request."""
 
     node: str
     addresses: tuple[str, ...]

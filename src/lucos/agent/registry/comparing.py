@@ -1,4 +1,4 @@
-"""Whether hosts that meet use one registry: otherwise a VE of one would not exist for the other."""
+"""Checks that two hosts use the same registry. Otherwise neither would see the other's VEs."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A LUC of one host with an SQLite file becomes one that others can join."""
+"""Moves a single host's registry from SQLite to etcd, so that other hosts can join."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""How the registry does, in a form that people and `luc doctor` can use."""
+"""The health of the registry, for `luc doctor` and error messages."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ MIB = 2**20
 
 
 class Problem(msgspec.Struct, frozen=True):
-    """What is wrong, and the command that mends it ("" if time does)."""
+    """A fault, and the command that repairs it ("" if waiting is enough)."""
 
     text: str
     command: str = ""

@@ -1,4 +1,4 @@
-"""Which registry it is: a record in each, whatever engine keeps it, so that hosts notice if they differ."""
+"""The record that identifies a registry, so that hosts notice when they use different ones."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ KEY = "registry"
 
 @ready
 class Identity(msgspec.Struct, frozen=True):
-    """`id` begins with when the registry was made, so the least of several is the oldest.
+    """`id` starts with the creation time, so the lowest id is the oldest.
 
-    `gone` are hosts that have left for good but are still its members. `before` are the ids of the
-    registries that it was recovered from, which may still be somewhere.
+    `gone` lists departed hosts that are still members of etcd. `before` lists the registries from which this
+    one was recovered; they may still run somewhere.
     """
 
     id: str

@@ -50,10 +50,7 @@ log = logging.getLogger("lucos.registry")
 
 
 class Keeper:
-    """`endpoints` are the URLs of etcd's members, the nearest first; whoever holds the list follows them.
-
-    `note` takes the kind and the text of an event.
-    """
+    """`endpoints` lists etcd's URLs, nearest first, and changes in place. `note` emits an event."""
 
     def __init__(self, agent: Surroundings, note: Note) -> None:
         self._agent = agent

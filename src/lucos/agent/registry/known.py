@@ -1,4 +1,4 @@
-"""What a host knows of its LUC's registry: a small file that the agent renews as members change."""
+"""The local file with the registry's id and members. The agent rewrites it when they change."""
 
 from __future__ import annotations
 
@@ -16,10 +16,7 @@ FILE = "registry.json"
 
 @ready
 class KnownRegistry(msgspec.Struct, frozen=True):
-    """Which registry it is, and the client URLs of its members by host: `{"h1": "https://192.0.2.1:7414"}`.
-
-    `id` tells one registry from all others; two hosts of a LUC have the same.
-    """
+    """The registry's id, and its members' client URLs by host: `{"h1": "https://192.0.2.1:7414"}`."""
 
     id: str
     members: dict[str, str]

@@ -1,4 +1,4 @@
-"""What agents say to one another about the registry."""
+"""Messages between agents about the registry."""
 
 from __future__ import annotations
 

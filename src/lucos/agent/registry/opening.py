@@ -1,4 +1,4 @@
-"""The registry as the configuration names it."""
+"""Opens the configured registry."""
 
 from __future__ import annotations
 

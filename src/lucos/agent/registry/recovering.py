@@ -1,4 +1,4 @@
-"""One host goes on alone with its records, as most of those that kept the registry are gone for good."""
+"""`luc recover`: rebuilds the registry from one host's data after most members were lost."""
 
 from __future__ import annotations
 

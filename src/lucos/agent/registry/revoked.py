@@ -1,4 +1,4 @@
-"""The list by which a member of the registry refuses certificates: those of hosts that were removed."""
+"""The revocation list by which etcd refuses the certificates of removed hosts."""
 
 from __future__ import annotations
 

@@ -1,9 +1,9 @@
-"""Which hosts keep the registry: the next step towards it, and never one that could cost the registry.
+"""Chooses the next safe change to etcd's membership.
 
-etcd goes on while more than half of its voting members do. So one member is changed at a time, only while
-that majority is there, and who is new learns everything before it gets a vote. An even number of members
-survives no more than the odd one below it: there are one, three or five. Beside one that is alone another one
-learns and never votes, so that the records are in two places.
+etcd works while a majority of its voting members does. So one member changes at a time, only while that
+majority answers, and a new member catches up before it votes. An even number of members survives no more
+failures than the odd number below it, so there are one, three or five. A single member gets a learner, so
+that the records exist twice.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ import msgspec
 
 
 class Seat(msgspec.Struct, frozen=True):
-    """One on the list of members. `answers`: it runs and follows a leader. Who `learns` has no vote yet."""
+    """A member of etcd. `answers`: it runs and follows a leader. `learns`: it has no vote yet."""
 
     host: str
     answers: bool = True

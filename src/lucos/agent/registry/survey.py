@@ -1,4 +1,4 @@
-"""How all members of the LUC's etcd do, asked at once."""
+"""Asks all members of etcd for their status, in parallel."""
 
 from __future__ import annotations
 

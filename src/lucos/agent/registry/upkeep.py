@@ -1,4 +1,4 @@
-"""Room in the registry's files: etcd forgets old versions of records each hour, but its files stay large."""
+"""Frees space in etcd's files, which stay large after the hourly compaction."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Collection: gives back what no image refers to, while others write.
+"""Garbage collection: frees data that no image refers to, while other processes write.
 
 What is unreferenced is first moved to `trash/`, where readers still find it. Whoever looked before that
 whether a chunk exists had an intent by then. Once all those intents are gone, all that came of them is

@@ -1,4 +1,4 @@
-"""What is known of a version without its tree, and how that is written."""
+"""The header of a version, and its encoding."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Who is writing: records that keep collection away from chunks that no version refers to yet.
+"""Write intents: records that protect new chunks from garbage collection until a version refers to them.
 
 A writer's intent is there from before it looks which chunks exist until after it published what refers to
 them. Whether its process still lives is asked of the kernel, not of a clock.

@@ -1,4 +1,4 @@
-"""What images refer to: the versions, tree nodes and chunks that must stay."""
+"""Finds the versions, tree nodes and chunks that images refer to."""
 
 from __future__ import annotations
 

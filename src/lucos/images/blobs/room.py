@@ -1,4 +1,4 @@
-"""How much room images take: what only one of them has, and what it shares."""
+"""Measures the exclusive and the shared space of images."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""How versions lie in their home: each as one object, or as a small record whose nodes are a chunk."""
+"""The two stored forms of a version: one object, or a small record with its tree nodes in a chunk."""
 
 from __future__ import annotations
 

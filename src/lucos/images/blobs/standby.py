@@ -1,4 +1,4 @@
-"""What this host keeps of a store on another host, so that its VMs go on and start while that one is away."""
+"""A local copy of parts of a remote store, so that VMs run and start while that store is unreachable."""
 
 from __future__ import annotations
 

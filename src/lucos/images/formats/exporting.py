@@ -123,7 +123,7 @@ def _fill_device(disk: Readable, device: Path, progress: Progress) -> None:
         fd = os.open(device, os.O_RDWR | os.O_EXCL)
     except OSError as error:
         if error.errno == errno.EBUSY:
-            raise Refused(f"{device} is in use", hint=f"lsblk {device} shows by what") from None
+            raise Refused(f"{device} is in use", hint=f"lsblk {device} shows what uses it") from None
         raise OperationFailed(f"cannot write {device}: {error.strerror}") from None
     try:
         room_bytes = os.lseek(fd, 0, os.SEEK_END)

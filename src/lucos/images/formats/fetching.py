@@ -1,4 +1,4 @@
-"""Files from the web: whole, or to be gone on with by the next try.
+"""Resumable downloads.
 
 What came is kept in a folder that is named after the address and what its server says of the file. So a later
 try finds the part that it can go on from, and never one of another release.

@@ -154,7 +154,7 @@ def _windows_with_data(
     path: Path, found: dict[str, Any], node: Node, kept_in: Node, file_bytes: int, window_bytes: int
 ) -> list[int]:
     windows: set[int] = set()
-    # Of a raw disk within a file the places are told as they are in that.
+    # For a raw disk inside a file, offsets count from the start of that file.
     begin = kept_in.get("offset", 0) if found["format"] == "raw" else 0
     assert isinstance(begin, int)
     for line in lines("map", "--output=json", named(node)):

@@ -1,4 +1,4 @@
-"""The VE file for a VM of another program, and all in which the two differ."""
+"""Writes the VE file for an imported VM, and lists the differences from the original."""
 
 from __future__ import annotations
 

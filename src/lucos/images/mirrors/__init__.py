@@ -1,4 +1,4 @@
-"""Mirrors: disks of guests that begin as a version in the store, and come as they are used."""
+"""Mirrors: disks of guests that start from a version in the store, and fetch its chunks on demand."""
 
 from lucos.images.mirrors.handover import Handover, Source
 from lucos.images.mirrors.mirror import Mirror, MirrorSettings

@@ -1,5 +1,4 @@
-"""Which chunk is fetched next, and by whom: demand first, then what is read ahead, then plans made long
-before."""
+"""Orders the fetching of chunks: the guest's reads first, then read-ahead, then planned prefetches."""
 
 from __future__ import annotations
 

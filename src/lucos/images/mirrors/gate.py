@@ -1,4 +1,4 @@
-"""Where writers are held up for a moment, so that a version of a disk is the disk at one instant."""
+"""Blocks writers for a moment, so that a version shows the disk at one instant."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What one host tells another that takes over a disk while its guest runs on."""
+"""The state that a host sends to the host that takes over the disk of a running guest."""
 
 from __future__ import annotations
 

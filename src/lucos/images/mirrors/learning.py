@@ -1,4 +1,4 @@
-"""What earlier boots of an image read first, so that later mirrors fetch it before they are asked."""
+"""Records which chunks a boot reads first, so that later mirrors of the image prefetch them."""
 
 from __future__ import annotations
 

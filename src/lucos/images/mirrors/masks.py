@@ -1,5 +1,4 @@
-"""What a mirror knows of its chunks, in memory and in files: the end of the process, however sudden, loses
-none of it."""
+"""The state of a mirror's chunks, in memory and in files that survive a crash of the process."""
 
 from __future__ import annotations
 
@@ -35,7 +34,7 @@ class Masks:
     All are read in memory, which is no mapping of a file: on a full disk a store to such a mapping ends the
     process. Whoever changes them has the files changed first, and gets an `OSError` when that fails.
     After a crash of the machine the files may tell of data that never reached the medium; what was brought
-    there is told by a file of its own, which `recover` goes back to.
+    there is recorded in a file of its own, which `recover` goes back to.
     """
 
     def __init__(self, folder: Path, chunks: int) -> None:

@@ -1,4 +1,4 @@
-"""What of a disk's file may not be on the medium yet, and what was lost on its way there.
+"""Tracks which writes to a disk's file are not flushed yet, and which were lost.
 
 When the kernel fails to write something out it says so once, and may drop it: the next fdatasync succeeds,
 and the file has what was there before. So all that was written since the last good flush counts as lost then.

@@ -1,4 +1,4 @@
-"""Chunks as they were before guests here changed them: other hosts that boot the same image still want them.
+"""Keeps the originals of chunks that local guests overwrote, for other hosts that boot the same image.
 
 A boot writes to much of what it has just read, on every host within the same seconds. Without this the store
 would have to send those chunks to each late reader.

@@ -1,4 +1,4 @@
-"""What a host knows of an image that its mirrors are based on: which chunks are here, and which elsewhere."""
+"""Tracks which chunks of an image this host and its peers hold."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What hosts that share images tell each other, as payloads of frames."""
+"""Messages between hosts that share images, as payloads of frames."""
 
 from __future__ import annotations
 

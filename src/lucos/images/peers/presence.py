@@ -1,11 +1,11 @@
-"""Which chunks of an image somebody holds: a bitmap that can tell what changed since it was last asked."""
+"""A bitmap of the chunks that a host holds, which also reports recent changes."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 
 PAGE_BYTES = 64
-"""What changed is told in pages of this size: 512 chunks."""
+"""Changes are reported in pages of this size: 512 chunks."""
 
 
 class Held:

@@ -1,4 +1,4 @@
-"""Who is sent a chunk next. Many hosts that want the same one get it as a tree, not all from the first."""
+"""Chooses the peer that gets the next chunk. A popular chunk spreads as a tree, not from one host."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""How the disk of a VM begins on this host: made of its image, or taken over from another host.
+"""Creates a VM's disk on this host, from its image or by taking it over from another host.
 
 Both go on while the store is away, with what this host has copies of. The disk then has no blob of its own
 yet, and the store has not heard that this life of the VM began: it does before anything is committed.

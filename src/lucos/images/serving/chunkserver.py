@@ -162,7 +162,7 @@ class _Session(BaseRequestHandler):
                 check_request(frame)
                 self._answer(connection, frame)
         except Nonsense as error:
-            log.warning("%s sent what no host sends: %s", self.client_address[0], error)
+            log.warning("%s sent an invalid request: %s", self.client_address[0], error)
         except OSError as error:
             log.debug("%s: %s", self.client_address, error)
         finally:

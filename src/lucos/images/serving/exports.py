@@ -1,4 +1,4 @@
-"""What QEMU gets of a VM's disk: the disk, replicated if it is to be, and its seed.
+"""A VM's exports to QEMU: its disk, replicated if required, and its cloud-init seed.
 
 Files beside the disk's folder keep both for the next disk service.
 """

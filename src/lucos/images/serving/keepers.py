@@ -1,4 +1,4 @@
-"""Which hosts keep the images of a LUC for all: the first few, without anybody's choice.
+"""Chooses the hosts that store the LUC's images: the first few, automatically.
 
 `hosts/NODE` among the records says where the store of NODE is. Whoever finds too few of them offers its own.
 """

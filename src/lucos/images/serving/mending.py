@@ -1,4 +1,4 @@
-"""When hosts that keep images come, go or are lost, one of them has what is missing copied again."""
+"""Restores missing copies when hosts that store images join, leave or fail."""
 
 from __future__ import annotations
 

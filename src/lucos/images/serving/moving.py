@@ -1,4 +1,4 @@
-"""How hosts pass a guest's disk on: the one that has it answers, the one that gets it asks."""
+"""Transfers a guest's disk between hosts. The destination asks, and the source answers."""
 
 from __future__ import annotations
 
@@ -105,7 +105,7 @@ class RemoteDisk:
         try:
             frozen = msgspec.json.decode(self._ask(Op.DISK_FREEZE), type=Frozen)
         except msgspec.MsgspecError as error:
-            raise StoreFailed(f"the other host does not say what it hands over: {error}") from None
+            raise StoreFailed(f"the other host sent an invalid handover: {error}") from None
         self._chunk_bytes = frozen.handover.chunk_bytes
         return frozen
 

@@ -1,4 +1,4 @@
-"""Commits of disks whose guests run on. Each replaces the one before, whose room is freed now and then."""
+"""Commits the disks of running guests. Each commit replaces the last, whose space is freed later."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Mirrors of versions, one for all who have a version open."""
+"""Shares one mirror among all clients that have a version open."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Bytes passed on between two sockets, both ways at once, until both ends have ended."""
+"""Relays bytes between two sockets until both directions are closed."""
 
 from __future__ import annotations
 

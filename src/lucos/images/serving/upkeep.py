@@ -1,4 +1,4 @@
-"""What a disk service does unasked: it keeps copies of images, and tells the store what that has missed."""
+"""Background work of the disk service: it keeps copies of images, and sends the store missed updates."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The images that are named after VMs: what the store has of their disks and memory."""
+"""The images that store the disks and memory of VMs, named after these VMs."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Certificates that count no more: those of hosts that were removed from the LUC."""
+"""The revoked certificates of removed hosts."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What other hosts may ask of this one's disk service: checked for every request, before anything is done."""
+"""Checks each request of another host before the disk service acts on it."""
 
 from __future__ import annotations
 

@@ -27,7 +27,7 @@ _UNKNOWN = Kind()
 
 
 def meaning_of(rule: Constraint) -> Kind:
-    """What the rule's kind says; one that this version does not know holds always."""
+    """The rule's `Kind`. A kind that this version does not know always holds."""
     return KINDS.get(rule.kind, _UNKNOWN)
 
 

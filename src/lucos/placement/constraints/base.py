@@ -1,9 +1,8 @@
-"""What a kind of constraint is. To add one, add a module here with a subclass of `Kind`.
+"""The base class of constraint kinds. To add a kind, add a module here with a subclass of `Kind`.
 
-The module says: its signature (how it is written), its meaning (the docstring), the checker (`broken`, for
-instants, or `broken_by_plan`, for when actions run), and its lowering (`prepare`, `lower`): the form in
-which repair, exact solver and planner understand it. The checker works on names and instants, the lowering
-on arrays; neither uses the other. `examples` make the pictures of its page and its first tests.
+The module gives the signature (syntax), the meaning (its docstring), the check (`broken` for instants,
+`broken_by_plan` for times of actions), and the lowering for the solver (`prepare`, `lower`). The check works
+on names and the lowering on arrays; neither uses the other. `examples` become pictures and tests.
 """
 
 from __future__ import annotations
@@ -88,7 +87,7 @@ class Kind:
         return False
 
     def own(self, rule: Constraint, vms: tuple[str, ...]) -> Constraint | None:
-        """The rule as it binds the VMs of its VE, which are `vms`; None when it would only bind others."""
+        """The rule restricted to `vms`, the VMs of its VE; None if it would bind only other VMs."""
         return msgspec.structs.replace(rule, vms=vms) if self.owned else rule
 
     def mistakes(self, _rule: Constraint, _cluster: Cluster) -> Iterable[str]:

@@ -1,6 +1,6 @@
 """Nodes are offline in the result: VMs that run there are moved away, then the nodes are shut down.
 
-Discrete: in the result. A node that keeps the image of a VM that stays asleep cannot be shut down.
+Discrete: in the result. A node that keeps the image of a VM that stays suspended cannot be shut down.
 
 Tip: drain empties a node and leaves it on, for work that needs it running.
 """

@@ -1,1 +1,1 @@
-"""Whether a plan holds, at every instant and in every order. Judges share no code with the search."""
+"""Checks plans at every instant and in every order. This package shares no code with the search."""

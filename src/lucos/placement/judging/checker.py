@@ -1,7 +1,7 @@
-"""The independent judge of plans: every instant, rule and capacity. It shares nothing with the solver.
+"""Checks a plan against every rule and capacity at every instant, independently of the solver.
 
-Actions hold what `timeline` says. At each instant at which actions start or end, what ended comes first; then
-those nodes and rules are judged that are concerned by what changed.
+`timeline` says which resources an action holds. At each instant the checker applies ends before starts, then
+checks the nodes and rules that these affect.
 """
 
 from __future__ import annotations
@@ -83,7 +83,7 @@ def _instants(steps: list[Step]) -> Iterator[tuple[float, Happened]]:
 
 
 class _Nodes:
-    """Judges what nodes hold: nobody while they are off, and no more than they offer."""
+    """Checks that offline nodes are empty, and that no node exceeds its capacity."""
 
     def __init__(self, capacities: Capacities, origin: Replay) -> None:
         self._capacities = capacities
@@ -127,7 +127,7 @@ class _Nodes:
 
 
 class _Watch:
-    """Which rules to judge again when VMs and nodes change: those that bind every instant, until broken."""
+    """Finds the unbroken continuous rules to check again when a VM or node changes."""
 
     def __init__(self, rules: list[Rule], steps: list[Step], origin: Replay) -> None:
         moved = {step.vm for step in steps if step.vm}

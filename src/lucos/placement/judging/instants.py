@@ -1,4 +1,4 @@
-"""Whether rules hold at an instant, in words; and what a rule means for a part of the cluster."""
+"""Checks rules at one instant, and narrows rules to a part of the cluster."""
 
 from __future__ import annotations
 
@@ -24,10 +24,7 @@ def broken(rule: Constraint, moment: Moment) -> str:
 
 
 class Narrowed(msgspec.Struct, frozen=True):
-    """What a rule says of a part of the cluster: None when nothing.
-
-    With `blind`, it can be broken together with VMs or nodes that are not of the part.
-    """
+    """A rule narrowed to a part of the cluster, or None. `blind`: VMs or nodes outside can break it too."""
 
     rule: Constraint | None
     blind: bool = False

@@ -1,4 +1,4 @@
-"""What judges of plans by time and by order share: when rules bind, what nodes offer, what must be kept."""
+"""Checks shared by `checker` (plans by time) and `orders` (plans by dependencies)."""
 
 from __future__ import annotations
 

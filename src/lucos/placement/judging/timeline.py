@@ -1,4 +1,4 @@
-"""The checker's own reading of a plan: how each VM stands before, during and after each of its actions."""
+"""The status of each VM before, during and after each action, as the checker derives it."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ PLACES = {
 
 
 class Fault(msgspec.Struct, frozen=True):
-    """What a plan breaks: from when on, the rule (None: the cluster itself), nodes and VMs at fault."""
+    """A fault of a plan: its time, the broken rule (None: the cluster itself), and its nodes and VMs."""
 
     at_s: float
     text: str
@@ -52,7 +52,7 @@ class Fault(msgspec.Struct, frozen=True):
 
 
 class VmStatus(msgspec.Struct, frozen=True, gc=False):
-    """How a VM stands: its state, its allocation, the nodes it holds with the amounts, its image's node."""
+    """A VM's state, its allocation, the amounts it holds on nodes, and the node with its saved memory."""
 
     state: VmState
     amounts: Quantities
@@ -74,10 +74,10 @@ class VmStatus(msgspec.Struct, frozen=True, gc=False):
 
 
 class Step(msgspec.Struct, frozen=True, gc=False):
-    """An action that can be carried out: how its VM stands before, during and after it.
+    """A valid action, with its VM's status before, during and after it.
 
-    An action on a node has `node` and no stands. Times are rounded to microseconds, so that what ends when
-    something else starts is not taken to overlap with it. `ongoing`: it had started before the plan began.
+    An action on a node has `node` and no status. Times are rounded to microseconds, so that consecutive
+    actions do not seem to overlap. An `ongoing` action started before the plan.
     """
 
     planned: PlannedAction

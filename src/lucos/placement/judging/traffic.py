@@ -1,4 +1,4 @@
-"""What migrations under way share: the network's links and switches, and limits on how many there are."""
+"""Checks concurrent migrations against links, switches and limits on their number."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What must leave each node, and how much any plan costs at least because of it."""
+"""Lower bounds on a plan's cost, from the load that must leave each node."""
 
 from __future__ import annotations
 

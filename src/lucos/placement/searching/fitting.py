@@ -1,4 +1,4 @@
-"""How VMs fit on full nodes: all are put there, be it too much, then moved and exchanged until it is not."""
+"""Fits VMs on full nodes: overfills them first, then moves and swaps VMs until all fit."""
 
 from __future__ import annotations
 

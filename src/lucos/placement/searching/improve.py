@@ -1,4 +1,4 @@
-"""What repair could not prove or find: the joint model of small problems, models of neighbourhoods for large.
+"""Improves on repair with exact models: of the whole of a small problem, of neighbourhoods of a large one.
 
 A neighbourhood is a few nodes, the VMs on them now or in the best result, and these nodes as destinations;
 what is outside is constant, so that every rule is supported. Neighbourhoods that share no node are solved in

@@ -1,4 +1,4 @@
-"""One search for a plan: what it may spend, where it began, how good a plan can be, and the best so far."""
+"""The state of one search: its budget, start, bounds, and best plan so far."""
 
 from __future__ import annotations
 

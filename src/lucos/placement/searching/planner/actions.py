@@ -1,4 +1,4 @@
-"""What must be done: the difference between now and a target, as steps that take and give back room.
+"""Turns the difference between the present and a target into steps that take and release capacity.
 
 Room is counted in pools. Pool `node * R + r` is what resource `r` of a node can still take; others count
 rules (`rules.py`), limits and links (`network.py`). A step takes from pools when it starts and gives to

@@ -1,4 +1,4 @@
-"""Detours that break cycles: over a pivot node, or asleep for a while; and the plan of any sequence of hops.
+"""Breaks cycles with a detour over a pivot node or with a suspension, and builds the plan of such hops.
 
 Small problems are searched exhaustively (`sequences.py`). In large ones everything that can move does, one by
 one; when nothing can, the cheapest detour that lets another VM move is taken.

@@ -1,4 +1,4 @@
-"""What is said when steps wait for each other for ever, or end too late."""
+"""Explains why steps deadlock or end too late."""
 
 from __future__ import annotations
 

@@ -126,7 +126,7 @@ def _reason(work: Work, times: Times, i: int, waits: list[int], why: dict[int, s
     elif step.path:
         text = "waits for bandwidth"
     else:
-        text = "waits for its turn"
+        text = "waits for another action"
     return f"{given}; {text}" if given else text
 
 

@@ -1,4 +1,4 @@
-"""What rules ask of the order of steps towards a fixed target: precedences, pools, common starts.
+"""Derives precedences, pools and common starts of steps from rules, for a fixed target.
 
 Once the target is fixed, two VMs that may not be where they are together can only meet where one still is
 and the other already comes: the one must have left before the other starts. Rules that bind at every

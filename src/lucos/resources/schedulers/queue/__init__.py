@@ -1,7 +1,6 @@
-"""The queue strategy: vjobs that wait, run, sleep and end as a whole, chosen by a policy (`policy`).
+"""The queue strategy: a `policy` starts, suspends and resumes batch jobs (vjobs) as a whole.
 
-`Queue` is the scheduler of a node. Vjobs are handed in by `SubmitVjob`, listed by `ListVjobs` and taken back
-by `CancelVjob`, on any node.
+`Queue` is the scheduler. Every node accepts `SubmitVjob`, `ListVjobs` and `CancelVjob`.
 """
 
 from lucos.resources.schedulers.queue.policy import Candidate, Decision, PolicySettings, decide

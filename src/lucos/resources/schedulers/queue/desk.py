@@ -1,4 +1,4 @@
-"""Where vjobs are handed in, listed and taken back: on any node, straight on the registry."""
+"""Submits, lists and cancels vjobs. Any node does this directly in the registry."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ Request = SubmitVjob | CancelVjob | PrioritizeVjob | ForgetVjob | ListVjobs
 
 
 class Desk:
-    """Answers for one node; the leader finds what is on record when it looks."""
+    """Answers requests on one node. The leader reads the changes in its next round."""
 
     def __init__(self, world: World, calls: Calls) -> None:
         self._world = world
@@ -121,7 +121,7 @@ class Desk:
         self, name: str, rows: list[VjobRow], change: Callable[[VjobRecord], VjobRecord]
     ) -> list[VjobRow]:
         if not (rows := meant_by(name, rows)):
-            hint = "luc queue ls shows those there are"
+            hint = "luc queue ls lists the jobs"
             raise UnknownObject(f"no vjob called {name} is in the queue", hint=hint)
         await self._amend(rows, change)
         return rows

@@ -17,7 +17,7 @@ SLACK = 1e-3
 
 
 class Need(msgspec.Struct, frozen=True):
-    """What a VM takes when it runs. `node` is where it runs, or (`bound`) where its memory is saved."""
+    """The demand of a VM. `node` is where it runs or, if it is `bound`, where its memory is saved."""
 
     vm: str
     cpu_pct: float
@@ -27,10 +27,10 @@ class Need(msgspec.Struct, frozen=True):
 
 
 def within(needs: Iterable[Need], room: Mapping[str, Resources]) -> tuple[Need, ...]:
-    """The needs of one vjob, where bound VMs want no more of their node than it has.
+    """The needs of one vjob, with the demand of bound VMs scaled down to fit their node.
 
-    They can go on nowhere else, however many they are; once they run, some of them can move on. Amounts are
-    in tenths, rounded down: the placement engine would round them up.
+    Bound VMs can resume nowhere else, but can migrate afterwards. Amounts are rounded down to tenths, since
+    the solver would round them up.
     """
     bound_pct: dict[str, float] = {}
     wants = list(needs)
@@ -51,7 +51,7 @@ def within(needs: Iterable[Need], room: Mapping[str, Resources]) -> tuple[Need, 
 
 
 class Packing:
-    """The room that is left on nodes (`room`) as VMs are put there; `places` says where each was put.
+    """Tracks the free capacity of nodes while VMs are placed. `places` has the node of each VM.
 
     Bound VMs go to their node. Others stay where they are if they can, and are put first fit decreasing
     elsewhere if not. Only rules of `direct` kinds are kept here; the solver keeps the others.
@@ -78,11 +78,7 @@ class Packing:
     def put(
         self, needs: Iterable[Need], rules: Sequence[Constraint] = (), *, crowded: bool = False
     ) -> dict[str, str] | None:
-        """Put all of these (their nodes are returned) or none.
-
-        With `crowded` they stay where they are whatever CPU they want, and the rest of it is what others
-        have.
-        """
+        """Place all these VMs and return their nodes, or place none. `crowded` ignores a lack of CPU."""
         cpu, memory, placed = self._cpu.copy(), self._memory.copy(), dict[str, str]()
         for need in sorted(needs, key=self._order):
             wanted_pct = 0.0 if crowded else need.cpu_pct

@@ -26,10 +26,10 @@ from lucos.resources.schedulers.queue.packing import Need, Packing
 class Candidate(msgspec.Struct, frozen=True):
     """A vjob as the policy sees it.
 
-    `needs` are what its VMs want now, as far as that is known, and `declared` what they asked for. `rank` is
-    its place in the order of submission. It is in `state` since `since_s`, and waited and ran for so long in
-    all. `duration_s` is the longest it says it runs (0: not said), `slack_s` what is left until its deadline
-    cannot be kept any more. The last job of its `user` ended at `served_s`.
+    `needs` is the present demand of its VMs, `declared` the demand in its file. `rank` is its position by
+    submission. It entered `state` at `since_s`. `duration_s` is its declared longest run time (0: none), and
+    `slack_s` how long it can wait and still meet its deadline. The last job of its `user` ended at
+    `served_s`.
     """
 
     name: str
@@ -204,7 +204,7 @@ def _consolidation(
     running = [v for v in queue if v.state is VeState.RUNNING]
     crowded = _packed(running, room) is None
     if crowded and crowded_s < settings.patience_s:
-        waits = {v.name: "those that run want all there is" for v in queue if v not in running}
+        waits = {v.name: "running jobs use all capacity" for v in queue if v not in running}
         return Decision(tuple(v.name for v in running), waits, crowded=True)
     taken = [v for v in running if v.since_s < settings.run_s_min]
     packing = Packing(room)

@@ -49,7 +49,7 @@ _RUNS_ON = "it runs on until it ends, or until other hosts can take it"
 
 
 class Round:
-    """Begins at once; `ended(again_s)` follows: when to look again."""
+    """Starts at once. At its end it calls `ended(again_s)` with the delay until the next round."""
 
     def __init__(
         self,

@@ -39,7 +39,7 @@ STRAY_HOSTS_MAX = 256
 
 
 class LeaderMemory:
-    """What a leader remembers from round to round; its successor does without."""
+    """State that a leader keeps between rounds. A new leader starts without it."""
 
     def __init__(self) -> None:
         self.read_s = inf

@@ -1,4 +1,4 @@
-"""From what hosts and the registry tell to what the policy decides on: the state of each vjob. Pure."""
+"""Derives the state of each vjob from the hosts' snapshots and the registry. Pure."""
 
 from __future__ import annotations
 
@@ -20,10 +20,9 @@ IDLE_PCT = 5.0
 
 
 class VjobView(msgspec.Struct, frozen=True):
-    """One vjob as it is: its VMs that are there, those still to be booted, and what is settled about it.
+    """The observed state of a vjob: its existing VMs, the VMs still to boot, and its updated `record`.
 
-    `record` is up to date with what was seen. `held` says in words why nothing can be done with it now; it
-    has `ended` when all its VMs have.
+    `held` says why the leader cannot act on the vjob now. The vjob has `ended` when all its VMs have.
     """
 
     record: VjobRecord
@@ -50,10 +49,10 @@ class VjobView(msgspec.Struct, frozen=True):
 
 
 class Survey:
-    """All nodes that answered and all vjobs.
+    """All nodes that answered, and all vjobs.
 
-    A VM that was not seen has ended if it was not seen the time before either (`missed`), since one on its
-    way may escape; `missing` are those not seen this time. `strays` are those of `Head`.
+    One survey can miss a migrating VM. So a VM counts as ended only if it is `missing` now and was `missed`
+    by the previous survey too. `Head` describes `strays`.
     """
 
     def __init__(

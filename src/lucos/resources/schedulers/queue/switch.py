@@ -39,10 +39,10 @@ CHEAPEST = (Objective.MIGRATED_MEMORY, Objective.BALANCE)
 
 
 class Target(msgspec.Struct, frozen=True):
-    """The vjobs to `run`. `needs` are those of all VMs concerned, by name.
+    """The vjobs to `run`, and the `needs` of their VMs by name.
 
-    With `places` VMs that begin do so there, and no VM that runs moves unless its node is draining. Nor do
-    those that `stay`.
+    With `places`, new VMs start there, and running VMs move only off draining nodes. VMs in `stay` do not
+    move either.
     """
 
     run: frozenset[str]
@@ -181,7 +181,7 @@ def with_unpauses(plan: Plan, jobs: Iterable[VjobView]) -> Plan:
             if job.present[vm].state is VmState.PAUSED and not any(s.action.vm == vm for s in own):
                 number = max(step.number for step in steps) + 1
                 unpause = Unpause(vm, job.present[vm].node or "")
-                steps.append(PlannedAction(number, unpause, before, "all of its vjob go on"))
+                steps.append(PlannedAction(number, unpause, before, "its whole vjob continues"))
     return Plan(tuple(steps))
 
 

@@ -1,4 +1,4 @@
-"""What is kept of each vjob on record, and the queue's own messages."""
+"""The queue's records and messages."""
 
 from __future__ import annotations
 
