@@ -7,12 +7,12 @@ from typing import Any
 
 import pytest
 
-from lucos.agent.doctor.between import Host, Visit, judge_stopped, judge_visits
+from lucos.agent.doctor.between import CheckedHost, Visit, judge_stopped, judge_visits
 from lucos.agent.doctor.messages import About, Sight
 from lucos.agent.doctor.packets import Ear, Voice
 from lucos.agent.protocol import Finding, Status
 
-H1, H2 = Host("h1", "192.0.2.1"), Host("h2", "192.0.2.2")
+H1, H2 = CheckedHost("h1", "192.0.2.1"), CheckedHost("h2", "192.0.2.2")
 ABOUT = About("1.0", 0.0, "AuthenticAMD", "AMD EPYC", "r1")
 GOOD = Sight({}, True, 1500)
 

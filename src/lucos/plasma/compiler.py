@@ -18,11 +18,11 @@ from lucos.plasma.scope import Scope
 from lucos.plasma.syntax import Node, Script
 from lucos.plasma.values import (
     EMPTY,
-    Budget,
     Exhausted,
-    Fault,
     Name,
+    OperatorError,
     Value,
+    WorkLimit,
     as_group,
     combined,
     flat_names,
@@ -91,7 +91,7 @@ class Compiler:
         source: Source,
         scope: Scope,
         language: Language,
-        budget: Budget,
+        budget: WorkLimit,
         importing: Import | None = None,
     ) -> None:
         self.scope = scope
@@ -215,7 +215,7 @@ class Compiler:
             return None
         try:
             return combined(symbol[0], before, value, self._budget)
-        except Fault as fault:
+        except OperatorError as fault:
             self.report(token, str(fault))
             return None
 

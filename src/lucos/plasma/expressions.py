@@ -11,13 +11,13 @@ from lucos.plasma.errors import PROBLEMS_MAX, Problem
 from lucos.plasma.scope import Scope
 from lucos.plasma.syntax import Node
 from lucos.plasma.values import (
-    Budget,
-    Fault,
     Group,
     Name,
     Number,
+    OperatorError,
     Text,
     Value,
+    WorkLimit,
     bounded,
     cardinality,
     combined,
@@ -54,7 +54,7 @@ class Expressions:
     Positions in trees count from `base`, the offset of the statement they are in.
     """
 
-    def __init__(self, scope: Scope, budget: Budget, problems: list[Problem]) -> None:
+    def __init__(self, scope: Scope, budget: WorkLimit, problems: list[Problem]) -> None:
         self.scope = scope
         self.budget = budget
         self.base = 0
@@ -109,7 +109,7 @@ class Expressions:
                 if known is not None and tree.data in ("names", "name") and _is_constant(tree):
                     self._constants[id(tree)] = known
             return known
-        except Fault as fault:
+        except OperatorError as fault:
             self.report(tree, str(fault))
             return None
         finally:
@@ -155,7 +155,7 @@ class Expressions:
         """Whether a condition holds; None when it is none, which is reported."""
         try:
             return truth(value)
-        except Fault as fault:
+        except OperatorError as fault:
             self.report(place, str(fault))
             return None
 
@@ -165,7 +165,7 @@ class Expressions:
             return None if known is None else int(known)
         try:
             return combined(symbol, left, right, self.budget)
-        except Fault as fault:
+        except OperatorError as fault:
             self.report(token, str(fault) + spacing_hint(left, right))
             return None
 
@@ -181,7 +181,7 @@ class Expressions:
                 break
             try:
                 value = _PREFIXES[str(prefix)](value)
-            except Fault as fault:
+            except OperatorError as fault:
                 self.report(prefix, str(fault) + spacing_hint(value))
                 value = None
         return value, after
@@ -243,11 +243,11 @@ class Expressions:
         return None if parts is None else [f"{tree.children[0]}{part}" for part in parts]
 
     def number(self, text: str) -> Number:
-        """A number as written; raises `Fault`."""
+        """A number as written; raises `OperatorError`."""
         if len(text) > _DIGITS_MAX:
-            raise Fault("this number is too long")
+            raise OperatorError("this number is too long")
         if re.match(r"0\d", text):
-            raise Fault(f"{text}: a number does not begin with 0; octal numbers are written as 0x..")
+            raise OperatorError(f"{text}: a number does not begin with 0; octal numbers are written as 0x..")
         number = int(text, 16) if text[:2] in ("0x", "0X") else float(text) if "." in text else int(text)
         return bounded(number, text)
 

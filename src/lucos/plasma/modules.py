@@ -14,7 +14,7 @@ from lucos.plasma.compiler import Compiled, Compiler, Declared, Export, Language
 from lucos.plasma.errors import PlasmaErrors, Problem, Source
 from lucos.plasma.scope import Scope
 from lucos.plasma.syntax import Node, Script, parse
-from lucos.plasma.values import EMPTY, Budget, Group, Name, Value, combined, flat_names, group_of
+from lucos.plasma.values import EMPTY, Group, Name, Value, WorkLimit, combined, flat_names, group_of
 from lucos.texts import read_text, suggestion
 
 IMPORTS_MAX = 1000
@@ -134,7 +134,7 @@ class _Session:
         self._vms = frozenset(vms)
         self._nodes = nodes
         self._load = load
-        self._budget = Budget()
+        self._budget = WorkLimit()
         self.modules: dict[str, Module] = {}
         self._failed: set[str] = set()
         self._declared: set[str] = set()
@@ -221,7 +221,7 @@ class _Session:
 def _exported(value: Value, scope: Scope) -> Value:
     """A value as other scripts see it: own VMs by their full names, without places in this script."""
     if isinstance(value, Group):
-        return group_of((_exported(v, scope) for v in value.items.values()), Budget())
+        return group_of((_exported(v, scope) for v in value.items.values()), WorkLimit())
     if isinstance(value, Name):
         full = value.text if value.is_node else scope.vms.get(value.text, value.text)
         return Name(full, is_node=value.is_node)

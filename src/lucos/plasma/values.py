@@ -1,7 +1,7 @@
 """The values of expressions (numbers, strings, names and sets), and the operators on them.
 
 Sets keep the order they were written in. A set holds names, texts and numbers, or sets: what holds both is
-made flat. Operators raise `Fault`, whose text is for the user. A `Budget` bounds the work of a script.
+made flat. Operators raise `OperatorError` with a text for users. A `WorkLimit` bounds all work.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ NUMBER_MAX = 10**15
 WORK_MAX = 10_000_000
 
 
-class Fault(Exception):
+class OperatorError(Exception):
     """An operation that makes no sense."""
 
 
@@ -27,7 +27,7 @@ class Exhausted(Exception):
     """The script exceeds its budget."""
 
 
-class Budget:
+class WorkLimit:
     """Counts elements of sets, statements and constraints."""
 
     def __init__(self, left: int = WORK_MAX) -> None:
@@ -86,7 +86,7 @@ def identity(value: Value) -> Hashable:
     return value.text if isinstance(value, Name | Text) else value
 
 
-def group_of(values: Iterable[Value], budget: Budget) -> Group:
+def group_of(values: Iterable[Value], budget: WorkLimit) -> Group:
     """The set of these values; flat as soon as one of them is no set."""
     elements = list(values)
     depth = max((v.depth for v in elements if isinstance(v, Group)), default=0)
@@ -97,9 +97,9 @@ def group_of(values: Iterable[Value], budget: Budget) -> Group:
         len(elements) + (sum(len(v.items) for v in elements if isinstance(v, Group)) if depth else 0)
     )
     if len(elements) > SET_MAX:
-        raise Fault(f"a set of {len(elements)} elements, at most {SET_MAX}")
+        raise OperatorError(f"a set of {len(elements)} elements, at most {SET_MAX}")
     if depth >= DEPTH_MAX:
-        raise Fault(f"sets in sets deeper than {DEPTH_MAX}")
+        raise OperatorError(f"sets in sets deeper than {DEPTH_MAX}")
     return Group({identity(v): v for v in elements}, depth + 1)
 
 
@@ -124,7 +124,7 @@ def truth(value: Value) -> bool:
     """Whether a condition holds; conditions are numbers."""
     if isinstance(value, int | float):
         return value != 0
-    raise Fault(f"a condition is expected, not {described(value)}; #set counts a set")
+    raise OperatorError(f"a condition is expected, not {described(value)}; #set counts a set")
 
 
 def cardinality(value: Value) -> int:
@@ -134,10 +134,10 @@ def cardinality(value: Value) -> int:
 def negated(value: Value) -> Number:
     if isinstance(value, int | float):
         return -value
-    raise Fault(f"- before {described(value)}; it takes a number")
+    raise OperatorError(f"- before {described(value)}; it takes a number")
 
 
-def combined(symbol: str, left: Value, right: Value, budget: Budget) -> Value:
+def combined(symbol: str, left: Value, right: Value, budget: WorkLimit) -> Value:
     """`left symbol right`, for every operator but && and ||."""
     if symbol in _COMPARISONS:
         return int(_compared(symbol, left, right))
@@ -146,13 +146,13 @@ def combined(symbol: str, left: Value, right: Value, budget: Budget) -> Value:
     if symbol in ("/", "%") and isinstance(right, int | float):
         return _parts(symbol, as_group(left), right, budget)
     if isinstance(left, int | float) or isinstance(right, int | float) or symbol not in _OF_SETS:
-        raise Fault(f"{symbol} between {described(left)} and {described(right)}")
+        raise OperatorError(f"{symbol} between {described(left)} and {described(right)}")
     return _OF_SETS[symbol](as_group(left), as_group(right), budget)
 
 
 def _calculated(symbol: str, left: Number, right: Number) -> Number:
     if symbol in ("/", "%") and right == 0:
-        raise Fault("division by zero")
+        raise OperatorError("division by zero")
     try:
         if symbol == "^" and abs(left) > 1 and right * math.log(abs(left)) > math.log(NUMBER_MAX):
             raise OverflowError
@@ -163,9 +163,9 @@ def _calculated(symbol: str, left: Number, right: Number) -> Number:
 
 
 def bounded(number: Number | complex, written: str) -> Number:
-    """The number, whole if it can be; raises `Fault` when it is none or too large."""
+    """The number, whole if it can be; raises `OperatorError` when it is none or too large."""
     if isinstance(number, complex) or not abs(number) <= NUMBER_MAX:
-        raise Fault(f"{written} is no number between -1e15 and 1e15")
+        raise OperatorError(f"{written} is no number between -1e15 and 1e15")
     return int(number) if number == int(number) else number
 
 
@@ -176,12 +176,12 @@ def _compared(symbol: str, left: Value, right: Value) -> bool:
     if isinstance(left, int | float) or isinstance(right, int | float):
         if symbol in ("==", "!="):
             return symbol == "!="
-        raise Fault(f"{described(left)} cannot be compared with {described(right)}")
+        raise OperatorError(f"{described(left)} cannot be compared with {described(right)}")
     # Sets compare by inclusion.
     return bool(compare(as_group(left).identity, as_group(right).identity))
 
 
-def _alike(left: Group, right: Group, budget: Budget) -> tuple[Group, Group]:
+def _alike(left: Group, right: Group, budget: WorkLimit) -> tuple[Group, Group]:
     """Both of one depth: an empty set is of any; a set of sets beside a set is made flat."""
     if left.depth == right.depth or not left.items or not right.items:
         return left, right
@@ -189,38 +189,38 @@ def _alike(left: Group, right: Group, budget: Budget) -> tuple[Group, Group]:
     return next(flat), next(flat)
 
 
-def _union(left: Group, right: Group, budget: Budget) -> Group:
+def _union(left: Group, right: Group, budget: WorkLimit) -> Group:
     left, right = _alike(left, right, budget)
     budget.spend(len(right.items) + len(left.items) // 8)
     if len(left.items) + len(right.items) > SET_MAX:
-        raise Fault(f"a union of more than {SET_MAX} elements")
+        raise OperatorError(f"a union of more than {SET_MAX} elements")
     return Group(left.items | right.items, left.depth if left.items else right.depth)
 
 
-def _difference(left: Group, right: Group, budget: Budget) -> Group:
+def _difference(left: Group, right: Group, budget: WorkLimit) -> Group:
     left, right = _alike(left, right, budget)
     budget.spend(len(left.items))
     return Group({k: v for k, v in left.items.items() if k not in right.items}, left.depth)
 
 
-def _product(left: Group, right: Group, budget: Budget) -> Group:
+def _product(left: Group, right: Group, budget: WorkLimit) -> Group:
     """Every element of one with every element of the other: a set of sets; of products, longer ones."""
     size = len(left.items) * len(right.items)
     if size > SET_MAX:
-        raise Fault(f"a product of {size} pairs, at most {SET_MAX}")
+        raise OperatorError(f"a product of {size} pairs, at most {SET_MAX}")
     budget.spend(4 * size)
 
     lefts, rights = ([as_group(v).items.values() for v in side.items.values()] for side in (left, right))
     return group_of((group_of([*a, *b], budget) for a in lefts for b in rights), budget)
 
 
-def _parts(symbol: str, whole: Group, number: Number, budget: Budget) -> Group:
+def _parts(symbol: str, whole: Group, number: Number, budget: WorkLimit) -> Group:
     """`whole / n`: n parts whose sizes differ by at most one. `whole % n`: parts of n (the last: up to n)."""
     elements = list(whole.items.items())
     if not isinstance(number, int) or number < 1:
-        raise Fault(f"{symbol} {number:g}: a set is split by a whole number from 1")
+        raise OperatorError(f"{symbol} {number:g}: a set is split by a whole number from 1")
     if symbol == "/" and number > len(elements):
-        raise Fault(f"{len(elements)} elements cannot be split into {number} parts")
+        raise OperatorError(f"{len(elements)} elements cannot be split into {number} parts")
     budget.spend(len(elements))
     count = number if symbol == "/" else max(1, math.ceil(len(elements) / number))
     size, larger = divmod(len(elements), count) if symbol == "/" else (number, 0)
@@ -249,7 +249,7 @@ _ARITHMETIC: dict[str, Callable[[Number, Number], Number]] = {
     "%": operator.mod,
     "^": operator.pow,
 }
-_OF_SETS: dict[str, Callable[[Group, Group, Budget], Group]] = {
+_OF_SETS: dict[str, Callable[[Group, Group, WorkLimit], Group]] = {
     "+": _union,
     "-": _difference,
     "*": _product,

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from lucos.agent.registry.steps import Do, Seat, Step, majority, next_step, seats_wanted
+from lucos.agent.registry.steps import Do, MemberChange, Seat, majority, next_step, seats_wanted
 
 
 @dataclass
@@ -24,19 +24,19 @@ class Luc:
         self.seats = {hosts[0]: Seat(hosts[0], leads=True)}
         return self
 
-    def step(self) -> Step | None:
+    def step(self) -> MemberChange | None:
         seats = [replace_answer(seat, seat.host in self.up) for seat in self.seats.values()]
         step = next_step(self.up - self.gone, seats, self.gone)
         match step:
-            case Step(do=Do.ADD, host=host):
+            case MemberChange(do=Do.ADD, host=host):
                 assert not any(seat.learns for seat in seats), "etcd has one learner at most"
                 self.seats[host] = Seat(host, learns=True, started=False)
-            case Step(do=Do.START, host=host):
+            case MemberChange(do=Do.START, host=host):
                 self.seats[host] = Seat(host, learns=True)
-            case Step(do=Do.PROMOTE, host=host):
+            case MemberChange(do=Do.PROMOTE, host=host):
                 assert self.seats[host].started
                 self.seats[host] = Seat(host)
-            case Step(do=Do.REMOVE, host=host):
+            case MemberChange(do=Do.REMOVE, host=host):
                 del self.seats[host]
         return step
 
@@ -120,7 +120,7 @@ def test_nobody_leaves_while_the_others_need_it() -> None:
 @pytest.mark.parametrize("lost", [True, False])
 def test_a_host_that_fails_as_it_learns_is_given_up(lost: bool) -> None:
     luc = Luc().begin("h1", "h2", "h3", "h4")
-    assert luc.step() == Step(Do.ADD, "h2")
+    assert luc.step() == MemberChange(Do.ADD, "h2")
     if lost:
         luc.up.remove("h2")
     else:

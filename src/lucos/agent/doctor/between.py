@@ -23,7 +23,7 @@ _UNITS = {
 }
 
 
-class Host(NamedTuple):
+class CheckedHost(NamedTuple):
     name: str
     address: str
 
@@ -35,7 +35,7 @@ class Visit(NamedTuple):
     is behind ours.
     """
 
-    other: Host
+    other: CheckedHost
     here: Sight
     there: Sight | None = None
     about: About | None = None
@@ -44,7 +44,7 @@ class Visit(NamedTuple):
     membership_port: int = 0
 
 
-def judge_visits(me: Host, mine: About, visits: Sequence[Visit]) -> list[Finding]:
+def judge_visits(me: CheckedHost, mine: About, visits: Sequence[Visit]) -> list[Finding]:
     """What a host can say after it has met others."""
     if not visits:
         return []
@@ -66,7 +66,7 @@ def judge_stopped(nodes: Iterable[str]) -> list[Finding]:
     return [Finding(node, "agent", Status.WARNING, text, fix.format(node)) for node in nodes]
 
 
-def _ways(me: Host, visits: Sequence[Visit]) -> list[Finding]:
+def _ways(me: CheckedHost, visits: Sequence[Visit]) -> list[Finding]:
     found: list[Finding] = []
     for visit in visits:
         if visit.there is None:
@@ -80,7 +80,7 @@ def _ways(me: Host, visits: Sequence[Visit]) -> list[Finding]:
     return [Finding(me.name, "network", Status.OK, f"every port is open both ways: {names}")]
 
 
-def _silent(me: Host, visit: Visit) -> Finding:
+def _silent(me: CheckedHost, visit: Visit) -> Finding:
     other = visit.other
     if visit.here.closed:
         told = ", ".join(f"{port} {why}" for port, why in visit.here.closed.items())
@@ -90,7 +90,7 @@ def _silent(me: Host, visit: Visit) -> Finding:
     return Finding(me.name, "network", Status.ERROR, text, _open(other))
 
 
-def _open(source: Host) -> str:
+def _open(source: CheckedHost) -> str:
     """The command that lets a host in, for the firewall that Debian comes with."""
     family = "ip6" if ":" in source.address else "ip"
     return (
@@ -99,7 +99,9 @@ def _open(source: Host) -> str:
     )
 
 
-def _way(source: Host, target: Host, visit: Visit, closed: dict[str, str], heard: Sight) -> Iterable[Finding]:
+def _way(
+    source: CheckedHost, target: CheckedHost, visit: Visit, closed: dict[str, str], heard: Sight
+) -> Iterable[Finding]:
     """One direction: which TCP ports of `target` are `closed`, and what it `heard` from `source`."""
     blocked = dict(closed)
     if not heard.membership:
@@ -124,7 +126,7 @@ def _way(source: Host, target: Host, visit: Visit, closed: dict[str, str], heard
         yield Finding(target.name, "mtu", Status.ERROR, text, fix)
 
 
-def _clocks(me: Host, visits: Sequence[Visit]) -> list[Finding]:
+def _clocks(me: CheckedHost, visits: Sequence[Visit]) -> list[Finding]:
     found = []
     for visit in visits:
         off_s = abs(visit.behind_s)
@@ -153,7 +155,7 @@ def _told(groups: dict[str, list[str]]) -> str:
     return "; ".join(f"{value} on {', '.join(names)}" for value, names in groups.items())
 
 
-def _versions(me: Host, everybody: dict[str, About]) -> list[Finding]:
+def _versions(me: CheckedHost, everybody: dict[str, About]) -> list[Finding]:
     groups = _grouped(everybody, "version")
     if len(groups) < 2:
         return [Finding(me.name, "versions", Status.OK, f"luc {_told(groups)}")]
@@ -161,7 +163,7 @@ def _versions(me: Host, everybody: dict[str, About]) -> list[Finding]:
     return [Finding(me.name, "versions", Status.WARNING, f"luc {_told(groups)}", fix)]
 
 
-def _processors(me: Host, everybody: dict[str, About]) -> list[Finding]:
+def _processors(me: CheckedHost, everybody: dict[str, About]) -> list[Finding]:
     told = _told(_grouped(everybody, "processor")) or "of unknown kind"
     if len(vendors := _grouped(everybody, "vendor")) < 2:
         return [Finding(me.name, "processors", Status.OK, told)]
@@ -169,7 +171,7 @@ def _processors(me: Host, everybody: dict[str, About]) -> list[Finding]:
     return [Finding(me.name, "processors", Status.WARNING, text, "a rule fence(VMS, HOSTS) keeps them apart")]
 
 
-def _registries(me: Host, everybody: dict[str, About]) -> list[Finding]:
+def _registries(me: CheckedHost, everybody: dict[str, About]) -> list[Finding]:
     groups = _grouped(everybody, "registry")
     if len(groups) < 2:
         return []

@@ -15,7 +15,7 @@ from lucos.actors.message import node_of
 from lucos.agent.asking import all_hosts, member_of
 from lucos.agent.config import REGISTRY_PEER_PORT, REGISTRY_PORT
 from lucos.agent.doctor.about import about_this_host
-from lucos.agent.doctor.between import REFUSED, Host, Visit, judge_stopped, judge_visits
+from lucos.agent.doctor.between import REFUSED, CheckedHost, Visit, judge_stopped, judge_visits
 from lucos.agent.doctor.host import examine_with
 from lucos.agent.doctor.messages import DOCTOR, Examine, Examined, Knock, Meet, Met, Sight
 from lucos.agent.doctor.packets import Ear, Voice
@@ -98,7 +98,7 @@ class Doctor:
             asyncio.to_thread(lambda: (examine_with(config), about_this_host(config))),
             asyncio.gather(*map(self._visit, visited)),
         )
-        return here + judge_visits(Host(config.agent.node, config.agent.listen), about, visits)
+        return here + judge_visits(CheckedHost(config.agent.node, config.agent.listen), about, visits)
 
     async def _member(self, node: str) -> Member | None:
         with suppress(LucError):
@@ -110,7 +110,7 @@ class Doctor:
         here = await self._look_at(member, asking)
         met, behind_s = await asking
         return Visit(
-            Host(member.node, member.address),
+            CheckedHost(member.node, member.address),
             here,
             met.sight if met else None,
             met.about if met else None,

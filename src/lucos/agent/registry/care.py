@@ -15,7 +15,7 @@ from lucos.actors.real.etcd_cluster import EtcdCluster
 from lucos.agent.config import AgentConfig
 from lucos.agent.registry.member import authority_key, client_url, peer_url
 from lucos.agent.registry.messages import KEEPER, Keeping, KeepRegistry
-from lucos.agent.registry.steps import Do, Step, next_step
+from lucos.agent.registry.steps import Do, MemberChange, next_step
 from lucos.agent.registry.survey import MemberState, survey
 from lucos.agent.registry.upkeep import Note, Upkeep
 from lucos.errors import Unreachable
@@ -64,7 +64,9 @@ class Care:
         own = client_url(self._config.agent.listen)
         await asyncio.to_thread(self._upkeep.relieve, own)
 
-    async def _carry_out(self, step: Step, states: list[MemberState], hosts: Mapping[str, str]) -> bool:
+    async def _carry_out(
+        self, step: MemberChange, states: list[MemberState], hosts: Mapping[str, str]
+    ) -> bool:
         host = step.host
         if step.do is Do.ADD:
             await asyncio.to_thread(self._cluster.add, peer_url(hosts[host]))

@@ -31,7 +31,7 @@ class Do(StrEnum):
     REMOVE = "remove"  # strike it off the list
 
 
-class Step(msgspec.Struct, frozen=True):
+class MemberChange(msgspec.Struct, frozen=True):
     do: Do
     host: str
 
@@ -45,7 +45,9 @@ def majority(members: int) -> int:
     return members // 2 + 1
 
 
-def next_step(present: Collection[str], seats: Sequence[Seat], gone: Collection[str] = ()) -> Step | None:
+def next_step(
+    present: Collection[str], seats: Sequence[Seat], gone: Collection[str] = ()
+) -> MemberChange | None:
     """What to do next, None when all is well or nothing can be done now.
 
     `present` are the hosts that run and could keep the registry, `gone` those that left for good, whether
@@ -57,7 +59,7 @@ def next_step(present: Collection[str], seats: Sequence[Seat], gone: Collection[
         return None
     for seat in voters:
         if not seat.answers and seat.host in gone:
-            return Step(Do.REMOVE, seat.host)
+            return MemberChange(Do.REMOVE, seat.host)
     all_run = running == len(voters)
     staying = {seat.host for seat in voters if seat.host not in gone}
     wanted = seats_wanted(len(staying.union(present).difference(gone)))
@@ -66,22 +68,22 @@ def next_step(present: Collection[str], seats: Sequence[Seat], gone: Collection[
         if seat.learns:
             needed = len(staying) < wanted
             if seat.host in gone or (len(voters) > 1 and not needed):
-                return Step(Do.REMOVE, seat.host)
+                return MemberChange(Do.REMOVE, seat.host)
             if seat.host not in present:
-                return Step(Do.REMOVE, seat.host) if spare or len(voters) > 1 else None
+                return MemberChange(Do.REMOVE, seat.host) if spare or len(voters) > 1 else None
             return _teach(seat, needed and all_run)
     if spare and all_run and (len(staying) < wanted or len(voters) == 1):
-        return Step(Do.ADD, spare[0])
+        return MemberChange(Do.ADD, spare[0])
     leaving = [seat for seat in voters if seat.host in gone]
     surplus = leaving or (voters if len(staying) > wanted and all_run else [])
     if not staying or not surplus or running - 1 < majority(len(voters) - 1):
         return None
     # Whoever leads goes last, as the others must then elect another one.
-    return Step(Do.REMOVE, max(surplus, key=lambda seat: (not seat.leads, seat.host)).host)
+    return MemberChange(Do.REMOVE, max(surplus, key=lambda seat: (not seat.leads, seat.host)).host)
 
 
-def _teach(seat: Seat, vote: bool) -> Step | None:
+def _teach(seat: Seat, vote: bool) -> MemberChange | None:
     """The next step of one that learns; it stays one unless its `vote` is wanted."""
     if not seat.started:
-        return Step(Do.START, seat.host)
-    return Step(Do.PROMOTE, seat.host) if seat.answers and vote else None
+        return MemberChange(Do.START, seat.host)
+    return MemberChange(Do.PROMOTE, seat.host) if seat.answers and vote else None

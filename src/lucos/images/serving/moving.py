@@ -52,7 +52,7 @@ class Frozen(msgspec.Struct, frozen=True):
     begun: str = ""
 
 
-class Keeper(Protocol):
+class DiskSource(Protocol):
     """What a host answers other hosts about its guests' disks, by name. Raises `LucError`."""
 
     def expect(self, disk: str, expected: Expected) -> None: ...
@@ -130,7 +130,7 @@ class RemoteDisk:
             raise StoreFailed(f"the disk service of the other host does not answer: {why}") from error
 
 
-def disk_handlers(keeper: Keeper) -> Mapping[int, Handler]:
+def disk_handlers(keeper: DiskSource) -> Mapping[int, Handler]:
     def expect(frame: Frame, payload: bytearray) -> None:
         keeper.expect(frame.key, msgspec.json.decode(payload, type=Expected))
 

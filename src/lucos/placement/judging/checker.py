@@ -15,7 +15,7 @@ from lucos.model import Plan, Resume
 from lucos.placement.constraints.base import Kind
 from lucos.placement.judging.judges import (
     Capacities,
-    Rule,
+    HardRule,
     judge_result,
     off,
     rules_of,
@@ -129,12 +129,12 @@ class _Nodes:
 class _Watch:
     """Finds the unbroken continuous rules to check again when a VM or node changes."""
 
-    def __init__(self, rules: list[Rule], steps: list[Step], origin: Replay) -> None:
+    def __init__(self, rules: list[HardRule], steps: list[Step], origin: Replay) -> None:
         moved = {step.vm for step in steps if step.vm}
-        self.broken: set[Rule] = set()
-        self._by_vm: defaultdict[str, list[Rule]] = defaultdict(list)
-        self._by_node: defaultdict[str, list[Rule]] = defaultdict(list)
-        self._by_guest: defaultdict[str, list[Rule]] = defaultdict(list)
+        self.broken: set[HardRule] = set()
+        self._by_vm: defaultdict[str, list[HardRule]] = defaultdict(list)
+        self._by_node: defaultdict[str, list[HardRule]] = defaultdict(list)
+        self._by_guest: defaultdict[str, list[HardRule]] = defaultdict(list)
         for rule in rules:
             if not rule.sound:
                 continue
@@ -149,9 +149,9 @@ class _Watch:
             for vm in moved.intersection(named):
                 self._by_vm[vm].append(rule)
 
-    def concerned(self, replay: Replay, touched: Iterable[str], happened: Happened) -> list[Rule]:
+    def concerned(self, replay: Replay, touched: Iterable[str], happened: Happened) -> list[HardRule]:
         """The rules to judge now, each once."""
-        found: dict[Rule, None] = {}
+        found: dict[HardRule, None] = {}
         for step, _ in happened:
             found |= dict.fromkeys(self._by_vm.get(step.vm, ()))
         for node in touched:
@@ -162,7 +162,7 @@ class _Watch:
         return [rule for rule in found if rule not in self.broken]
 
 
-def _by_plan(problem: Problem, plan: Plan, rules: list[Rule]) -> Iterator[Fault]:
+def _by_plan(problem: Problem, plan: Plan, rules: list[HardRule]) -> Iterator[Fault]:
     """Rules about when actions run. A fault's time is the start of the first action on its VMs.
 
     A rule that what is ongoing breaks already is judged for the actions of the plan alone.

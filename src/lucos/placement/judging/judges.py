@@ -17,7 +17,7 @@ from lucos.placement.units import overbooking
 from lucos.plain import listed
 
 
-class Rule:
+class HardRule:
     """A hard rule with its kind. `sound`: it binds every instant of a plan, not only its result."""
 
     def __init__(self, constraint: Constraint, origin: Replay) -> None:
@@ -50,9 +50,9 @@ class Rule:
             yield Fault(at_s, breach.text + when, self.constraint, breach.nodes, breach.vms)
 
 
-def rules_of(problem: Problem, origin: Replay) -> list[Rule]:
+def rules_of(problem: Problem, origin: Replay) -> list[HardRule]:
     """The hard rules, in their order."""
-    return [Rule(constraint, origin) for constraint in problem.constraints if not constraint.weight]
+    return [HardRule(constraint, origin) for constraint in problem.constraints if not constraint.weight]
 
 
 class Capacities:
@@ -112,7 +112,7 @@ def off(node: str, vms: Sequence[str], at_s: float, why: str = "is not online") 
 def judge_result(
     problem: Problem,
     replay: Replay,
-    rules: Iterable[Rule],
+    rules: Iterable[HardRule],
     capacities: Capacities,
     steps: list[Step],
     at_s: float,

@@ -21,7 +21,7 @@ from lucos.placement.constraints.base import Breach
 from lucos.placement.judging.flow import heaviest_closure
 from lucos.placement.judging.judges import (
     Capacities,
-    Rule,
+    HardRule,
     judge_result,
     off,
     rules_of,
@@ -252,7 +252,7 @@ def _in_turns(orders: _Orders, steps: list[int], limit: int) -> bool:
     return True
 
 
-def _instant_faults(rule: Rule, orders: _Orders, origin: Replay) -> Iterator[Fault]:
+def _instant_faults(rule: HardRule, orders: _Orders, origin: Replay) -> Iterator[Fault]:
     """At most one fault: how a rule may be broken at some instant."""
     if rule.kind.total:
         yield from _sum_faults(rule, orders, origin)
@@ -263,7 +263,7 @@ def _instant_faults(rule: Rule, orders: _Orders, origin: Replay) -> Iterator[Fau
         return
 
 
-def _plan_faults(rule: Rule, orders: _Orders, plan: Plan, cluster: Cluster) -> Iterator[Fault]:
+def _plan_faults(rule: HardRule, orders: _Orders, plan: Plan, cluster: Cluster) -> Iterator[Fault]:
     """At most one fault: what a rule about actions says of them, but for their times."""
     constraint, text = rule.constraint, ""
     plans: Iterable[Plan] = [plan]
@@ -291,7 +291,7 @@ def _pairs_of_steps(constraint: Constraint, orders: _Orders) -> Iterator[Plan]:
         )
 
 
-def _sum_faults(rule: Rule, orders: _Orders, origin: Replay) -> Iterator[Fault]:
+def _sum_faults(rule: HardRule, orders: _Orders, origin: Replay) -> Iterator[Fault]:
     """Whether a sum over nodes may exceed its limit."""
     constraint, nodes = rule.constraint, dict.fromkeys(rule.nodes)
     changes: defaultdict[Event, int] = defaultdict(int)
@@ -316,7 +316,7 @@ def _sum_faults(rule: Rule, orders: _Orders, origin: Replay) -> Iterator[Fault]:
         yield Fault(orders.start_s(at_fault), text, constraint, constraint.nodes, vms)
 
 
-def _breaches(rule: Rule, orders: _Orders, origin: Replay) -> Iterator[tuple[Breach, int]]:
+def _breaches(rule: HardRule, orders: _Orders, origin: Replay) -> Iterator[tuple[Breach, int]]:
     """How one VM that moves, or two together, may break a rule, and during which step.
 
     To hold more nodes never mends a rule: when it holds though each VM is wherever it may come, all is well.
@@ -348,7 +348,7 @@ def _breaches(rule: Rule, orders: _Orders, origin: Replay) -> Iterator[tuple[Bre
                         yield both, p.last
 
 
-def _scope(rule: Rule, orders: _Orders, origin: Replay) -> tuple[list[str], dict[str, frozenset[str]]]:
+def _scope(rule: HardRule, orders: _Orders, origin: Replay) -> tuple[list[str], dict[str, frozenset[str]]]:
     """The VMs that move and may break a rule, and what is held by those that stay and matter to it."""
     named = dict.fromkeys(rule.constraint.members)
     movers = {vm: None for vm in named if vm in orders.movers}

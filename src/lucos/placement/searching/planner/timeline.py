@@ -43,7 +43,7 @@ class Act(msgspec.Struct, eq=False):
         return () if self.stays is None else (negated(self.stays),)
 
 
-class Switch(msgspec.Struct, eq=False):
+class PowerSwitch(msgspec.Struct, eq=False):
     """A node that may be switched on or off; `given` is true when it is."""
 
     node: int
@@ -77,7 +77,7 @@ class Timeline:
             self._placed(row)
         for vm in np.flatnonzero(~self.arrays.runs & (self.arrays.target != self.arrays.state)).tolist():
             self._stopped(vm)
-        self.switches: dict[int, Switch] = dict(self._switches())
+        self.switches: dict[int, PowerSwitch] = dict(self._switches())
         # (VM, "pause" or "unpause") -> start and end.
         self.pauses: dict[tuple[int, str], tuple[int, int]] = {}
 
@@ -119,7 +119,7 @@ class Timeline:
         model.linear((act.start,), (1,), low=self._earliest(vm))
         self.acts[vm] = act
 
-    def _switches(self) -> Iterator[tuple[int, Switch]]:
+    def _switches(self) -> Iterator[tuple[int, PowerSwitch]]:
         """Nodes are on before anybody enters, and off after everybody and every image has left."""
         arrays, model = self.arrays, self.model
         for node in range(len(arrays.nodes)):
@@ -128,7 +128,7 @@ class Timeline:
                 continue
             given: Literals = () if on < 0 else (negated(on) if was_on else on,)
             ticks = self.booting.get(node, int(arrays.node_ticks[node]))
-            switch = Switch(node, *model.lasting(ticks, given), given)
+            switch = PowerSwitch(node, *model.lasting(ticks, given), given)
             if node in self.booting:
                 model.at(switch.start, 0)
             if given:

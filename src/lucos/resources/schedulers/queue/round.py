@@ -24,7 +24,7 @@ from lucos.resources.schedulers.queue.settings import QueueSettings
 from lucos.resources.schedulers.queue.settling import LeaderMemory, Settling
 from lucos.resources.schedulers.queue.survey import Survey, VjobView, candidate, never_fits
 from lucos.resources.schedulers.queue.switch import (
-    Switch,
+    ContextSwitch,
     Target,
     begun_switch,
     counts_of,
@@ -162,7 +162,9 @@ class Round:
         }
         timeout_s = self._settings.action_timeout_s
         # Hosts measure a little more than vjobs have declared, and would refuse what just fits.
-        switch = partial(Switch, plan, "", self._calls, timeout_s, specs=specs, rest=True, overbook=True)
+        switch = partial(
+            ContextSwitch, plan, "", self._calls, timeout_s, specs=specs, rest=True, overbook=True
+        )
         return self._carry_out(switch)
 
     def _carry_out(self, execution: Callable[..., Execution]) -> Reply[dict[str, str]]:

@@ -185,7 +185,7 @@ def with_unpauses(plan: Plan, jobs: Iterable[VjobView]) -> Plan:
     return Plan(tuple(steps))
 
 
-class Switch(Execution):
+class ContextSwitch(Execution):
     """Pauses start after a failure too, so that no resumed VM runs without the rest of its vjob."""
 
     def start(self) -> None:
