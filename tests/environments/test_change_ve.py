@@ -6,6 +6,7 @@ import msgspec
 from ve_stories import Story, environment
 
 from lucos.actors import address
+from lucos.actors.ports import SetWorkload
 from lucos.environments.differences import VM_FIELDS
 from lucos.environments.messages import ENVIRONMENTS, ApplyVe, Managed, Planned, PlanVe
 from lucos.model import (
@@ -24,7 +25,7 @@ from lucos.model import (
     VmSpec,
 )
 from lucos.model.proposal import Proposal
-from lucos.resources.messages import HOST, SetDraining, SetLoad
+from lucos.resources.messages import HOST, SetDraining
 
 
 def plan(story: Story, ve: VirtualEnvironment | None, at: str = "h1") -> Planned:
@@ -292,7 +293,7 @@ def test_without_a_ve_the_plan_ends_violations(story: Story) -> None:
     story.started("shop", "a", "b", "c", rules=(Constraint("gather", ("shop.a", "shop.b", "shop.c")),))
     node = story.where("shop.a")
     for vm in "abc":
-        story.client.ask("h1", address(node, HOST), lambda c, vm=vm: SetLoad(c, f"shop.{vm}", "cpu:80"))
+        story.client.ask("h1", address(node, HOST), lambda c, vm=vm: SetWorkload(c, f"shop.{vm}", "cpu:80"))
     for name in story.luc.names:
         story.client.ask("h1", address(name, HOST), lambda c, name=name: SetDraining(c, name == node))
     story.pass_time(0.01)
@@ -382,7 +383,7 @@ def test_another_workload_is_given_to_vms_that_run(story: Story) -> None:
         "workload of shop.b: cpu:10 -> cpu:50",
     )
     host = address(story.where("shop.a"), HOST)
-    story.client.ask(*host.split("/"), lambda c: SetLoad(c, "shop.a", "cpu:70"))
+    story.client.ask(*host.split("/"), lambda c: SetWorkload(c, "shop.a", "cpu:70"))
     # What people gave it since stays until the file changes that line.
     safe = environment("shop", "a", "b", workload="cpu:50", restart=Restart.ON_FAILURE)
     applied(story, safe)

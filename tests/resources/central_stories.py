@@ -6,9 +6,10 @@ from pathlib import Path
 from typing import cast
 
 from lucos.actors import Message, address
+from lucos.actors.ports import SetWorkload
 from lucos.actors.simulated import Link, Network
 from lucos.model import Event, Suspend
-from lucos.resources.messages import HOST, SCHEDULER, Execute, Executed, SetLoad
+from lucos.resources.messages import HOST, SCHEDULER, Execute, Executed
 from lucos.resources.schedulers import election as e
 from lucos.resources.schedulers.controlled import Controlled
 from lucos.resources.schedulers.entropy import Entropy
@@ -102,7 +103,7 @@ class Story:
         places = self.luc.fleet.running()
         for letter, wanted in zip("abcdefgh", cpu_pct, strict=False):
             vm = f"ve.{node}{letter}"
-            order = SetLoad(0, vm, f"cpu:{wanted}")
+            order = SetWorkload(0, vm, f"cpu:{wanted}")
             self.simulation.transmit(places[vm][0], "test", address(places[vm][0], HOST), order)
 
     def suspend(self, vm: str, node: str) -> None:

@@ -5,9 +5,10 @@ from __future__ import annotations
 from pathlib import Path
 
 from lucos.actors import address
+from lucos.actors.ports import SetWorkload
 from lucos.actors.simulated import Link, Network
 from lucos.model import Resources
-from lucos.resources.messages import HOST, SetLoad
+from lucos.resources.messages import HOST
 from lucos.resources.schedulers.dvms import DvmsSettings
 from lucos.resources.schedulers.strategies import SchedulerSettings
 from lucos.simulator import Laws, SimulatedLuc
@@ -42,7 +43,7 @@ def quiet_luc(wants: Wants) -> tuple[SimulatedLuc, Laws]:
 def get_busy(luc: SimulatedLuc, wants: Wants) -> None:
     for node, vms in wants.items():
         for letter, (cpu_pct, _) in zip("abcd", vms, strict=False):
-            order = SetLoad(0, f"ve.{node}{letter}", f"cpu:{cpu_pct:.0f}")
+            order = SetWorkload(0, f"ve.{node}{letter}", f"cpu:{cpu_pct:.0f}")
             luc.simulation.transmit(node, "test", address(node, HOST), order)
 
 

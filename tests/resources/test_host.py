@@ -6,8 +6,9 @@ import pytest
 from host_stories import Story
 
 from lucos.actors import address
+from lucos.actors.ports import SetWorkload
 from lucos.model import Boot, Kill, Migrate, Pause, Resources, Resume, Shutdown, Suspend, Unpause, VmState
-from lucos.resources.messages import HOST, Reserve, SetDraining, SetLoad, Unreserve
+from lucos.resources.messages import HOST, Reserve, SetDraining, Unreserve
 
 
 def test_a_vm_is_booted_paused_unpaused_suspended_resumed_and_shut_down(story: Story) -> None:
@@ -182,15 +183,15 @@ def test_orders_of_a_partition_that_the_node_is_not_in_are_refused(story: Story)
 
 def test_a_workload_is_changed_where_the_vm_is(story: Story) -> None:
     vm = story.boot("a", "h1", workload="idle")
-    assert story.client.ask("h1", HOST, lambda c: SetLoad(c, vm, "cpu:80")).ok
+    assert story.client.ask("h1", HOST, lambda c: SetWorkload(c, vm, "cpu:80")).ok
     story.pass_time(5.0)
     (view,) = story.snapshot("h1").vms
     assert view.workload == "cpu:80"
     assert view.instance.demand.cpu_pct == pytest.approx(80.0, abs=3.0)
     assert view.cpu_used_pct == pytest.approx(80.0, abs=3.0)
-    elsewhere = story.client.ask("h2", HOST, lambda c: SetLoad(c, vm, "cpu:80"))
+    elsewhere = story.client.ask("h2", HOST, lambda c: SetWorkload(c, vm, "cpu:80"))
     assert (elsewhere.ok, elsewhere.kind, elsewhere.error) == (False, "UnknownObject", f"{vm} is not on h2")
-    wrong = story.client.ask("h1", HOST, lambda c: SetLoad(c, vm, "cpu:lots"))
+    wrong = story.client.ask("h1", HOST, lambda c: SetWorkload(c, vm, "cpu:lots"))
     assert (wrong.ok, wrong.kind) == (False, "InputError")
 
 

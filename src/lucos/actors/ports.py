@@ -2,14 +2,15 @@
 
 | port       | actor name   | real adapter                    | embedded / simulated             |
 |------------|--------------|---------------------------------|----------------------------------|
-| Hypervisor | `hypervisor` | `hypervisors.libvirt`           | `hypervisors.simulated`          |
+| Hypervisor | `hypervisor` | `hypervisors.libvirt_adapter`   | `hypervisors.simulated`          |
 | Registry   | `registry`   | SQLite, etcd (`actors.real`)    | `actors.simulated.registry`      |
 | Links      | `links`      | `hypervisors.links` (Linux)     | `hypervisors.simulated_links`    |
 | Solver     | `solver`     | a process (`actors.real.solver`) | `actors.simulated.solver`       |
 | Transport  | (World.send) | gRPC and sealed UDP             | simulated network                |
 | Clock      | (World.now_s, World.after) | asyncio           | virtual                          |
 
-`actors.links` has the messages of Links.
+`actors.links` has the messages of Links. Other hosts send the messages with a `tag` to the host actor, which
+checks and forwards them. The tag is the name that older agents know.
 """
 
 from __future__ import annotations
@@ -107,7 +108,7 @@ class AbortMigration(Message, frozen=True):
     vm: str
 
 
-class SetWorkload(Message, frozen=True):
+class SetWorkload(Message, frozen=True, tag="SetLoad"):
     """Tell the guest to run another workload; answered by `Performed`."""
 
     call_id: int
@@ -115,7 +116,7 @@ class SetWorkload(Message, frozen=True):
     workload: str
 
 
-class Reboot(Message, frozen=True):
+class Reboot(Message, frozen=True, tag="RebootVm"):
     """Have the guest of a running VM boot again; answered by `Performed` when it does.
 
     It shuts down first, unless this is `hard`: then nobody asks it.
@@ -126,7 +127,7 @@ class Reboot(Message, frozen=True):
     hard: bool = False
 
 
-class RunCommand(Message, frozen=True):
+class RunCommand(Message, frozen=True, tag="RunInVm"):
     """Have a VM's guest run a line of its shell with `data` as input, or wait for the one with that `pid`.
 
     Answered by `Performed` with what it `ran`: when that has ended, and after `for_s` at the latest.
@@ -140,7 +141,7 @@ class RunCommand(Message, frozen=True):
     data: bytes = b""
 
 
-class SetSpec(Message, frozen=True):
+class SetSpec(Message, frozen=True, tag="Redescribe", omit_defaults=True):
     """Write another description of the VM of that id into its own record; answered by `Performed`.
 
     What its hypervisor decided when it began stays. With `only`, just these fields change.
@@ -152,7 +153,7 @@ class SetSpec(Message, frozen=True):
     only: tuple[str, ...] = ()
 
 
-class GiveBack(Message, frozen=True):
+class GiveBack(Message, frozen=True, tag="GiveVmBack"):
     """Leave a VM that was adopted to the hypervisor, as it runs; answered by `Performed`."""
 
     call_id: int
@@ -191,7 +192,7 @@ class Ping(Message, frozen=True):
     vm: str
 
 
-class Hold(Message, frozen=True):
+class Hold(Message, frozen=True, tag="HoldVm"):
     """Make a VM ready for a checkpoint of the same instant as others; answered by `Performed`.
 
     Its guest brings what it wrote to its disk; once `still`, it does not run. `hold` is a number of the
@@ -206,14 +207,14 @@ class Hold(Message, frozen=True):
     still: bool = False
 
 
-class LetGo(Message, frozen=True):
+class LetGo(Message, frozen=True, tag="LetVmGo"):
     """Let a VM go on that is held by that number, if it is."""
 
     vm: str
     hold: int
 
 
-class Checkpoint(Message, frozen=True):
+class Checkpoint(Message, frozen=True, tag="TakeCheckpoint"):
     """Keep the VM's disk as it is now, as the next version of the image that is called as the VM.
 
     Its data disks are kept too, and their versions are the answer's `images`; with `disk`, that one alone.
@@ -292,6 +293,7 @@ class Subscribe(Message, frozen=True):
 
 
 SWITCHED_OFF = "its guest switched itself off"
+PANIC = "kernel panic"
 
 
 class DomainChanged(Message, frozen=True):

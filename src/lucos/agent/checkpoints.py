@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from functools import partial
 
+from lucos.actors.ports import Checkpoint
 from lucos.agent import requests
 from lucos.agent.asking import Emit, documents_of
 from lucos.agent.operations import MARGIN_S, Operations
@@ -15,7 +16,6 @@ from lucos.environments.reconciler import SWITCH_TIMEOUT_S
 from lucos.environments.survey import find_ve, locations, resolve_target, unknown, ve_of
 from lucos.errors import Refused, UnknownObject
 from lucos.model import VeCheckpoint
-from lucos.resources.messages import TakeCheckpoint
 from lucos.resources.orders import CHECKPOINT_S
 
 
@@ -32,7 +32,7 @@ class CheckpointOperations(Operations):
         if memory:
             raise Refused("memory is kept of whole VEs only", hint=f"luc checkpoint {ve_of(target)} --memory")
 
-        return await self._each(emit, vms, where, partial(TakeCheckpoint, note=note), CHECKPOINT_S + 5.0)
+        return await self._each(emit, vms, where, partial(Checkpoint, note=note), CHECKPOINT_S + 5.0)
 
     async def checkpoints(self, request: requests.Checkpoints) -> list[CheckpointRow]:
         return [

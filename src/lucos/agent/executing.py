@@ -12,12 +12,13 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from lucos.actors import address
+from lucos.actors.ports import RunCommand
 from lucos.agent.asking import survey_of
 from lucos.agent.protocol import GuestRan
 from lucos.environments.survey import known_vms, locations, resolve_target
 from lucos.errors import LucError, OperationFailed, ResultLost, UnknownObject, Unreachable, from_wire
 from lucos.model.names import matches
-from lucos.resources.messages import HOST, Executed, RunInVm
+from lucos.resources.messages import HOST, Executed
 from lucos.resources.orders import COMMAND_MARGIN_S
 
 if TYPE_CHECKING:
@@ -95,7 +96,7 @@ async def run_in_guest(
             until_s = until_s or now_s() + timeout_s
             part_s = PART_S if pid and not (turn and turn.locked()) else SHORT_PART_S
             for_s = min(part_s, max(until_s - now_s(), 0.0))
-            question = partial(RunInVm, vm=vm, line=line, pid=pid, for_s=for_s, data=data)
+            question = partial(RunCommand, vm=vm, line=line, pid=pid, for_s=for_s, data=data)
             answer = await agent.runtime.ask(address(node, HOST), question, for_s + 2 * COMMAND_MARGIN_S)
         assert isinstance(answer, Executed)
         if answer.ran is None:

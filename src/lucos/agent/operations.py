@@ -13,6 +13,7 @@ import msgspec
 
 import lucos
 from lucos.actors import address
+from lucos.actors.ports import Reboot, SetWorkload
 from lucos.agent import requests
 from lucos.agent.asking import SURVEY_TIMEOUT_S, Emit, documents_of, explained, glance_at, survey_of
 from lucos.agent.description import AGENT, Describe, Description
@@ -61,7 +62,7 @@ from lucos.model import Event, VeCheckpoint, VeState, VirtualEnvironment, VmSpec
 from lucos.model.names import spelled
 from lucos.model.proposal import Proposal
 from lucos.model.workload import check_workload
-from lucos.resources.messages import HOST, Executed, RebootVm, SetLoad
+from lucos.resources.messages import HOST, Executed
 from lucos.resources.orders import REBOOT_S
 
 AGAIN_S = 0.5
@@ -288,7 +289,7 @@ class Operations:
         survey = await self._survey(ve_of(request.target))
         where, vms = locations(survey), resolve_target(survey, request.target)
         on = [vm for vm in vms if vm in where] or vms
-        question = partial(RebootVm, hard=request.hard)
+        question = partial(Reboot, hard=request.hard)
         outcomes = await self._each(emit, on, where, question, REBOOT_S + MARGIN_S)
         return [msgspec.structs.replace(o, state=VmState.RUNNING if o.ok else "") for o in outcomes]
 
@@ -325,7 +326,7 @@ class Operations:
         while True:
             spec, node = await self.locate(request.vm)
             try:
-                await self._executed(node, partial(SetLoad, vm=spec.id, workload=workload), 30.0)
+                await self._executed(node, partial(SetWorkload, vm=spec.id, workload=workload), 30.0)
                 return Outcome(spec.id, True, "running", node)
             except Unreachable:
                 if time.monotonic() >= deadline_s:

@@ -12,6 +12,7 @@ from functools import partial
 
 from msgspec.structs import replace
 
+from lucos.actors.ports import GiveBack
 from lucos.environments.luc import Luc
 from lucos.environments.messages import AdoptVm, ReleaseVm, Surveyed
 from lucos.environments.records import Gone, amend, create
@@ -37,7 +38,6 @@ from lucos.model import (
     VmState,
 )
 from lucos.model.names import NAME_MAX, VE_NAME_RULE, is_ve_name
-from lucos.resources.messages import GiveVmBack
 
 RELEASE_TIMEOUT_S = 15.0
 
@@ -111,7 +111,7 @@ async def release(luc: Luc, request: ReleaseVm) -> tuple[Outcome, ...]:
             await amend(luc.calls, vm.ve, lambda _: None, f"{vm.id}: ")
         if not node:
             return (Outcome(vm.id, True, VmState.READY),)
-        answer = await luc.ask_host(node, partial(GiveVmBack, vm=vm.id), RELEASE_TIMEOUT_S)
+        answer = await luc.ask_host(node, partial(GiveBack, vm=vm.id), RELEASE_TIMEOUT_S)
         if not answer.ok:
             raise OperationFailed(f"{vm.id}: {answer.error}", hint=f"luc release {vm.id} tries again")
     return (Outcome(vm.id, True, "released", node),)

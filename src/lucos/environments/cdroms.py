@@ -6,13 +6,13 @@ from functools import partial
 
 from msgspec.structs import replace
 
+from lucos.actors.ports import SetSpec
 from lucos.environments.datadisks import TELLING_S, look_up, record_change
 from lucos.environments.luc import Luc
 from lucos.environments.messages import ChangeCd
 from lucos.environments.survey import instances_of, locations, resolve_vm, ve_of
 from lucos.errors import Refused, from_wire
 from lucos.model import Outcome
-from lucos.resources.messages import Redescribe
 
 
 async def change_cd(luc: Luc, request: ChangeCd) -> tuple[Outcome, ...]:
@@ -27,7 +27,7 @@ async def change_cd(luc: Luc, request: ChangeCd) -> tuple[Outcome, ...]:
             raise Refused(f"{vm} has no CD drive", hint=hint)
         if node := locations(survey).get(vm, ""):
             now = instances_of(survey)[vm].spec
-            order = partial(Redescribe, spec=replace(now, cdroms=changed(now.cdroms)))
+            order = partial(SetSpec, spec=replace(now, cdroms=changed(now.cdroms)))
             answer = await luc.ask_host(node, order, TELLING_S)
             if not answer.ok:
                 raise from_wire(answer.kind, answer.error, f"luc info {vm} shows its CDs")

@@ -12,7 +12,7 @@ from functools import partial
 from msgspec.structs import replace
 
 from lucos.actors import Message
-from lucos.actors.ports import LEFT
+from lucos.actors.ports import LEFT, SetSpec, SetWorkload
 from lucos.environments.addressing import check_range, give_addresses, keep_addresses
 from lucos.environments.differences import Difference, difference
 from lucos.environments.diskclaims import has_disks, let_go
@@ -48,7 +48,7 @@ from lucos.placement.problem import Problem
 from lucos.plain import counted
 from lucos.resources import claims
 from lucos.resources.execution import beyond_hosts, nodes_of
-from lucos.resources.messages import Executed, Redescribe, SetLoad
+from lucos.resources.messages import Executed
 from lucos.resources.repair import repair_problem
 
 TELLING_TIMEOUT_S = 35.0
@@ -200,7 +200,7 @@ async def _change(
     loads = {vm: spec.workload for vm, spec in change.before.items()}
     specs = {vm.id: replace(vm, workload=loads.get(vm.id, vm.workload)) for vm in ve.vms}
     await _tell(luc, _described(specs), where, "new description")
-    orders = {vm: partial(SetLoad, vm=vm, workload=load) for vm, load in change.workloads.items()}
+    orders = {vm: partial(SetWorkload, vm=vm, workload=load) for vm, load in change.workloads.items()}
     await _tell(luc, orders, where, "workload")
     return outcomes
 
@@ -221,7 +221,7 @@ def _unbound(vm: VmSpec, rules: Container[Constraint]) -> VmSpec:
 
 
 def _described(specs: Mapping[str, VmSpec]) -> dict[str, Callable[[int], Message]]:
-    return {vm: partial(Redescribe, spec=spec) for vm, spec in specs.items()}
+    return {vm: partial(SetSpec, spec=spec) for vm, spec in specs.items()}
 
 
 async def _tell(

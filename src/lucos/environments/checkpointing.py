@@ -13,6 +13,7 @@ from functools import partial
 from msgspec.structs import replace
 
 from lucos.actors import Message, address
+from lucos.actors.ports import Checkpoint, Hold, LetGo
 from lucos.environments.checkpoints import choose, forget, next_number, read, surplus, write
 from lucos.environments.luc import Luc, check_answers
 from lucos.environments.messages import CheckpointVe, RemoveCheckpoint
@@ -20,7 +21,7 @@ from lucos.environments.survey import find_ve, locations, resolve_ve, with_machi
 from lucos.errors import LucError, OperationFailed, Refused, from_wire
 from lucos.model import Outcome, VeCheckpoint, VeState, VirtualEnvironment
 from lucos.plain import counted
-from lucos.resources.messages import HOST, Executed, HoldVm, LetVmGo, TakeCheckpoint
+from lucos.resources.messages import HOST, Executed
 from lucos.resources.orders import CHECKPOINT_S
 
 # For all guests to bring what they wrote to their disks.
@@ -70,14 +71,14 @@ async def _keep(
         return {vm: answer for vm, answer in answers.items() if answer}
 
     try:
-        await ask(partial(HoldVm, hold=hold, for_s=READY_S), READY_S)
-        stood = await ask(partial(HoldVm, hold=hold, for_s=STILL_S, still=True), STILL_S)
+        await ask(partial(Hold, hold=hold, for_s=READY_S), READY_S)
+        stood = await ask(partial(Hold, hold=hold, for_s=STILL_S, still=True), STILL_S)
         # All stand still now. A host whose hold has run out refuses to save the disk.
-        take = partial(TakeCheckpoint, note=request.note, hold=hold, memory=request.memory)
+        take = partial(Checkpoint, note=request.note, hold=hold, memory=request.memory)
         kept = await ask(take, CHECKPOINT_S + STILL_S)
     except OperationFailed:
         for vm in ve.vms:
-            luc.world.send(address(where[vm.id], HOST), LetVmGo(vm.id, hold))
+            luc.world.send(address(where[vm.id], HOST), LetGo(vm.id, hold))
         raise
     times_s = [answer.time_s for answer in stood.values()]
     data = {image.partition("@")[0]: image for answer in kept.values() for image in answer.images}

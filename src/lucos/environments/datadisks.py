@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from lucos.actors import address
 from lucos.actors.keeping import Revert
-from lucos.actors.ports import HYPERVISOR, LAST, Performed
+from lucos.actors.ports import HYPERVISOR, LAST, Checkpoint, Performed, SetSpec
 from lucos.environments.checkpoints import leave_out
 from lucos.environments.diskclaims import (
     DISKS,
@@ -40,7 +40,7 @@ from lucos.errors import AlreadyExists, InputError, OperationFailed, Refused, fr
 from lucos.model import DataDisk, Outcome, VirtualEnvironment, VmSpec
 from lucos.model.datadisk import DISKS_MAX
 from lucos.resources import claims
-from lucos.resources.messages import HOST, Executed, Redescribe, TakeCheckpoint
+from lucos.resources.messages import HOST, Executed
 from lucos.resources.orders import CHECKPOINT_S
 from lucos.resources.records import amended
 
@@ -139,7 +139,7 @@ async def _snapshot(luc: Luc, request: ManageDisk, record: DiskRecord) -> Outcom
     disk, vm = record.disk, record.vm
     node = locations(await luc.survey(ve_of(vm))).get(vm, "") if vm else ""
     if node:
-        keep = partial(TakeCheckpoint, vm=vm, note=request.note, disk=disk.name)
+        keep = partial(Checkpoint, vm=vm, note=request.note, disk=disk.name)
         answer = await luc.calls.reply(address(node, HOST), keep, CHECKPOINT_S)
         if answer is None or not answer.ok:
             why = answer.error if answer else f"{node} did not answer in time"
@@ -186,7 +186,7 @@ async def _set_disks(
             check_seen(survey.lost, [vm])
         return "", None
     now = replace(instances_of(survey)[vm].spec, disks=disks)
-    return where[vm], await luc.ask_host(where[vm], partial(Redescribe, spec=now), TELLING_S)
+    return where[vm], await luc.ask_host(where[vm], partial(SetSpec, spec=now), TELLING_S)
 
 
 # --- Without --------------------------------------------------------------------------------------------

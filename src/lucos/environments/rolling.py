@@ -14,6 +14,7 @@ from typing import Any
 import msgspec
 
 from lucos.actors import Message, Reply, perform
+from lucos.actors.ports import Checkpoint, Hold, RunCommand
 from lucos.environments.checkpointing import READY_S
 from lucos.environments.identity import AFTER_CLOUD_INIT, identity_script
 from lucos.environments.luc import ACTION_TIMEOUT_S, Luc
@@ -31,7 +32,7 @@ from lucos.model import Boot, Kill, Outcome, Resume, VmSpec, VmState
 from lucos.model.fleet import Fleet
 from lucos.resources import claims
 from lucos.resources.execution import AGAIN_S
-from lucos.resources.messages import Execute, Executed, HoldVm, RunInVm, TakeCheckpoint
+from lucos.resources.messages import Execute, Executed
 
 # A host gets no more VMs after so many failures in a row, and an image after so many without any success.
 STRIKES = 2
@@ -176,7 +177,7 @@ class Rolling:
             if self.interrupted:
                 raise OperationFailed(INTERRUPTED)
             try:
-                ran = (await self._ask(vm, partial(RunInVm, vm=vm, line=line, pid=pid))).ran
+                ran = (await self._ask(vm, partial(RunCommand, vm=vm, line=line, pid=pid))).ran
             except UnknownObject:
                 await self._follow(vm)
             except EnvironmentMissing as error:
@@ -218,9 +219,9 @@ class Rolling:
     async def _keep_memory(self, spec: VmSpec) -> None:
         """A checkpoint of this VM is what the others of its kind resume from."""
         vm, hold = spec.id, self._luc.calls.number()
-        await self._ask(vm, partial(HoldVm, vm=vm, hold=hold, for_s=READY_S))
-        await self._ask(vm, partial(HoldVm, vm=vm, hold=hold, for_s=READY_S, still=True))
-        kept = await self._ask(vm, partial(TakeCheckpoint, vm=vm, hold=hold, memory=True))
+        await self._ask(vm, partial(Hold, vm=vm, hold=hold, for_s=READY_S))
+        await self._ask(vm, partial(Hold, vm=vm, hold=hold, for_s=READY_S, still=True))
+        kept = await self._ask(vm, partial(Checkpoint, vm=vm, hold=hold, memory=True))
         self.templates[_kind(spec)] = f"{vm}@{kept.version}"
 
     async def _end(self, vm: str) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from lucos.actors.ports import SWITCHED_OFF
+from lucos.actors.ports import PANIC, SWITCHED_OFF
 
 # libvirt's numbers, stable since they are its ABI: (event, detail) -> change; detail None is any other.
 _STARTED, _SUSPENDED, _RESUMED, _STOPPED, _CRASHED = 2, 3, 4, 5, 8
@@ -26,7 +26,7 @@ _CHANGES: dict[tuple[int, int | None], str] = {
 def reason(event: int, detail: int) -> str:
     """Why it happened, where that is worth telling."""
     if (event, detail) in ((_CRASHED, 0), (_STOPPED, 2)):
-        return "kernel panic"
+        return PANIC
     return SWITCHED_OFF if (event, detail) == (_STOPPED, 0) else ""
 
 

@@ -9,7 +9,9 @@ from __future__ import annotations
 import re
 from typing import NamedTuple
 
-NO_BOOT_DEVICE, PANIC, LOADER = "no boot device", "kernel panic", "boot loader hangs"
+from lucos.actors import ports
+
+NO_BOOT_DEVICE, PANIC, LOADER = "no boot device", ports.PANIC, "boot loader hangs"
 _ESCAPE = re.compile(r"\x1b\[[0-9;=?]*[A-Za-z]|[^\n -~]")
 _CURSOR_MOVE = re.compile(r"\x1b\[[0-9;]*H")
 _PANIC = re.compile(r"Kernel panic - not syncing: (.*)")

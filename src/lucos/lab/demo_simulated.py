@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from lucos.actors import address
+from lucos.actors.ports import SetWorkload
 from lucos.actors.simulated import Link, Network
 from lucos.environments.messages import ENVIRONMENTS, RunVe
 from lucos.errors import OperationFailed
@@ -12,7 +13,7 @@ from lucos.lab.account import Account, Report, Say
 from lucos.lab.shop import BUSY_PCT, CPUS, HOSTS, NEAR_FULL_PCT, RTT_MS, SITES, demo_ve
 from lucos.model import Resources
 from lucos.overlay import successor_order
-from lucos.resources.messages import HOST, SetLoad
+from lucos.resources.messages import HOST
 from lucos.simulator import SimulatedLuc
 
 SEED = 1
@@ -48,7 +49,7 @@ def run_simulated(say: Say) -> Account:
         return places
 
     def load(vm: str, node: str, workload: str) -> None:
-        order = SetLoad(0, vm, workload)
+        order = SetWorkload(0, vm, workload)
         simulation.transmit(node, "demo", address(node, HOST), order)
 
     def clock() -> float:

@@ -50,7 +50,6 @@ from lucos.resources.messages import (
     Executed,
     Granted,
     InFlight,
-    LetVmGo,
     RemindMe,
     Reserve,
     Reserved,
@@ -147,8 +146,8 @@ class Host(Actor):
                 self._step_aside(call_id, sender)
             case _ if isinstance(message, Order):
                 self._orders.take(message, sender)
-            case LetVmGo(vm=vm, hold=hold):
-                self.world.send(HYPERVISOR, LetGo(vm, hold))
+            case LetGo():
+                self.world.send(HYPERVISOR, message)
             case _:
                 pass
 

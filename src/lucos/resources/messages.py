@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from lucos.actors import Message
-from lucos.actors.ports import Ran
+from lucos.actors.ports import Performed
 from lucos.model import AnyAction, Boot, Instance, Node, Resources, Resume, VmSpec
 
 HOST = "host"
@@ -42,17 +42,9 @@ class Execute(Message, frozen=True):
         return isinstance(self.action, Boot) or (isinstance(self.action, Resume) and bool(self.image))
 
 
-class Executed(Message, frozen=True):
-    call_id: int
-    ok: bool
-    error: str = ""
-    kind: str = ""
-    duration_s: float = 0.0
-    downtime_ms: float = 0.0
-    version: int = 0
-    time_s: float = 0.0
-    ran: Ran | None = None
-    images: tuple[str, ...] = ()
+class Executed(Performed, frozen=True):
+    """The host actor's answer to `Execute`, and to the port's messages that it forwards (`orders.Order`)."""
+
     unsure: bool = False  # the action failed without an answer, and may happen all the same
 
 
@@ -165,75 +157,6 @@ class SteppedAside(Message, frozen=True):
     leased: int
     lasts_s: float
     error: str = ""
-
-
-class Redescribe(Message, frozen=True):
-    """Give a VM of this node another description (other rules that bind it); answered by `Executed`."""
-
-    call_id: int
-    spec: VmSpec
-
-
-class SetLoad(Message, frozen=True):
-    """Change a VM's workload; answered by `Executed`."""
-
-    call_id: int
-    vm: str
-    workload: str
-
-
-class RebootVm(Message, frozen=True):
-    """Have a VM's guest boot again (see `ports.Reboot`); answered by `Executed`."""
-
-    call_id: int
-    vm: str
-    hard: bool = False
-
-
-class RunInVm(Message, frozen=True):
-    """Have a VM's guest run a line of its shell (see `ports.RunCommand`); answered by `Executed`."""
-
-    call_id: int
-    vm: str
-    line: str = ""
-    pid: int = 0
-    for_s: float = 5.0
-    data: bytes = b""
-
-
-class HoldVm(Message, frozen=True):
-    """Make a VM ready for a checkpoint beside others (see `ports.Hold`); answered by `Executed`."""
-
-    call_id: int
-    vm: str
-    hold: int
-    for_s: float
-    still: bool = False
-
-
-class GiveVmBack(Message, frozen=True):
-    """Leave a VM that was adopted to its hypervisor (see `ports.GiveBack`); answered by `Executed`."""
-
-    call_id: int
-    vm: str
-
-
-class LetVmGo(Message, frozen=True):
-    """Let a VM go on that was held for a checkpoint."""
-
-    vm: str
-    hold: int
-
-
-class TakeCheckpoint(Message, frozen=True):
-    """Keep a VM's disk as it is now (see `ports.Checkpoint`); answered by `Executed` with its version."""
-
-    call_id: int
-    vm: str
-    note: str = ""
-    hold: int = 0
-    memory: bool = False
-    disk: str = ""
 
 
 # --- from the host actor to the scheduler of its node ----------------------------------------------

@@ -9,7 +9,7 @@ from functools import partial
 from msgspec.structs import replace
 
 from lucos.actors import Calls, World, address
-from lucos.actors.ports import SWITCHED_OFF, DomainChanged
+from lucos.actors.ports import PANIC, SWITCHED_OFF, DomainChanged
 from lucos.errors import AlreadyExists, InputError, LucError, Refused, RegistryFailed, UnknownObject
 from lucos.model import Vjob, VjobRow
 from lucos.model.vjob import Exit, meant_by
@@ -136,7 +136,7 @@ class Desk:
     async def report(self, event: DomainChanged) -> None:
         """Record it when a vjob's VM on this node has ended: only its host knows how."""
         vm, stopped = event.vm, event.change == "stopped"
-        if not (stopped or event.change == "crashed" or event.detail.startswith("kernel panic")):
+        if not (stopped or event.change == "crashed" or event.detail.startswith(PANIC)):
             return
 
         def mark(record: VjobRecord | None) -> VjobRecord:
