@@ -7,7 +7,6 @@ from ve_stories import Story, environment
 
 from lucos.actors import address
 from lucos.actors.ports import SetWorkload
-from lucos.environments.differences import VM_FIELDS
 from lucos.environments.messages import ENVIRONMENTS, ApplyVe, Managed, Planned, PlanVe
 from lucos.model import (
     Boot,
@@ -25,6 +24,7 @@ from lucos.model import (
     VmSpec,
 )
 from lucos.model.proposal import Proposal
+from lucos.model.vmfields import VM_FIELDS
 from lucos.resources.messages import HOST, SetDraining
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Container, Iterator
-from enum import Enum
 
 import msgspec
 from msgspec.structs import replace
@@ -13,48 +12,7 @@ from lucos.environments.survey import check_seen, find_ve, instances_of
 from lucos.errors import Refused
 from lucos.model import Constraint, Reliability, VirtualEnvironment, VmSpec
 from lucos.model.limits import MEMORY_STEP_MIB
-
-
-class Changes(Enum):
-    """When a VM gets what the file says of a field."""
-
-    LIVE = "while it runs"
-    GROWS = "while it runs, if that is more and within the maximum with which it started"
-    RESTART = "when it was stopped and starts again"
-    FIRST_START = "when it first starts"
-    ELSEWHERE = "the file says it of the VE as a whole, or not at all"
-
-
-VM_FIELDS = {
-    "id": Changes.ELSEWHERE,
-    "ve": Changes.ELSEWHERE,
-    "image": Changes.RESTART,
-    "cpu": Changes.GROWS,
-    "memory_mib": Changes.GROWS,
-    "cpu_model": Changes.RESTART,
-    "workload": Changes.LIVE,
-    "constraints": Changes.ELSEWHERE,
-    "leased": Changes.ELSEWHERE,
-    "heartbeat_s": Changes.ELSEWHERE,
-    "interface": Changes.ELSEWHERE,
-    "cloud_init": Changes.FIRST_START,
-    "machine": Changes.ELSEWHERE,
-    "adopted": Changes.ELSEWHERE,
-    "fresh": Changes.RESTART,
-    "disk_gib": Changes.LIVE,
-    "lan": Changes.RESTART,
-    "disks": Changes.ELSEWHERE,
-    "durability": Changes.LIVE,
-    "hardware": Changes.RESTART,
-    "cdroms": Changes.LIVE,
-    "cards": Changes.RESTART,
-    "leases": Changes.ELSEWHERE,
-    "cpu_max": Changes.RESTART,
-    "memory_max_mib": Changes.RESTART,
-    "limits": Changes.LIVE,
-    "lan_allow": Changes.ELSEWHERE,
-    "uuid": Changes.RESTART,
-}
+from lucos.model.vmfields import VM_FIELDS, Changes
 
 
 class Difference(msgspec.Struct, frozen=True):

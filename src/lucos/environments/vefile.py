@@ -47,6 +47,7 @@ from lucos.model.fleet import Fleet, Rollout
 from lucos.model.hardware import CD_DRIVES
 from lucos.model.limits import Limits
 from lucos.model.names import NAME_MAX, VE_NAME_RULE, VeName, VmName, host_name, is_ve_name
+from lucos.model.vmfields import VmTable
 from lucos.model.workload import check_workload
 from lucos.plasma import Source, compile_script, format_script
 from lucos.texts import parse_toml, read_text
@@ -78,9 +79,6 @@ CpuModel = Annotated[
         description="host, or a name as virsh cpu-models x86_64 lists them",
     ),
 ]
-Cpu = Annotated[int, msgspec.Meta(ge=1, le=255)]
-MemoryMib = Annotated[int, msgspec.Meta(ge=1, le=16 * 1024 * 1024)]
-_DEFAULT = VmSpec("", "", "")
 
 
 class DiskLife(StrEnum):
@@ -102,17 +100,12 @@ class _Limits(Limits, frozen=True, forbid_unknown_fields=True):
     pass
 
 
-class _Group(Hardware, frozen=True, forbid_unknown_fields=True):
-    name: VmName
+class _Group(VmTable, frozen=True, forbid_unknown_fields=True):
     count: Count | None = None
-    cpu: Cpu = _DEFAULT.cpu
-    memory_mib: MemoryMib = _DEFAULT.memory_mib
-    workload: str = _DEFAULT.workload
     image: Image | None = None
     cpu_model: CpuModel | None = None
     disk: DiskLife | None = None
     address: str = ""
-    disk_gib: DiskGib | None = None
     durability: Durability | None = None
     lan: LanName | None = None
     gateway: str = ""
@@ -121,8 +114,6 @@ class _Group(Hardware, frozen=True, forbid_unknown_fields=True):
     mac: str = ""
     uuid: Uuid = ""
     card: FurtherCards = []
-    cpu_max: Cpu | None = None
-    memory_max_mib: MemoryMib | None = None
     limits: _Limits = _Limits()
 
     def cards(self) -> list[CardTable]:
@@ -234,26 +225,21 @@ def _described(content: _File, places: Places, text: str, file: str, reading: Re
                 id=full,
                 ve=content.ve.name,
                 image=group.image or content.ve.image or "",
-                cpu=group.cpu,
-                memory_mib=group.memory_mib,
-                workload=group.workload,
                 constraints=binding.get(full, ()),
                 leased=content.reliability.restart is not Restart.NEVER,
                 heartbeat_s=content.reliability.heartbeat_s,
                 cloud_init=cloud_init,
                 cpu_model=group.cpu_model or content.ve.cpu_model or "",
                 fresh=(group.disk or content.ve.disk) is DiskLife.FRESH,
-                disk_gib=group.disk_gib or 0,
                 lan=cards.lan.get(full),
                 disks=tuple(disks.get(full, ())),
                 durability=group.durability or content.ve.durability,
                 hardware=hardware,
                 cdroms=cdroms,
                 cards=tuple(cards.further.get(full, ())),
-                cpu_max=group.cpu_max or 0,
-                memory_max_mib=group.memory_max_mib or 0,
                 limits=Limits(*msgspec.structs.astuple(group.limits)),
                 uuid=group.uuid.lower(),
+                **group.spec_fields(),
             )
         )
     addresses = {

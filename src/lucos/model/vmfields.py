@@ -1,0 +1,75 @@
+"""How VE files set the fields of `VmSpec`, and when a change takes effect."""
+
+from __future__ import annotations
+
+from enum import Enum
+from typing import Annotated, Any
+
+import msgspec
+
+from lucos.model.datadisk import DiskGib
+from lucos.model.entities import VmSpec
+from lucos.model.hardware import FIELDS, Hardware
+from lucos.model.names import VmName
+
+Cpu = Annotated[int, msgspec.Meta(ge=1, le=255)]
+MemoryMib = Annotated[int, msgspec.Meta(ge=1, le=16 * 1024 * 1024)]
+_DEFAULT = VmSpec("", "", "")
+
+
+class VmTable(Hardware, frozen=True):
+    """The `name` of a [[vm]], and its keys that go unchanged into the `VmSpec` field of the same name."""
+
+    name: VmName
+    cpu: Cpu = _DEFAULT.cpu
+    memory_mib: MemoryMib = _DEFAULT.memory_mib
+    workload: str = _DEFAULT.workload
+    disk_gib: DiskGib | None = None
+    cpu_max: Cpu | None = None
+    memory_max_mib: MemoryMib | None = None
+
+    def spec_fields(self) -> dict[str, Any]:
+        keys = set(VmTable.__struct_fields__) - {"name", *FIELDS}
+        return {key: value for key in keys if (value := getattr(self, key)) is not None}
+
+
+class Changes(Enum):
+    """When a change to a field reaches the VM."""
+
+    LIVE = "while it runs"
+    GROWS = "while it runs, if that is more and within the maximum with which it started"
+    RESTART = "when it was stopped and starts again"
+    FIRST_START = "when it first starts"
+    ELSEWHERE = "the file says it of the VE as a whole, or not at all"
+
+
+VM_FIELDS = {
+    "id": Changes.ELSEWHERE,
+    "ve": Changes.ELSEWHERE,
+    "image": Changes.RESTART,
+    "cpu": Changes.GROWS,
+    "memory_mib": Changes.GROWS,
+    "cpu_model": Changes.RESTART,
+    "workload": Changes.LIVE,
+    "constraints": Changes.ELSEWHERE,
+    "leased": Changes.ELSEWHERE,
+    "heartbeat_s": Changes.ELSEWHERE,
+    "interface": Changes.ELSEWHERE,
+    "cloud_init": Changes.FIRST_START,
+    "machine": Changes.ELSEWHERE,
+    "adopted": Changes.ELSEWHERE,
+    "fresh": Changes.RESTART,
+    "disk_gib": Changes.LIVE,
+    "lan": Changes.RESTART,
+    "disks": Changes.ELSEWHERE,
+    "durability": Changes.LIVE,
+    "hardware": Changes.RESTART,
+    "cdroms": Changes.LIVE,
+    "cards": Changes.RESTART,
+    "leases": Changes.ELSEWHERE,
+    "cpu_max": Changes.RESTART,
+    "memory_max_mib": Changes.RESTART,
+    "limits": Changes.LIVE,
+    "lan_allow": Changes.ELSEWHERE,
+    "uuid": Changes.RESTART,
+}
