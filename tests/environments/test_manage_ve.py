@@ -102,7 +102,7 @@ def test_a_move_to_a_node_nobody_knows_or_that_died_is_refused(story: Story) -> 
     assert (silent.kind, silent.error) == ("Unreachable", f"{dead} does not answer")
     story.pass_time(15.0)
     gone = story.move("web", dead)
-    assert gone.error
+    assert gone.error == f"{dead} is down, or has left the LUC"
     assert story.where("shop.web") not in ("", dead)
 
 

@@ -272,6 +272,7 @@ def test_only_a_whole_ve_is_suspended_and_only_a_sleeping_one_resumed(story: Sto
     story.started("shop", "web", "db", memory_mib=900)
     assert story.switch("resume", "shop").error == "a VE that is running cannot resume"
     assert story.switch("suspend", "shp").error == "no VE is called shp"
+    assert story.switch("suspend", "shop.web").error == "shop.web is a VM, not a VE"
     lost = story.where("shop.web")
     story.luc.crash_host(lost)
     story.pass_time(10.0)

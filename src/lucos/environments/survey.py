@@ -62,6 +62,9 @@ def resolve_ve(survey: Surveyed, name: str) -> VirtualEnvironment:
     """As `find_ve`, but raises `UnknownObject`."""
     if ve := find_ve(survey, name):
         return ve
+    if name in known_vms(survey):
+        hint = f"this command takes a whole VE: {name.partition('.')[0]}; luc pause and luc stop take one VM"
+        raise UnknownObject(f"{name} is a VM, not a VE", hint=hint)
     raise unknown("VE", name, (ve.name for ve in survey.ves))
 
 
@@ -173,6 +176,9 @@ def check_move(survey: Surveyed, vm: str, node: str) -> None:
     if node in survey.silent:
         raise Unreachable(f"{node} does not answer", hint="luc node ls shows which hosts are alive")
     if node not in survey.snapshots:
+        if any(member.node == node for member in survey.members):
+            hint = "luc node ls shows which hosts are alive"
+            raise UnknownObject(f"{node} is down, or has left the LUC", hint=hint)
         raise unknown("node", node, survey.snapshots)
     here, there = survey.snapshots[host_of(survey, vm)], survey.snapshots[node].node
     spec = next(instance.spec for instance in here.instances if instance.spec.id == vm)
