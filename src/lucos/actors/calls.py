@@ -23,7 +23,7 @@ class CallAgain(Reminder, frozen=True):
 
 
 class UnderWay(Message, frozen=True):
-    """To who asks again: it is being done. The time for its answer begins from now."""
+    """The reply to a repeated question that is still being worked on. It restarts the caller's timeout."""
 
     call_id: int
 
@@ -58,10 +58,12 @@ class Calls:
         then: Then,
         again_s: float = 0.0,
     ) -> int:
-        """Send `question(call_id)` to `to`; `then(answer | None)` follows.
+        """Send `question(call_id)` to `to`; `then(answer
 
-        With `again_s` it is sent again so often, to one who knows by its `call_id` that it is the same; each
-        `UnderWay` from there gives the answer `timeout_s` more.
+         None)` follows.
+
+        With `again_s` the question is repeated at that interval, and the receiver must recognise repeats by
+        their `call_id`. Each `UnderWay` restarts the timeout.
         """
         call_id = self.number()
         timer = self._world.after(timeout_s, CallTimeout(call_id))
@@ -111,7 +113,7 @@ class Calls:
         return Reply(lambda then: self.ask_all(questions, timeout_s, then))
 
     def pause(self, delay_s: float) -> Reply[None]:
-        """`await` it to go on so much later."""
+        """`await` it to continue after a delay."""
 
         def begin(then: Then) -> None:
             call_id = self.number()
@@ -124,7 +126,7 @@ class Calls:
         self.settle(CallTimeout(call_id))
 
     def forget(self, call_id: int) -> None:
-        """Nobody waits for the answer any more; harmless when it has come."""
+        """Drop an open call without calling its `then`; harmless if it is settled."""
         if again := self._again.pop(call_id, None):
             again[3].cancel()
         entry = self._open.pop(call_id, None)

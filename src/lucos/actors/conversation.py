@@ -1,7 +1,6 @@
-"""What an actor says with others, as one coroutine: each `await` lasts until the answer is there.
+"""Runs an actor's protocol as one coroutine, in which each `await` waits for an answer.
 
-There is no event loop. Each answer takes the coroutine one step further, within the `receive` that it
-came to.
+There is no event loop. The `receive` that gets an answer advances the coroutine by one step.
 """
 
 from __future__ import annotations
@@ -15,7 +14,7 @@ T = TypeVar("T")
 
 
 class Reply(Generic[T]):
-    """`await Reply(begin)` calls `begin(then)`, and lasts until `then` is called with what it gives."""
+    """`await Reply(begin)` calls `begin(then)`, and returns the value that is later passed to `then`."""
 
     def __init__(self, begin: Callable[[Callable[[T], None]], object]) -> None:
         self.begin = begin
@@ -25,14 +24,14 @@ class Reply(Generic[T]):
 
 
 async def success(begin: Callable[[Callable[[LucError | None], None]], object]) -> None:
-    """As `Reply`, for what ends with an error or with None. Raises that error."""
+    """Like `Reply`, for a callback that gets an error or None. Raises the error."""
     error = await Reply(begin)
     if error is not None:
         raise error
 
 
 def perform(conversation: Coroutine[Reply[Any], Any, None]) -> None:
-    """Begin it. What it raises escapes from the `receive` in which that happens."""
+    """Start a coroutine. Its exceptions escape from the `receive` that advances it."""
 
     def go_on(answer: Any) -> None:
         try:

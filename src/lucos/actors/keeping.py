@@ -1,4 +1,4 @@
-"""What the hypervisor port is asked about disks that no VM uses now. Any host can do it."""
+"""Messages to the hypervisor port about disks that no VM uses. Any host can answer them."""
 
 from __future__ import annotations
 
@@ -6,10 +6,7 @@ from lucos.actors.message import Message
 
 
 class Forget(Message, frozen=True):
-    """Drop versions of images (`NAME@NUMBER`) that checkpoints made; answered by `Performed`.
-
-    What is in use stays, and what is gone already is as good.
-    """
+    """Delete versions (`NAME@NUMBER`) of checkpoints, unless in use or gone; answered by `Performed`."""
 
     call_id: int
     images: tuple[str, ...]
@@ -27,10 +24,9 @@ class Discard(Message, frozen=True):
 
 
 class Revert(Message, frozen=True):
-    """Have an image that is called as a VM or data disk be what it was as `NAME@VERSION`.
+    """Revert the image of a stopped VM or unused data disk to `NAME@VERSION`.
 
-    That VM or disk must be off. Answered by `Performed` with the version that it is then, also for `NAME`
-    alone, which changes nothing.
+    Answered by `Performed` with the resulting version. `NAME` alone only asks for that version.
     """
 
     call_id: int

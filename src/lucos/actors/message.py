@@ -32,7 +32,7 @@ class Message(msgspec.Struct, frozen=True, tag=True):
 
 
 class Reminder(Message, frozen=True):
-    """What an actor sends to itself, for later. No decoder knows it, so it comes from no other node."""
+    """A message that an actor sends to itself. The decoder omits it, so no other node can send one."""
 
     def __init_subclass__(cls, **_: Any) -> None:
         pass

@@ -1,4 +1,4 @@
-"""The ports: what trackers ask of the world outside, as messages. Each adapter is an actor that answers.
+"""The ports: the messages by which trackers use the outside world. An adapter answers each port.
 
 | port       | actor name   | real adapter                    | embedded / simulated             |
 |------------|--------------|---------------------------------|----------------------------------|
@@ -36,17 +36,18 @@ LAST = "@last"
 
 
 class Perform(Message, frozen=True):
-    """Do `action` on this node's hypervisor; answered by one `Performed` to the sender, whatever happens.
+    """Do `action` on this node's hypervisor. The sender always gets exactly one `Performed`.
 
-    `spec` goes with boot, and `image` when its disk shall be that of another image than `spec` names, or
-    `LEFT` or `LAST`. When a VM has ended, the store keeps its disk unless its `spec` says `fresh`. Both
-    go with the resume of a VM that slept elsewhere: `image` is the checkpoint of its sleep.
-    With the checkpoint of another VM it `clones` that.
-    To boot a VM that is `adopted` is to take it over as it runs, and to start it if it is off.
-    `destination_address` (the peer's migration address) goes with migrate, and `bandwidth_mibps` 0 means no
-    cap. Migrations end by `timeout_s` at the latest: converged, or aborted with
-    the VM still running at the source. With `post_copy` one that takes long goes on at the destination before
-    all of its memory is there, and then has no way back. `force` overrides the refusal on QEMU < 8.
+    Boot needs `spec`. `image` overrides the spec's image, and may be `LEFT` or `LAST`. Booting an `adopted`
+    VM takes it over, and starts it if it is off. The store keeps the disk of an ended VM unless it is
+    `fresh`.
+
+    Resuming a VM that was suspended elsewhere needs `spec`, and its checkpoint as `image`. With the
+    checkpoint of another VM, the action `clones` that VM.
+
+    Migrate needs `destination_address`; `bandwidth_mibps` 0 means no cap. By `timeout_s` the migration has
+    finished, or was aborted with the VM still on the source. With `post_copy` a slow migration switches to
+    the destination early, and then cannot be aborted. `force` overrides the refusal on QEMU < 8.
     """
 
     call_id: int
@@ -65,10 +66,7 @@ class Perform(Message, frozen=True):
 
 
 class Ran(msgspec.Struct, frozen=True):
-    """A command in a guest, by its process there. It has no `code` while it runs.
-
-    `out` and `err` are what it has printed, `cut` if that was too much.
-    """
+    """A command in a guest. `code` is None while it runs. `cut` means that its output was truncated."""
 
     pid: int
     code: int | None = None
@@ -83,11 +81,10 @@ class Ran(msgspec.Struct, frozen=True):
 
 
 class Performed(Message, frozen=True):
-    """Outcome of what was asked of the hypervisor. `downtime_ms` is the guest's freeze in a migration,
-    `version` what a `Checkpoint` made, `time_s` when it was done by the host's clock, for people. `images`
-    are those that a `Discard` made of disks, by VM, "" for one that had none.
+    """The hypervisor's answer. On failure, `error` says why and `kind` names a class of `lucos.errors`.
 
-    On failure `error` says why, and `kind` is the name of the error class in lucos.errors.
+    `downtime_ms` is the guest's freeze in a migration. `version` is the result of a `Checkpoint`. `time_s` is
+    the host's time, for display. After a `Discard`, `images` has one image per VM, "" if it had no disk.
     """
 
     call_id: int
@@ -117,10 +114,7 @@ class SetWorkload(Message, frozen=True, tag="SetLoad"):
 
 
 class Reboot(Message, frozen=True, tag="RebootVm"):
-    """Have the guest of a running VM boot again; answered by `Performed` when it does.
-
-    It shuts down first, unless this is `hard`: then nobody asks it.
-    """
+    """Reboot a running VM; answered by `Performed` when it boots. `hard` skips the guest's shutdown."""
 
     call_id: int
     vm: str
@@ -128,9 +122,9 @@ class Reboot(Message, frozen=True, tag="RebootVm"):
 
 
 class RunCommand(Message, frozen=True, tag="RunInVm"):
-    """Have a VM's guest run a line of its shell with `data` as input, or wait for the one with that `pid`.
+    """Run a shell line in a guest with `data` as input, or wait for the earlier command with that `pid`.
 
-    Answered by `Performed` with what it `ran`: when that has ended, and after `for_s` at the latest.
+    Answered by `Performed` with `ran` when the command ends, or after `for_s` at the latest.
     """
 
     call_id: int
@@ -142,10 +136,9 @@ class RunCommand(Message, frozen=True, tag="RunInVm"):
 
 
 class SetSpec(Message, frozen=True, tag="Redescribe", omit_defaults=True):
-    """Write another description of the VM of that id into its own record; answered by `Performed`.
+    """Replace the stored description of a VM, or `only` some fields; answered by `Performed`.
 
-    What its hypervisor decided when it began stays. With `only`, just these fields change.
-    First it gets the data disks that are described, and no others, and larger disks where it says so.
+    Choices that the hypervisor made at boot stay. It first attaches, detaches and enlarges disks to match.
     """
 
     call_id: int
@@ -154,17 +147,17 @@ class SetSpec(Message, frozen=True, tag="Redescribe", omit_defaults=True):
 
 
 class GiveBack(Message, frozen=True, tag="GiveVmBack"):
-    """Leave a VM that was adopted to the hypervisor, as it runs; answered by `Performed`."""
+    """Return an adopted VM to libvirt without stopping it; answered by `Performed`."""
 
     call_id: int
     vm: str
 
 
 class Guard(Message, frozen=True):
-    """Until `until_s` on the node's clock those of its leased VMs may run that are in `vms`.
+    """Allow the leased VMs in `vms` to run until `until_s` on the node's clock.
 
-    All others are frozen, and so are all when that time is over, whatever becomes of the agent. A frozen VM
-    goes on when a later `Guard` allows it. Answered by `Performed` if it has a `call_id`.
+    The hypervisor freezes other leased VMs now, and all at that time, even if the agent has died. A later
+    `Guard` can unfreeze them. Answered by `Performed` if it has a `call_id`.
     """
 
     until_s: float
@@ -173,31 +166,25 @@ class Guard(Message, frozen=True):
 
 
 class Curb(Message, frozen=True):
-    """Those that a former agent's `Guard` allows to run may do so until `until_s` at the latest.
-
-    Answered by `Performed`.
-    """
+    """Shorten the `Guard` of a previous agent to `until_s`; answered by `Performed`."""
 
     call_id: int
     until_s: float
 
 
 class Ping(Message, frozen=True):
-    """Ask the guest for a sign of life; answered by `Performed`, or not at all.
-
-    One that stands still for its checkpoint is alive.
-    """
+    """Ask the guest for a sign of life; answered by `Performed`, or not at all. A held VM counts as alive."""
 
     call_id: int
     vm: str
 
 
 class Hold(Message, frozen=True, tag="HoldVm"):
-    """Make a VM ready for a checkpoint of the same instant as others; answered by `Performed`.
+    """Prepare a VM for a checkpoint at the same instant as other VMs; answered by `Performed`.
 
-    Its guest brings what it wrote to its disk; once `still`, it does not run. `hold` is a number of the
-    asker's own. The VM goes on with `Checkpoint` or `LetGo` of that number, and by itself after `for_s`, or
-    when the port begins anew: whoever held it may be gone.
+    The guest flushes its writes; with `still` it is paused. The sender chooses the number `hold`. A
+    `Checkpoint` or `LetGo` with that number releases the VM. As the sender may fail, the VM is also released
+    after `for_s`, and when the port restarts.
     """
 
     call_id: int
@@ -208,21 +195,18 @@ class Hold(Message, frozen=True, tag="HoldVm"):
 
 
 class LetGo(Message, frozen=True, tag="LetVmGo"):
-    """Let a VM go on that is held by that number, if it is."""
+    """Release a VM if it is held under that number."""
 
     vm: str
     hold: int
 
 
 class Checkpoint(Message, frozen=True, tag="TakeCheckpoint"):
-    """Keep the VM's disk as it is now, as the next version of the image that is called as the VM.
+    """Store the VM's disk as the next version of the image named after it; then answer by `Performed`.
 
-    Its data disks are kept too, and their versions are the answer's `images`; with `disk`, that one alone.
-
-    The memory of one that sleeps is kept beside it, and with `memory` that of others, too.
-
-    The guest runs on, or goes on if it was held; with a `hold` it must have stood still by that number until
-    now. Answered by `Performed`, when all is in the store.
+    Data disks are stored too, and the answer's `images` are their versions. `disk` selects one data disk
+    alone. Memory is stored for a suspended VM, or with `memory`. With a `hold`, the VM must have stayed
+    paused under that number, and is released.
     """
 
     call_id: int
@@ -236,10 +220,9 @@ class Checkpoint(Message, frozen=True, tag="TakeCheckpoint"):
 class Sample(Message, frozen=True):
     """Ask for the VMs of this node and their counters; answered by `Sampled`.
 
-    With `period_s` a port that notices changes itself answers again and again, until it is asked anew: after
-    the first reading at every end of a period from the one before in which a VM came, went, took another
-    state or wanted another amount of CPU. While all together want what is within `calm_pct`, it may keep
-    amounts of CPU to itself until the asker gets another message. Ports that notice nothing answer once.
+    With `period_s`, a port that notices changes keeps answering until the next `Sample`. It answers at the
+    end of each period in which a VM came, left, or changed its state or CPU demand. While the total demand is
+    within `calm_pct`, it may withhold demands until the sender gets another message. Other ports answer once.
     """
 
     call_id: int
@@ -269,12 +252,11 @@ class VmSample(msgspec.Struct, frozen=True):
 
 
 class Sampled(Message, frozen=True):
-    """`time_s` is when the reading began on the node's monotonic clock, `took_s` later it had the counters.
+    """A reading that began at `time_s` on the node's monotonic clock, and took `took_s`.
 
-    In answer to a `Sample` with `period_s` later ones are `partial`: then `vms` are those that differ from
-    the reading before, and `gone` those that are no longer there. `others` are VMs that the hypervisor has
-    without us, always all of them, by its own names; one that is off is `ready`. Their `memory_used_mib` is
-    what they take away from ours. So are the `set_aside_mib` of huge pages.
+    Repeated answers to a `Sample` are `partial`: `vms` has the changed VMs and `gone` the vanished ones.
+    `others` always lists all VMs outside the LUC, by the hypervisor's names; stopped ones are `ready`. Their
+    `memory_used_mib`, and the `set_aside_mib` of huge pages, are not available to the LUC.
     """
 
     call_id: int
@@ -318,8 +300,7 @@ class DomainChanged(Message, frozen=True):
 class Record(msgspec.Struct, frozen=True):
     """One record. `version` grows by one at each write, `epoch` each time that its lease is taken.
 
-    `holder` has the lease; it is empty when nobody has it, or no longer: the registry alone judges when a
-    lease is over, by its own clock.
+    `holder` has the lease, or is empty. Only the registry's clock decides when a lease expires.
     """
 
     key: str
@@ -383,9 +364,9 @@ class RegistryChanged(Reminder, frozen=True):
 
 
 class RegistryReply(Message, frozen=True):
-    """`ok` False with the current record (if any) on a conflict; `error` set when the registry failed.
+    """On a conflict, `ok` is False and `records` has the current record. `error`: the registry failed.
 
-    What failed may have been done all the same, or be done yet: who must know reads again.
+    A failed write may still take effect, even later. Read the record again to find out.
     """
 
     call_id: int

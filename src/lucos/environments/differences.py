@@ -1,4 +1,4 @@
-"""How a VE as described differs from what runs of it, and what of it can change while it runs."""
+"""Compares a VE file with the running VE, and refuses changes that need a restart."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What is said inside the local resources tracker (LRT), and to it by whoever wants VMs handled."""
+"""Messages of the resources tracker: to the host actor, and between it and the scheduler."""
 
 from __future__ import annotations
 
@@ -16,13 +16,12 @@ SCHEDULER = "scheduler"
 
 
 class Execute(Message, frozen=True):
-    """Do `action` on the VM, which is (or, for boot, shall be) on the receiving node; answered by `Executed`.
+    """Do `action` on the receiving node; answered by `Executed`.
 
-    `cause` is told in events. `partition` is the ISP that asks, "" for people and the VE tracker. A VM that
-    is suspended to `rest` stays asleep until somebody resumes it; others must not for long. A VM boots from
-    `image` if one is given, else from that of its `spec`; one that slept elsewhere
-    resumes from it. With `overbook` one may begin although its host lacks the CPU: who asks sees to it that
-    there is enough. One that `returns` goes on where it was when its host went down.
+    `cause` appears in events. `partition` is the asking ISP, "" for users and the environments tracker. A VM
+    suspended with `rest` stays suspended until it is resumed; without, a long suspension is a violation.
+    `image` is as in `Perform`. `overbook` skips the check of free CPU, for which the sender is then
+    responsible. `returns` marks a VM that continues on its host after that host was down.
     """
 
     call_id: int
@@ -131,9 +130,9 @@ class Snapshot(Message, frozen=True):
 
 
 class SetDraining(Message, frozen=True):
-    """Mark the node as draining (all its VMs must leave) or not; answered by `Executed`.
+    """Set whether all VMs must leave the node; answered by `Executed`.
 
-    For one that is `closing` this lasts as long as its agent, and who asks moves the VMs.
+    With `closing`, the mark ends with the agent, and the sender moves the VMs itself.
     """
 
     call_id: int

@@ -1,4 +1,4 @@
-"""What is asked of VMs that stay where they are: another workload, another description, a checkpoint."""
+"""Checks orders for VMs that stay on this host, and forwards them to the hypervisor."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ Order = SetSpec | SetWorkload | Hold | Checkpoint | GiveBack | Reboot | RunComma
 
 
 class Orders:
-    """Passes orders on to the hypervisor; each is answered by one `Executed`."""
+    """Answers each order with one `Executed`."""
 
     def __init__(self, world: World, calls: Calls, inventory: Inventory, custody: Custody) -> None:
         self._world = world

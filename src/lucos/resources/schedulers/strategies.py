@@ -1,17 +1,15 @@
-"""The schedulers by name: one line of configuration chooses, in an agent and in the simulator alike.
+"""The schedulers by name, for agents and the simulator alike.
 
-A scheduler is the actor `SCHEDULER` of each node. Its duties, which `tests/resources/test_duties.py` tries:
+A scheduler is the actor `SCHEDULER` of each node. `tests/resources/test_duties.py` checks its duties:
 
-- It ends what its host tells as a `Violation` (an overload, a broken rule, a host that drains, a VM that a
-  plan left asleep), as far as other hosts have room. What it cannot end it tells as the event
-  `violation.unresolved` of that host, with `nowhere` when no host that can be reached would help.
-- It moves VMs by sending `Execute` to host actors, as an `Execution` does for a plan. A host takes orders of
-  the partition that its own scheduler has `Granted`, and of people (""): two plans never meet on a host.
-- It goes on when any host is lost, whatever that decided.
+- It ends each `Violation` that its host reports, if other hosts have room: an overload, a broken rule, a
+  drain, or a VM that a plan left suspended.
+- Otherwise it emits `violation.unresolved` for that host, with `nowhere` if no reachable host can help.
+- It moves VMs by sending `Execute` to host actors, as `Execution` does for a plan. A host accepts orders only
+  from users and from the partition that its scheduler has `Granted`, so two plans never meet on a host.
+- It keeps working after the loss of any host, even a leader.
 
-`none` has the second half of the first duty only: it tells every violation.
-
-`Relief`, `Rising`, `Underload` and `InFlight` are there for those that want them.
+`none` only reports violations. A scheduler may ignore `Relief`, `Rising`, `Underload` and `InFlight`.
 """
 
 from __future__ import annotations

@@ -34,7 +34,7 @@ class ThresholdSettings(LoopSettings, frozen=True, forbid_unknown_fields=True):
 
 
 class Threshold(Controlled):
-    """Rules, drained hosts and VMs left asleep know no threshold: what is wrong with them is solved."""
+    """Handles overloads by thresholds. Broken rules, drains and suspended VMs go to the solver."""
 
     def __init__(self, world: World, settings: ThresholdSettings | None = None) -> None:
         self._mine = settings or ThresholdSettings()
