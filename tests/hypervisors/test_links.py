@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from lucos.actors.links import Arrange, Arranged, Neighbour, Segment
+from lucos.actors.links import Arrange, Arranged, FindNeighbours, Neighbour, Segment
 from lucos.hypervisors.links import commands, entries_of
 
 HERE = "10.0.0.1"
@@ -62,6 +62,9 @@ if __name__ == "__main__":
         links = LinuxLinks(lambda _, message: answers.put_nowait(message))
         subprocess.run(["ip", "link", "add", "luc-mine", "type", "bridge"], check=True)
         await arrange(links, answers, Segment(7, 1450, "", (_FAR, _NEAR)), Segment(8, 1450))
+        links.receive(FindNeighbours(2), "networks")
+        found = (await answers.get()).by_network
+        assert entries_of(HERE, [Segment(7, 1450, "", found[7]), Segment(8, 1450)]) == await _observe()
         # The VM comes here: once it was heard its entry hangs on its own port.
         subprocess.run(["ip", "link", "add", "vm", "master", "luc-7", "type", "veth"], check=True)
         taken = f"bridge fdb replace {_FAR.mac} dev vm master static".split()

@@ -269,3 +269,19 @@ def test_agents_that_restart_one_after_the_other_soon_find_their_vms_again():
     for _ in range(10):
         story.pass_time(1.0)
         assert (story.neighbours("h1"), story.neighbours("h2")) == ({"4": "h2"}, {"3": "h1"})
+
+
+@pytest.mark.parametrize("hosts", [3, 120])
+def test_a_new_agent_forwards_to_the_vms_of_a_host_whose_agent_is_stopped(hosts):
+    story = Story(hosts, crowd=hosts > 3)
+    story.boot("shop.vm1", "h1")
+    story.boot("shop.vm2", "h2")
+    story.pass_time(5.0)
+    story.luc.stop_agent("h1")
+    story.luc.stop_agent("h2")
+    story.pass_time(5.0)
+    story.luc.start_agent("h1")
+    story.pass_time(120.0)
+    assert story.neighbours("h1") == {"4": "h2"}
+    story.pass_time(AWAY_S)
+    assert story.neighbours("h1") == {}

@@ -93,6 +93,17 @@ class Arranged(Message, frozen=True):
     error: str = ""
 
 
+class FindNeighbours(Message, frozen=True):
+    """To which VMs does this host forward now? Answered by `Neighbours`."""
+
+    call_id: int
+
+
+class Neighbours(Message, frozen=True):
+    call_id: int
+    by_network: dict[int, tuple[Neighbour, ...]]
+
+
 class FindLeases(Message, frozen=True):
     """Which addresses did DHCP give VMs of this host on LANs? Answered by `Leases`."""
 

@@ -26,11 +26,14 @@ from lucos.actors.links import (
     Checked,
     FindLeases,
     FindListeners,
+    FindNeighbours,
     FindPlace,
     HaveAddress,
     KnowNames,
     Leases,
     Listeners,
+    Neighbour,
+    Neighbours,
     Segment,
 )
 from lucos.errors import LucError, OperationFailed
@@ -111,6 +114,20 @@ def entries_of(address: str, segments: Iterable[Segment]) -> Entries:
             found["mac", vxlan, neighbour.mac] = neighbour.host
             found.update({("ip", bridge, ip): neighbour.mac for ip in neighbour.addresses})
     return found
+
+
+def _neighbours_of(entries: Entries) -> dict[int, tuple[Neighbour, ...]]:
+    addresses: dict[tuple[str, str], list[str]] = {}  # by bridge and MAC address
+    for key, mac in entries.items():
+        if key[0] == "ip":
+            addresses.setdefault((key[1], mac), []).append(key[2])
+    found: dict[int, list[Neighbour]] = {}
+    for key, host in entries.items():
+        if key[0] == "mac":
+            network, mac = int(key[1].partition("-")[2]), key[2]
+            ips = tuple(addresses.get((bridge_of(network), mac), ()))
+            found.setdefault(network, []).append(Neighbour(mac, ips, host))
+    return {network: tuple(neighbours) for network, neighbours in found.items()}
 
 
 def commands(have: Entries, want: Entries) -> list[tuple[str, str]]:
@@ -195,6 +212,8 @@ class LinuxLinks:
             self._begin(self._answer(message, sender))
         elif isinstance(message, Check):
             self._begin(self._check(message, sender))
+        elif isinstance(message, FindNeighbours):
+            self._begin(self._find_neighbours(message, sender))
         elif isinstance(message, FindLeases):
             self._begin(self._find_leases(message, sender))
         elif isinstance(message, FindListeners):
@@ -260,6 +279,12 @@ class LinuxLinks:
     async def _check(self, request: Check, sender: str) -> None:
         ok = await answers(host_device(request.network), request.address, request.port, request.path)
         self._deliver(sender, Checked(request.call_id, ok))
+
+    async def _find_neighbours(self, request: FindNeighbours, sender: str) -> None:
+        entries: Entries = {}
+        with suppress(LucError):
+            entries = await _observe()
+        self._deliver(sender, Neighbours(request.call_id, _neighbours_of(entries)))
 
     async def _find_leases(self, request: FindLeases, sender: str) -> None:
         guests = self._asked[0].lan_guests if self._asked else ()

@@ -10,10 +10,12 @@ from lucos.actors.links import (
     Checked,
     FindLeases,
     FindListeners,
+    FindNeighbours,
     FindPlace,
     HaveAddress,
     Leases,
     Listeners,
+    Neighbours,
     Place,
     Segment,
 )
@@ -36,6 +38,9 @@ class SimulatedLinks(Actor):
         if isinstance(message, Arrange):
             self._segments[self.world.node] = message.segments
             self.world.send(sender, Arranged(message.call_id))
+        elif isinstance(message, FindNeighbours):
+            found = {each.network: each.neighbours for each in self._segments.get(self.world.node, ())}
+            self.world.send(sender, Neighbours(message.call_id, found))
         elif isinstance(message, FindLeases):
             self.world.send(sender, Leases(message.call_id, {}))
         elif isinstance(message, FindListeners):

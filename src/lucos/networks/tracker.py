@@ -15,12 +15,13 @@ from collections.abc import Collection, Iterator
 
 import msgspec
 
-from lucos.actors import Actor, Calls, Message, World, address, node_of
+from lucos.actors import Actor, Calls, Message, World, address, node_of, perform
 from lucos.actors.links import Arrange, Arranged, Neighbour, Passing, Segment
 from lucos.actors.ports import HYPERVISOR, LINKS, DomainChanged, Sample, Sampled, Subscribe
 from lucos.model import Interface, VmSpec, VmState
 from lucos.model.names import host_name
 from lucos.networks.disputes import AnswerDue, Disputes
+from lucos.networks.inherited import Inherited
 from lucos.networks.lans import LanGuests, LeasesDue
 from lucos.networks.meeting import Meeting
 from lucos.networks.messages import (
@@ -80,6 +81,7 @@ class Networks(Actor):
         self._incoming: dict[str, Interface] = {}
         self._expected: dict[str, tuple[Interface, float]] = {}  # by MAC address, with the end of patience
         self._whereabouts = Whereabouts()
+        self._inherited = Inherited(self._whereabouts)
         self._meeting = Meeting(world, self._calls, self._whereabouts)
         self._disputes = Disputes(world, self._whereabouts)
         self._standing = Standing(world, self._calls, self._whereabouts, self._announce)
@@ -98,7 +100,7 @@ class Networks(Actor):
         self._joined: set[int] = set()
         world.send(HYPERVISOR, Subscribe())
         world.send(MEMBERSHIP, Watch())
-        self._sample()
+        perform(self._inherited.keep(self._calls, AWAY_S, self._rearrange, then=self._sample))
 
     def receive(self, message: Message, sender: str) -> None:
         if self._calls.settle(message):
@@ -149,8 +151,7 @@ class Networks(Actor):
                 self._disputes.ask_earlier(sorted(self._joined), self._hosts)
             case AnswerDue():
                 self._disputes.decide(message)
-                self._forget_entries()
-                self._arrange()
+                self._rearrange()
             case ArrangeDue() if self._listening and self._here and not (self._whole or self._finding):
                 self._finding = True
                 self.world.after(FIND_S, message)
@@ -165,8 +166,7 @@ class Networks(Actor):
                     del self._away[node]
                     self._addresses = self._all_addresses()
                     self._whereabouts.forget({node})
-                    self._forget_entries()
-                    self._arrange()
+                    self._rearrange()
             case _:
                 self._standing.receive(message, sender)
 
@@ -258,13 +258,15 @@ class Networks(Actor):
     def _said(
         self, node: str, network: int, interfaces: tuple[Interface, ...], silent: tuple[str, ...]
     ) -> None:
-        if self._whereabouts.said(node, network, interfaces, silent):
+        inherited = self._inherited.replace(network, self._hosts.get(node, ""), interfaces)
+        if self._whereabouts.said(node, network, interfaces, silent) or inherited:
             self._neighbours.pop(network, None)
             self._passing.pop(network, None)
 
-    def _forget_entries(self) -> None:
+    def _rearrange(self) -> None:
         self._neighbours.clear()
         self._passing.clear()
+        self._arrange()
 
     def _others(self) -> list[str]:
         return [node for node in self._hosts if node != self.world.node]
@@ -309,6 +311,9 @@ class Networks(Actor):
         """Have `nodes` correct what is believed of them."""
         for node in nodes if networks else ():
             known = {network: self._whereabouts.macs(node, network) for network in sorted(networks)}
+            for network in known:
+                if any(entry.host == self._hosts.get(node) for entry in self._inherited.of(network)):
+                    known[network] = ("",)  # never right, so the host answers also if it has no VM left
             silent = {network: said for network in known if (said := self._whereabouts.silent(node, network))}
             self.world.send(address(node, NETWORKS), Compare(known, silent))
 
@@ -390,7 +395,7 @@ class Networks(Actor):
                 )
                 for node, vm in self._whereabouts.places(network)
                 if node != self.world.node
-            )
+            ) + self._inherited.of(network)
         return self._neighbours[network]
 
     def _hosts_in(self, network: int) -> tuple[str, ...]:
@@ -410,6 +415,8 @@ class Networks(Actor):
             return
         segments = self._segments()
         hosts = self._addresses if segments else ()
+        if segments and (more := self._inherited.hosts()):
+            hosts = tuple(sorted(more.union(hosts)))
         wanted = Arrange(0, me, segments, hosts, self._passes(), self._lans.all(), self._lans.rates())
         if wanted == self._arranged:
             self._answer("")

@@ -219,6 +219,7 @@ class SimulatedLuc:
     def crash_host(self, name: str) -> None:
         """The host loses power, and its agent with it."""
         self.fleet.crash_host(name)
+        self.segments.pop(name, None)
         if self.oracle is not None:
             self.oracle.crashed(name)
 
