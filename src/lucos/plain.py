@@ -1,4 +1,4 @@
-"""Text of others in what people see: it stays text, whatever a terminal or a picture would make of it."""
+"""Makes untrusted text safe to show in terminals and pictures."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ _NOT_SEEN = ("Cc", "Cf", "Cn", "Co", "Cs", "Zl", "Zp")
 
 
 def plain(text: str) -> str:
-    """`text` without what a terminal takes for orders; its lines stay."""
+    """`text` without control sequences; line breaks stay."""
     if text.isprintable():
         return text
     return "".join("\ufffd" if c not in "\n\t" and category(c) in _NOT_SEEN else c for c in text)

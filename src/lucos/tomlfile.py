@@ -1,4 +1,4 @@
-"""TOML files read strictly into structs: what is wrong is told with file, line, field and a hint.
+"""Reads TOML files strictly into structs. Each error has a file, line, field and hint.
 
 The types of fields say what errors tell of them: `Meta(description=...)` what a text must be, `examples` what
 may stand there.

@@ -177,7 +177,7 @@ def test_a_reservation_ends_with_its_lease_or_when_it_is_given_back(story: Story
 def test_orders_of_a_partition_that_the_node_is_not_in_are_refused(story: Story) -> None:
     vm = story.boot("a", "h1")
     answer = story.order("h1", Migrate(vm, "h1", "h2"), partition="h9/1")
-    assert answer.error == "h1 is no longer in partition h9/1"
+    assert answer.error == "h1 has left partition h9/1"
     assert story.where(vm) == ["h1"]
 
 

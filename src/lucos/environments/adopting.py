@@ -1,6 +1,6 @@
-"""VMs that libvirt ran before us become VEs of their own, as they run, and are given back as they run.
+"""Adopts running libvirt VMs as VEs, and releases them again, without stopping them.
 
-What libvirt has of such a VM stays as it is: its disks, its networks, its definition, its name.
+An adopted VM keeps its libvirt name, definition, disks and networks.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Another CD, or none, in a drive of a VM. The VE's record keeps it for the next start."""
+"""Inserts and ejects CDs. The VE's record keeps the choice for the next start."""
 
 from __future__ import annotations
 

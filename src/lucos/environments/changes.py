@@ -1,7 +1,7 @@
-"""Plan, show, apply: what it would take to have a VE as its file says, and doing exactly that.
+"""`luc plan` and `luc apply`: makes a running VE match its file.
 
-A plan is made of the whole LUC as its hosts tell it and shown to people. What is applied is the plan that was
-shown: it is judged again by what is then true, and refused if it no longer holds.
+Apply carries out exactly the plan that the user saw. It checks that plan against the present state first, and
+refuses it if it has become invalid.
 """
 
 from __future__ import annotations

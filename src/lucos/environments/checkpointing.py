@@ -1,7 +1,7 @@
-"""Checkpoints of a whole VE: its VMs stand still together, their disks are kept, and all go on.
+"""Takes a checkpoint of a whole VE: pauses all its VMs together, stores their disks, and releases them.
 
-Every VM is held for a while that its own host measures: whoever leads may die at any moment. The checkpoint
-counts once it is on record, which is after all hosts have said that their part is in the store.
+Each host releases its VMs after a timeout, since the coordinator may die. A checkpoint is valid once it is in
+the registry, which happens after all hosts have stored their parts.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The checkpoints on record: only these count, and what they name is in the store."""
+"""The registry's records of checkpoints. A checkpoint exists only if it has a record."""
 
 from __future__ import annotations
 

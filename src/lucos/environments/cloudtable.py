@@ -1,4 +1,4 @@
-"""What the table [cloud-init] of a VE file means, with every error at its line."""
+"""Reads the table [cloud-init] of a VE file."""
 
 from __future__ import annotations
 

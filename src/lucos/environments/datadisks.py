@@ -1,4 +1,4 @@
-"""What people do to data disks, beyond what VE files say of them."""
+"""Carries out the `luc disk` commands on data disks."""
 
 from __future__ import annotations
 

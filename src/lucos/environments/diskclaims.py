@@ -1,6 +1,6 @@
-"""Which VM has a data disk. Its record decides: a disk that is on record for one VM is attached to no other.
+"""Ownership records of data disks, which keep a disk from being attached to two VMs.
 
-A VM is on record for a disk before its host is asked to attach that, until its host has let it go.
+The record names a VM from before its host attaches the disk until after that host has detached it.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The disks of VMs, which are theirs until somebody deletes them."""
+"""Deletes the disks of VMs, or turns them into images."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A host shuts down: its VMs move to others, and those that cannot sleep until it is back."""
+"""Empties a host that shuts down. VMs that cannot migrate are suspended until the host returns."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
-"""The addresses of published ports on one host: it has those whose leases it holds in the registry.
+"""Holds the addresses of published ports on this host, under leases in the registry.
 
-All hosts with a device on an address's subnet are equal: the first one takes it. The host's kernel gives the
-address up by itself before the lease ends, so that nobody else has it then, whatever became of the agent.
-The others look again at once when the holder is lost, and else from time to time.
+Any host with a device on an address's subnet may take the lease. The kernel drops the address before the
+lease ends, even if the agent has died, so two hosts never have it. Other hosts retry periodically, and at
+once when the holder is lost.
 """
 
 from __future__ import annotations

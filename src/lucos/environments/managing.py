@@ -1,4 +1,4 @@
-"""What is done to VMs that run: paused, unpaused, shut down, killed, moved."""
+"""Pauses, unpauses, shuts down, kills and migrates VMs."""
 
 from __future__ import annotations
 

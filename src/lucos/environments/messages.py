@@ -1,4 +1,4 @@
-"""What the virtual environments tracker (VET) is asked and answers."""
+"""Requests to the environments tracker, and its answers."""
 
 from __future__ import annotations
 
@@ -133,7 +133,7 @@ class Evacuate(Message, frozen=True):
 
 
 class WakeVms(Message, frozen=True):
-    """Have VMs of a VE go on that went down with the receiving host, or end them if their VE has ended.
+    """Continue the VMs that went down with the receiving host, or end them if their VE has ended.
 
     Answered by `Managed`.
     """
@@ -222,7 +222,7 @@ class SurveyPart(Message, frozen=True):
 
 
 class HostTold(msgspec.Struct, frozen=True, array_like=True):
-    """What a host said: its compressed `Snapshot`."""
+    """A host's compressed `Snapshot`."""
 
     member: Member
     snapshot: bytes
@@ -242,13 +242,13 @@ class PartSurveyed(Message, frozen=True):
 
 
 class Surveyed(Message, frozen=True):
-    """Snapshots of the nodes that answered, those that did not, and the VEs on record.
+    """Snapshots of the hosts that answered, the names of the `silent` ones, and the VEs in the registry.
 
-    `coming` are VMs that are about to begin, and where; their hosts may not tell of them yet. `away` are VMs
-    on hosts whose agents were stopped, with the host and the state that they were left in. `dropped` are by
-    host the VMs that others have taken over: it has yet to learn that, and ends them. `lost` are hosts that
-    are held to be dead, on which VMs may run on, and `members` the records of all hosts. A `partial` one has
-    some hosts, with all VMs of one VE.
+    `coming`: VMs about to start, with their hosts, which may not report them yet.
+    `away`: VMs on hosts whose agents were stopped, with host and last state.
+    `dropped`: by host, stale copies of VMs that other hosts have taken over.
+    `lost`: hosts declared dead, on which VMs may still run. `members`: the membership records.
+    `partial`: the survey covers only some hosts, but all VMs of one VE.
     """
 
     call_id: int

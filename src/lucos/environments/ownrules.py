@@ -1,4 +1,4 @@
-"""The rules of a VE: as they bind its own VMs and those of no other VE, and which bind each VM."""
+"""Restricts a VE's rules to its own VMs, and finds the rules of each VM."""
 
 from __future__ import annotations
 

@@ -119,9 +119,9 @@ def few_hosts(survey: Surveyed, ve: VirtualEnvironment) -> Surveyed:
 
 
 class Placer:
-    """Has VMs placed, one problem after another: each knows where those before put theirs.
+    """Solves placement problems one at a time, so that each counts the VMs that earlier ones placed.
 
-    What several VEs have lost with one host would otherwise all go to the emptiest one.
+    Otherwise the VMs of all VEs on a lost host would go to the same, emptiest host.
     """
 
     def __init__(self, world: World, calls: Calls) -> None:

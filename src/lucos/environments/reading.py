@@ -17,11 +17,10 @@ def read_file(path: Path) -> str:
 
 
 class Reading(msgspec.Struct):
-    """`read` reads the files that a VE file names. `for_all` has its rules bind the VMs of other VEs, too.
+    """`read` reads the files that a VE file names. With `for_all`, its rules bind other VEs too.
 
-    `files` are those whose text the VMs get, `notes` what those who wrote rules should know.
-    `inputs` are the paths that a batch job takes along.
-    `tables` stand in for those of the text: an experiment has filled its parameters in.
+    `files` lists the files whose contents the VMs get, `notes` the warnings about rules, and `inputs` a batch
+    job's input paths. `tables` replaces the parsed text when an experiment has filled in its parameters.
     """
 
     read: Callable[[Path], str] = read_file

@@ -1,8 +1,7 @@
-"""A VE goes back to a checkpoint: its VMs end, and boot from the images that this names.
+"""Restores a VE from a checkpoint: its VMs end, and start from the checkpoint's images.
 
-Each step is on record before it is taken: first that the VE is being restored, and to what; then, once
-nothing of it runs any more, that it waits to begin from there. Whoever fails on the way, its reconciler goes
-on. Until all that can refuse it was asked, nothing is changed.
+All checks come before the first change. Each step is recorded before it is taken: first the checkpoint to
+restore, then, once no VM runs, that the VE waits to start. After a failure the reconciler continues.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""A host is back: the VMs that went down with it go on, from their memory if that was saved, or their disks.
+"""Continues the VMs that went down with this host, from their saved memory or from their disks.
 
-A VM sleeps then although its VE runs. Its host alone wakes it, unless the VE has ended meanwhile or somebody
-else has taken the VM over.
+Such a VM is suspended although its VE runs. Only its host resumes it, and only if the VE has not ended and no
+other host has taken the VM over.
 """
 
 from __future__ import annotations

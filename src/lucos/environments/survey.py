@@ -1,4 +1,4 @@
-"""Looking things up in a survey: what a name typed by a person means."""
+"""Resolves names of VMs, VEs and hosts in a survey."""
 
 from __future__ import annotations
 

@@ -1,8 +1,7 @@
-"""How all hosts are, also where a view holds only a part of them.
+"""Collects snapshots of all hosts, even those outside the view.
 
-A host asks those that it knows, and has each ask those that nobody here knows between it and the next. So the
-question goes down a tree over the ring, and the answers come up it together. Who began asks again, another
-way, where no answer came.
+A host asks each host in its view, which in turn asks the hosts up to the next one on the ring. The answers
+come back up this tree. Where one is missing, the first host asks again by another route.
 """
 
 from __future__ import annotations
@@ -36,7 +35,7 @@ SNAPSHOT_BYTES_MAX = 64 * 1024 * 1024
 
 
 class Found(msgspec.Struct):
-    """What hosts say, and who says nothing; `members` has their records, and those of the `departed`.
+    """The answers so far, and the `silent` and `departed` hosts. `members` has the records of all.
 
     `told` has the compressed snapshots that other hosts passed on. `gaps` are parts of the ring, after one
     host and before another, for which nobody could ask.

@@ -1,8 +1,7 @@
-"""The cluster-wide context switch of one VE: suspended, resumed, or brought to what its record says.
+"""Suspends or resumes a whole VE, or brings it to its recorded goal: the cluster-wide context switch.
 
-The goal is on record before anything is done. So when the node that does it is lost, or an action fails, the
-VE's reconciler sees what is left to do and has it done. All VMs stop at one instant and go on at one instant:
-what they say to each other is not lost (Hermenier et al., VTDC 2010).
+The goal is recorded first, so the reconciler can finish after a failure. All VMs pause together and continue
+together, so their connections survive (Hermenier et al., VTDC 2010).
 """
 
 from __future__ import annotations

@@ -82,7 +82,7 @@ CpuModel = Annotated[
 
 
 class DiskLife(StrEnum):
-    """How long a VM has its disk: until somebody deletes that, or until it ends."""
+    """A `kept` disk stays until a user deletes it. A `fresh` disk is deleted when its VM ends."""
 
     KEPT = "kept"
     FRESH = "fresh"

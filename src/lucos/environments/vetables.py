@@ -1,4 +1,4 @@
-"""What the table [network] of a VE file means, with every error at its line."""
+"""Reads the tables [network] and [[publish]] of a VE file."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""VMs of a VE that is to run begin: those that sleep go on, those that were lost start again."""
+"""Brings up the VMs of a VE that should run: resumes suspended VMs, and restarts lost ones."""
 
 from __future__ import annotations
 

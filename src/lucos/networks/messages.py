@@ -124,7 +124,7 @@ class TakePorts(Message, frozen=True):
 
 
 class StandBack(Message, frozen=True):
-    """To `PORTS`: others shall have the addresses of this host, as it is emptied; or that is over."""
+    """To `PORTS`: whether this host is being emptied, and must hand its addresses to others."""
 
     back: bool
 

@@ -1,7 +1,6 @@
-"""What a host takes on: whether an action can start, and which VMs may come.
+"""Decides whether an action may start on this host, and whether a VM may come.
 
-It is where concurrent wishes meet: capacity and the rules of all VMs concerned must hold with everything
-already promised.
+Concurrent requests meet here. Capacity and rules must hold with all earlier reservations counted.
 """
 
 from __future__ import annotations
@@ -40,7 +39,7 @@ class Admission:
         if flight is not None:
             return f"{vm} is busy: {flight.what} is under way"
         if self._outside(order.partition):
-            return f"{self._world.node} is no longer in partition {order.partition}"
+            return f"{self._world.node} has left partition {order.partition}"
         if isinstance(order.action, BootNode | ShutdownNode):
             return self._switching_objection(order.action)
         sample = self._inventory.get(vm)
@@ -89,7 +88,7 @@ class Admission:
         """Keep room for a VM on its way in; `then("")` follows, or `then` with why it may not come."""
         vm, inventory = request.spec.id, self._inventory
         if self._outside(request.partition):
-            error = f"{self._world.node} is no longer in partition {request.partition}"
+            error = f"{self._world.node} has left partition {request.partition}"
         elif vm in inventory.reservations or inventory.get(vm) is not None:
             error = f"{vm} is already on its way to or on {self._world.node}"
         else:

@@ -1,9 +1,8 @@
-"""Who may run a leased VM: one claim per VM on record, and the lease of each host.
+"""Ownership records (`Claim`) and leases of hosts, which decide where a leased VM may run.
 
-A leased VM runs only on hosts that its claim names, and only while the lease of that host lasts. So one that
-is to be started again elsewhere is first taken away from hosts whose leases are over: by a compare-and-swap
-of its claim, which fails if such a host came back meanwhile, as hosts that come back write their claims again
-before they let VMs go on.
+A leased VM runs only on hosts that its record names, and only while that host's lease lasts. Before the VM
+restarts elsewhere, a compare-and-swap removes the hosts with expired leases from the record. That fails if
+such a host has come back, since a returning host rewrites its records before it unfreezes VMs.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""The custody of this host's leased VMs: its lease, their claims, and how long the hypervisor lets them run.
+"""Keeps this host's lease and ownership records, and limits how long the hypervisor runs leased VMs.
 
 The lease is renewed thrice and more in its time. An agent that stops renews it once more, for long, so that
-the next one finds its VMs running. The hypervisor is told to freeze leased VMs when it may be
+the next one finds its VMs running. The hypervisor freezes leased VMs when the lease may be
 over: `ttl_s` after the renewal was *asked for* (the registry counts from later on), less what clocks may
 drift apart and a margin for the freezing itself. What a host did not hear of, or could not write, it mends at
 the next beat: each compares the VMs that are here with the claims that are held.
@@ -60,7 +60,7 @@ class LeaseSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Beat(Reminder, frozen=True):
-    """To the host actor itself: renew the lease and look after claims."""
+    """The host actor's timer to renew the lease and check ownership records."""
 
 
 def end_here(world: World, calls: Calls, vm: str) -> None:
@@ -125,7 +125,7 @@ class Custody:
 
         def claim(before: Claim | None) -> Claim:
             if before is not None and before.nodes not in ((), (here,)):
-                raise Refused(f"{vm} may still run on {' or '.join(before.nodes)}")
+                raise Refused(f"{vm} may still run on {' or '.join(before.nodes)}; luc ps shows where")
             joined = (before or Claim()).joined(here)
             return msgspec.structs.replace(joined, epoch=joined.epoch + 1)
 
@@ -136,7 +136,7 @@ class Custody:
 
         def join(before: Claim | None) -> Claim:
             if before is None or source not in before.nodes or source in before.fenced:
-                raise Refused(f"{vm} is not on record as {source}'s")
+                raise Refused(f"{source} does not own {vm}; luc ps shows where it runs")
             return before.joined(self._world.node)
 
         self._shared.add(vm)
@@ -406,4 +406,4 @@ class Custody:
 
 
 class _TakenOver(Refused):
-    """The claim names other hosts, or none."""
+    """The ownership record names other hosts, or none."""

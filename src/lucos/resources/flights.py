@@ -1,4 +1,4 @@
-"""The actions in flight on a node, and whose they are."""
+"""The actions in flight on a node, and the partitions that ordered them."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ Order = tuple[str, int]
 
 
 class Flight(msgspec.Struct, frozen=True):
-    """An action under way on a VM of this node, ordered by `partition` ("" by nobody's)."""
+    """An action under way on a VM of this node. `partition` is "" if no partition ordered it."""
 
     what: str
     partition: str
@@ -23,7 +23,7 @@ class Flight(msgspec.Struct, frozen=True):
 
 
 class Flights(dict[str, Flight]):
-    """By VM: at most one each. `answers` are those given last: an order may come again if one was lost."""
+    """At most one action per VM. `answers` keeps recent answers, since senders repeat unanswered orders."""
 
     def __init__(self) -> None:
         super().__init__()

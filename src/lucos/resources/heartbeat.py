@@ -1,4 +1,4 @@
-"""Signs of life of guests: one that has given them and then gives none has failed, and is ended."""
+"""Heartbeats of guests. The host ends a guest that has answered before and then stops answering."""
 
 from __future__ import annotations
 

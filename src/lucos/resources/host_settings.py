@@ -10,9 +10,9 @@ from lucos.resources.monitor import MonitorSettings
 
 
 class HostSettings(msgspec.Struct, frozen=True):
-    """`capacity` is what VMs may use at most, `room` what they share with work that is not ours (None: that).
+    """VMs may use at most `capacity`. They share `room` with work outside the LUC (None: `capacity`).
 
-    `notices` says that the hypervisor port notices changes itself: it is asked once, then waited for.
+    With `notices`, the hypervisor port reports changes by itself, and the host does not poll.
     """
 
     capacity: Resources

@@ -1,4 +1,4 @@
-"""What people hear of that nobody asked for: a VM that ends by itself, a hypervisor that goes away."""
+"""Events for unexpected changes, such as a VM that crashes or a hypervisor that disconnects."""
 
 from __future__ import annotations
 

@@ -1,7 +1,6 @@
-"""What is on a node: its VMs as last read, what they demand, and the room promised to those on their way in.
+"""A node's VMs as last read, their demands, and the reservations for incoming VMs.
 
-Pure bookkeeping. A reading of the hypervisor takes time, so what is learnt from an action's end or an event
-outlives a reading that was taken before it.
+Reading the hypervisor takes time. So an event, or the end of an action, overrides an older reading.
 """
 
 from __future__ import annotations

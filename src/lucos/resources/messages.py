@@ -89,10 +89,10 @@ class TakeSnapshot(Message, frozen=True):
 
 
 class VmView(msgspec.Struct, frozen=True):
-    """A VM for people: its instance, what it gets of what it wants, and where it is on its way to.
+    """A VM as listings show it. `VmSample` describes `trouble`.
 
-    `parked` says that a plan suspended it, to be resumed by the plan or by the next one, and `frozen` that
-    its host may not let it run now: others may have taken it over. `trouble` is that of `VmSample`.
+    `parked`: a plan suspended the VM, and this plan or the next must resume it. `frozen`: the host may not
+    run the VM now, since another host may have taken it over.
     """
 
     instance: Instance
@@ -105,12 +105,11 @@ class VmView(msgspec.Struct, frozen=True):
 
 
 class Snapshot(Message, frozen=True):
-    """`instances` are here, sleeping or holding resources; `reserved` is promised to VMs on their way in.
+    """The state of a host. `reserved` is set aside for the `incoming` VMs.
 
-    `busy` counts actions in flight, reservations included. `violation` says what is wrong and
-    `partition` names the ISP whose plan is being applied here, "" when there is none. `incoming` are the VMs
-    on their way in. `others` is what work that is not ours uses: the node's capacity is without it. Of it
-    are the `strangers`, VMs that the hypervisor has without us, by its own names.
+    `busy` counts actions in flight and reservations. `violation` says what is wrong, and `partition` names
+    the ISP whose plan runs here; both may be "". `others` is the use by work outside the LUC, already
+    subtracted from the node's capacity. It includes the `strangers`: the hypervisor's other VMs.
     """
 
     call_id: int

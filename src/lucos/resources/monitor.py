@@ -1,7 +1,6 @@
-"""Whether a node is in violation: overloaded, a rule broken, draining, or a VM that a plan left asleep.
+"""Detects violations: an overload, a broken rule, a drain, or a VM that a plan left suspended.
 
-It also keeps what of this must outlive the agent: that the node drains or is in standby, and which VMs plans
-have suspended.
+It saves the state that must outlive the agent: drain, standby, and the VMs that plans have suspended.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ from lucos.resources.inventory import Inventory
 from lucos.resources.messages import SCHEDULER, Relief, Rising, Underload, Violation
 from lucos.resources.prediction import PredictionSettings, make_predictor
 
-# How long a plan may leave a VM that it suspended asleep before the node asks for help.
+# How long a plan may leave a VM suspended before the node asks for help.
 PARKED_S_MAX = 60.0
 
 
@@ -46,7 +45,7 @@ class MonitorSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Monitor:
-    """Judges an inventory at each look; tells people when the verdict changes, the scheduler every time."""
+    """Checks the inventory. It informs the scheduler each time, and emits an event at each change."""
 
     def __init__(self, world: World, inventory: Inventory, settings: MonitorSettings) -> None:
         self._world = world
@@ -156,7 +155,7 @@ class Monitor:
         self._save()
 
     def park(self, vm: str, parked: bool) -> None:
-        """A plan has suspended the VM, or it is no longer asleep."""
+        """Record whether a plan has left the VM suspended."""
         if parked and vm not in self.parked:
             self.parked[vm] = self._world.now_s()
             self._save()

@@ -1,4 +1,4 @@
-"""What work that is not ours takes of a node: VMs that its hypervisor runs without us, and huge pages."""
+"""Resources used outside the LUC: by the hypervisor's other VMs, and by huge pages."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""Which CPU model and machine type VMs are given that begin on this host: what all hosts can show.
+"""Chooses for new VMs a CPU model and a machine type that all hosts offer.
 
-Each host has that on record, also while it is away: VMs that begin meanwhile can run there later.
+The registry keeps the platforms of absent hosts too, so new VMs can move there later.
 """
 
 from __future__ import annotations

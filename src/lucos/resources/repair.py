@@ -1,4 +1,4 @@
-"""Repairing violations: what nodes tell of themselves as a problem of placement, and why it has no plan."""
+"""Turns snapshots of hosts in violation into a placement problem, and explains why it has no plan."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a host reports of itself: all its VMs, or only how much room it has."""
+"""Builds a host's reports: all its VMs, or only its free capacity."""
 
 from __future__ import annotations
 

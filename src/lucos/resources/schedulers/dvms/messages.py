@@ -103,7 +103,7 @@ class State(Message, frozen=True):
 
 
 class Renew(Message, frozen=True):
-    """The leader is alive: the lease of the receiver's grant starts anew."""
+    """The leader is alive: the lease of the receiver's grant starts again."""
 
     isp: Isp
     version: int

@@ -20,7 +20,7 @@ from lucos.resources.schedulers.snooze.messages import (
 )
 from lucos.resources.schedulers.snooze.settings import SnoozeSettings
 
-# How many of the managers are told to be next in line.
+# How many managers the leader names as its successors.
 HEIRS = 8
 
 

@@ -53,7 +53,7 @@ class Dismiss(Message, frozen=True):
 
 
 class LeaderBeat(Message, frozen=True):
-    """GL to GM, answered by `ManagerBeat`. `heirs` shall lead next, in this order."""
+    """GL to GM, answered by `ManagerBeat`. `heirs` lead next, in this order."""
 
     claim: Claim
     heirs: tuple[str, ...]
@@ -73,7 +73,7 @@ class NoManager(Message, frozen=True):
 
 
 class AskManager(Message, frozen=True):
-    """LC to GL: which group shall I join? `silent` is a GM that did not answer."""
+    """LC to GL: which group should I join? `silent` is a GM that did not answer."""
 
     silent: str = ""
 
