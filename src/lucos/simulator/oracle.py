@@ -107,9 +107,12 @@ class OraclePlatform:
 
     def attend(self, watcher: str, nodes: tuple[str, ...]) -> None:
         """From now on `watcher` also learns of the deaths and returns of these nodes outside its view."""
-        self._attended.pop(watcher, None)
+        before = self._attended.pop(watcher, ())
         if nodes:
             self._attended[watcher] = nodes
+        for node in nodes:
+            if node not in before and self.status(node, watcher) is not Status.ALIVE:
+                self._tell(watcher, self._draw(self.random), OracleNews(node))
 
     @cached_property
     def _viewers(self) -> dict[str, list[str]]:
@@ -226,8 +229,10 @@ class OracleMembership(Actor):
                 pass
 
     def _attend(self, sender: str, nodes: tuple[str, ...]) -> None:
-        here = self.world.node
+        here, before = self.world.node, {n for a in self._attended.values() for n in a}
         self._attended[sender] = tuple(n for n in nodes if n not in self._view and n != here)
+        for node in set(self._attended[sender]) - before:
+            self._absent.pop(node, None)  # no news came while it was outside the view
         self._platform.attend(here, tuple(dict.fromkeys(n for a in self._attended.values() for n in a)))
 
     def _changed(self, node: str) -> None:
