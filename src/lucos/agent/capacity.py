@@ -9,7 +9,6 @@ from lucos.model import Resources
 
 
 def machine() -> Resources:
-    """All of this one."""
     pages, page_bytes = os.sysconf("SC_PHYS_PAGES"), os.sysconf("SC_PAGE_SIZE")
     return Resources(100.0 * (os.cpu_count() or 1), pages * page_bytes / 2**20)
 

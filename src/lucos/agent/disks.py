@@ -70,7 +70,6 @@ def shares_images(config: AgentConfig) -> bool:
 
 
 def service_settings(config: AgentConfig) -> ServiceSettings:
-    """Those of the disk service."""
     from lucos.agent.registry.known import endpoints_of
 
     shared = shares_images(config)
@@ -94,7 +93,6 @@ def service_settings(config: AgentConfig) -> ServiceSettings:
 
 
 def service_command(config: AgentConfig) -> list[str]:
-    """The command of the disk service."""
     return service_settings(config).command()
 
 

@@ -71,5 +71,4 @@ class PlasmaErrors(InputError):
 
     @property
     def problems(self) -> list[Problem]:
-        """The problems of all scripts, script by script."""
         return [problem for _, found in self.reports for problem in found]

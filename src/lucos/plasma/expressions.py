@@ -96,7 +96,6 @@ class Expressions:
     # --- Values
 
     def value(self, tree: Node | Token) -> Value | None:
-        """What an expression is worth."""
         assert isinstance(tree, Tree)
         if self._nested >= NESTED_MAX:
             self.report(tree, "brackets nested too deep")

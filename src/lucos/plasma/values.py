@@ -109,7 +109,6 @@ def as_group(value: Value) -> Group:
 
 
 def flat_names(value: Value) -> list[Name]:
-    """All names in a value."""
     return [atom for atom in as_group(value).atoms() if isinstance(atom, Name)]
 
 

@@ -39,7 +39,6 @@ class ChunkRef(NamedTuple):
 
     @classmethod
     def of(cls, key: str) -> ChunkRef:
-        """The chunk of a key."""
         name, dot, suffix = key.rpartition("/")[2].partition(".")
         return cls(bytes.fromhex(name), _SUFFIXES.index(dot + suffix))
 

@@ -44,7 +44,6 @@ class Intent(msgspec.Struct, frozen=True):
 
     @classmethod
     def own(cls) -> Intent:
-        """That of this process."""
         pid = os.getpid()
         return cls(socket.gethostname(), _space(), pid, _born(pid), time.time())
 

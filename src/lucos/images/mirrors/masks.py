@@ -67,7 +67,6 @@ class Masks:
         self._changed.add(chunk // PAGE_CHUNKS)
 
     def mark(self, chunk: int, state: int) -> None:
-        """Change the state of a chunk."""
         # For whoever opens the files later, what a commit is about to read is modified like any other.
         if state != DIRTY or self.states_map[chunk] not in (FROZEN, TAKEN):
             os.pwrite(self._states, bytes((state,)), chunk)

@@ -192,7 +192,6 @@ def handler(answer: Callable[[Frame, bytearray], bytes | None]) -> Handler:
 
 
 def store_handlers(store: FileStore) -> dict[int, Handler]:
-    """All operations of `store`."""
 
     def put(connection: Connection, frame: Frame) -> None:
         def objects() -> Iterator[tuple[str, bytearray]]:

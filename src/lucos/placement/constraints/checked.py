@@ -32,7 +32,6 @@ def _cached(make: Callable[[K], V]) -> Callable[[K], V]:
 
 @_cached
 def names_in(names: Names) -> frozenset[str]:
-    """The names as a set."""
     return frozenset(names)
 
 

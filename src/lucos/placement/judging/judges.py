@@ -38,7 +38,6 @@ class HardRule:
 
     @property
     def nodes(self) -> Iterator[str]:
-        """The nodes it names."""
         yield from self.constraint.nodes
         for names in self.constraint.groups:
             yield from names

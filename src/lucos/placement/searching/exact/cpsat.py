@@ -141,7 +141,6 @@ class Model:
             element.exprs.add().offset = entry
 
     def hint(self, variables: Row, values: Row) -> None:
-        """Replaces the hint."""
         self.proto.clear_solution_hint()
         self.proto.solution_hint.vars.extend(variables)
         self.proto.solution_hint.values.extend(values)
