@@ -104,7 +104,7 @@ def _guest_accepts(workload: str) -> bool:
 
 
 _GOOD = ("idle", "tick", "cpu:1", "cpu:100", "cpu:20+tick", "dirty:8", "dirty:10000+cpu:7+tick")
-_GOOD += ("work:5", "tick+rest:3,work:60@25,rest:99999", "talk:web2+ping:10.1.0.3+talk:db")
+_GOOD += ("work:5", "tick+rest:3,work:60@25,rest:99999", "talk:web2+ping:10.1.0.3+talk:db@2")
 _BAD = (
     "",
     "cpu",
@@ -126,6 +126,8 @@ _BAD = (
     "rest:100000",
     "ping",
     "talk:",
+    "talk:db@0",
+    "ping:db@2",
 )
 
 

@@ -1,5 +1,5 @@
 """The grammar of guest workloads: `idle`, `cpu:PERCENT`, `dirty:MIB_PER_S`, `disk:MIB_PER_S`, `tick`,
-`ping:PEER`, `talk:PEER` and a job, joined by `+`.
+`ping:PEER`, `talk:PEER[@SECONDS]` and a job, joined by `+`.
 
 A job is made of steps, joined by commas, after which the guest ends: `work:SECONDS` or `work:SECONDS@PERCENT`
 until it was given so many seconds of a core, wanting all of it or PERCENT, and `rest:SECONDS`.
@@ -15,7 +15,7 @@ import msgspec
 from lucos.errors import InputError
 
 GRAMMAR = (
-    "idle | cpu:PERCENT | dirty:MIB_PER_S | disk:MIB_PER_S | tick | ping:PEER | talk:PEER, "
+    "idle | cpu:PERCENT | dirty:MIB_PER_S | disk:MIB_PER_S | tick | ping:PEER | talk:PEER[@SECONDS], "
     "joined by + (for example tick+cpu:20), "
     "and jobs such as rest:5,work:60@25"
 )
@@ -23,7 +23,7 @@ CPU_PCT_MAX = 100
 DIRTY_MIB_PER_S_MAX = 10_000
 DISK_MIB_PER_S_MAX = 100
 # A name or an address of another VM, for workloads that may be there once for each.
-_PEER = re.compile(r"(ping|talk):[A-Za-z0-9][A-Za-z0-9.:-]{0,99}")
+_PEER = re.compile(r"(ping|(talk)):[A-Za-z0-9][A-Za-z0-9.:-]{0,99}(?(2)(@[1-9][0-9]?)?)")
 
 
 _STEP = re.compile(r"(?:work:([1-9]\d{0,4})(?:@([1-9]\d?|100))?|rest:([1-9]\d{0,4}))", re.ASCII)

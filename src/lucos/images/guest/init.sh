@@ -141,6 +141,8 @@ check() { # the parts of a workload: true when all are known, else `why` says wh
             cpu:*) number "${part#*:}" 1 100 || { why="cpu takes 1 to 100 percent, not ${part#*:}"; return 1; } ;;
             dirty:*) number "${part#*:}" 1 10000 || { why="dirty takes 1 to 10000 MiB/s, not ${part#*:}"; return 1; } ;;
             disk:*) number "${part#*:}" 1 100 || { why="disk takes 1 to 100 MiB/s, not ${part#*:}"; return 1; } ;;
+            ping:*@*) why="ping takes no seconds"; return 1 ;;
+            talk:?*@*) why="talk waits 1 to 99 seconds"; number "${part#*@}" 1 99 && check "${part%@*}" || return 1 ;;
             ping:?* | talk:?*) [ -n "$address$lan" ] || { why="$part needs a network"; return 1; } ;;
             work:* | rest:*) check_steps "$part" || { why="not a job: $part"; return 1; } ;;
             *) why="unknown workload $part"; return 1 ;;

@@ -60,7 +60,8 @@ work_ping() { # peer
 }
 
 # One connection on which every number must come back, in order. A peer that is still booting is waited for.
-work_talk() { # peer
+work_talk() { # peer, or peer@seconds between two numbers
+    case $1 in *@*) set -- "${1%@*}" "${1#*@}" ;; esac
     trap '' PIPE
     begin "talk:$1"
     mkfifo "$back.to" 2>/dev/null
@@ -71,10 +72,10 @@ work_talk() { # peer
         while echo $((count + 1)) >&5 && read -r said <&6; do
             [ "$said" = $((count + 1)) ] || break
             heard "talk:$1" ok
-            rest 0.1
+            rest "${2:-0.1}"
         done
         exec 5>&- 6<&-
-        [ $count != 0 ] || rest 0.5
+        [ $count != 0 ] || rest "${2:-0.5}"
     done
     echo "talk:$1 answers=$count longest_ms=${longest_cs}0 broken: '$said' after $count" >"/run/peers/talk:$1"
 }
