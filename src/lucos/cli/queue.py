@@ -279,7 +279,7 @@ def log(name: Job, socket: Socket = "") -> None:
     for row in rows:
         print_log(client, row, titles=len(rows) > 1 or row.vms > 1)
     if silent := [row for row in rows if row.state != "running" and not row.exits]:
-        say(f"no output is stored of {_states(silent)}; luc queue history {name} says why")
+        say(f"jobs without output: {_states(silent)}; luc queue history {name} says why")
 
 
 @queue.command(epilog=examples("luc queue results night -o out"))
