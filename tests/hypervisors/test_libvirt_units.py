@@ -70,6 +70,9 @@ GOLDEN = """\
     <rng model='virtio'><backend model='random'>/dev/urandom</backend></rng>
     <memballoon model='virtio' freePageReporting='on'><stats period='10'/></memballoon>
   </devices>
+  <capabilities xmlns='http://libvirt.org/schemas/domain/qemu/1.0'>
+    <del capability='cpu-unavailable-features'/>
+  </capabilities>
 </domain>
 """
 
@@ -84,8 +87,9 @@ def test_domain_xml() -> None:
     xml = domain_xml(shown, UUID, "kvm", Path("/log"), sockets)
     assert "machine='pc-i440fx-9.2'" in xml
     assert "<model fallback='forbid'>EPYC</model>" in xml
-    own = domain_xml(msgspec.structs.replace(SPEC, cpu_model="host"), UUID, "kvm", Path("/log"), sockets)
+    own = domain_xml(msgspec.structs.replace(SPEC, cpu_model="host"), UUID, "tcg", Path("/log"), sockets)
     assert "<cpu mode='host-model'/>" in own
+    assert "capabilities" not in xml + own
     assert "tb-cache" not in domain_xml(SPEC, UUID, "kvm", Path("/log"), sockets)
 
 

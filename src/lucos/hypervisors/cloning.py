@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import secrets
+import time
 from contextlib import suppress
 from functools import partial
 from ipaddress import ip_interface
@@ -71,8 +72,11 @@ async def clone(
     vm = spec.id
     template = await call(vm, partial(_resume, spec, image, settings, disks))
     try:
+        began_s = time.monotonic()
         await call(vm, lambda d: thaw_restored(d.find(vm)))
-        ran = await commands.run(RunCommand(0, vm, clone_script(template, spec), for_s=_IDENTITY_S))
+        # The identity takes a guest almost as long as the thaw. Questions meanwhile only slow it down.
+        order = RunCommand(0, vm, clone_script(template, spec), for_s=_IDENTITY_S)
+        ran = await commands.run(order, expected_s=(time.monotonic() - began_s) / 2)
         if ran.code != 0:
             said = ran.err_tail or (f"exit code {ran.code}" if ran.code else "its guest does not finish")
             raise OperationFailed(f"{vm}: its identity cannot be set: {said}")

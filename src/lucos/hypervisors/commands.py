@@ -49,14 +49,18 @@ class Commands:
     def close(self) -> None:
         self._threads.shutdown(wait=False, cancel_futures=True)
 
-    async def run(self, request: RunCommand) -> Ran:
-        """Run the line, or wait for the process of an earlier one, for `for_s` at most."""
+    async def run(self, request: RunCommand, expected_s: float = 0.0) -> Ran:
+        """Run the line, or wait for the process of an earlier one, for `for_s` at most.
+
+        The first question whether the line has ended comes after `expected_s`.
+        """
         self._running += 1
         try:
             until_s = time.monotonic() + request.for_s
             if request.pid:
                 return await self._wait(request.vm, request.pid, until_s)
             pid = await self._begin(request)
+            await asyncio.sleep(min(expected_s, _LAST_S))
             with suppress(UnknownObject):  # The VM has moved: the caller must not run the line again.
                 return await self._wait(request.vm, pid, until_s)
             return Ran(pid)

@@ -74,13 +74,20 @@ _DOMAIN = """\
     <rng model='virtio'><backend model='random'>/dev/urandom</backend></rng>
     <memballoon model='virtio' freePageReporting='on'><stats period='{balloon_s}'/></memballoon>
   </devices>
-{board}</domain>
+{board}{probing}</domain>
 """
 # libvirt would show the domain's UUID, which names the disk and is new at each start.
 _BOARD = """\
   <commandline xmlns='http://libvirt.org/schemas/domain/qemu/1.0'>
     <arg value='-smbios'/><arg value='type=1,uuid={}'/>
   </commandline>
+"""
+# libvirt then reads the CPU's features with 2 questions instead of 300 (qemuProcessFetchGuestCPU). That way
+# knows no features of MSRs, which KVM and the model of the host have.
+_QUICK_PROBING = """\
+  <capabilities xmlns='http://libvirt.org/schemas/domain/qemu/1.0'>
+    <del capability='cpu-unavailable-features'/>
+  </capabilities>
 """
 
 _DISK = """\
@@ -142,6 +149,7 @@ def domain_xml(spec: VmSpec, uuid: str, accel: str, console_log: Path, disks_soc
         features=features,
         console_log=quoteattr(str(console_log)),
         board=spec.uuid and _BOARD.format(spec.uuid),
+        probing=_QUICK_PROBING if tcg and spec.cpu_model != HOST_CPU else "",
         port=GUEST_PORT,
         interface="".join(cards),
         video_kib=8192 if spec.memory_mib >= _DESKTOP_MIB else 1024,
