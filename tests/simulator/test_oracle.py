@@ -5,7 +5,7 @@ from lucos.simulator import SimulatedLuc
 
 
 def test_a_host_learns_of_a_death_just_before_it_attends_and_again_of_the_next():
-    luc = SimulatedLuc.small(1, 150, overlay="oracle", environments=False)
+    luc = SimulatedLuc.small(1, 150, overlay="oracle")
     simulation = luc.simulation
     far = next(name for name in luc.names[1:] if name not in luc.oracle.view_of("h1"))
     for deaths in (1, 2):
