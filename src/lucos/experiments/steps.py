@@ -251,7 +251,9 @@ def _succeeded(outcomes: Iterable[Outcome]) -> dict[str, Outcome]:
     """By VM. Raises `OperationFailed` if one failed: figures of a part of the fleet would mislead."""
     done = {outcome.vm: outcome for outcome in outcomes}
     if failed := [outcome for outcome in done.values() if not outcome.ok]:
-        raise OperationFailed(f"{len(failed)} of {len(done)} VMs failed; {failed[0].vm}: {failed[0].error}")
+        first = f"{failed[0].vm}: "
+        why = first + failed[0].error.removeprefix(first)
+        raise OperationFailed(f"{len(failed)} of {len(done)} VMs failed; {why}")
     return done
 
 
