@@ -14,6 +14,7 @@ from lucos.actors.links import Arrange
 from lucos.model import Boot, Kill, Migrate
 from lucos.networks.messages import NETWORKS, PORTS, Compare, Enter, Entered, Entrance, Exit, TakePorts
 from lucos.networks.tracker import AWAY_S, COMPARE_S, EXPECTED_S, VISIT_S
+from lucos.overlay import successor_order
 
 
 def test_hosts_of_one_network_forward_to_each_other_and_others_know_nothing_of_it() -> None:
@@ -285,3 +286,30 @@ def test_a_new_agent_forwards_to_the_vms_of_a_host_whose_agent_is_stopped(hosts)
     assert story.neighbours("h1") == {"4": "h2"}
     story.pass_time(AWAY_S)
     assert story.neighbours("h1") == {}
+
+
+def test_a_new_vm_is_reached_at_once_when_the_meeting_place_has_just_restarted():
+    story = Story(150, crowd=True)
+    story.boot("shop.vm1", "h1")
+    story.pass_time(5.0)
+    place = successor_order(story.luc.names, "network/1")[0]
+    story.luc.stop_agent(place)
+    story.pass_time(3.0)
+    story.luc.start_agent(place)
+    far = next(name for name in story.luc.names[1:] if name not in story.luc.oracle.view_of("h1"))
+    story.boot("shop.vm2", far)
+    story.pass_time(1.0)
+    story.assert_exact()
+
+
+def test_a_host_that_was_cut_off_catches_up_at_once():
+    story = Story(150, crowd=True)
+    story.luc.simulation.network.hold_s = 0.0
+    story.boot("shop.vm1", "h1")
+    story.luc.cut(["h1"])
+    story.pass_time(5.0)
+    story.boot("shop.vm2", "h2")
+    story.pass_time(1.0)
+    story.luc.heal()
+    story.pass_time(2.0)
+    story.assert_exact()

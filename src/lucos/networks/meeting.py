@@ -11,8 +11,6 @@ import zlib
 from collections.abc import Iterable
 from functools import partial
 
-import msgspec
-
 from lucos.actors import Calls, World, address
 from lucos.networks.messages import NETWORKS, TakePart, TakingPart
 from lucos.networks.whereabouts import Whereabouts
@@ -97,23 +95,17 @@ class Meeting:
         taken = self._whereabouts.by_host(network)
         belief = (self._met.get(network) or Group()).checksum(taken, me.node)
         part = TakePart(network, me, taken.get(me.node, ()), belief)
-        for number, host in enumerate(place.holders[which] if place else ()):
-            said = msgspec.structs.replace(part, quiet=True) if number else part
-            self._world.send(address(host.node, NETWORKS), said)
+        for host in place.holders[which] if place else ():
+            self._world.send(address(host.node, NETWORKS), part)
 
     def welcome(self, part: TakePart) -> None:
-        """This is the meeting place: introduce who comes."""
+        """As the meeting place, name the other hosts to a visitor."""
         here, network = part.member.node, part.network
         group = self._living(self._guests, network)
-        guests, new = group.members, here not in group.members
+        guests = group.members
         group.add(part.member, self._world.now_s())
         if part.says is not None and part.says != group.says.get(here):
             group.says = {**group.says, here: part.says}
-        if new and not part.quiet:
-            told = {here: part.says} if part.says is not None else None
-            for node in guests:
-                if node != here:
-                    self._world.send(address(node, NETWORKS), TakingPart(network, (part.member,), told))
         if len(group.says) == len(guests) and group.checksum(group.says, here) == part.belief:
             answer = TakingPart(network, (), agreed=True)
         else:
@@ -121,7 +113,7 @@ class Meeting:
             answer = TakingPart(network, tuple(others), group.says)
         self._world.send(address(here, NETWORKS), answer)
 
-    def introduced(self, part: TakingPart) -> list[str]:
+    def introduced(self, part: TakingPart, me: Member | None) -> list[str]:
         """Hosts that take part in a network of this one; those to ask which VMs they have."""
         group, now_s = self._living(self._met, part.network), self._world.now_s()
         if part.agreed:
@@ -133,6 +125,11 @@ class Meeting:
         if said is not None and self._world.node in said:
             # These are all that the place knows: others may have left.
             wrong += [node for node in known if node not in named and taken.get(node)]
+            # A place cannot introduce this host: after a restart it does not know who has met whom.
+            if me:
+                hello = TakingPart(part.network, (me,), {me.node: taken.get(me.node, ())})
+                for node in (node for node in named if node not in known):
+                    self._world.send(address(node, NETWORKS), hello)
         for member in part.members:
             group.add(member, now_s)
         return wrong

@@ -53,14 +53,13 @@ class TakePart(Message, frozen=True):
     """To the host where those with VMs of `network` meet: `member` is one. Answered by `TakingPart`.
 
     `says` is what it has there (`Whereabouts.by_host`), and `belief` sums up what it takes all to say. Older
-    releases say neither. With `quiet` another place tells the others that it has come.
+    releases say neither.
     """
 
     network: int
     member: Member
     says: tuple[str, ...] | None = None
     belief: int = 0
-    quiet: bool = False
 
 
 class TakingPart(Message, frozen=True):

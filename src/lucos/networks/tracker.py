@@ -113,7 +113,7 @@ class Networks(Actor):
             case TakePart():
                 self._meeting.welcome(message)
             case TakingPart(network=network) if network in self._joined:
-                wrong = self._meeting.introduced(message)
+                wrong = self._meeting.introduced(message, self._me)
                 if any(self._met.get(member.node) != member.address for member in message.members):
                     self._met = self._meeting.addresses()
                     self._hosts_changed()
@@ -273,10 +273,11 @@ class Networks(Actor):
 
     def _members_changed(self, message: MembersChanged) -> None:
         was_whole, self._whole = self._whole, message.whole
+        was_cut_off = len(self._view) == 1
         self._view = {member.node: member.address for member in message.members if member.present}
         self._me = next((m for m in message.members if m.node == self.world.node and m.present), None)
         self._hosts_changed()
-        if was_whole:
+        if was_whole or was_cut_off:
             self._visit(self._joined, news=True)
 
     def _visit(self, networks: set[int], *, news: bool) -> None:
