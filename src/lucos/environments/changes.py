@@ -63,7 +63,7 @@ async def plan(luc: Luc, request: PlanVe) -> Proposal:
         try:
             return await _propose(luc, request, survey)
         except Refused:
-            if not survey.partial:
+            if not survey.partial or survey.silent:  # more hosts would not help
                 raise
     return await _propose(luc, request, await luc.survey())
 

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 
+from msgspec.structs import replace
+
 from lucos.actors import Calls, Message, Reply, World, address
 from lucos.environments.locks import Lock, Locks
 from lucos.environments.messages import Surveyed
@@ -20,7 +22,7 @@ from lucos.resources.claims import HOSTS, VMS, Claim
 from lucos.resources.execution import AGAIN_S, Execution
 from lucos.resources.messages import HOST, Execute, Executed
 from lucos.resources.records import decode as records_of
-from lucos.resources.records import read_each
+from lucos.resources.records import read_each, record_of
 
 # The scheduler of this node attends to others.
 ATTENDED_MAX = 32
@@ -125,15 +127,31 @@ class Luc:
             return None
         claimed = {node for claim in claims for node in claim.nodes}
         lost = claimed & (self.gone - self.left)
-        needed = {*nodes, *claimed} - lost
+        named = set(nodes)
+        needed = (named | claimed) - lost
         hosts = needed | ({member.node for member in self.members} if room else set())
         snapshots = await self.surveyor.some_hosts(sorted(hosts))
-        ves, lost_hosts = (ve,) if ve else ves, tuple(sorted(lost))
-        survey = Surveyed(0, snapshots, (), ves, lost=lost_hosts, members=self.members, partial=True)
-        survey = once_each(survey)
+        missing = sorted(needed - snapshots.keys())
+        ves = (ve,) if ve else ves
+        survey = once_each(Surveyed(0, snapshots, (), ves, members=self.members, partial=True))
         where = locations(survey)
         seen = all(vm.leased or vm.id in where for vm in (ve.vms if ve else ()))
-        return survey if seen and needed <= snapshots.keys() else None
+        return await self._with_missing(survey, missing, lost) if seen and named.isdisjoint(missing) else None
+
+    async def _with_missing(self, survey: Surveyed, missing: list[str], lost: set[str]) -> Surveyed | None:
+        """Tell from their records whether hosts of leased VMs are stopped, lost, or just silent."""
+        replies = await read_each(self.calls, [HOSTS + node for node in missing])
+        silent, away = [], dict[str, tuple[str, str]]()
+        for node, reply in zip(missing, replies.values(), strict=True):
+            if (record := record_of(reply, HOSTS + node)) is None:
+                return None
+            if record.value:
+                away |= left_behind(reply, {node})
+            elif record.holder:
+                silent.append(node)
+            else:
+                lost = lost | {node}
+        return replace(survey, silent=tuple(silent), away=away, lost=tuple(sorted(lost)))
 
     async def act(
         self,
