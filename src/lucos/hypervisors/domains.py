@@ -221,7 +221,11 @@ class Domains:
         domain.destroy()
 
     def press_power_button(self, vm: str) -> None:
-        self.find(vm).shutdownFlags(self._lv.VIR_DOMAIN_SHUTDOWN_ACPI_POWER_BTN)
+        try:
+            self.find(vm).shutdownFlags(self._lv.VIR_DOMAIN_SHUTDOWN_ACPI_POWER_BTN)
+        except self._lv.libvirtError:
+            if self.find(vm).state()[0] not in (self._lv.VIR_DOMAIN_SHUTDOWN, self._lv.VIR_DOMAIN_SHUTOFF):
+                raise
 
     def pause(self, vm: str) -> None:
         self.find(vm).suspend()
