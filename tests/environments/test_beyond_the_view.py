@@ -94,8 +94,12 @@ def test_who_changes_a_leased_ve_asks_only_hosts_that_it_concerns(crowd: Crowd) 
     planned = crowd.client.ask("h6", ENVIRONMENTS, lambda call: PlanVe(call, larger))
     assert planned.proposal.added == ("few.c",)
     plan = planned.proposal.plan
+    asked.clear()
+    crowd.luc.simulation.observers.append(watch)
     applied = crowd.client.ask("h6", ENVIRONMENTS, lambda call: ApplyVe(call, larger, plan))
+    crowd.luc.simulation.observers.remove(watch)
     assert [(outcome.vm, outcome.ok) for outcome in applied.outcomes] == [("few.c", True)]
+    assert set(asked) == {crowd.luc.fleet.where(vm.id) for vm in larger.vms}
 
 
 def test_a_rule_names_a_host_that_the_asked_one_does_not_know(crowd: Crowd) -> None:

@@ -28,7 +28,7 @@ from lucos.environments.placing import (
 )
 from lucos.environments.records import amend, create, overwrite
 from lucos.environments.starting import boot, reserve, running, undo
-from lucos.environments.survey import check_durability, check_placeable, find_ve, locations
+from lucos.environments.survey import check_durability, check_placeable, find_ve, locations, ve_of
 from lucos.errors import AlreadyExists, LucError, Refused
 from lucos.model import (
     Constraint,
@@ -110,7 +110,9 @@ def _repair(rules: tuple[Constraint, ...], survey: Surveyed) -> Problem:
 async def apply(luc: Luc, request: ApplyVe) -> tuple[Outcome, ...]:
     """Record the goal, lift the old rules, carry out the plan, then set the new rules."""
     hosts = (node for step in request.plan.actions for node in nodes_of(step))
-    survey = await luc.survey_for(request.ve, hosts)
+    # The plan has chosen its hosts. Others matter only for the rules of other VEs whose VMs it moves.
+    foreign = any(ve_of(step.action.vm) != request.ve.name for step in request.plan.actions)
+    survey = await luc.survey_for(request.ve, hosts, room=foreign)
     ve = await give_addresses(luc, survey, with_rules(request.ve))
     await check_range(luc, survey, ve)
     change = _checked_difference(survey, ve)

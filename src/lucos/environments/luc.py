@@ -108,10 +108,12 @@ class Luc:
             raise RegistryFailed(survey.error)
         return survey
 
-    async def survey_for(self, ve: VirtualEnvironment, nodes: Iterable[str] = ()) -> Surveyed:
-        """The survey that is needed to place `ve`, on `nodes` or elsewhere."""
+    async def survey_for(
+        self, ve: VirtualEnvironment, nodes: Iterable[str] = (), *, room: bool = True
+    ) -> Surveyed:
+        """The survey that is needed to place `ve` on `nodes`, and with `room` also elsewhere."""
         new = all(vm.leased for vm in ve.vms)
-        return await self.survey(ve.name, {*hosts_named(ve), *nodes}, room=True, new=new)
+        return await self.survey(ve.name, {*hosts_named(ve), *nodes}, room=room, new=new)
 
     async def _look_at(self, name: str, nodes: Iterable[str], *, room: bool, new: bool) -> Surveyed | None:
         """Ask the hosts in the VE's ownership records. None if other hosts may have VMs of it."""

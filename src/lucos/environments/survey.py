@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import difflib
 from collections.abc import Container, Iterable, Sequence
+from math import inf
 
 from msgspec.structs import replace
 
@@ -211,7 +212,7 @@ def check_placeable(survey: Surveyed, ve: VirtualEnvironment) -> None:
                 raise unknown(f"node (in {rule})", node, nodes)
     check_durability(survey, ve)
     _check_platforms(ve, [node.platform for node in nodes.values()])
-    largest_mib = max((n.capacity.memory_mib for n in nodes.values()), default=0)
+    largest_mib = max((n.capacity.memory_mib for n in nodes.values()), default=inf)
     for vm in ve.vms:
         if vm.memory_mib > largest_mib:
             text = (
