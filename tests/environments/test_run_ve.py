@@ -5,11 +5,12 @@ from __future__ import annotations
 import pytest
 from ve_stories import Story, environment
 
+from lucos.actors import node_of
 from lucos.actors.ports import Record
 from lucos.environments.messages import ENVIRONMENTS, ManageVms
 from lucos.errors import InputError
-from lucos.model import Constraint, Resources, VeState
-from lucos.resources.messages import HOST, Reserve, SetDraining
+from lucos.model import Constraint, Kill, Migrate, Resources, VeState
+from lucos.resources.messages import HOST, Execute, Reserve, SetDraining
 
 
 def test_a_ve_runs_where_its_rules_want_it_and_is_recorded(story: Story) -> None:
@@ -166,6 +167,28 @@ def test_a_vm_that_may_run_on_a_silent_host_stays_on_record(story: Story) -> Non
     story.luc.simulation.network.heal()
     assert story.manage("remove", "shop").outcomes[0].ok
     assert story.nothing_remains()
+
+
+def test_a_vm_that_its_host_cannot_kill_stays_on_record(story: Story) -> None:
+    """It has just begun to migrate when the start is undone."""
+    call = story.ask_run(environment("shop", "a", "b", rules=(Constraint("fence", ("shop.b",), ("h2",)),)))
+    simulation = story.luc.simulation
+    assert simulation.run(simulation.now_s + 5.0, stop=lambda: "ve.submitted" in story.kinds("shop"))
+    story.pass_time(0.2)
+    story.luc.fleet.crash_host("h2")
+
+    def move_first(_now_s, to, _sender, message):
+        if isinstance(message, Execute) and isinstance(message.action, Kill):
+            here = node_of(to)
+            move = Migrate("shop.a", here, "h3" if here == "h1" else "h1")
+            simulation.nodes[here].deliver(HOST, "h1/client", Execute(0, move, "asked to"))
+
+    simulation.observers.append(move_first)
+    answer = story.wait(call)
+    simulation.observers.remove(move_first)
+    assert answer.hint == "luc rm shop ends the VMs that still run"
+    assert story.where("shop.a")
+    assert [vm.id for vm in story.records["ve/shop"].vms] == ["shop.a"]
 
 
 def test_a_vm_on_a_host_whose_agent_stops_meanwhile_stays_on_record(story: Story) -> None:

@@ -237,7 +237,7 @@ class Rolling:
                     await self._follow(vm)
                     await self._luc.calls.pause(BUSY_S)
                     continue
-                if answer.kind != UnknownObject.__name__:
+                if not answer.gone:
                     continue
             if self._specs[vm].leased:
                 with suppress(LucError):  # its host writes that, too

@@ -48,8 +48,7 @@ async def run(luc: Luc, request: RunVe) -> tuple[Outcome, ...]:
             await _place_and_boot(luc, ve, survey, where)
             await amend(luc.calls, ve.name, running, f"{ve.name} was started, but ")
         except LucError as error:
-            if left := await undo(luc, ve.name, where, error.message):
-                error.hint = f"luc rm {ve.name} once {', '.join(left)} answers"
+            error.hint = await undo(luc, ve.name, where, error.message) or error.hint
             raise
         luc.world.emit("ve.running", ve.name, f"{counted(len(ve.vms), 'VM')} running")
     return tuple(Outcome(vm, True, VmState.RUNNING, node) for vm, node in where.items())
@@ -150,14 +149,16 @@ async def boot(
     return answers
 
 
-async def undo(luc: Luc, name: str, where: Mapping[str, str], why: str) -> list[str]:
+async def undo(luc: Luc, name: str, where: Mapping[str, str], why: str) -> str:
     """Half a VE is no VE: end what was booted or may have been, with its disks, and forget the record.
 
-    VMs that may still run on a silent host that has not died stay on record. Returns these hosts.
+    VMs that may still run stay on record: their kill failed, or their host is silent and has not died.
+    Returns the hint that removes these.
     """
     kills = {vm: Kill(vm, node, discard=True) for vm, node in where.items()}
     answers = await luc.act(kills, where, f"{name} failed to start")
-    left = {vm for vm, answer in answers.items() if answer is None and where[vm] not in luc.gone - luc.left}
+    silent = {where[vm] for vm, answer in answers.items() if answer is None} - (luc.gone - luc.left)
+    left = {vm for vm, answer in answers.items() if (not answer.gone if answer else where[vm] in silent)}
     luc.world.emit("ve.refused", name, why)
     with suppress(LucError):
         await claims.fence(luc.world, luc.calls, [vm for vm in where if not answers[vm] and vm not in left])
@@ -165,7 +166,8 @@ async def undo(luc: Luc, name: str, where: Mapping[str, str], why: str) -> list[
         if not left:
             await unpublish(luc, name)
             await let_go(luc, name)
-    return sorted({where[vm] for vm in left})
+    when = f" once {', '.join(sorted(silent))} answers" if silent else " ends the VMs that still run"
+    return f"luc rm {name}{when}" if left else ""
 
 
 def only(ve: VirtualEnvironment, kept: set[str]) -> VirtualEnvironment | None:

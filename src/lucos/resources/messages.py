@@ -6,6 +6,7 @@ import msgspec
 
 from lucos.actors import Message
 from lucos.actors.ports import Performed
+from lucos.errors import UnknownObject
 from lucos.model import AnyAction, Boot, Instance, Node, Resources, Resume, VmSpec
 
 HOST = "host"
@@ -45,6 +46,11 @@ class Executed(Performed, frozen=True):
     """The host actor's answer to `Execute`, and to the port's messages that it forwards (`orders.Order`)."""
 
     unsure: bool = False  # the action failed without an answer, and may happen all the same
+
+    @property
+    def gone(self) -> bool:
+        """Of the answer to a kill: whether the VM is known not to be on the host."""
+        return self.ok or self.kind == UnknownObject.__name__
 
 
 class Reserve(Message, frozen=True):
