@@ -14,7 +14,7 @@ from lucos.images.serving.vmimages import VmImages, memory_of
 from support.sharing import Site
 
 
-def test_the_store_sends_it_once(tmp_path: Path) -> None:
+def test_the_store_sends_it_once_and_clones_reuse_their_copies(tmp_path: Path) -> None:
     with ExitStack() as stack:
         site = stack.enter_context(closing(Site(tmp_path, random.Random(1).randbytes(100_000), 16384)))
         site.start(3, settings=PeerSettings(deadline_s=60.0, news_s=60.0))
@@ -28,6 +28,13 @@ def test_the_store_sends_it_once(tmp_path: Path) -> None:
             for clone in (tmp_path / f"{number}a", tmp_path / f"{number}b"):
                 memories.copy(image, str(clone))
                 assert clone.read_bytes() == site.data
+            (tmp_path / f"{number}a").write_bytes(b"another description")
+            assert (tmp_path / f"{number}b").read_bytes() == site.data
+            used = (tmp_path / f"{number}a").stat().st_ino
+            (tmp_path / f"{number}a").unlink()
+            memories.copy(image, str(tmp_path / "next"))
+            assert (tmp_path / "next").stat().st_ino == used
+            assert (tmp_path / "next").read_bytes() == site.data
         assert {site.reads(chunk) for chunk in range(7)} == {1}
         images.discard(["storm.w1"])
         assert not list(catalogue.all())

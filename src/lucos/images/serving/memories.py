@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import shutil
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from threading import Lock, Timer
@@ -20,6 +20,8 @@ from lucos.images.serving.vmimages import memory_of
 # After the last clone here, for the next one and for other hosts.
 KEPT_S = 120.0
 _PIECE_BYTES = 16 * 1024 * 1024
+# A clone rewrites the description at the start of the file, which libvirt limits to 4 MiB.
+HEAD_BYTES = 5 * 1024 * 1024
 
 
 class Memories:
@@ -32,15 +34,14 @@ class Memories:
         self._timer = Timer(KEPT_S, self.close)
 
     def copy(self, image: str, path: str) -> None:
-        """Write the memory of a checkpoint (`NAME@NUMBER`) to a file."""
+        """Put the memory of a checkpoint (`NAME@NUMBER`) into a file, of which only the head may change."""
         blob = Catalogue(self._blobs).get(memory_of(image)).blob
         with self._lock:
             self._timer.cancel()
             try:
                 if blob not in self._files:
                     self._files[blob] = self._fetch(blob)
-                Path(path).touch(0o600)
-                shutil.copyfile(self._files[blob], path)
+                _lend(self._files[blob], Path(path))
             except OSError as error:
                 raise OperationFailed(f"the memory of {image} cannot be copied: {error}") from error
             finally:
@@ -63,3 +64,18 @@ class Memories:
         for offset in range(0, memory.size_bytes, _PIECE_BYTES):
             mirror.ready(offset, min(_PIECE_BYTES, memory.size_bytes - offset))
         return folder / DISK
+
+
+def _lend(original: Path, path: Path) -> None:
+    """Hard-link a copy to `path`. Once that link is deleted, the copy serves the next clone."""
+    path.unlink(missing_ok=True)
+    copies = [*original.parent.glob("copy-*")]
+    if free := next((copy for copy in copies if copy.stat().st_nlink == 1), None):
+        with original.open("rb") as source, free.open("r+b") as target:
+            target.write(source.read(HEAD_BYTES))
+        path.hardlink_to(free)
+        return
+    path.touch(0o600)
+    shutil.copyfile(original, path)
+    with suppress(OSError):  # on another file system each clone gets a new copy
+        original.with_name(f"copy-{len(copies)}").hardlink_to(path)
