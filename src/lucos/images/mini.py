@@ -58,8 +58,11 @@ _LEFT_OUT = (
 _OPTIONS = (
     "console=ttyS0 quiet panic=-1 mitigations=off tsc=reliable no_timer_check cryptomgr.notests edd=off "
     "noreplace-smp nokaslr lsm=none rodata=off init_on_alloc=0 audit=0 8250.nr_uarts=1 "
+    # Each fork and page fault would run this code, and each clone would translate it again.
+    "cgroup_disable=memory,cpu,cpuacct,io,pids,hugetlb norandmaps hardened_usercopy=off "
+    "randomize_kstack_offset=off noautogroup "
     # These timers would wake an idle guest.
-    "nowatchdog sysctl.vm.compaction_proactiveness=0 sysctl.vm.stat_interval=30 "
+    "psi=0 nowatchdog sysctl.vm.compaction_proactiveness=0 sysctl.vm.stat_interval=30 "
     f"initcall_blacklist={_LEFT_OUT}"
 )
 
