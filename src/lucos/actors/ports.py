@@ -184,7 +184,7 @@ class Hold(Message, frozen=True, tag="HoldVm"):
 
     The guest flushes its writes; with `still` it is paused. The sender chooses the number `hold`. A
     `Checkpoint` or `LetGo` with that number releases the VM. As the sender may fail, the VM is also released
-    after `for_s`, and when the port restarts.
+    after `for_s`, and when the port restarts. Without `freeze` the guest is not asked to flush.
     """
 
     call_id: int
@@ -192,6 +192,7 @@ class Hold(Message, frozen=True, tag="HoldVm"):
     hold: int
     for_s: float
     still: bool = False
+    freeze: bool = True
 
 
 class LetGo(Message, frozen=True, tag="LetVmGo"):

@@ -141,7 +141,7 @@ class Rolling:
             if not self._rollout.agent:
                 await self._luc.calls.pause(BLIND_BOOT_S)
             elif not image:
-                await self._set_up(spec)
+                await self._set_up(spec, "sync" if template else "")
             if template:
                 await self._keep_memory(spec)
         except LucError as error:
@@ -167,10 +167,10 @@ class Rolling:
             raise from_wire(answer.kind, answer.error)
         return answer
 
-    async def _set_up(self, spec: VmSpec) -> None:
-        """Wait until the guest answers, and give it its identity."""
+    async def _set_up(self, spec: VmSpec, then: str) -> None:
+        """Wait until the guest answers, give it its identity, and run the command `then`."""
         vm, began_s, pid, heard = spec.id, self._now_s(), 0, False
-        line = f"set -e\n{AFTER_CLOUD_INIT if spec.cloud_init else ''}{identity_script(spec)}"
+        line = f"set -e\n{AFTER_CLOUD_INIT if spec.cloud_init else ''}{identity_script(spec)}{then}"
         last_s = inf
         while (waited_s := self._now_s() - began_s) < min(self._patience_s(spec), last_s):
             await self._luc.calls.pause(max(POLL_S, waited_s / 10))
@@ -219,7 +219,8 @@ class Rolling:
     async def _keep_memory(self, spec: VmSpec) -> None:
         """A checkpoint of this VM is what the others of its kind resume from."""
         vm, hold = spec.id, self._luc.calls.number()
-        await self._ask(vm, partial(Hold, vm=vm, hold=hold, for_s=READY_S))
+        # A frozen disk would cost each clone a thaw, which writes to it.
+        await self._ask(vm, partial(Hold, vm=vm, hold=hold, for_s=READY_S, freeze=False))
         await self._ask(vm, partial(Hold, vm=vm, hold=hold, for_s=READY_S, still=True))
         kept = await self._ask(vm, partial(Checkpoint, vm=vm, hold=hold, memory=True))
         self.templates[_kind(spec)] = f"{vm}@{kept.version}"

@@ -117,7 +117,7 @@ class Checkpoints:
             if request.still and not held.still:
                 await self._stop(vm, held)
             elif not request.still:
-                await self._call(vm, lambda d: self._prepare(d, vm), self._steps)
+                await self._call(vm, lambda d: self._prepare(d, vm, request.freeze), self._steps)
         except BaseException:
             await self.let_go(vm, number)
             raise
@@ -170,12 +170,12 @@ class Checkpoints:
             self._disks.remember(f"{vm}@{version}", memory)
         return version, tuple(f"{disks[disk]}@{self._disks.kept(disk)}" for disk in others)
 
-    def _prepare(self, domains: Domains, vm: str) -> None:
+    def _prepare(self, domains: Domains, vm: str, freezing: bool) -> None:
         """Have the disk ready to be kept, and its guest leave it in order if it can be asked to."""
         running = domains.state(vm) is VmState.RUNNING
         for disk, whose in names_of(domains.uuid(vm), domains.spec_of(vm)).items():
             self._disks.prepare(disk, *whose)
-        if running:
+        if running and freezing:
             domains.next_state(Pause(vm, ""))  # raises when it cannot be
             self._mark(vm).write_text(_FROZEN)
             if not freeze(domains.find(vm)):

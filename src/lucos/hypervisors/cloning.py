@@ -69,14 +69,14 @@ async def clone(
     spec: VmSpec, image: str, settings: HypervisorSettings, call: Call, disks: Disks, commands: Commands
 ) -> None:
     """Start `spec` from a checkpoint with memory. It does not run on with the identity of another VM."""
-    vm = spec.id
+    vm, began_s = spec.id, time.monotonic()
     template = await call(vm, partial(_resume, spec, image, settings, disks))
     try:
-        began_s = time.monotonic()
+        # This also waits for the guest's agent, which may miss the first request.
         await call(vm, lambda d: thaw_restored(d.find(vm)))
-        # The identity takes a guest almost as long as the thaw. Questions meanwhile only slow it down.
+        # The identity takes a guest about as long as all before it. Questions meanwhile only slow it down.
         order = RunCommand(0, vm, clone_script(template, spec), for_s=_IDENTITY_S)
-        ran = await commands.run(order, expected_s=(time.monotonic() - began_s) / 2)
+        ran = await commands.run(order, expected_s=time.monotonic() - began_s)
         if ran.code != 0:
             said = ran.err_tail or (f"exit code {ran.code}" if ran.code else "its guest does not finish")
             raise OperationFailed(f"{vm}: its identity cannot be set: {said}")

@@ -73,7 +73,7 @@ function answer(command) {
         return frozen ? done(1) : failed("the disk is busy")
     }
     if (command == "guest-fsfreeze-thaw") {
-        frozen = system("mount -o remount,rw /disk; rm -f /run/frozen")
+        if (frozen) frozen = system("mount -o remount,rw /disk; rm -f /run/frozen")
         return done(1)
     }
     if (command == "guest-fsfreeze-status") return done(frozen ? "\"frozen\"" : "\"thawed\"")
