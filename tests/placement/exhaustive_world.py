@@ -12,9 +12,9 @@ from lucos.model import Constraint, VmState
 from lucos.model.signature import Modes
 from lucos.placement.constraints import KINDS
 from lucos.placement.constraints.base import Kind
+from lucos.placement.constraints.overbook import ratios_of
 from lucos.placement.moment import Moment
 from lucos.placement.problem import Problem
-from lucos.placement.units import ratios_of
 
 STATES = {s.value: s for s in (VmState.RUNNING, VmState.READY, VmState.SLEEPING, VmState.KILLED)}
 HOLDING = (VmState.RUNNING, VmState.PAUSED)

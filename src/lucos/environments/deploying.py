@@ -25,6 +25,7 @@ from lucos.environments.survey import check_placeable, find_ve, locations
 from lucos.errors import AlreadyExists, InputError, LucError, OperationFailed
 from lucos.model import Boot, Constraint, Outcome, VeState, VirtualEnvironment, VmSpec
 from lucos.model.fleet import Fleet, check_memory
+from lucos.placement.constraints.overbook import overbooking
 from lucos.plain import counted
 from lucos.resources import claims
 from lucos.resources.repair import holding
@@ -57,7 +58,7 @@ async def _deploy(luc: Luc, fleet: Fleet) -> tuple[Outcome, ...]:
         hint = f"luc rm {ve.name} removes it, luc start {ve.name} starts its VMs that are off"
         raise AlreadyExists(f"a VE called {ve.name} exists already", hint=hint)
     check_placeable(survey, ve)
-    if not any(rule.kind == "overbook" for rule in ve.constraints):
+    if not overbooking(ve.constraints):
         free = (s.node.capacity - s.reserved - holding(s.instances) for s in survey.snapshots.values())
         check_memory(ve.vms, [room.memory_mib for room in free], "lower count or memory_mib, or add hosts")
     where = await _place(luc, survey, ve)

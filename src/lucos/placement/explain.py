@@ -18,12 +18,12 @@ from lucos.model.lifecycle import HOLDING
 from lucos.model.signature import Role
 from lucos.placement.cluster import amount_text
 from lucos.placement.constraints import KINDS
+from lucos.placement.constraints.overbook import ratios_of
 from lucos.placement.gantt import where
 from lucos.placement.judging.judges import Capacities, takers
 from lucos.placement.judging.replay import Replay
 from lucos.placement.judging.timeline import Step, VmStatus, kind_of, read
 from lucos.placement.problem import Problem, Solution
-from lucos.placement.units import ratios_of
 from lucos.plain import listed
 
 LINES_MAX = 8

@@ -82,7 +82,7 @@ def problem_of(
         rule = part.rule
         if rule is None or rule.kind in NOT_LIVE:
             continue
-        if rule.kind == "preserve":
+        if meaning_of(rule).allocates:
             for vm in rule.vms:
                 floor = floors.setdefault(vm, {})
                 floor[rule.resource] = max(rule.amount, floor.get(rule.resource, 0.0))
@@ -157,7 +157,7 @@ def overbooked(capacity: Resources, node: str, rules: Iterable[Constraint]) -> R
     room = {CPU: capacity.cpu_pct, MEMORY: capacity.memory_mib}
     most: dict[str, float] = {}
     for rule in rules:
-        if rule.kind == "overbook" and node in rule.nodes and rule.resource in room:
+        if meaning_of(rule).overbooks and node in rule.nodes and rule.resource in room:
             offered = virtual(room[rule.resource], rule.amount)
             most[rule.resource] = min(offered, most.get(rule.resource, offered))
     room |= most

@@ -13,7 +13,7 @@ from functools import lru_cache
 
 import msgspec
 
-from lucos.model import Constraint, Plan
+from lucos.model import Plan
 from lucos.placement.problem import Problem
 
 # How far the float of a number on paper, or of a short calculation with some, is from it.
@@ -102,22 +102,11 @@ def units_of(problem: Problem, plan: Plan | None = None) -> Units:
     return units
 
 
-def overbooking(rules: Iterable[Constraint]) -> dict[tuple[str, str], Constraint]:
-    """By (node, resource), the rule that overbooks it: the one with the least ratio."""
-    ordered = sorted((rule for rule in rules if rule.kind == "overbook"), key=lambda rule: rule.amount)
-    return {(node, rule.resource): rule for rule in reversed(ordered) for node in rule.nodes}
-
-
-def ratios_of(problem: Problem) -> dict[tuple[str, str], float]:
-    """By (node, resource), how many times its capacity an overbooked node offers."""
-    return {key: rule.amount for key, rule in overbooking(problem.constraints).items()}
-
-
 def _asked(problem: Problem, plan: Plan | None) -> dict[str, set[float]]:
     """The amounts of each resource that rules and actions allocate."""
     found: dict[str, set[float]] = {}
     for rule in problem.constraints:
-        if rule.kind == "preserve":
+        if rule.vms and rule.resource:
             found.setdefault(rule.resource, set()).add(rule.amount)
     for step in (*problem.ongoing, *(plan.actions if plan is not None else ())):
         for resource, amount in getattr(step.action, "amounts", ()):

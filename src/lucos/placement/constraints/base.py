@@ -67,6 +67,10 @@ class Kind:
     """The rule limits a sum over its nodes."""
     room: ClassVar[bool] = False
     """The rule changes the free capacity that plans, admission and the detection of overloads count on."""
+    overbooks: ClassVar[bool] = False
+    """The rule is checked as part of its nodes' capacity, and never causes a conflict."""
+    allocates: ClassVar[bool] = False
+    """Its VMs get at least its amount of its resource."""
     states: ClassVar[Role | None] = None
     """The rule asks for states of VMs or of nodes. Without such a rule, they keep their states."""
     when: ClassVar[When | None] = None

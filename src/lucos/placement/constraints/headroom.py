@@ -19,10 +19,11 @@ from lucos.placement.cluster import Cluster, amount_text
 from lucos.placement.constraints.base import Breach, Example, Kind
 from lucos.placement.constraints.examples import cluster, plan
 from lucos.placement.constraints.lowered import nodes_of, shared
+from lucos.placement.constraints.overbook import ratios_of
 from lucos.placement.lazy import np
 from lucos.placement.moment import Moment
 from lucos.placement.primitives import AnyPrimitive, Margin
-from lucos.placement.units import on_paper, ratios_of
+from lucos.placement.units import on_paper
 
 _RULE = Constraint("headroom", nodes=("N2", "N3"), resource="memory", amount=0.25, continuous=False)
 _CLUSTER = cluster({"A": "N1", "B": "N2", "C": "N3"}, A=2, C=2)

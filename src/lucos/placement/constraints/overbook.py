@@ -20,13 +20,14 @@ from lucos.placement.constraints.amounts import virtual
 from lucos.placement.constraints.base import Breach, Example, Kind
 from lucos.placement.constraints.examples import cluster
 from lucos.placement.moment import Moment
+from lucos.placement.problem import Problem
 
 _RULE = Constraint("overbook", nodes=("N1",), resource="memory", amount=1.5)
 
 
 class Overbook(Kind):
     signature = Signature("overbook", (Role.NODES, Role.RESOURCE, Role.AMOUNT), soft=False)
-    local = room = True
+    local = room = overbooks = True
     examples = (
         Example("6 units on a node of 4", _RULE, cluster({"A": "N1", "B": "N1", "C": "N2"}, A=3, B=3), True),
         Example("7 units on a node of 4", _RULE, cluster({"A": "N1", "B": "N1", "C": "N1"}, A=3, B=3), False),
@@ -59,3 +60,14 @@ class Overbook(Kind):
             if known is None or capacity < arrays.capacity[node, resource]:
                 arrays.capacity[node, resource] = capacity
                 arrays.capacity_rules[node, resource] = [number]
+
+
+def overbooking(rules: Iterable[Constraint]) -> dict[tuple[str, str], Constraint]:
+    """By (node, resource), the rule that overbooks it: the one with the least ratio."""
+    ordered = sorted((rule for rule in rules if rule.kind == _RULE.kind), key=lambda rule: rule.amount)
+    return {(node, rule.resource): rule for rule in reversed(ordered) for node in rule.nodes}
+
+
+def ratios_of(problem: Problem) -> dict[tuple[str, str], float]:
+    """By (node, resource), how many times its capacity an overbooked node offers."""
+    return {key: rule.amount for key, rule in overbooking(problem.constraints).items()}

@@ -23,7 +23,7 @@ _RULE = Constraint("preserve", ("A",), resource="memory", amount=2, continuous=F
 
 class Preserve(Kind):
     signature = Signature("preserve", (Role.VMS, Role.RESOURCE, Role.AMOUNT), Modes.DISCRETE, soft=False)
-    local = room = True
+    local = room = allocates = True
     examples = (
         Example("A is allocated 3 units", _RULE, cluster({"A": "N1", "B": "N2"}, A=3), True),
         Example("A is allocated 1 unit", _RULE, cluster({"A": "N1", "B": "N2"}), False),

@@ -10,10 +10,10 @@ from lucos.model.signature import Modes, Role
 from lucos.placement.cluster import amount_text
 from lucos.placement.constraints import KINDS, meaning_of
 from lucos.placement.constraints.base import Kind
+from lucos.placement.constraints.overbook import overbooking
 from lucos.placement.judging.replay import Replay
 from lucos.placement.judging.timeline import Fault, Step
 from lucos.placement.problem import Problem
-from lucos.placement.units import overbooking
 from lucos.plain import listed
 
 
@@ -31,8 +31,7 @@ class HardRule:
         self.kind: Kind = kind
         modes = kind.signature.modes
         always = constraint.continuous if modes is Modes.BOTH else modes is Modes.CONTINUOUS
-        # What nodes offer is judged with overbooking, instant by instant: not twice.
-        judged = constraint.kind != "overbook" and type(kind).broken is not Kind.broken
+        judged = not kind.overbooks and type(kind).broken is not Kind.broken
         self.sound = judged and always and kind.broken(constraint, origin) is None
         self.in_result = judged and not self.sound
 
@@ -133,7 +132,7 @@ def _unasked(problem: Problem, steps: Iterable[Step], at_s: float) -> Iterator[F
     for rule in problem.constraints:
         if meaning_of(rule).states is Role.VMS:
             wanted.update(rule.vms)
-        elif rule.kind == "preserve":
+        elif meaning_of(rule).allocates:
             preserved.update((vm, rule.resource) for vm in rule.vms)
     for vm, before in first.items():
         after = last[vm]

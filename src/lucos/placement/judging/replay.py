@@ -9,10 +9,11 @@ import msgspec
 from lucos.model import Plan, VmState
 from lucos.model.lifecycle import HOLDING
 from lucos.placement.cluster import Quantities
+from lucos.placement.constraints.overbook import ratios_of
 from lucos.placement.judging.timeline import Step, VmStatus
 from lucos.placement.moment import Moment
 from lucos.placement.problem import Problem
-from lucos.placement.units import ratios_of, units_of
+from lucos.placement.units import units_of
 
 
 class Replay(Moment):

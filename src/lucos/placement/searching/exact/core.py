@@ -12,7 +12,7 @@ import numpy as np
 
 from lucos.placement.arrays import SLEEPING, Arrays
 from lucos.placement.cluster import Cluster, amount_text
-from lucos.placement.constraints import KINDS
+from lucos.placement.constraints import KINDS, meaning_of
 from lucos.placement.constraints.states import WantedVmState
 from lucos.placement.contradictions import contradictions
 from lucos.placement.primitives import Allow, Amounts, Ints, Mask, ints
@@ -50,7 +50,7 @@ def conflict(problem: Problem, feasible: Feasible) -> Core:
     if arrays.clashes:
         return clash_core(arrays)
     found = _shortage(arrays)
-    hard = [i for i, rule in enumerate(problem.constraints) if not (rule.weight or rule.kind == "overbook")]
+    hard = [i for i, r in enumerate(problem.constraints) if not (r.weight or meaning_of(r).overbooks)]
     names = [(r, n) for r in arrays.resources for n in arrays.nodes]
     elements: list[Element] = [*hard, *(Capacity(n, r) for r, n in names)]
     sure: list[Element] = []
@@ -93,7 +93,7 @@ def _reduced(problem: Problem, kept: list[Element]) -> Problem:
 
     What nodes are overbooked by is part of their capacity.
     """
-    rules = tuple(rule for i, rule in enumerate(problem.constraints) if i in kept or rule.kind == "overbook")
+    rules = tuple(r for i, r in enumerate(problem.constraints) if i in kept or meaning_of(r).overbooks)
     limited = {(e.node, e.resource) for e in kept if isinstance(e, Capacity)}
     endless: dict[str, float] = {}
     for vm in problem.cluster.vms.values():
