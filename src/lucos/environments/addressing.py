@@ -1,6 +1,6 @@
-"""Addresses in the network of a VE: given once, kept on record, and the same wherever a VM runs.
+"""Assigns addresses in a VE's network. They are recorded, and stay the same wherever a VM runs.
 
-All follows from a VM's number in its network: its IPv4, IPv6 and MAC address. Number 1 is the gateway's.
+A VM's number in its network determines its IPv4, IPv6 and MAC address. The gateway has number 1.
 """
 
 from __future__ import annotations
@@ -28,16 +28,16 @@ from lucos.resources.records import amended, records, value_of
 # A VM's number is the last two bytes of its MAC address.
 NUMBER_BITS = 16
 NETWORK_MAX = 2**24 - 1
-# The networks that hosts themselves are in are hardly ever larger: no range is chosen there.
+# A host's own subnet is rarely larger than this prefix. Automatic ranges avoid that much around each host.
 LAN_PREFIX = 16
-# Guests read their names from a page of 4 KiB; VMs of a VE with more groups do not know each other's names.
+# Guests read the name table from a 4 KiB page. If a VE needs more rows, its VMs get no table.
 ROWS_MAX = 64
 _LAST = "network/last"
 _POOL = IPv4Network("10.64.0.0/10")
 
 
 class NoAddress(InputError):
-    """`vm` cannot have the address it asks for; "": there are too few."""
+    """`vm` cannot have the address it asks for. If `vm` is "", the subnet has too few addresses."""
 
     def __init__(self, message: str, vm: str = "") -> None:
         super().__init__(message)
@@ -47,7 +47,7 @@ class NoAddress(InputError):
 def number_vms(
     subnet: IPv4Network, vms: Iterable[str], fixed: Mapping[str, str], held: Mapping[str, int]
 ) -> dict[str, int]:
-    """A number for each VM: as `held`, else of the address that is `fixed`, else the next that is free.
+    """Number each VM: from `held`, else from its `fixed` address, else with the next free number.
 
     Raises `NoAddress`.
     """
@@ -73,12 +73,12 @@ def number_vms(
 
 
 def number_of(interface: Interface) -> int:
-    """That of a VM in its network."""
+    """The VM's number in its network."""
     return int(interface.mac.replace(":", "")[-4:], 16)
 
 
 def with_addresses(ve: VirtualEnvironment, held: Mapping[str, Interface]) -> VirtualEnvironment:
-    """The VE, each VM with its interface: that in `held`, or a new one. Raises `NoAddress`."""
+    """Give each VM its interface, keeping the numbers in `held`. Raises `NoAddress`."""
     network = ve.network
     assert network is not None
     subnet = IPv4Network(network.subnet)
@@ -86,7 +86,7 @@ def with_addresses(ve: VirtualEnvironment, held: Mapping[str, Interface]) -> Vir
     numbers = number_vms(subnet, (vm.id for vm in ve.vms), network.fixed, known)
     typed = {vm.id.partition(".")[2]: subnet[numbers[vm.id]] for vm in ve.vms}
     guests = {host_name(name): address for name, address in typed.items()}
-    # By the names in the VE's file they find each other too, if there is room to tell these.
+    # Guests also resolve the names as spelled in the VE file, if these fit into the table.
     hosts = _rows(guests | typed) or _rows(guests)
 
     def interface(vm: str) -> Interface:
@@ -126,7 +126,7 @@ def _interface(network: Network, subnet: IPv4Network, number: int) -> Interface:
 
 
 def keep_addresses(survey: Surveyed, ve: VirtualEnvironment) -> VirtualEnvironment:
-    """The VE with the addresses and the secret that it has on record.
+    """The VE with its recorded addresses and its recorded seed for host keys.
 
     Raises `Refused` when its network would change.
     """
@@ -150,14 +150,14 @@ def keep_addresses(survey: Surveyed, ve: VirtualEnvironment) -> VirtualEnvironme
 def _with_seed_of(known: VirtualEnvironment, ve: VirtualEnvironment) -> VirtualEnvironment:
     seed = next((vm.cloud_init.host_seed for vm in known.vms if vm.cloud_init), None)
     if seed is None:
-        return ve  # none of its VMs has read one
+        return ve  # no recorded VM uses cloud-init
 
     vms = (replace(vm, cloud_init=vm.cloud_init and replace(vm.cloud_init, host_seed=seed)) for vm in ve.vms)
     return replace(ve, vms=tuple(vms))
 
 
 async def give_addresses(luc: Luc, survey: Surveyed, ve: VirtualEnvironment) -> VirtualEnvironment:
-    """The VE with the addresses it has on record, and new ones for what is new in it."""
+    """Keep the VE's recorded addresses, and assign addresses to its new VMs or its new network."""
     _check_network(ve.network)
     ve = with_lans(survey, ve, luc.world.random)
     wanted = ve.network
@@ -174,7 +174,7 @@ async def give_addresses(luc: Luc, survey: Surveyed, ve: VirtualEnvironment) -> 
 
 
 async def check_range(luc: Luc, survey: Surveyed, ve: VirtualEnvironment) -> None:
-    """Raise `Refused` when hosts know the VE's VMs by addresses of a range of which others have a part."""
+    """Raise `Refused` if hosts route the VE's subnet and it overlaps a host or another routed VE."""
     if ve.network and _is_known(ve) and ve.network.subnet:
         ves = survey.ves
         if survey.partial:
@@ -184,19 +184,19 @@ async def check_range(luc: Luc, survey: Surveyed, ve: VirtualEnvironment) -> Non
 
 
 def _is_known(ve: VirtualEnvironment) -> bool:
-    """Whether hosts pass something on from its VMs or to them."""
+    """Whether hosts forward traffic for the VE: it has an uplink or published ports."""
     return ve.network is not None and (ve.network.uplink or bool(ve.publish))
 
 
 def _ranges_in_use(luc: Luc, ves: Iterable[VirtualEnvironment], prefix: int = 32) -> dict[str, IPv4Network]:
-    """The addresses of hosts, with so much around them as `prefix` says, and the ranges of these VEs."""
+    """The subnet of length `prefix` around each host's address, and the subnets of these VEs."""
     here = (member for member in luc.members if _is_ipv4(member.address))
     hosts = {m.node: IPv4Network((m.address, prefix), strict=False) for m in here}
     return hosts | {ve.name: IPv4Network(ve.network.subnet) for ve in ves if ve.network}
 
 
 def _is_ipv4(address: str) -> bool:
-    """What hosts say of themselves may be anything."""
+    """Addresses come from other hosts, so they may be malformed."""
     try:
         IPv4Address(address)
     except ValueError:
@@ -205,7 +205,7 @@ def _is_ipv4(address: str) -> bool:
 
 
 def _check_network(network: Network | None) -> None:
-    """Another host may ask for what no VE file can."""
+    """Validate the network again: a request from another host may not come from a VE file."""
     if network is None:
         return
     try:
@@ -218,7 +218,7 @@ def _check_network(network: Network | None) -> None:
 
 
 def check_apart(subnets: Iterable[IPv4Network], others: Mapping[str, IPv4Network]) -> None:
-    """Hosts that pass packets on have an address in the range, so what they know by it must be one thing."""
+    """Raise `Refused` on overlap: a forwarding host has an address in each range and must tell them apart."""
     for subnet, (name, other) in product(subnets, others.items()):
         if subnet.overlaps(other):
             hint = "choose another subnet, or none; only networks without uplink and ports may overlap"
@@ -230,14 +230,14 @@ def _range(network: Network | None) -> tuple[str, str, bool] | None:
 
 
 def _prefix_for(luc: Luc, ve: VirtualEnvironment) -> int:
-    """With published ports each host needs an address in the range, too, also those outside the view."""
+    """Choose the subnet's size. Published ports need an address for each host, even outside the view."""
     if len(ve.vms) + (len(luc.members) if ve.publish else 0) > 200:
         return 32 - NUMBER_BITS
     return 18 if ve.publish and not luc.surveyor.whole else 24
 
 
 def _free_range(number: int, prefix: int, used: Mapping[str, IPv4Network]) -> str:
-    """A range that no other VE has, as long as there are any."""
+    """A range that overlaps none in `used`; an overlapping one if the pool is exhausted."""
     count, size = 2 ** (prefix - _POOL.prefixlen), 2 ** (32 - prefix)
     first = int(_POOL.network_address)
     ranges = (IPv4Network((first + (number + n) % count * size, prefix)) for n in range(count))
@@ -246,7 +246,7 @@ def _free_range(number: int, prefix: int, used: Mapping[str, IPv4Network]) -> st
 
 
 async def _next_number(calls: Calls, used: Container[int]) -> int:
-    """The number of a new network: each is given once before any is given again."""
+    """Allocate a network number. Numbers are reused only after the counter wraps around."""
 
     def count(last: int | None) -> int:
         number = (last or 0) % NETWORK_MAX + 1

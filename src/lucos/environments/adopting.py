@@ -43,9 +43,9 @@ RELEASE_TIMEOUT_S = 15.0
 
 
 def ve_name(vm: str, asked: str = "") -> str:
-    """What the VE of a VM of libvirt is called: as `asked`, else as the VM, or near to that if VEs need it.
+    """Name the VE of a libvirt VM: `asked`, else the VM's name, converted to a valid VE name if needed.
 
-    "Windows Server 2019" becomes windows-server-2019. Raises `InputError` when nothing is left of it.
+    "Windows Server 2019" becomes windows-server-2019. Raises `InputError` if no valid name results.
     """
     if is_ve_name(name := asked or vm):
         return name
@@ -58,7 +58,7 @@ def ve_name(vm: str, asked: str = "") -> str:
 
 
 async def adopt(luc: Luc, request: AdoptVm) -> tuple[Outcome, ...]:
-    """On record first, so that its reconciler goes on should this node be lost."""
+    """Adopt a VM. The record is written first, so the reconciler can finish if this host fails."""
     survey = await luc.survey()
     known = _adopted(survey, request.vm, request.node)
     if known and known.id in (where := locations(survey)):
@@ -67,7 +67,7 @@ async def adopt(luc: Luc, request: AdoptVm) -> tuple[Outcome, ...]:
     name = known.ve if known else ve_name(request.vm, request.ve)
     ve = _environment(name, node, spec)
     if not known:
-        # Else it had been off, or its host was: libvirt has had it alone since.
+        # A known VM has a record already: it or its host was off, and only libvirt has managed it since.
         hint = f"--ve gives that of {request.vm} another name"
         if find_ve(survey, name):
             raise AlreadyExists(f"a VE called {name} exists already", hint=hint)
@@ -92,7 +92,7 @@ async def adopt(luc: Luc, request: AdoptVm) -> tuple[Outcome, ...]:
 
 
 async def release(luc: Luc, request: ReleaseVm) -> tuple[Outcome, ...]:
-    """Off the record first, so that nobody takes it over again."""
+    """Release a VM. The record is deleted first, so that no host adopts the VM again."""
     survey = await luc.survey()
     vm = _adopted(survey, request.vm, "")
     if vm is None:
@@ -118,12 +118,12 @@ async def release(luc: Luc, request: ReleaseVm) -> tuple[Outcome, ...]:
 
 
 def _specs(survey: Surveyed) -> list[VmSpec]:
-    """Of all VMs on record and on hosts."""
+    """The specs of all VMs, from the records and from the hosts."""
     return [*(vm for ve in survey.ves for vm in ve.vms), *(i.spec for i in instances_of(survey).values())]
 
 
 def _adopted(survey: Surveyed, name: str, node: str) -> VmSpec | None:
-    """The VM that was adopted and is called `name` by libvirt or by us, on `node` if one is given."""
+    """Find an adopted VM by its libvirt name, id or VE, on `node` if one is given."""
     for spec in _specs(survey):
         if spec.adopted and name in (spec.adopted.name, spec.id, spec.ve) and node in ("", *_pinned(spec)):
             return spec
@@ -135,7 +135,7 @@ def _pinned(spec: VmSpec) -> tuple[str, ...]:
 
 
 def _stranger(survey: Surveyed, name: str, node: str) -> tuple[str, VmSpec]:
-    """Where there is a VM that is not ours and is called so, and what it is."""
+    """Find the unmanaged libvirt VM `name`; return its host and its spec."""
     if node and node not in survey.snapshots:
         raise unknown("node", node, survey.snapshots)
     here = {n: snapshot.strangers for n, snapshot in survey.snapshots.items() if node in ("", n)}
@@ -155,7 +155,7 @@ def _stranger(survey: Surveyed, name: str, node: str) -> tuple[str, VmSpec]:
 
 
 def _environment(name: str, node: str, stranger: VmSpec) -> VirtualEnvironment:
-    """A VE of that VM alone. It stays where its disks are."""
+    """Build a VE with only this VM. A VM that cannot migrate is fenced to its host."""
     vm = f"{name}.vm"
     adopted = stranger.adopted or Adopted(stranger.id)
     rules = (Constraint("fence", (vm,), (node,), label=adopted.stays),) if adopted.stays else ()

@@ -57,7 +57,7 @@ CHANGED = "the LUC has changed since the plan was made"
 
 
 async def plan(luc: Luc, request: PlanVe) -> Proposal:
-    """What would it take?"""
+    """Propose a plan from a partial survey, or from a full one if that is refused."""
     if request.ve:
         survey = await luc.survey_for(request.ve)
         try:
@@ -121,7 +121,7 @@ async def apply(luc: Luc, request: ApplyVe) -> tuple[Outcome, ...]:
     life = known.life if known else luc.calls.number()
     restored, sleep = (known.restored, known.sleep) if known else (0, 0)
     ve = replace(ve, life=life, restored=restored, sleep=sleep)
-    # Old and new VMs are both on record meanwhile, so that none is ever unknown.
+    # During the change the record lists both old and new VMs, so every running VM is on record.
     leaving = tuple(spec for vm, spec in change.before.items() if vm in change.removed)
     goal = replace(ve, vms=(*ve.vms, *leaving), state=_state(known), settled=False, leaving=change.removed)
     submitted = counted(len(request.plan.actions), "action")
@@ -158,7 +158,7 @@ async def apply(luc: Luc, request: ApplyVe) -> tuple[Outcome, ...]:
 
 
 def _check_plan(plan: Plan, problem: Problem) -> None:
-    """Raise `Refused` unless the plan is still right."""
+    """Raise `Refused` unless the plan is still valid and hosts can carry it out."""
     if faults := check(problem, plan):
         raise Refused(f"{CHANGED}: {faults[0]}", hint="luc plan shows what would be done now")
     if beyond := beyond_hosts(plan):
@@ -166,7 +166,7 @@ def _check_plan(plan: Plan, problem: Problem) -> None:
 
 
 def _state(known: VirtualEnvironment | None) -> VeState:
-    """The state of a VE once it is as described."""
+    """The state to record for the VE while the change is applied."""
     if known is None:
         return VeState.WAITING
     return VeState.RUNNING if known.state is VeState.STOPPED else known.state
@@ -190,7 +190,7 @@ async def _change(
     images: Mapping[str, str],
 ) -> tuple[Outcome, ...]:
     await _tell(luc, _described(_loosened(change)), where, "rules")
-    # As the plan does: a rule that does not hold yet binds when all is done.
+    # Added rules may not hold yet, so they bind only after the last action. The plan assumes the same.
     pending = set(change.rules_added)
     answers = await luc.carry_out(plan, {vm.id: _unbound(vm, pending) for vm in ve.vms}, images=images)
     outcomes = tuple(_outcome(step, answers) for step in plan.actions)

@@ -24,22 +24,22 @@ from lucos.plain import counted
 from lucos.resources.messages import HOST, Executed
 from lucos.resources.orders import CHECKPOINT_S
 
-# For all guests to bring what they wrote to their disks.
+# Time for all guests to flush their writes to disk.
 READY_S = 15.0
-# For all VMs to stand still, and for their disks to be marked.
+# Time for all VMs to pause, and for their disks to be marked.
 STILL_S = 5.0
 
 
 async def make_checkpoint(luc: Luc, request: CheckpointVe) -> tuple[Outcome, ...]:
     name = request.ve
     async with luc.lock(name):
-        # Its number first: whoever starts VMs again takes that, and this checkpoint fails.
+        # Choose the number first. A restart of VMs takes the same number, which fails this checkpoint.
         found = await read(luc.calls, name)
         number, hold = next_number(found), luc.calls.number()
         survey = await luc.survey(name)
         ve = resolve_ve(survey, name)
         if ve.off:
-            # What they wrote is in the store already.
+            # The disks of stopped VMs are in the store already.
             ve = replace(ve, vms=tuple(vm for vm in ve.vms if vm.id not in ve.off), off=())
         if not ve.vms:
             raise Refused(f"{name} has no VMs that run", hint=f"luc start {name}")
@@ -54,7 +54,7 @@ async def make_checkpoint(luc: Luc, request: CheckpointVe) -> tuple[Outcome, ...
         skew_ms = 1000.0 * (max(times_s) - min(times_s))
         text = f"checkpoint {number}: {counted(len(ve.vms), 'VM')}, stopped within {skew_ms:.0f} ms"
         luc.world.emit("ve.checkpoint", name, text, number=number, skew_ms=skew_ms)
-        with suppress(LucError):  # what is left of them goes the next time
+        with suppress(LucError):  # the next checkpoint deletes what remains
             await forget(luc.calls, surplus((*found, checkpoint), ve))
     return tuple(Outcome(vm.id, True, node=where[vm.id], image=disks[vm.id]) for vm in ve.vms)
 
@@ -62,7 +62,7 @@ async def make_checkpoint(luc: Luc, request: CheckpointVe) -> tuple[Outcome, ...
 async def _keep(
     luc: Luc, ve: VirtualEnvironment, where: Mapping[str, str], hold: int, request: CheckpointVe
 ) -> tuple[list[float], dict[str, str]]:
-    """When the VMs stood still, and the versions of their disks. Unless all can, all go on."""
+    """Return each VM's pause time and the disks' versions. If one VM fails, release all."""
 
     async def ask(order: Callable[..., Message], timeout_s: float) -> dict[str, Executed]:
         orders = {vm.id: partial(order, vm=vm.id) for vm in ve.vms}
@@ -73,7 +73,7 @@ async def _keep(
     try:
         await ask(partial(Hold, hold=hold, for_s=READY_S), READY_S)
         stood = await ask(partial(Hold, hold=hold, for_s=STILL_S, still=True), STILL_S)
-        # All stand still now. A host whose hold has run out refuses to save the disk.
+        # All VMs are paused now. A host whose hold has expired refuses to save the disk.
         take = partial(Checkpoint, note=request.note, hold=hold, memory=request.memory)
         kept = await ask(take, CHECKPOINT_S + STILL_S)
     except OperationFailed:
@@ -102,7 +102,7 @@ async def remove_checkpoint(luc: Luc, request: RemoveCheckpoint) -> tuple[Outcom
         chosen = choose(found, request.ve, request.number)
         if ve and ve.restored == chosen.number and ve.state in (VeState.RESTORING, VeState.WAITING):
             raise Refused(f"{ve.name} is being restored to it", hint="luc ve ls shows when it runs")
-        # Its number stays taken while there can be others.
+        # While the VE exists, a void record keeps the number from being reused.
         if ve and not await write(luc.calls, VeCheckpoint(next_number(found), ve, void=True)):
             raise Refused("a checkpoint was made meanwhile", hint="try again")
         try:

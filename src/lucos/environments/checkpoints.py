@@ -22,13 +22,13 @@ FORGET_TIMEOUT_S = 60.0
 
 
 async def read(calls: Calls, ve: str) -> tuple[VeCheckpoint, ...]:
-    """What is on record for a VE, the oldest first."""
+    """The VE's checkpoint records, oldest first."""
     found = await records.records(calls, f"{PREFIX}{ve}/")
     return tuple(records.value_of(record, VeCheckpoint) for record in found)
 
 
 async def write(calls: Calls, checkpoint: VeCheckpoint) -> bool:
-    """Put it on record; False when its number is taken."""
+    """Record the checkpoint. Returns False if its number is taken."""
     return await records.put(calls, key_of(checkpoint.ve.name, checkpoint.number), checkpoint)
 
 
@@ -37,7 +37,7 @@ def key_of(ve: str, number: int) -> str:
 
 
 def choose(found: Sequence[VeCheckpoint], ve: str, number: int = 0) -> VeCheckpoint:
-    """The checkpoint of that number (0: the newest). Raises `UnknownObject` naming those there are."""
+    """The checkpoint `number` (0: the newest). Raises `UnknownObject`, which lists the valid numbers."""
     counted = {checkpoint.number: checkpoint for checkpoint in found if not checkpoint.void}
     if not counted:
         raise UnknownObject(f"{ve} has no checkpoint", hint=f"luc checkpoint {ve} makes one while it runs")
@@ -54,9 +54,9 @@ def next_number(found: tuple[VeCheckpoint, ...]) -> int:
 
 
 class Origins(NamedTuple):
-    """The images from which VMs go on; those with their `memory` do so where they were.
+    """The image from which each VM restarts. VMs in `memory` resume from saved memory.
 
-    Of these, some are `asleep`: they have not run since. `data` has the versions of their data disks.
+    Those in `asleep` were suspended and have not run since. `data` has the versions of the data disks.
     """
 
     images: dict[str, str]
@@ -66,10 +66,10 @@ class Origins(NamedTuple):
 
 
 def last_with_each(found: Sequence[VeCheckpoint], ve: VirtualEnvironment) -> dict[str, VeCheckpoint]:
-    """For each VM the newest checkpoint that has it.
+    """The newest checkpoint that contains each VM.
 
-    Those of this life of `ve` count, and the one from which that began. A VM that is another machine now was
-    stopped since, and began again from its image.
+    Only checkpoints of the current `life` of `ve` count, plus the one it was restored from. A checkpoint does
+    not count for a VM whose image or size differs: that VM is taken to have restarted since from its image.
     """
     counted = [c for c in found if not c.void and (c.ve.life == ve.life or c.number == ve.restored)]
     now = _machines(ve)
@@ -82,15 +82,15 @@ def last_with_each(found: Sequence[VeCheckpoint], ve: VirtualEnvironment) -> dic
 
 
 def _machines(ve: VirtualEnvironment) -> dict[str, tuple[str, int, int]]:
-    """What cannot change while a VM lives."""
+    """Each VM's image, CPUs and memory, which must match for a checkpoint to apply."""
     return {vm.id: (vm.image, vm.cpu, vm.memory_mib) for vm in ve.vms}
 
 
 async def newest(calls: Calls, ve: VirtualEnvironment) -> Origins:
-    """From which images to start VMs of `ve` again: for each the newest checkpoint that has it.
+    """Choose the images from which VMs of `ve` restart, as `last_with_each` does.
 
-    Those of its life count, and the one from which that began. A VM without a checkpoint is not among them. A
-    checkpoint that is under way counts no more: it would be of a life that is over.
+    VMs without a checkpoint are left out. This takes the next checkpoint number, so a checkpoint in progress
+    fails: it would hold the state from before the restart.
     """
     for _ in range(TRIES_MAX):
         found = await read(calls, ve.name)
@@ -108,13 +108,13 @@ async def newest(calls: Calls, ve: VirtualEnvironment) -> Origins:
 
 
 def has_all_disks(checkpoint: VeCheckpoint, vm: VmSpec) -> bool:
-    """Whether the VM had the same data disks then, and the checkpoint has them. Its memory needs that."""
+    """Whether the checkpoint has exactly the VM's current data disks. Resuming its memory needs that."""
     then = {disk.kept for each in checkpoint.ve.vms if each.id == vm.id for disk in each.disks}
     return then == {disk.kept for disk in vm.disks} and then <= checkpoint.disks.keys()
 
 
 async def leave_out(calls: Calls, image: str) -> None:
-    """Take a data disk that is deleted out of all checkpoints: another one may get its name."""
+    """Remove a deleted data disk from all checkpoints, because a new disk may reuse its name."""
 
     def without(before: VeCheckpoint | None) -> VeCheckpoint | None:
         disks = {name: version for name, version in before.disks.items() if name != image} if before else {}
@@ -126,24 +126,24 @@ async def leave_out(calls: Calls, image: str) -> None:
 
 
 def _of_sleep(checkpoint: VeCheckpoint, ve: VirtualEnvironment) -> bool:
-    """Whether it has `ve` in the sleep from which that is waking."""
+    """Whether the checkpoint was taken during the suspension from which `ve` is resuming."""
     then = checkpoint.ve
     return bool(ve.sleep) and then.sleep == ve.sleep and then.state is VeState.SLEEPING
 
 
 def surplus(found: Sequence[VeCheckpoint], ve: VirtualEnvironment) -> list[VeCheckpoint]:
-    """Those on record that are not among the newest, have no note, and are not what `ve` was restored to."""
+    """The checkpoints to delete: void ones, and old ones that have no note and were not restored to."""
     plain = [checkpoint for checkpoint in found if not checkpoint.void and not checkpoint.note]
     old = {checkpoint.number for checkpoint in plain[: max(len(plain) - ve.reliability.checkpoints_kept, 0)]}
     old.discard(ve.restored)
-    # The last number stays taken.
+    # Keep the last record, so that its number is not reused.
     return [c for c in found[:-1] if c.void or c.number in old]
 
 
 async def forget(calls: Calls, doomed: Iterable[VeCheckpoint]) -> None:
-    """Take checkpoints off the record, and drop what only they need.
+    """Delete checkpoints, and the disk versions that only they need.
 
-    Each is void before anything of it goes: what is left when this ends half way is done the next time.
+    Each is marked void first, so a later call can finish an interrupted deletion.
     """
     for each in doomed:
         key = key_of(each.ve.name, each.number)
@@ -161,6 +161,6 @@ def _void(checkpoint: VeCheckpoint | None) -> VeCheckpoint | None:
 
 
 async def _drop(calls: Calls, doomed: Iterable[VeCheckpoint]) -> None:
-    """What is left of them goes the next time."""
+    """As `forget`, but ignores errors: a later call deletes what remains."""
     with suppress(LucError):
         await forget(calls, doomed)

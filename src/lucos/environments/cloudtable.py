@@ -15,16 +15,16 @@ from lucos.model import CloudInit
 from lucos.plain import counted
 from lucos.tomlfile import Places
 
-# It is in the description of every VM, and those of all VMs are in one record.
+# Each VM's spec has a copy of the data, and one registry record holds the specs of all VMs of a VE.
 TOLD_BYTES_MAX = 16 * 1024
 TOLD_BYTES_SUM_MAX = 512 * 1024
 
-# As sshd has them in authorized_keys: from="192.0.2.10",no-pty
+# Options before a key, as in sshd's authorized_keys: from="192.0.2.10",no-pty
 _OPTION = r'[\w-]++(?:="(?:[^"\\]|\\.)*+")?'
 _OPTIONS = rf"{_OPTION}(?:,{_OPTION})*+[ \t]+"
 _KEY = re.compile(rf"(?:{_OPTIONS})?(?:ssh|ecdsa|sk)-[\w@.-]+[ \t]+[A-Za-z0-9+/=]+(?:[ \t].*)?")
 _USER = re.compile(r"[a-z_][a-z0-9_-]{0,31}")
-# By these, in any letter case and after empty lines, cloud-init tells what its user-data is.
+# cloud-init recognises the type of user-data by these prefixes, ignoring case and leading empty lines.
 # Source: cloudinit/handlers/__init__.py, INCLUSION_TYPES_MAP.
 _FORMS = (
     "#!",
@@ -50,7 +50,7 @@ class CloudInitTable(msgspec.Struct, forbid_unknown_fields=True):
 def read_cloud_init(
     table: CloudInitTable | None, vms: int, places: Places, folder: Path, reading: Reading
 ) -> CloudInit | None:
-    """What each of so many VMs is given; files are named from `folder`."""
+    """The cloud-init data for each of `vms` VMs. File names are relative to `folder`."""
     if table is None:
         return None
 
@@ -58,13 +58,13 @@ def read_cloud_init(
         return places.error(f"cloud-init.{key}: {message}", "cloud-init", 0, key, hint=hint)
 
     def place(name: str) -> Path:
-        # What begins with ~ is in somebody's home, wherever the VE file is.
+        # A path that starts with ~ is in a home folder, not relative to the VE file.
         return Path(name) if name.startswith("~") else folder / name
 
     def read(key: str, name: str) -> str:
         try:
             return reading.read(place(name))
-        except (InputError, RuntimeError, ValueError) as error:  # the latter for no home, no path
+        except (InputError, RuntimeError, ValueError) as error:  # unknown home, invalid path
             raise wrong(key, str(error), getattr(error, "hint", "")) from None
 
     if table.user and not _USER.fullmatch(table.user):
@@ -74,7 +74,7 @@ def read_cloud_init(
     if data and "\n" not in data.strip() and not data.lstrip().startswith("#"):
         reading.files.append(place(data))
         data, name = read("user_data", data), f"{data} "
-    # Before the #! of a script, even an empty line is too much.
+    # A script's #! must be on the very first line.
     data = re.sub(r"\A(?:[ \t]*\n)++", "", data)
     if data:
         _check_form(data, name, wrong)
@@ -87,7 +87,7 @@ def read_cloud_init(
 
 
 def _keys(given: str, read: Callable[[str, str], str], wrong: Wrong) -> list[str]:
-    """The key that is given, or those in the file that is."""
+    """`given` itself if it is a public key, else the keys in the file that it names."""
     if _KEY.fullmatch(given.strip()):
         return [given.strip()]
     lines = [line.strip() for line in read("ssh_keys", given).split("\n")]
@@ -101,7 +101,7 @@ def _keys(given: str, read: Callable[[str, str], str], wrong: Wrong) -> list[str
 
 
 def _check_form(data: str, name: str, wrong: Wrong) -> None:
-    """Refuse what cloud-init takes for nothing: the VM would start without it, and nobody would know."""
+    """Refuse user-data that cloud-init would silently ignore."""
     head = data.lstrip().lower()
     if "mime-version:" in data[:4096].lower():
         _check_parts(data, wrong)

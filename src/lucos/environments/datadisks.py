@@ -47,7 +47,7 @@ from lucos.resources.records import amended
 TELLING_S = 40.0
 STORE_S = 60.0
 UNSURE = ("OperationFailed", "Unreachable")
-"""Of errors after which a host may have done it all the same."""
+"""Kinds of error after which the host may still have carried out the order."""
 
 Verb = Callable[[Luc, ManageDisk, DiskRecord], Coroutine[Any, Any, Outcome]]
 
@@ -66,7 +66,7 @@ async def manage_disk(luc: Luc, request: ManageDisk) -> tuple[Outcome, ...]:
     return (await _VERBS[request.verb](luc, request, record),)
 
 
-# --- With a VM ------------------------------------------------------------------------------------------
+# --- Commands that involve a VM -------------------------------------------------------------------------
 
 
 async def _attach(luc: Luc, request: ManageDisk, record: DiskRecord) -> Outcome:
@@ -135,7 +135,7 @@ async def _resize(luc: Luc, request: ManageDisk, record: DiskRecord) -> Outcome:
 
 
 async def _snapshot(luc: Luc, request: ManageDisk, record: DiskRecord) -> Outcome:
-    """While a VM runs with it, of now; else the store has all of it."""
+    """Snapshot the disk on its VM's host, or in the store if no running VM has it."""
     disk, vm = record.disk, record.vm
     node = locations(await luc.survey(ve_of(vm))).get(vm, "") if vm else ""
     if node:
@@ -161,7 +161,7 @@ async def look_up(luc: Luc, vm: str) -> tuple[Surveyed, VirtualEnvironment, VmSp
 
 
 async def record_change(luc: Luc, ve: VirtualEnvironment, vm: str, **fields: object) -> None:
-    """Put on record with which disks or CDs the VM starts."""
+    """Record the disks or CDs with which the VM starts."""
 
     def changed(record: VirtualEnvironment) -> VirtualEnvironment:
         vms = (replace(each, **fields) if each.id == vm else each for each in record.vms)
@@ -173,7 +173,7 @@ async def record_change(luc: Luc, ve: VirtualEnvironment, vm: str, **fields: obj
 async def _set_disks(
     luc: Luc, survey: Surveyed, ve: VirtualEnvironment, spec: VmSpec, disks: tuple[DataDisk, ...]
 ) -> tuple[str, Executed | None]:
-    """Have the host of a VM give it these disks; where that is, "" for a VM that is off."""
+    """Ask the VM's host to set these disks. Returns the host ("" if the VM is off) and its answer."""
     vm, where = spec.id, locations(survey)
     if vm not in where and vm in ve.off:
         return "", None
@@ -189,7 +189,7 @@ async def _set_disks(
     return where[vm], await luc.ask_host(where[vm], partial(SetSpec, spec=now), TELLING_S)
 
 
-# --- Without --------------------------------------------------------------------------------------------
+# --- Commands on detached disks -------------------------------------------------------------------------
 
 
 async def _revert(luc: Luc, request: ManageDisk, record: DiskRecord) -> Outcome:
@@ -213,7 +213,7 @@ async def _remove(luc: Luc, request: ManageDisk, record: DiskRecord) -> Outcome:
 
 
 async def _mark_busy(luc: Luc, record: DiskRecord, doing: str) -> None:
-    """Put on record that nobody gets the disk until this is done. Raises `Refused` when a VM has it."""
+    """Mark the disk busy, so that no VM can attach it. Raises `Refused` if it is attached or busy."""
 
     def begun(before: DiskRecord | None) -> DiskRecord:
         if before is None or before.vm or before.done not in ("", "create", doing):

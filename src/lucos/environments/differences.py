@@ -16,9 +16,9 @@ from lucos.model.vmfields import VM_FIELDS, Changes
 
 
 class Difference(msgspec.Struct, frozen=True):
-    """A VE as described against what runs of it. `before` are the VMs of its name that exist, by id.
+    """How a VE file differs from the running VE. `before` has the VE's existing VMs, by id.
 
-    `workloads` are new ones for VMs that run, `settings` tells in words what else changes.
+    `workloads` has the new workloads of running VMs. `settings` describes the other changes in words.
     """
 
     before: dict[str, VmSpec]
@@ -32,7 +32,7 @@ class Difference(msgspec.Struct, frozen=True):
 
 
 def difference(survey: Surveyed, ve: VirtualEnvironment) -> Difference:
-    """What has to change. Raises `Refused` for what only a restart of a VM can change."""
+    """Compare `ve` with the survey. Raises `Refused` for changes that need a VM's restart."""
     before = {vm: instance.spec for vm, instance in instances_of(survey, ve.name).items()}
     wanted = {vm.id: vm for vm in ve.vms}
     record = find_ve(survey, ve.name)
@@ -55,7 +55,7 @@ def difference(survey: Surveyed, ve: VirtualEnvironment) -> Difference:
         if vm in before and vm in recorded_vms
     }
     workloads = {vm: now.workload for vm, (was, now) in kept.items() if was.workload != now.workload}
-    # Where in a file a rule is written changes nothing.
+    # Ignore labels: moving a rule within the file is not a change.
     known = {_unlabelled(rule) for rule in old}
     asked = {_unlabelled(rule) for rule in new}
     return Difference(
@@ -71,12 +71,12 @@ def difference(survey: Surveyed, ve: VirtualEnvironment) -> Difference:
 
 
 def _as_it_runs(recorded: VmSpec, running: VmSpec) -> VmSpec:
-    """After a change that failed, the record is ahead of the VM."""
+    """The recorded spec with the VM's actual size and limits, which differ after a failed change."""
     return replace(recorded, cpu=running.cpu, memory_mib=running.memory_mib, limits=running.limits)
 
 
 def check_disks(known: VirtualEnvironment, ve: VirtualEnvironment, running: Container[str] = ()) -> None:
-    """Raise `Refused` when a VM that is off has a disk that began with another image than its file says."""
+    """Raise `Refused` if the file shrinks a disk, or changes the image of a stopped VM's kept disk."""
     wanted = {vm.id: vm for vm in ve.vms}
     for vm in known.vms:
         if vm.id in wanted:
@@ -139,7 +139,7 @@ def _data_disks(was: VmSpec, now: VmSpec) -> list[str]:
 
 
 def _said(value: object) -> str:
-    """As a VE file has it."""
+    """Format a value as in a VE file."""
     if isinstance(value, tuple):
         return msgspec.json.encode(value).decode()
     if isinstance(value, bool):
@@ -156,7 +156,7 @@ def _same_size(old: VmSpec, new: VmSpec) -> None:
 
 
 def _set_at_start(old: VmSpec, new: VmSpec) -> Iterator[tuple[str, object, object]]:
-    """What the file asks for that only a start can change: field, value now, value wanted."""
+    """The settings that only a restart can change: field, current value, wanted value."""
     if old.links != new.links:
         yield "the cards", _cards(old), _cards(new)
     if old.interface and new.interface:

@@ -23,7 +23,7 @@ DISKS = "disk/"
 
 
 class DiskRecord(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The VM `vm` has the disk, or nobody (""). Nobody gets one to which something is `done`."""
+    """`vm` owns the disk ("": none). `done` names a command in progress, which blocks attaching."""
 
     disk: DataDisk
     vm: str = ""
@@ -45,7 +45,7 @@ async def read_disks(luc: Luc, name: str = "") -> dict[str, DiskRecord]:
 async def claim(luc: Luc, ve: VirtualEnvironment) -> None:
     """Record each VM as the owner of its data disks, and create the new disks.
 
-    Raises `Refused` when another VM has one. What was claimed by then is let go by `let_go`.
+    Raises `Refused` when another VM owns one. `let_go` frees the disks taken before that.
     """
     for vm in ve.vms:
         for disk in vm.disks:
@@ -53,7 +53,7 @@ async def claim(luc: Luc, ve: VirtualEnvironment) -> None:
 
 
 async def create(luc: Luc, disk: DataDisk) -> bool:
-    """Put a new disk on record, of which the store has nothing; False when there is one of that name."""
+    """Record a new disk and delete stale data of its name. Returns False if the name is taken."""
     key = DISKS + disk.name
     if not await put(luc.calls, key, DiskRecord(replace(disk, life=""), done="create")):
         return False
@@ -67,12 +67,12 @@ async def create(luc: Luc, disk: DataDisk) -> bool:
 
 
 def undone(before: DiskRecord | None) -> DiskRecord | None:
-    """What was done to the disk is over."""
+    """Clear the record's busy mark."""
     return before and replace(before, done="")
 
 
 async def claim_one(luc: Luc, disk: DataDisk, vm: str) -> DataDisk:
-    """The same for one disk, which is returned as it is on record."""
+    """As `claim`, for one disk. Returns the disk as recorded."""
     key, claimed = DISKS + disk.name, partial(_claimed, disk, vm)
     if (disk.size_gib or disk.image) and not await read_disks(luc, disk.name):
         await create(luc, disk)
@@ -81,7 +81,7 @@ async def claim_one(luc: Luc, disk: DataDisk, vm: str) -> DataDisk:
     except _Taken as taken:
         if await _exists(luc, taken.vm):
             raise
-        # Whoever removed that VM was lost before its disks were free.
+        # The host that removed that VM failed before it freed the disks.
         await amended(luc.calls, key, DiskRecord, partial(_freed, taken.vm))
         record = await amended(luc.calls, key, DiskRecord, claimed)
     assert record is not None
@@ -122,7 +122,7 @@ def _claimed(disk: DataDisk, vm: str, before: DiskRecord | None) -> DiskRecord:
 
 
 def check_growth(disk: DataDisk, size_gib: int) -> None:
-    """Raise `Refused` when it is to be smaller."""
+    """Raise `Refused` if `size_gib` would shrink the disk."""
     if 0 < size_gib < disk.size_gib:
         raise Refused(f"the disk {disk.name} has {disk.size_gib} GiB, not {size_gib}: disks only grow")
 
@@ -132,7 +132,7 @@ def _freed(vm: str, before: DiskRecord | None) -> DiskRecord | None:
 
 
 async def _exists(luc: Luc, vm: str) -> bool:
-    """Whether a VM is on record, or somebody is changing its VE."""
+    """Whether the VM is on record, or its VE is locked."""
     record = await find_record(luc.calls, PREFIX + ve_of(vm))
     if record is None:
         return False

@@ -14,9 +14,9 @@ DISCARD_S = 60.0
 
 
 async def discard(luc: Luc, vms: Sequence[str], *, keep: bool) -> dict[str, str]:
-    """Delete the disks of VMs, or `keep` them as images; the names of those.
+    """Delete the disks of VMs, or `keep` them as images. Returns the image of each VM.
 
-    One that still runs loses its disk when it ends.
+    The disk of a running VM is deleted when the VM ends.
     """
     if not vms:
         return {}
@@ -28,5 +28,5 @@ async def discard(luc: Luc, vms: Sequence[str], *, keep: bool) -> dict[str, str]
 
 
 def said(image: str) -> str:
-    """In words, what a VM boots from."""
+    """Describe what a VM boots from, for messages."""
     return {LEFT: "its disk", LAST: "what the store has of its disk"}.get(image, image) or "its image"

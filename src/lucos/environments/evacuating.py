@@ -21,7 +21,7 @@ async def evacuate(luc: Luc, request: Evacuate) -> tuple[Outcome, ...]:
     until_s = luc.world.now_s() + request.move_s
     await luc.calls.reply(HOST, partial(SetDraining, draining=True, closing=True), SUSPEND_TIMEOUT_S)
     outcomes: dict[str, Outcome] = {}
-    stuck: set[str] = set()  # who cannot move, or would not
+    stuck: set[str] = set()  # VMs that cannot migrate, or failed to
     while True:
         survey = await luc.look()
         awake = _awake(survey, here)
@@ -29,7 +29,7 @@ async def evacuate(luc: Luc, request: Evacuate) -> tuple[Outcome, ...]:
         if not movable or len(survey.snapshots) < 2 or luc.world.now_s() >= until_s:
             break
         moves = await _moves(luc, survey, movable)
-        # Those for whom there is no room, or only after others have moved, would take too long.
+        # Give up on VMs that have no room elsewhere, or must wait for other moves: that takes too long.
         stuck |= movable - {move.vm for move in moves}
         steps = (PlannedAction(n, move, reason=f"{here} shuts down") for n, move in enumerate(moves))
         answers = await luc.carry_out(Plan(tuple(steps)), {})
@@ -47,7 +47,7 @@ async def evacuate(luc: Luc, request: Evacuate) -> tuple[Outcome, ...]:
 
 
 def _awake(survey: Surveyed, here: str) -> set[str]:
-    """The VMs that run on this host, but for adopted ones: those libvirt itself ends and starts with it."""
+    """This host's running and paused VMs, except adopted ones, which libvirt stops and starts itself."""
     snapshot = survey.snapshots.get(here)
     views = [view for view in snapshot.vms if not view.frozen] if snapshot else []
     ours = (view.instance for view in views if not view.instance.spec.adopted)
@@ -55,7 +55,7 @@ def _awake(survey: Surveyed, here: str) -> set[str]:
 
 
 async def _moves(luc: Luc, survey: Surveyed, movable: set[str]) -> list[Migrate]:
-    """Those of the movable VMs that can leave at once, and where they go."""
+    """The migrations of `movable` VMs that can start at once."""
     here = survey.snapshots[luc.world.node].instances
     leaving = VirtualEnvironment("", tuple(instance.spec for instance in here))
     posed = await luc.placer.place(survey, _leave_problem, leaving)
@@ -66,5 +66,5 @@ async def _moves(luc: Luc, survey: Surveyed, movable: set[str]) -> list[Migrate]
 
 
 def _leave_problem(survey: Surveyed) -> Problem:
-    """Draining hosts are to be emptied as far as that is possible."""
+    """The problem of emptying draining hosts as far as possible."""
     return repair_problem(survey.snapshots, partly=True)

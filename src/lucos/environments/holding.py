@@ -21,11 +21,11 @@ from lucos.resources.custody import LeaseSettings
 from lucos.resources.records import TIMEOUT_S
 
 ADDRESSES = "address/"
-"""Their records begin so. Who publishes makes them, and deletes them in the end."""
+"""Prefix of the addresses' records. `published` creates and deletes them."""
 LOOK_S, AGAIN_S = 30.0, 0.7
-# For others to take what a host offers.
+# Time for another host to take an address that this host offers.
 OFFER_S = 3.0
-# Longer than a port looks for others who have the address.
+# Longer than the links port needs to probe for another machine with the address.
 PLACE_S = 4.0
 
 
@@ -40,17 +40,17 @@ class Holding:
         self._world = world
         self._calls = calls
         self._lease = lease
-        self._wanted: dict[str, str] = {}  # and whose each is
+        self._wanted: dict[str, str] = {}  # address -> VE
         self._held: set[str] = set()
-        self._holders: dict[str, str] = {}  # others that were found to have one
+        self._holders: dict[str, str] = {}  # address -> the other host that holds it
         self._gone: set[str] = set()  # hosts that have died or left
         self._timers: dict[str, Timer] = {}
         self._busy: set[str] = set()
-        self._said: dict[str, str] = {}  # why this host cannot have one
+        self._said: dict[str, str] = {}  # address -> last reported reason for refusal
         self._watching = False
         self._others: list[str] = []
         self._back = False
-        self._offered: set[str] = set()  # to others, since this host stands back
+        self._offered: set[str] = set()  # addresses offered to others since `StandBack`
 
     def want(self, addresses: Mapping[str, str]) -> None:
         """Set the addresses that some host must hold, each with its VE."""
@@ -64,11 +64,11 @@ class Holding:
             self._holders.pop(address, None)
             self._let_go(address)
         for address in sorted(addresses.keys() - before.keys()):
-            # Hosts that are asked at once share the addresses among them.
+            # A random delay spreads the addresses over hosts that learn of them at the same time.
             self._look_in(address, AGAIN_S * self._world.random.random())
 
     def receive(self, message: Message) -> bool:
-        """Whether the message was for this."""
+        """Handle the message. Returns False if it is not for this class."""
         match message:
             case AddressDue(address=address):
                 if address in self._wanted and address not in self._busy:
@@ -104,7 +104,7 @@ class Holding:
         self._timers[address] = self._world.after(delay_s, AddressDue(address))
 
     async def _look(self, address: str) -> None:
-        """Take the address if it is free, or go on to have it."""
+        """Take the address if it is free, or renew its lease."""
         self._busy.add(address)
         if self._back and address in self._held and address not in self._offered:
             wait_s = await self._offer(address)
@@ -119,7 +119,7 @@ class Holding:
             self._let_go(address)
 
     async def _offer(self, address: str) -> float:
-        """Have another host take it, or this one again if none does."""
+        """Release the address for another host. This host takes it back if none does."""
         self._offered.add(address)
         await self._give_up(address, tell=True)
         return OFFER_S
@@ -131,7 +131,7 @@ class Holding:
         return place is not None and bool(place.device) and not place.taken
 
     async def _keep(self, address: str) -> float:
-        """Returns when to look again."""
+        """Take or renew the lease and configure the address. Returns the delay until the next try."""
         asked_s, ttl_s = self._world.now_s(), self._lease.ttl_s
         lease = partial(RegistryLease, key=ADDRESSES + address, holder=self._world.node, ttl_s=ttl_s)
         reply: RegistryReply | None = await self._calls.reply(REGISTRY, lease, ttl_s / 4)
@@ -147,17 +147,17 @@ class Holding:
         place: Place | None = await self._calls.reply(LINKS, have, PLACE_S)
         if place is not None and (why := _why_not(place)):
             self._say(address, why)
-            # Where another machine has it, no other host could do more.
+            # If another machine has the address, other hosts would fail too, so do not notify them.
             await self._give_up(address, tell=not place.device)
             return self._seldom_s()
-        if place is None or not place.ours:  # it took so long that the lease may be over
+        if place is None or not place.ours:  # so slow that the lease may have expired
             self._held.discard(address)
             return AGAIN_S
         if address not in self._held:
             self._held.add(address)
             self._holders.pop(address, None)
             self._said.pop(address, None)
-            if ve := self._wanted.get(address):  # else that ended meanwhile, and the address goes at once
+            if ve := self._wanted.get(address):  # else it was unpublished; `_look` drops it
                 text = f"{self._world.node} has {address} now, at which {ve} publishes"
                 self._world.emit("address.held", self._world.node, text)
         return ttl_s / 4

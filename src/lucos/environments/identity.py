@@ -1,4 +1,4 @@
-"""The shell commands that give a guest of a fleet what must not come from its image.
+"""Shell commands that give each guest of a fleet its own name, host key and machine id.
 
 They use builtins where they can: a process costs an emulated guest tens of milliseconds.
 """
@@ -10,7 +10,7 @@ from shlex import quote
 from lucos.model import VmSpec
 from lucos.model.names import host_name
 
-# It must not change the guest afterwards, or run on in clones.
+# Wait for cloud-init, so that it neither changes the guest afterwards nor keeps running in clones.
 AFTER_CLOUD_INIT = "[ ! -e /run/cloud-init/enabled ] || cloud-init status --wait >/dev/null || :\n"
 _ANY_ID = "IFS=- read -r a b c d e </proc/sys/kernel/random/uuid; id=$a$b$c$d$e\n"
 _MACHINE_ID = """\

@@ -1,4 +1,4 @@
-"""Each batch job with a [network] gets its own when it is submitted."""
+"""Assigns a network to each batch job that has a [network], when the job is submitted."""
 
 from __future__ import annotations
 

@@ -39,7 +39,7 @@ class JobTable(msgspec.Struct, forbid_unknown_fields=True):
 
 
 def read_job(table: JobTable, ve: VirtualEnvironment, places: Places) -> Vjob:
-    """Without `cpu_pct`, VMs take what their workloads say, or else all their virtual CPUs."""
+    """Build the batch job. `cpu_pct` defaults to the workloads' CPU, else to all virtual CPUs."""
     for field in ("input", "results"):
         if getattr(table, field) and not table.run:
             raise places.error(f"{field} needs a command", "job", 0, field, hint='add run = "..."')

@@ -1,4 +1,4 @@
-"""What the VMs of a VE have on LANs: each keeps its MAC address, and no two have the same fixed address."""
+"""Addresses of VMs on LANs: each VM keeps its MAC addresses, and fixed addresses are unique."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from lucos.model import LanLink, VirtualEnvironment, VmSpec, lan_mac
 
 
 def with_lans(survey: Surveyed, ve: VirtualEnvironment, random: Random | None = None) -> VirtualEnvironment:
-    """The VE, its VMs with the MAC addresses that they have on record, or new ones if `random` is given.
+    """Give the VMs' cards their recorded MAC addresses. New cards get one only if `random` is given.
 
     Raises `Refused` when a VM of another VE, or a host, has an address that the file gives.
     """
@@ -32,7 +32,7 @@ def with_lans(survey: Surveyed, ve: VirtualEnvironment, random: Random | None = 
         def with_mac(link: LanLink) -> LanLink:
             if link.mac:
                 return link
-            # A card that goes to another LAN keeps its address, unless a card on its old LAN needs that.
+            # A card that moves to another LAN keeps its MAC, unless another card is on its old LAN.
             others = {other.lan for other in vm.links} - {link.lan}
             fitting = (old for old in spare if old.lan not in others)
             if old := min(fitting, key=lambda old: old.lan != link.lan, default=None):
@@ -55,7 +55,7 @@ def _check_free(survey: Surveyed, ve: VirtualEnvironment) -> None:
             address = _plain(link)
             if address and (other := hosts.get(address) or taken.get((link.lan, address))):
                 raise Refused(f"{vm.id} cannot have {address}: {other} has it", hint="choose another address")
-    # A host names its end of a card after the last five bytes.
+    # Compare only the last five bytes: a host names its end of a card after them.
     owners = {mac[3:]: f"{owner} has {mac}" for record in others for mac, owner in _macs(record)}
     for mac, owner in _macs(ve):
         if mac[3:] in owners:
@@ -65,7 +65,7 @@ def _check_free(survey: Surveyed, ve: VirtualEnvironment) -> None:
 
 
 def _macs(ve: VirtualEnvironment) -> Iterator[tuple[str, str]]:
-    """The MAC addresses that do not follow from the VE's network, each with its VM."""
+    """The MAC addresses that are not derived from the VE's network, each with its VM."""
     yield from ((link.mac, vm.id) for vm in ve.vms for link in vm.links if link.mac)
     if ve.network:
         yield from ((mac, vm) for vm, mac in ve.network.macs.items())

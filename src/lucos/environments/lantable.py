@@ -1,4 +1,4 @@
-"""The network cards that a VE file gives VMs: LANs, addresses and MAC addresses, each error at its line."""
+"""Reads the VMs' network cards from a VE file: LANs, addresses and MACs. Errors name their line."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ from lucos.model.checked import LanName
 from lucos.tomlfile import Places
 
 CARDS_MAX = 8
-# The networks of VEs number their VMs from the first. libvirt gives the second to the host's end of a card.
+# VE networks use the first prefix for their VMs. libvirt uses the second for the host's end of a card.
 RESERVED_MACS = ("02:00:", "fe:")
 
 Fault = Callable[[str, str, str], InputError]
-"""Makes the error of a field, a reason and a hint."""
+"""Builds an error from a field, a reason and a hint."""
 
 
 class CardTable(msgspec.Struct, forbid_unknown_fields=True):
@@ -34,10 +34,10 @@ FurtherCards = Annotated[list[CardTable], msgspec.Meta(max_length=CARDS_MAX)]
 
 
 class Cards:
-    """`groups` has the cards of each [[vm]], its own first. `vms` has the number of each VM's [[vm]].
+    """`groups` has the cards of each [[vm]], the main card first. `vms` maps each VM to its [[vm]]'s index.
 
-    By VM: `lan` has the card of the [[vm]] itself, `further` the others, and `macs` the MAC address in the
-    VE's own network, if there is a `network`.
+    The results are by VM: `lan` has the main card, `further` the other cards, and `macs` the MAC address in
+    the VE's own network, if there is a `network`.
     """
 
     def __init__(
@@ -102,7 +102,7 @@ class Cards:
 
 
 def parse_mac(text: str) -> str:
-    """Linux, Windows and switches each write a MAC address in their own way. "" if the text is none."""
+    """Normalise a MAC address in the notation of Linux, Windows or switches; "" if it is invalid."""
     digits = re.sub(r"[-:.]", "", text.strip())
     return bytes.fromhex(digits).hex(":") if re.fullmatch(r"[0-9A-Fa-f]{12}", digits) else ""
 

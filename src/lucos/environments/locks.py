@@ -19,7 +19,7 @@ BEAT_S = 0.25
 
 
 class LocksBeat(Reminder, frozen=True):
-    """To the environments tracker itself: renew its locks, and ask again for those it waits for."""
+    """Timer of the environments tracker: renew the held locks, and retry the awaited ones."""
 
 
 class Locks:
@@ -28,7 +28,7 @@ class Locks:
     def __init__(self, world: World, calls: Calls) -> None:
         self._world = world
         self._calls = calls
-        self._held: dict[str, float] = {}  # and when each is to be renewed
+        self._held: dict[str, float] = {}  # VE -> time of the next renewal
         self._waiting: list[Callable[[None], None]] = []
         self._beating = False
 
@@ -88,7 +88,7 @@ class Locks:
 
 
 class Lock:
-    """`async with` it: within, nobody else changes the VE."""
+    """Holds a VE's lock for the duration of an `async with` block."""
 
     def __init__(self, locks: Locks, ve: str) -> None:
         self._locks = locks

@@ -24,14 +24,14 @@ from lucos.resources.messages import HOST, Execute, Executed
 from lucos.resources.records import decode as records_of
 from lucos.resources.records import read_each, record_of
 
-# The scheduler of this node attends to others.
+# Leaves part of membership's `attended_max` to this host's scheduler.
 ATTENDED_MAX = 32
 ACTION_TIMEOUT_S = 300.0
 LOST = "lost"
 
 
 class Luc:
-    """One for each environments tracker, which passes the hosts' membership on."""
+    """The shared state of one environments tracker, which forwards membership changes to it."""
 
     def __init__(self, world: World) -> None:
         self.world = world
@@ -39,7 +39,7 @@ class Luc:
         self.placer = Placer(world, self.calls)
         self.locks = Locks(world, self.calls)
         self.gone: set[str] = set()  # hosts that have died or left
-        self.left: set[str] = set()  # of these, hosts that said goodbye: their VMs run on
+        self.left: set[str] = set()  # gone hosts that left cleanly: their VMs still run
         self.surveyor = Surveyor(world, self.calls)
         self.deploying: set[str] = set()
         self._attended: tuple[str, ...] = ()
@@ -65,20 +65,20 @@ class Luc:
             execution.nodes_died(execution.nodes & self.gone)
 
     def lock(self, ve: str) -> Lock:
-        """`async with` it to change a VE. Raises `Refused` when others do."""
+        """The VE's lock, for `async with`. Entering raises `Refused` if it stays taken for too long."""
         return Lock(self.locks, ve)
 
     async def look(
         self, ve: str = "", nodes: Iterable[str] = (), *, room: bool = False, new: bool = False
     ) -> Surveyed:
-        """What hosts and records say now; `error` is why not all records could be read.
+        """Survey the hosts and the records. The result's `error` says why records could not be read.
 
         With `ve`, in a LUC larger than the view, it asks only that VE's hosts and `nodes`. `room` adds the
         hosts in the view. This needs a VE on record, or a `new` one whose VMs are all leased.
         """
         if ve and not self.surveyor.whole and (part := await self._look_at(ve, nodes, room=room, new=new)):
             return part
-        # Records first: a host that comes back deletes its note, and then reports its VMs itself.
+        # Read records first: a returning host deletes its note, and then reports its VMs itself.
         stopped = any(m.status is Status.LEFT for m in self.surveyor.members.values())
         wanted = (PREFIX, HOSTS) if stopped or not self.surveyor.whole else (PREFIX,)
         replies = await read_each(self.calls, wanted)
@@ -123,7 +123,7 @@ class Luc:
         claims, wrong = records_of(replies[keys[1]], Claim)
         ve = next((ve for ve in ves if ve.name == name), None)
         if ve is None and new:
-            # Its name and its network have to differ from those of all others.
+            # A new VE's name and network must be unique, so read all VEs.
             ves, error = decode((await read_each(self.calls, [PREFIX]))[PREFIX])
         if error or wrong or not (ve or new):
             return None
@@ -141,7 +141,7 @@ class Luc:
         return await self._with_missing(survey, missing, lost) if seen and named.isdisjoint(missing) else None
 
     async def _with_missing(self, survey: Surveyed, missing: list[str], lost: set[str]) -> Surveyed | None:
-        """Tell from their records whether hosts of leased VMs are stopped, lost, or just silent."""
+        """Classify the `missing` hosts as stopped, silent or lost, from their registry records."""
         replies = await read_each(self.calls, [HOSTS + node for node in missing])
         silent, away = [], dict[str, tuple[str, str]]()
         for node, reply in zip(missing, replies.values(), strict=True):
@@ -164,7 +164,7 @@ class Luc:
         force: bool = False,
         specs: Mapping[str, VmSpec] | None = None,
     ) -> dict[str, Executed | None]:
-        """Have the hosts of these VMs carry out an action on each; one that dies gives no answer (None)."""
+        """Send each VM's host an action. The answer is None if the host dies or times out."""
         orders = {
             vm: partial(Execute, action=action, cause=cause, spec=(specs or {}).get(vm), force=force)
             for vm, action in actions.items()
@@ -178,7 +178,7 @@ class Luc:
         timeout_s: float,
         again_s: float = 0.0,
     ) -> dict[str, Executed | None]:
-        """Give the host of each VM an order about it; one that dies gives no answer (None)."""
+        """Send each VM's host an order. The answer is None if the host dies or times out."""
         questions = {vm: (address(where[vm], HOST), order) for vm, order in orders.items()}
         asked: dict[str, int] = {}
 
@@ -208,9 +208,9 @@ class Luc:
         rest: bool = False,
         boot_at_once: bool = False,
     ) -> dict[int, Executed | None]:
-        """Have hosts do what a plan says, by its dependencies; what came of it, by number of action.
+        """Execute a plan in the order of its dependencies. Returns the answers by action number.
 
-        After a failure nothing new begins: what the plan rested on is no longer true.
+        No action starts after a failure, because the plan's assumptions may be wrong.
         """
         begun: list[Execution] = []
         execute = partial(Execution, images=images, rest=rest, boot_at_once=boot_at_once)
@@ -229,7 +229,7 @@ class Luc:
         return begun[0].outcomes
 
     def _attend(self) -> None:
-        """Hear when hosts die that are doing something, also those that the view would not hold."""
+        """Ask membership to watch the hosts with pending orders, even those outside the view."""
         busy = {*self._asked.values(), *(node for each in self._executions for node in each.nodes)}
         nodes = () if self.surveyor.whole else tuple(sorted(busy))[:ATTENDED_MAX]
         if nodes != self._attended:
@@ -252,9 +252,9 @@ def check_answers(
 
 
 def outcome_of(vm: str, node: str, answer: Executed | None, state: str, hidden: str = "") -> Outcome:
-    """What became of a VM that was on `node` ("": nowhere), of which its host gave that answer.
+    """Build a VM's outcome from the answer of its host `node` ("": it has no host).
 
-    `hidden` says why it may run although no host answers for it.
+    `hidden` says why the VM may be running although no host reports it.
     """
     if not node and hidden:
         return Outcome(vm, False, "", "", hidden)

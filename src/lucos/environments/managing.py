@@ -41,7 +41,7 @@ from lucos.model import (
 )
 from lucos.resources import claims
 
-# For a host that is back to drop VMs that others have taken over.
+# Time for a returning host to drop VMs that other hosts have taken over.
 DROPPING_S, AGAIN_S = 15.0, 0.5
 _VERBS: dict[str, tuple[Callable[[str, str], AnyAction], str, str]] = {
     # verb: action, event of the VE's life, state of the VM afterwards
@@ -61,7 +61,7 @@ async def manage(luc: Luc, request: ManageVms) -> tuple[Outcome, ...]:
     vms = resolve_target(await luc.survey(ve_of(target)), target)
     name = ve_of(vms[0]) if vms else target
     async with luc.lock(name):
-        # What others were doing to it may have changed where its VMs are.
+        # Survey again: the lock's previous holder may have moved VMs.
         survey = await luc.survey(name)
         where = locations(survey)
         here = {vm: make(vm, where[vm]) for vm in vms if vm in where}
@@ -72,7 +72,7 @@ async def manage(luc: Luc, request: ManageVms) -> tuple[Outcome, ...]:
             hint = f"luc release {target} leaves it to libvirt"
             raise Refused(f"{target} was adopted from libvirt, which has its disks", hint=hint)
         if event == "stop" and (record is None or adopted):
-            event = "remove"  # it is left from a VE that is gone, or libvirt's
+            event = "remove"  # the VM is adopted, or left over from a removed VE
         images: dict[str, str] = {}
         if event not in _GOALS and ve is not None:
             vms = [vm for vm in vms if vm not in off]
@@ -81,7 +81,7 @@ async def manage(luc: Luc, request: ManageVms) -> tuple[Outcome, ...]:
                 raise Refused(f"{min(here)} is not stopped", hint=f"luc stop {target}")
             images = await discard(luc, vms, keep=True)
         if ve is not None and event in _GOALS:
-            # On record first: should this node be lost, the VE's reconciler goes on.
+            # Record the goal first, so the reconciler can finish if this host fails.
             goal = partial(replace, state=_GOALS[event], settled=False)
             await amend(luc.calls, name, goal, f"{target}: ")
         if event == "remove" and not (request.keep or adopted):
@@ -114,7 +114,7 @@ async def manage(luc: Luc, request: ManageVms) -> tuple[Outcome, ...]:
         else:
             return outcomes
         if verb == "remove" and ve is not None and len(done) == len(vms):
-            # They are of disks that are gone.
+            # Delete the checkpoints too: their disks are gone.
             await forget(luc.calls, await read(luc.calls, name))
         hint = "ask for it again when the registry answers"
         with suppress(Gone):
@@ -137,7 +137,7 @@ _GOALS = {"stop": VeState.STOPPED, "remove": VeState.TERMINATED}
 
 
 def _after(luc: Luc, event: str, ve: VirtualEnvironment) -> VirtualEnvironment | None:
-    """A VE that is removed is forgotten, and its name free again."""
+    """The VE's record after `event`. None for a removed VE, which frees its name."""
     state = ve.state
     with suppress(LucError):
         state = after_ve_event(ve.state, event)
@@ -151,7 +151,7 @@ def _after(luc: Luc, event: str, ve: VirtualEnvironment) -> VirtualEnvironment |
 
 
 def _off(luc: Luc, gone: set[str], ve: VirtualEnvironment) -> VirtualEnvironment:
-    """VMs that were stopped one by one stay on record, and with the last one the VE is stopped."""
+    """Mark VMs as off in the record. When the last one is off, the VE is stopped."""
     off = tuple(vm.id for vm in ve.vms if vm.id in gone or vm.id in ve.off)
     ve = replace(ve, off=off)
     if len(off) < len(ve.vms) or (ve.state is VeState.STOPPED and ve.settled):
@@ -161,7 +161,7 @@ def _off(luc: Luc, gone: set[str], ve: VirtualEnvironment) -> VirtualEnvironment
 
 
 def _without(luc: Luc, gone: set[str], ve: VirtualEnvironment) -> VirtualEnvironment | None:
-    """VMs removed one by one leave the VE's record, and the last one ends the VE."""
+    """Remove VMs from the record. Removing the last one ends the VE."""
     left = only(ve, {vm.id for vm in ve.vms} - gone)
     if left is None:
         luc.world.emit("ve.terminated", ve.name, "its last VM ended")
@@ -185,5 +185,5 @@ async def move(luc: Luc, request: MoveVm) -> tuple[Outcome]:
         survey = await luc.look(ve_of(vm), (node,))
         if vm not in survey.dropped.get(node, ()) or luc.world.now_s() > until_s:
             return (replace(outcome, node=where[vm]),)
-        # It ran there before that host was lost, and is about to be dropped.
+        # The destination still has a stale copy from before it was lost, and will drop it soon.
         await luc.calls.pause(AGAIN_S)

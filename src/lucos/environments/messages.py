@@ -22,7 +22,7 @@ class RunVe(Message, frozen=True):
 
 
 class DeployFleet(Message, frozen=True):
-    """Start as many VMs of a new VE as can be, and wait for their guests; answered by `Managed`."""
+    """Start as many VMs of a new VE as possible, and wait for their guests; answered by `Managed`."""
 
     call_id: int
     fleet: Fleet
@@ -37,8 +37,8 @@ class InterruptFleet(Message, frozen=True):
 class ManageVms(Message, frozen=True):
     """pause, unpause, shutdown, kill or remove a VM or all VMs of a VE; answered by `Managed`.
 
-    VMs that are shut down or killed stay on record, with their disks. What is removed is forgotten, and its
-    disks are deleted, or with `keep` images: then all must be off already.
+    VMs that are shut down or killed stay on record, with their disks. Removing deletes record and disks. With
+    `keep` the disks become images; all VMs must then be off already.
     """
 
     call_id: int
@@ -57,9 +57,9 @@ class MoveVm(Message, frozen=True):
 
 
 class AdoptVm(Message, frozen=True):
-    """Make a VE of a VM that a hypervisor has without us, called `vm` there; answered by `Managed`.
+    """Make a VE of the unmanaged libvirt VM `vm`; answered by `Managed`.
 
-    `node` says on which host, "" on whichever has it; `ve` names the VE, "" as the VM.
+    `node` names its host ("": search all hosts). `ve` names the VE ("": the VM's name).
     """
 
     call_id: int
@@ -69,7 +69,7 @@ class AdoptVm(Message, frozen=True):
 
 
 class ReleaseVm(Message, frozen=True):
-    """Leave a VM that was adopted to its hypervisor again, as it runs; answered by `Managed`."""
+    """Return an adopted VM to libvirt without stopping it; answered by `Managed`."""
 
     call_id: int
     vm: str
@@ -78,8 +78,8 @@ class ReleaseVm(Message, frozen=True):
 class SwitchVe(Message, frozen=True):
     """Suspend, resume or start a VE (`event`). Without an event, bring it to the goal in its record.
 
-    VMs that run nowhere are booted if they are named in `restart`; those in `gone` are not missed. The disks
-    of those in `lost` were on a host that is gone: they go on with what the store has. Answered by `Managed`.
+    VMs in `restart` are booted if they run nowhere. VMs in `gone` may be absent. VMs in `lost` had their
+    disks on a dead host, and restart from the store's copy. Answered by `Managed`.
     """
 
     call_id: int
@@ -91,9 +91,9 @@ class SwitchVe(Message, frozen=True):
 
 
 class CheckpointVe(Message, frozen=True):
-    """Keep all VMs of a VE as they are at one instant, or none; answered by `Managed`.
+    """Checkpoint all VMs of a VE at one instant, or none; answered by `Managed`.
 
-    With `memory` that is kept too. What has a note stays until somebody removes it.
+    `memory` saves their memory too. A checkpoint with a `note` stays until a user removes it.
     """
 
     call_id: int
@@ -103,7 +103,7 @@ class CheckpointVe(Message, frozen=True):
 
 
 class RemoveCheckpoint(Message, frozen=True):
-    """Forget a checkpoint of a VE, and what only that needs; answered by `Managed`."""
+    """Delete a checkpoint, and the disk versions that only it needs; answered by `Managed`."""
 
     call_id: int
     ve: str
@@ -111,10 +111,7 @@ class RemoveCheckpoint(Message, frozen=True):
 
 
 class RestoreVe(Message, frozen=True):
-    """End a VE, if it is there, and start it from a checkpoint (0: the newest).
-
-    Answered by `Managed`.
-    """
+    """Stop a VE if it exists, and start it from a checkpoint (0: the newest); answered by `Managed`."""
 
     call_id: int
     ve: str
@@ -125,7 +122,7 @@ class Evacuate(Message, frozen=True):
     """The receiving host shuts down: move its VMs away where that is possible, suspend the others.
 
     No move begins later than `move_s` from now. Answered by `Managed`, with an outcome for each VM that was
-    awake. Asked again, it does what is left to do.
+    running or paused. A repeated request finishes the rest.
     """
 
     call_id: int
@@ -155,8 +152,8 @@ class ChangeCd(Message, frozen=True):
 class ManageDisk(Message, frozen=True):
     """create, attach, detach, resize, snapshot, revert or rm a data disk; answered by `Managed`.
 
-    `disk` says which, and how large it is to be. With `from_store` it is attached as the store has it,
-    though a host that is gone had newer data.
+    `disk` gives the name and the wanted size. `from_store` attaches the store's copy, even if a dead host had
+    newer data.
     """
 
     call_id: int
@@ -169,7 +166,7 @@ class ManageDisk(Message, frozen=True):
 
 
 class PlanVe(Message, frozen=True):
-    """What would it take to have `ve` as described (None: to end all violations)? Answered by `Planned`."""
+    """Plan the changes that make `ve` match its file (None: end all violations); answered by `Planned`."""
 
     call_id: int
     ve: VirtualEnvironment | None
@@ -186,7 +183,7 @@ class Planned(Message, frozen=True):
 
 
 class ApplyVe(Message, frozen=True):
-    """Make `ve` as described by exactly this plan, if it still holds; answered by `Managed`."""
+    """Apply exactly this plan to `ve`, if it is still valid; answered by `Managed`."""
 
     call_id: int
     ve: VirtualEnvironment
@@ -204,14 +201,14 @@ class Managed(Message, frozen=True):
 
 
 class Survey(Message, frozen=True):
-    """Ask for the whole LUC as its live nodes tell it; answered by `Surveyed`."""
+    """Ask for the state of the whole LUC, as its live hosts report it; answered by `Surveyed`."""
 
     call_id: int
     ve: str = ""  # a partial survey with this VE is enough
 
 
 class SurveyPart(Message, frozen=True):
-    """Ask the hosts that follow the receiver on the ring, before the host `until`, how they are.
+    """Collect snapshots of the hosts between the receiver and the host `until` on the ring.
 
     Answered by `PartSurveyed`, within `within_s`.
     """
@@ -229,9 +226,9 @@ class HostTold(msgspec.Struct, frozen=True, array_like=True):
 
 
 class PartSurveyed(Message, frozen=True):
-    """What the hosts of a part of the ring said, which gave no answer there, and which are dead or have left.
+    """The snapshots (`told`), the `silent` hosts and the `departed` hosts of one part of the ring.
 
-    Nobody could ask for the `gaps`, each after one host and before another.
+    `gaps` has the ranges that could not be surveyed, as the host before each -> the host after it.
     """
 
     call_id: int

@@ -10,7 +10,7 @@ from lucos.placement.contradictions import named
 
 
 def own_rules(rules: Iterable[Constraint], vms: Iterable[str], notes: list[str]) -> list[Constraint]:
-    """`rules` for `vms`, which are all of the VE. Of those that would only bind others `notes` tell."""
+    """Restrict `rules` to the VE's `vms`. A rule that binds only other VEs adds a warning to `notes`."""
     mine, found = tuple(vms), []
     for rule in rules:
         if own := meaning_of(rule).own(rule, mine):
@@ -21,7 +21,7 @@ def own_rules(rules: Iterable[Constraint], vms: Iterable[str], notes: list[str])
 
 
 def by_vm(rules: Iterable[Constraint], vms: Iterable[str]) -> dict[str, tuple[Constraint, ...]]:
-    """For each of `vms` the rules that speak about it, in order; a rule that names no VM binds all."""
+    """The rules that name each VM, in order. A rule that names no VM binds all."""
     found: dict[str, list[Constraint]] = {vm: [] for vm in vms}
     for rule in rules:
         for vm in dict.fromkeys(rule.members) or found:

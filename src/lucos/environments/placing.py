@@ -1,4 +1,4 @@
-"""From a survey of the LUC to problems of placement: to start a VE, or to change one that runs."""
+"""Builds and solves placement problems from a survey, to start a VE or to change a running one."""
 
 from __future__ import annotations
 
@@ -36,13 +36,13 @@ from lucos.resources.repair import ANSWER_MARGIN_S, holding, why_not
 
 SOLVE_TIMEOUT_S = 20.0
 SOLVE_WORK = 1.0
-# So many hosts are considered at first, beside those that the VE has already.
+# How many hosts the first try considers, in addition to those that the VE already uses.
 HOSTS_MIN, HOSTS_PER_VM = 24, 2
-# For hosts to tell of a VM that they were ordered to start.
+# Time for a host to report a VM that it was ordered to start.
 COMING_S = 5.0
-# Of the CPU of a host on which a guest boots, in percent of a core: others better boot elsewhere.
+# The CPU load assumed for a booting guest, so that other VMs prefer other hosts.
 BOOTING = Resources(cpu_pct=100.0)
-# Where VMs boot is free of cost, so the load decides.
+# A boot costs the same on every host, so load balance decides.
 STARTING = (Objective.MIGRATIONS, Objective.BALANCE)
 _IN_TROUBLE = "in trouble"
 
@@ -50,7 +50,7 @@ Pose = Callable[[Surveyed], Problem]
 
 
 class Posed(NamedTuple):
-    """A problem, and what the solver says of it."""
+    """A problem and the solver's answer."""
 
     answer: Solved | None
     problem: Problem
@@ -59,9 +59,9 @@ class Posed(NamedTuple):
 async def ask_solver(
     calls: Calls, survey: Surveyed, pose: Pose, ve: VirtualEnvironment | None, work: float = SOLVE_WORK
 ) -> Posed:
-    """Have this node's solver find a plan, for a VE with few hosts if these do: that takes far less time.
+    """Ask the local solver for a plan. For a VE, try a few hosts first, which is much faster.
 
-    Among many hosts `work` is only for plans in which fewer VMs move than in the one that was found at once.
+    With many hosts, `work` is spent only if the first quick plan may have more migrations than needed.
     """
     few = few_hosts(survey, ve) if ve else survey
     many = few is not survey
@@ -74,7 +74,7 @@ async def ask_solver(
 
 
 def _does(posed: Posed) -> bool:
-    """Whether no plan is better, but for how evenly it spreads loads: to prove that takes seconds."""
+    """Whether the plan is optimal, ignoring load balance, for which a proof takes seconds."""
     solution = posed.answer.solution if posed.answer else None
     if solution is None or not solution.solved:
         return False
@@ -90,12 +90,12 @@ async def _solve(calls: Calls, problem: Problem, work: float) -> Posed:
 
 
 def hosts_named(ve: VirtualEnvironment) -> set[str]:
-    """Those of which its rules speak."""
+    """The hosts that the VE's rules name."""
     return {node for rule in ve.constraints for node in (*rule.nodes, *chain.from_iterable(rule.groups))}
 
 
 def few_hosts(survey: Surveyed, ve: VirtualEnvironment) -> Surveyed:
-    """The survey of hosts that have VMs of a VE or are named by its rules, and of those with most room."""
+    """Narrow the survey to the VE's hosts, the hosts in its rules, and those with the most room."""
     count = max(HOSTS_MIN, HOSTS_PER_VM * len(ve.vms))
     if len(survey.snapshots) <= count:
         return survey
@@ -129,7 +129,7 @@ class Placer:
         self._calls = calls
         self._busy = False
         self._line: deque[Callable[[None], None]] = deque()
-        # By VM: where it begins, since when, and its VE.
+        # Recently placed VMs: VM -> host, time of placement, VE.
         self._begun: dict[str, tuple[str, float, VirtualEnvironment]] = {}
 
     async def place(self, survey: Surveyed, pose: Pose, ve: VirtualEnvironment) -> Posed:
@@ -166,7 +166,7 @@ class Placer:
 
 
 def solution_of(answer: Solved | None, problem: Problem, what: str) -> Solution:
-    """What was found. Raises `what` (it cannot be done) and why."""
+    """Return the solution, or raise an error with the text `what` and the solver's reason."""
     why = why_not(answer)
     if why or answer is None or answer.solution is None:
         kind = answer.kind or "Refused" if answer else "Unreachable"
@@ -178,7 +178,7 @@ def solution_of(answer: Solved | None, problem: Problem, what: str) -> Solution:
 
 
 def _most_memory(problem: Problem) -> str:
-    """Where the largest VM would fit."""
+    """A hint that names the host with the most free memory."""
     free = {name: node.capacity.get("memory_mib", 0.0) for name, node in problem.cluster.nodes.items()}
     for vm in problem.cluster.vms.values():
         if vm.node in free and vm.state is not VmState.SLEEPING:
@@ -188,9 +188,9 @@ def _most_memory(problem: Problem) -> str:
 
 
 def with_rules(ve: VirtualEnvironment) -> VirtualEnvironment:
-    """The VE, each VM with the rules that bind it, so that they travel with it.
+    """Copy into each VM's spec the rules that bind it, so that they migrate with it.
 
-    Raises `InputError` for rules that have no place in the live system.
+    Raises `InputError` for rules that have no meaning in a running VE.
     """
     for rule in ve.constraints:
         if rule.kind in NOT_LIVE:
@@ -201,14 +201,14 @@ def with_rules(ve: VirtualEnvironment) -> VirtualEnvironment:
 
 
 def start_problem(survey: Surveyed, ve: VirtualEnvironment) -> Problem:
-    """Boot what does not run of `ve`; nobody moves, and nodes in any trouble take no newcomer."""
+    """Boot the missing VMs of `ve`. No VM moves, and hosts with a violation get no new VM."""
     configuration, rules = _known(survey, ve, any_trouble=True)
     running = (vm for vm, instance in configuration.instances.items() if instance.node is not None)
     return problem_of(configuration, rules, fixed=running, objective=STARTING)
 
 
 def wake_problem(survey: Surveyed, ve: VirtualEnvironment, asleep: Sequence[str]) -> Problem:
-    """Resume the VMs `asleep` of `ve`, and boot those that are nowhere; nobody else moves."""
+    """Resume the suspended VMs `asleep` of `ve`, and boot its missing VMs. No other VM moves."""
     configuration, rules = _known(survey, ve, any_trouble=True)
     instances = configuration.instances
     fixed = (vm for vm, instance in instances.items() if instance.node is not None)
@@ -216,7 +216,7 @@ def wake_problem(survey: Surveyed, ve: VirtualEnvironment, asleep: Sequence[str]
 
 
 def change_problem(survey: Surveyed, ve: VirtualEnvironment, removed: Sequence[str]) -> Problem:
-    """Have `ve` as described. Others move only to make room; violations of others are left to their hosts."""
+    """Make `ve` match its file. Other VMs move only to make room; their violations are not repaired."""
     configuration, rules = _known(survey, ve, any_trouble=False)
     instances = dict(configuration.instances)
     for vm in ve.vms:
@@ -227,7 +227,7 @@ def change_problem(survey: Surveyed, ve: VirtualEnvironment, removed: Sequence[s
 
 
 def nodes_left_out(problem: Problem) -> str:
-    """In words, the nodes that get no VM or not all, and why; empty when there are none."""
+    """A hint that names the hosts excluded for some or all VMs, and why; "" if there are none."""
     unfit = dict.fromkeys(rule.label for rule in problem.constraints if LACKS in rule.label)
     shut = [node for rule in problem.constraints if rule.label == _IN_TROUBLE for node in rule.nodes]
     trouble = (
@@ -241,10 +241,10 @@ def nodes_left_out(problem: Problem) -> str:
 def _known(
     survey: Surveyed, ve: VirtualEnvironment, *, any_trouble: bool
 ) -> tuple[Configuration, list[Constraint]]:
-    """What runs, and the rules that bind it and `ve`.
+    """The current configuration, and the rules of its VMs and of `ve`.
 
-    VMs of `ve` that are nowhere wait to be booted. Nodes in trouble take no VM that is not there: draining
-    and overloaded ones, with `any_trouble` all that are in violation.
+    VMs of `ve` that run nowhere are added as ready to boot. Draining and overloaded hosts get no new VM. With
+    `any_trouble`, neither does any host with a violation.
     """
     nodes: dict[str, Node] = {}
     instances: dict[str, Instance] = {}
@@ -260,7 +260,7 @@ def _known(
     for name, snapshot in sorted(survey.snapshots.items()):
         here = {i.spec.id: i for i in (*snapshot.instances, *(c for c in coming if c.node == name))}
         room = snapshot.node.capacity - snapshot.reserved
-        # One that was adopted may run there already, without us since its host was restarted.
+        # An adopted VM may already run there, unmanaged since the host restarted. Do not count it twice.
         room = sum((vm.demand for vm in snapshot.strangers if vm.spec.id in adopted), room)
         load = holding(here.values())
         fits = load.fits(overbooked(room, name, (r for i in here.values() for r in i.spec.constraints)))
@@ -268,7 +268,7 @@ def _known(
             room = Resources(max(room.cpu_pct, load.cpu_pct), max(room.memory_mib, load.memory_mib))
             shut.append(name)
         for vm in here.keys() & survey.coming.keys():
-            # Counted as load, but not taken from the room: in need they boot side by side.
+            # Raise load and capacity alike: VMs prefer other hosts, but may still boot side by side.
             here[vm] = replace(here[vm], demand=here[vm].demand + BOOTING)
             room += BOOTING
         nodes[name] = replace(snapshot.node, capacity=room, draining=False)

@@ -1,4 +1,4 @@
-"""The published ports of all VEs, on one record: a port has one owner, and a VE gets all of its or none."""
+"""The published ports of all VEs, in one record. A port has one owner; a VE gets all its ports or none."""
 
 from __future__ import annotations
 
@@ -27,19 +27,19 @@ from lucos.resources.records import amended, find_record, put, value_of
 
 PUBLISHED = "published"
 NUMBERS = "network/hosts"
-# Of a LUC, as its hosts read all of them at each change, from one record.
+# Per LUC, because every host reads the whole record after each change.
 PORTS_MAX = 2000
-# Each has a lease that its host renews.
+# Each address costs a lease that its host must renew.
 ADDRESSES_MAX = 64
-# Every program reads them all to find one.
+# Programs on a host scan all names for each lookup.
 NAMES_MAX = 5000
 PROGRAMS_S = 3.0
 
 
 class Published(msgspec.Struct, frozen=True):
-    """By port, and by `ADDRESS:PORT` those that are published at one address alone.
+    """`ports` is by port. `at` is by `ADDRESS:PORT`, for ports that are published at one address only.
 
-    `vms` has the names and addresses of their VEs' VMs, by VE.
+    `vms` has the names and addresses of the publishing VEs' VMs, by VE.
     """
 
     ports: dict[int, Entrance] = {}
@@ -53,7 +53,7 @@ class Published(msgspec.Struct, frozen=True):
 
     @property
     def names(self) -> dict[str, str]:
-        """The address of each VM by a name that DNS could have, `web1.shop.luc`."""
+        """The address of each VM, by a DNS-style name such as `web1.shop.luc`."""
         found: dict[str, str] = {}
         for ve, rows in sorted(self.vms.items()):
             if len(found) + sum(row.count for row in rows) > NAMES_MAX:
@@ -77,13 +77,13 @@ def _of(entrances: Mapping[K, Entrance], ve: str) -> dict[K, Entrance]:
 
 
 class Numbers(msgspec.Struct, frozen=True):
-    """Those that hosts have in all networks, by host: no two have the same."""
+    """Each host's numbers, which are valid in all VE networks. No two hosts share a number."""
 
     hosts: dict[str, tuple[int, ...]] = {}
 
 
 def with_numbers(numbers: Numbers, hosts: Iterable[str]) -> Numbers:
-    """With another number for each of these hosts."""
+    """Allocate one more number to each of these hosts."""
     taken = {number for others in numbers.hosts.values() for number in others}
     free = (number for number in count() if number not in taken)
     more = {host: (*numbers.hosts.get(host, ()), next(free)) for host in hosts}
@@ -97,9 +97,9 @@ class _Taken(Refused):
 
 
 async def publish(luc: Luc, ve: VirtualEnvironment) -> None:
-    """Have hosts take connections to the ports that `ve` publishes, and to no others for it.
+    """Publish exactly the ports that `ve` lists, on all hosts.
 
-    Raises `Refused` when another VE or a program on a host has one, or another machine an address.
+    Raises `Refused` if another VE or a host's program has a port, or another machine has an address.
     """
     wanted = Published(
         {entry.port: _entrance(ve, entry) for entry in ve.publish if not entry.address},
@@ -122,7 +122,7 @@ async def publish(luc: Luc, ve: VirtualEnvironment) -> None:
     except LucError:
         await _free(calls, new_addresses)
         raise
-    # At once, as hosts that each took their own would be in each other's way.
+    # Number all hosts in one write. If each took its own number, their writes would conflict.
     await amended(calls, NUMBERS, Numbers, partial(_all_numbered, nodes))
     _tell(luc)
 
@@ -144,13 +144,12 @@ def _all_numbered(nodes: list[str], before: Numbers | None) -> Numbers:
 
 
 async def unpublish(luc: Luc, ve: str) -> None:
-    """Its ports are free again."""
     await _claim(luc.calls, ve, Published())
     _tell(luc)
 
 
 def _tell(luc: Luc) -> None:
-    """Have hosts follow. Those outside of the view notice when they look next."""
+    """Notify the hosts in the view. Other hosts see the change at their next periodic read."""
     for member in luc.members:
         luc.world.send(address(member.node, PORTS), LookAgain())
 
@@ -186,7 +185,7 @@ async def _claim(calls: Calls, ve: str, wanted: Published) -> None:
 
 
 async def _free(calls: Calls, addresses: set[str]) -> None:
-    """Those at which nobody publishes: whoever has one loses its lease."""
+    """Delete the records of those addresses that no VE publishes at. Their holders lose the lease."""
     used = (await _published(calls)).addresses if addresses else set()
     for place in sorted(addresses - used):
         await amended(calls, ADDRESSES + place, bytes, lambda _record: None)
@@ -200,7 +199,7 @@ def _check_room(after: Published, others: int) -> None:
 
 
 async def _check_programs(calls: Calls, ports: tuple[int, ...], nodes: Iterable[str]) -> None:
-    """Raise `Refused` if a program on a host listens at one; hosts that do not answer are not waited for."""
+    """Raise `Refused` if a program on a host listens at one of the ports. Silent hosts are skipped."""
     questions = {node: (address(node, PORTS), partial(FindListeners, ports=ports)) for node in nodes}
     answers: dict[str, Listeners | None] = await calls.replies(questions, PROGRAMS_S)
     for node, answer in answers.items():
@@ -209,12 +208,12 @@ async def _check_programs(calls: Calls, ports: tuple[int, ...], nodes: Iterable[
 
 
 async def _check_address(calls: Calls, place: str, nodes: Iterable[str]) -> None:
-    """Raise `Refused` if no host can have this address, or if it is somebody's."""
+    """Raise `Refused` if no host is on the address's subnet, or if another machine has it."""
     questions = {node: (address(node, PORTS), partial(FindPlace, address=place, ask=True)) for node in nodes}
     answers: dict[str, Place | None] = await calls.replies(questions, PLACE_S)
     found = {node: answer for node, answer in answers.items() if answer}
     if any(answer.ours for answer in found.values()):
-        return  # since it was published last
+        return  # a host still holds it from an earlier publication
     for node, answer in found.items():
         if answer.taken:
             raise Refused(f"{place} is taken ({node}: {answer.taken})", hint="choose another address")
@@ -224,7 +223,7 @@ async def _check_address(calls: Calls, place: str, nodes: Iterable[str]) -> None
 
 
 def _rows(ve: VirtualEnvironment) -> tuple[Row, ...]:
-    """What the VE's own guests know of each other."""
+    """The name table that the VE's own guests get."""
     return next((vm.interface.hosts for vm in ve.vms if vm.interface), ())
 
 

@@ -1,4 +1,4 @@
-"""The publisher of one host: has its networks tracker take connections to the ports that VEs publish.
+"""The publisher of one host: makes its networks tracker accept connections to published ports.
 
 It reads the record of all published ports when it starts, when it hears of a change, and from time to time.
 A port at which a program of this host listens stays with that program.
@@ -29,7 +29,7 @@ from lucos.networks.messages import NETWORKS, NeedNumber, TakePorts
 from lucos.resources.custody import LeaseSettings
 from lucos.resources.records import amended, failure, read_each, read_keys, record_of, value_of
 
-# Those who do not hear of a change find it by themselves.
+# Periodic reads cover hosts that miss the notice of a change.
 LOOK_S, RETRY_S = 60.0, 3.0
 
 
@@ -45,8 +45,8 @@ class Publisher(Actor):
         self._version = 0
         self._looking = self._again = self._counting = False
         self._timer: Timer | None = None
-        self._said: dict[int, str] = {}  # programs that keep a published port
-        self._names: dict[str, str] = {}  # of VMs
+        self._said: dict[int, str] = {}  # port -> local program that occupies it
+        self._names: dict[str, str] = {}  # VM name -> address
         perform(self._look())
 
     def receive(self, message: Message, sender: str) -> None:
@@ -79,14 +79,14 @@ class Publisher(Actor):
             self._version = version if done else self._version
             wait_s = LOOK_S * (0.5 + self.world.random.random()) if done else RETRY_S
         self._looking = False
-        if done and self._version:  # each time, as other programs write where names are
+        if done and self._version:  # every time, as other programs also write the hosts file
             self.world.send(LINKS, KnowNames(self._names))
         if self._timer:
             self._timer.cancel()
         self._timer = self.world.after(wait_s, _LookDue())
 
     async def _follow(self) -> bool:
-        """Have the networks tracker do what is on record; False when that cannot be read."""
+        """Pass the recorded ports to the networks tracker. Returns False if the read fails."""
         replies = await read_each(self._calls, (PUBLISHED, NUMBERS))
         if any(failure(reply) for reply in replies.values()):
             return False
@@ -107,7 +107,7 @@ class Publisher(Actor):
         return True
 
     async def _count(self, numbers: tuple[int, ...]) -> None:
-        """Have another number than these."""
+        """Allocate one more number to this host, which now has `numbers`."""
 
         def counted(before: Numbers | None) -> Numbers:
             known = before or Numbers()
@@ -120,7 +120,7 @@ class Publisher(Actor):
             await amended(self._calls, NUMBERS, Numbers, counted)
             done = await self._follow()
         self._counting = False
-        if not done:  # other hosts may want numbers, too
+        if not done:  # random delay: other hosts may be writing too
             self.world.after(RETRY_S * self.world.random.random(), NeedNumber(numbers))
 
     async def _programs(self, ports: tuple[int, ...]) -> dict[int, str]:

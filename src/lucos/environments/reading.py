@@ -1,4 +1,4 @@
-"""How a VE file is read, and the notes for its author."""
+"""The options for reading a VE file, and the warnings that result."""
 
 from __future__ import annotations
 

@@ -47,39 +47,39 @@ from lucos.overlay.ring import POSITIONS, Ring, ring_distance, ring_position
 from lucos.resources.claims import HOSTS, VMS, Claim, naming
 from lucos.resources.records import TIMEOUT_S, failure, read_each, read_keys, value_of
 
-RECONCILER = "guardian"  # its address in earlier releases, too
+RECONCILER = "guardian"  # the address that earlier releases use
 LOOK_S = 2.0
 IDLE_LOOK_S = 10.0
 # In a LUC larger than a view, the successor of a lost host on the ring notifies the reconcilers concerned.
-# In case that fails, they also list all VEs and read leases now and then; less often above MANY_VES.
+# As a fallback, reconcilers list all VEs and read leases periodically; they list less often above MANY_VES.
 LOST_S, LEASES_S, LIST_S, MANY_VES = 60.0, 60.0, 60.0, 250
-# With fewer VEs in the LUC, reads cost less than a watch. With more of its own, a host watches all VEs.
+# Below WATCH_FROM_VES, polling is cheaper than a watch. Above WATCHED_VES_MAX own VEs, a host watches all.
 WATCH_FROM_VES, WATCHED_VES_MAX = 20, 16
 _DEPARTED = {Status.DEAD, Status.LEFT}
-# The lease of a host that is gone ends within seconds.
+# Polling interval while a dead host's lease runs out, which takes seconds.
 SOON_S = 0.5
-# For the host of a VM that ended to write that down.
+# Time for a host to record that its VM has ended.
 ATTEND_S = 0.3
 SWITCH_TIMEOUT_S = 900.0
-# Another node's tracker may have got the question or not; the VE's record shows whether it is at work.
+# A request to another host's tracker may get lost. After this time, the VE's lock shows whether it arrived.
 ELSEWHERE_TIMEOUT_S = 30.0
 WAIT_FIRST_S = 1.0
-# Between starts of a VM that fails again and again, and between tries to repair a VE.
+# The longest backoff between restarts of a failing VM, and between tries to repair a VE.
 VM_WAIT_MAX_S, VE_WAIT_MAX_S = 300.0, 20.0
-# One that ran for so long has recovered: its next failure is a first one.
+# After this time without a new try, the backoff starts over.
 RECOVERED_S = 600.0
 
 
 class _Round(Reminder, frozen=True):
-    """To oneself: look at the records."""
+    """Timer: read the records."""
 
 
 class VmEnded(Message, frozen=True):
-    """To the reconciler of a VE: something of it has ended."""
+    """To the reconciler of a VE: one of its VMs has ended, or its lock's holder is gone."""
 
 
 class HostLost(Message, frozen=True):
-    """To the reconciler of a VE: `node`, which has VMs of it, is dead. The sender's node looks after that."""
+    """To the reconciler of a VE: `node` died with VMs of it. The sender's host places them again."""
 
     node: str
 
@@ -90,18 +90,18 @@ class Reconciler(Actor):
         self._calls = Calls(world)
         self._ring = Ring([world.node])
         self._whole = True
-        self._lost: dict[str, tuple[str, float]] = {}  # by host: who told of it, and until when that counts
-        self._busy: dict[str, tuple[str, int]] = {}  # by VE: the node whose tracker was asked, and the call
+        self._lost: dict[str, tuple[str, float]] = {}  # dead host -> reporting host, expiry time
+        self._busy: dict[str, tuple[str, int]] = {}  # VE -> host whose tracker was asked, call id
         self._vm_starts = _Backoff(VM_WAIT_MAX_S)
         self._ve_tries = _Backoff(VE_WAIT_MAX_S)
-        self._said: dict[str, str] = {}  # by VE: why it waits
+        self._said: dict[str, str] = {}  # VE -> last reported reason for waiting
         self._checkpoint_due_s: dict[str, float] = {}
         self._leases_due_s = 0.0
         self._mine: list[str] = []
         self._list_due_s = 0.0
         self._watched: tuple[str, ...] = ()
         self._watching = False
-        self._read_due_s = 0.0  # while a watch reports no change
+        self._read_due_s = 0.0  # the next read, unless the watch reports a change
         self._claimants: set[str] = set()
         self._holders: set[str] | None = None
         perform(resume_own_vms(self._calls))
@@ -142,15 +142,15 @@ class Reconciler(Actor):
         gone = [node for node in self._ring.names if node not in here]
         for node in gone:
             self._ring.discard(node)
-            if self._whole:  # it may be the member of the registry that serves the watch
+            if self._whole:  # it may have been the registry member that served the watch
                 self._read_due_s = 0.0
         for node in here.difference(self._ring.names):
             self._ring.add(node)
         if any(self._reconciler_of(node) == self.world.node for node in gone):
-            self._look_in(0.0, new=True)  # the VEs of that node are now this one's
+            self._look_in(0.0, new=True)  # this host inherits that host's VEs
         departed = {member.node: member.status for member in message.members if not member.present}
         if self._whole or any({change.before, change.after} & _DEPARTED for change in message.changed):
-            # What could not be done without a host may be possible now.
+            # A change of membership may let failed repairs succeed.
             self._ve_tries.forget()
         for node, call_id in [*self._busy.values()]:
             if node in departed:
@@ -160,9 +160,9 @@ class Reconciler(Actor):
                 perform(self._tell_of_loss(node, departed[node] is Status.DEAD))
 
     async def _tell_of_loss(self, node: str, died: bool) -> None:
-        """Others may not know that this host is gone, which was changing their VEs or had VMs of them.
+        """Notify the reconcilers of VEs that the departed host had locked, or had VMs of.
 
-        VMs of one that said goodbye run on.
+        They may not have it in their view. If it left cleanly, its VMs still run.
         """
         listed = _records(await read_keys(self._calls, PREFIX))
         concerned: dict[str, Message] = {
@@ -177,7 +177,7 @@ class Reconciler(Actor):
             perform(self._tell(ve, news))
 
     async def _tell(self, ve: str, message: Message) -> None:
-        """Tell the reconciler of a VE, who may be outside the view."""
+        """Send a message to the VE's reconciler, which may be outside the view."""
         reconciler = self._reconciler_of(ve)
         if not self._whole:
             lookup = partial(Lookup, key=ve)
@@ -185,7 +185,7 @@ class Reconciler(Actor):
             reconciler = found.holders[0].node if found and found.holders else reconciler
         self.world.send(address(reconciler, RECONCILER), message)
 
-    # --- looking ----------------------------------------------------------------------------------------
+    # --- reading the records ----------------------------------------------------------------------------
 
     async def _look(self, at_s: float) -> None:
         """Read the records of this node's VEs, and reconcile each."""
@@ -222,14 +222,14 @@ class Reconciler(Actor):
                 self._reconcile(ve, known, leases)
 
     async def _list(self) -> bool:
-        """Find out which VEs are this node's; whether the registry said."""
+        """List the VEs that this host reconciles. Returns False if the registry read fails."""
         listed = await read_keys(self._calls, PREFIX)
         if failure(listed) or listed is None:
             return False
         end = ring_position(self.world.node)
         start = ring_position(self._ring.before(end, 1)[0])
         names = [record.key.removeprefix(PREFIX) for record in listed.records]
-        # All hosts list them, so each does the more rarely the more there are.
+        # Every host lists all VEs, so the interval grows with their number.
         self._list_due_s = self.world.now_s() + LIST_S * max(1.0, len(names) / MANY_VES)
         reach = ring_distance(start, end) or POSITIONS
         self._mine = [ve for ve in names if 0 < ring_distance(start, ring_position(ve)) <= reach]
@@ -242,9 +242,9 @@ class Reconciler(Actor):
         return True
 
     async def _leases(self, claimants: set[str]) -> set[str] | None:
-        """Those of the hosts that have their lease; None when that could not be read.
+        """The `claimants` that hold their lease; None if the registry read fails.
 
-        Where others tell of lost hosts, the leases of all are read only now and then.
+        In a LUC larger than the view, `HostLost` reports deaths, so all leases are read only periodically.
         """
         now_s = self.world.now_s()
         self._lost = {node: lost for node, lost in self._lost.items() if lost[1] > now_s}
@@ -264,13 +264,13 @@ class Reconciler(Actor):
         for node in sorted(holding & records.keys()):
             gone = node not in self._ring if self._whole else node in self._lost
             if gone and not records[node].value:
-                # There will be something to place when its lease ends.
+                # Its VMs need placing when its lease ends, so start the solver now.
                 self._look_in(SOON_S)
                 self.world.send(address(self._reconciler_of(node), SOLVER), Warm())
         return holding
 
     def _look_in(self, delay_s: float, *, new: bool = False) -> None:
-        """Look after so long at the latest; `new`: also for VEs that were not this node's."""
+        """Read the records within `delay_s`. With `new`, list this host's VEs again too."""
         self._list_due_s = 0.0 if new else self._list_due_s
         due_s = self.world.now_s() + delay_s
         self._read_due_s = min(self._read_due_s, due_s)
@@ -286,12 +286,12 @@ class Reconciler(Actor):
     def _reconciler_of(self, ve: str) -> str:
         return self._ring.after(ring_position(ve), 1)[0]
 
-    # --- caring -----------------------------------------------------------------------------------------
+    # --- reconciling ------------------------------------------------------------------------------------
 
     def _reconcile(self, ve: VirtualEnvironment, known: Mapping[str, Claim], holders: set[str]) -> None:
         """Request what an unlocked VE still needs to reach its goal."""
         if ve.state is VeState.TERMINATED:
-            # The disks of a VM that was adopted are nobody's copy.
+            # An adopted VM's disks are the originals, so never delete them.
             verb = "shutdown" if any(vm.adopted for vm in ve.vms) else "remove"
             self._request(ve, partial(ManageVms, verb=verb, target=ve.name))
             return
@@ -317,7 +317,7 @@ class Reconciler(Actor):
             if (rests and ve.state is VeState.RUNNING) or not wakes:
                 gone.append(vm)
                 resting += [vm] if rests else []
-            elif claim is None or claim.ended in ("", "lost"):  # with its host: no fault of its own
+            elif claim is None or claim.ended in ("", "lost"):  # its host failed: no backoff
                 restart.append(vm)
                 lost_with.update(claim.nodes if claim else ())
                 lost += [vm] if claim else []
@@ -339,7 +339,7 @@ class Reconciler(Actor):
 
     def _checkpoint_if_due(self, ve: VirtualEnvironment, every_s: float) -> None:
         now_s = self.world.now_s()
-        # When a former reconciler had the last one made is not known here.
+        # The time of the last checkpoint is unknown here, so start at a random point of the interval.
         due_s = self._checkpoint_due_s.setdefault(ve.name, now_s + every_s * self.world.random.random())
 
         def kept() -> None:
@@ -359,10 +359,10 @@ class Reconciler(Actor):
         at: str = "",
         ended: Collection[str] = (),
     ) -> None:
-        """Ask a tracker for it, unless it has just failed; `then` follows if all goes well.
+        """Send `question` to a tracker, unless the VE is in backoff. Calls `then` on success.
 
-        It is that of the node `at`, if one is given and this is the first try, else that of this node. VMs in
-        `ended` had ended by themselves, and wait longer when they do so again.
+        The first try goes to the host `at` if given, later tries to this host. VMs in `ended` stopped by
+        themselves, so each restart lengthens their backoff.
         """
         here, now_s = self.world.node, self.world.now_s()
         self._look_in(LOOK_S)
@@ -393,7 +393,7 @@ class Reconciler(Actor):
 
 
 def _prefixes(ves: list[str]) -> tuple[str, ...]:
-    """Of the records of these VEs, and the ownership records of their VMs."""
+    """The key prefixes of these VEs' records and of their VMs' ownership records."""
     return tuple(prefix for ve in ves for prefix in (PREFIX + ve, f"{VMS}{ve}."))
 
 
@@ -402,24 +402,24 @@ def _records(reply: RegistryReply | None) -> tuple[Record, ...]:
 
 
 def _claims(reply: RegistryReply | None) -> dict[str, Claim]:
-    """By VM."""
+    """The non-empty ownership records in a reply, by VM."""
     found = {record.key.removeprefix(VMS): value_of(record, Claim) for record in _records(reply)}
     return {vm: claim for vm, claim in found.items() if claim.nodes or claim.ended}
 
 
 class _Backoff:
-    """What was tried when, by name: each try soon after the one before makes the next wait longer."""
+    """Exponential backoff by name: each try within `RECOVERED_S` of the last doubles the wait."""
 
     def __init__(self, wait_max_s: float) -> None:
         self._wait_max_s = wait_max_s
-        self._tries: dict[str, tuple[float, float]] = {}  # when, and how long to wait from then
+        self._tries: dict[str, tuple[float, float]] = {}  # name -> time of the last try, wait
 
     def may(self, name: str, now_s: float) -> bool:
         at_s, wait_s = self._tries.get(name, (0.0, 0.0))
         return now_s >= at_s + wait_s
 
     def failed(self, name: str) -> bool:
-        """Whether the tries so far did not suffice."""
+        """Whether `name` was tried since its last reset."""
         return name in self._tries
 
     def note(self, name: str, now_s: float) -> None:
@@ -429,7 +429,7 @@ class _Backoff:
         self._tries[name] = (now_s, wait_s)
 
     def forget(self, name: str = "") -> None:
-        """That of `name`, or of all."""
+        """Reset the backoff of `name`, or of all names."""
         if name:
             self._tries.pop(name, None)
         else:

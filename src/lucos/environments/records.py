@@ -1,4 +1,4 @@
-"""The VEs on record: read, changed and written back by compare-and-swap, so that no change is lost."""
+"""Reads and writes the records of VEs. Writes use compare-and-swap, so no change is lost."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ PREFIX = "ve/"
 
 
 class Gone(UnknownObject):
-    """There is no such VE any more."""
+    """The VE was removed meanwhile."""
 
 
 def decode(reply: RegistryReply | None) -> tuple[tuple[VirtualEnvironment, ...], str]:
-    """The VEs of a registry's answer, and why not all of them."""
+    """The VEs in a registry reply, and an error text if some could not be read."""
     return records.decode(reply, VirtualEnvironment)
 
 
@@ -28,7 +28,7 @@ async def overwrite(calls: Calls, ve: VirtualEnvironment, hint: str = "") -> Non
 
 
 async def create(calls: Calls, ve: VirtualEnvironment) -> None:
-    """Put a VE on record. Raises `AlreadyExists` when its name is taken."""
+    """Create the VE's record. Raises `AlreadyExists` if its name is taken."""
     if not await records.put(calls, PREFIX + ve.name, ve):
         raise AlreadyExists(f"a VE called {ve.name} exists already")
 
@@ -40,9 +40,9 @@ async def amend(
     failing: str = "",
     hint: str = "",
 ) -> None:
-    """Write what `change` makes of the VE's record, or delete it when that is None.
+    """Replace the VE's record with the result of `change`, or delete it if that is None.
 
-    Raises `Gone`, or `RegistryFailed`, which begins with `failing`: what that means.
+    Raises `Gone` or `RegistryFailed`. Their messages start with `failing`.
     """
 
     def changed(ve: VirtualEnvironment | None) -> VirtualEnvironment | None:

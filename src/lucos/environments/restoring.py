@@ -36,7 +36,7 @@ async def restore(luc: Luc, request: RestoreVe) -> tuple[Outcome, ...]:
         ending = {vm: node for vm, node in locations(survey).items() if ve_of(vm) == name}
         missing = [vm for vm in before.vms if vm.id not in (*ending, *before.off)] if before else []
         check_seen(survey.silent, (vm.id for vm in missing))
-        # Nothing says that a VM without a lease has ended with its host.
+        # A VM without a lease may still run on a host that was declared dead.
         check_seen(survey.lost, (vm.id for vm in missing if not vm.leased))
         check_still(survey, name)
         disks = await read_disks(luc) if has_disks(checkpoint.ve) else {}
@@ -55,7 +55,7 @@ async def restore(luc: Luc, request: RestoreVe) -> tuple[Outcome, ...]:
                 await let_go(luc, name, before.vms if before else ())
             raise
 
-        # From here on it will be restored.
+        # Once this goal is recorded, the reconciler finishes the restore after any failure.
         goal = replace(
             before or ve,
             state=after_ve_event(before.state if before else VeState.WAITING, "restore"),
@@ -65,10 +65,10 @@ async def restore(luc: Luc, request: RestoreVe) -> tuple[Outcome, ...]:
         )
         if before is None:
             await create(luc.calls, goal)
-            # Only a record can be locked.
+            # A lock needs a record, so take it again now that one exists.
             luc.locks.release(name)
             await luc.locks.take(name)
-            await claim(luc, ve)  # others may take the disks of a VE that is not on record
+            await claim(luc, ve)  # other VEs could take its disks while it had no record
         else:
             await amend(luc.calls, name, lambda _: goal)
         luc.world.emit("ve.restoring", name, f"to checkpoint {checkpoint.number}")
@@ -87,7 +87,7 @@ async def restore(luc: Luc, request: RestoreVe) -> tuple[Outcome, ...]:
 
 
 def _as_it_was(checkpoint: VeCheckpoint, known: Mapping[str, DiskRecord], life: int) -> VirtualEnvironment:
-    """The VE in the checkpoint, which begins another life from there. Data disks keep their size."""
+    """The checkpoint's VE, with a new `life`. Data disks keep their current size."""
     was = checkpoint.ve
     disks = {name: record.disk for name, record in known.items() if record.disk.kept in checkpoint.disks}
     return replace(

@@ -57,7 +57,7 @@ async def wake(luc: Luc, request: WakeVms) -> tuple[Outcome, ...]:
         suspended = {vm: view for vm, view in suspended.items() if vm in request.vms}
         ve = find_ve(survey, name)
         if ve is None:
-            # The queue wakes its vjobs itself.
+            # The queue resumes its batch jobs itself.
             if await find_record(luc.calls, VJOBS + name):
                 return ()
             return await _end(luc, dict.fromkeys(suspended, f"{name} ended while {here} was away"))
@@ -70,7 +70,7 @@ async def wake(luc: Luc, request: WakeVms) -> tuple[Outcome, ...]:
         known = {vm.id for vm in ve.vms}
         gone = {vm: f"it runs on {elsewhere[vm]}" for vm in suspended if vm in elsewhere}
         gone |= {vm: f"{name} does without it" for vm in suspended if vm not in known}
-        # What they wrote goes to the store.
+        # Ending a stopped VM sends its disk to the store.
         off = known if ve.state is VeState.STOPPED else ve.off
         gone |= {vm: f"it was stopped while {here} was away" for vm in suspended if vm in off}
         if gone:
@@ -88,14 +88,14 @@ async def wake(luc: Luc, request: WakeVms) -> tuple[Outcome, ...]:
 
 
 async def _end(luc: Luc, vms: Mapping[str, str]) -> tuple[Outcome, ...]:
-    """End what is left of these VMs here, each for its reason; whoever asked looks again."""
+    """Kill these VMs on this host, each with its reason."""
     return await _order(luc, {vm: (Kill(vm, luc.world.node), why) for vm, why in vms.items()}, VmState.KILLED)
 
 
 async def _order(
     luc: Luc, actions: Mapping[str, tuple[AnyAction, str]], state: VmState
 ) -> tuple[Outcome, ...]:
-    """Have this host do something to each VM, for a reason."""
+    """Send this host an action for each VM, with its cause."""
     here = luc.world.node
     orders = {
         vm: partial(Execute, action=action, cause=cause, returns=True)

@@ -34,16 +34,16 @@ from lucos.resources import claims
 from lucos.resources.execution import AGAIN_S
 from lucos.resources.messages import Execute, Executed
 
-# A host gets no more VMs after so many failures in a row, and an image after so many without any success.
+# Give up on a host after this many failures in a row, and on an image after this many without a success.
 STRIKES = 2
-# A guest hangs if it takes so many times as long as the slowest of its image, and at least so long.
+# A guest counts as hung after HUNG_TIMES the slowest start of its image, and at least HUNG_MIN_S.
 HUNG_TIMES, HUNG_MIN_S = 5.0, 60.0
-# What a guest without an agent is given to boot, before its host starts the next one.
+# The boot time allowed to a guest without a guest agent, before its host starts the next VM.
 BLIND_BOOT_S = 10.0
-# Of `timeout_s`: how long an agent may still take after the end of its guest's boot.
+# The share of `timeout_s` that a guest agent may take to answer after the guest has booted.
 LATE_SHARE = 0.1
 POLL_S = 0.3
-# A VM that migrates cannot be killed.
+# A migrating VM cannot be killed, so kills are retried.
 KILLS_MAX, BUSY_S = 10, 3.0
 RECENT = 8
 INTERRUPTED = "luc deploy was interrupted"
@@ -64,14 +64,14 @@ class Rolling:
         self.templates: dict[VmSpec, str] = {}
         self.strikes: Counter[str] = Counter()
         self.over = False
-        self._silent: Counter[str] = Counter()  # by image, the guests that never answered
+        self._silent: Counter[str] = Counter()  # image -> guests that never answered
         self._luc, self._name, self._rollout, self._began_s = luc, fleet.ve.name, fleet.rollout, began_s
         self._now_s = luc.world.now_s
         self._specs = {vm.id: vm for vm in fleet.ve.vms}
         self._queues: dict[str, deque[str]] = {}
         self._where: dict[str, str] = {}
-        self._since_s: dict[str, dict[str, float]] = {}  # by host, of the VMs that are starting
-        self._took_s: dict[str, deque[float]] = {}  # by host
+        self._since_s: dict[str, dict[str, float]] = {}  # host -> starting VM -> start time
+        self._took_s: dict[str, deque[float]] = {}  # host -> durations of recent starts
         self._slowest_s: dict[str, float] = {}  # by image
 
     @property
@@ -87,7 +87,7 @@ class Rolling:
         self._luc.world.emit("fleet.failed", self._name, f"{vm} on {node}: {why}", vm=vm)
 
     def left_s(self) -> float | None:
-        """When the last host will be through at its recent pace; None until a start has been timed."""
+        """Estimated seconds until the last host finishes; None until one start has been timed."""
         paces_s = {node: fmean(took_s) for node, took_s in self._took_s.items()}
         if not paces_s:
             return None
@@ -95,7 +95,7 @@ class Rolling:
         for node, queue in self._queues.items():
             ages_s = [self._now_s() - since_s for since_s in self._since_s.get(node, {}).values()]
             pace_s = paces_s.get(node) or max([usual_s, *ages_s])
-            # One that is late is expected to be as late again.
+            # Assume that an overdue start needs as much more time as it is overdue.
             ends_s = sorted(abs(pace_s - age_s) for age_s in ages_s) or [0.0]
             for _ in queue:
                 heapreplace(ends_s, ends_s[0] + pace_s)
@@ -103,7 +103,7 @@ class Rolling:
         return left_s
 
     async def roll(self, where: Mapping[str, str], cpu_pct: Mapping[str, float]) -> None:
-        """Try each of these VMs once, on its host, which has so much CPU."""
+        """Try to start each VM once, on its host in `where`. `cpu_pct` is each host's CPU."""
         self._where = dict(where)
         left = dict(where)
         if self._rollout.start == "clone":
@@ -208,7 +208,7 @@ class Rolling:
         return min(self._rollout.timeout_s, max(HUNG_MIN_S, HUNG_TIMES * self._slowest_s[spec.image]))
 
     async def _follow(self, vm: str) -> None:
-        """The scheduler may have moved it. Hosts answer one after the other, so one look can miss it."""
+        """Find a VM that the scheduler may have moved. A survey is not atomic, so try twice."""
         for _ in range(2):
             if node := locations(await self._luc.look()).get(vm):
                 self._where[vm] = node
@@ -217,7 +217,7 @@ class Rolling:
         raise UnknownObject("it ended while it started")
 
     async def _keep_memory(self, spec: VmSpec) -> None:
-        """A checkpoint of this VM is what the others of its kind resume from."""
+        """Checkpoint this VM with its memory, as the template for clones of the same kind."""
         vm, hold = spec.id, self._luc.calls.number()
         # A frozen disk would cost each clone a thaw, which writes to it.
         await self._ask(vm, partial(Hold, vm=vm, hold=hold, for_s=READY_S, freeze=False))
@@ -226,7 +226,7 @@ class Rolling:
         self.templates[_kind(spec)] = f"{vm}@{kept.version}"
 
     async def _end(self, vm: str) -> None:
-        """It is only tried again once its host has said that it is gone: no VM may run twice."""
+        """Kill a failed VM. It stays `unsure` until its host confirms, so a retry never runs it twice."""
         for _ in range(KILLS_MAX):
             node = self.unsure[vm] = self._where[vm]
             kill = {vm: Kill(vm, node, discard=True)}
@@ -241,14 +241,14 @@ class Rolling:
                 if not answer.gone:
                     continue
             if self._specs[vm].leased:
-                with suppress(LucError):  # its host writes that, too
+                with suppress(LucError):  # its host clears the record too
                     await claims.give_up(self._luc.calls, vm, node)
             del self.unsure[vm]
             return
 
 
 def _kind(spec: VmSpec) -> VmSpec:
-    """What VMs have in common that can resume from one memory image."""
+    """The part of a spec that must match for VMs to share a memory template."""
     return msgspec.structs.replace(spec, id="", interface=None, constraints=())
 
 

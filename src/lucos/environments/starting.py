@@ -1,4 +1,4 @@
-"""A new VE starts whole or not at all."""
+"""Starts a new VE: all of its VMs, or none."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ async def run(luc: Luc, request: RunVe) -> tuple[Outcome, ...]:
 
 
 async def _look_for(luc: Luc, ve: VirtualEnvironment) -> Surveyed:
-    """What is known of the hosts near this one, if the VE may begin there, else of all."""
+    """Survey the nearby hosts, or all hosts if the VE cannot be placed on the nearby ones."""
     survey = await luc.survey_for(ve)
     if survey.partial:
         try:
@@ -68,7 +68,7 @@ async def _look_for(luc: Luc, ve: VirtualEnvironment) -> Surveyed:
 async def _start_again(
     luc: Luc, survey: Surveyed, known: VirtualEnvironment, ve: VirtualEnvironment
 ) -> tuple[Outcome, ...]:
-    """A VE that was stopped goes on, with its disks, as its file describes it now."""
+    """Restart a stopped VE with its existing disks and the settings in its current file."""
     if left := {vm.id for vm in known.vms} - {vm.id for vm in ve.vms}:
         hint = f"luc apply does without it, and keeps its disk as an image; luc start {ve.name} starts it"
         raise Refused(f"{ve.name} has the VM {min(left)}, which the file does not describe", hint=hint)
@@ -89,7 +89,7 @@ async def _start_again(
 
 
 async def reserve(luc: Luc, ve: VirtualEnvironment, before: VirtualEnvironment | None = None) -> None:
-    """Take the VE's published ports and data disks. After a refusal it has those that it had `before`."""
+    """Reserve the VE's published ports and data disks. A refusal restores those of `before`."""
     await _free_names(luc, ve, before)
     await publish(luc, ve)
     try:
@@ -102,16 +102,16 @@ async def reserve(luc: Luc, ve: VirtualEnvironment, before: VirtualEnvironment |
 
 
 async def _free_names(luc: Luc, ve: VirtualEnvironment, before: VirtualEnvironment | None) -> None:
-    """A dead host may still own a removed VM whose name a new VM takes."""
+    """Free stale ownership records: a dead host may still own a removed VM of the same name."""
     new = {vm.id for vm in ve.vms if vm.leased} - {vm.id for vm in (before.vms if before else ())}
     for record in await records(luc.calls, f"{claims.VMS}{ve.name}.") if new else ():
         if (vm := record.key.removeprefix(claims.VMS)) in new:
-            with suppress(Refused):  # if the owner still has it then, the boot is refused
+            with suppress(Refused):  # if the old owner keeps it, the boot is refused later
                 await claims.free(luc.calls, vm)
 
 
 async def _place_and_boot(luc: Luc, ve: VirtualEnvironment, survey: Surveyed, where: dict[str, str]) -> None:
-    """`where` is as in `boot`, also when this raises."""
+    """Place and boot the VMs. Fills `where` as `boot` does, even when this raises."""
     for placement in range(1, PLACEMENTS_MAX + 1):
         seen = locations(survey)
         if lost := [vm for vm in where if vm not in seen]:
@@ -134,7 +134,7 @@ async def _place_and_boot(luc: Luc, ve: VirtualEnvironment, survey: Surveyed, wh
                 raise from_wire(answer.kind, f"{action.vm}: {answer.error}")
             hint = "luc node ls shows whether it is alive"
             raise OperationFailed(f"{action.vm}: {action.node} did not answer", hint=hint)
-        # A host promised its room to others meanwhile: place what is left with what is true now.
+        # A host has given its room to other VMs meanwhile: survey again and place the rest.
         survey = await luc.survey_for(ve)
 
 
@@ -150,7 +150,7 @@ async def boot(
 
 
 async def undo(luc: Luc, name: str, where: Mapping[str, str], why: str) -> str:
-    """Half a VE is no VE: end what was booted or may have been, with its disks, and forget the record.
+    """Roll back a failed start: kill the VMs that may have booted, and delete their disks and the record.
 
     VMs that may still run stay on record: their kill failed, or their host is silent and has not died.
     Returns the hint that removes these.

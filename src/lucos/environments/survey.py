@@ -48,7 +48,7 @@ def left_behind(reply: RegistryReply | None, stopped: Container[str]) -> dict[st
 
 
 def hidden(survey: Surveyed, vm: str) -> str:
-    """Why a VM for which no host answers may run all the same; "" if it cannot."""
+    """Why a VM that no host reports may still be running; "" if it cannot be."""
     node, state = survey.away.get(vm, ("", VmState.SLEEPING))
     if state != VmState.SLEEPING:
         return f"it runs on {node}, whose agent is stopped"
@@ -84,7 +84,7 @@ def known_vms(survey: Surveyed) -> list[str]:
 
 
 def resolve_vm(survey: Surveyed, name: str) -> str:
-    """The full id of the VM called `name`: its id, its name alone, or its VE's, if no other VM is meant.
+    """Resolve `name` to a VM's id. It may be an id, a unique short name, or a VE with only one VM.
 
     Raises `UnknownObject` with the nearest names.
     """
@@ -109,12 +109,12 @@ def resolve_target(survey: Surveyed, name: str) -> list[str]:
         return [resolve_vm(survey, name)]
     except UnknownObject:
         if any(vm.partition(".")[2] == name for vm in known_vms(survey)):
-            raise  # several are called so
+            raise  # the name is ambiguous
         raise unknown("VM or VE", name, [*known_vms(survey), *(ve.name for ve in survey.ves)]) from None
 
 
 def unknown(what: str, name: str, known: Iterable[str]) -> UnknownObject:
-    """The error for a name nothing bears, suggesting near ones."""
+    """Build the error for an unknown name, with similar names as the hint."""
     names = sorted(known)
     near = difflib.get_close_matches(name, names, n=3)
     hint = f"did you mean {' or '.join(near)}?" if near else f"there are: {', '.join(names[:8]) or 'none'}"
@@ -130,7 +130,7 @@ def check_seen(silent: Sequence[str], missing: Iterable[str], then: str = "try a
 
 
 def once_each(survey: Surveyed) -> Surveyed:
-    """Leave out VMs that others have taken over: they are `dropped`."""
+    """Move frozen copies of VMs that run on another host from the snapshots to `dropped`."""
     views = [view for snapshot in survey.snapshots.values() for view in snapshot.vms]
     run = {view.instance.spec.id for view in views if not view.frozen}
     dropped = {
@@ -145,7 +145,7 @@ def once_each(survey: Surveyed) -> Surveyed:
 
 
 def without(survey: Surveyed, vms: Container[str]) -> Surveyed:
-    """What is left when these VMs have ended: their hosts are no longer in trouble for them."""
+    """The survey without these VMs. The violations of their hosts are cleared."""
     snapshots = dict(survey.snapshots)
     for node, snapshot in survey.snapshots.items():
         others = tuple(view for view in snapshot.vms if view.instance.spec.id not in vms)
@@ -155,7 +155,7 @@ def without(survey: Surveyed, vms: Container[str]) -> Surveyed:
 
 
 def check_still(survey: Surveyed, ve: str) -> None:
-    """Raise `Refused` while a VM of the VE is on its way to another host."""
+    """Raise `Refused` while a VM of the VE is migrating."""
     for view in (view for snapshot in survey.snapshots.values() for view in snapshot.vms):
         if view.instance.spec.ve == ve and view.migrating_to:
             raise Refused(
@@ -173,7 +173,7 @@ def host_of(survey: Surveyed, vm: str) -> str:
 
 
 def check_move(survey: Surveyed, vm: str, node: str) -> None:
-    """Raise for what keeps a VM from moving to a host, whatever room there is."""
+    """Raise if the VM cannot move to `node` for a reason other than room."""
     if node in survey.silent:
         raise Unreachable(f"{node} does not answer", hint="luc node ls shows which hosts are alive")
     if node not in survey.snapshots:
@@ -190,7 +190,7 @@ def check_move(survey: Surveyed, vm: str, node: str) -> None:
 
 
 def check_placeable(survey: Surveyed, ve: VirtualEnvironment) -> None:
-    """Raise for what no placement can satisfy: no or known VMs, unknown nodes, a VM larger than any host."""
+    """Raise for what no placement can fix, such as no VMs, taken names, unknown hosts or oversized VMs."""
     if not ve.vms:
         raise InputError(f"{ve.name} has no VM", hint="a VE needs at least one")
     other = spelled(ve.name, (known.name for known in survey.ves))

@@ -24,11 +24,11 @@ from lucos.overlay.ring import POSITIONS, ring_distance, ring_position
 from lucos.resources.messages import HOST, Snapshot, TakeSnapshot
 
 WHOLE_S = 2.0
-# In so long there are two rounds, also when a hop of the lookup between them is silent.
+# ALL_S allows two rounds, even if one hop of the lookup between them does not answer.
 ALL_S, ROUND_S, LOOKUP_S, SHORT_S = 2.9, 1.2, 0.9, 0.4
 # Each level of the tree gets less time, so that its answer is back before its parent's deadline.
 PATIENCE = 0.7
-# Of the eight neighbours that a host keeps on the ring so many are right, also just after others were lost.
+# How many of a host's eight ring neighbours are reliably correct, even just after host failures.
 SURE = 6
 PART_BYTES_MAX = 2 * 1024 * 1024
 SNAPSHOT_BYTES_MAX = 64 * 1024 * 1024
@@ -38,7 +38,7 @@ class Found(msgspec.Struct):
     """The answers so far, and the `silent` and `departed` hosts. `members` has the records of all.
 
     `told` has the compressed snapshots that other hosts passed on. `gaps` are parts of the ring, after one
-    host and before another, for which nobody could ask.
+    host and before another, that could not be surveyed.
     """
 
     members: dict[str, Member]
@@ -50,7 +50,7 @@ class Found(msgspec.Struct):
 
 
 def between(names: Iterable[str], after: str, until: str) -> list[str]:
-    """Those that follow `after` on the ring before `until`, in order; all others if both are the same."""
+    """The names between `after` and `until` on the ring, in order; all others if the two are equal."""
     start = ring_position(after)
     end = ring_distance(start, ring_position(until)) or POSITIONS
     reach = sorted((ring_distance(start, ring_position(name)), name) for name in names)
@@ -58,7 +58,7 @@ def between(names: Iterable[str], after: str, until: str) -> list[str]:
 
 
 class Surveyor:
-    """Its owner says who the `members` of this node's view are, and whether these are the `whole` LUC."""
+    """Surveys hosts. Its owner sets `members` (the view) and `whole` (whether the view has all hosts)."""
 
     def __init__(self, world: World, calls: Calls) -> None:
         self._world = world
@@ -84,13 +84,13 @@ class Surveyor:
         return found
 
     async def some_hosts(self, hosts: Iterable[str]) -> dict[str, Snapshot]:
-        """What those of the hosts say that answer soon."""
+        """The snapshots of those `hosts` that answer within one round."""
         found = Found({})
         await self._ask(found, hosts, {}, ROUND_S)
         return found.snapshots
 
     async def part(self, request: SurveyPart) -> PartSurveyed:
-        """What another host asks for."""
+        """Survey a part of the ring for another host."""
         found = await self._ask_part(request.until, request.within_s * PATIENCE)
         found.told |= {node: _packed(snapshot) for node, snapshot in found.snapshots.items()}
         told, room = [], PART_BYTES_MAX
@@ -99,14 +99,14 @@ class Surveyor:
             if room >= 0:
                 told.append(HostTold(_bare(found.members[node]), packed))
             else:
-                found.silent[node] = None  # who began asks it itself
+                found.silent[node] = None  # the survey's initiator asks it directly
         silent, departed = (
             tuple(_bare(found.members[node]) for node in nodes) for nodes in (found.silent, found.departed)
         )
         return PartSurveyed(request.call_id, tuple(told), silent, departed, found.gaps)
 
     async def _ask_part(self, until: str, within_s: float) -> Found:
-        """Ask the hosts from here to `until`: all, this one too, if that is the way round."""
+        """Ask the hosts between this one and `until`. If `until` is this host, ask all, itself included."""
         following = self._following(until)
         hosts = [name for name in following if self.members[name].present]
         ends = {} if self.whole else dict(pairwise([*hosts, until]))
@@ -133,7 +133,7 @@ class Surveyor:
     async def _ask(
         self, found: Found, hosts: Iterable[str], ends: Mapping[str, str], within_s: float
     ) -> None:
-        """Ask `hosts` how they are, and those in `ends` for the hosts from them up to there."""
+        """Ask `hosts` for snapshots. Ask each key of `ends` to survey the ring up to its value."""
         questions: dict[str, tuple[str, Any]] = {host: (address(host, HOST), TakeSnapshot) for host in hosts}
         for host, until in ends.items():
             question = partial(SurveyPart, until=until, within_s=within_s)
@@ -158,7 +158,7 @@ class Surveyor:
             found.gaps |= part.gaps
 
     async def _ask_again(self, found: Found, until_s: float) -> None:
-        """Ask the silent once more, and those that a lookup finds in the gaps."""
+        """Ask the silent hosts again, and the hosts that a lookup finds in the gaps."""
         gaps, found.gaps = found.gaps, {}
         lookups = {host: (MEMBERSHIP, partial(Lookup, key=host)) for host in gaps}
         looked: dict[str, LookedUp | None] = await self._calls.replies(lookups, LOOKUP_S)
@@ -170,7 +170,7 @@ class Surveyor:
                 found.gaps[host] = until
             elif following := between(holders, host, until):
                 hosts |= dict.fromkeys(following)
-                # Should one of them not know how to, the next does.
+                # Ask each of them to survey the gap, in case one cannot.
                 ends |= dict.fromkeys(following, until)
                 groups.append(following)
                 found.members = holders | found.members
@@ -191,7 +191,7 @@ def _packed(snapshot: Snapshot) -> bytes:
 
 
 def _unpacked(packed: bytes) -> Snapshot | None:
-    """None for what is no snapshot: what hosts say may be anything."""
+    """Decode a snapshot from another host; None if it is malformed."""
     try:
         plain = zlib.decompressobj().decompress(packed, SNAPSHOT_BYTES_MAX)
         return msgspec.msgpack.decode(plain, type=Snapshot)

@@ -55,7 +55,7 @@ _WANTED = {
 
 async def switch(luc: Luc, request: SwitchVe) -> tuple[Outcome, ...]:
     async with luc.lock(request.ve):
-        # Those that wake may need another place.
+        # Resumed VMs may need other hosts.
         survey = await luc.survey(request.ve, room=request.event != "suspend")
         ve = with_machines(survey, resolve_ve(survey, request.ve))
         here = instances_of(survey, ve.name)
@@ -74,7 +74,7 @@ async def switch(luc: Luc, request: SwitchVe) -> tuple[Outcome, ...]:
             plan = await waking.plan(lost)
             images, whole = waking.images | waking.data, whole and waking.whole
             if LEFT in images.values():
-                # Checkpoints of before are older than the disks that VMs go on with.
+                # Start a new life: earlier checkpoints are older than the disks that the VMs boot from.
                 ve = replace(ve, life=luc.calls.number())
         else:
             plan = _stop_plan(ve, here)
@@ -87,7 +87,7 @@ async def switch(luc: Luc, request: SwitchVe) -> tuple[Outcome, ...]:
 async def _start(
     luc: Luc, ve: VirtualEnvironment, here: Collection[str], survey: Surveyed, request: SwitchVe
 ) -> tuple[VirtualEnvironment, SwitchVe]:
-    """Put on record that VMs are to run again: those in `restart`, or all. What is left to do for that."""
+    """Record that the VMs in `restart`, or all, must run. Returns the new record and request."""
     wanted = set(request.restart) or {vm.id for vm in ve.vms}
     if ve.state not in (VeState.STOPPED, VeState.RUNNING):
         after_ve_event(ve.state, "start")
@@ -101,7 +101,7 @@ async def _start(
 
 
 def _on(ve: VirtualEnvironment) -> tuple[VmSpec, ...]:
-    """The VMs that are not to stay off."""
+    """The VMs that are not marked as off."""
     return tuple(vm for vm in ve.vms if vm.id not in ve.off)
 
 
@@ -117,7 +117,7 @@ async def _record_goal(
 
 
 async def _end_leaving(luc: Luc, ve: VirtualEnvironment, here: dict[str, Instance]) -> VirtualEnvironment:
-    """End the VMs that were leaving the VE when somebody else stopped changing it."""
+    """Kill the VMs that an interrupted `luc apply` was removing."""
     where = {vm: here.pop(vm).node or "" for vm in ve.leaving if vm in here}
     kills = {vm: Kill(vm, node) for vm, node in where.items()}
     answers = await luc.act(kills, where, f"{ve.name} does without it")
@@ -131,14 +131,14 @@ def _missing(
     survey: Surveyed, ve: VirtualEnvironment, here: Collection[str], request: SwitchVe
 ) -> tuple[list[str], bool]:
     """The VMs to start again, and whether no others are missing."""
-    # Nothing says that a VM without a lease has ended with its host.
+    # A VM without a lease may still run on a silent or dead host.
     unsure = bool(survey.silent or survey.lost)
     started = request.event == "start"
     able = {vm.id for vm in _on(ve) if vm.leased or started or not (unsure or vm.id in survey.away)}
     restart = able if request.event == "resume" else able & set(request.restart)
     lost = [vm.id for vm in ve.vms if vm.id in restart and vm.id not in here]
     accounted = {*here, *lost, *request.gone}
-    # One on a host that does not answer, or is held to be dead, may be in any state.
+    # A VM on a silent, dead or stopped host may be in any state.
     unsure = unsure or any(vm.id in survey.away for vm in ve.vms)
     return lost, all(vm.id in accounted or not (vm.leased or unsure) for vm in _on(ve))
 
@@ -154,8 +154,8 @@ async def bring_about(
 ) -> tuple[tuple[Outcome, ...], bool]:
     """Carry out a plan toward the VE's goal. If all goes well and the plan is `whole`, mark the VE settled.
 
-    VMs in `images` boot from those. It has the versions of data disks, too. Those of VMs in `lost` were on a
-    host that is gone.
+    `images` has the image that each VM boots from, and the versions of data disks. The disks of VMs in `lost`
+    were on a dead host.
     """
     wanted = _WANTED[ve.state]
     plan = _explained(plan, f"{ve.name} is to be {ve.state}")
@@ -173,7 +173,7 @@ async def bring_about(
         )
 
     await amend(luc.calls, ve.name, after, f"{ve.name}: done on its hosts, but ")
-    if done or outcomes:  # else a reconciler looked again whether its hosts are back
+    if done or outcomes:  # else it was a reconciler's retry that changed nothing
         failures = (outcome.error for outcome in outcomes if not outcome.ok)
         text = counted(len(outcomes), "VM") if done else next(failures, "not all of its hosts answer")
         luc.world.emit(f"ve.{wanted}" if done else "ve.unfinished", ve.name, text)
@@ -181,7 +181,7 @@ async def bring_about(
 
 
 def _with_origins(vm: VmSpec, images: Mapping[str, str], *, lost: bool) -> VmSpec:
-    """Its data disks go on from a checkpoint if the VM does, else as the store has them if it was `lost`."""
+    """Choose the data disks' versions: the VM's checkpoint if any, else the store's if it was `lost`."""
     versions = images if images.get(vm.id, "") not in ("", LEFT, LAST) else {}
     disks = tuple(replace(disk, life=versions.get(disk.kept, LAST if lost else "")) for disk in vm.disks)
     return replace(vm, disks=disks)
@@ -190,7 +190,7 @@ def _with_origins(vm: VmSpec, images: Mapping[str, str], *, lost: bool) -> VmSpe
 def _outcomes(
     plan: Plan, answers: Mapping[int, Executed | None], images: Mapping[str, str], wanted: VmState
 ) -> tuple[Outcome, ...]:
-    """What became of each VM: its last action, or the first that failed."""
+    """Each VM's outcome: that of its first failed action, else of its last action."""
     outcomes: dict[str, Outcome] = {}
     for step in plan.actions:
         vm, node, answer = step.action.vm, nodes_of(step)[-1], answers.get(step.number)
@@ -207,7 +207,7 @@ def _outcomes(
 
 
 async def _keep(luc: Luc, name: str, outcomes: tuple[Outcome, ...]) -> tuple[Outcome, ...]:
-    """Make a checkpoint of the sleep: from then on the VE needs none of its hosts to wake."""
+    """Checkpoint the suspended VE, so that it can resume without its present hosts."""
     try:
         kept = await make_checkpoint(luc, CheckpointVe(0, name))
     except LucError as error:
@@ -218,9 +218,9 @@ async def _keep(luc: Luc, name: str, outcomes: tuple[Outcome, ...]) -> tuple[Out
 
 
 def _check_whole(ve: VirtualEnvironment, here: Collection[str], survey: Surveyed, *, waking: bool) -> None:
-    """Raise `Refused` unless all VMs of the VE are there and at rest.
+    """Raise `Refused` unless hosts report all VMs of the VE and none is migrating.
 
-    When it wakes, the reconciler starts again those that were lost in their sleep.
+    On resume, leased VMs may be missing: the reconciler restarts VMs that were lost while suspended.
     """
     check_still(survey, ve.name)
     for vm in _on(ve):
@@ -233,7 +233,7 @@ def _check_whole(ve: VirtualEnvironment, here: Collection[str], survey: Surveyed
 
 
 def _stop_plan(ve: VirtualEnvironment, here: Mapping[str, Instance]) -> Plan:
-    """Pause all at once, then save each if it is to sleep."""
+    """Pause all VMs at once, then suspend each if that is the VE's goal."""
     left = {vm: instance for vm, instance in here.items() if instance.state is not _WANTED[ve.state]}
     actions: list[AnyAction] = [
         Pause(vm, i.node or "") for vm, i in left.items() if i.state is VmState.RUNNING

@@ -1,8 +1,7 @@
-"""The virtual environments tracker (VET): starts VEs whole or not at all, changes them, acts on their VMs.
+"""The virtual environments tracker (VET): starts and changes VEs, and acts on their VMs.
 
-Any node's tracker can do it for any VE. The registry keeps one record per VE (its name is unique by
-compare-and-swap); where VMs run is asked of the hosts themselves. Each request is one conversation, in a
-module of its own.
+Any host's tracker can serve any VE. The registry keeps one record per VE, whose name is unique by
+compare-and-swap. The tracker asks the hosts where VMs run. One coroutine handles each request.
 """
 
 from __future__ import annotations
@@ -55,7 +54,7 @@ from lucos.errors import LucError
 from lucos.overlay.messages import MEMBERSHIP, MembersChanged, Watch
 
 Conversation = Callable[[Luc, Any], Coroutine[Any, Any, Any]]
-# What each returns is in the answer; what it raises is the answer.
+# The handler of each request. Its result, or the `LucError` that it raises, becomes the answer.
 _CONVERSATIONS: dict[type[Message], Conversation] = {
     AdoptVm: adopt,
     ApplyVe: apply,

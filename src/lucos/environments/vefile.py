@@ -184,7 +184,7 @@ def load_vjob(path: Path, name: str = "", reading: Reading | None = None) -> Vjo
 
 
 def parse_ve(text: str, *, file: str = "", reading: Reading | None = None) -> VirtualEnvironment:
-    """The VE described by a text; `file` is what errors call it."""
+    """Parse the text of a VE file. `file` is the name used in errors."""
     return _described(*_decode(text, file, reading), text, file, reading or Reading())
 
 
@@ -280,7 +280,7 @@ def _machine(content: _File, number: int, places: Places) -> tuple[Hardware, tup
 
 
 def _data_disks(content: _File, ids: Collection[str], places: Places) -> dict[str, list[DataDisk]]:
-    """Those that each VM has."""
+    """The data disks of each VM."""
     found: dict[str, list[DataDisk]] = {}
     names: set[str] = set()
     for index, table in enumerate(content.disk):
@@ -305,13 +305,13 @@ def _few(vms: Collection[str]) -> str:
 
 def _rules(content: _File, vms: list[str], file: str, places: Places) -> list[Constraint]:
     """The constraints of the VE; raises `InputError` when they contradict each other."""
-    # Imported here: what a VE without rules needs not is not loaded.
+    # Imported here, so that a VE without rules does not load the solver's modules.
     from lucos.placement.cluster import Cluster, Node, Vm
     from lucos.placement.constraints import SIGNATURES
     from lucos.placement.validation import contradictions
 
     def wrong(rules: Sequence[Constraint]) -> list[str]:
-        # The hosts are not known here: those that are named, and others, so many that each VM has one.
+        # The real hosts are unknown here. Use the named hosts, plus one placeholder for each VM.
         named = {node for rule in rules for nodes in (rule.nodes, *rule.groups) for node in nodes}
         hosts = [Node(name, {}) for name in (*sorted(named), *(f"another host {n}" for n in range(len(vms))))]
         running = [Vm(f"{content.ve.name}.{vm}", {}) for vm in vms]
@@ -347,7 +347,7 @@ def format_ve(text: str, *, file: str = "") -> str:
     formatted = format_script(Source(script, file, line, column))
     if formatted.rstrip("\n") == script.rstrip("\n"):
         return text
-    # The value begins on the line of its field, whose quotes are before the start of the text.
+    # Search from the line above the script: the field and its opening quotes may be there.
     found = _PLASMA.search(text, sum(len(above) + 1 for above in lines[: max(0, line - 2)]))
     laid = f"{text[: found.start(1)]}'''\n{formatted}'''{text[found.end(1) :]}" if found else ""
     data = parse_toml(text)
@@ -364,7 +364,7 @@ def _decode(text: str, file: str, reading: Reading | None = None) -> tuple[_File
     groups = document.data.get("vm")
     for group in groups if isinstance(groups, list) else ():
         if isinstance(group, dict) and group.get("cpu") == HOST_CPU:
-            # As libvirt's users say it. What is a number counts CPUs.
+            # libvirt users write cpu = "host" for the CPU model. A number is a count of CPUs.
             group["cpu_model"] = group.pop("cpu")
     return document.convert(_File), document.places
 

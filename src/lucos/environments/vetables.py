@@ -40,9 +40,9 @@ class NetworkTable(msgspec.Struct, forbid_unknown_fields=True):
 def read_network(
     table: NetworkTable | None, vms: Mapping[str, int], addresses: Mapping[int, str], places: Places
 ) -> Network | None:
-    """What the VE asks of its network. `vms` are its VMs by id, each with the number of its [[vm]].
+    """Read [network]. `vms` maps each VM's id to the index of its [[vm]].
 
-    `addresses` are those that these tables ask for.
+    `addresses` has the fixed address of each [[vm]] that gives one, by index.
     """
     fixed: dict[str, str] = {}
     for index, address in addresses.items():
@@ -80,7 +80,7 @@ def with_rules(
     allow: Mapping[int, list[str]],
     places: Places,
 ) -> Network | None:
-    """With who may reach the VMs: `allow` by the number of their [[vm]], else that of [network]."""
+    """Add the `allow` rules to the network: those of each [[vm]] by index, and the default of [network]."""
     found: dict[str, tuple[str, ...]] = {}
     if table is not None and table.allow is not None:
         found[""] = _rules(table.allow, ("network", 0, "allow"), places)
@@ -93,7 +93,7 @@ def with_rules(
 def with_lan_rules(
     vm: VmSpec, network: Network | None, index: int, allow: Mapping[int, list[str]], places: Places
 ) -> VmSpec:
-    """The VM of that [[vm]], with those of its rules that count on LANs, where callers belong to no VE."""
+    """Give the VM those of its rules that apply on LANs: the ones that name no VE."""
     rules = network.allowed(vm.id) if network else allow.get(index)
     if rules is None or (network and not vm.lan_names):
         return vm
@@ -133,7 +133,7 @@ def read_publish(
     network: Network | None,
     places: Places,
 ) -> tuple[Publish, ...]:
-    """What the VE publishes. `vms` are as above, `groups` are the names of the tables [[vm]]."""
+    """Read [[publish]]. `vms` is as in `read_network`; `groups` has the name of each [[vm]]."""
     found: dict[tuple[str, int], Publish] = {}
     for index, table in enumerate(tables):
         name, colon, port = table.to.partition(":")
@@ -167,7 +167,7 @@ def _own_address(text: str, index: int, places: Places) -> str:
 
 
 def _parse(kind: Callable[[str], T], text: str, what: str, places: Places, place: tuple[str, int, str]) -> T:
-    """An address or range; `ipaddress` says what is wrong with it."""
+    """Parse an address or range. The error includes the reason that `ipaddress` gives."""
     try:
         return kind(text)
     except ValueError as error:

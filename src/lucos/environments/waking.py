@@ -40,7 +40,7 @@ GOES_ON = "it goes on by itself: luc ve ls shows when it runs"
 class Waking:
     """One try. `images` says from which image each VM boots ("": its own), `whole` whether all have room.
 
-    `data` has the versions of data disks for VMs that go on from a checkpoint.
+    `data` has the versions of data disks for VMs that restart from a checkpoint.
     """
 
     def __init__(
@@ -60,11 +60,11 @@ class Waking:
         self._here = here
         self._request = request
         self._suspended = _those(here, VmState.SLEEPING)
-        self._with_memory: frozenset[str] = frozenset()  # those of `images` that go on where they were
-        self._leaving: dict[str, str] | None = None  # VMs that wake elsewhere, and where they sleep
+        self._with_memory: frozenset[str] = frozenset()  # VMs of `images` that resume saved memory
+        self._leaving: dict[str, str] | None = None  # VMs that resume elsewhere -> present host
 
     async def plan(self, lost: Sequence[str]) -> Plan:
-        """Find where all can begin, and make them free to begin there."""
+        """Place all VMs, free their ownership records, and return the plan that starts them."""
         paused = _those(self._here, VmState.PAUSED)
         if not (lost or self._suspended):
             return go_on_plan(paused)
@@ -72,13 +72,13 @@ class Waking:
         plan = await self._place_all()
         leaving = self._leaving or {}
         for spec in self._ve.vms:
-            # Taken away from hosts that have lost them; only then may others start them.
+            # Another host may start a lost VM only after its old owner is off the ownership record.
             if spec.leased and spec.id in self.images and spec.id not in leaving:
                 await self._free(spec.id)
         starts = starts_of(plan, self._with_memory)
         for start in starts:
             if leaving.get(start.vm) == start.node:
-                del leaving[start.vm], self.images[start.vm]  # it wakes where it is after all
+                del leaving[start.vm], self.images[start.vm]  # it resumes on its own host
         for vm, image in self.images.items():
             if vm in leaving or self._request.event == "start":
                 continue
@@ -89,16 +89,16 @@ class Waking:
 
     async def _choose_images(self, lost: Sequence[str]) -> None:
         ve, gone = self._ve, {*self._request.lost}
-        # One that has yet to begin does so from where it was restored to.
+        # A VE that has not started yet uses the checkpoint that it was restored to.
         begins = ve.state is VeState.WAITING
         asked = lost and (begins or ve.sleep or (gone and not self._from_image))
         origins = await newest(self._luc.calls, ve) if asked else Origins({})
         self.data |= origins.data
-        # What the store had last of a disk may be a checkpoint with memory, unless it gets disks in between.
+        # The store's newest copy of a disk can be the memory checkpoint only if nothing is stored in between.
         plain = {spec.id for spec in ve.vms if spec.durability == HOST and not spec.disks}
         whole = origins.asleep | (frozenset() if self._from_image else origins.memory & gone & plain)
         if self._request.event != "resume":
-            # These may have woken and flushed writes before they were lost.
+            # Replicated VMs may have resumed and flushed writes before they were lost.
             whole -= {spec.id for spec in ve.vms if spec.durability == REPLICATED}
         images = {vm: image for vm, image in origins.images.items() if begins or vm in whole}
         self._with_memory = origins.memory & images.keys()
@@ -106,11 +106,11 @@ class Waking:
 
     @property
     def _from_image(self) -> bool:
-        """Whether VMs that failed begin with their images."""
+        """Whether failed VMs restart from their images, not from their disks."""
         return self._ve.reliability.restart_from is RestartFrom.IMAGE and self._request.event != "start"
 
     def _own(self, vm: str) -> str:
-        """What stands for the VM's own disk, if it goes on with that."""
+        """The marker for booting from the VM's own disk (`LEFT` or `LAST`); "" for its image."""
         ve = self._ve
         fresh = any(spec.id == vm and spec.fresh for spec in ve.vms)
         if fresh or self._from_image or ve.state is VeState.WAITING:
@@ -118,16 +118,16 @@ class Waking:
         return LAST if vm in self._request.lost else LEFT
 
     async def _place_all(self) -> Plan:
-        """Find places, for some of the VMs if there are none for all."""
+        """Place all VMs, or as many as possible."""
         if any(self._survey.snapshots[node].node.draining for node in self._suspended.values()):
             await self._let_leave()
         while why_not((posed := await self._place()).answer):
             if self._survey.partial:
                 self._survey = await self._luc.survey()
             elif self._leaving is None and self._suspended:
-                await self._let_leave()  # there is no room for all where they sleep
+                await self._let_leave()  # not all fit on their present hosts
             elif self._leaving:
-                # Nor is there elsewhere.
+                # They do not fit elsewhere either.
                 self.images = {vm: image for vm, image in self.images.items() if vm not in self._leaving}
                 self._leaving = {}
             else:
@@ -137,7 +137,7 @@ class Waking:
         return solution_of(*posed, f"{self._ve.name} cannot be placed").plan
 
     async def _let_leave(self) -> None:
-        """VMs whose sleep is in the store may go on elsewhere."""
+        """Allow suspended VMs whose memory is in the store to resume on other hosts."""
         origins = await newest(self._luc.calls, self._ve)
         self._leaving = {vm: node for vm, node in self._suspended.items() if vm in origins.asleep}
         self._with_memory |= self._leaving.keys()
@@ -145,9 +145,9 @@ class Waking:
         self.data |= origins.data
 
     async def _place_some(self) -> Posed:
-        """Better some than none; the reconciler comes back to the others.
+        """Place as many VMs as possible. The reconciler retries the others.
 
-        Halves of those that have no room together are tried, so that one without any place keeps none back.
+        A group that does not fit is split in halves, so one VM without a place does not block the rest.
         """
         self.whole = False
         kept: dict[str, str] = {}
@@ -190,7 +190,7 @@ def _those(here: Mapping[str, Instance], state: VmState) -> dict[str, str]:
 
 
 def starts_of(plan: Plan, with_memory: Iterable[str]) -> list[Boot | Resume]:
-    """What a plan starts, of which some go on `with_memory`."""
+    """The plan's boots and resumes. VMs in `with_memory` resume instead of booting."""
     starts = [step.action for step in plan.actions if isinstance(step.action, Boot | Resume)]
     return [Resume(each.vm, each.node) if each.vm in with_memory else each for each in starts]
 
@@ -204,7 +204,7 @@ async def end_vms(luc: Luc, where: Mapping[str, str], cause: str) -> None:
 
 
 def go_on_plan(paused: Mapping[str, str], starts: Sequence[Boot | Resume] = ()) -> Plan:
-    """After the `starts` all that slept, and what is `paused` (and where), goes on at one instant."""
+    """Plan the `starts`, then unpause the resumed and the `paused` VMs (VM -> host) at one instant."""
     steps = [PlannedAction(number, action) for number, action in enumerate(starts)]
     waiting = dict(paused)
     woken = [step for step in steps if isinstance(step.action, Resume)]
