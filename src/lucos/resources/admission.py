@@ -20,7 +20,7 @@ NO_SLEEP = "was adopted and cannot be suspended: libvirt may start it from its d
 
 
 class Admission:
-    """`granted` is the ISP whose plan is being applied here, "" when none."""
+    """Admits actions and incoming VMs. `granted` is the ISP whose plan runs here; "" if none."""
 
     def __init__(
         self, world: World, calls: Calls, inventory: Inventory, flights: Flights, custody: Custody
@@ -85,7 +85,7 @@ class Admission:
         return partition not in ("", self.granted)
 
     def reserve(self, request: Reserve, then: Callable[[str], None]) -> None:
-        """Keep room for a VM on its way in; `then("")` follows, or `then` with why it may not come."""
+        """Reserve room for an incoming VM. Calls `then` with the reason for a refusal, or with ""."""
         vm, inventory = request.spec.id, self._inventory
         if self._outside(request.partition):
             error = f"{self._world.node} has left partition {request.partition}"

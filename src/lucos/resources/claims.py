@@ -17,18 +17,18 @@ from lucos.errors import Refused
 from lucos.resources.messages import HOST, CheckClaim
 from lucos.resources.records import amend, amended, find_record, put, records, value_of
 
-# How long the lease of a host that is gone may last.
+# The longest time that a dead host's lease may still last.
 FREE_S = 10.0
 VMS = "vm/"
 HOSTS = "host/"
 
 
 class Claim(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The VM runs on one of `nodes` or nowhere. `epoch` grows each time that it begins on a host.
+    """An ownership record: the VM runs on one of `nodes`, or nowhere. Each start increments `epoch`.
 
-    With no nodes, `ended` says how it ended: crashed, stopped (by its guest), or lost (with its host).
-    `fenced` hosts were away when the VM was taken from them. The record stays until they have ended their
-    copies: a host that finds no record lets its copy run on.
+    With no nodes, `ended` says how the VM ended: crashed, stopped (by its guest), or lost (with its host).
+    `fenced` hosts were away when the VM was taken from them. The record stays until they have killed their
+    copies, because a host that finds no record keeps its copy running.
     """
 
     nodes: tuple[str, ...] = ()
@@ -37,7 +37,7 @@ class Claim(msgspec.Struct, frozen=True, omit_defaults=True):
     fenced: tuple[str, ...] = ()
 
     def joined(self, node: str) -> Claim:
-        """The claim with one more host that may run the VM."""
+        """The record with one more host that may run the VM."""
         return Claim(_union(self.nodes, (node,)), self.epoch, "", _other(self.fenced, node))
 
 
@@ -50,13 +50,13 @@ def _other(nodes: tuple[str, ...], node: str) -> tuple[str, ...]:
 
 
 def naming(node: str, found: Iterable[Record]) -> dict[str, Claim]:
-    """By VM, the claims that name the node."""
+    """The ownership records that name `node`, by VM."""
     name = msgspec.json.encode(node)
     return {r.key.removeprefix(VMS): value_of(r, Claim) for r in found if name in r.value}
 
 
 def leave_note(calls: Calls, node: str, vms: Mapping[str, str], then: Callable[[], None]) -> None:
-    """Write on the record of a host whose agent stops which VMs it has, and their states; `then` follows."""
+    """Write a stopping agent's VMs and their states to its host's record, then call `then`."""
 
     def noted(before: bytes | None) -> bytes | None:
         return None if before is None and not vms else msgspec.json.encode(vms) if vms else b""
@@ -65,7 +65,7 @@ def leave_note(calls: Calls, node: str, vms: Mapping[str, str], then: Callable[[
 
 
 def read_note(value: bytes) -> dict[str, str]:
-    """The VMs that such a host was left with. It holds until its next agent has begun."""
+    """Decode a note of `leave_note`. The host's next agent clears the note."""
     try:
         return msgspec.json.decode(value or b"{}", type=dict[str, str])
     except msgspec.MsgspecError:
@@ -73,13 +73,13 @@ def read_note(value: bytes) -> dict[str, str]:
 
 
 def without(claim: Claim, node: str, ended: str = "") -> Claim | None:
-    """The claim once the VM is not on `node` any more; None when nothing is left to tell of it."""
+    """The record without `node`; None if nothing else is in it."""
     nodes, fenced = _other(claim.nodes, node), _other(claim.fenced, node)
     return Claim(nodes, claim.epoch, "" if nodes else ended, fenced) if nodes or ended or fenced else None
 
 
 async def give_up(calls: Calls, vm: str, node: str) -> None:
-    """Write that the VM has ended on `node`, which said so and will write it, too."""
+    """Remove `node` from the VM's record. That host has confirmed the VM's end, and does the same."""
 
     def gone(before: Claim | None) -> Claim | None:
         return without(before, node) if before and node in before.nodes else before
@@ -88,7 +88,7 @@ async def give_up(calls: Calls, vm: str, node: str) -> None:
 
 
 async def fence(world: World, calls: Calls, vms: Iterable[str]) -> None:
-    """End VMs whose hosts do not answer: each host ends its copy when it is back."""
+    """Fence VMs on hosts that do not answer. Each host kills its copy when it returns."""
 
     def fenced(claim: Claim | None) -> Claim | None:
         return claim and msgspec.structs.replace(claim, fenced=_union(claim.fenced, claim.nodes))
@@ -96,17 +96,17 @@ async def fence(world: World, calls: Calls, vms: Iterable[str]) -> None:
     for vm in vms:
         claim = await amended(calls, VMS + vm, Claim, fenced)
         for node in claim.nodes if claim else ():
-            # It may have come back a moment ago.
+            # The host may have just returned, so make it read the record again.
             world.send(address(node, HOST), CheckClaim(vm))
 
 
 async def free(calls: Calls, vm: str) -> None:
-    """Make sure that the VM runs nowhere. Raises `Refused` while one of its hosts has its lease."""
+    """Remove hosts without a lease from the VM's record. Raises `Refused` if one still has its lease."""
     record = await find_record(calls, VMS + vm)
     if record is None:
         return
     claim = value_of(record, Claim)
-    # The leases are read after the claim: whoever gets one back later writes the claim after this.
+    # Read leases after the record: a host that regains its lease later rewrites the record, failing our put.
     holders = {host.holder for node in claim.nodes for host in await records(calls, HOSTS + node)}
     if alive := [node for node in claim.nodes if node in holders]:
         hint = f"try again in {FREE_S:g} s, when hosts that are gone have lost their leases"

@@ -1,10 +1,9 @@
 """Keeps this host's lease and ownership records, and limits how long the hypervisor runs leased VMs.
 
-The lease is renewed thrice and more in its time. An agent that stops renews it once more, for long, so that
-the next one finds its VMs running. The hypervisor freezes leased VMs when the lease may be
-over: `ttl_s` after the renewal was *asked for* (the registry counts from later on), less what clocks may
-drift apart and a margin for the freezing itself. What a host did not hear of, or could not write, it mends at
-the next beat: each compares the VMs that are here with the claims that are held.
+The host renews the lease four times per `ttl_s`. A stopping agent takes a long lease, so that the next agent
+finds the VMs running. The hypervisor freezes leased VMs `ttl_s` after the last renewal was *requested* (the
+registry starts counting later), less the clock drift and a margin for freezing. Each beat compares the local
+VMs with the held ownership records, which repairs missed events and failed writes.
 """
 
 from __future__ import annotations
@@ -36,9 +35,9 @@ KILL_TIMEOUT_S = 60.0
 
 
 class LeaseSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """[lease]: when others have the VMs and published addresses of a host that does not answer.
+    """[lease]: when other hosts take over the VMs and published addresses of a host that does not answer.
 
-    `ttl_s`: that is when the host did not renew its lease for so long.
+    `ttl_s`: they take over when the host has not renewed its lease for this long.
     `drift`: by how much the clocks of two machines may differ in pace.
     `margin_s`: the host freezes its VMs this much, and `drift` x `ttl_s`, before the lease ends.
     `stopped_s`: replaces `ttl_s` when the agent was stopped, or the host shuts down.
@@ -51,11 +50,11 @@ class LeaseSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def safe_s(self) -> float:
-        """How long after asking for a renewal VMs may run on it."""
+        """How long VMs may run after the host requested a renewal."""
         return self.safe_part_s(self.ttl_s)
 
     def safe_part_s(self, ttl_s: float) -> float:
-        """The same of a lease for `ttl_s`."""
+        """As `safe_s`, for a lease of `ttl_s`."""
         return ttl_s * (1.0 - self.drift) - self.margin_s
 
 
@@ -64,13 +63,13 @@ class Beat(Reminder, frozen=True):
 
 
 def end_here(world: World, calls: Calls, vm: str) -> None:
-    """Kill a VM of this host that nobody ordered to end; the hypervisor tells when it has."""
+    """Kill a local VM without an order. The hypervisor reports its end as an event."""
     kill = partial(Perform, action=Kill(vm, world.node))
     calls.ask(HYPERVISOR, kill, KILL_TIMEOUT_S, lambda _done: None)
 
 
 class Custody:
-    """Part of the host actor, which passes its `Beat`s on. A host without leased VMs asks for nothing.
+    """Part of the host actor, which forwards `Beat`. Without leased VMs it does not poll the registry.
 
     `flights` are the VMs that have an action under way.
     """
@@ -90,19 +89,19 @@ class Custody:
         self._settings = settings
         self._ttl_s = settings.ttl_s
         self._aside: Callable[[float, str], None] | None = None
-        self._curbed = False  # whether a former agent's word to the hypervisor holds no longer than ours
+        self._curbed = False  # whether a previous agent's longer deadline has been cut to ours
         self._until_s = -inf
         self._beating = False
         self._lost = False
-        self._seen = False  # whether the inventory tells what is here
-        # Claims may name this host though their VMs are gone: since before its agent, or its lease, ended.
+        self._seen = False  # whether the inventory has been read
+        # After an agent restart or a lost lease, records may name this host for VMs that are gone.
         self._unread = True
         self._held: set[str] = set()
-        self._keeping: set[str] = set()  # whose claims are being written again
-        self._shared: set[str] = set()  # with the other end of a migration
+        self._keeping: set[str] = set()  # VMs whose records are being rewritten
+        self._shared: set[str] = set()  # VMs whose records may also name a migration's other end
         self._missed: set[str] = set()  # held, but not here at the last beat
-        self._fenced: set[str] = set()  # whose claims wait until the copy here has ended
-        self._leaving: dict[str, str] = {}  # whose claims are to be given up, and why
+        self._fenced: set[str] = set()  # VMs taken over by others, until the local copy has ended
+        self._leaving: dict[str, str] = {}  # VM -> how it ended, until its record is released
 
     @property
     def lasts(self) -> bool:
@@ -117,10 +116,10 @@ class Custody:
     def _has_leased(self) -> bool:
         return bool(self._inventory.traits.leased)
 
-    # --- what the host actor tells and asks ---------------------------------------------------------------
+    # --- calls from the host actor ------------------------------------------------------------------------
 
     def begin(self, vm: str, then: Callable[[str], None]) -> None:
-        """Claim a VM that is to begin here; `then("")` follows, or `then` with why it may not."""
+        """Take ownership of a VM before it starts here. Calls `then` with an error text, or with ""."""
         here = self._world.node
 
         def claim(before: Claim | None) -> Claim:
@@ -132,7 +131,7 @@ class Custody:
         self._have_lease(lambda why: then(why) if why else self._write(vm, claim, then))
 
     def expect(self, vm: str, source: str, then: Callable[[str], None]) -> None:
-        """Join the claim of a VM that will move here from `source`; `then` as in `begin`."""
+        """Add this host to the record of a VM that will migrate from `source`; `then` as in `begin`."""
 
         def join(before: Claim | None) -> Claim:
             if before is None or source not in before.nodes or source in before.fenced:
@@ -143,24 +142,24 @@ class Custody:
         self._have_lease(lambda why: then(why) if why else self._write(vm, join, then))
 
     def check(self, vm: str) -> None:
-        """Read the VM's claim at the next beat: a migration has failed, or another host has changed it."""
+        """Reread the VM's record at the next beat: a migration failed, or another host changed it."""
         if vm in self._held:
             self._shared.add(vm)
 
     def ended(self, vm: str, how: str = "") -> None:
-        """The VM is not here any more: `how` it ended by itself, or "" when it was told to, or has left."""
+        """Release a VM that is gone. `how` it ended by itself; "" if it ended by order or migrated."""
         if vm in self._held:
             self._held.discard(vm)
             self._give_up(vm, how)
 
     def look(self) -> None:
-        """Begin to beat if there is something to look after; called when the inventory was read."""
+        """Start the beats if leased VMs are here. Called after each reading of the inventory."""
         self._seen = True
         if not self._beating and self._has_leased:
             self.beat()
 
     def beat(self) -> None:
-        """Renew the lease, then put right what claims and VMs do not agree on."""
+        """Renew the lease, then reconcile the ownership records with the local VMs."""
         if self._held and not self.lasts and not self._lost:
             self._lost = True
             text = f"{len(self._held)} VMs are frozen: the registry does not answer"
@@ -171,7 +170,7 @@ class Custody:
             self._renew(lambda why: self._mend() if self._seen and not why else None)
 
     def step_aside(self, then: Callable[[float, str], None]) -> None:
-        """Have the VMs run on without an agent; `then` gets for how long, and why not for longer."""
+        """Take a long lease before the agent stops. `then` gets its duration and an error text."""
 
         def renewed(why: str) -> None:
             if why or not self._seen:
@@ -181,7 +180,7 @@ class Custody:
 
         def noted() -> None:
             if self._has_leased or self._held:
-                # From here on every renewal is for that long. The registry knows before the hypervisor does.
+                # All later renewals are long too. The registry gets the new deadline before the hypervisor.
                 self._ttl_s = max(self._ttl_s, self._settings.stopped_s)
                 self._renew(renewed)
             else:
@@ -200,7 +199,7 @@ class Custody:
 
     def _have_lease(self, then: Callable[[str], None]) -> None:
         if not self._seen:
-            # One of the same name may be frozen here, and would go on.
+            # A frozen VM of the same name may be here, and taking ownership would unfreeze it.
             then(f"it is not known yet what runs on {self._world.node}")
             return
         if not self._beating:
@@ -236,10 +235,10 @@ class Custody:
         self._calls.ask(REGISTRY, lease, self._settings.ttl_s / 4, leased)
 
     def _curb(self, then: Callable[[str], None]) -> None:
-        """Before the first renewal: the former agent may have left a long lease, which this one shortens.
+        """Before the first renewal, which shortens any long lease that the previous agent left.
 
-        VMs that may run for longer than that are told first. While the registry does not answer, all stays as
-        it was left.
+        The hypervisor's deadline is shortened first, so that no VM outlives the lease. While the registry
+        does not answer, lease and deadline stay as they are.
         """
         here = self._world.node
 
@@ -267,7 +266,7 @@ class Custody:
 
     def _renewed(self, until_s: float) -> None:
         if not self.lasts:
-            # Others may have taken the VMs meanwhile: each claim has to be written again first.
+            # The lease had expired and other hosts may have taken the VMs, so rewrite each record first.
             self._held.clear()
             self._unread = True
         if self._lost:
@@ -278,7 +277,7 @@ class Custody:
         self._until_s = max(self._until_s, until_s)
 
     def _guard(self) -> None:
-        """Let those VMs run that are held, once it is known of all that are here."""
+        """Send the hypervisor the deadline and the VMs that may run, unless records are being rewritten."""
         if self._keeping:
             return
         guard = partial(Guard, self._until_s, tuple(sorted(self._held)))
@@ -288,14 +287,14 @@ class Custody:
             self._calls.ask(HYPERVISOR, lambda c: guard(call_id=c), TIMEOUT_S, self._guarded)
 
     def _guarded(self, done: Performed | None) -> None:
-        """The hypervisor knows; an agent that waited for that may stop."""
+        """The hypervisor has answered, so a stopping agent may exit."""
         ok = done is not None and done.ok
         self._stepped_aside("" if ok else "the hypervisor did not answer in time")
 
-    # --- the claims -------------------------------------------------------------------------------------
+    # --- the ownership records --------------------------------------------------------------------------
 
     def _write(self, vm: str, change: Callable[[Claim | None], Claim], then: Callable[[str], None]) -> None:
-        """Write the claim, and let the VM run."""
+        """Write the ownership record, and let the VM run."""
 
         def written(error: LucError | None, _claim: Claim | None) -> None:
             if error is None and not self.lasts:
@@ -309,7 +308,7 @@ class Custody:
         amend(self._calls, VMS + vm, Claim, change, written)
 
     def _mend(self) -> None:
-        """Claim what is here and not held; let go what is held and, for the second time, not here."""
+        """Take ownership of local VMs that lack it. Release VMs that were missing at two beats in a row."""
         traits = self._inventory.traits
         pending = self._leaving or self._fenced or self._shared or self._missed or self._unread
         if self._held == traits.leased and not (pending or traits.moving):
@@ -322,7 +321,7 @@ class Custody:
                 self._unfence(vm)
         for sample in self._inventory.present():
             if not sample.spec.leased:
-                self.ended(sample.spec.id)  # its VE wants no lease any more
+                self.ended(sample.spec.id)  # its VE turned restarts off
         present = {s.spec.id: s for s in self._inventory.present() if s.spec.leased and not s.incoming}
         for vm, sample in sorted(present.items()):
             alone = vm not in self._flights and not sample.migrating
@@ -338,7 +337,7 @@ class Custody:
         self._guard()
 
     def _keep(self, vm: str, alone: bool) -> None:
-        """The VM is here: it stays if this host is among those that may have it."""
+        """Rewrite a local VM's record, or kill the VM if the record excludes or fences this host."""
         here = self._world.node
 
         def keep(before: Claim | None) -> Claim:
@@ -394,7 +393,7 @@ class Custody:
         amend(self._calls, VMS + vm, Claim, ended, written)
 
     def _read(self, reply: RegistryReply | None) -> None:
-        """What is on record as this host's and not here will be missed, and given up, at the next beats."""
+        """Find records that name this host for absent VMs. The next beats release them."""
         if reply is None or reply.error:
             return
         self._unread = False

@@ -1,4 +1,4 @@
-"""From hypervisor counters to what VMs want, and from that to violations. Pure: no world needed.
+"""Computes VMs' demand from hypervisor counters, and violations from demand. Pure: no world needed.
 
 A saturated host hides demand: a starved VM's CPU time looks small. So demand is CPU time plus run delay, the
 time its threads were runnable without running (both per second), smoothed.
@@ -14,17 +14,17 @@ from lucos.model import Resources, VmSpec, VmState
 from lucos.model.workload import parse_workload
 
 IDLE_CPU_PCT = 2.0
-# A VM that takes more than this after its warm-up is held to be booting still, for BOOT_S_MAX at most.
+# A VM above this demand after its warm-up counts as still booting, for at most BOOT_S_MAX.
 BOOTED_CPU_PCT = 60.0
 BOOT_S_MAX = 90.0
-# An overload begins above a node's capacity, ends below OVERLOAD_END of it, and is relieved down to RELIEF,
-# so that the end of the move is the end of the overload and not the eve of the next one.
+# An overload begins above a node's capacity and ends below the share OVERLOAD_END. Repairs aim lower, at
+# RELIEF, so that the next small rise does not start another overload.
 OVERLOAD_END = 0.97
 RELIEF = 0.93
 
 
 def expected_cpu_pct(workload: str) -> float:
-    """CPU a workload says it will take, in percent of a core: the demand assumed before any measurement."""
+    """The workload's declared CPU, in percent of a core: the demand assumed before any measurement."""
     try:
         return max(float(parse_workload(workload).cpu_pct), IDLE_CPU_PCT)
     except InputError:
@@ -46,7 +46,7 @@ class DemandTracker:
     """Demand per VM from successive samples.
 
     While a VM warms up (`warmup_s` after its boot, or longer while it boots; `arrival_s` after its arrival by
-    migration) its demand is what was assumed for it, since booting says nothing about the time after.
+    migration) its assumed demand is used, because the load of a boot does not predict later load.
     """
 
     def __init__(self, smoothing: float = 0.5, warmup_s: float = 20.0, arrival_s: float = 8.0) -> None:
@@ -59,7 +59,7 @@ class DemandTracker:
         self._booting: dict[str, float] = {}
 
     def assume(self, vm: str, cpu_pct: float, until_s: float) -> None:
-        """Take `cpu_pct` as the demand of `vm` until `until_s`; what was assumed before no longer counts."""
+        """Use `cpu_pct` as the demand of `vm` until `until_s`, replacing any earlier assumption."""
         self._booting.pop(vm, None)
         self._assumed[vm] = (cpu_pct, until_s)
 
@@ -71,15 +71,15 @@ class DemandTracker:
         self.assume(vm, demand.cpu_pct, now_s + self._arrival_s)
 
     def told(self, vm: str, cpu_pct: float) -> None:
-        """The hypervisor knows what `vm` wants: nothing is measured, smoothed or assumed."""
+        """Set the exact demand that the hypervisor reports. It overrides measurements and assumptions."""
         self._told_pct[vm] = cpu_pct
 
     def exact(self, count: int) -> bool:
-        """Whether the demands of all `count` VMs of the node were `told`."""
+        """Whether all `count` VMs of the node have an exact demand from `told`."""
         return len(self._told_pct) == count
 
     def forget(self, vm: str) -> None:
-        """The VM, whose demand was `told`, is gone."""
+        """Drop the exact and the assumed demand of a VM that is gone."""
         self._told_pct.pop(vm, None)
         self._assumed.pop(vm, None)
 
@@ -91,7 +91,7 @@ class DemandTracker:
             if time_s >= latest_s:
                 del self._booting[vm]
             elif demand and demand.time_s > demand.born_s and time_s >= self._assumed[vm][1] - 1.0:
-                # On a busy host a boot takes longer: it goes on while the VM takes all the CPU it can get.
+                # A boot takes longer on a busy host, so extend the warm-up while the demand stays high.
                 if demand.cpu_pct < BOOTED_CPU_PCT:
                     del self._booting[vm]
                 else:
@@ -117,14 +117,14 @@ class DemandTracker:
         if elapsed_s <= 0:
             return old
         if sample.migrating:
-            # The sending of its memory is not what the guest wants.
+            # The CPU spent on sending its memory is not the guest's demand.
             counters = (sample.cpu_time_s, sample.run_delay_s, time_s)
             return Demand(old.cpu_pct, old.used_pct, *counters, old.born_s)
         used = 100.0 * (sample.cpu_time_s - old.cpu_time_s) / elapsed_s
         waited = 100.0 * max(sample.run_delay_s - old.run_delay_s, 0.0) / elapsed_s
         # A vCPU cannot want more than a core; QEMU's own threads add little.
         wanted = min(used + waited, 100.0 * sample.spec.cpu) if sample.state is VmState.RUNNING else 0.0
-        # What its own limit holds back, no other host would give it.
+        # Demand above the VM's own CPU limit would not be served on any host.
         wanted = min(wanted, sample.spec.limits.cpu_pct or wanted)
         share = self._smoothing if old.time_s > old.born_s else 1.0
         return Demand(
@@ -179,11 +179,11 @@ class Detector:
 
     @property
     def calm(self) -> bool:
-        """Whether nothing is or becomes an overload or underload while the load stays as it is."""
+        """Whether no overload or underload exists or can begin while the load stays the same."""
         return not self._above and self._below_since_s is None
 
     def calm_pct(self, capacity: Resources) -> tuple[float, float]:
-        """Between which loads it stays calm."""
+        """The range of loads in which it stays `calm`."""
         return capacity.cpu_pct * self._under, capacity.cpu_pct * self._high
 
     def underload(self, load: Resources, capacity: Resources, now_s: float) -> str:

@@ -1,3 +1,3 @@
-"""The released path of `lucos.resources.schedulers.dvms`."""
+"""Keeps the import path that earlier releases had for `lucos.resources.schedulers.dvms`."""
 
 from lucos.resources.schedulers.dvms import *  # noqa: F403

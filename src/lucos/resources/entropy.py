@@ -1,3 +1,3 @@
-"""The released path of `lucos.resources.schedulers.entropy`."""
+"""Keeps the import path that earlier releases had for `lucos.resources.schedulers.entropy`."""
 
 from lucos.resources.schedulers.entropy import *  # noqa: F403

@@ -1,4 +1,4 @@
-"""Carrying out a plan by its dependency graph, from wherever the leader is."""
+"""Executes a plan in the order of its dependency graph. The leader may be on any host."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from lucos.model import Allocate, Boot, Migrate, Pause, Plan, PlannedAction, Res
 from lucos.resources.messages import HOST, Execute, Executed
 
 PER_NODE_MAX = 2
-# A host that has done what it was told, and whose answer was lost, is asked again.
+# The interval for repeating an unanswered order, in case the answer was lost.
 AGAIN_S = 15.0
 
 
@@ -20,7 +20,7 @@ def nodes_of(step: PlannedAction) -> tuple[str, ...]:
 
 
 def beyond_hosts(plan: Plan) -> str:
-    """What in the plan hosts cannot do, in words; empty when they can do all of it."""
+    """Describe the first action that hosts cannot carry out; "" if there is none."""
     for step in plan.actions:
         match step.action:
             case Resume(vm=vm, node=node, source=source) if source not in ("", node):
@@ -33,10 +33,10 @@ def beyond_hosts(plan: Plan) -> str:
 
 
 class Execution:
-    """Starts each action when what it depends on has ended, at most `PER_NODE_MAX` at once on a node.
+    """Starts each action when its dependencies have ended, at most `PER_NODE_MAX` at once on a node.
 
-    After a failure nothing new starts; `finished(failures)` is called once nothing is in flight any more.
-    `specs` describe the VMs to boot, `images` from which image instead of theirs.
+    After a failure nothing new starts. `finished(failures)` is called once nothing is in flight. `specs`
+    describe the VMs to boot, and `images` overrides the images that they boot from.
     """
 
     def __init__(
@@ -55,7 +55,7 @@ class Execution:
     ) -> None:
         self._plan = plan
         self._rest = rest
-        # The VMs of a vjob pause and go on at one instant.
+        # The VMs of a batch job must pause and unpause at one instant.
         self._unlimited = (Pause, Unpause, Boot) if boot_at_once else (Pause, Unpause)
         self._overbook = overbook
         self._partition = partition
@@ -92,14 +92,14 @@ class Execution:
             self._finished(self._failures)
 
     def abandon(self) -> None:
-        """Start nothing more and say nothing at the end; what is in flight goes on."""
+        """Start no more actions and never call `finished`. Actions in flight continue."""
         self._failures[""] = "abandoned"
         self._ended = True
         for call_id in self._asked.values():
             self._calls.forget(call_id)
 
     def nodes_died(self, nodes: set[str]) -> None:
-        """Nodes that carry out actions are gone: these failed, and what their VMs are now is not known."""
+        """Fail the actions in flight on these dead nodes. The state of their VMs is unknown."""
         for step in self.in_flight:
             if nodes_of(step)[0] in nodes:
                 self._settle(step, Executed(0, False, f"{nodes_of(step)[0]} is gone", unsure=True))

@@ -35,7 +35,7 @@ class Flights(dict[str, Flight]):
             del self.answers[next(iter(self.answers))]
 
     def counts(self, inventory: Inventory) -> dict[str, int]:
-        """How many actions and arrivals there are for each partition, those of nobody's under ""."""
+        """Count actions and incoming VMs by partition; "" counts those without a partition."""
         counts: dict[str, int] = {}
         reservations = inventory.reservations
         for flight in self.values():

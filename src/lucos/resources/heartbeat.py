@@ -16,7 +16,7 @@ BEAT_MIN_S = 0.1
 
 
 class Pulse(Reminder, frozen=True):
-    """To the host actor itself: it is time to ask this guest."""
+    """Timer of the host actor: ping this guest."""
 
     vm: str
 
@@ -29,18 +29,18 @@ class Heartbeats:
         self._calls = calls
         self._inventory = inventory
         self._flights = flights
-        self._missed: dict[str, int] = {}  # below 0: it has not answered yet, and may not know how
-        self._hung: set[str] = set()  # being ended for it
+        self._missed: dict[str, int] = {}  # -1: never answered, and may not support pings
+        self._hung: set[str] = set()  # VMs being killed for missed pings
 
     def look(self) -> None:
-        """Watch the VMs that have come; called when the inventory was read."""
+        """Start pinging new VMs. Called after each reading of the inventory."""
         for sample in self._inventory.present() if self._inventory.traits.beating else ():
             if sample.spec.heartbeat_s and sample.spec.id not in self._missed:
                 self._missed[sample.spec.id] = -1
                 self._world.after(max(sample.spec.heartbeat_s, BEAT_MIN_S), Pulse(sample.spec.id))
 
     def changed(self, vm: str, change: str) -> str:
-        """A guest that ends or boots leaves one that has not answered yet. "crashed" if it was too silent."""
+        """Reset a guest that ended or rebooted. Returns "crashed" if it was killed as hung."""
         if change not in ("left", "stopped", "crashed", "rebooted"):
             return ""
         if vm in self._missed:

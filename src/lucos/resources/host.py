@@ -1,7 +1,7 @@
-"""The host actor: it alone touches this node's VMs. It monitors, admits newcomers, carries out actions.
+"""The host actor: monitors this node's VMs, admits new ones and carries out all actions on them.
 
-A VM has at most one action in flight. What runs here is what the hypervisor says; nothing about VMs is kept
-elsewhere, so a restarted agent finds them again.
+A VM has at most one action in flight. The hypervisor is the only record of what runs here, so a restarted
+agent finds the VMs again.
 """
 
 from __future__ import annotations
@@ -65,9 +65,9 @@ from lucos.resources.platforms import Platforms
 from lucos.resources.snapshots import AskRoom, Snapshots
 from lucos.resources.ticks import Tick, Ticks
 
-# Time for the parts of an action that are not the action: admission, libvirt's own calls, an abort.
+# Extra time around an action: admission, libvirt's own calls, an abort.
 MARGIN_S = 30.0
-# How long room is kept for a VM whose arrival the hypervisor has not begun to see.
+# How long a reservation lasts if the hypervisor does not see the migration begin.
 RESERVATION_S = 20.0
 _ENDINGS = ("kill", "shutdown")
 
@@ -175,8 +175,8 @@ class Host(Actor):
         self._tell_flights()
 
     def _wait(self) -> None:
-        """Let the port notice what changes; look each period while time alone can change something."""
-        # The number stays: answers to it may be on their way.
+        """Ask the port to report changes. Also tick each period while time alone can change the verdict."""
+        # Reuse the call id, since answers to it may be in transit.
         number = self._asked.call_id or self._calls.number()
         question = Sample(number, self._settings.period_s, self._monitor.calm_pct)
         if question != self._asked:
@@ -250,7 +250,7 @@ class Host(Actor):
                 claim(order.spec)
 
     def _claimed(self, order: Execute, sender: str, then: Callable[[], None]) -> None:
-        """`then` follows when a VM that will begin to run here has its network, and its claim if leased."""
+        """Before a boot or resume, connect the VM's network and take ownership if it is leased."""
         vm, sample = order.action.vm, self._inventory.get(order.action.vm)
         spec = order.spec or (sample.spec if sample else None)
         if spec is None or not isinstance(order.action, Boot | Resume):
@@ -273,7 +273,7 @@ class Host(Actor):
 
     def _migrate(self, order: Execute, action: Migrate, sender: str) -> None:
         sample = self._inventory.get(action.vm)
-        assert sample is not None  # _objection looked
+        assert sample is not None  # `Admission.objection` checked
         demand = self._inventory.instance(sample, self.world.now_s()).demand
 
         def reserved(answer: Reserved | None) -> None:
@@ -371,7 +371,7 @@ class Host(Actor):
                 self._inventory.turned(
                     vm, VmState.SLEEPING if asleep else VmState.RUNNING, self.world.now_s()
                 )
-                # Only plans suspend: people pause, or stop.
+                # Without `rest`, a plan suspended the VM only to make room.
                 self._monitor.park(vm, asleep and not order.rest)
             elif answer.ok and isinstance(action, BootNode | ShutdownNode):
                 self._monitor.switch(isinstance(action, BootNode))
@@ -389,7 +389,7 @@ class Host(Actor):
         self.world.send(sender, executed)
         self._tell_flights()
 
-    # --- requests of others ----------------------------------------------------------------------------
+    # --- requests from other actors --------------------------------------------------------------------
 
     def _reserve(self, request: Reserve, sender: str) -> None:
         def admitted(error: str) -> None:

@@ -37,16 +37,16 @@ class Traits(msgspec.Struct):
 
 class Inventory:
     def __init__(self, node: Node, room: Resources | None = None) -> None:
-        """VMs that are not ours share `room` with ours, by default the node's capacity."""
+        """The LUC's VMs share `room` with unmanaged VMs. It defaults to the node's capacity."""
         self.node = node
         self.others = Others(node, room)
         self.demands = DemandTracker()
-        # How much more than now the VMs here are expected to want.
+        # The forecast demand of the local VMs, as a multiple of their current demand.
         self.outlook = 1.0
         self.reservations: dict[str, Reservation] = {}
         self._samples: dict[str, VmSample] = {}
         self._learnt_s: dict[str, float] = {}
-        # What `load` found, as long as it is still right: only where demands are told, not measured.
+        # Cached result of `load`. Only exact demands are cached, not measured ones.
         self._sum: Resources | None = None
         self._traits: Traits | None = None
 
@@ -56,7 +56,7 @@ class Inventory:
         return self._samples.get(vm)
 
     def present(self) -> Iterable[VmSample]:
-        """The same as `samples`, in no order that means anything."""
+        """As `samples`, unsorted."""
         return self._samples.values()
 
     def samples(self) -> list[VmSample]:
@@ -68,7 +68,7 @@ class Inventory:
         return [s for s in self.samples() if not s.incoming and s.state in _HOLDING]
 
     def instance(self, sample: VmSample, now_s: float) -> Instance:
-        """What the VM is and wants; of one that sleeps, what it is held to want when it runs again."""
+        """The VM with its demand. A suspended VM has the demand expected after it resumes."""
         wanted, _ = self.demands.of(sample.spec.id, now_s)
         if sample.state is _SLEEPING:
             wanted = expected_cpu_pct(sample.workload or sample.spec.workload)
@@ -92,7 +92,7 @@ class Inventory:
 
     @property
     def traits(self) -> Traits:
-        """Kept while only loads change: the host asks at each reading."""
+        """Cached until more than loads change, because the host needs it at each reading."""
         if self._traits is None:
             self._traits = found = Traits()
             for sample in self._samples.values():
@@ -115,7 +115,7 @@ class Inventory:
         return sum((r.demand for r in self.reservations.values()), Resources())
 
     def capacity(self) -> Resources:
-        """What VMs may use of this node, overbooked as the rules of those here and on their way in say."""
+        """The node's capacity, with the overbooking that the rules of local and incoming VMs allow."""
         return overbooked(self.node.capacity, self.node.name, _rules(self._promised(0.0)))
 
     def broken_rule(self, now_s: float) -> str:
@@ -135,7 +135,7 @@ class Inventory:
     # --- what changes ---------------------------------------------------------------------------------
 
     def update(self, reading: Sampled, now_s: float) -> None:
-        """Take a reading, but for VMs of which something newer is known; drop reservations that are over."""
+        """Apply a reading, except to VMs with newer information. Drop reservations that have ended."""
         if self.others.read(reading) or not reading.partial:
             self._resize()
         if reading.partial:
@@ -164,12 +164,12 @@ class Inventory:
         }
 
     def _resize(self) -> None:
-        """Our VMs may use what others leave."""
+        """Set the capacity to what unmanaged VMs leave."""
         if (capacity := self.others.left) != self.node.capacity:
             self.node = msgspec.structs.replace(self.node, capacity=capacity)
 
     def _update_part(self, reading: Sampled) -> None:
-        """Take what a port that notices changes has noticed: it is as fresh as anything."""
+        """Apply the changes that the port reported by itself. They are never stale."""
         more_pct = 0.0
         for sample in reading.vms:
             vm = sample.spec.id
@@ -225,7 +225,7 @@ class Inventory:
             self._resize()
 
     def given_back(self, vm: str, now_s: float) -> None:
-        """A VM that was adopted runs on without us."""
+        """Count a released VM as an unmanaged one."""
         sample = self._samples.get(vm)
         if sample and sample.spec.adopted:
             spec = msgspec.structs.replace(sample.spec, id=sample.spec.adopted.name, ve="", constraints=())
@@ -234,7 +234,7 @@ class Inventory:
         self.gone(vm, now_s)
 
     def turned(self, vm: str, state: VmState, now_s: float) -> None:
-        """The VM went to sleep, or woke."""
+        """Record that the VM was suspended or resumed."""
         self._sum = self._traits = None
         if vm in self._samples:
             self._samples[vm] = msgspec.structs.replace(self._samples[vm], state=state)
@@ -251,7 +251,7 @@ class Inventory:
             self._samples[vm] = msgspec.structs.replace(sample, spec=spec, workload=workload)
 
     def arrived(self, vm: str, spec: VmSpec | None, now_s: float) -> None:
-        """A migration came in: its demand is what its source measured."""
+        """Record a VM's arrival by migration, with the demand that its source measured."""
         self._sum = self._traits = None
         reservation = self.reservations.pop(vm, None)
         if reservation is not None:
@@ -262,7 +262,7 @@ class Inventory:
             self._learnt_s[vm] = now_s
 
     def never_came(self, vm: str, now_s: float) -> None:
-        """A migration failed; if it was one to here, its source may have died before it could say so."""
+        """Clean up after a failed incoming migration, whose source may have died without cancelling it."""
         self._sum = self._traits = None
         self.reservations.pop(vm, None)
         sample = self._samples.get(vm)
@@ -272,7 +272,7 @@ class Inventory:
     # --- admission ------------------------------------------------------------------------------------
 
     def no_memory(self, spec: VmSpec) -> str:
-        """Why a VM that was here before cannot go on, or one that is here cannot grow; empty when it can."""
+        """Why memory is too short to resume or grow a local VM; "" if there is enough."""
         others = (sample.spec for sample in self.here() if sample.spec.id != spec.id)
         held_mib = sum(other.memory_mib for other in others) + self.reserved().memory_mib
         free_mib = self.node.capacity.memory_mib - held_mib
@@ -282,7 +282,7 @@ class Inventory:
         return f"{left}, and {spec.id} needs {spec.memory_mib}"
 
     def no_room(self, spec: VmSpec, demand: Resources, now_s: float) -> str:
-        """Why the VM cannot be admitted with all that is promised already; empty when it can."""
+        """Why the VM cannot be admitted, counting all reservations; "" if it can."""
         node = self.node
         if node.draining:
             return f"{node.name} is draining"
@@ -298,7 +298,7 @@ class Inventory:
         after = Configuration(promised.nodes, {**promised.instances, spec.id: newcomer})
         load, capacity = after.load(node.name), overbooked(node.capacity, node.name, _rules(after))
         if demand.cpu_pct <= IDLE_CPU_PCT:
-            # What an idle guest takes is not worth a refusal.
+            # Never refuse an idle guest for lack of CPU.
             load = Resources(min(load.cpu_pct, capacity.cpu_pct), load.memory_mib)
         if not load.fits(capacity):
             return (
@@ -310,7 +310,7 @@ class Inventory:
         before = moment_of(promised)
         moment = moment_of(after, before)
         for rule in rules:
-            # A rule that the newcomer has no part in and that is broken already does not keep it out.
+            # Ignore a rule that is already broken and does not name the new VM.
             why = broken(rule, moment) if rule.continuous else ""
             if why and (speaks_of(rule, spec.id) or not broken(rule, before)):
                 return why

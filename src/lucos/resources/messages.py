@@ -49,7 +49,7 @@ class Executed(Performed, frozen=True):
 
     @property
     def gone(self) -> bool:
-        """Of the answer to a kill: whether the VM is known not to be on the host."""
+        """For the answer to a kill: whether the VM is known not to be on the host."""
         return self.ok or self.kind == UnknownObject.__name__
 
 
@@ -89,7 +89,7 @@ class CheckClaim(Message, frozen=True):
 
 
 class TakeSnapshot(Message, frozen=True):
-    """Ask for the node as its host actor knows it; answered by `Snapshot`."""
+    """Ask the host actor for its node's state; answered by `Snapshot`."""
 
     call_id: int
 
@@ -152,9 +152,9 @@ class StepAside(Message, frozen=True):
 
 
 class SteppedAside(Message, frozen=True):
-    """Other hosts will start the `leased` VMs of this one when it has had no agent for `lasts_s`.
+    """Other hosts will restart this host's `leased` VMs if it has no agent for `lasts_s`.
 
-    `error` says why that is sooner than it should be.
+    `error` says why that time is shorter than configured.
     """
 
     call_id: int
@@ -192,7 +192,7 @@ class InFlight(Message, frozen=True):
 
 
 class Underload(Message, frozen=True):
-    """The node could do without its VMs: its load is low and its VMs might fit elsewhere.
+    """The node is a candidate for emptying: its load is low and its VMs might fit elsewhere.
 
     Sent at each monitoring period while it lasts, and never while there is a violation.
     """
@@ -204,7 +204,7 @@ class Underload(Message, frozen=True):
 
 
 class RemindMe(Message, frozen=True):
-    """The host need not repeat an unchanged `Violation` for so long."""
+    """The host need not repeat an unchanged `Violation` for `after_s`."""
 
     after_s: float
 

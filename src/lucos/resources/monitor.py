@@ -69,7 +69,7 @@ class Monitor:
         self._mark(draining="draining" in marks, online="standby" not in marks)
 
     def look(self, busy: Container[str], granted: bool) -> None:
-        """Judge. VMs in `busy` have an action under way; `granted` says that a plan is being applied here."""
+        """Check for violations. VMs in `busy` have an action under way; `granted`: a plan runs here."""
         now_s, world, inventory = self._world.now_s(), self._world, self._inventory
         ruled = inventory.ruled
         load = self._expected(inventory.load(now_s), now_s)
@@ -102,7 +102,7 @@ class Monitor:
         self.violation = reason
 
     def _expected(self, load: Resources, now_s: float) -> Resources:
-        """The load to judge: now's, or what is expected if that is more; snapshots then show it, too."""
+        """The current load, or the forecast if that is higher. Snapshots then show the forecast too."""
         if not self._ahead_s:
             return load
         self._predictor.update(now_s, load.cpu_pct)
@@ -123,13 +123,13 @@ class Monitor:
 
     @property
     def calm_pct(self) -> tuple[float, float] | None:
-        """Between which loads the verdict stays as it is; None when any change can matter."""
+        """The range of loads in which the verdict stays the same; None if any change can matter."""
         if not self.calm or self._inventory.ruled:
             return None
         return self._detector.calm_pct(self._inventory.node.capacity)
 
     def _left_asleep(self, busy: Container[str]) -> str:
-        """A VM that a plan suspended, and no plan has resumed for so long that none will."""
+        """The violation text for a VM that a plan suspended over `PARKED_S_MAX` ago; else ""."""
         if not self.parked:
             return ""
         for sample in self._inventory.samples():
@@ -144,7 +144,7 @@ class Monitor:
         self._save()
 
     def close(self) -> None:
-        """The host shuts down: nobody may come, and when it is back all is as before."""
+        """Refuse new VMs while the host shuts down. This drain is not saved, so it ends with the agent."""
         if not self._closing:
             self._closing, self._drained = True, self._inventory.node.draining
         self._mark(draining=True)

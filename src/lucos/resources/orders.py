@@ -22,11 +22,11 @@ from lucos.resources.custody import Custody
 from lucos.resources.inventory import Inventory
 from lucos.resources.messages import Executed
 
-# For all that was written since the last checkpoint to reach the store.
+# Time for all writes since the last checkpoint to reach the store.
 CHECKPOINT_S = 300.0
-# For the guest's agent to answer.
+# Time for the guest agent to answer.
 COMMAND_MARGIN_S = 30.0
-# For a guest to shut down before it boots again.
+# Time for a guest to shut down before it boots again.
 REBOOT_S = 120.0
 _TIMEOUTS_S = {SetWorkload: 20, Checkpoint: CHECKPOINT_S, Reboot: REBOOT_S + 5, GiveBack: 10, SetSpec: 30}
 
@@ -75,7 +75,7 @@ class Orders:
         if spec.memory_mib > sample.spec.memory_mib and (why := self._inventory.no_memory(spec)):
             claimed(why)
         elif spec.leased and not sample.spec.leased:
-            # Without a claim it would be frozen.
+            # Without an ownership record the VM would be frozen.
             self._custody.begin(vm, claimed)
         else:
             claimed("")

@@ -8,7 +8,7 @@ from lucos.resources.demand import DemandTracker
 
 
 class Others:
-    """VMs of ours may use the node's capacity, or what others leave of `room` when that is less."""
+    """The LUC's VMs may use the node's capacity, or what unmanaged use leaves of `room` if that is less."""
 
     def __init__(self, node: Node, room: Resources | None = None) -> None:
         self._node = node
@@ -18,11 +18,11 @@ class Others:
         self.vms: tuple[Instance, ...] = ()
 
     def runs(self, name: str) -> bool:
-        """Whether a VM that the hypervisor calls so has its room on this node already."""
+        """Whether the unmanaged VM `name` already holds resources on this node."""
         return any(vm.spec.id == name and vm.state is not VmState.READY for vm in self.vms)
 
     def read(self, reading: Sampled) -> bool:
-        """Whether anything may have changed."""
+        """Apply a reading. Returns whether anything may have changed."""
         if not (reading.others or self.vms) and reading.set_aside_mib == self._set_aside.memory_mib:
             return False
         time_s = reading.time_s + reading.took_s
@@ -32,11 +32,11 @@ class Others:
         return True
 
     def take(self, name: str) -> None:
-        """One of them has become ours."""
+        """Remove a VM that was adopted."""
         self.vms = tuple(vm for vm in self.vms if vm.spec.id != name)
 
     def add(self, vm: Instance) -> None:
-        """One of ours is one of them again."""
+        """Add a VM that was released."""
         self.vms = (*self.vms, vm)
 
     @property
@@ -45,7 +45,7 @@ class Others:
 
     @property
     def left(self) -> Resources:
-        """What VMs of ours may use now."""
+        """The resources that the LUC's VMs may use now."""
         most, free = self._node.capacity, self._room - self.used
         return Resources(
             max(min(most.cpu_pct, free.cpu_pct), 0.0), max(min(most.memory_mib, free.memory_mib), 0.0)

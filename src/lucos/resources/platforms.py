@@ -20,7 +20,7 @@ TIMEOUT_S = 2.0
 
 
 class Platforms:
-    """Of the host `node`; one that says nothing of its platform leaves VMs as they are."""
+    """The platforms as seen from `node`. A host without a machine type leaves VMs unchanged."""
 
     def __init__(self, calls: Calls, node: Node) -> None:
         self._calls = calls
@@ -31,7 +31,7 @@ class Platforms:
         self._others: tuple[Platform, ...] = ()
 
     def tell(self) -> None:
-        """Put what this host can show on record, unless it is there."""
+        """Write this host's platform to the registry, once per agent start."""
         if self._told:
             return
 
@@ -42,7 +42,7 @@ class Platforms:
         amend(self._calls, self._key, Node, lambda _: self._mine, told)
 
     def settle(self, spec: VmSpec, then: Callable[[VmSpec], None]) -> None:
-        """Give a VM that is to begin here what its description leaves open."""
+        """Fill in the CPU model and machine type of a VM that starts here, if its spec has none."""
         if not self._here.machine or spec.adopted or (spec.cpu_model and spec.machine):
             then(spec)
             return

@@ -1,8 +1,8 @@
-"""Forecasts of a load from its past, each with the margin that its predictor's own mistakes ask for. Pure.
+"""Forecasts of a load from its history, each with a margin based on past errors. Pure.
 
-A predictor is fed one value at a time, at instants as uneven as they come. Its margin is `safety` times the
-spread of its recent errors, estimated by their median absolute deviation (here: from no error at all), so
-that a single peak does not widen it. Beloglazov and Buyya (CCPE 2012) use that measure on loads themselves.
+A predictor takes one value at a time, at any intervals. Its margin is `safety` times the spread of its recent
+errors, estimated by their median absolute deviation (here: from zero), so that a single peak does not widen
+it. Beloglazov and Buyya (CCPE 2012) use that measure on the loads themselves.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ _SPREAD = 1.4826
 
 
 class Forecast(NamedTuple):
-    """`value` is never negative. `margin` rests on that many past `errors`; none means unknown."""
+    """`value` is never negative. `errors` counts the past errors behind `margin`; 0: margin unknown."""
 
     value: float
     margin: float
@@ -39,7 +39,7 @@ class Predictor(Protocol):
 
 
 class _Judged:
-    """A predictor that remembers how wrong it was. `window` is the number of errors it remembers."""
+    """Base class that tracks a predictor's last `window` errors."""
 
     def __init__(self, safety: float = 3.0, window: int = 24) -> None:
         self._safety = safety
@@ -70,7 +70,7 @@ class _Judged:
 
 
 class LastValue(_Judged):
-    """What was seen last goes on."""
+    """Predicts that the last value continues."""
 
     _value = 0.0
 
@@ -107,7 +107,7 @@ class Smoothing(_Judged):
     """Exponential smoothing with trend (Holt), for uneven sampling.
 
     A value weighs half as much after `half_life_s`; `trend_half_life_s` is the same for the slope, and
-    infinity leaves the slope out. As long as there is little past, all values weigh alike.
+    infinity leaves the slope out. While the history is short, all values have equal weight.
     """
 
     def __init__(
@@ -164,5 +164,4 @@ _MAKERS: dict[Kind, Callable[[PredictionSettings], Predictor]] = {
 
 
 def make_predictor(settings: PredictionSettings) -> Predictor:
-    """A new predictor as the settings say."""
     return _MAKERS[settings.kind](settings)

@@ -1,3 +1,3 @@
-"""The released path of `lucos.resources.schedulers.queue`."""
+"""Keeps the import path that earlier releases had for `lucos.resources.schedulers.queue`."""
 
 from lucos.resources.schedulers.queue import *  # noqa: F403

@@ -1,6 +1,6 @@
-"""Records of the registry by type: read, changed, written back by compare-and-swap: no change is lost.
+"""Typed access to the registry's records. Writes use compare-and-swap, so no change is lost.
 
-Whatever is wrong with the registry is `RegistryFailed`: no answer, an error, or a record that cannot be read.
+Every failure raises `RegistryFailed`: no answer, an error, or a record that cannot be decoded.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ def failure(reply: RegistryReply | None) -> str:
 
 
 def decode(reply: RegistryReply | None, kind: type[T]) -> tuple[tuple[T, ...], str]:
-    """The documents of an answer, and why not all of them."""
+    """The decoded records of a reply, and an error text if some could not be read."""
     found, error = [], failure(reply)
     for record in reply.records if reply else ():
         try:
@@ -41,7 +41,7 @@ def decode(reply: RegistryReply | None, kind: type[T]) -> tuple[tuple[T, ...], s
 
 
 def value_of(record: Record, kind: type[T]) -> T:
-    """What the record says; raises `RegistryFailed` naming it. `bytes` are taken as they are."""
+    """Decode the record; `bytes` stay as they are. Raises `RegistryFailed` with the record's key."""
     if isinstance(record.value, kind):
         return record.value
     try:
@@ -55,12 +55,12 @@ def value_of(record: Record, kind: type[T]) -> T:
 
 @lru_cache(maxsize=2000)
 def _document(value: bytes, kind: Any) -> Any:
-    """They are read again and again, and few have changed."""
+    """Cached, because the same records are read often and rarely change."""
     return from_json(value, kind)
 
 
 def record_of(reply: RegistryReply | None, key: str) -> Record | None:
-    """The record of exactly that key in the answer to `RegistryGet`, which has all that begin with it."""
+    """The record with exactly this key. A reply to `RegistryGet` has all keys with that prefix."""
     return next((r for r in reply.records if r.key == key), None) if reply else None
 
 
@@ -78,10 +78,10 @@ def amend(
     then: Callable[[LucError | None, T | None], None],
     tries: int = TRIES_MAX,
 ) -> None:
-    """Write what `change` makes of a record (None: there is none), or delete it when that is None.
+    """Replace a record with the result of `change`. None stands for no record, in both directions.
 
-    `then(None, record)` follows, or `then(error, None)` with what `change` raised or the registry says. What
-    has failed without an answer may have been done all the same.
+    Calls `then(None, record)`, or `then(error, None)` with the error of `change` or of the registry. A write
+    that got no answer may still have happened.
     """
     after: T | None = None
 
@@ -114,7 +114,7 @@ def amend(
 
 
 async def amended(calls: Calls, key: str, kind: type[T], change: Callable[[T | None], T | None]) -> T | None:
-    """As `amend`: the record then. Raises what went wrong."""
+    """Awaitable `amend`: returns the new record, or raises the error."""
 
     found: list[T | None] = []
 
@@ -130,7 +130,6 @@ async def amended(calls: Calls, key: str, kind: type[T], change: Callable[[T | N
 
 
 async def records(calls: Calls, prefix: str) -> tuple[Record, ...]:
-    """The records with that prefix."""
     reply = await Reply(partial(read, calls, prefix))
     if why := failure(reply):
         raise RegistryFailed(why)
@@ -153,7 +152,7 @@ def read_keys(calls: Calls, prefix: str) -> Reply[RegistryReply | None]:
 
 
 async def put(calls: Calls, key: str, value: object, version: int = 0) -> bool:
-    """Write a record in the place of that version (0: none); False when it was changed meanwhile."""
+    """Write a record if it is at `version` (0: absent). Returns False if it has changed."""
     reply = await calls.reply(REGISTRY, write(key, value, version), TIMEOUT_S)
     if why := failure(reply):
         raise RegistryFailed(why)

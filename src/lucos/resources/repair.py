@@ -30,14 +30,14 @@ class RepairPolicy(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def barely(self) -> RepairPolicy:
-        """The same, but hosts may end as full as they can be."""
+        """This policy without a relief margin: relieved hosts may end completely full."""
         return msgspec.structs.replace(self, relief=1.0)
 
 
 POLICY = RepairPolicy()
-# A search among more pairs of host and VM ends without a plan that a first try does not find.
+# Above this many host-VM pairs, a search finds no plan that the first try missed.
 PAIRS_MAX = 10_000
-# How much longer one waits for a solver than it has to solve.
+# How long to wait for the solver's answer after its deadline.
 ANSWER_MARGIN_S = 0.5
 
 
@@ -49,10 +49,10 @@ def repair_problem(
     *,
     partly: bool = False,
 ) -> Problem:
-    """End the violations of these nodes. Overloaded ones are relieved below what they can take.
+    """The problem of ending these nodes' violations. Overloaded nodes are relieved below capacity.
 
-    A VM that wants more CPU than any node can give it gets a node to itself. All VMs leave `emptied`, and
-    draining nodes, these perhaps only `partly`.
+    A VM that wants more CPU than any node can give it gets a node to itself. All VMs leave `emptied` and
+    draining nodes; with `partly`, as many as can.
     """
     headroom = policy.packing if emptied else policy.headroom
     nodes: dict[str, Node] = {}
@@ -85,7 +85,7 @@ def room_of(snapshot: Snapshot, policy: RepairPolicy) -> Resources:
 
 
 def short_of(snapshots: Mapping[str, Snapshot], policy: RepairPolicy = POLICY) -> str:
-    """What these nodes together have too little of for a repair, in words: no solver need be asked."""
+    """Describe what these nodes lack in total, which makes solving pointless; "" if nothing."""
     if any(map(ruled, snapshots.values())):
         return ""
     wanted = sum((holding(s.instances) + s.reserved for s in snapshots.values()), Resources())
@@ -106,26 +106,27 @@ def lack_pct(snapshots: Mapping[str, Snapshot], policy: RepairPolicy) -> float:
 
 
 def searchable(snapshots: Mapping[str, Snapshot]) -> bool:
-    """Whether a search may find more than a first try, even without rules: these nodes are few."""
+    """Whether the problem is small enough for a search to beat the first try, even without rules."""
     pairs = len(snapshots) * sum(len(snapshot.vms) for snapshot in snapshots.values())
     return pairs <= PAIRS_MAX
 
 
 def ruled(snapshot: Snapshot) -> bool:
-    """Whether its VMs have rules, which may overbook a node: sums show nothing then."""
+    """Whether its VMs have rules. Rules may overbook a node, so sums of loads then prove nothing."""
     return any(view.instance.spec.constraints for view in snapshot.vms)
 
 
 def _spare_pct(snapshot: Snapshot, policy: RepairPolicy = POLICY) -> float:
-    """The CPU that the node may take at most, or, below 0, what must leave it, however VMs are exchanged.
+    """The most CPU that the node can take in any exchange of VMs; if negative, what must leave it.
 
-    It ends with what it had or less, or it receives VMs and keeps its headroom. Endless if sums show nothing.
+    A node either ends with no more load, or receives VMs and keeps its headroom. Infinite with rules or in
+    standby.
     """
     if ruled(snapshot) or not snapshot.node.online:
         return inf
     room_pct = room_of(snapshot, policy).cpu_pct
     least_pct = room_pct * (1.0 - policy.headroom)
-    # One that wants more than a node can give counts as that much; a tenth is what measuring can tell.
+    # Cap each demand at what a node can give, and allow 0.1 for the precision of measurement.
     load_pct = sum(
         max(min(instance.demand.cpu_pct, least_pct) - 0.1, 0.0)
         for instance in snapshot.instances
@@ -140,13 +141,13 @@ def overloaded(snapshot: Snapshot) -> bool:
 
 
 def holding(instances: Iterable[Instance]) -> Resources:
-    """What those of the instances want that hold resources of their node."""
+    """The total demand of the running and paused instances."""
     demands = (i.demand for i in instances if i.state in (VmState.RUNNING, VmState.PAUSED))
     return sum(demands, Resources())
 
 
 def tell_unresolved(world: World, snapshots: Mapping[str, Snapshot], why: str) -> None:
-    """Tell people why these nodes stay in violation for now."""
+    """Emit `violation.unresolved` for each node in violation."""
     for name, snapshot in snapshots.items():
         if snapshot.violation:
             world.emit("violation.unresolved", name, why)

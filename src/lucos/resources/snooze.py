@@ -1,3 +1,3 @@
-"""The released path of `lucos.resources.schedulers.snooze`."""
+"""Keeps the import path that earlier releases had for `lucos.resources.schedulers.snooze`."""
 
 from lucos.resources.schedulers.snooze import *  # noqa: F403

@@ -1,4 +1,4 @@
-"""When a host looks at its VMs again, if its hypervisor reports changes by itself."""
+"""Schedules a host's checks of its VMs, for hypervisors that report changes by themselves."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ class Ticks:
         self._soon = False
 
     def after(self, delay_s: float = 0.0) -> None:
-        """Have the next one come after `delay_s`, or within a period if that is longer."""
+        """Schedule the next tick after `delay_s`, or within a period if that is longer."""
         soon = delay_s <= self._period_s
         if not (soon and self._soon):
             self._timer.cancel()

@@ -1,1 +1,1 @@
-"""Who decides where VMs run, by name in `strategies`. What hosts do is all else in `resources`."""
+"""The schedulers, listed by name in `strategies`. The rest of `resources` carries out their orders."""

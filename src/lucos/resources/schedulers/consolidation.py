@@ -1,8 +1,8 @@
 """Predictive consolidation with few moves: VMs go to the fewest, most efficient hosts, and stay there. Pure.
 
 Each VM has a forecast with a margin. The errors of different VMs are taken as independent, so the margins of
-a host's VMs add up as squares do: together they need far less in reserve than each for itself. Every
-threshold has a band, and every VM and host a rest after a move:
+a host's VMs add as a root sum of squares, which is far less than their plain sum. Every threshold has
+hysteresis, and VMs and hosts have a cooldown after a move:
 
 - relief: a host whose forecast leaves too little of its margin loses as few VMs as restore it;
 - emptying: a host whose forecast has been low for a while is emptied into hosts that are in use, if all of
@@ -93,7 +93,7 @@ class ConsolidationSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=T
 
 
 class Consolidator:
-    """Decides round by round; keeps the forecasts and the rests from one to the next, by name."""
+    """Decides round by round. Keeps forecasts and cooldowns between rounds, by name."""
 
     def __init__(self, settings: ConsolidationSettings | None = None) -> None:
         self._settings = settings or ConsolidationSettings()
@@ -120,7 +120,7 @@ class Consolidator:
         return [Move(vms[vm].name, vms[vm].host, hosts[to].name, reason) for vm, to, reason in round_.moves]
 
     def _underloaded(self, time_s: float, hosts: Sequence[HostRoom], round_: _Round) -> Bools:
-        """[H] the hosts that have been underloaded for long enough, and rested."""
+        """[H] the hosts that have been underloaded for long enough, and are not in cooldown."""
         low = np.flatnonzero(round_.on & (round_.mean < self._settings.low_share * round_.cpu)).tolist()
         since_s, rests = self._low_since_s, self._host_rests_until_s
         self._low_since_s = {hosts[n].name: since_s.get(hosts[n].name, time_s) for n in low}
@@ -186,7 +186,6 @@ class _Round:
         self.moves: list[tuple[int, int, Reason]] = []
 
     def forecast(self, value: Floats, squared_margin: Floats) -> None:
-        """Take the forecasts of the VMs."""
         hosts = len(self.cpu)
         self._vm_mean, self._vm_squares = value.tolist(), squared_margin.tolist()
         self.mean: Floats = np.bincount(self._where, value, hosts).astype(np.float64)
@@ -212,7 +211,7 @@ class _Round:
                 self.moves.append((vm, to, "relief"))
 
     def _to_relieve(self, host: int, resting: Sequence[bool]) -> int | None:
-        """The smallest VM whose absence suffices, else the largest; None if all rest."""
+        """The smallest VM whose departure suffices, else the largest; None if all are in cooldown."""
         free = sorted((vm for vm in self._vms_of[host] if not resting[vm]), key=self._vm_mean.__getitem__)
         enough = (vm for vm in free if self._excess(host, vm) <= 0)
         return next(enough, free[-1] if free else None)
@@ -260,7 +259,7 @@ class _Round:
         return float(np.interp(mean[host] / self.cpu[host], np.linspace(0.0, 1.0, len(watts)), watts))
 
     def _excess(self, host: int, without: int | None = None) -> float:
-        """CPU by which a host, perhaps without one of its VMs, is above where relief ends."""
+        """The CPU by which a host, optionally `without` one VM, exceeds the threshold `relief_end`."""
         mean, squares = self.mean[host], self.squares[host]
         if without is not None:
             mean, squares = mean - self._vm_mean[without], squares - self._vm_squares[without]
@@ -283,6 +282,6 @@ class _Round:
         self._memory_mib[to] -= self._vm_memory_mib[vm]
         self.mean[source] -= self._vm_mean[vm]
         self.mean[to] += self._vm_mean[vm]
-        # What is left of sums after differences must not be a root's negative argument.
+        # Rounding must not make the argument of a square root negative.
         self.squares[source] = max(self.squares[source] - self._vm_squares[vm], 0.0)
         self.squares[to] += self._vm_squares[vm]

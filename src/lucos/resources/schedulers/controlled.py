@@ -1,4 +1,4 @@
-"""The control loop of one controller that decides for all nodes, and the part of each that follows it.
+"""The control loop of one controller that decides for all nodes, and the followers' side of it.
 
 Every `period_s` the controller takes a snapshot of all nodes registered with it, decides whether anything is
 wrong, plans, and carries the plan out; no loop begins before the one before it has ended. Hosts take orders
@@ -20,7 +20,7 @@ from lucos.resources.schedulers.rounds import Allegiance, Result, Round, RoundSe
 
 # A new controller gives nodes this long to register before its first loop.
 GATHER_S = 3.0
-# A node that was silent so often in a row is asked only in one loop of RARELY.
+# After SILENT_MAX missed answers in a row, a node is asked only once in RARELY loops.
 SILENT_MAX = 3
 RARELY = 8
 # A violation that lasts for so many periods makes its node ask whether the controller is still there.
@@ -39,13 +39,13 @@ class LoopSettings(RoundSettings, frozen=True, forbid_unknown_fields=True):
 
 
 class _Loop(Reminder, frozen=True):
-    """To oneself: begin the next loop of this claim."""
+    """Timer: begin the next loop, if `claim` still holds."""
 
     claim: Claim
 
 
 class Controlled(Actor):
-    """A scheduler with one controller: `decide` says what to do about the nodes that it looked at."""
+    """A scheduler with one controller. Subclasses implement `decide`."""
 
     def __init__(self, world: World, settings: LoopSettings) -> None:
         super().__init__(world)
@@ -95,7 +95,7 @@ class Controlled(Actor):
             self.world.after(min(GATHER_S, self._settings.period_s), _Loop(claim))
 
     def _still_there(self, since_s: float) -> None:
-        """This node has been in violation for long: is there a controller at all?"""
+        """Check that the controller is alive, if this node's violation has lasted long."""
         now_s, patience_s = self.world.now_s(), PATIENCE_PERIODS * self._settings.period_s
         if now_s - max(since_s, self._verified_s) > patience_s:
             self._verified_s = now_s

@@ -1,10 +1,10 @@
-"""One leader that all nodes follow, chosen without any node knowing them all.
+"""Elects one leader for all nodes, although no node knows all others.
 
-A claim is an epoch and the node that leads in it; the higher epoch wins, then the lower place on the ring.
-Who has no leader asks the lowest node it knows, which asks the lowest it knows, and so on; the one that knows
-none lower leads in the next epoch, once another node has answered it. Claims spread as gossip, and whoever
-takes one up registers with its leader. The highest claim ever heard of is durable, so an outdated leader is
-never followed again: a leader that hears of a higher epoch whose leader is gone takes a still higher one.
+A `Claim` is an epoch and its leader. The higher epoch wins, then the lower position on the ring. A node
+without a leader asks the lowest node it knows, which does the same. The node that knows no lower one leads
+the next epoch, once another node has answered it. Claims spread by gossip, and a node that adopts one
+registers with its leader. Each node saves the highest claim it has seen, so it never follows an outdated
+leader again. A leader that hears of a higher epoch whose leader is gone starts a still higher epoch.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from lucos.overlay import MEMBERSHIP, Member, MembersChanged, Status, Watch, rin
 
 # A starting node gives its membership this long to find others before it looks for a leader.
 START_S = 2.0
-# How long one waits for an answer, and between two rounds of asking when nobody answers.
+# The wait for an answer, and the pause between rounds when no node answers.
 TRY_S = 1.5
 RETRY_S = 5.0
 FANOUT = 8
@@ -33,7 +33,7 @@ class Claim(msgspec.Struct, frozen=True):
 
     @property
     def rank(self) -> tuple[int, int]:
-        """Of two claims the one of the higher rank holds."""
+        """The claim with the higher rank wins."""
         return self.epoch, -ring_position(self.leader)
 
     def __str__(self) -> str:
@@ -48,7 +48,7 @@ class Seek(Message, frozen=True):
 
 
 class Follow(Message, frozen=True):
-    """The claim the sender follows; None when it looks for one itself, and will tell once it has one."""
+    """The claim that the sender follows. None: it is seeking too, and will answer again later."""
 
     claim: Claim | None
 
@@ -64,7 +64,7 @@ class Registered(Message, frozen=True):
 
 
 class _Again(Reminder, frozen=True):
-    """To oneself: the answers awaited since `turn` are late."""
+    """Timer: the answers awaited since `turn` are late."""
 
     turn: int
 
@@ -73,7 +73,7 @@ class Election:
     """One node's part. `role` is what a leader is called in events.
 
     `preferred()` names nodes to be asked, and to lead, before others. `changed()` is called whenever `claim`
-    is another one. The owner passes every message it receives to `receive`.
+    changes. The owner passes every message it receives to `receive`.
     """
 
     def __init__(
@@ -157,7 +157,7 @@ class Election:
     # --- looking for a leader -------------------------------------------------------------------------
 
     def _arm(self, delay_s: float | None) -> None:
-        """Wait for answers that long; None: for none."""
+        """Set the timeout for answers; None cancels it."""
         self._turn += 1
         if delay_s is not None:
             self._world.after(delay_s, _Again(self._turn))
@@ -183,7 +183,7 @@ class Election:
         self._seek()
 
     def _seek(self) -> None:
-        """Ask who leads: the first candidate, or, where that is this node, those that would be next."""
+        """Ask the first candidate who leads. If that is this node, ask the next two."""
         here, candidates = self._world.node, self._candidates()
         others = [name for name in candidates if name != here]
         targets = others[:2] if candidates[0] == here else others[:1]
@@ -200,7 +200,7 @@ class Election:
         left = [name for name in wanted if name not in self._silent and name not in gone]
         return left if self._world.node in left else [*left, self._world.node]
 
-    # --- what others say --------------------------------------------------------------------------------
+    # --- messages from other nodes ----------------------------------------------------------------------
 
     def _higher(self, claim: Claim) -> bool:
         return self._seen is None or claim.rank > self._seen.rank
@@ -212,7 +212,7 @@ class Election:
         if claim is None:
             return
         if claim.leader == self._world.node:
-            # Followers of a former life of this node, which no longer knows who they were.
+            # Others follow this node from before its restart, which lost the list of followers.
             if (claim == self._seen and not self.leading) or self._higher(claim):
                 self._lead(claim.epoch + 1)
         elif self._higher(claim):
@@ -222,7 +222,7 @@ class Election:
         elif self._following:
             self._send(sender, Follow(self._seen))
         else:
-            # The leader there does not know of a higher epoch, which is over.
+            # That leader has not heard of the higher epoch, whose own leader is gone.
             self._send(claim.leader, Seek(self._seen, self._lost))
 
     def _told_again(self, claim: Claim, sender: str) -> None:
@@ -268,7 +268,7 @@ class Election:
             self._send(asker, Follow(self.claim))
         self._askers.clear()
 
-    # --- taking a claim up --------------------------------------------------------------------------------
+    # --- adopting a claim ---------------------------------------------------------------------------------
 
     def _lead(self, epoch: int) -> None:
         claim = Claim(epoch, self._world.node)
@@ -283,7 +283,7 @@ class Election:
         self.verify()
 
     def _take(self, claim: Claim, but: str = "") -> None:
-        """Follow it, durably, and spread it."""
+        """Follow the claim, save it, and gossip it."""
         self._seen, self._following, self._lost = claim, True, False
         self._world.save(msgspec.msgpack.encode(claim))
         self._asked, self._silent = {}, {}
@@ -308,7 +308,7 @@ class Election:
                 self._greet(change.node)
 
     def _greet(self, node: str) -> None:
-        """Tell a newcomer whom to follow: the leader does, and the node before it on the ring."""
+        """Send a new node the claim, if this node leads or precedes it on the ring."""
         if node != self._world.node and (self.leading or self.present()[:1] == [node]):
             self._send(node, Follow(self._seen))
 

@@ -7,7 +7,7 @@ from lucos.resources.messages import Relief, Violation
 
 
 class Nobody(Actor):
-    """Tells people of each violation once, as nothing will end it."""
+    """Reports each violation once as unresolved."""
 
     def __init__(self, world: World, _settings: None = None) -> None:
         super().__init__(world)

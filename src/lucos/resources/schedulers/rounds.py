@@ -1,8 +1,7 @@
 """One round of a scheduler that decides for many nodes: monitor, decide, plan, execute.
 
-All nodes are asked for a snapshot; those whose host obeys the round's partition and has nothing in flight
-take part; what was decided is solved and carried out. Rounds always end: by their outcome, or by the
-time-outs of their parts.
+The round asks all nodes for a snapshot. It plans for those that obey its partition and have nothing in
+flight. Every step has a timeout, so a round always ends.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ from lucos.resources.repair import ANSWER_MARGIN_S, RepairPolicy, short_of, tell
 SOLVE_S_MIN = 0.5
 
 Decide = Callable[[dict[str, Snapshot]], Problem | Plan | None]
-"""What to do about these nodes, which are awake: a problem to solve, a plan to carry out, or nothing."""
+"""Decides for these online nodes: a problem to solve, a plan to carry out, or nothing."""
 
 
 class RoundSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -60,13 +59,13 @@ class Result(msgspec.Struct, frozen=True):
 
 
 class _Late(Reminder, frozen=True):
-    """To oneself: the snapshots of this round should be there."""
+    """Timer: stop waiting for this round's snapshots."""
 
     question: int
 
 
 class Round:
-    """Begins at once; `ended(result)` follows. Its owner passes what it does not know itself to `receive`."""
+    """Starts at once, and calls `ended(result)` at its end. Its owner forwards messages to `receive`."""
 
     def __init__(
         self,
@@ -118,7 +117,7 @@ class Round:
             self._execution.nodes_died(nodes)
 
     def stop(self) -> None:
-        """Another decides from now on: start nothing more; `ended` is not called."""
+        """Start nothing more, because another node has taken over. `ended` is not called."""
         self._over = True
         if self._execution is not None:
             self._execution.abandon()
@@ -138,7 +137,7 @@ class Round:
         self._monitoring = False
         self._silent.update(self._awaited)
         self._awaited = {}
-        # Whose host obeys another, or is moving VMs for another, is not ours to plan for.
+        # Skip hosts that obey another partition, or have actions in flight.
         ours = {
             name: snapshot
             for name, snapshot in sorted(self._snapshots.items())
@@ -216,7 +215,7 @@ class Round:
 
 
 class Allegiance:
-    """Whose orders this node's host takes; it does not change while moves of the former are in flight."""
+    """The partition that this host obeys. It changes only after that partition's moves have ended."""
 
     def __init__(self, world: World) -> None:
         self._world = world
@@ -232,6 +231,6 @@ class Allegiance:
             self._world.send(HOST, Granted(self.partition))
 
     def in_flight(self, counts: dict[str, int]) -> None:
-        """The host tells how many moves of each partition are in flight."""
+        """Update the number of moves in flight for each partition, as the host actor reports it."""
         self._in_flight = counts
         self.pledge(self._wanted)

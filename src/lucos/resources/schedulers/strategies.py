@@ -67,5 +67,4 @@ STRATEGIES: dict[str, Callable[[World, Any], Actor]] = {
 
 
 def make_scheduler(world: World, settings: SchedulerSettings) -> Actor:
-    """The scheduler that `settings` names."""
     return STRATEGIES[settings.strategy](world, getattr(settings, settings.strategy, None))

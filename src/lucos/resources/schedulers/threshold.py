@@ -58,7 +58,7 @@ def _needs_solver(snapshot: Snapshot) -> bool:
 
 
 class _Moves:
-    """The moves of one look. A host keeps what leaves it until the next, so all can begin at once."""
+    """The moves of one round. Room that a move frees is not reused, so all can start at once."""
 
     def __init__(self, snapshots: dict[str, Snapshot], settings: ThresholdSettings) -> None:
         self._settings = settings
@@ -74,11 +74,11 @@ class _Moves:
         self._actions: list[PlannedAction] = []
 
     def share(self, host: str) -> float:
-        """Of its CPU that a host uses once all have moved."""
+        """The share of its CPU that a host uses after the planned moves."""
         return self._cpu_pct[host] / self._capacity[host].cpu_pct
 
     def relieve(self) -> None:
-        """The VMs whose moves are the shortest leave hosts that are above the upper threshold."""
+        """Move VMs off hosts above the upper threshold, those with the least memory first."""
         for host in sorted(self._capacity, key=self.share, reverse=True):
             for vm in sorted(self._vms[host], key=lambda i: (i.demand.memory_mib, i.spec.id)):
                 if self.share(host) <= self._settings.upper:

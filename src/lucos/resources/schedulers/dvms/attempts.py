@@ -1,4 +1,4 @@
-"""What a leader has tried with the loads that it collected last, and what it asks the solver next."""
+"""Tracks which strategies a leader has tried on its last snapshots, and builds the next problem."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from lucos.resources.messages import Snapshot
 from lucos.resources.repair import lack_pct, repair_problem, ruled, searchable, short_of
 from lucos.resources.schedulers.dvms.settings import DvmsSettings
 
-# More hosts that find no plan are too full for a search for one that barely relieves them.
+# A partition larger than this that finds no plan is too full to gain from a search without relief margin.
 FEW = 8
 
 
@@ -23,8 +23,8 @@ class Attempts(msgspec.Struct):
     direct: bool = False  # the rules of these VMs allow direct moves
     woken: bool = False  # hosts in standby may be used
     thorough: bool = False
-    barely: str = ""  # why hosts cannot be relieved as far as they should, once barely is enough
-    stuck: str = ""  # why not all VMs can leave a draining host, once some are enough
+    barely: str = ""  # why the full relief failed; set once the relief margin is dropped
+    stuck: str = ""  # why the full drain failed; set once a partial drain is accepted
 
     @property
     def usable(self) -> dict[str, Snapshot]:
@@ -45,7 +45,7 @@ class Attempts(msgspec.Struct):
         return asleep
 
     def search(self) -> bool:
-        """Search thoroughly from now on; False if that was done, or if sums show that it is in vain."""
+        """Switch to thorough search. False if it was on already, or if sums show that it cannot succeed."""
         first, self.thorough, self.woken = not self.thorough, True, True
         asleep = not all(snapshot.node.online for snapshot in self.snapshots.values())
         return (
@@ -53,7 +53,7 @@ class Attempts(msgspec.Struct):
         )
 
     def try_harder(self, why: str) -> bool:
-        """Search thoroughly, then end overloads only just, then drain partly. False when all was tried."""
+        """Escalate: thorough search, then no relief margin, then a partial drain. False after the last."""
         snapshots, policy = self.snapshots, self.settings.repair
         if self.search():
             return True

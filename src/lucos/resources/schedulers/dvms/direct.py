@@ -13,7 +13,7 @@ from lucos.resources.snapshots import Room
 
 _RUNNING = VmState.RUNNING
 _HOLDING = (_RUNNING, VmState.PAUSED)
-# Sums of loads that are equal on paper may differ by this.
+# Tolerance for rounding errors in sums of loads.
 _ROUNDING_PCT = 1e-3
 # A move that leaves its host overloaded must end this share of the overload.
 _WORTH = 0.2
@@ -22,7 +22,8 @@ _WORTH = 0.2
 class Direct(NamedTuple):
     """`plan` relieves each host that direct moves can relieve. All its moves can start at once.
 
-    `needed_pct` is 0 if the initiator is among them. Otherwise one more host helps only with so much room.
+    `needed_pct` is 0 if the initiator is among them. Otherwise a further host needs that much free CPU to
+    help.
     """
 
     plan: Plan
@@ -55,7 +56,7 @@ class _Host:
             if vm.state in _HOLDING:
                 self.take(vm)
         self.overloaded = self.load_pct > self.room_pct + _ROUNDING_PCT
-        # Another violation than an overload may be a broken rule.
+        # A violation other than an overload may be a broken rule.
         breaks_rule = ruled and snapshot.violation and not overloaded(snapshot)
         self.plain &= self.free_mib >= 0.0 and not breaks_rule
 
@@ -121,13 +122,13 @@ def direct_moves(
 
 
 def _relieve(source: _Host, goals: list[_Host], *, partly: bool) -> list[tuple[Instance, _Host]]:
-    """Enough moves or none, unless `partly` will do. The VMs that found no place stay in `source.vms`."""
+    """Moves that end the overload, or none unless `partly`. Unplaced VMs stay in `source.vms`."""
     source.vms = [vm for vm in source.vms if vm.demand.cpu_pct > 0.0]
     moves: list[tuple[Instance, _Host]] = []
     lacked_pct = source.load_pct - source.room_pct
 
     def cost(move: tuple[Instance, _Host]) -> tuple[float, float, float]:
-        """What is still too much after the move, what it copies, and how uneven both hosts are then."""
+        """The remaining overload, the memory to copy, and the imbalance of both hosts after the move."""
         demand, goal = move[0].demand, move[1]
         left_pct = source.load_pct - demand.cpu_pct
         uneven = (left_pct / source.room_pct) ** 2 + ((goal.load_pct + demand.cpu_pct) / goal.room_pct) ** 2

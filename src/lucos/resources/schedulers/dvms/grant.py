@@ -1,4 +1,4 @@
-"""To whom a node has granted itself."""
+"""A node's grant: its membership in one partition."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ class Phase(StrEnum):
 
 
 class Grant(msgspec.Struct):
-    """To whom this node has granted itself. `expires_s` counts for members; a leader ends its own."""
+    """The partition that this node belongs to. `expires_s` applies to members, not to the leader."""
 
     isp: Isp
     version: int

@@ -80,7 +80,7 @@ class Leading:
     # --- growing ------------------------------------------------------------------------------------
 
     def advance(self) -> None:
-        """Visit the next node outwards; with nobody left, wait for those in the way, or give up."""
+        """Visit the next node. If none is left, wait for the blocking partitions or give up."""
         self.step = Step.VISITING
         relieving = self.purpose is Purpose.RELIEVE
         most = self._settings.members_max if relieving else self._settings.empty_members_max
@@ -89,7 +89,7 @@ class Leading:
         if target is not None:
             self._visit(target)
         elif relieving and not self._tried.snapshots and len(self.members) > 1:
-            # The leader before this one has seen this version, and would not answer it again.
+            # The previous leader has seen this version, and would not answer it again.
             self.version += 1
             self.collect()
         elif self._tried.for_others.actions:
@@ -125,7 +125,7 @@ class Leading:
     def _nobody_left(self) -> None:
         reasons = self._reasons or "no other node can help"
         for member in self.members:
-            # It was in the way once, and has joined since.
+            # It was busy earlier, and has joined since.
             self._route.holders.pop(member, None)
         if not self._route.holders:
             self._nowhere = True
@@ -133,7 +133,7 @@ class Leading:
             return
         in_the_way = {h.isp: h.leader for h in self._route.holders.values() if h.isp is not None}
         if not in_the_way and self._tried.search():
-            # Hosts may be busy with actions of their own for long. Partitions end or merge.
+            # Do not wait for hosts with actions of their own, which may take long. Partitions end or merge.
             self._ask_solver()
             return
         self._waits += 1
@@ -154,7 +154,7 @@ class Leading:
     # --- merging: the lower absorbs the higher, never both ways ------------------------------------------
 
     def on_blocked(self, message: Blocked) -> bool:
-        """Another blocked ISP found us in its way. True when it takes our members over."""
+        """Handle another ISP that this one blocks. Returns True if this one hands its members over."""
         if self.step is not Step.BLOCKED:
             self._rivals[message.isp] = message.leader
             return False
@@ -183,7 +183,7 @@ class Leading:
     # --- taking over -----------------------------------------------------------------------------------
 
     def take_over(self, before: str, *, full: bool) -> None:
-        """Lead from now on. Pass the lead on at once if this node is `full`, or more are needed for a try."""
+        """Take the lead. Pass it on at once if this node is `full`, or the next try needs more members."""
         early = self.purpose is Purpose.RELIEVE and between_tries(len(self.members))
         if not (full if self._route.needed_pct else early):
             self.collect()
@@ -195,7 +195,7 @@ class Leading:
     # --- solving --------------------------------------------------------------------------------------
 
     def collect(self, absorbed: Isp | None = None) -> None:
-        """Present oneself to all members and gather their states."""
+        """Announce this leader to all members, and collect their snapshots."""
         self.step = Step.COLLECTING
         self._tried, self._route.needed_pct = Attempts(self._settings), 0.0
         self._tracker.regrant(self)
@@ -347,7 +347,7 @@ class Leading:
             self.dissolve(False, f"gave up after {self._replans} plans: {text}")
             return
         self._tracker.report("partition.replanned", self.isp, text, members=list(self.members))
-        # What refused the action (a guest busy with a command, say) is given time to end.
+        # Give the cause of the refusal, such as a guest busy with a command, time to end.
         self.step = Step.PAUSING
         self._arm(self._settings.replan_s * self._replans)
 
@@ -358,7 +358,7 @@ class Leading:
             return
         match self.step:
             case Step.VISITING:
-                # The newcomer may lead by now without our knowing: a version beyond its own keeps us apart.
+                # The visited node may have taken the lead unnoticed. Skip past its version to supersede it.
                 self.version += 2
                 self._tracker.regrant(self)
                 self._route.visited[self._target] = None
@@ -378,7 +378,7 @@ class Leading:
                 pass
 
     def on_members_gone(self, gone: set[str]) -> None:
-        """Nodes died, or lost their memory of this ISP."""
+        """Handle nodes that died, or that restarted and forgot this ISP."""
         self._gone.update(dict.fromkeys(gone))
         if self.execution is not None:
             self.execution.nodes_died(gone)
@@ -390,7 +390,7 @@ class Leading:
 
     @property
     def renew_s(self) -> float:
-        """The pause between renewals. Members stay bound during their moves, so fewer do then."""
+        """The interval of renewals; longer while all members have moves, which bind them anyway."""
         settings, moves = self._settings, self.execution.in_flight if self.execution else ()
         if moves and {self._world.node}.union(*map(nodes_of, moves)).issuperset(self.members):
             return max(settings.renew_s, settings.lease_s - settings.renew_s)

@@ -62,7 +62,7 @@ class Visit(Message, frozen=True):
 
 
 class Busy(Message, frozen=True):
-    """Answer to `Visit`: not free. The sender goes on behind the whole partition (the shortcut).
+    """Answer to `Visit`: not free. The leader then skips all members of that partition (the shortcut).
 
     A node that is `full` is free, but its `spare_pct` of CPU is too little for any VM of the initiator.
     """
@@ -75,13 +75,13 @@ class Busy(Message, frozen=True):
 
 
 class Freed(Message, frozen=True):
-    """To those who found this node busy: it no longer is."""
+    """To the leaders that found this node busy: it is free now."""
 
     node: str
 
 
 class Joined(Message, frozen=True):
-    """The new leader presents itself. `absorbed` is an ISP handed over to it.
+    """The new leader announces itself. `absorbed` is an ISP handed over to it.
 
     Members answer with `State`, unless the leader is only `passing` the lead on.
     """
@@ -110,7 +110,7 @@ class Renew(Message, frozen=True):
 
 
 class NotMember(Message, frozen=True):
-    """Answer to `Renew`: the sender is not, or no longer, in this ISP (its agent was restarted, say)."""
+    """Answer to `Renew`: the sender is not in this ISP, for example after an agent restart."""
 
     isp: Isp
 
@@ -132,8 +132,8 @@ class Applying(Message, frozen=True):
 class Dissolve(Message, frozen=True):
     """The partition ends. `solved` says whether the violation was resolved, `outcome` how, in words.
 
-    `nowhere`: no host that can be reached would help. `full`: the members have room for none of those in
-    need. `spared`: it ends only for the receiver, which the plan does not need. `asked`: how many hosts
+    `nowhere`: no host that can be reached would help. `full`: the members have no room for the overloaded
+    hosts' VMs. `spared`: it ends only for the receiver, which the plan does not need. `asked`: how many hosts
     were searched for room, members or not.
     """
 
@@ -149,7 +149,7 @@ class Dissolve(Message, frozen=True):
 
 
 class Blocked(Message, frozen=True):
-    """To the leader of an ISP in the way: `isp`, led by `leader`, has nowhere left to go."""
+    """To the leader of the blocking ISP `holder`: `isp`, led by `leader`, has no node left to visit."""
 
     isp: Isp
     leader: str
@@ -164,12 +164,12 @@ class HandOver(Message, frozen=True):
     members: tuple[str, ...]
 
 
-# --- to oneself ---------------------------------------------------------------------------------
+# --- timers -------------------------------------------------------------------------------------
 
 
 class Renewal(Reminder, frozen=True):
-    """It is time to renew leases, or to end one that its leader does not renew."""
+    """A leader renews its members' leases; a member checks whether its lease has expired."""
 
 
 class StandBy(Reminder, frozen=True):
-    """This node was emptied a while ago."""
+    """Put this emptied node into standby."""

@@ -19,7 +19,7 @@ VARIANTS = (RING, LOCALITY)
 
 
 class Neighbours:
-    """What node `node` knows of the others."""
+    """The view of `node`, in the order of visits."""
 
     def __init__(self, node: str, variant: str) -> None:
         self._node = node
@@ -29,7 +29,7 @@ class Neighbours:
         self._order: list[str] | None = []
 
     def learn(self, members: Iterable[Member]) -> set[str]:
-        """Take in this node's view; the nodes in it that are gone."""
+        """Replace the view. Returns the nodes in it that are dead or have left."""
         gone: set[str] = set()
         self._others = {}
         for member in members:
@@ -47,15 +47,15 @@ class Neighbours:
         return tuple(node for node in nodes if node != self._node and node not in self._others)
 
     def spiral(self) -> Spiral | None:
-        """The start of a partition by locality; None where it goes along the ring."""
+        """A new spiral around this node; None for the ring variant, or without coordinates."""
         return Spiral(self._here) if self._local and self._here is not None else None
 
     def widened(self, spiral: Spiral | None) -> Spiral | None:
-        """With what this node knows."""
+        """The spiral merged with the nodes in this node's view."""
         return spiral.merged(spots(self._others.values())) if spiral is not None else None
 
     def outwards(self, spiral: Spiral | None) -> list[str]:
-        """The nodes to visit, in order: where nothing is known of places, along the ring."""
+        """The nodes to visit, in order: those of the spiral, then along the ring."""
         if self._order is None:
             self._order = successor_order(self._others, self._node)
         return [*(spot.node for spot in spiral.spots), *self._order] if spiral is not None else self._order

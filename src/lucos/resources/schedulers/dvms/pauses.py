@@ -1,4 +1,4 @@
-"""When a node may ask others for help again: that costs them time, after a failure mostly for nothing."""
+"""Backoff before a node starts a partition. Each costs other nodes time, and retries mostly fail."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ class Pauses:
         self._gave_way = 0
 
     def left_s(self, *, measured: bool = False) -> float:
-        """How long until the node may ask; with `measured` for a load that it has just measured."""
+        """The wait before the next partition. A `measured` violation also waits for loads to settle."""
         not_before_s = max(self._not_before_s, self._settled_s if measured else 0.0)
         return max(not_before_s - self._world.now_s(), 0.0)
 
@@ -31,11 +31,11 @@ class Pauses:
         self._settled_s = self._world.now_s() + self._settings.cooldown_s
 
     def after_own(self, how: Dissolve, members: int) -> None:
-        """The partition that this node began, of so many members, has ended."""
+        """Set the backoff after the end of a partition that this node initiated."""
         settings, now_s = self._settings, self._world.now_s()
         self._gave_way = 0
         if how.purpose is Purpose.EMPTY:
-            # It serves nobody at once: patience keeps it out of the way.
+            # Emptying is not urgent, so a long backoff leaves the nodes free for overloads.
             self._not_before_s = now_s + settings.empty_backoff_s * (0.5 + self._world.random.random())
             return
         if how.solved:
@@ -49,29 +49,29 @@ class Pauses:
         self._not_before_s = now_s + wait_s
 
     def after_search(self, members: int) -> None:
-        """Another node's partition has just looked for room on so many hosts, for this node's VMs too."""
+        """Wait after another node's partition has searched `members` hosts for room."""
         wait_s = min(self._least_s(members), self._settings.backoff_max_s)
         self._settled_s = max(self._settled_s, self._world.now_s() + wait_s)
 
     def after_crowd(self, *, violated: bool) -> None:
-        """Many hosts nearby are searching for room. An overloaded node gives way only so often in a row."""
+        """Wait while many nearby hosts search for room, but not too often in a row if overloaded."""
         self._gave_way = self._gave_way + 1 if violated else 0
         if self._gave_way <= _GIVES_WAY_MAX:
             self.after_search(self._settings.members_max)
 
     def after_full(self, how: Dissolve, members: int, *, violated: bool) -> None:
-        """The partition of another had no room, be this node `violated` or not."""
+        """Wait after another node's partition found no room. `violated`: this node is overloaded too."""
         now_s, longest_s = self._world.now_s(), self._settings.backoff_max_s
         if not violated:
-            # Nor has it room for what this node may soon have too much of.
+            # A search of its own would find no room either.
             self.after_search(members)
             return
-        # It would have relieved this node, too: the other one tries again for both.
+        # That partition would have relieved this node too, so its initiator retries for both.
         wait_s = longest_s * (1.0 + self._world.random.random())
         paused, self._not_before_s = now_s < self._not_before_s, now_s + wait_s
         if not paused:
             self._world.emit("violation.unresolved", self._world.node, how.outcome, next_attempt_s=wait_s)
 
     def _least_s(self, members: int) -> float:
-        """The more members, the more a try costs, and the slower their sums change."""
+        """The backoff grows with the members: a try costs more, and their total load changes slower."""
         return self._settings.backoff_member_s * members

@@ -22,7 +22,7 @@ class Route:
         self.spare_pct = visit.spare_pct
 
     def next(self, members: tuple[str, ...]) -> str | None:
-        """None when nobody is left."""
+        """The next node to visit; None if none is left."""
         asked = {*members, *self.visited, *self.full}
         return next((node for node in self._neighbours.outwards(self._spiral) if node not in asked), None)
 
@@ -48,7 +48,7 @@ class Route:
             self.holders[holder.node] = holder
 
     def freed(self, node: str) -> None:
-        """A node found busy is free, and so may be those of its partition: visit them again."""
+        """Allow new visits to a busy node that is free now, and to the members of its partition."""
         holder = self.holders.pop(node, None)
         for name in (node, *(holder.members if holder else ())):
             self.visited.pop(name, None)

@@ -1,4 +1,4 @@
-"""What a leader needs of its own node, the steps that it takes, and how it words them."""
+"""The leader's interface to its own node, its steps, and helpers for its messages."""
 
 from __future__ import annotations
 
@@ -55,20 +55,20 @@ class Step(StrEnum):
 
 
 class Deadline(Reminder, frozen=True):
-    """To oneself: the step begun as number `turn` of this ISP took too long."""
+    """Timer: step number `turn` of this ISP has timed out."""
 
     isp: Isp
     turn: int
 
 
 def refuse(world: World, offered: HandOver, why: str) -> None:
-    """Let those go who were to be taken over: they need not wait for it."""
+    """Refuse a merge, and free the offered members before their leases expire."""
     for member in offered.members:
         world.send(address(member, SCHEDULER), Dissolve(offered.isp, 2**53, False, why))
 
 
 def between_tries(members: int) -> bool:
-    """From 8 members on each fourth one more is worth a try, from 16 on each eighth, and so on."""
+    """Whether to skip solving. It is tried at every 4th member from 8 on, every 8th from 16 on, etc."""
     return members >= 8 and members % (1 << (members.bit_length() - 2)) != 0
 
 

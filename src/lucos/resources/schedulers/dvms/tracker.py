@@ -8,7 +8,8 @@ violation. Laws (checked by the simulator after each event):
  3. every partition ends;
  4. no VM is lost or runs twice;
  5. once faults stop and a solution exists, violations end.
-Source: Quesnel, Lebre, Südholt, CCPE 2012, and the seeds; leases, versions and merging by order are ours.
+Source: Quesnel, Lebre, Südholt, CCPE 2012, and the project's seed documents; leases, versions and merging by
+order are ours.
 """
 
 from __future__ import annotations
@@ -157,7 +158,7 @@ class Dvms(Actor):
     # --- for the leader's part --------------------------------------------------------------------------
 
     def attend(self, members: tuple[str, ...]) -> None:
-        """Have the overlay watch the members of the partition led here, as far as it does not anyway."""
+        """Ask membership to watch those members of the partition that are outside the view."""
         unseen = self.neighbours.unseen(members)
         if unseen != self._attended:
             self._attended = unseen
@@ -171,7 +172,7 @@ class Dvms(Actor):
         self.calls.ask(HOST, TakeSnapshot, timeout_s, lambda answer: then(answer) if answer else None)
 
     def regrant(self, leading: Led) -> None:
-        """The leader's own grant follows its version and members."""
+        """Update the leader's own grant to its current version and members."""
         now_s = self.world.now_s()
         since_s = self.grant.since_s if self.grant and self.grant.isp == leading.isp else now_s
         until_s, me, members = now_s + self.settings.lease_s, self.world.node, leading.members
@@ -187,7 +188,7 @@ class Dvms(Actor):
         kind = "partition.dissolved" if how.solved else "partition.failed"
         members = list(dict.fromkeys((*leading.gathered, *leading.members)))
         self.report(kind, leading.isp, how.outcome, members=members, reason=leading.reason)
-        # Whoever leads it ends it, also after others took it for over.
+        # The leader must process its own `Dissolve`, even if the ISP is already marked as ended.
         self._seen.pop(leading.isp, None)
         self._dissolved(how)
 
@@ -197,7 +198,7 @@ class Dvms(Actor):
         return self.grant is None and self._in_flight is not None and not self._in_flight
 
     def warm_ahead(self, count: int) -> None:
-        """Who is visited next leads and solves, and its solver takes a moment to start."""
+        """Start the solvers of the next `count` nodes: they will lead, and a solver starts slowly."""
         neighbours = self.neighbours
         for node in neighbours.outwards(neighbours.widened(neighbours.spiral()))[:count]:
             self.world.send(address(node, SOLVER), Warm())
@@ -255,7 +256,7 @@ class Dvms(Actor):
             self._renew_later()
 
     def _renew_later(self) -> None:
-        """A leader wakes to renew leases, a member when its lease may be over, a free node never."""
+        """Set the timer: a leader's next renewal, a member's lease expiry, none for a free node."""
         if self._renewal is not None:
             self._renewal.cancel()
             self._renewal = None
@@ -273,7 +274,7 @@ class Dvms(Actor):
     def _visit(self, message: Visit, leader: str, room: Room | None = None) -> None:
         if self._stale(message.isp, message.version + 1):
             return
-        # Who wants to be emptied is not to be helped by those that need help themselves.
+        # A node in violation does not help to empty another.
         if not self._free() or (message.purpose is Purpose.EMPTY and self._violated):
             grant = self.grant
             holder = Holder(
@@ -379,7 +380,7 @@ class Dvms(Actor):
         if message.solved:
             self._pauses.settle()
         if self._moving(grant.isp):
-            # The leader lost sight of a move that goes on: this node stays bound until it has ended.
+            # A move is still in flight, so this node stays bound until it has ended.
             self.leading = None
             grant.leader = ""
             grant.expires_s = self.world.now_s()
@@ -414,7 +415,7 @@ class Dvms(Actor):
             self._waiters.clear()
 
     def _expire(self) -> None:
-        """Free oneself from a silent leader; never while moves of the partition are in flight here."""
+        """Leave the partition of a silent leader, but never while its moves are in flight here."""
         grant = self.grant
         if grant is None or self.leading is not None or self.world.now_s() < grant.expires_s:
             return
@@ -426,7 +427,7 @@ class Dvms(Actor):
                 self._pause_before_next(
                     Dissolve(grant.isp, grant.version, False, f"{grant.leader} is silent")
                 )
-        # Its leader may still ask for more: what is older than this version no longer counts.
+        # The leader may still be alive, so ignore its later messages.
         self._seen.remember(grant.isp, ENDED)
         self._release()
 

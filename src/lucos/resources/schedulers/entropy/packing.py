@@ -1,4 +1,4 @@
-"""What the controller packs together when nothing is wrong: consolidation told in snapshots and plans."""
+"""Adapts `consolidation` to snapshots and plans. The controller uses it when there is no violation."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ _REASONS = {"relief": "{} is forecast to lack room", "emptying": "{} is under-us
 
 
 class Packing:
-    """Forecasts from one loop to the next. Nodes that drain, or hold VMs that rules bind, are left alone."""
+    """Keeps forecasts between loops. Skips nodes that drain, or have VMs with rules."""
 
     def __init__(self, settings: ConsolidationSettings, watts: tuple[float, ...]) -> None:
         self._consolidator = Consolidator(settings)

@@ -1,4 +1,4 @@
-"""The controller that solves what is wrong as one problem, and packs VMs together when nothing is.
+"""The controller that solves all violations as one problem, and consolidates VMs when there are none.
 
 Source: Hermenier, Lorca, Menaud, Muller, Lawall, VEE 2009; period and time limits as in VMPlaceS.
 """

@@ -87,11 +87,12 @@ class Desk:
                 return rows
             case ListVjobs():
                 ended = await history(self._calls, now_s) if request.ended else []
-                # A vjob that ends is in both for a moment, and its name is not free yet.
+                # An ending vjob is briefly in both history and queue. Show the queue's row: its name is
+                # taken.
                 return sorted({r.number: r for r in (*ended, *rows)}.values(), key=lambda r: r.number)
 
     async def _submit(self, vjobs: Sequence[Vjob], queue: QueueRecords, now_s: float) -> list[VjobRow]:
-        """Places in the queue first, then the vjobs: failing in between leaves a gap, which is harmless."""
+        """Reserve ranks first, then write the vjobs. A failure in between leaves a harmless gap."""
         needs_history = any(vjob.after or vjob.command for vjob in vjobs)
         ended = await history(self._calls, now_s) if needs_history else []
         _check_all(vjobs, [record.vjob for record in queue.vjobs.values()], ended)
@@ -134,7 +135,7 @@ class Desk:
             await amended(self._calls, VJOBS + row.name, VjobRecord, partial(changed, row.number))
 
     async def report(self, event: DomainChanged) -> None:
-        """Record it when a vjob's VM on this node has ended: only its host knows how."""
+        """Record how a vjob's VM on this node ended, which only its host knows."""
         vm, stopped = event.vm, event.change == "stopped"
         if not (stopped or event.change == "crashed" or event.detail.startswith(PANIC)):
             return
@@ -195,7 +196,7 @@ def _check_all(vjobs: Sequence[Vjob], queued: Sequence[Vjob], ended: Sequence[Vj
 
 
 def obstacle(before: str, ended: Sequence[VjobRow]) -> str:
-    """Why no job can run after this one, which is not in the queue."""
+    """Why jobs cannot run after `before`, which is not in the queue; "" if they can."""
     if not (rows := meant_by(before, ended)):
         return f"it runs after {before}, which is neither in the queue nor in its history"
     words = {"failed": "failed", "cancelled": "was cancelled"}
@@ -203,7 +204,7 @@ def obstacle(before: str, ended: Sequence[VjobRow]) -> str:
 
 
 def check(vjob: Vjob) -> None:
-    """Raise `InputError` for a vjob that makes no sense."""
+    """Raise `InputError` for an invalid vjob."""
     if not vjob.vms:
         raise InputError(f"vjob {vjob.name} has no VMs")
     if not 0.0 < vjob.cpu_pct <= 100.0 * min(spec.cpu for spec in vjob.vms):

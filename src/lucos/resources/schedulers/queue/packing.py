@@ -12,7 +12,7 @@ from lucos.model import Constraint, Resources
 from lucos.placement.constraints import meaning_of
 from lucos.placement.lazy import np
 
-# Amounts may exceed the room by this much: what rounding adds.
+# Tolerance for rounding errors when a need is compared with the room.
 SLACK = 1e-3
 
 
@@ -105,7 +105,7 @@ class Packing:
     def _keep_rules(
         self, fits: np.ndarray, vm: str, placed: Mapping[str, str], rules: Sequence[Constraint]
     ) -> None:
-        """Strike out the nodes where a rule does not let `vm` be."""
+        """Clear `fits` for the nodes that a rule forbids to `vm`."""
         for rule in rules:
             if vm not in rule.vms or rule.weight or not (kind := meaning_of(rule)).direct:
                 continue

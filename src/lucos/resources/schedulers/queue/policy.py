@@ -54,10 +54,10 @@ class Candidate(msgspec.Struct, frozen=True):
 
 
 class Decision(msgspec.Struct, frozen=True):
-    """The vjobs to `run`, in order of precedence, and in words why the others do not run.
+    """The vjobs to `run`, in order of precedence, and why each other vjob does not run.
 
-    `places` show that they fit; where policies reserve (`static`), VMs that begin go there and stay.
-    `crowded` says that those which run now do not fit any more.
+    `places` is a placement that fits. With a `static` policy, new VMs start there and stay. `crowded` says
+    that the running vjobs exceed the capacity.
     """
 
     run: tuple[str, ...]
@@ -95,7 +95,7 @@ Room = Mapping[str, Resources]
 
 
 def decide(vjobs: Sequence[Candidate], room: Room, settings: PolicySettings, crowded_s: float) -> Decision:
-    """The vjobs to run. `crowded_s` tells for how long those which run have wanted more than there is."""
+    """Choose the vjobs to run. `crowded_s` is how long the running ones have exceeded the capacity."""
     if settings.policy == "consolidation":
         return _consolidation(vjobs, room, settings, crowded_s)
     if settings.policy in ("fcfs", "easy"):
@@ -105,7 +105,7 @@ def decide(vjobs: Sequence[Candidate], room: Room, settings: PolicySettings, cro
 
 
 def _turns(vjobs: Sequence[Candidate], settings: PolicySettings) -> dict[str, tuple[float, float, int]]:
-    """Sorts so that users take turns: by how much of its user's share the vjobs before each one take."""
+    """Sort keys for fair sharing: how much of its user's share the earlier vjobs take."""
     taken: dict[str, float] = {}
     turns = {}
     for vjob in vjobs:
@@ -122,7 +122,7 @@ def _reserve(vjobs: Sequence[Candidate], room: Room, settings: PolicySettings, *
     packing = Packing(room)
     running = [v for v in vjobs if v.state is not VeState.WAITING]
     for vjob in running:
-        # What runs keeps its reservation: it is not asked whether it fits.
+        # A running vjob keeps its reservation even if it does not fit.
         packing.put(vjob.declared, vjob.rules, crowded=True)
     run, why_not = [v.name for v in running], dict[str, str]()
     places: dict[str, str] = {}
@@ -147,7 +147,7 @@ def _reserve(vjobs: Sequence[Candidate], room: Room, settings: PolicySettings, *
 
 
 class _Reservation:
-    """When the first vjob that waits can begin at the latest, and the room that is left beside it then."""
+    """The latest start time of the first waiting vjob (the head), and the room left beside it then."""
 
     def __init__(self, head: Candidate, running: Sequence[Candidate], room: Room) -> None:
         self.head = head.name
@@ -165,7 +165,7 @@ class _Reservation:
     def backfilled(self, vjob: Candidate, now: Packing) -> dict[str, str] | None:
         """Places for a later vjob that do not delay the head; None when there are none."""
         if self._beside is None:
-            # Nobody knows when the head can begin, so anybody might delay it.
+            # The head's start time is unknown, so any job might delay it.
             return None
         if vjob.left_s <= self.begins_s:
             return now.put(vjob.declared, vjob.rules)
@@ -255,7 +255,7 @@ def _no_room(before: Sequence[Candidate]) -> str:
 
 
 def _packed(vjobs: Sequence[Candidate], room: Room) -> Packing | None:
-    """All VMs of these, wherever they fit: the vjobs one by one, or else all VMs first fit decreasing."""
+    """Pack these vjobs one by one, or else all their VMs first fit decreasing. None if both fail."""
     packing = Packing(room)
     if all(packing.put(vjob.needs, vjob.rules) is not None for vjob in vjobs):
         return packing

@@ -1,4 +1,4 @@
-"""One round of the leader's loop: look and settle (`settling`), decide, plan, record the switch, do it."""
+"""One round of the queue's leader: settle (`settling`), decide, plan, record the switch, execute it."""
 
 from __future__ import annotations
 
@@ -39,11 +39,11 @@ from lucos.resources.schedulers.queue.vjob import VjobRecord
 
 # The pause before the next round after a failure, and after actions that worked.
 SOON_S, AT_ONCE_S = 5.0, 1.0
-# After so many rounds in a row without a plan, somebody who runs has to give way.
+# After this many rounds in a row without a plan, a running vjob is suspended.
 STUCK_MAX = 3
-# So many rounds in a row may end before a decision.
+# At most this many rounds in a row may end before a decision.
 POSTPONED_MAX = 4
-# For so long plans do not move a VM whose migration failed.
+# How long plans avoid moving a VM whose migration failed.
 UNMOVED_S = 300.0
 _RUNS_ON = "it runs on until it ends, or until other hosts can take it"
 
@@ -80,7 +80,7 @@ class Round:
             self._execution.nodes_died(self._execution.nodes - set(alive))
 
     def abandon(self) -> None:
-        """This node has lost the lead: start nothing more. What is under way goes on, and is on record."""
+        """Start nothing more after losing the lead. Actions in flight continue, and are on record."""
         self.over = True
         if self._execution is not None:
             self._execution.abandon()
@@ -110,7 +110,7 @@ class Round:
         await settling.look(alive)
         self._survey = survey = settling.survey
         if survey.busy and any(job.record.switching for job in survey.jobs):
-            # Hosts still carry out orders of the former leader: what is true now will not be true then.
+            # Hosts are still executing the previous leader's orders, so the survey will be outdated.
             return SOON_S
         await settling.settle()
         if settling.actions or settling.stale:
@@ -119,7 +119,7 @@ class Round:
                 PlannedAction(*each, reason="settled by the queue") for each in enumerate(settling.actions)
             ]
             failures = await self._execute(Plan(tuple(steps)))
-            # While VMs end one after the other, those that wait must still get their turn.
+            # Limit the postponements, so that a series of ending VMs cannot starve waiting vjobs.
             self._kept.postponed += 1
             if self._kept.postponed <= POSTPONED_MAX:
                 return SOON_S if failures else AT_ONCE_S if steps else settling.again_s
@@ -136,7 +136,7 @@ class Round:
         return min(settling.again_s, await self._switch(*planned)) if planned else settling.again_s
 
     async def _relieve(self) -> bool:
-        """Before vjobs have their turn, do for all other VMs what any scheduler does; whether any moved."""
+        """First repair violations by moving VMs that belong to no vjob. Returns whether a plan ran."""
         if (problem := relief_problem(self._survey)) is None:
             return False
         plan, why = await self._solve(problem)
@@ -156,7 +156,7 @@ class Round:
         return plan, why_not(answer) or beyond_hosts(plan)
 
     def _execute(self, plan: Plan) -> Reply[dict[str, str]]:
-        # A vjob has ended for good when it ends.
+        # A vjob's disks are not kept after it ends.
         specs = {
             s.id: replace(s, fresh=True) for record in self._queue.vjobs.values() for s in record.vjob.vms
         }
@@ -168,7 +168,7 @@ class Round:
         return self._carry_out(switch)
 
     def _carry_out(self, execution: Callable[..., Execution]) -> Reply[dict[str, str]]:
-        """`await` it for the failures, by VM."""
+        """Start an execution. The result of `await` is the failures, by VM."""
 
         def begin(then: Callable[[dict[str, str]], None]) -> None:
             self._execution = execution(then)
@@ -195,7 +195,7 @@ class Round:
         return {s.record.vjob.name: s for s in self._survey.jobs if not s.held and self._survey.draining(s)}
 
     def _let_stay(self, names: Iterable[str]) -> None:
-        """These vjobs cannot leave their draining nodes. A drain suspends none: it could not resume there."""
+        """Keep these vjobs on their draining nodes. Suspended, they could not resume there."""
         leaving = self._leaving()
         for name in names:
             nodes = self._survey.draining(leaving[name])
@@ -259,7 +259,7 @@ class Round:
             if not why:
                 kept.stuck = 0
                 return with_unpauses(plan, self._survey.jobs), run, needs
-            # Try with one less to begin or, when that happens again and again, to run.
+            # Retry with one start fewer or, after repeated failures, with one running vjob fewer.
             begins = [s.record.vjob.name for s in self._turning(run)]
             victims = [name for name in run if name in begins]
             if not victims and self._leaving():
@@ -277,7 +277,7 @@ class Round:
     # --- switching --------------------------------------------------------------------------------------
 
     async def _switch(self, plan: Plan, run: Collection[str], needs: Mapping[str, Need]) -> float:
-        """Returns when to look again."""
+        """Record and execute the switch. Returns the delay until the next round."""
         kept, turning = self._kept, self._turning(run)
         acting = {step.action.vm for step in plan.actions}
         jobs = {s.record.vjob.name: s for s in self._survey.jobs if s in turning or acting & s.present.keys()}

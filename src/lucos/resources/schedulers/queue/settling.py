@@ -1,4 +1,4 @@
-"""The first half of a round: see what became of each vjob, record it, and end those that are over."""
+"""The first half of a round: record each vjob's observed state, and end the vjobs that are over."""
 
 from __future__ import annotations
 
@@ -29,10 +29,10 @@ from lucos.resources.schedulers.queue.survey import Survey, VjobView
 from lucos.resources.schedulers.queue.vjob import Head, VjobRecord
 
 SURVEY_TIMEOUT_S = 2.0
-# A VM that no host has shown for so long has ended.
+# A VM that no host has reported for this long has ended.
 MISSED_S = 3.0
 RESTARTS_MAX = 3
-# After `duration_s`, for copying what a stopped command has left.
+# Time after `duration_s` for copying the results of a stopped command.
 GRACE_S = 300.0
 EXPIRY_PERIOD_S = 300.0
 STRAY_HOSTS_MAX = 256
@@ -47,22 +47,22 @@ class LeaderMemory:
         self.crowded_since_s: float | None = None
         self.stuck = self.postponed = 0
         self.expired_s = -inf
-        self.missed_s: dict[str, float] = {}  # by VM
+        self.missed_s: dict[str, float] = {}  # VM -> since when it is missing
         self.unmoved_s: dict[str, float] = {}  # by VM: when its migration failed
-        self.served_s: dict[str, float] = {}  # by user
+        self.served_s: dict[str, float] = {}  # user -> when their last job ended
         self.failures: dict[str, str] = {}  # of the last switch, by vjob
         self.used_pct: dict[int, float] = {}  # by rank, in the last round
-        self.tasked: set[str] = set()  # hosts
+        self.tasked: set[str] = set()  # hosts that got tasks in the last round
 
     def clock_s(self, node_s: float) -> float:
-        """The queue's clock at this time of the node's."""
+        """Convert a time of this node's clock to the queue's clock."""
         return self.now_s + max(node_s - self.read_s, 0.0)
 
 
 class Settling:
-    """After `look` and `settle`: `actions` need no plan, and `again_s` is when another look is due.
+    """After `look` and `settle`: `actions` need no plan, and `again_s` is the delay to the next round.
 
-    The survey is `stale` when it does not show what was settled. `why` has words for people, by vjob.
+    The survey is `stale` if it does not reflect what was settled. `why` has a status text for each vjob.
     """
 
     def __init__(
@@ -175,7 +175,7 @@ class Settling:
         return {vm: state for answer in answers.values() if answer for vm, state in answer.by_vm.items()}
 
     def _judged(self, job: VjobView, states: dict[str, TaskState]) -> VjobRecord:
-        """The record with what became of its command, and of its time."""
+        """Update the record from the state of the vjob's command, and enforce its duration."""
         record, vjob = job.record, job.record.vjob
         if record.ending or (job.ended and not vjob.command):
             return record
@@ -199,7 +199,7 @@ class Settling:
             self.again_s = min(self.again_s, left_s + 0.1)
         return record
 
-    # --- accidents --------------------------------------------------------------------------------------
+    # --- failures ---------------------------------------------------------------------------------------
 
     async def _without_lost_hosts(self, job: VjobView) -> VjobView:
         """Give up VMs on hosts that were removed, and leased VMs on hosts that have been silent for long."""
@@ -224,12 +224,12 @@ class Settling:
         return replace(job, record=record, held=f"{job.held}; {how}")
 
     async def _removed(self, node: str) -> bool:
-        """By the agents' roster; a host may have joined again under its name."""
+        """Whether the agents' roster lists the host as removed, and it has not joined again."""
         keys = [f"removed/{node}", f"member/{node}"]
         return [key for key in keys for r in await records(self._calls, key) if r.key == key] == keys[:1]
 
     async def _freed(self, vms: Iterable[str]) -> bool:
-        """Whether no host has a lease that lets one of these VMs run."""
+        """Free the VMs' ownership records. Returns False if an owner still has its lease."""
         try:
             for vm in vms:
                 await free(self._calls, vm)
@@ -239,7 +239,7 @@ class Settling:
         return True
 
     def _mended(self, job: VjobView) -> VjobView:
-        """After a switch that did not end as planned, all VMs of a vjob run, or none."""
+        """After a failed switch, pause or unpause VMs so that all VMs of the vjob run, or none."""
         record = job.record
         if not record.switching or record.ending or job.held:
             return job
@@ -282,7 +282,7 @@ class Settling:
             self._world.emit("vjob.finished", vjob.name, text, age_s=row.age_s, late=late)
 
     async def _expire(self) -> None:
-        """Delete the history and the files whose time is over."""
+        """Delete expired history rows and job files."""
         queued = self._queue.vjobs.values()
         needed = {name.lower() for record in queued if not record.released for name in record.vjob.after}
         keys = {key for r in queued if r.vjob.command for key in (r.vjob.key, r.vjob.command.input)}

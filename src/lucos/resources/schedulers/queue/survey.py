@@ -90,7 +90,7 @@ class Survey:
         return any(snapshot.busy for snapshot in self.snapshots.values())
 
     def others(self) -> list[Instance]:
-        """VMs that are not the queue's to move: of no vjob, or of one that is held."""
+        """The VMs that the queue must not move: those of no vjob, or of a held one."""
         ours = {vm for job in self.jobs if not job.held for vm in job.present}
         return [i for vm, i in self._where.items() if vm not in ours]
 
@@ -111,7 +111,7 @@ class Survey:
         begun = set(record.begun) | present.keys()
         unbegun = tuple(vm for vm in names if vm not in begun)
         gone = [vm for vm in names if vm in begun and vm not in present]
-        # A boot that was ordered there may have happened without anybody hearing of it.
+        # A silent host may have carried out a boot without reporting it.
         gone += [vm for vm in unbegun if record.places.get(vm, "") not in ("", *self.snapshots)]
         away = [vm for vm in gone if record.places.get(vm) not in self.snapshots]
         doubt = [vm for vm in away if vm not in self._strays.get(record.places.get(vm, ""), ())]
@@ -156,14 +156,14 @@ class Assumptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 def candidate(
     job: VjobView, now_s: float, room: Mapping[str, Resources], assumptions: Assumptions
 ) -> Candidate:
-    """The vjob for the policy, at this time of the queue's clock."""
+    """Build the policy's view of the vjob, at `now_s` of the queue's clock."""
     record, vjob = job.record, job.record.vjob
     since_s = now_s - record.changed_s
     running = record.state is VeState.RUNNING
     ran_s = record.running_s(now_s)
     left_s = max(vjob.duration_s - ran_s, 0.0)
     age_s = now_s - record.submitted_s
-    # What a guest takes before its command runs says nothing about that command.
+    # A guest's load before its command starts does not predict the command's load.
     booting = vjob.command and len({*record.started, *record.exits}) < len(vjob.vms)
     working_s = -inf if booting else min(since_s, now_s - record.started_s)
     return Candidate(
@@ -200,7 +200,7 @@ def _needs(job: VjobView, since_s: float, assumptions: Assumptions) -> Iterable[
         # What it wanted when it was last suspended, else a share of what it declares.
         cpu_pct = record.wanted_pct.get(need.vm, need.cpu_pct * assumptions.assumed)
         if need.vm in job.present and not need.bound:
-            # Nobody has a right to more than is declared; on a busy host a little more is measured.
+            # Cap at the declared demand: on a busy host the measured demand is slightly higher.
             measured_pct = min(job.present[need.vm].demand.cpu_pct, need.cpu_pct)
             cpu_pct = max(measured_pct if measured_pct >= IDLE_PCT else 0.0, 0.0 if settled else cpu_pct)
         yield replace(need, cpu_pct=cpu_pct)

@@ -1,4 +1,4 @@
-"""The cluster-wide context switch: from the vjobs to run to a problem of placement, and to their records.
+"""The cluster-wide context switch: builds its placement problem, and updates the vjobs' records.
 
 Suspends, resumes and boots of a vjob go together; the placement engine finds the cheapest plan and its order.
 """
@@ -34,7 +34,7 @@ from lucos.resources.schedulers.queue.packing import Need
 from lucos.resources.schedulers.queue.survey import Survey, VjobView, rules_of
 from lucos.resources.schedulers.queue.vjob import VjobRecord
 
-# Moves cost what they copy; what is free of cost is spread over the nodes.
+# Minimise the memory that migrations copy, then balance the load.
 CHEAPEST = (Objective.MIGRATED_MEMORY, Objective.BALANCE)
 
 
@@ -53,7 +53,7 @@ class Target(msgspec.Struct, frozen=True):
 
 
 def switch_problem(survey: Survey, target: Target) -> Problem:
-    """Bring all vjobs that can be handled to the state the target says."""
+    """The problem of bringing all vjobs that are not held to the target's state."""
     room = survey.room()
     instances = {i.spec.id: i for i in survey.others()}
     fixed = list(instances)
@@ -62,7 +62,7 @@ def switch_problem(survey: Survey, target: Target) -> Problem:
         reserved = survey.snapshots[name].reserved
         nodes[name] = msgspec.structs.replace(node, capacity=node.capacity - reserved)
     for other in instances.values():
-        # Nobody takes from VMs that are not the queue's, however much they want.
+        # If other VMs alone overload a node, raise its capacity so that the problem stays solvable.
         node = nodes[other.node or ""]
         if room.get(node.name, Resources()).cpu_pct < 0.0 and not node.draining:
             enough_pct = node.capacity.cpu_pct - room[node.name].cpu_pct
@@ -90,13 +90,13 @@ def switch_problem(survey: Survey, target: Target) -> Problem:
     rules += [Constraint("fence", (vm,), (node,), continuous=False, label=UNNAMED) for vm, node in places]
     if draining and running:
         rules.append(Constraint("ban", tuple(running), draining, continuous=False, label=UNNAMED))
-    # Other VMs may stay there, whatever they want.
+    # Other VMs may stay on draining nodes, whatever their demand.
     for name in draining:
         ample = nodes[name].capacity + holding([i for i in instances.values() if i.node == name])
         nodes[name] = msgspec.structs.replace(nodes[name], draining=False, capacity=ample)
     configuration = Configuration(nodes, instances)
     problem = problem_of(configuration, rules, fixed=fixed, resumed=resumed, objective=CHEAPEST)
-    # The rules of the live system know nothing of sleep: the queue adds it, and who goes together.
+    # `problem_of` has no rules for suspending, so add them, and group the VMs of each vjob.
     if suspended:
         asleep = Constraint("sleeping", tuple(suspended), continuous=False, label=UNNAMED)
         problem = msgspec.structs.replace(problem, constraints=(*problem.constraints, asleep))
@@ -104,7 +104,7 @@ def switch_problem(survey: Survey, target: Target) -> Problem:
 
 
 def relief_problem(survey: Survey) -> Problem | None:
-    """End the violations of hosts with VMs that are no vjobs, by moving these alone; None: there are none."""
+    """The problem of ending violations by moving only VMs of no vjob; None if there is no need."""
     vjobs = {spec.id for job in survey.jobs for spec in job.record.vjob.vms}
     awake = {name: snapshot for name, snapshot in survey.snapshots.items() if snapshot.node.online}
     theirs = {name: [v for v in s.vms if v.instance.spec.id not in vjobs] for name, s in awake.items()}
@@ -136,7 +136,7 @@ def goal_of(job: VjobView, run: Collection[str]) -> VeState:
 def begun_switch(
     job: VjobView, goal: VeState, plan: Plan, needs: Mapping[str, Need], now_s: float
 ) -> VjobRecord:
-    """The record before the plan is carried out: what becomes of the vjob, and where its VMs will be."""
+    """The record to write before the plan runs: the vjob's new state, and its VMs' future hosts."""
     names = {spec.id for spec in job.record.vjob.vms}
     places = dict(job.record.places)
     for step in plan.actions:
@@ -153,7 +153,7 @@ def begun_switch(
 def ended_switch(
     record: VjobRecord, plan: Plan, outcomes: Mapping[int, Executed | None], clean: bool
 ) -> VjobRecord:
-    """The record afterwards: VMs whose boot is known to have worked have begun.
+    """The record to write after the plan ran. VMs whose boot is confirmed are added to `begun`.
 
     Unless all went as planned (`clean`), the next round checks the vjob's state.
     """
@@ -170,7 +170,7 @@ def ended_switch(
 
 
 def with_unpauses(plan: Plan, jobs: Iterable[VjobView]) -> Plan:
-    """VMs that a failed switch left paused go on when the others of their vjob do."""
+    """Add unpauses for VMs that a failed switch left paused, after the rest of their vjob resumes."""
     steps = list(plan.actions)
     for job in jobs:
         own = [step for step in plan.actions if step.action.vm in job.present]
@@ -207,7 +207,7 @@ def counts_of(plan: Plan) -> dict[str, int]:
 
 
 def overfull(survey: Survey, needs: Iterable[Need]) -> bool:
-    """Whether VMs of vjobs want more of some node than it has for them."""
+    """Whether the vjobs' VMs need more of some node than the room it has for them."""
     room = survey.room()
     load: dict[str, Resources] = {}
     for need in needs:

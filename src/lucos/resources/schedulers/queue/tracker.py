@@ -5,7 +5,7 @@ only while it holds the lease of the queue's head: two never lead at once. Each 
 reads the queue and asks all hosts what runs -> settles what has ended, crashed or was cancelled -> decides
 which vjobs run -> has the solver plan the switch -> records what it is about to do -> does it -> records that
 it is done. A leader that takes over finds on record what its predecessor was doing, waits until hosts have
-finished their orders, and goes on from what is true then.
+finished their orders, and continues from the state that they report.
 Source: Hermenier, Lebre, Menaud, Cluster-Wide Context Switch of Virtualized Jobs, VTDC 2010.
 """
 
@@ -26,18 +26,18 @@ from lucos.resources.schedulers.queue.settings import QueueSettings
 from lucos.resources.schedulers.queue.settling import LeaderMemory
 from lucos.resources.schedulers.queue.vjob import AskQueueClock, Head, QueueChanged, QueueClock
 
-# So many of the lowest names that a node knows try to lead: the first may not reach the registry.
+# This many of the lowest names in the view try to lead, as the first may not reach the registry.
 CANDIDATES = 3
-# One round handles all changes that come within so long.
+# One round handles all changes that arrive within this time.
 GATHER_S = 1.0
 
 
 class _Beat(Reminder, frozen=True):
-    """To oneself: take or renew the lease."""
+    """Timer: take or renew the lease."""
 
 
 class _Look(Reminder, frozen=True):
-    """To oneself: look at the queue."""
+    """Timer: start a round."""
 
 
 class Queue(Actor):
@@ -57,7 +57,7 @@ class Queue(Actor):
         world.send(HYPERVISOR, Subscribe())
 
     def receive(self, message: Message, sender: str) -> None:
-        # The leader asks itself, too, and must not take that question for its answer.
+        # The leader also sends this question to itself, and must not mistake it for the answer.
         if not isinstance(message, AskQueueClock) and self.calls.settle(message):
             return
         match message:
@@ -92,7 +92,7 @@ class Queue(Actor):
         return self.world.now_s() < self._led_until_s
 
     def _beat(self) -> None:
-        """Take or renew the lease, if that is this node's to do; others wait until it is."""
+        """Take or renew the lease, if this node leads or is a candidate."""
         if not self.leads and self._round is not None:
             self._round.abandon()
             self._round = None

@@ -12,15 +12,15 @@ TURNS_MAX = 40
 
 
 class VjobRecord(msgspec.Struct, frozen=True):
-    """What the registry keeps of a vjob, in seconds of the queue's clock (`Head`).
+    """The registry's record of a vjob. Times are in seconds of the queue's clock (`Head`).
 
-    `state` is what the last switch made, or is making, of it; it is so since `changed_s`, and the vjob ran
-    `ran_s` and did not run `waited_s` before. `places` is where its VMs are; those `begun` have been booted,
-    so that one which is missing has ended. Of VMs `in_doubt` the host disappeared, at `doubt_s`.
+    `state` is the goal of the last switch, set at `changed_s`. Before that, the vjob ran for `ran_s` and
+    waited for `waited_s`. `places` has each VM's host. VMs in `begun` have booted, so a missing one has
+    ended. The hosts of VMs `in_doubt` disappeared at `doubt_s`.
 
-    A vjob that has `crashed` starts again, and one that has `failed` ends; `cause` says why. `lost_s` is how
-    long it ran before its last restart. It is `released` when all that it runs after have finished.
-    `started` and `exits` are about its command, by VM; it last started in one at `started_s`.
+    A `crashed` vjob restarts and a `failed` one ends; `cause` says why. `lost_s` is its run time before the
+    last restart. It is `released` once all the vjobs in its `after` have finished. `started` and `exits`
+    track its command by VM; `started_s` is the command's latest start.
     """
 
     vjob: Vjob
@@ -64,7 +64,7 @@ class VjobRecord(msgspec.Struct, frozen=True):
         return self.ran_s + (now_s - self.changed_s if self.state is VeState.RUNNING else 0.0)
 
     def turned(self, state: VeState, now_s: float) -> VjobRecord:
-        """The vjob in another state from now on."""
+        """The record after a change to `state` at `now_s`."""
         if self.state is state:
             return self
         spent_s = now_s - self.changed_s
@@ -109,17 +109,17 @@ class VjobRecord(msgspec.Struct, frozen=True):
 
 
 class Ended(msgspec.Struct, frozen=True):
-    """A vjob in the history, until that time of the queue's clock."""
+    """A vjob in the history, kept until `until_s` of the queue's clock."""
 
     row: VjobRow
     until_s: float
 
 
 class Head(msgspec.Struct, frozen=True):
-    """The queue's clock, which goes on while it has a leader, and how many vjobs were submitted so far.
+    """The queue's clock, which runs while it has a leader, and the count of submitted vjobs.
 
-    `why_not` says of vjobs why they do not run, `cpu_s` what they used (by rank). `strays` are VMs that were
-    given up, by the absent host that may still have them.
+    `why_not` says why each vjob does not run. `cpu_s` is each vjob's CPU time, by rank. `strays` maps each
+    absent host to the abandoned VMs that it may still have.
     """
 
     now_s: float = 0.0

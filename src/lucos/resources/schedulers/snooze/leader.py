@@ -25,7 +25,7 @@ HEIRS = 8
 
 
 class _Manager(msgspec.Struct):
-    """A GM: its charge as it last told, and who was sent to it since."""
+    """A GM: its last reported load, and how many nodes were assigned to it since."""
 
     heard_s: float
     charge: Charge = Charge(nodes=0)
@@ -33,13 +33,13 @@ class _Manager(msgspec.Struct):
 
 
 class LeaderTick(Reminder, frozen=True):
-    """To oneself: send the next heartbeats as leader of this epoch."""
+    """Timer: send the next heartbeats as leader of this epoch."""
 
     epoch: int
 
 
 class Leader:
-    """Exists while this node is GL. It says nothing for one beat: managers and nodes report first."""
+    """Exists while this node is GL. It waits one beat, so that managers and nodes can report first."""
 
     def __init__(self, world: World, settings: SnoozeSettings, election: Election) -> None:
         assert election.claim is not None
@@ -89,7 +89,7 @@ class Leader:
         self._assign()
 
     def _doubt(self, silent: str) -> None:
-        """A node of its group heard no more of a manager: if it missed a beat here too, it is gone."""
+        """Drop a manager that one of its nodes reports as silent, if it missed a beat here too."""
         if silent in self.managers and self._drop_silent(silent, 2.0 * self._settings.beat_s):
             self._appoint()
 
@@ -103,7 +103,7 @@ class Leader:
         return True
 
     def _appoint(self) -> None:
-        """Let there be as many groups as the number of nodes asks for."""
+        """Appoint managers until there are enough groups for the number of nodes."""
         missing = self._wanted() - len(self.managers)
         if missing <= 0:
             return
@@ -121,7 +121,7 @@ class Leader:
             self._send(node, Appoint(self._claim, partition))
 
     def _dismiss(self) -> None:
-        """Too many groups (a manager came back into sight, or nodes left): the smallest goes."""
+        """Dismiss the smallest group if there are too many: a manager reappeared, or nodes left."""
         if len(self.managers) > self._wanted():
             smallest = min(self.managers, key=self._charge)
             del self.managers[smallest]
@@ -133,7 +133,7 @@ class Leader:
         return self._settings.managers or max(1, nodes // self._settings.nodes_per_manager)
 
     def _assign(self) -> None:
-        """Send those who wait to the least charged managers."""
+        """Assign the waiting nodes to the least loaded managers."""
         for node, silent in list(self._waiting.items()) if self._ready else ():
             candidates = [m for m in self.managers if m != silent]
             if candidates:

@@ -1,4 +1,4 @@
-"""The group manager's part of Snooze: heartbeats with its group, relief of overloads, sleep when idle."""
+"""The group manager's part of Snooze: heartbeats, relief of overloads, and standby of idle nodes."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from lucos.resources.schedulers.snooze.messages import (
 from lucos.resources.schedulers.snooze.relocation import evacuate, relieve
 from lucos.resources.schedulers.snooze.settings import SnoozeSettings
 
-# What switching a node takes beyond what the settings say of it.
+# Added to `wake_s` for the timeout of waking a node or putting it into standby.
 SWITCH_MARGIN_S = 60.0
 
 
@@ -40,7 +40,7 @@ class _Node(msgspec.Struct):
 
 
 class ManagerTick(Reminder, frozen=True):
-    """To oneself: send the next heartbeats of this group."""
+    """Timer: send the next heartbeats of this group."""
 
     partition: str
 
@@ -75,7 +75,7 @@ class Manager:
             case Elsewhere():
                 self.nodes.pop(node, None)
             case Help():
-                # Not idle: refused. The node asks again.
+                # Ignored during a round. The node asks again.
                 if self.round is None and node in self.nodes:
                     self._helped_s = self._world.now_s()
                     self._begin("")
@@ -87,7 +87,7 @@ class Manager:
 
     @property
     def charge(self) -> Charge:
-        """That of the whole group."""
+        """The load and capacity of the whole group."""
         known = [node.charge for node in self.nodes.values()]
         load = sum((charge.load for charge in known), Resources())
         capacity = sum((charge.capacity for charge in known if charge.awake), Resources())
@@ -149,7 +149,7 @@ class Manager:
         )
 
     def _emptying(self, snapshots: dict[str, Snapshot], emptied: str) -> Problem | Plan | None:
-        # Into nodes that are in use, so that each time one more is empty.
+        # Move VMs only to nodes in use, so that each success empties one more node.
         used = {name: s for name, s in snapshots.items() if s.vms or s.incoming}
         if emptied not in used or any(s.violation for s in used.values()):
             return None
@@ -179,7 +179,7 @@ class Manager:
     # --- energy -----------------------------------------------------------------------------------------
 
     def _save_energy(self, now_s: float) -> None:
-        """Put one idle node to sleep, or empty one that is under-used."""
+        """Put one idle node into standby, or empty one that is under-used."""
         if self.round is not None or self._switching or now_s - self._helped_s < self._settings.period_s:
             return
         awake = {name: node for name, node in self.nodes.items() if node.charge.awake}
@@ -198,7 +198,7 @@ class Manager:
             self._begin(min(under_used)[1])
 
     def _wake(self, snapshots: dict[str, Snapshot]) -> None:
-        """As many nodes as hold what is too much for those awake."""
+        """Wake enough nodes to take the load above `mid_share`."""
         mid_share = self._settings.mid_share
         beyond = (charge_of(snapshot).share - mid_share for snapshot in snapshots.values())
         wanted = max(1, ceil(sum(max(share, 0.0) for share in beyond)))

@@ -12,9 +12,9 @@ from lucos.resources.schedulers.election import Claim
 
 
 class Charge(msgspec.Struct, frozen=True):
-    """What VMs want of a node, or of a group of `nodes`, and what it has.
+    """The load and capacity of one node, or of a group of `nodes`.
 
-    Of a node also: how many VMs it holds or expects, and whether it is awake.
+    For one node, also how many VMs it holds or expects, and whether it is awake.
     """
 
     load: Resources = Resources()
@@ -32,7 +32,7 @@ class Charge(msgspec.Struct, frozen=True):
 
 
 def charge_of(snapshot: Snapshot) -> Charge:
-    """That of one node, with what it has promised to VMs on their way in."""
+    """The `Charge` of one node, including its reservations for incoming VMs."""
     load = holding(snapshot.instances) + snapshot.reserved
     vms = len(snapshot.vms) + len(snapshot.incoming)
     return Charge(load, snapshot.node.capacity, 1, vms, snapshot.node.online)
@@ -60,13 +60,13 @@ class LeaderBeat(Message, frozen=True):
 
 
 class ManagerBeat(Message, frozen=True):
-    """GM to GL: the charge of its group."""
+    """GM to GL: the load of its group."""
 
     charge: Charge
 
 
 class NoManager(Message, frozen=True):
-    """To who takes the sender for a GM: it is not (any more)."""
+    """Answer to a message for a GM: the sender is not a GM."""
 
 
 # --- LC and GL ------------------------------------------------------------------------------------------
@@ -112,12 +112,12 @@ class Elsewhere(Message, frozen=True):
 
 
 class Help(Message, frozen=True):
-    """LC to GM: this node is in violation. A GM that is not idle refuses by silence: ask again."""
+    """LC to GM: this node is in violation. A busy GM ignores it, so the LC repeats it."""
 
     reason: str
 
 
 class Disband(Message, frozen=True):
-    """GM to LC: the group is no more; ask the GL for another."""
+    """GM to LC: the group has ended; ask the GL for another."""
 
     partition: str

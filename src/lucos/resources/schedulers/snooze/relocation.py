@@ -1,4 +1,4 @@
-"""Snooze's own relocation: greedy, and blind to rules, which only hosts then keep. Pure.
+"""Snooze's own relocation: greedy. It ignores rules, so only the hosts' admission enforces them. Pure.
 
 Source: Feller, Rilling, Morin, CCGrid 2012.
 """
@@ -13,7 +13,7 @@ from lucos.resources.schedulers.snooze.messages import Charge, charge_of
 
 
 class _Loads:
-    """What nodes hold while moves are being chosen."""
+    """The nodes' loads, including the moves chosen so far."""
 
     def __init__(self, snapshots: Mapping[str, Snapshot], mid_share: float) -> None:
         self._snapshots = snapshots
@@ -33,7 +33,7 @@ class _Loads:
         )
 
     def move(self, vm: Instance, source: str, destinations: Iterable[str], reason: str) -> bool:
-        """To the first of `destinations` that has room below the middle share."""
+        """Plan a move to the first of `destinations` that stays within `mid_share`; False if none does."""
         for node in destinations:
             capacity = self._snapshots[node].node.capacity
             after = self.of[node] + vm.demand
@@ -50,8 +50,8 @@ class _Loads:
 def relieve(snapshots: Mapping[str, Snapshot], mid_share: float, max_share: float) -> Plan:
     """Bring nodes above `max_share` of any resource down to `mid_share`, and empty draining ones.
 
-    Of an overloaded node the smallest VM moves that suffices, otherwise the smallest ones together.
-    Destinations are tried from the least loaded on; what finds none stays.
+    An overloaded node loses the smallest VM that suffices, or else several of its smallest.
+    The least loaded destination is tried first. A VM that fits nowhere stays.
     """
     loads = _Loads(snapshots, mid_share)
     over = [n for n in sorted(snapshots) if snapshots[n].node.draining or loads.share(n) > max_share]

@@ -14,7 +14,7 @@ class SnoozeSettings(RoundSettings, frozen=True, forbid_unknown_fields=True):
     """[scheduler.snooze]: a manager for each group of hosts.
 
     `beat_s`: pause between two heartbeats.
-    `timeout_s`: who is silent for so long is gone.
+    `timeout_s`: a host that is silent for this long counts as gone.
     `managers`: number of groups; 0: one for `nodes_per_manager` hosts.
     `nodes_per_manager`: size of a group.
     `period_s`: an overloaded host asks its manager again after so long.

@@ -1,8 +1,8 @@
 """Snooze's actor: the local controller of each node, which may also be group manager, or the group leader.
 
 A local controller (LC) belongs to the group of one manager (GM), answers its heartbeats with its load, and
-asks it for help in a violation. The leader (GL), elected among the managers, knows all groups. Who loses its
-manager asks the leader for another; its VMs run on meanwhile.
+asks it for help in a violation. The leader (GL), elected among the managers, knows all groups. An LC that
+loses its manager asks the leader for another; its VMs run on meanwhile.
 Source: Feller, Rilling, Morin, CCGrid 2012; the number of managers as in VMPlaceS.
 """
 
@@ -50,7 +50,7 @@ ANSWER_S = 2.0
 
 
 class _Check(Reminder, frozen=True):
-    """To oneself: is the manager still there, or the answer? Only the last `turn` counts."""
+    """Timer: check for the manager's heartbeat or an awaited answer. Only the last `turn` counts."""
 
     turn: int
 
@@ -128,7 +128,7 @@ class Snooze(Actor):
         self.leader = None
         self._leader_heard_s = self.world.now_s()
         if self.election.leading:
-            # The one who is promoted gives its group up.
+            # A manager that becomes leader disbands its group.
             self._manage("")
             self.leader = Leader(self.world, self._settings, self.election)
         elif self.managing is not None and claim is not None:
@@ -137,7 +137,7 @@ class Snooze(Actor):
             self._find_manager()
 
     def _as_manager(self, message: Message, sender: str) -> None:
-        """What the leader asks of managers, or an LC of one that is none."""
+        """Handle the leader's messages to managers, and joins sent to a node that is no manager."""
         match message:
             case Appoint(claim=claim, partition=partition) if claim == self.election.claim:
                 self._leader_heard_s = self.world.now_s()
@@ -156,7 +156,7 @@ class Snooze(Actor):
                 self._find_manager(sender)
 
     def _manage(self, partition: str) -> None:
-        """Be the manager of this group, and of none before; "" to be none."""
+        """Disband the current group, and manage `partition` instead ("": none)."""
         if self.managing is not None:
             self.managing.disband()
         here = (self.world, self._settings, self._calls)
@@ -218,7 +218,7 @@ class Snooze(Actor):
             self._charge = charge_of(snapshot)
             asleep = next((view.instance.spec.id for view in snapshot.vms if view.parked), "")
             if asleep and not snapshot.busy:
-                # Hosts that obey a group take this for a part of its plan, and do not complain.
+                # A host with a grant assumes that a plan will resume the VM, and reports no violation.
                 self._in_violation(f"{asleep} was suspended to make room and must be resumed")
         if self.manager:
             self._send(self.manager, NodeBeat(self._charge))
