@@ -29,7 +29,7 @@ from lucos.errors import InputError, LucError, Refused, UnknownObject
 from lucos.model import Event
 
 CONNECTIONS_MAX = 64
-# To VMs, besides: a browser opens many.
+# A separate limit for connections to VMs, since a browser opens many.
 CARRIED_MAX = 512
 T = TypeVar("T")
 
@@ -54,7 +54,7 @@ class Api:
         self._server: asyncio.Server | None = None
 
     async def start(self) -> None:
-        """Listen; a socket file left by a dead agent is replaced, a living one refused."""
+        """Listen on the socket. Replaces a dead agent's socket file; raises `Refused` if an agent answers."""
         self._socket.parent.mkdir(parents=True, exist_ok=True)
         if self._socket.exists():
             try:
@@ -122,7 +122,7 @@ class Api:
                 self._carried += 1
                 try:
                     await line({"ok": True, "result": None})
-                    with suppress(LucError):  # what broke has ended; nobody could read why
+                    with suppress(LucError):  # the raw stream cannot carry an error message
                         await carry(SocketStream(reader, writer), vm)
                 finally:
                     self._carried -= 1
@@ -141,7 +141,7 @@ class Api:
             await line({"ok": True, "result": result})
 
     async def _in_any_case(self, request: Request[Any], answer: Callable[[Any], Awaitable[T]]) -> T:
-        """Try an unknown name again in the letter case that the LUC knows."""
+        """If a name is unknown, retry with its letter case corrected."""
         try:
             return await answer(request)
         except UnknownObject:
@@ -152,7 +152,7 @@ class Api:
 
     async def _dispatch(self, request: Request[Any], reader: asyncio.StreamReader, emit: Emit) -> Any:
         work = asyncio.ensure_future(self._operations.answer(request, emit))
-        # A client that goes away ends what only it was waiting for.
+        # Cancel the operation when the client disconnects.
         gone = asyncio.ensure_future(reader.read(1))
         try:
             await asyncio.wait({work, gone}, return_when=asyncio.FIRST_COMPLETED)

@@ -102,14 +102,14 @@ async def _survey(agent: Surroundings, ve: str = "") -> Surveyed:
 
 
 async def explained(agent: Surroundings, kind: str, error: str, hint: str = "") -> LucError:
-    """A tracker's error for people. When the registry failed, it names the members that do not answer."""
+    """Turn a tracker's error into one for users. A registry failure names the members that are down."""
     if kind == RegistryFailed.__name__:
         return Unreachable(await _blame(agent, error), hint=hint or "luc doctor says what to do")
     return from_wire(kind, error, hint)
 
 
 async def _blame(agent: Surroundings, error: str) -> str:
-    """The error with the members of the registry that do not answer, if that is why."""
+    """The error text, naming the registry's silent members if there are any."""
     members = (await asyncio.to_thread(health, agent.config, HEALTH_S)).members
     silent = [member.host for member in members if member.error and not member.version]
     if not silent:

@@ -24,7 +24,7 @@ from lucos.networks.messages import NETWORKS, Enter, Entered, Exit
 
 CALL = "call"
 ENTER_S, CONNECT_S = 15.0, 5.0
-# Once the caller has closed its side, the connection ends after so much silence of the VM.
+# After the caller has closed its side, the connection ends if the VM is silent for this long.
 SILENCE_S = 600.0
 
 
@@ -37,7 +37,7 @@ class Called(msgspec.Struct, frozen=True):
 
 
 async def call_from(agent: Parts, node: str, called: Called) -> ByteStream:
-    """A connection to the VM from the host `node`, which has it."""
+    """Connect to the VM through its host `node`."""
     if node == agent.node:
         return await call(agent, called)
     tunnel = await agent.transport.tunnel(node, CALL, msgspec.json.encode(called).decode())
@@ -51,7 +51,7 @@ async def call_from(agent: Parts, node: str, called: Called) -> ByteStream:
 
 
 async def answer_call(agent: Parts, argument: str, tunnel: ByteStream) -> None:
-    """Serve another host's `call_from`: the first word says that the VM has answered."""
+    """Serve another host's `call_from`. The first bytes sent confirm that the VM has accepted."""
     try:
         called = msgspec.json.decode(argument, type=Called)
     except msgspec.MsgspecError as error:
@@ -62,7 +62,7 @@ async def answer_call(agent: Parts, argument: str, tunnel: ByteStream) -> None:
 
 
 class _Visit(SocketStream):
-    """A connection by this host's address in the VE's network, which it needs until `close`."""
+    """A connection from this host's address in the VE's network. `close` releases that address."""
 
     def __init__(
         self, agent: Parts, network: int, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
@@ -76,7 +76,7 @@ class _Visit(SocketStream):
 
 
 async def call(agent: Parts, called: Called) -> ByteStream:
-    """A connection from this host; raises `Refused` when the VM takes none."""
+    """Connect to the VM from this host. Raises `Refused` if the VM does not accept."""
     link, port = called.interface, called.port
     address = link.addresses[0].partition("/")[0]
     try:
@@ -103,7 +103,7 @@ async def call(agent: Parts, called: Called) -> ByteStream:
 
 
 async def carry(caller: ByteStream, vm: ByteStream) -> None:
-    """Carry bytes both ways until the VM has said all; then close `vm`."""
+    """Carry bytes both ways until the VM closes its side, then close `vm`."""
     silent = False
 
     async def there() -> None:

@@ -14,10 +14,10 @@ def machine() -> Resources:
 
 
 def capacity(host: Host, whole: Resources) -> tuple[Resources, Resources]:
-    """What our VMs may use at most, and what they share with VMs that are not ours."""
+    """The most that the LUC's VMs may use, and the room that they share with unmanaged VMs."""
     kept_mib = min(host.reserve_mib, whole.memory_mib / 2)
     free = Resources(whole.cpu_pct, whole.memory_mib - kept_mib)
     most = Resources(100.0 * host.cpus or free.cpu_pct, host.memory_mib or free.memory_mib)
-    # Who says how much VMs may use has thought of the host.
+    # An explicit `memory_mib` is assumed to leave enough for the host, so no reserve is subtracted.
     room_mib = max(whole.memory_mib, most.memory_mib) if host.memory_mib else free.memory_mib
     return most, Resources(max(free.cpu_pct, most.cpu_pct), room_mib)

@@ -21,7 +21,7 @@ from lucos.resources.orders import CHECKPOINT_S
 
 class CheckpointOperations(Operations):
     async def checkpoint(self, request: requests.Checkpoint, emit: Emit) -> list[Outcome]:
-        """Keep the disk of a VM as it is now, or all VMs of a VE as they are at one instant."""
+        """Checkpoint the disk of one VM, or all VMs of a VE at one instant."""
         target, note, memory = request.target, request.note, request.memory
         survey = await self._survey(ve_of(target))
         where = locations(survey)
@@ -30,7 +30,7 @@ class CheckpointOperations(Operations):
             question = partial(CheckpointVe, ve=target, note=note, memory=memory)
             return await self._managed(emit, question, CHECKPOINT_S + MARGIN_S, {target, *vms})
         if memory:
-            raise Refused("memory is kept of whole VEs only", hint=f"luc checkpoint {ve_of(target)} --memory")
+            raise Refused("--memory needs a VE, not a VM", hint=f"luc checkpoint {ve_of(target)} --memory")
 
         return await self._each(emit, vms, where, partial(Checkpoint, note=note), CHECKPOINT_S + 5.0)
 
@@ -61,7 +61,7 @@ class CheckpointOperations(Operations):
         return await self._managed(emit, question, SWITCH_TIMEOUT_S, {ve, *chosen.disks})
 
     async def _found(self, ve: str) -> list[VeCheckpoint]:
-        """Raises `UnknownObject` for a VE that neither is there nor has left any."""
+        """The VE's checkpoints. Raises `UnknownObject` if it has none and does not exist."""
         found = await documents_of(self._agent, PREFIX, VeCheckpoint)
         counted = [checkpoint for checkpoint in found if not checkpoint.void]
         mine = [checkpoint for checkpoint in counted if ve in ("", checkpoint.ve.name)]

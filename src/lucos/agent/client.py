@@ -22,7 +22,7 @@ from lucos.model.ready import ready
 
 DEFAULT_SOCKET = Path("/run/luc/agent.sock")
 CONFIGURATION = Path("/etc/luc/agent.toml")
-# Where lucos.lab puts its agents' sockets; importing it would cost `luc ps` more than all the rest.
+# The sockets of lucos.lab's agents. Importing that module would more than double the time of `luc ps`.
 LAB_SOCKETS = (Path("/run/luc-lab"), "*/*/luc/agent.sock")
 LINE_BYTES_MAX = 64 * 1024 * 1024
 ANSWER_TIMEOUT_S = 10.0
@@ -72,13 +72,13 @@ class Client:
             return connection.ask(request, on_event)
 
     def hang_up(self) -> None:
-        """End the latest call, for which another thread may wait: it raises `Unreachable`."""
+        """Abort the latest call. A thread that waits for it gets `Unreachable`."""
         if self._latest is not None:
             with suppress(OSError):  # it has ended
                 self._latest.shutdown(socket.SHUT_RDWR)
 
     def console(self, vm: str) -> tuple[socket.socket, bytes]:
-        """The open line to a VM's console, and what it said already. The caller closes it."""
+        """Open a VM's console. Returns the socket, which the caller closes, and the bytes already read."""
         return self._stream(Console(vm), ANSWER_TIMEOUT_S)
 
     def connect(self, vm: str, port: int) -> tuple[socket.socket, bytes]:
@@ -144,7 +144,7 @@ class _Connection:
 
     @contextmanager
     def _explained(self, op: str) -> Iterator[None]:
-        """Errors of the socket as errors for people; not those of what is done with an answer."""
+        """Turn socket errors into `Unreachable`. Wrap only socket calls, not the handling of answers."""
         try:
             yield
         except TimeoutError:

@@ -21,7 +21,7 @@ from lucos.tomlfile import Document, to_toml
 STATE_DIR = "/var/lib/luc"
 TRANSPORT_PORT = 7410
 MEMBERSHIP_PORT = 7411
-# Where hosts that keep the registry answer agents, and one another.
+# The ports of etcd: for agents, and for its peers.
 REGISTRY_PORT = 7414
 REGISTRY_PEER_PORT = 7415
 
@@ -194,12 +194,12 @@ def _is_endpoint(url: str) -> bool:
 
 
 def dump_config(config: AgentConfig) -> str:
-    """What differs from the defaults, as TOML text; `load_config` reads it back to an equal value."""
+    """The settings that differ from the defaults, as TOML. `load_config` reads back an equal value."""
     return to_toml(_changes(config)).lstrip()
 
 
 def _changes(settings: msgspec.Struct) -> dict[str, Any]:
-    """The fields that have another value than their default, in tables as deep as the settings are."""
+    """The fields that differ from their defaults, as nested tables."""
     changes = {}
     for field in msgspec.structs.fields(settings):
         value = getattr(settings, field.name)

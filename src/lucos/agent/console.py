@@ -36,7 +36,7 @@ class _Terminal:
                 return os.read(self._fd, READ_BYTES)
             except BlockingIOError:
                 await self._ready(self._loop.add_reader, self._loop.remove_reader)
-            except OSError:  # the guest is gone
+            except OSError:  # the guest has ended
                 return b""
 
     async def write(self, data: bytes) -> None:
@@ -113,7 +113,7 @@ async def pump(agent: Parts, kind: str, vm: str, node: str, client: ByteStream) 
         open_line(agent, kind, vm) if node == agent.node else agent.transport.tunnel(node, kind, vm)
     )
     try:
-        # A VNC server speaks first, so a refusal of the other host arrives before the answer.
+        # A VNC server sends first. Wait for that, so a refusal by the other host is raised before `ok`.
         greeting = await line.read() if kind == "screen" else b""
         await client.write(b'{"ok": true, "result": null}\n' + greeting)
     except BaseException:

@@ -1,4 +1,4 @@
-"""Files to and from guests, as pieces of a tar archive in the input and output of commands. Calls block."""
+"""Copies files to and from guests, as pieces of a tar archive piped through commands. Calls block."""
 
 from __future__ import annotations
 
@@ -22,10 +22,10 @@ from lucos.agent import requests
 from lucos.agent.client import Client
 from lucos.errors import InputError, LucError
 
-# Pieces grow while guests pass them within `QUICK_S`: the agent of a slow guest must still answer in time.
+# Pieces grow while a transfer takes under `QUICK_S`, so that a slow guest agent does not time out.
 PIECE_MIN_BYTES, PIECE_MAX_BYTES = 64 * 1024, 1024 * 1024
 QUICK_S = 3.0
-# Of all guests together, in one answer.
+# The limit for one answer, over all guests.
 ANSWER_BYTES_MAX = 32 * 1024 * 1024
 ARCHIVE_BYTES_MAX = 2**30
 _TOO_LARGE = "too large: luc cp copies up to 1 GiB; luc forward --help shows how scp reaches VMs"
@@ -33,7 +33,7 @@ Progress = Callable[[str, int, int], None]
 
 
 class Copied(msgspec.Struct):
-    """The VMs for which it is `done`, why it `failed` for others, and special files that were `left_out`."""
+    """The VMs that are `done`, the error of each that `failed`, and the special files `left_out`."""
 
     done: list[str] = []
     failed: dict[str, str] = {}
@@ -41,7 +41,7 @@ class Copied(msgspec.Struct):
 
 
 class _Guests:
-    """The VMs of one copy. Each has a `folder` for it. Those that have `failed` do not stop the others."""
+    """The VMs of one copy, each with a temporary `folder`. A VM that has `failed` does not stop the rest."""
 
     def __init__(self, client: Client, target: str, timeout_s: float) -> None:
         self._client, self._target, self._timeout_s = client, target, timeout_s
@@ -59,7 +59,7 @@ class _Guests:
                 self._ask(f"rm -rf {self.folder}", self.vms, b"", {})
 
     def run(self, line: str, data: bytes = b"", vms: list[str] | None = None) -> dict[str, bytes]:
-        """What it printed in the folder of each VM that has not failed."""
+        """Run `line` in the folder of each VM that has not failed. Returns the output by VM."""
         vms = [vm for vm in vms or self.vms if vm not in self.failed]
         return self._ask(f"cd {self.folder} && {line}", vms, data, self.failed) if vms else {}
 
@@ -90,7 +90,7 @@ def copy_to(
     timeout_s: float = 300.0,
     progress: Progress = lambda *_: None,
 ) -> Copied:
-    """As `cp -R source path` in each VM of `target`. Raises `OSError` for files here."""
+    """As `cp -R source path` into each VM of `target`. Raises `OSError` for local files."""
     name = posixpath.basename(posixpath.abspath(source))
     with tempfile.TemporaryFile() as file, _Guests(client, target, timeout_s) as guests:
 
@@ -121,7 +121,7 @@ def copy_from(
     timeout_s: float = 300.0,
     progress: Progress = lambda *_: None,
 ) -> Copied:
-    """The other way. Of several VMs, each gets a folder in `destination`."""
+    """Copy `path` from the VMs of `target`. With several VMs, each gets a folder in `destination`."""
     path = posixpath.normpath(path)
     if not (name := posixpath.basename(path)):
         raise InputError("name a file or folder below /", hint="luc image export writes whole disks")
@@ -150,7 +150,7 @@ def copy_from(
 
 
 def _receive(guests: _Guests, sizes: dict[str, int], folder: Path, progress: Progress) -> None:
-    """Fetch the archives, from all guests in step, into files that are called as their VMs."""
+    """Fetch the archives from all guests in step, each into a file named after its VM."""
     at = 0
     while vms := [vm for vm, size in sizes.items() if size > at and vm not in guests.failed]:
         piece_bytes = guests.piece_bytes
@@ -160,7 +160,7 @@ def _receive(guests: _Guests, sizes: dict[str, int], folder: Path, progress: Pro
             pieces = guests.pass_piece(f"dd if=archive {blocks}", vms=vms[first : first + together])
             for vm, piece in pieces.items():
                 if len(piece) != min(piece_bytes, sizes[vm] - at):
-                    guests.failed[vm] = "a piece is missing"
+                    guests.failed[vm] = "the guest sent incomplete data; run luc cp again"
                 with (folder / vm).open("ab") as file:
                     file.write(piece)
         at += piece_bytes
@@ -168,7 +168,7 @@ def _receive(guests: _Guests, sizes: dict[str, int], folder: Path, progress: Pro
 
 
 def unpack(archive: tarfile.TarFile, place: Path, strip: int = 1) -> list[Path]:
-    """A guest wrote the archive, so it gets only plain files and folders, and only below `place`.
+    """Unpack a guest's untrusted archive: only plain files and folders, and only below `place`.
 
     Names lose their first `strip` parts. Returns what was left out.
     """

@@ -51,7 +51,7 @@ class DiskOperations(Operations):
         return (await self._managed(emit, question, 90.0, {request.vm}))[0]
 
     async def info(self, request: requests.Info) -> Info:
-        """A data disk is meant when nothing else has its name, or by `NAME+disk`."""
+        """Also describes data disks: by `NAME+disk`, or by a name that nothing else has."""
         name = request.name.removesuffix(OF_DISK)
         try:
             return await super().info(request)
@@ -75,7 +75,6 @@ class DiskOperations(Operations):
         return Info("disk", name, facts=facts)
 
     async def disk(self, request: requests.Disk, emit: Emit) -> Outcome:
-        """Make a data disk, or do something else to one."""
         if request.image:
             await self._agent.check_image(request.image)
         question = partial(

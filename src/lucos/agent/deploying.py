@@ -13,7 +13,7 @@ from lucos.hypervisors.hostkeys import with_host_seed
 from lucos.model import Outcome
 from lucos.model.fleet import Fleet
 
-# Each step has a limit of its own.
+# Effectively unlimited: each step has its own timeout.
 DEPLOY_S = 7 * 86_400.0
 
 

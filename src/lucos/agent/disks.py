@@ -37,9 +37,9 @@ START_TIMEOUT_S = 20.0
 RESTART_S = 1.0
 PEERS_MAX = 32
 IMAGES, SHARED_IMAGES = "store", "images"
-"""The folders of images: those of this machine or its choice, and those that hosts keep for each other."""
+"""The folders of images: this machine's own store, and the store that hosts share."""
 STORAGE_TAG = "storage"
-"""Of a member: the address at which others read images from it, where that is another than its own."""
+"""A member's tag with its address for image traffic, if that differs from its main address."""
 
 log = logging.getLogger("lucos.disks")
 
@@ -49,23 +49,23 @@ def disks_dir(config: AgentConfig) -> Path:
 
 
 def disks_socket(config: AgentConfig) -> Path:
-    """Where QEMU finds the disks: the same on all hosts, as VMs take the path with them."""
+    """QEMU's socket for disks. It must be the same on all hosts, as migrating VMs keep the path."""
     return Path(config.agent.socket).with_name("disks.sock")
 
 
 def guard_file(config: AgentConfig) -> Path:
-    """What tells the host's watchdog which VMs may run; it must not survive a reboot."""
+    """The file that lists for the watchdog which VMs may run. It must not survive a reboot."""
     return Path(config.agent.socket).with_name("guard")
 
 
 def certificates(config: AgentConfig) -> Certificates:
-    """This host's, for services that speak plain TLS."""
+    """This host's certificates, for services that use plain TLS."""
     security = config.security
     return Certificates(Path(security.ca), Path(security.certificate), Path(security.key))
 
 
 def shares_images(config: AgentConfig) -> bool:
-    """Whether the hosts of the LUC keep images for each other without anybody's choice."""
+    """Whether the hosts share images automatically (the store `luc:`)."""
     return config.images.stores == (SHARED,)
 
 
@@ -119,12 +119,12 @@ class DiskService:
         self._watch = Thread(target=self._look_after, name="disks", daemon=True)
 
     def start(self) -> None:
-        """Start it unless it runs, and wait until it answers; blocks. Raises `OperationFailed`."""
+        """Start the service unless it runs, and wait until it answers. Raises `OperationFailed`."""
         self._ensure()
         self._watch.start()
 
     def introduce(self, members: list[Member]) -> None:
-        """Tell it of the hosts that are there, so that they read images from each other; blocks."""
+        """Send the service the nearest present hosts, so that it can read images from them; blocks."""
         here = next((member.coordinate for member in members if member.node == self._node), None)
         peers = [
             Peer(
@@ -137,43 +137,43 @@ class DiskService:
             if other.present and other.node != self._node
         ]
         nearest = sorted(peers, key=lambda peer: peer.distance_s)[:PEERS_MAX]
-        with suppress(LucError):  # it is being started again
+        with suppress(LucError):  # the service is restarting
             control.ask(self._folder, "know", object, others=msgspec.to_builtins(nearest))
 
     def hold(self, images: list[str]) -> None:
-        """Have it keep copies of the images that VMs may have to start again from here; blocks."""
+        """Make the service keep local copies of these images, for restarting VMs; blocks."""
         with suppress(LucError):
             control.ask(self._folder, "hold", object, images=images)
 
     def reach_registry(self, endpoints: list[str]) -> None:
-        """Have it ask these members of the registry from now on; blocks."""
+        """Send the service the registry's current endpoints; blocks."""
         if self._shares and endpoints != self._endpoints:
             with suppress(LucError):
                 control.ask(self._folder, "reach_registry", object, endpoints=endpoints)
                 self._endpoints = [*endpoints]
 
     def hand_over(self, *, alone: bool) -> None:
-        """Have others keep the images that this host has, or this one all if it is `alone`; blocks.
+        """Hand this host's images over to the other hosts, or keep all here if it is `alone`; blocks.
 
-        Raises `Refused` while that cannot be done.
+        Raises `Refused` while that is not possible.
         """
         if self._shares:
             control.ask(self._folder, "hand_over", object, alone=alone)
 
     def forget_host(self, node: str) -> None:
-        """Have others keep the images of a host that is gone for good, and give up its journals; blocks."""
+        """Move a removed host's share of the images to other hosts, and drop its journals; blocks."""
         with suppress(LucError):  # the store may have been on that host
             control.ask(self._folder, "forget_journals", object, node=node)
         if self._shares:
             control.ask(self._folder, "forget_host", object, node=node)
 
     def void(self, until: Mapping[str, float]) -> None:
-        """Have it refuse the certificates of removed hosts, as `Exclusion.voided` tells them; blocks."""
+        """Make the service refuse removed hosts' certificates, as given by `Exclusion.voided`; blocks."""
         if until == self._voided:
             return
         try:
             control.ask(self._folder, "void", object, until=until)
-        except Unreachable:  # it is being started again
+        except Unreachable:  # the service is restarting
             return
         except LucError:
             log.warning(
@@ -202,7 +202,7 @@ class DiskService:
     def _look_after(self) -> None:
         while not self._closing.is_set():
             try:
-                # No answer comes while it runs.
+                # This call blocks until the service ends.
                 control.ask(self._folder, "last", object)
             except Unreachable:
                 log.warning("the disk service ended; it is started again")
@@ -216,7 +216,7 @@ class DiskService:
 
 
 def main(config: AgentConfig) -> None:
-    """Become the disk service of this host, once no other process is that."""
+    """Wait until no other disk service runs on this host, then exec the service."""
     folder = disks_dir(config)
     keep_private(config)
     private_folder(folder)

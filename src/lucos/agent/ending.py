@@ -17,7 +17,7 @@ class Removed(Refused):
 
 @ready
 class Ending(msgspec.Struct, frozen=True):
-    """`error` is the name of its class: `Removed` for a host that may not come back."""
+    """`error` is the name of the error's class: `Removed` for a host that may not come back."""
 
     error: str
     message: str

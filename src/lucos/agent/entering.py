@@ -14,7 +14,7 @@ from lucos.hypervisors.hostkeys import host_key
 
 class CallingOperations(Operations):
     async def called(self, request: requests.Connect) -> tuple[str, Called]:
-        """The host of a VM, and how that calls it."""
+        """The VM's host, and the description of the connection for that host."""
         spec, node = await self.locate(request.vm)
         full, link = spec.id, spec.interface
         if link is None:

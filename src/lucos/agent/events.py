@@ -133,7 +133,7 @@ class EventLog:
         return bool(self._queues)
 
     def ask_peers(self, peers: list[str]) -> None:
-        """Ask (again) the nodes `peers` to push their events here, if anybody follows."""
+        """Ask `peers` to push their events here, or renew that request, if a client follows events."""
         for peer in peers if self._queues else ():
             if peer != self._node:
                 self._send(address(peer, EVENTS), FollowEvents())

@@ -26,10 +26,10 @@ if TYPE_CHECKING:
     from lucos.agent.requests import Exec
     from lucos.agent.surroundings import Surroundings
 
-# For one answer; longer commands are asked after again. It is short while others may wait for their turn.
+# The wait for one answer; longer commands are polled. The short wait applies while other VMs queue.
 PART_S, SHORT_PART_S = 5.0, 0.5
 MOVING_S = 1.0
-# Guests of one host that are asked at a time. More would wait there, and miss their time for an answer.
+# Concurrent requests per host. More would queue on the host and time out.
 PER_HOST, PER_HOST_WITH_DATA = 24, 4
 # What all guests together may print: the answer is one line of the API.
 PRINTED_BYTES_MAX = 48 * 1024 * 1024
@@ -37,17 +37,17 @@ CUT = "more was printed than can be shown"
 
 
 async def run_in_guests(agent: Surroundings, request: Exec) -> list[GuestRan]:
-    """What a line of the shell came to in each of the VMs meant by `target`, which may have `*` and `?`."""
+    """Run a shell line in each VM of `target`, which may contain `*` and `?`."""
     survey, target = await survey_of(agent), request.target
     where = locations(survey)
-    # VMs of hosts that do not answer are reported; those that were stopped are not meant.
+    # Skip stopped VMs. VMs on silent hosts stay in, and are reported as errors.
     awake = {*known_vms(survey)} - {vm for ve in survey.ves for vm in ve.off}
     if request.vms:
         vms = list(request.vms)
     elif set(target) & set("*?["):
         vms = [vm for vm in known_vms(survey) if vm in awake and matches(vm, target)]
         if not vms:
-            raise UnknownObject(f"no VM that runs is called {target}", hint="luc ps lists them")
+            raise UnknownObject(f"no running VM matches {target}", hint="luc ps lists them")
     else:
         known = resolve_target(survey, target)
         vms = [vm for vm in known if vm in awake] or known
@@ -87,7 +87,7 @@ async def run_in_guest(
     data: bytes = b"",
     turn: asyncio.Semaphore | None = None,
 ) -> Ran:
-    """Run a line with `data` as its input, and wait for its end. Each question to the host takes a `turn`."""
+    """Run a line with `data` as its input, and wait for its end. Each request holds the semaphore `turn`."""
     now_s, until_s, pid, asked = asyncio.get_running_loop().time, 0.0, 0, False
     while True:
         if not node:
@@ -105,7 +105,7 @@ async def run_in_guest(
             if not (pid or moved) or isinstance(error, ResultLost) or now_s() > until_s:
                 raise error
             asked = True
-            # The VM may just move: the command goes on there.
+            # The VM may be migrating. The command continues on its new host.
             await asyncio.sleep(MOVING_S)
             node = locations(await survey_of(agent)).get(vm, node)
         elif answer.ran.code is not None:

@@ -15,7 +15,7 @@ from lucos.agent.surroundings import Surroundings
 from lucos.errors import Unreachable
 from lucos.model import Event
 
-# A host that asks all others needs a while to connect to those that it never met.
+# In a large LUC, the host first has to connect to hosts outside its view.
 EVENTS_S, MANY_EVENTS_S = 2.0, 10.0
 
 
@@ -45,7 +45,7 @@ async def tell_events(agent: Parts, request: requests.Events, emit: Emit) -> Non
 async def past_events(
     agent: Surroundings, hosts: Sequence[str], since_s: float, limit: int
 ) -> tuple[list[Event], list[str]]:
-    """The last events of these hosts in their order, and who did not answer."""
+    """The last `limit` events of these hosts in order of time, and the hosts that did not answer."""
 
     async def ask(host: str) -> tuple[str, tuple[Event, ...] | None]:
         try:
@@ -59,7 +59,7 @@ async def past_events(
     timeout_s = EVENTS_S if agent.whole else MANY_EVENTS_S
     past: list[Event] = []
     silent = []
-    # Many hosts have more events in all than are to be kept here.
+    # Merge each answer as it arrives, to bound the memory in a large LUC.
     for answered in asyncio.as_completed([ask(host) for host in hosts]):
         host, found = await answered
         if found is None:

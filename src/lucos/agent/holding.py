@@ -16,11 +16,11 @@ from lucos.model import Restart, RestartFrom, VeCheckpoint, VeState, VirtualEnvi
 
 LOOK_S = 10.0
 MANY_HOSTS = 10
-"""With so many hosts each looks half as often, and so on."""
+"""Each further MANY_HOSTS hosts add LOOK_S to the polling interval."""
 
 
 def images_to_hold(ves: Iterable[VirtualEnvironment], found: Sequence[VeCheckpoint]) -> list[str]:
-    """The images, or versions made by the checkpoints `found`, of all VMs that are started again."""
+    """The images, or versions from the checkpoints `found`, of all VMs that restart after a failure."""
     images: dict[str, None] = {}
     for ve in ves:
         if ve.reliability.restart is Restart.NEVER or ve.state is VeState.TERMINATED:
@@ -34,7 +34,7 @@ def images_to_hold(ves: Iterable[VirtualEnvironment], found: Sequence[VeCheckpoi
 
 
 async def keep_holding(agent: Surroundings, disks: DiskService) -> None:
-    """Tell the disk service what is needed, as long as this runs."""
+    """Periodically send the disk service the images to keep, until cancelled."""
     while True:
         with suppress(Unreachable):
             ves = await documents_of(agent, VES, VirtualEnvironment)

@@ -49,10 +49,10 @@ class HostOperations(Operations):
         elif others and self._agent.config.images.offer and not request.force:
             raise Refused(
                 f"{self._agent.node} keeps the images of this LUC: {', '.join(others)} could start no VM",
-                hint="luc image export saves them; luc leave --force goes all the same",
+                hint="luc image export saves them; luc leave --force leaves anyway",
             )
         await self._agent.keeper.leave()
-        # What is published elsewhere is no longer taken here, also when no agent runs.
+        # Drop the published ports now: their rules would otherwise outlive the agent.
         self._agent.runtime.deliver(NETWORKS, TakePorts((), {}), PORTS)
         self._agent.exclusion.close()
         await self._agent.roster.remove(self._agent.node, self._agent.node, time.time())
@@ -64,13 +64,13 @@ class HostOperations(Operations):
         if not member and not named:
             raise unknown("host", node, {member.node for member in self._agent.members()})
         if node == self._agent.node:
-            raise Refused(f"{node} is the asked agent's own host", hint="luc leave takes it out")
+            raise Refused(f"{node} cannot remove itself", hint=f"run luc leave on {node}")
         if member:
             answer = await self._agent.runtime.ask(MEMBERSHIP, lambda c: Remove(c, node), REMOVAL_TIMEOUT_S)
             assert isinstance(answer, Removed)
             if not answer.ok:
                 raise Refused(
-                    answer.error, hint=f"luc node drain {node} and luc leave there are for live hosts"
+                    answer.error, hint=f"for a live host: luc node drain {node}, then luc leave on it"
                 )
         await self._agent.keeper.remove(node)
         await self._agent.roster.remove(node, self._agent.node, time.time())
@@ -138,7 +138,7 @@ class HostOperations(Operations):
                 found |= {outcome.vm: outcome for outcome in outcomes}
                 if all(outcome.ok for outcome in outcomes):
                     break
-                await asyncio.sleep(1.0)  # something was under way with a VM
+                await asyncio.sleep(1.0)  # a VM was busy with another action
         finally:
             limit.cancel()
         return list(found.values())
@@ -149,7 +149,7 @@ class HostOperations(Operations):
         return answer
 
     async def _end_migrations(self, after_s: float) -> None:
-        """VMs that are still on their way then stay here."""
+        """Abort the migrations that are still running after `after_s`."""
         await asyncio.sleep(after_s)
         for view in (await self._snapshot()).vms:
             if view.migrating_to:

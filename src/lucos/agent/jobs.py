@@ -189,7 +189,7 @@ class _Run:
 
     async def _start(self) -> None:
         command, offset = self.task.command, 0
-        # A name of its own, as a piece of an earlier try may still be on its way.
+        # Use a unique name, as a piece of an earlier try may still be in transit.
         archive = f"$files/input{secrets.token_hex(4)}"
         await self._sh("mkdir -p $home $files ${state%/*}")
         read = self._port.files.read
@@ -216,7 +216,7 @@ class _Run:
         return replace(ended, results=await self._store("results", 0, results_bytes))
 
     async def _store(self, what: str, begin: int, end: int) -> str:
-        """Copy a range of a file from the guest to the store; its name there."""
+        """Copy a range of a guest's file to the store, and return its name there."""
         if not end:
             return ""
         name = f"{self.task.key}.{secrets.token_hex(4)}.{what}"

@@ -29,7 +29,7 @@ def shuts_down() -> bool:
 
 
 def evacuate(config: AgentConfig) -> None:
-    """Have the agent empty this host, and tell what became of each VM."""
+    """Ask the agent to empty this host, and print its events and the VMs that failed."""
 
     def tell(event: Event) -> None:
         print(f"luc: {event.subject}: {event.text}", flush=True)

@@ -18,7 +18,7 @@ from lucos.agent.config import AgentConfig
 from lucos.agent.ending import clear_ending, write_ending
 from lucos.errors import LucError, OperationFailed
 
-# Whoever started the agent kills it 15 s after it was told to stop.
+# The agent's supervisor kills it 15 s after asking it to stop.
 STOPPING_S = 12.0
 _M_ARENA_MAX = -8
 
@@ -66,7 +66,7 @@ async def _serve(config: AgentConfig) -> None:
 
 
 def _stop_in_time(code: int) -> None:
-    """Threads that wait for libvirt or for disks do not hold up the end of this process for long."""
+    """Force the exit after `STOPPING_S`, in case threads still wait for libvirt or for disks."""
 
     def give_up() -> None:
         busy = sorted(thread.name for thread in threading.enumerate() if not thread.daemon)

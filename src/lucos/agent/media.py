@@ -1,4 +1,4 @@
-"""Checks that the images of VMs are there, that disks are disks and CDs are CDs, and that they boot."""
+"""Checks that VMs' images exist, are of the right kind (disk or CD), and can boot."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ async def check_images(agent: Parts, vms: Sequence[VmSpec]) -> None:
 
 
 async def warn_of_firmware(agent: Parts, vms: Sequence[VmSpec], emit: Emit) -> None:
-    """No refusal: UEFI finds loaders outside of EFI partitions too, and a guest may have installed one."""
+    """Only warn: UEFI also finds loaders outside EFI partitions, and a guest may have installed one."""
     kinds = {(vm.hardware.firmware, vm.image, vm.cdroms): vm for vm in reversed(vms)}
     for vm in kinds.values():
         firmware, media = vm.hardware.firmware, [image for image in (vm.image, *vm.cdroms[:1]) if image]

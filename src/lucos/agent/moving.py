@@ -17,7 +17,7 @@ from lucos.model import Event
 MIGRATION_S = 86400.0
 """The agent's wait for a migration. The client times out earlier if no progress arrives."""
 _FIRST_S, _LAST_S = 1.0, 60.0
-"""Between two reports, at the beginning and of a migration that lasts for hours."""
+"""The shortest and the longest interval between reports. It grows as the migration goes on."""
 _ANSWER_S = 5.0
 
 
@@ -46,7 +46,7 @@ class Progress(Message, frozen=True):
 
 
 async def progress_of(hypervisor: Hypervisor, question: AskProgress) -> Progress:
-    with suppress(LucError):  # it has just left
+    with suppress(LucError):  # the VM has just left
         if found := await hypervisor.migration_progress(question.vm):
             return Progress(question.call_id, found.done_pct, found.rate_mibps, found.left_s)
     return Progress(question.call_id)
@@ -55,11 +55,11 @@ async def progress_of(hypervisor: Hypervisor, question: AskProgress) -> Progress
 async def tell_progress(
     runtime: RealRuntime, vm: str, node: str, tell: Callable[[Event], Awaitable[None]]
 ) -> None:
-    """Tell how the migration of `vm` away from `node` comes along, until cancelled or nobody listens."""
+    """Report the progress of `vm`'s migration from `node`, until cancelled or the client disconnects."""
     begun_s = time.monotonic()
     with suppress(ConnectionError):
         while True:
             await asyncio.sleep(min(max(_FIRST_S, (time.monotonic() - begun_s) / 50), _LAST_S))
-            with suppress(LucError):  # an older release, or one that has other things to do
+            with suppress(LucError):  # the source runs an older release, or is busy
                 progress = await runtime.ask(address(node, AGENT), lambda c: AskProgress(c, vm), _ANSWER_S)
                 await tell(Event(time.time(), node, "migration.progress", vm, str(progress)))

@@ -66,7 +66,7 @@ from lucos.resources.messages import HOST, Executed
 from lucos.resources.orders import REBOOT_S
 
 AGAIN_S = 0.5
-# For what surrounds an action whose own limit is known.
+# Added to an action's own timeout, for the steps around it.
 MARGIN_S = 40.0
 
 
@@ -350,7 +350,9 @@ class Operations:
         full = resolve_vm(survey, vm)
         node, instance = host_of(survey, full), instances_of(survey)[full]
         if instance.state is VmState.SLEEPING:
-            raise Refused(f"{full} is suspended", hint=f"luc info {instance.spec.ve} shows more")
+            raise Refused(
+                f"{full} is suspended", hint=f"luc info {instance.spec.ve} shows the state of its VE"
+            )
         return instance.spec, node
 
     async def spelled(self, request: Request[Any]) -> Request[Any]:
@@ -370,7 +372,7 @@ class Operations:
         for field in _NAMES & set(request.__struct_fields__):
             name = getattr(request, field)
             if isinstance(name, str) and name not in known:
-                # A host that is gone is known by nothing but its name, which has small letters.
+                # A removed host is not in `known`, but host names are always in lower case.
                 found[field] = spelled(name, known) or (name.lower() if field == "node" else name)
         return msgspec.structs.replace(request, **found)
 

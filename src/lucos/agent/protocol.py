@@ -22,7 +22,7 @@ from lucos.model.ready import ready
 
 API_VERSION = 1
 REQUEST_BYTES_MAX = 4 * 1024 * 1024
-"""Of one request. Hosts tell each other of all their VMs in one message, which may be as large."""
+"""The limit for one request. A host's report of all its VMs is one message with the same limit."""
 
 
 @ready
@@ -207,7 +207,7 @@ class DrainReport(msgspec.Struct, frozen=True):
 
 
 WARNING = "warning"
-"""The kind of an event that tells what an answer lacks."""
+"""The kind of event that warns of an incomplete answer."""
 
 
 class Status(StrEnum):

@@ -36,7 +36,7 @@ ANSWER_TIMEOUT_S = 15.0 + 0.2 * VJOBS_MAX
 
 
 async def vjobs_of(agent: Parts) -> dict[str, VjobRow]:
-    """The queue by name; empty where the scheduler is another."""
+    """The queued jobs by name; empty if the scheduler is not `queue`."""
     if agent.config.scheduler.strategy != "queue":
         return {}
     return {row.name: row for row in await QueueOperations(agent).queue(requests.Queue())}

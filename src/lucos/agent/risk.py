@@ -23,9 +23,9 @@ class AskRisk(Message, frozen=True):
 
 
 class Risk(Message, frozen=True):
-    """The image store lacks so many bytes of the VM's disks, the oldest since `since_s` (Unix time).
+    """The image store lacks `size_bytes` of the VM's disks; the oldest write is from `since_s` (Unix time).
 
-    `known` is False when that cannot be said. `replicas` says which hosts have copies of its writes.
+    `known` is False if the host cannot tell. `replicas` names the hosts that have copies of its writes.
     """
 
     call_id: int
@@ -42,14 +42,14 @@ class Risk(Message, frozen=True):
 
 
 async def risk_of(hypervisor: Hypervisor, question: AskRisk) -> Risk:
-    with suppress(LucError):  # it has just left
+    with suppress(LucError):  # the VM has just left
         size_bytes, since_s, replicas = await hypervisor.unsaved(question.vm, question.disk)
         return Risk(question.call_id, size_bytes, since_s, known=True, replicas=replicas)
     return Risk(question.call_id)
 
 
 async def tell_risk(runtime: RealRuntime, vm: str, node: str, disk: str = "") -> dict[str, str]:
-    """What `luc info` says of it; nothing when that host does not say."""
+    """The facts about unsaved data for `luc info`; empty if the host does not report them."""
     with suppress(LucError):  # an older release
         risk = await runtime.ask(address(node, AGENT), lambda c: AskRisk(c, vm, disk), _ANSWER_S)
         if isinstance(risk, Risk) and risk.known:

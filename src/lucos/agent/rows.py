@@ -75,7 +75,7 @@ def address_of(spec: VmSpec) -> str:
 
 
 def node_rows(survey: Surveyed, members: Iterable[Member]) -> list[NodeRow]:
-    """All hosts: those of the survey, and the `members` that the asked one knows."""
+    """The rows of all hosts: those in the survey, and the asked agent's `members`."""
     known = {member.node: member for member in (*survey.members, *members)}
     rows = []
     for _, member in sorted(known.items()):
@@ -103,7 +103,7 @@ def node_rows(survey: Surveyed, members: Iterable[Member]) -> list[NodeRow]:
 
 
 def ways_to(ve: VirtualEnvironment, host: str, vm: str = "") -> dict[str, Detail]:
-    """What people type or open to reach a VE, or one VM of it, when they know the address `host`."""
+    """The addresses and commands by which users reach a VE or one `vm`. `host` is this host's address."""
     at = f"[{host}]" if ":" in host else host
     mine = [entry for entry in ve.publish if not vm or vm in entry.vms]
     ports = [
@@ -129,7 +129,7 @@ def ways_to(ve: VirtualEnvironment, host: str, vm: str = "") -> dict[str, Detail
 
 
 def ve_rows(survey: Surveyed, room: Mapping[str, int] | None = None) -> list[VeRow]:
-    """`room` has the bytes that the disks of VMs take which are off."""
+    """`room` has the bytes that the disk of each stopped VM takes in the store."""
     where = locations(survey)
     views = (view for snapshot in survey.snapshots.values() for view in snapshot.vms)
     states = {view.instance.spec.id: view.instance.state for view in views if not view.trouble}

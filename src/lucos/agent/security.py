@@ -1,8 +1,8 @@
 """A LUC's authority, its hosts' certificates and the membership keyring, as files.
 
 The authority is `ca.pem` and `ca.key` in one directory; a host's certificate is `NODE.pem` and `NODE.key`
-beside them and serves both ends of mutual TLS. A keyring has one base64 AES key a line: the first seals, all
-open. Nothing here overwrites a file: that raises `AlreadyExists`.
+beside them and serves both ends of mutual TLS. A keyring has one base64 AES key a line: the first encrypts,
+all decrypt. Nothing here overwrites a file: that raises `AlreadyExists`.
 """
 
 from __future__ import annotations
@@ -67,19 +67,19 @@ def issue_certificate(directory: Path, node: str, addresses: Iterable[str]) -> t
 
 
 def create_key() -> tuple[ec.EllipticCurvePrivateKey, bytes]:
-    """A host's new key, and it as PEM text."""
+    """A new host key, and its PEM text."""
     key = ec.generate_private_key(ec.SECP256R1())
     return key, _pem(key)
 
 
 def request_certificate(node: str, key: ec.EllipticCurvePrivateKey) -> bytes:
-    """What a host that holds `key` sends to the authority, as PEM text."""
+    """A certificate signing request for `key`, as PEM text."""
     request = x509.CertificateSigningRequestBuilder().subject_name(_name(node)).sign(key, hashes.SHA256())
     return request.public_bytes(serialization.Encoding.PEM)
 
 
 def read_request(request: bytes) -> ec.EllipticCurvePublicKey:
-    """The key that a request is for, which its sender holds; raises `InputError`."""
+    """The public key of a signing request, after checking its signature. Raises `InputError`."""
     try:
         read = x509.load_pem_x509_csr(request)
         public = read.public_key()
@@ -99,7 +99,7 @@ def sign_request(
 ) -> bytes:
     """The certificate of host `node` for a key that `read_request` gave, as PEM text.
 
-    Names and addresses are the caller's, who has checked them. `issued_s` of it is later than `after_s`.
+    The caller has checked the name and addresses. The certificate's `issued_s` is later than `after_s`.
     Raises as `issue_certificate`.
     """
     names = _alternatives(node, addresses)
@@ -122,7 +122,7 @@ def _alternatives(node: str, addresses: Iterable[str]) -> x509.SubjectAlternativ
 
 
 def check_name(node: str) -> None:
-    """Raise `InputError` unless a host may be called so."""
+    """Raise `InputError` unless `node` is a valid host name."""
     if not _NODE.fullmatch(node):
         raise InputError(f"{node!r} is not a host name", hint="use small letters, digits, dots and hyphens")
 
@@ -171,7 +171,7 @@ def _decode_key(text: str, path: Path, line: int) -> bytes:
     except binascii.Error:
         key = b""
     if len(key) != KEY_BYTES:
-        hint = "copy the keyring of another host: all have the same"
+        hint = "copy the keyring of another host: it is the same on all hosts"
         raise InputError(f"not a base64 key of {KEY_BYTES} bytes", file=str(path), line=line, hint=hint)
     return key
 

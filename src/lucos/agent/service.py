@@ -78,7 +78,7 @@ log = logging.getLogger("lucos.agent")
 LEAVE_TIMEOUT_S = 2.0
 FIND_TIMEOUT_S = 3.0
 ASIDE_TIMEOUT_S = 6.0
-# Where a host does not know all others, it reads their addresses so often.
+# How often a host with a partial view reads the addresses of all hosts.
 MEET_S = 600.0
 
 
@@ -206,7 +206,7 @@ class Agent:
         await self.transport.start(me.listen, me.transport_port, self.runtime.arrive)
         await self._datagrams.start(me.listen, me.membership_port, self.runtime.arrive)
         runtime = self.runtime
-        # What other hosts want of these they ask of the trackers, which judge it.
+        # Other hosts cannot reach private ports. They ask the trackers, which check each request.
         runtime.register_port(HYPERVISOR, lambda m, s: self.hypervisor.receive(m, s), private=True)
         runtime.register_port(REGISTRY, lambda m, s: self._registry.receive(m, s), private=True)
         runtime.register_port(SOLVER, self._solver.receive)
@@ -257,7 +257,7 @@ class Agent:
         self.stopped.set()
 
     async def close(self) -> None:
-        """Say goodbye to the others and stop; the guests keep running."""
+        """Leave the membership and stop. The guests keep running."""
         await self._api.close()
         self.jobs.close()
         self.door.close()
@@ -265,7 +265,7 @@ class Agent:
         for task in filter(None, (self._following, self._holding)):
             task.cancel()
         if self.failure is None:
-            # What a refused host runs is not its own any more.
+            # A refused host does not own its VMs, so it takes no long lease.
             self._note("agent.stopped", str(self.refusal or await self._step_aside()))
             farewell = asyncio.Event()
             self.runtime.register_port("farewell", lambda _m, _s: farewell.set())
@@ -299,7 +299,7 @@ class Agent:
         text = f"guests run on; after {time} without an agent other hosts start {aside.leased} of them"
         return f"{text} ({aside.error})" if aside.error else text
 
-    # --- what operations ask ----------------------------------------------------------------------------
+    # --- used by API operations -------------------------------------------------------------------------
 
     def members(self) -> list[Member]:
         return list(self._membership.members.values()) if self._membership else []
@@ -349,7 +349,7 @@ class Agent:
         return self._membership.resolve(node) if self._membership else None
 
     async def _find(self, node: str) -> None:
-        """Look for a host that the view does not hold; from then on it is resolved."""
+        """Look up a host outside the view, so that `_resolve` finds it afterwards."""
         with suppress(Unreachable):
             await self.runtime.ask(MEMBERSHIP, partial(Lookup, key=node), FIND_TIMEOUT_S)
 

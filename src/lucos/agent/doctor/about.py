@@ -39,5 +39,5 @@ def _registry(config: AgentConfig) -> str:
         file = Path(config.registry.path).stat()
     except (OSError, LucError):
         return ""
-    # Agents of one machine may share a file, which those of others cannot see.
+    # Identify the SQLite file: agents share it only on the same machine.
     return f"{boot_id()} {file.st_dev} {file.st_ino}"

@@ -29,10 +29,9 @@ class CheckedHost(NamedTuple):
 
 
 class Visit(NamedTuple):
-    """`here` is what we saw of the other host, `there` what it saw of us: None if it did not answer.
+    """`here` is our view of the other host, `there` its view of us (None if it did not answer).
 
-    `packet_bytes` is how long packets between the two should be allowed to be; `behind_s` how much its clock
-    is behind ours.
+    `packet_bytes` is the expected MTU between the two. `behind_s` is how far its clock is behind ours.
     """
 
     other: CheckedHost
@@ -45,7 +44,7 @@ class Visit(NamedTuple):
 
 
 def judge_visits(me: CheckedHost, mine: About, visits: Sequence[Visit]) -> list[Finding]:
-    """What a host can say after it has met others."""
+    """The findings from this host's connectivity tests with other hosts."""
     if not visits:
         return []
     met = {visit.other.name: visit.about for visit in visits if visit.about is not None}
@@ -60,7 +59,7 @@ def judge_visits(me: CheckedHost, mine: About, visits: Sequence[Visit]) -> list[
 
 
 def judge_stopped(nodes: Iterable[str]) -> list[Finding]:
-    """Hosts whose agents said goodbye, and which are still members."""
+    """Warn of members whose agents were stopped."""
     text = "it was stopped, or its host is off: other hosts soon start those of its VMs that may be restarted"
     fix = "systemctl start luc-agent on {0}; luc node remove {0} if it is gone for good"
     return [Finding(node, "agent", Status.WARNING, text, fix.format(node)) for node in nodes]
@@ -91,7 +90,7 @@ def _silent(me: CheckedHost, visit: Visit) -> Finding:
 
 
 def _open(source: CheckedHost) -> str:
-    """The command that lets a host in, for the firewall that Debian comes with."""
+    """The nftables command that admits `source`, for Debian's default firewall."""
     family = "ip6" if ":" in source.address else "ip"
     return (
         f"nft insert rule inet filter input {family} saddr {source.address} "
@@ -117,10 +116,10 @@ def _way(
     if 0 < heard.packet_bytes < visit.packet_bytes:
         text = (
             f"packets from {source.name} of more than {heard.packet_bytes} bytes are lost, "
-            f"though links take {visit.packet_bytes}: connections of VMs will hang"
+            f"though the MTU is {visit.packet_bytes}: connections of VMs will hang"
         )
         fix = (
-            f"ip link set mtu {heard.packet_bytes} dev DEVICE, for that of {target.address}; "
+            f"ip link set mtu {heard.packet_bytes} dev DEVICE, where DEVICE has {target.address}; "
             "then systemctl restart luc-agent"
         )
         yield Finding(target.name, "mtu", Status.ERROR, text, fix)
@@ -143,7 +142,7 @@ def _clocks(me: CheckedHost, visits: Sequence[Visit]) -> list[Finding]:
 
 
 def _grouped(everybody: dict[str, About], field: str) -> dict[str, list[str]]:
-    """The hosts by what they tell, the most common first."""
+    """Group the hosts by their value of `field`, the largest group first."""
     groups: dict[str, list[str]] = {}
     for name, about in everybody.items():
         if value := msgspec.structs.asdict(about)[field]:

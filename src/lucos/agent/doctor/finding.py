@@ -29,7 +29,7 @@ Check = Callable[[], Iterable[Finding]]
 
 
 def run_checks(node: str, checks: Mapping[str, Check], timeout_s: float) -> list[Finding]:
-    """Findings of all checks, in the order of these. One that is late or fails is itself a finding."""
+    """Run the checks in parallel; return findings in their order. A timeout or failure is a finding too."""
     answers: SimpleQueue[tuple[str, list[Finding]]] = SimpleQueue()
 
     def run(name: str, check: Check) -> None:
@@ -42,7 +42,7 @@ def run_checks(node: str, checks: Mapping[str, Check], timeout_s: float) -> list
         answers.put((name, found))
 
     for name, check in checks.items():
-        # Daemons: a library that hangs must not keep the program from its end.
+        # Daemon threads, so that a hanging library cannot block the exit.
         Thread(target=run, args=(name, check), name=f"check {name}", daemon=True).start()
     found: dict[str, list[Finding]] = {}
     until_s = time.monotonic() + timeout_s

@@ -18,7 +18,7 @@ _BRIDGED = Path("/proc/sys/net/bridge/bridge-nf-call-iptables")
 
 
 def check_forwarding() -> Iterator[Finding]:
-    """Only where this host passes packets on for VMs, or bridges to LANs whose frames firewalls see."""
+    """Runs only if this host routes packets for VMs, or filters the frames of its LAN bridges."""
     if not which("nft"):
         return
     routed = "masquerade" in _nft("list", "table", "inet", "luc")
@@ -47,12 +47,12 @@ def _closed(chain: dict[str, str], needed: Iterable[str]) -> Iterator[Finding]:
 
 
 def _lan_bridges() -> Iterator[str]:
-    """By their own names, which firewalls know."""
+    """The primary names of the LAN bridges, which are the ones that firewalls match."""
     for link in ip("link", "show", "type", "bridge"):
         if any(name.startswith(lan_bridge("")) for name in (link["ifname"], *link.get("altnames", ()))):
             yield link["ifname"]
 
 
 def _nft(*arguments: str) -> str:
-    """What it says; nothing where it fails."""
+    """The output of `nft`; "" if it fails."""
     return subprocess.run(["nft", *arguments], capture_output=True, text=True, check=False).stdout

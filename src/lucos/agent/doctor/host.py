@@ -29,11 +29,11 @@ NOTHING: Mapping[str, Check] = {}
 
 
 def examine_host(file: Path) -> list[Finding]:
-    """What is right and wrong with this host, which may have no agent, no registry and no configuration."""
+    """Check this host. Works without an agent, a registry or a configuration."""
     try:
         config = load_config(file)
     except PermissionError:
-        found = warning(f"{file} is for root alone", "sudo luc doctor")
+        found = warning(f"only root can read {file}", "sudo luc doctor")
     except InputError as failure:
         if file.exists():
             found = error(failure.message, failure.hint or f"edit {file}")
@@ -49,7 +49,7 @@ def examine_host(file: Path) -> list[Finding]:
 def examine_with(
     config: AgentConfig, file: Path = FILE, more: Mapping[str, Check] = NOTHING
 ) -> list[Finding]:
-    """The same for a host whose configuration is known; `more` are checks that its agent does not need."""
+    """Check a host with a known configuration. `more` adds checks, such as that of the agent itself."""
     me = config.agent
     checks: dict[str, Check] = {
         "configuration": partial(identity.check_configuration, me, file),

@@ -20,15 +20,15 @@ DAYS_LOW = 60
 
 
 def check_configuration(me: Identity, file: Path) -> list[Finding]:
-    """That it can be read is known already."""
+    """Check that `agent.listen` is a local address. The file has been parsed already."""
     if not _is_own(me.listen):
-        fix = f"ip address shows them; write one of them into {file}"
+        fix = f"ip address lists this host's addresses; set agent.listen in {file} to one"
         return [error(f"{me.listen} (agent.listen) is not an address of this host", fix)]
     return [ok(f"{me.node} at {me.listen}")]
 
 
 def _is_own(address: str) -> bool:
-    """Whether it can be listened on; tried with a port that nobody has."""
+    """Whether a socket can bind to the address, on any free port."""
     family = socket.AF_INET6 if ":" in address else socket.AF_INET
     with socket.socket(family, socket.SOCK_DGRAM) as trial:
         try:
@@ -68,7 +68,7 @@ def check_certificates(me: Identity, security: Security) -> list[Finding]:
 
 def _unreadable(file: str, failure: OSError) -> Finding:
     if isinstance(failure, PermissionError):
-        return warning(f"{file} is for root alone", "sudo luc doctor")
+        return warning(f"only root can read {file}", "sudo luc doctor")
     return error(f"cannot read {file}: {failure.strerror}", "luc join gives this host new ones")
 
 

@@ -17,7 +17,7 @@ MEMORY_LOW_MIB = 512
 DISK_LOW_MIB = 5 * 1024
 DISK_FULL_MIB = 512
 
-# Of adjtimex(2): where `status` is in its structure, and the bit for a clock that nothing sets right.
+# From adjtimex(2): the size of its structure, the offset of `status`, and the bit STA_UNSYNC.
 _TIMEX_BYTES, _STATUS_AT, _UNSYNCHRONISED = 208, 40, 0x40
 _LISTENING = "0A"
 _OURS = re.compile(r"lucos|(^|[ /])(luc|etcd)\b")
@@ -38,7 +38,7 @@ def check_memory() -> list[Finding]:
 def judge_memory(free_mib: int, total_mib: int) -> list[Finding]:
     text = f"{free_mib} of {total_mib} MiB are free"
     if free_mib < MEMORY_LOW_MIB:
-        return [warning(f"only {text}: VMs that start may end others", "luc node drain moves VMs away")]
+        return [warning(f"only {text}: starting a VM may get others killed", "luc node drain moves VMs away")]
     return [ok(text)]
 
 
@@ -61,7 +61,7 @@ def judge_disk(folder: str, free_mib: int, inodes_share: float) -> list[Finding]
 
 
 def check_clock() -> list[Finding]:
-    """Whether the kernel holds its clock to be synchronised: true of chrony, ntpd and timesyncd alike."""
+    """Ask the kernel whether its clock is synchronised. This covers chrony, ntpd and timesyncd."""
     timex = ctypes.create_string_buffer(_TIMEX_BYTES)
     if ctypes.CDLL(None, use_errno=True).adjtimex(timex) < 0:
         return [warning(f"cannot be read: {os.strerror(ctypes.get_errno())}", "timedatectl")]
@@ -89,7 +89,7 @@ def check_ports(needed: Iterable[tuple[str, int]]) -> list[Finding]:
 
 
 def judge_ports(taken: Iterable[Listener], needed: Iterable[tuple[str, int]]) -> list[Finding]:
-    """Raise no alarm for our own programs, nor for the kernel, which has VXLAN's port once a VE has run."""
+    """Ignore our own programs, and the kernel, which holds VXLAN's port once a VE has run."""
     wanted = set(needed)
     problems = [
         error(
@@ -114,7 +114,7 @@ def listeners() -> list[Listener]:
 
 
 def _taken(table: str) -> Iterator[tuple[int, str]]:
-    """(port, inode) of the sockets in /proc/net/TABLE that wait for others."""
+    """(port, inode) of the listening sockets in /proc/net/TABLE."""
     with suppress(FileNotFoundError):
         for line in Path("/proc/net", table).read_text().splitlines()[1:]:
             words = line.split()

@@ -49,7 +49,7 @@ class Knock(Datagram, frozen=True):
 
 
 class Examine(Message, frozen=True):
-    """Check your host, and the way to these others; answered by `Examined`."""
+    """Ask a host to check itself and its connections to `others`; answered by `Examined`."""
 
     call_id: int
     others: tuple[str, ...]

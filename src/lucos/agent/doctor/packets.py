@@ -1,7 +1,7 @@
-"""Packets to VXLAN's port of another host, to see whether they come through, and how long they may be.
+"""Sends test packets to another host's VXLAN port, to check reachability and the path's MTU.
 
-The kernel takes what comes to that port once a VE has a network, so a raw socket listens. It hears what the
-host's firewall lets in. The packets begin with zeros, which VXLAN ignores.
+The kernel owns that port once a VE has a network, so a raw socket listens. It receives only what the host's
+firewall admits. The packets begin with zeros, which VXLAN ignores.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from lucos.hypervisors.firewall import VXLAN_PORT
 _MARK = bytes(8) + b"luc doctor"
 _UDP_BYTES = 8
 _HEADER_BYTES = {socket.AF_INET: 20, socket.AF_INET6: 40}
-# Of Linux: a socket's packets are never cut into pieces, whatever the kernel believes of the way.
+# Linux's PMTUDISC_PROBE: never fragment, and ignore the kernel's cached path MTU.
 _NEVER_CUT = {
     socket.AF_INET: (socket.IPPROTO_IP, 10, 3),
     socket.AF_INET6: (socket.IPPROTO_IPV6, 23, 3),
@@ -80,5 +80,5 @@ class Voice:
 
     def speak(self) -> None:
         for packet in self._packets:
-            with suppress(OSError):  # too long for this host's own link, or no way there
+            with suppress(OSError):  # too long for this host's link, or no route
                 self._socket.sendto(packet, self._to)

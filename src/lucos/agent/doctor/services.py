@@ -20,7 +20,7 @@ ANSWER_S = 2.0
 
 
 def start_command(unit: str, otherwise: str) -> str:
-    """How to start a service: by its unit where systemd has one."""
+    """The command that starts a service: `systemctl` if it has a unit, else `otherwise`."""
     folders = ("/etc/systemd/system", "/usr/lib/systemd/system", "/lib/systemd/system")
     if any(Path(folder, f"{unit}.service").exists() for folder in folders):
         return f"systemctl restart {unit}"
@@ -53,11 +53,11 @@ def check_disk_service(config: AgentConfig) -> list[Finding]:
 def check_registry(config: AgentConfig) -> list[Finding]:
     ending = read_ending(config.agent.socket)
     if ending and ending.removed:
-        return []  # it is another LUC's now, and what mends it would harm that
+        return []  # this host was removed, and the suggested repairs would harm its former LUC
     return judge_registry(health(config, ANSWER_S))
 
 
 def judge_registry(state: Health) -> list[Finding]:
-    """What the registry says of itself; while it does not work, VEs cannot be changed."""
+    """Findings from the registry's health. They are errors if it is down, as VEs then cannot change."""
     blame = warning if state.works else error
     return [blame(each.text, each.command) for each in state.problems] or [ok(state.survives)]

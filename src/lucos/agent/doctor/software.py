@@ -58,7 +58,7 @@ def check_firmware() -> list[Finding]:
 
 
 def judge_qemu(said: str, codename: str, sources: str) -> list[Finding]:
-    """`said` by `qemu --version`; `codename` is that of the Debian release, `sources` are apt's."""
+    """`said` is the output of `qemu --version`, `codename` Debian's release, `sources` apt's lists."""
     found = re.search(r"version (\d+)\.(\d+)", said)
     if found is None:
         return [warning(f"QEMU does not say its version: {said[:80]!r}", f"{QEMU} --version")]
@@ -89,7 +89,7 @@ def check_kvm(wanted: str, state_dir: Path) -> list[Finding]:
 
 
 def judge_kvm(verdict: Verdict, device: bool, flags: set[str]) -> list[Finding]:
-    """`flags` of the processor in /proc/cpuinfo; `device`: there is one to ask for KVM."""
+    """`flags` are the processor's, from /proc/cpuinfo. `device`: whether /dev/kvm exists."""
     if verdict.accel == "kvm":
         return [ok(verdict.reason)]
     slow = "guests are emulated, some ten times slower"

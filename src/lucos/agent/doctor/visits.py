@@ -1,4 +1,4 @@
-"""The agent's part of `luc doctor`: hosts that try to reach each other, both ways at once."""
+"""The agent's part of `luc doctor`: connectivity tests between hosts, in both directions at once."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ EXAMINE_S = 8.0
 ROUND_S = 0.15
 ROUNDS = 8
 OTHERS_MAX = 32
-# Of packets, to find out how long one may be; the link's own length comes to these.
+# Packet lengths for probing the path's MTU. The link's own MTU is tried too.
 LENGTHS = (576, 1280, 1400)
 
 
@@ -57,7 +57,7 @@ class Doctor:
                 pass
 
     async def examine(self, everyone: bool) -> list[Finding]:
-        """This host and the way to others; with `everyone` what all hosts find."""
+        """Check this host and its connections. With `everyone`, collect the findings of all hosts."""
         members = {m.node: m for m in self._agent.members() if m.status is not MemberStatus.LEFT}
         me = self._agent.node
         stopped = judge_stopped(await self._stopped())
@@ -65,14 +65,14 @@ class Doctor:
             return [*await self._examine([name for name in sorted(members) if name != me]), *stopped]
         hosts, unknown = await all_hosts(self._agent)
         for who in unknown:
-            stopped.append(Finding(me, "hosts", Status.WARNING, f"nobody asked {who}", "luc doctor"))
+            stopped.append(Finding(me, "hosts", Status.WARNING, f"not checked: {who}", "luc doctor"))
         names = sorted({*members, *hosts})
         asked = [me, *(node for node in hosts if node != me)]
         found = await asyncio.gather(*(self._findings_of(node, _next_half(names, node)) for node in asked))
         return list(dict.fromkeys(chain(*found, stopped)))
 
     async def _findings_of(self, node: str, others: Sequence[str]) -> Sequence[Finding]:
-        """Have a host check itself and its way to `others`."""
+        """Ask `node` to check itself and its connections to `others`."""
         try:
             if node == self._agent.node:
                 return await self._examine(others)
@@ -84,7 +84,7 @@ class Doctor:
         return answer.findings
 
     async def _stopped(self) -> list[str]:
-        """Hosts that said goodbye and were not taken out of the LUC; none while the registry is silent."""
+        """The hosts whose agents were stopped but that are still members; none if the registry is down."""
         left = [m.node for m in self._agent.members() if m.status is MemberStatus.LEFT]
         with suppress(LucError):
             return [node for node in left if await self._agent.roster.knows(node)]
@@ -129,7 +129,7 @@ class Doctor:
         except LucError:
             return None, 0.0
         assert isinstance(met, Met)
-        # It looked at its clock at some time in between.
+        # The other host read its clock between these two times, so report the smallest possible offset.
         early_s, late_s = began_s - met.about.clock_s, time.time() - met.about.clock_s
         return met, max(0.0, early_s) + min(0.0, late_s)
 
@@ -146,7 +146,7 @@ class Doctor:
         self._agent.runtime.deliver(sender, Examined(message.call_id, tuple(found)), DOCTOR)
 
     async def _look_at(self, member: Member, meanwhile: asyncio.Future[Any]) -> Sight:
-        """Try the ports of another host; until `meanwhile` is done send it datagrams and listen to its."""
+        """Try another host's TCP ports, and exchange datagrams with it until `meanwhile` is done."""
         began_s = time.monotonic()
         lengths = (*LENGTHS, self._packet_bytes(member))
         ports = self._ports(member)
@@ -161,7 +161,7 @@ class Doctor:
         return Sight(closed, self._knocked.get(member.node, 0.0) >= began_s, ear.longest_bytes)
 
     def _ports(self, member: Member) -> list[int]:
-        """What a host listens on: those that keep the registry have two ports more."""
+        """A host's TCP ports. Members of the registry have two more."""
         config = self._agent.config
         ports = [member.transport_port, config.images.port]
         with suppress(LucError):
@@ -170,7 +170,7 @@ class Doctor:
         return ports
 
     def _packet_bytes(self, member: Member) -> int:
-        """What the links of both hosts take."""
+        """The smaller MTU of the two hosts."""
         mine = next(m for m in self._agent.members() if m.node == self._agent.node)
         return min(int(m.tags.get(MTU_TAG, MTU_USUAL)) for m in (mine, member))
 
@@ -181,7 +181,7 @@ class Doctor:
 
 
 def _next_half(names: Sequence[str], node: str) -> list[str]:
-    """Whom a host visits, so that each two of all hosts meet: the next half of them on a ring."""
+    """The hosts that `node` tests: the next half of the ring, so that every pair is tested."""
     at = names.index(node)
     return [*names[at + 1 :], *names[:at]][: len(names) // 2]
 

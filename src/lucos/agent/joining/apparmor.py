@@ -9,15 +9,15 @@ _OURS = "abstractions/libvirt-qemu.d"
 
 
 def let_guests_in(place: Path = Path("/etc/apparmor.d")) -> None:
-    """Have libvirt's profiles for guests include our rules, where it has such profiles."""
+    """Include our rules in libvirt's AppArmor profile for guests, if that profile exists."""
     profile, added = place / "abstractions/libvirt-qemu", place / "local/abstractions/libvirt-qemu"
     if not profile.exists():
         return
     rules = place / _OURS / "luc"
-    if not rules.exists():  # no package has brought it
+    if not rules.exists():  # not installed by a package
         rules.parent.mkdir(exist_ok=True)
         rules.write_text((files("lucos.agent") / "units/luc.apparmor").read_text())
-    # libvirt 9 includes no such folder, only a file of the administrator's.
+    # libvirt 9 includes only the administrator's local file, not this folder.
     known = added.read_text() if added.exists() else ""
     if _OURS not in profile.read_text() + known:
         added.parent.mkdir(parents=True, exist_ok=True)

@@ -42,7 +42,7 @@ from lucos.overlay import Member
 VALID_S = 3600.0
 CONNECTIONS_MAX = 32
 TALK_S = 45.0
-# A member of the registry that becomes a copy has the authority's key again after some 15 s.
+# A member that is demoted to a learner gets the authority's key back after about 15 s.
 AWAY_S = 30.0
 HANDSHAKE_S = 5.0
 SEEDS_MAX = 5
@@ -78,7 +78,7 @@ class Door:
         return (self._folder / "ca.key").exists()
 
     async def invite(self) -> str:
-        """A new token, valid for `VALID_S` and any number of hosts; the door is open as long.
+        """A new token, valid for `VALID_S` and any number of hosts; the server listens for as long.
 
         Raises `Refused` on a host without the authority's key.
         """
@@ -192,14 +192,14 @@ class Door:
         return self._membership(certificate)
 
     async def _have_authority(self) -> None:
-        """Wait for the authority's key: it is away while this host's part in the registry changes."""
+        """Wait for the authority's key, which is absent while this host's role in the registry changes."""
         until_s = time.monotonic() + AWAY_S
         while not self.may_invite and time.monotonic() < until_s:
             await asyncio.sleep(AWAY_S / 100)
         self._check_authority()
 
     def _check_authority(self) -> None:
-        """The authority's key comes and goes with this host's part in the registry."""
+        """Raise `Refused` without the authority's key, which only members of the registry have."""
         if not self.may_invite:
             others = _keepers(self._config)
             raise Refused(
@@ -223,7 +223,7 @@ class Door:
             raise Refused(f"the token expired {late_s / 60:.0f} minutes ago", hint=hint)
 
     def _check_members(self, application: Application) -> None:
-        """Refuse what another member has: hosts that were set up by hand are in no roster."""
+        """Refuse a name or address that a member has. The roster lacks hosts that were set up by hand."""
         for member in self._members():
             same_address = member.address == application.addresses[0]
             if member.node == application.node and member.status != "left" and not same_address:
@@ -259,7 +259,7 @@ def _keepers(config: AgentConfig) -> list[str]:
 def _check_addresses(application: Application) -> None:
     hint = "--listen ADDRESS names an address that other hosts reach"
     if not 1 <= len(application.addresses) <= 8:
-        raise InputError("a host joins with its addresses", hint=hint)
+        raise InputError("a new host needs 1 to 8 addresses", hint=hint)
     for address in application.addresses:
         try:
             read = ipaddress.ip_address(address)

@@ -50,7 +50,7 @@ class Exclusion:
         self._task: asyncio.Task[None] | None = None
 
     async def start(self) -> None:
-        """Look once before this host takes part, if the registry answers in time; then now and again."""
+        """Read the removals before this host takes part, if the registry answers in time; then poll."""
         self._task = asyncio.create_task(self._follow())
         with suppress(TimeoutError):
             await asyncio.wait_for(self._looked.wait(), FIRST_LOOK_S)
@@ -73,18 +73,18 @@ class Exclusion:
         return f"{node} was removed from this LUC: {RETURN}"
 
     def voided(self) -> dict[str, float] | None:
-        """By removed host the latest beginning (Unix time) of a void certificate; None before it is known."""
+        """By removed host, the latest `not_before` (Unix time) of a void certificate; None until read."""
         if not self._looked.is_set():
             return None
         skew_s = CLOCK_SKEW.total_seconds()
         return {node: removal.time_s - skew_s for node, removal in self._removed.items()}
 
     def serials(self) -> set[str]:
-        """The numbers of void certificates (hexadecimal), as far as they are known."""
+        """The known serial numbers (hexadecimal) of void certificates."""
         return {serial for removal in self._removed.values() for serial in removal.serials}
 
     def told(self, why: str) -> None:
-        """Another host says that this one was removed: its own registry may be one that was left behind."""
+        """Stop because another host reports this one as removed. The local registry may be outdated."""
         if self._task is not None and not self._task.cancelling():
             log.warning("another host turns this one away: %s", why)
             self._refuse(self._removal())
@@ -111,7 +111,7 @@ class Exclusion:
         elif not self._looked.is_set():
             await self._roster.hold(self._node, self._named)
         for node, removal in self._removed.items():
-            # One host tells it for all.
+            # Only the host that did the removal emits the event.
             if removal.by == self._node and node in before and removal.back_s > before[node].back_s:
                 self._tell(node)
 

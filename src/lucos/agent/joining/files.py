@@ -1,6 +1,6 @@
-"""The files of /etc/luc, which take effect together: written to a folder beside them, then moved.
+"""Writes the files of /etc/luc as one change: first into a draft folder, then moved into place.
 
-The move begins when the configuration is in that folder, and an interrupted one is finished the next time.
+The move begins once the configuration is in the draft. The next command finishes an interrupted move.
 """
 
 from __future__ import annotations
@@ -26,14 +26,14 @@ class Draft:
         self.folder = directory / _DRAFT
         finish(directory)
         try:
-            # Users find that this host is a member, and read nothing.
+            # Other users can see that the configuration exists, but cannot read or list anything.
             directory.mkdir(mode=0o711, parents=True, exist_ok=True)
             self.folder.mkdir(parents=True, exist_ok=True, mode=0o700)
         except OSError as error:
             raise unwritable(error) from None
 
     def clear(self) -> None:
-        """Forget what an earlier try has left."""
+        """Delete the files of an earlier try."""
         for path in self.folder.iterdir():
             path.unlink()
 
@@ -41,7 +41,7 @@ class Draft:
         write_durably(self.folder / name, content)
 
     def commit(self, config: str) -> Path:
-        """Have all take effect; the path of the configuration."""
+        """Move all files into place, and return the configuration's path."""
         self.write(CONFIG, config.encode())
         finish(self._directory)
         return self._directory / CONFIG

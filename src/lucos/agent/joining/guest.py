@@ -67,7 +67,7 @@ def meet(place: Place, token: Token) -> tuple[Greeting, str]:
     """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
-    # The token, not the connection, says whom to trust: see below.
+    # The token authenticates the server, not TLS: the fingerprint is checked below.
     context.verify_mode = ssl.CERT_NONE
     before_s = time.time()
     with _connected(place, context) as connection:
@@ -95,7 +95,7 @@ def join(
     node: str,
     addresses: tuple[str, ...],
 ) -> Membership:
-    """Ask to become the member `node`, reached at `addresses`; raises what the inviting agent says."""
+    """Ask to join as `node`, reachable at `addresses`. Raises the inviting agent's errors."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     # The authority vouches for the server; the address may be one that its certificate does not name.
@@ -114,7 +114,7 @@ def join(
 
 
 def _check_certificate(membership: Membership, greeting: Greeting, key: EllipticCurvePrivateKey) -> None:
-    """Only who has the authority's key can have made the answer's certificate: others must not answer."""
+    """Check that the authority signed the new certificate, so that no ordinary member can fake an answer."""
     authority = x509.load_pem_x509_certificate(greeting.ca.encode())
     try:
         certificate = x509.load_pem_x509_certificate(membership.certificate.encode())
@@ -125,7 +125,7 @@ def _check_certificate(membership: Membership, greeting: Greeting, key: Elliptic
     if not good:
         raise Refused(
             f"{greeting.node} answered with a certificate that its authority did not make for this host",
-            hint="luc invite on another host prints another line",
+            hint="run luc invite on another host, and use its luc join command",
         )
 
 
@@ -187,7 +187,7 @@ def _stranger(place: Place) -> Unreachable:
 
 
 def _unreachable(place: Place, error: OSError) -> Unreachable:
-    """Tell apart: no such name, nobody there, no invitation, a firewall."""
+    """Explain a failed connection: unknown name, no agent, no invitation, or a firewall."""
     host, port = place.host, place.joining_port
     if isinstance(error, socket.gaierror):
         return Unreachable(

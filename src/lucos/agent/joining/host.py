@@ -35,11 +35,11 @@ def begin(directory: Path, wishes: Wishes, say: Say) -> AgentConfig:
 
 
 def share(directory: Path, say: Say) -> None:
-    """Let other hosts use what a host that was set up by hand has kept for itself: its registry, its images.
+    """Make the registry and images of a host that was set up by hand available to other hosts.
 
-    Its agent is away meanwhile. Does nothing where others can use them, or where this host is in no LUC.
+    Restarts the agent. Does nothing if they are shared already, or if this host is in no LUC.
     """
-    if os.geteuid() != 0:  # the agent's socket tells whoever may not ask
+    if os.geteuid() != 0:  # the agent's socket will refuse this user
         return
     config = setup.member_config(directory)
     if config is None or config.registry.managed or config.registry.etcd:
@@ -72,14 +72,14 @@ def join(directory: Path, wishes: Wishes, address: str, token: str, say: Say) ->
 
 
 def _refuse_removed(config: AgentConfig) -> None:
-    """Raise `Refused` on a host that was removed from its LUC: its agent has ended, and knows why."""
+    """Raise `Refused` if this host was removed from its LUC, as its agent recorded when it ended."""
     ending = read_ending(config.agent.socket)
     if ending and ending.removed:
         raise Refused(ending.message, hint=ending.hint)
 
 
 def _start(config: AgentConfig) -> None:
-    """Start what a member runs; harmless when it runs."""
+    """Start a member's services, unless they run already."""
     services.install()
     if config.registry.managed:
         with suppress(Refused):  # others keep the registry: this host joined them

@@ -20,14 +20,14 @@ from lucos.hypervisors.names import write_names
 from lucos.images.serving.upkeep import GIVEN, WHOLE
 
 DEPARTURE_S = 180.0
-# In the directory of the configuration: what others keep for this host is given up, the rest is to be done.
+# A marker beside the configuration: the LUC has released this host, and only local cleanup remains.
 _DEPARTED = ".left"
 
 
 def leave(directory: Path, say: Callable[[str], None], *, force: bool, images: bool) -> None:
-    """Take this host out of its LUC, so that it can join one again; `images` deletes those it keeps, too.
+    """Take this host out of its LUC, so that it can join another. `images` deletes its images too.
 
-    A host that was removed leaves without asking. `force` is for one whose LUC does not answer.
+    A removed host leaves without asking the LUC. `force` is for a host whose LUC does not answer.
     """
     machine.check_root("luc leave")
     config = setup.member_config(directory)
@@ -52,7 +52,7 @@ def leave(directory: Path, say: Callable[[str], None], *, force: bool, images: b
 
 
 def _depart(config: AgentConfig, force: bool) -> None:
-    """Have others do without this host."""
+    """Ask the agent to hand this host's duties to the other hosts."""
     me = config.agent
     ending = read_ending(me.socket)
     if not (ending and ending.removed):
@@ -63,30 +63,30 @@ def _depart(config: AgentConfig, force: bool) -> None:
             if not force:
                 raise Unreachable(
                     error.message,
-                    hint=f"systemctl start luc-agent, then again; if its LUC is gone: luc leave --force, "
+                    hint=f"systemctl start luc-agent, then retry; if its LUC is gone: luc leave --force, "
                     f"and luc node remove {me.node} on a host that is left",
                 ) from None
     if vms := _own_vms(config.hypervisor.uri):
         raise Refused(
             f"{me.node} still runs {', '.join(vms)}, which its LUC has given up",
-            hint=f"end them, then again: {'; '.join(f'virsh destroy {vm}' for vm in vms[:3])}",
+            hint=f"stop them, then repeat luc leave: {'; '.join(f'virsh destroy {vm}' for vm in vms[:3])}",
         )
 
 
 def _own_vms(uri: str) -> list[str]:
-    """The VMs of the LUC that run here, by libvirt."""
+    """The LUC's VMs that run here, according to libvirt."""
     module = libvirt()
     names = []
     with closing(module.open(uri)) as connection:
         for domain in connection.listAllDomains(module.VIR_CONNECT_LIST_DOMAINS_ACTIVE):
-            with suppress(module.libvirtError):  # somebody else's
+            with suppress(module.libvirtError):  # not a VM of the LUC
                 domain.metadata(module.VIR_DOMAIN_METADATA_ELEMENT, METADATA_URI)
                 names.append(str(domain.name()))
     return names
 
 
 def _clear(state_dir: Path, images: bool) -> None:
-    """Delete what belonged to the membership: what agents saved must not meet another LUC."""
+    """Delete the agent's saved state, which must not be carried into another LUC."""
     if not state_dir.is_dir():
         return
     shared, own = state_dir / SHARED_IMAGES, state_dir / IMAGES

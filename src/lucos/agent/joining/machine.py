@@ -16,7 +16,7 @@ from lucos.errors import EnvironmentMissing, InputError
 from lucos.hypervisors.accel import QEMU
 from lucos.hypervisors.bridging import ip
 
-# Bridges and the like that software makes: no other host reaches their addresses.
+# Virtual interfaces, whose addresses no other host can reach.
 _INNER = re.compile(r"lo$|virbr|docker|br-|veth|vnet|luc(?!l-)|lxc|podman|cni|tap|tun")
 
 
@@ -31,18 +31,18 @@ def find_name() -> str:
 
 
 def find_address() -> tuple[str, list[str]]:
-    """(the address that others reach this host at, others that would do as well)."""
+    """The address at which other hosts reach this one, and the alternatives."""
     routes = [*_ip("-4", "route", "show", "default"), *_ip("-6", "route", "show", "default")]
     found = candidates(routes, _ip("address", "show"))
     if not found:
         raise InputError(
-            "this host has no address that other hosts reach", hint="--listen ADDRESS names one; ip address"
+            "this host has no address that other hosts reach", hint="pass --listen ADDRESS; see ip address"
         )
     return found[0], found[1:]
 
 
 def candidates(routes: Sequence[Any], links: Sequence[Any]) -> list[str]:
-    """The addresses of `ip -j address` that speak for the host, the best first.
+    """The addresses of `ip -j address` that other hosts can likely reach, the best first.
 
     These are the sources of its default routes; without such a route, those of its network cards. IPv4 goes
     before IPv6.
@@ -71,7 +71,7 @@ def _source(route: Any, links: Sequence[Any], version: int) -> str:
 
 
 def _addresses(link: Any, version: int, near: str = "") -> list[str]:
-    """The lasting addresses of a link, or only those of the network that `near` is in."""
+    """The permanent addresses of a link; with `near`, only those in that address's subnet."""
     found = []
     for entry in link["addr_info"]:
         passing = entry.get("temporary") or entry.get("deprecated") or entry.get("secondary")
@@ -95,7 +95,7 @@ def _ip(*words: str) -> list[Any]:
 
 
 def check_interfaces(wanted: Iterable[str]) -> None:
-    """Raise `InputError` for one that this host has not, nor another of which it could be a VLAN."""
+    """Raise `InputError` for an interface that neither exists nor is a VLAN of one that does."""
     links = _ip("link", "show") if (names := [*wanted]) else []
     known = {name for link in links if link for name in (link["ifname"], *link.get("altnames", ()))}
     for name in names:

@@ -24,7 +24,7 @@ INVITATIONS = "invitation/"
 NAMES = "member/"
 REMOVED = "removed/"
 KEPT_S = 24 * 3600.0
-"""How long an invitation that is over is remembered, to tell so."""
+"""How long an expired invitation is kept, so that the error can say that it expired."""
 _TRIES = 5
 
 Ask = Callable[[Callable[[int], Message]], Awaitable[Message]]
@@ -70,13 +70,13 @@ class Removal(msgspec.Struct, frozen=True):
 
 
 class Roster:
-    """`ask` puts a question to the registry port. Raises `Unreachable` when that does not answer."""
+    """`ask` sends a request to the registry port. Methods raise `Unreachable` if that fails."""
 
     def __init__(self, ask: Ask) -> None:
         self._ask = ask
 
     async def invite(self, public: bytes, invitation: Invitation, now_s: float) -> None:
-        """Keep an invitation, and drop those that were over long ago."""
+        """Record an invitation, and delete those that expired over `KEPT_S` ago."""
         for record in await self._records(INVITATIONS):
             if value_of(record, Invitation).until_s + KEPT_S < now_s:
                 await self._put(record.key, None, record)
@@ -102,16 +102,17 @@ class Roster:
         raise Refused(f"several hosts join as {node} at this moment", hint="give each a name: --node NAME")
 
     async def hold(self, node: str, named: Named) -> None:
-        """Write down who has a name: for hosts that got their certificate without a door."""
+        """Record the owner of a name. This also covers hosts whose certificate was made by hand."""
         record = await self._record(NAMES + node)
         named = _with_serials_of(record, named)
         if record is None or value_of(record, Named) != named:
             await self._put(NAMES + node, named, record)
 
     async def remove(self, node: str, by: str, now_s: float) -> bool:
-        """Void the host's certificate and free its name; False when nobody had it.
+        """Void the host's certificate and free its name. Returns False if the name had no owner.
 
-        VMs that begin from now on need not run there. Those that it was left with wait for it no more.
+        Also deletes its platform and its note of VMs: new VMs need not be compatible with it, and its VMs
+        stop waiting for it.
         """
         name = await self._record(NAMES + node)
         serials = value_of(name, Named).serials if name else ()
@@ -139,17 +140,17 @@ class Roster:
         return await self._record(NAMES + node) is not None
 
     async def addresses(self) -> dict[str, str]:
-        """Of all hosts that joined and were not removed, by name, whether they run or not."""
+        """The address of each host that joined and was not removed, whether it runs or not."""
         records = await self._records(NAMES)
         return {record.key.removeprefix(NAMES): value_of(record, Named).address for record in records}
 
     async def removals(self) -> dict[str, Removal]:
-        """Who was removed, by name."""
+        """The removals, by host name."""
         records = await self._records(REMOVED)
         return {record.key.removeprefix(REMOVED): value_of(record, Removal) for record in records}
 
     async def came_back(self, node: str, now_s: float) -> None:
-        """Write down that a removed host tried to take part."""
+        """Record that a removed host tried to connect."""
         record = await self._record(REMOVED + node)
         if record is not None:
             removal = msgspec.structs.replace(value_of(record, Removal), back_s=now_s)
@@ -162,7 +163,7 @@ class Roster:
         return (await self._reply(lambda c: RegistryGet(c, prefix))).records
 
     async def _put(self, key: str, content: object, old: Record | None) -> bool:
-        """Write in the place of `old`, or delete with None; False when it has changed meanwhile."""
+        """Replace `old`, or delete it if `content` is None. Returns False if it has changed meanwhile."""
         return (await self._reply(write(key, content, old.version if old else 0))).ok
 
     async def _reply(self, question: Callable[[int], Message]) -> RegistryReply:

@@ -1,4 +1,4 @@
-"""The services of a host under systemd: installed where no package has done it, started, stopped."""
+"""Installs, starts and stops a host's systemd units. Units from a package are not overwritten."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ START_S = 60.0
 _BOOTED = Path("/run/systemd/system")
 _PACKAGED = (Path("/usr/lib/systemd/system"), Path("/lib/systemd/system"))
 _OWN = Path("/etc/systemd/system")
-# Where the .deb has them.
+# The paths in the .deb.
 _LUC, _PYTHON = "/opt/luc/bin/luc", "/opt/luc/bin/python"
 
 
@@ -34,13 +34,13 @@ def _units() -> dict[str, str]:
 
 
 def install() -> None:
-    """Write the units that no package brought, for this installation's own program, and let guests in."""
+    """Write the units that no package installed, with this installation's paths, and the AppArmor rule."""
     let_guests_in()
     program = shutil.which("luc", path=str(Path(sys.executable).parent)) or shutil.which("luc") or sys.argv[0]
     for name, text in _units().items():
         if not any((folder / name).exists() for folder in _PACKAGED):
             text = text.replace(_LUC, str(Path(program).absolute())).replace(_PYTHON, sys.executable)
-            # It may be in somebody's home.
+            # This installation may be in a home folder.
             text = text.replace("ProtectHome=yes\n", "")
             (_OWN / name).write_text(text)
     _systemctl("daemon-reload")
@@ -50,7 +50,7 @@ def start(socket: Path) -> None:
     """Start the services now and at each boot, and wait until the agent answers at `socket`."""
     _systemctl("reset-failed", AGENT, check=False)
     _systemctl("enable", *_units())
-    # An agent that ends soon says why itself: see below.
+    # An agent that fails at once records why; the loop below reports it.
     _systemctl("start", *_units(), check=False)
     deadline_s = time.monotonic() + START_S
     while True:
@@ -69,7 +69,7 @@ def start(socket: Path) -> None:
 
 
 def stop() -> None:
-    """Stop the services, and have none start at the next boot."""
+    """Stop the services and disable them."""
     _systemctl("disable", "--now", *_units(), check=False)
 
 

@@ -50,7 +50,7 @@ class Wishes(msgspec.Struct, frozen=True):
 
     @property
     def addresses(self) -> tuple[str, ...]:
-        """All that others reach this host at, that of the agent first."""
+        """All of this host's addresses, the agent's first."""
         known = (self.listen, self.migration_address, self.storage_address)
         return tuple(dict.fromkeys(address for address in known if address))
 
@@ -62,7 +62,7 @@ def member_config(directory: Path) -> AgentConfig | None:
 
 
 def complete(wishes: Wishes, say: Say = lambda _: None) -> Wishes:
-    """With name and address as this host has them, unless they were chosen."""
+    """Fill in the host's name and address, unless the user chose them."""
     machine.check_interfaces(read_lans(wishes.lans).lans.values())
     node = (wishes.node or machine.find_name()).lower()
     security.check_name(node)
@@ -77,7 +77,7 @@ def complete(wishes: Wishes, say: Say = lambda _: None) -> Wishes:
 
 
 def read_lans(texts: tuple[str, ...]) -> NetworkConfig:
-    """From `NAME=INTERFACE` each; raises `InputError`."""
+    """Parse options of the form `NAME=INTERFACE`. Raises `InputError`."""
     for text in texts:
         if "=" not in text:
             raise InputError(f"--lan {text}: the LAN's name is missing", hint=f"--lan office={text}")
@@ -150,7 +150,7 @@ def _share_images(state_dir: Path) -> None:
 
 
 def _set_images_aside(state_dir: Path) -> None:
-    """What this host kept for another LUC, which it left by force, does not belong to the one it joins."""
+    """Rename the shared images of a LUC that this host left by force, to keep them out of the new one."""
     shared = state_dir / SHARED_IMAGES
     if shared.exists():
         names = (shared.with_suffix(f".{number}") for number in count(1))
@@ -161,7 +161,7 @@ def enter(directory: Path, wishes: Wishes, place: guest.Place, token: Token) -> 
     """Make this host a member of the LUC that the token names."""
     greeting, source = guest.meet(place, token)
     if not wishes.listen:
-        # The address that speaks with one member is the one for the others, too.
+        # Assume that the address that reached one member works for all.
         wishes = msgspec.structs.replace(wishes, listen=source)
     wishes = complete(wishes)
     refuse_copies(directory, token)
@@ -211,7 +211,7 @@ def _own_key(draft: Draft) -> ec.EllipticCurvePrivateKey:
 
 
 def rewrite(directory: Path, config: AgentConfig) -> None:
-    """Replace the configuration of a host whose registry is now for others too, and so are its images."""
+    """Rewrite the configuration after the registry became shared, and offer this host's images too."""
     folder = Path(config.security.ca).parent
     link_certificate(folder, Path(config.security.certificate), Path(config.security.key))
     images = config.images
@@ -224,7 +224,7 @@ def rewrite(directory: Path, config: AgentConfig) -> None:
 
 
 def link_certificate(folder: Path, certificate: Path, key: Path) -> None:
-    """Have the host's certificate where stores at luc:// look for it."""
+    """Link the host's certificate and key under the names that luc:// stores expect."""
     for file, name in ((certificate, "host.pem"), (key, "host.key")):
         if not (folder / name).exists():
             (folder / name).symlink_to(file.absolute())

@@ -16,7 +16,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from lucos.errors import InputError
 
-# Without the characters that people take for one another.
+# Base58: without the characters that are easily confused.
 _ALPHABET = "123456789ABCDEFGHJKLMNPQRSTUVWXYZabcdefghijkmnopqrstuvwxyz"
 _FINGERPRINT_BYTES = 14
 _SEED_BYTES = 14
@@ -56,7 +56,7 @@ def fingerprint(authority: x509.Certificate) -> bytes:
 
 
 def read_token(text: str) -> Token:
-    """Raises `InputError` for what cannot be a token."""
+    """Decode a token. Raises `InputError` if it is malformed."""
     text = text.strip()
     hint = "copy the whole line that luc init or luc invite printed"
     if len(text) != LENGTH:

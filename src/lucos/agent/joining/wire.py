@@ -17,14 +17,14 @@ from lucos.errors import LucError, from_wire
 from lucos.model.ready import ready
 
 JOINING_OFFSET = 3
-"""The port for joining is that of the agent, and so many more."""
+"""The port for joining is the agent's transport port plus this offset."""
 PLEA_BYTES_MAX = 16 * 1024
 ANSWER_BYTES_MAX = 256 * 1024
 
 
 @ready
 class Greeting(msgspec.Struct, frozen=True):
-    """`time_s` is Unix time there, `version` that of its LUC OS."""
+    """`time_s` is the inviting host's Unix time, `version` its version of LUC OS."""
 
     node: str
     ca: str
@@ -86,5 +86,5 @@ def accepted(answer: Answer) -> Membership:
 
 
 def signed_part(server_certificate: bytes, application: bytes) -> bytes:
-    """What a newcomer signs; the certificate in DER."""
+    """The bytes that a new host signs. The certificate is in DER."""
     return b"luc join 1 " + sha256(server_certificate).digest() + application

@@ -23,7 +23,7 @@ from lucos.errors import Unreachable
 # A member that does not answer within it counts as lost for now.
 STATUS_TIMEOUT_S = 2.0
 START_TIMEOUT_S = 60.0
-# So long a host has to learn, and so long others are tried before one that could not.
+# The time for a learner to catch up, and how long a host that failed is not tried again.
 LEARN_S = 120.0
 UNABLE_S = 900.0
 
@@ -43,9 +43,9 @@ class Care:
         self._learns_since_s: dict[int, float] = {}
 
     async def step(self, hosts: Mapping[str, str], gone: tuple[str, ...]) -> tuple[bool, list[MemberState]]:
-        """Do the next step, if there is one: (whether something was done, how the members were before).
+        """Make the next change, if any. Returns whether one was made, and the members' states before it.
 
-        `hosts` has the addresses of those that are present. Raises `EtcdFailed`.
+        `hosts` has the addresses of the present hosts. Raises `EtcdFailed`.
         """
         peers = {peer_url(at): host for host, at in hosts.items()}
         states = await asyncio.to_thread(survey, self._cluster, peers)
@@ -60,7 +60,7 @@ class Care:
         return await self._carry_out(step, states, hosts), states
 
     async def relieve(self) -> None:
-        """Have a registry that refuses writes as it is full take them again, if this host's member leads."""
+        """Free space in a full registry that refuses writes, if this host's member is the leader."""
         own = client_url(self._config.agent.listen)
         await asyncio.to_thread(self._upkeep.relieve, own)
 
@@ -103,7 +103,7 @@ class Care:
             self._give_up(host, error)
 
     def _watch_learner(self, states: list[MemberState], now_s: float, *, refused: bool = False) -> None:
-        """Give up one that cannot be reached by the others, or that etcd has `refused` a vote for long."""
+        """Give up a learner that stays unreachable, or whose promotion etcd has `refused`, for `LEARN_S`."""
         learners = {
             state.member.id: state
             for state in states
@@ -113,7 +113,7 @@ class Care:
         for one, since_s in self._learns_since_s.items():
             host, error = learners[one].host, learners[one].error
             if now_s - since_s > LEARN_S and self._unable_until_s.get(host, 0.0) < now_s:
-                self._give_up(host, error or "it does not learn the records")
+                self._give_up(host, error or "its etcd member does not catch up")
 
     def _give_up(self, host: str, why: str) -> None:
         self._unable_until_s[host] = time.monotonic() + UNABLE_S

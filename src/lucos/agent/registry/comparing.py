@@ -7,10 +7,10 @@ from collections.abc import Mapping
 
 
 def odd_one_out(mine: str, others: Mapping[str, str]) -> str:
-    """One of `others` (the id of their registry by host) if this host is the one that must give way, else "".
+    """A host that uses the right registry if `mine` is the wrong one, else "".
 
-    Most hosts are right; of two camps of one size the older registry is. Both sides judge alike, so that
-    not all give way.
+    `others` maps hosts to registry ids. The registry of most hosts is right; in a tie, the older one. Both
+    sides reach the same verdict, so only one side stops.
     """
     camps = Counter([mine, *others.values()])
     size = max(camps.values())

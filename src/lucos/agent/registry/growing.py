@@ -22,17 +22,16 @@ ANSWER_TIMEOUT_S = 10.0
 
 
 def grow(config: AgentConfig) -> AgentConfig:
-    """Copy the records of `registry.path` into an etcd of this host's own, and return the configuration to
-    use from now on (`managed` is true), which the caller writes.
+    """Copy the records of `registry.path` into a new local etcd, and return the new configuration.
 
-    The agent must be stopped meanwhile: raises `Refused` if it runs. The SQLite file stays as it was. Does
-    nothing to a configuration that names etcd.
+    It has `managed` set, and the caller writes it. Raises `Refused` if the agent runs. The SQLite file is not
+    changed. Does nothing if the configuration names etcd already.
     """
     settings = config.registry
     if settings.managed or settings.etcd:
         return config
     refuse_running(config)
-    # What is here was left by a try that did not end: no agent has used it.
+    # Any etcd data here is from an interrupted try, and no agent has used it.
     member.discard(config)
     grown = msgspec.structs.replace(config, registry=msgspec.structs.replace(settings, managed=True))
     try:
@@ -56,7 +55,7 @@ def refuse_running(config: AgentConfig) -> None:
 
 
 def fill(config: AgentConfig, values: Mapping[str, bytes]) -> None:
-    """Write records into the new registry that this host's member keeps alone.
+    """Write records into the new registry whose only member is this host.
 
     Raises `OperationFailed` unless all are there afterwards.
     """
@@ -64,7 +63,7 @@ def fill(config: AgentConfig, values: Mapping[str, bytes]) -> None:
         for key, value in values.items():
             _check(new.answer(RegistryPut(1, key, value, 0), time.monotonic() + ANSWER_TIMEOUT_S))
         if _values(new) != values:
-            raise OperationFailed("the records were not copied whole", hint="the same command tries it again")
+            raise OperationFailed("some records were not copied to etcd", hint="run the same command again")
 
 
 def _values(registry: Connection) -> dict[str, bytes]:

@@ -32,7 +32,7 @@ class Problem(msgspec.Struct, frozen=True):
 
 
 class MemberHealth(msgspec.Struct, frozen=True):
-    """A host that keeps the registry. `error` is empty when it answers; `learning`: it does not count yet."""
+    """A member of the registry. `error` is empty if it answers. `learning`: it has no vote yet."""
 
     host: str
     url: str
@@ -84,7 +84,7 @@ def health(config: AgentConfig, timeout_s: float = 3.0) -> Health:
 
 
 def judge(kind: str, members: Sequence[MemberHealth], copy: str = "") -> Health:
-    """What the members' answers mean; the host `copy` has the records, too, if it is one."""
+    """Assess the members' answers. `copy` names a further host that has the records, if any."""
     voters = [member for member in members if not member.learning]
     lost = [member for member in voters if member.error]
     works = len(voters) - len(lost) >= majority(len(voters))
@@ -102,7 +102,7 @@ def judge(kind: str, members: Sequence[MemberHealth], copy: str = "") -> Health:
 
 
 def survival(keepers: Sequence[str], hosts: Sequence[str] = ()) -> str:
-    """What a LUC of `hosts` survives whose registry `keepers` keep, in one or two sentences for people."""
+    """Describe for users which failures a LUC of `hosts` survives, with `keepers` as registry members."""
     names = _and(sorted(keepers))
     others = _and(sorted(set(hosts).difference(keepers)))
     if len(keepers) == 1:
@@ -117,7 +117,7 @@ def survival(keepers: Sequence[str], hosts: Sequence[str] = ()) -> str:
 
 
 def _way_out(kind: str, left: Sequence[str]) -> str:
-    """What to do when most members will not come back."""
+    """The advice for a registry that has lost its majority."""
     if kind == "etcd":
         return "start most of them"
     last = f"luc recover on {' or '.join(left)}" if left else "luc leave --force, then luc init"

@@ -34,10 +34,10 @@ from lucos.resources.records import record_of
 T = TypeVar("T")
 
 ROUND_S = 3.0
-# Others are met, if at all, soon after the start.
+# The first HURRIES rounds are quick, since other hosts are usually met soon after the start.
 HURRY_S = 0.3
 HURRIES = 20
-# Hosts that only use the registry look rarely whether other hosts keep it now.
+# How often a host that is no member of etcd refreshes the list of members.
 FOLLOW_S = 20.0
 # The lock's holder renews it each round.
 LOCK_S = 12.0
@@ -89,16 +89,16 @@ class Keeper:
     # --- leaving ------------------------------------------------------------------------------------------
 
     async def leave(self) -> None:
-        """Have the registry kept without this host, so that it can go for good; see `remove`."""
+        """Remove this host from the registry's members before it leaves for good; see `remove`."""
         self._here = True
         if any(other.present and other.node != self._node for other in self._agent.members()):
             await self.remove(self._node)
 
     async def remove(self, node: str) -> None:
-        """Have the registry kept without `node`, and by another host in its place if there is one.
+        """Remove `node` from the registry's members, and let another host replace it if there is one.
 
-        Returns when that is so. Raises `Refused` when the registry would be lost with it, `Unreachable` when
-        it does not answer.
+        Returns when it is removed. Raises `Refused` if the registry cannot go on without it, and
+        `Unreachable` if the registry does not answer.
         """
         if not self._managed:
             return
@@ -114,9 +114,9 @@ class Keeper:
             await asyncio.sleep(HURRY_S)
 
     async def revoke(self, serials: Collection[str]) -> None:
-        """Have this host's member of the registry refuse these certificates, by serial number.
+        """Make this host's etcd member refuse these certificates, by serial number.
 
-        Call it now and again: it does nothing while that member is being started or ended.
+        Call it periodically: it does nothing while the member is starting or stopping.
         """
         if self._managed and not self._closing and not self._changing.locked():
             async with self._changing:
@@ -130,7 +130,7 @@ class Keeper:
         return {one.name for one in members}
 
     async def _mark(self, node: str, *, gone: bool) -> None:
-        """Write down whether `node` has left for good."""
+        """Record whether `node` has left for good."""
         while True:
             record = await self._record()
             old = identity.decode(record.value)
@@ -162,14 +162,14 @@ class Keeper:
         return None
 
     async def _round(self) -> bool:
-        """Whether more is to be done soon."""
+        """Run one round. Returns whether the next should follow soon."""
         keeps = self._managed and member.keeps(self._config)
         if keeps or (self._managed and time.monotonic() > self._followed_s + FOLLOW_S):
             await self._follow(keeps)
         if self._tries < TRIES_MAX:
             await self._compare()
         if self._managed and not self._here:
-            # It may have left and joined again before the others had forgotten it.
+            # This host may have left and rejoined while it was still listed as gone.
             await self._mark(self._node, gone=False)
             self._here = True
         if not keeps:
@@ -177,12 +177,12 @@ class Keeper:
         try:
             return await self._maintain()
         except Unreachable:
-            # Reads are answered, but writes are not: it may be full.
+            # Reads work but writes fail, so etcd may be full.
             await self._care.relieve()
             raise
 
     async def _follow(self, keeps: bool) -> None:
-        """Learn who keeps the registry now; whoever does not any more gives up its data and the key."""
+        """Refresh the list of members. If this host was removed from it, delete its data and the CA key."""
         try:
             async with self._changing:
                 members = await asyncio.to_thread(self._cluster.members)
@@ -202,7 +202,7 @@ class Keeper:
             await self._record()
 
     async def _ask_the_way(self) -> None:
-        """All members may have changed while this host was away: others know."""
+        """Ask other hosts for the members, which may all have changed while this host was away."""
         urls = dict(known(self._config).members)
         for answer in (await self._ask_hosts()).values():
             if self._id in answer.before:
@@ -213,7 +213,7 @@ class Keeper:
         self.endpoints[:] = nearest_first(self._config, urls)
 
     async def _go_over(self, to: ThisRegistry) -> None:
-        """Use the registry that was recovered from this host's, and give up what is left of the old one."""
+        """Switch to the registry that was recovered from this host's, and delete the old one's data."""
         async with self._changing:
             await asyncio.to_thread(member.resign, self._config)
             remember(self._config, KnownRegistry(to.id, to.members))
@@ -221,7 +221,7 @@ class Keeper:
             self.endpoints[:] = nearest_first(self._config, to.members)
 
     async def _maintain(self) -> bool:
-        """Take the next step if no other agent is at it: whether something was done."""
+        """Make the next change of members, unless another agent has the lock. Returns whether it did."""
         record = await self._record()
         if record.holder not in ("", self._node):
             return False
@@ -230,7 +230,7 @@ class Keeper:
         gone = identity.decode(record.value).gone
         hosts = {other.node: other.address for other in self._agent.members() if other.present}
         busy, states = await self._care.step(hosts, gone)
-        # Who is still there would get its seat back.
+        # Keep a host listed as gone while it is present, or it would be added again.
         for host in set(gone).difference(hosts, (state.host for state in states)):
             await self._mark(host, gone=False)
         return busy
@@ -255,12 +255,12 @@ class Keeper:
                 Refused(
                     f"the registry of {self._node} ({place_of(self._config)}, {mine.id}) is not the one of "
                     f"{odd} ({found[odd].place}, {found[odd].id}): neither host would know the other's VEs",
-                    hint=f"luc invite on {odd} prints the command that makes this host use the same",
+                    hint=f"luc invite on {odd} prints the command that joins this host to its registry",
                 )
             )
 
     async def _ask_hosts(self) -> dict[str, ThisRegistry]:
-        """What a few others say which registry they use."""
+        """Ask a few random hosts which registry they use."""
         others = [other.node for other in self._agent.members() if other.present and other.node != self._node]
         asked = random.sample(others, min(ASKED_MAX, len(others)))
         self._tries += bool(asked)
@@ -271,7 +271,7 @@ class Keeper:
         return {h: a for h, a in zip(asked, answers, strict=True) if isinstance(a, ThisRegistry)}
 
     async def _identify(self) -> str:
-        """The registry's id; one that has none gets it now."""
+        """The registry's id, which is created if it has none."""
         while not self._id:
             if record := await self._read_identity():
                 self._id = identity.decode(record.value).id
@@ -305,7 +305,7 @@ class Keeper:
             raise Unreachable(reply.error, hint="luc doctor says why")
         return reply
 
-    # --- what other hosts ask -----------------------------------------------------------------------------
+    # --- requests from other hosts ------------------------------------------------------------------------
 
     def _receive(self, message: Message, sender: str) -> None:
         if isinstance(message, WhichRegistry | KeepRegistry):
@@ -328,7 +328,7 @@ class Keeper:
         return ThisRegistry(call_id, self._id, place_of(self._config), members, self._before)
 
     async def _keep(self, order: KeepRegistry) -> str:
-        """Keep the registry, too; why not, if that fails."""
+        """Become a member of the registry. Returns an error text, or ""."""
         if not self._managed:
             return "its configuration names another registry"
         async with self._changing:

@@ -27,7 +27,7 @@ def state_file(config: AgentConfig) -> Path:
 
 
 def known(config: AgentConfig) -> KnownRegistry:
-    """What this host knows; raises `EnvironmentMissing` when neither `begin` nor `use` was called here."""
+    """Read the file. Raises `EnvironmentMissing` if neither `begin` nor `use` was called here."""
     path = state_file(config)
     try:
         return msgspec.json.decode(path.read_bytes(), type=KnownRegistry)
@@ -43,7 +43,7 @@ def known(config: AgentConfig) -> KnownRegistry:
 
 
 def use(config: AgentConfig, registry: KnownRegistry) -> None:
-    """Have this host use the registry that others keep; raises `Refused` if it has another one."""
+    """Make this host use an existing registry. Raises `Refused` if it has another one."""
     path = state_file(config)
     if path.exists() and (old := known(config)).id != registry.id:
         raise Refused(
@@ -55,7 +55,6 @@ def use(config: AgentConfig, registry: KnownRegistry) -> None:
 
 
 def remember(config: AgentConfig, registry: KnownRegistry) -> None:
-    """Replace what this host knows."""
     path = state_file(config)
     path.parent.mkdir(parents=True, exist_ok=True)
     write_durably(path, msgspec.json.format(msgspec.json.encode(registry)))
@@ -69,5 +68,5 @@ def endpoints_of(config: AgentConfig) -> list[str]:
 
 
 def nearest_first(config: AgentConfig, members: dict[str, str]) -> list[str]:
-    """This host's own member, if it has one, before the others."""
+    """The members' URLs, with this host's own first."""
     return [members[host] for host in sorted(members, key=lambda host: (host != config.agent.node, host))]

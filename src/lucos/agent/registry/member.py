@@ -35,12 +35,12 @@ def peer_url(address: str) -> str:
 
 
 def authority_key(config: AgentConfig) -> Path:
-    """Only hosts that keep the registry have it."""
+    """The path of the authority's key, which only members of the registry have."""
     return Path(config.security.ca).with_name("ca.key")
 
 
 def revoked_file(config: AgentConfig) -> Path:
-    """Which certificates this host's member refuses."""
+    """The revocation list of this host's member."""
     return Path(config.agent.state_dir) / "etcd.crl"
 
 
@@ -81,9 +81,9 @@ def begin(config: AgentConfig) -> None:
 
 
 def become(config: AgentConfig, member: int, peers: Mapping[str, str], key: bytes) -> None:
-    """Start this host's member, which the others have on their list by the number `member`; blocks.
+    """Start this host's member, which the cluster has added with the id `member`; blocks.
 
-    `peers` are the URLs of all by name, and `key` is the authority's. Harmless when asked again.
+    `peers` has the URLs of all members by name, and `key` is the authority's key. Safe to repeat.
     """
     folder = f"{member:x}"
     if not _has(config, folder):
@@ -95,9 +95,9 @@ def become(config: AgentConfig, member: int, peers: Mapping[str, str], key: byte
 
 
 def revoke(config: AgentConfig, serials: Collection[str]) -> None:
-    """Have this host's member, if it has one, refuse these certificates, by serial number; blocks.
+    """Make this host's member, if it has one, refuse these certificates, by serial number; blocks.
 
-    One that an older release started does so once luc-registry was started again.
+    A member that an older release started needs a restart of luc-registry first.
     """
     if keeps(config) and authority_key(config).exists():
         path, here = revoked_file(config), service(config)
@@ -125,7 +125,7 @@ def end(config: AgentConfig) -> None:
 
 
 def records(config: AgentConfig) -> EtcdRecords:
-    """A way to the records through this host's member, for one thread; the caller closes it."""
+    """Connect to the records through this host's member. For one thread; the caller closes it."""
     return EtcdRecords(EtcdClient([client_url(config.agent.listen)], tls(config)))
 
 
@@ -166,7 +166,7 @@ def _lines(variables: Mapping[str, str]) -> str:
 
 
 def discard(config: AgentConfig) -> None:
-    """Delete this host's member with its data, and what it knows of others; the authority's key stays."""
+    """Delete this host's member, its data and the list of members. The authority's key stays."""
     _delete(config)
     state_file(config).unlink(missing_ok=True)
 
@@ -180,7 +180,7 @@ def _delete(config: AgentConfig) -> None:
 
 
 def wait(config: AgentConfig, expected: str) -> None:
-    """Wait until this host's member takes writes: the first is the registry's identity."""
+    """Wait until this host's member accepts a write, namely that of the registry's identity."""
     deadline_s = time.monotonic() + START_TIMEOUT_S
     with closing(records(config)) as own:
         while True:

@@ -16,7 +16,7 @@ class WhichRegistry(Message, frozen=True):
 class ThisRegistry(Message, frozen=True):
     """`id` is "" while the host does not know it yet. `members` are the URLs of a managed one by host.
 
-    `before` are the ids of those it was recovered from.
+    `before` has the ids of the registries that it was recovered from.
     """
 
     call_id: int
@@ -27,7 +27,7 @@ class ThisRegistry(Message, frozen=True):
 
 
 class KeepRegistry(Message, frozen=True):
-    """Ask a host to keep the registry, too: it is `member` on the others' list; answered by `Keeping`.
+    """Ask a host to start its etcd member, which has the id `member`; answered by `Keeping`.
 
     `peers` are the URLs of all members by host, `authority_key` lets it take hosts into the LUC.
     """

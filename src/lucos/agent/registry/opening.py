@@ -23,7 +23,7 @@ def open_registry(
 
 
 def place_of(config: AgentConfig) -> str:
-    """Where the registry is, for people."""
+    """The registry's location, for messages."""
     registry = config.registry
     if registry.managed:
         return "etcd of the LUC"

@@ -26,18 +26,17 @@ SAVED = "registry.saved"
 
 
 def recover(config: AgentConfig) -> None:
-    """Start a new registry with the records that this host has; others begin to keep it by themselves.
+    """Start a new registry from this host's copy of the records. Other hosts join it automatically.
 
-    The agent must be stopped meanwhile. Raises `Refused` if it runs, where nothing is to be recovered, or
-    where this host has no records. The registry gets another id, so that lost hosts that come back give up
-    what they have.
+    Raises `Refused` if the agent runs, if the registry works, or if this host has no copy. The registry gets
+    a new id, so lost hosts that return discard their old data.
     """
     saved = Path(config.agent.state_dir) / SAVED
     if not saved.exists():
         _check(config)
         refuse_running(config)
         write_durably(saved, msgspec.msgpack.encode(_copy(config)), 0o600)
-    # From here on the file has the records: whoever types the command again goes on with it.
+    # The file now has the records, so a repeated command continues from it.
     values = msgspec.msgpack.decode(saved.read_bytes(), type=dict[str, bytes])
     old = identity.decode(values.pop(identity.KEY))
     member.discard(config)
@@ -51,7 +50,7 @@ def _check(config: AgentConfig) -> None:
     node = config.agent.node
     if not member.keeps(config):
         keepers = " or ".join(known(config).members) if config.registry.managed else "the hosts of your etcd"
-        raise Refused(f"{node} has no copy of the registry", hint=f"luc recover is for {keepers}")
+        raise Refused(f"{node} has no copy of the registry", hint=f"run luc recover on {keepers}")
     if health(config).works:
         raise Refused(
             "the registry works: there is nothing to recover",
@@ -60,7 +59,7 @@ def _check(config: AgentConfig) -> None:
 
 
 def _copy(config: AgentConfig) -> dict[str, bytes]:
-    """The records as this host's member has them; it needs no other for that."""
+    """Read the records from this host's member alone, which needs no majority."""
     member.service(config).start()
     own = member.client_url(config.agent.listen)
     cluster = EtcdCluster([own], member.tls(config))
@@ -76,10 +75,10 @@ def _copy(config: AgentConfig) -> dict[str, bytes]:
 
 
 def _name(config: AgentConfig, old: identity.Identity) -> None:
-    """Write down which registry the new one goes on with."""
+    """Record in the new registry's identity which registries it replaces."""
     new = identity.Identity(known(config).id, before=(*old.before, old.id))
     with closing(member.records(config)) as records:
         put = RegistryPut(1, identity.KEY, new.encode(), 1)
         reply = records.answer(put, time.monotonic() + ANSWER_TIMEOUT_S)
     if not reply.ok:
-        raise OperationFailed(f"the registry takes no records: {reply.error}", hint="luc recover again")
+        raise OperationFailed(f"the registry refuses writes: {reply.error}", hint="repeat luc recover")

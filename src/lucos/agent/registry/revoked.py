@@ -15,7 +15,8 @@ from lucos.agent.security import AUTHORITY_DAYS, read_authority
 
 
 def write_revoked(path: Path, authority: Path, serials: Collection[str]) -> None:
-    """Have `path` list exactly these serial numbers (hexadecimal), signed by the authority in that folder.
+    """Write to `path` a list of exactly these serial numbers (hexadecimal), signed by the authority in that
+    folder.
 
     Raises `InputError` where the authority's key is absent.
     """
@@ -33,7 +34,7 @@ def write_revoked(path: Path, authority: Path, serials: Collection[str]) -> None
 
 
 def _read(path: Path) -> set[int] | None:
-    """None for what is no list."""
+    """The serial numbers in the list; None if the file is missing or invalid."""
     try:
         return {entry.serial_number for entry in x509.load_der_x509_crl(path.read_bytes())}
     except (FileNotFoundError, ValueError):

@@ -14,14 +14,14 @@ from pathlib import Path
 from lucos.errors import EnvironmentMissing, OperationFailed
 
 UNIT = "luc-registry.service"
-# The unit reads these, so a host that keeps its state elsewhere cannot use it.
+# The unit has this path built in, so a host with another state folder cannot use it.
 UNIT_STATE = Path("/var/lib/luc")
 SYSTEMD = Path("/run/systemd/system")
 STOP_TIMEOUT_S = 10.0
 
 
 class Service:
-    """Starts and stops etcd with the environment in `state/etcd.env`; both do nothing if it is done."""
+    """Starts and stops etcd with the environment in `state/etcd.env`. Both are safe to repeat."""
 
     def __init__(self, state: Path) -> None:
         self.environment = state / "etcd.env"
@@ -48,8 +48,8 @@ class Service:
         deadline_s = time.monotonic() + STOP_TIMEOUT_S
         while self.runs():
             if time.monotonic() > deadline_s:
-                raise OperationFailed("etcd does not end", hint=f"{self._lock} has the number of its process")
-            with suppress(ValueError, ProcessLookupError):  # it has not said its number yet, or just ended
+                raise OperationFailed("etcd does not stop", hint=f"kill -9 $(cat {self._lock})")
+            with suppress(ValueError, ProcessLookupError):  # no pid written yet, or it just ended
                 os.kill(int(self._lock.read_text()), signal.SIGTERM)
             time.sleep(0.05)
 
@@ -67,7 +67,7 @@ class Service:
 
     def _spawn(self) -> None:
         variables = dict(line.split("=", 1) for line in self.environment.read_text().splitlines())
-        # The process holds the lock as long as it lives, so nobody takes another one of that number for it.
+        # etcd holds the lock while it lives, so a reused pid is never mistaken for it.
         with self._lock.open("w") as lock, self._log.open("ab") as log:
             fcntl.flock(lock, fcntl.LOCK_EX)
             subprocess.run(

@@ -25,10 +25,10 @@ class Seat(msgspec.Struct, frozen=True):
 
 
 class Do(StrEnum):
-    ADD = "add"  # put it on the list as one that learns
-    START = "start"  # have its host start it
+    ADD = "add"  # add it as a learner
+    START = "start"  # ask its host to start it
     PROMOTE = "promote"  # give it a vote
-    REMOVE = "remove"  # strike it off the list
+    REMOVE = "remove"  # remove it from the cluster
 
 
 class MemberChange(msgspec.Struct, frozen=True):
@@ -37,7 +37,7 @@ class MemberChange(msgspec.Struct, frozen=True):
 
 
 def seats_wanted(hosts: int) -> int:
-    """How many of so many hosts keep the registry."""
+    """The number of voting members for a LUC of `hosts` hosts."""
     return 1 if hosts < 3 else 3 if hosts < 5 else 5
 
 
@@ -78,12 +78,12 @@ def next_step(
     surplus = leaving or (voters if len(staying) > wanted and all_run else [])
     if not staying or not surplus or running - 1 < majority(len(voters) - 1):
         return None
-    # Whoever leads goes last, as the others must then elect another one.
+    # Remove the leader last, as its removal forces an election.
     return MemberChange(Do.REMOVE, max(surplus, key=lambda seat: (not seat.leads, seat.host)).host)
 
 
 def _teach(seat: Seat, vote: bool) -> MemberChange | None:
-    """The next step of one that learns; it stays one unless its `vote` is wanted."""
+    """The next step for a learner. It is promoted only if its `vote` is wanted."""
     if not seat.started:
         return MemberChange(Do.START, seat.host)
     return MemberChange(Do.PROMOTE, seat.host) if seat.answers and vote else None

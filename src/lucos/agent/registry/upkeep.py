@@ -10,7 +10,7 @@ from lucos.agent.registry.survey import MemberState
 
 # A file is defragmented when more than this and more than half of it is not in use.
 SPARE_BYTES_MAX = 64 * 2**20
-# An event warns when so much of the quota is in use.
+# An event warns when this share of the quota is in use.
 NEARLY_FULL = 0.7
 
 
@@ -41,7 +41,7 @@ class Upkeep:
         self._warned = False
 
     def tidy(self, states: Sequence[MemberState]) -> None:
-        """Shrink one file if it is much larger than what is in use, and warn before all is."""
+        """Defragment one oversized file, and warn when the quota is nearly used up."""
         shrink = next_to_shrink(states)
         if shrink is not None:
             self._shrink(shrink.member)
@@ -52,7 +52,7 @@ class Upkeep:
         self._warned = nearly_full
 
     def relieve(self, own_url: str) -> None:
-        """Make room where writes are refused for want of it, if the member at `own_url` leads."""
+        """Compact and defragment a full etcd and allow writes again, if the member at `own_url` leads."""
         full = self._cluster.full()
         if not full or not self._cluster.status(own_url).leads:
             return
@@ -65,7 +65,7 @@ class Upkeep:
 
     def _shrink(self, member: EtcdMember) -> None:
         if member.learns:
-            # etcd does not do that for one without a vote: it is added again, and learns what is in use.
+            # etcd cannot defragment a learner. Remove it: added again, it copies only live data.
             self._cluster.remove(member.id)
         else:
             self._cluster.defragment(member.client_urls[0])
