@@ -1,4 +1,4 @@
-"""The bare hardware's wrappers: the Hypervisor port over libvirt, and the simulated fleet."""
+"""The Hypervisor and Links ports: the real ones over libvirt and Linux, and their simulation."""
 
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
@@ -17,7 +17,7 @@ _HOME_OF = {
 }
 
 
-# The simulated fleet runs where the modules are missing that libvirt's adapter needs.
+# Imported lazily, so that the simulated fleet runs without the modules that libvirt's adapter needs.
 def __getattr__(name: str) -> Any:
     if name not in _HOME_OF:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

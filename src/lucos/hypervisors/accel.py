@@ -1,5 +1,5 @@
-"""Whether KVM really works here. A device that opens proves nothing under some nested virtualisation, so a
-guest of a few instructions runs that every kernel needs.
+"""Tests whether KVM really works on this host. Under some nested virtualisation /dev/kvm opens but guests
+fail. So the test runs a tiny guest with a few instructions that every kernel needs.
 """
 
 from __future__ import annotations
@@ -20,9 +20,9 @@ from lucos.images.serving.access import QemuUser
 
 QEMU = "qemu-system-x86_64"
 KVM_DEVICE = Path("/dev/kvm")
-_TRY_S = 5.0  # it takes a fifth of a second
+_TRY_S = 5.0  # the test takes a fifth of a second
 
-# What firmware.S assembles to, and the first instruction of a PC: a jump to it.
+# The assembled firmware.S. `_RESET` is the first instruction that a PC runs: a jump to the firmware.
 FIRMWARE = b64decode("""
 +jHAjtiOwL8AELkAEGbzq8cGABAHIMcGABgHIMcGACAHMMcGADCHAGbHBggwlwDg/i5mDwEWeQFmuCAGAAAPIuBmuAAQAAAPIthm
 uYAAAMAPMg0BAQ8wZrgTAAGADyLAZupoAA8ACAC4EAAAAI7QvACQAABIuDABCAAAjg8ASIkEJWBAAABIuDcBCAAAjg8ASIkEJeBA
@@ -33,11 +33,11 @@ rwAnAFEBDwAPAgBAAAAAAAAA
 """)
 _ROM_BYTES = 65536
 _RESET = bytes.fromhex("ea000000f0").ljust(16, b"\0")
-_DONE = 43  # as isa-debug-exit makes it of the 21 that the firmware writes
+_DONE = 43  # QEMU's exit code: the firmware writes 21, and isa-debug-exit returns 2 * 21 + 1
 
 
 class Verdict(msgspec.Struct, frozen=True):
-    """`accel` is kvm or tcg, `reason` how that was decided; `key` the kernel and QEMU it was found on."""
+    """`accel` is kvm or tcg, `reason` says why, and `key` names the kernel and QEMU that were tested."""
 
     accel: str
     reason: str
@@ -55,9 +55,9 @@ async def qemu_version() -> str:
 
 
 async def decide(wanted: str, cache: Path, user: QemuUser) -> Verdict:
-    """The verdict for `wanted` (auto, kvm, tcg), for a QEMU that runs as `user`.
+    """Choose the acceleration for `wanted` (auto, kvm, tcg), for a QEMU that runs as `user`.
 
-    That KVM works is kept in `cache`: a host that is busy when it starts must not forget it.
+    A success is stored in `cache`, so that a host that is busy at a later start does not fall back to tcg.
     """
     if wanted != "auto":
         return Verdict(wanted, "configured")
@@ -83,7 +83,7 @@ def _read(cache: Path) -> Verdict | None:
 
 
 async def run_firmware(accel: str, user: QemuUser) -> str:
-    """Run the test guest; "" when it came through, else what went wrong."""
+    """Run the test guest. Return "" on success, else what went wrong."""
     rom = os.memfd_create("luc-firmware")
     try:
         os.write(rom, FIRMWARE.ljust(_ROM_BYTES - len(_RESET), b"\0") + _RESET)
@@ -107,18 +107,18 @@ async def run_firmware(accel: str, user: QemuUser) -> str:
         return f"a test guest did not end within {_TRY_S:g} s"
     if process.returncode == _DONE:
         return ""
-    # Warnings come before what made QEMU give up.
+    # QEMU prints its warnings before the fatal error.
     lines = [line for line in said.decode(errors="replace").splitlines() if "warning:" not in line]
     return lines[-1] if lines else "a test guest crashed"
 
 
 def _identity(user: QemuUser) -> dict[str, Any]:
-    """As libvirt starts it: the device may be for a group of that user only."""
+    """The user and groups that libvirt gives QEMU. /dev/kvm may be open to one of these groups only."""
     if user.uid == os.geteuid():
         return {}
     try:
         entry = pwd.getpwuid(user.uid)
-        # Debian gives that user the group kvm as its first one, and libvirt another as the process's.
+        # On Debian the user's primary group is kvm, but libvirt starts the process with another.
         groups = [*os.getgrouplist(entry.pw_name, entry.pw_gid), user.gid]
     except KeyError:
         groups = [user.gid]

@@ -1,7 +1,7 @@
-"""What others in their network reach of VMs that have rules: a table of nftables on the VMs' own host.
+"""Enforces the `allow` rules of VMs with an nftables table on each VM's own host.
 
-It sees frames that come to a VM over its bridge. Of a TCP connection the first packet alone is judged, and
-nothing remembered: so those that are open go on when a VM comes here. Answers to its own UDP packets pass.
+The table filters frames that reach a VM over its bridge. It checks only the first packet of a TCP connection
+and keeps no state, so open connections survive a migration. Replies to the VM's own UDP packets pass.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ _TABLE = """table bridge luc_allow {{
   }}
 }}
 """
-# On a LAN all that is behind a router has one MAC address, so answers are known by IP address.
+# On a LAN all peers behind a router share one MAC address, so replies are matched by IP address.
 _LAN_TABLE = """table bridge luc_lan_allow {{
   set asked {{ type ifname . ipv4_addr . inet_service . inet_service; flags dynamic; timeout 2m; }}
   set asked6 {{ type ifname . ipv6_addr . inet_service . inet_service; flags dynamic; timeout 2m; }}
@@ -66,7 +66,7 @@ _LAN_TABLE = """table bridge luc_lan_allow {{
 
 
 def lan_access_rules(guests: Iterable[LanGuest]) -> str:
-    """The table for cards on LANs."""
+    """The nftables table for network cards on LANs."""
     ruled = {lan_tap(guest.mac): guest.allow for guest in guests if guest.allow is not None}
     if not ruled:
         return NO_LAN_RULES
@@ -80,7 +80,7 @@ def lan_access_rules(guests: Iterable[LanGuest]) -> str:
 
 def access_rules(segments: Iterable[Segment]) -> str:
     """The table for VMs with rules, as `nft -f` takes it."""
-    chains: dict[tuple[str, ...], str] = {}  # names by their rules: those of a group of VMs are the same
+    chains: dict[tuple[str, ...], str] = {}  # rules -> chain name; VMs with equal rules share a chain
     guests = {}
     for segment in segments:
         for mac, allow in segment.allow.items():

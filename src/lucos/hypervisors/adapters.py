@@ -1,4 +1,4 @@
-"""What the agent needs of a hypervisor, and which adapter it gets."""
+"""The interface that the agent needs from a hypervisor, and the choice of its adapter."""
 
 from __future__ import annotations
 
@@ -30,5 +30,4 @@ class Hypervisor(Protocol):
 
 
 def open_hypervisor(settings: HypervisorSettings, deliver: Deliver) -> Hypervisor:
-    """The adapter for `settings.uri`."""
     return LibvirtHypervisor(settings, deliver)

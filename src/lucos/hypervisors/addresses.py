@@ -1,6 +1,6 @@
-"""Addresses of published ports on this host's own interfaces, each for a time: the kernel ends it by itself.
+"""Puts addresses of published ports on this host's interfaces, with a lifetime that the kernel enforces.
 
-Others on the subnet are asked by ARP who has an address, and told when this host does (RFC 5227).
+The host probes by ARP whether an address is in use, and announces it after taking it (RFC 5227).
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from lucos.actors.links import FindPlace, HaveAddress, Place
 from lucos.errors import LucError, OperationFailed
 from lucos.hypervisors.tools import read, run
 
-# It tells them from addresses that others gave this host.
+# This metric distinguishes our addresses from those that others configured on this host.
 _METRIC = 7410
 _PROBES, _PROBE_S = 3, 0.2
 _ETHERTYPE_ARP, _ETHERNET, _REQUEST = 0x0806, 1, 1
@@ -24,7 +24,7 @@ _EVERYBODY, _NOBODY = b"\xff" * 6, b"\0" * 6
 
 
 async def find_place(request: FindPlace) -> Place:
-    """Where the address belongs, and with `ask` who has it."""
+    """Find the interface for the address. With `request.ask`, also probe whether it is in use."""
     place = await _place(request.call_id, request.address)
     if request.ask and place.device and not place.ours and not place.taken:
         return await _asked(place, request.address)
@@ -32,13 +32,13 @@ async def find_place(request: FindPlace) -> Place:
 
 
 async def have_address(request: HaveAddress) -> Place:
-    """Have it for so long, unless somebody else does; announce it."""
+    """Hold and announce the address for `lasts_s`, unless it is in use elsewhere. 0 releases it."""
     clock = asyncio.get_running_loop().time
     address, until_s = request.address, clock() + request.lasts_s
     place = await _place(request.call_id, address)
     if not place.ours and place.device and not place.taken and request.lasts_s:
         place = await _asked(place, address)
-    # All that took some time, and the kernel counts whole seconds.
+    # Subtract the time that the checks took. The kernel counts whole seconds.
     lasts_s = max(0, int(until_s - clock())) if request.lasts_s else 0
     if place.error or place.taken or not place.device or not (place.ours or lasts_s):
         return place
@@ -55,7 +55,7 @@ async def have_address(request: HaveAddress) -> Place:
 
 
 async def _place(call_id: int, address: str) -> Place:
-    """Without asking others."""
+    """Find the interface for the address from this host's configuration alone, without ARP."""
     wanted, found = IPv4Address(address), Place(call_id)
     for link in await read("ip", "address", "show", "up"):
         device = link["ifname"]
@@ -75,7 +75,7 @@ async def _place(call_id: int, address: str) -> Place:
 
 
 async def _asked(place: Place, address: str) -> Place:
-    """With who else answers for the address."""
+    """Probe by ARP. Return `place`, with `taken` set if another machine answers for the address."""
     try:
         with _arp(place.device) as wire:
             for _ in range(_PROBES):
@@ -98,7 +98,7 @@ def _arp(device: str) -> socket.socket:
 
 
 def _send(wire: socket.socket, sender: bytes, address: str) -> None:
-    """Ask everybody for the address: with it as the `sender` that says whose it is."""
+    """Broadcast an ARP request for the address. If `sender` is that address, this is an announcement."""
     device, *_, own = wire.getsockname()
     asked = IPv4Address(address).packed
     packet = _ARP.pack(_ETHERNET, 0x0800, 6, 4, _REQUEST, own, sender, _NOBODY, asked)
@@ -106,7 +106,7 @@ def _send(wire: socket.socket, sender: bytes, address: str) -> None:
 
 
 async def _owner(wire: socket.socket, address: bytes) -> str:
-    """The MAC address of the first to say that it has it."""
+    """The MAC address of the first machine that sends ARP from this IP address."""
     while True:
         packet = await asyncio.get_running_loop().sock_recv(wire, 1500)
         if len(packet) >= _ARP.size:
@@ -116,7 +116,7 @@ async def _owner(wire: socket.socket, address: bytes) -> str:
 
 
 async def answer_place(request: FindPlace | HaveAddress) -> Place:
-    """What either gives; an error says why not."""
+    """Carry out either request. A failure is returned in `Place.error`."""
     try:
         if isinstance(request, FindPlace):
             return await find_place(request)

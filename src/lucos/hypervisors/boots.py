@@ -32,12 +32,12 @@ from lucos.screens.rfb import Screen
 
 WATCH_S = 900.0
 PAUSE_MIN_S, PAUSE_STUCK_S, PAUSE_MAX_S = 5.0, 15.0, 60.0
-# The CPU time that a guest has to spend without printing or reading anything. A slow host adds none. Linux
-# spins after a panic, which a guest that only shows the log of one does not.
+# The CPU time that a guest must spend without printing or reading anything to count as stuck. A slow host
+# does not add CPU time. Linux spins after a panic; a guest that only displays a panic's log does not.
 SPIN_S = {LOADER: 30.0, PANIC: 1.0}
-# A boot loader that sleeps may count down to its default entry.
+# An idle boot loader may be counting down to its default entry.
 HALT_S = 120.0
-# QEMU keeps 4 MiB after its first picture, so a guest gets this long to come up unseen.
+# QEMU keeps 4 MiB after its first screenshot, so a guest gets this long to boot without one.
 UNSEEN_S = 15.0
 # Ubuntu's cloud images panic once by design, when they try to boot without an initramfs.
 PANICS_MAX = 3
@@ -47,7 +47,7 @@ _URI = "urn:lucos:boot:1"
 
 
 class Watch:
-    """One guest. Calls block."""
+    """Watches the boot of one guest. Its methods block."""
 
     def __init__(self, vm: str, settings: HypervisorSettings, *, booting: bool) -> None:
         self.vm = vm
@@ -103,7 +103,7 @@ class Watch:
         self.over &= not symptom
 
     def _looks_stuck(self, domain: Any, printed: str) -> bool:
-        """Whether the guest has printed an error, computed for long, or waits."""
+        """Whether the guest has printed an error, has used much CPU time, or is halted."""
         if any(each.cause != LOADER for each in symptoms(printed)) or domain.info()[4] / 1e9 > UNSEEN_S:
             return True
         registers, late = _registers(domain), time.monotonic() > self.began_s + UNSEEN_S
@@ -118,7 +118,7 @@ class Watch:
             self._seen = None
             return None
         symptom, cpu_s = found[0], domain.info()[4] / 1e9
-        # Firmware that waits polls its drives, and Linux goes on with its log.
+        # Progress is defined by cause: waiting firmware polls its drives, and Linux keeps logging.
         seen = (printed, shown, domain.blockStats("")[1]) if symptom.cause == LOADER else symptom.cause
         if seen != self._seen:
             self._seen, self._seen_at_s, self._seen_at_cpu_s = seen, time.monotonic(), cpu_s
@@ -130,7 +130,7 @@ class Watch:
         return symptom if symptom.cause == LOADER and time.monotonic() - self._seen_at_s >= HALT_S else None
 
     def _note(self, domain: Any, noted: str, words: str) -> None:
-        """The serial log stays on this host. The metadata reaches the next host, and the next agent."""
+        """Store the symptom in the domain's metadata. Unlike the serial log, that moves with the VM."""
         if words != noted:
             element = f"<printed>{escape(words)}</printed>" if words else None
             domain.setMetadata(libvirt().VIR_DOMAIN_METADATA_ELEMENT, element, "boot", _URI)
@@ -166,7 +166,7 @@ def _registers(domain: Any) -> str:
 
 
 class Boots:
-    """The watches of one host. `busy` has the VMs with an action under way."""
+    """The boot watches of one host. `busy` holds the VMs with an action under way."""
 
     def __init__(
         self,
@@ -185,7 +185,7 @@ class Boots:
         self._thread.shutdown(wait=False, cancel_futures=True)
 
     def marked(self, reading: Reading) -> Reading:
-        """With the trouble of each guest that is stuck."""
+        """Return the reading with `trouble` set for each stuck guest."""
 
         def mark(sample: VmSample) -> VmSample:
             watched = self._watches.get(sample.spec.id)
@@ -199,12 +199,12 @@ class Boots:
         return watched is not None and watched[0].booted
 
     def found(self, vms: Iterable[str]) -> None:
-        """These were here before the agent started."""
+        """Watch VMs that were running before the agent started."""
         for vm in vms:
             self.changed(vm, "arrived")
 
     def changed(self, vm: str, change: str) -> None:
-        """`change` is that of a `DomainChanged`."""
+        """Start, reset or end the VM's watch. `change` is `DomainChanged.change`."""
         if vm not in self._watches:
             if change in ("started", "rebooted", "arrived", "resumed"):
                 watch = Watch(vm, self._settings, booting=change in ("started", "rebooted"))

@@ -1,9 +1,9 @@
-"""Gives a host the bridges that lead to its LANs; a program of its own, so that it ends what it has begun.
+"""Creates the bridges from a host to its LANs. A separate process, so that it never stops halfway.
 
-An interface that becomes a port of a bridge passes its addresses and routes on to that. Whoever has answered
-the host there must then do so again, or all goes back: an administrator's connection is among these, or the
-gateway that it comes through. The host's own network configuration is not touched: after a boot the interface
-is as that has it, until the agent starts.
+When an interface becomes a bridge port, its addresses and routes move to the bridge. Every neighbour that
+answered before must answer again, or the change is rolled back. This protects an administrator's connection,
+direct or through a gateway. The host's network configuration files are not changed: after a boot they apply
+until the agent starts.
 """
 
 from __future__ import annotations
@@ -33,31 +33,31 @@ Entry = dict[str, Any]
 
 
 class Presence(NamedTuple):
-    """What makes a host reachable at one of its devices."""
+    """The addresses and routes of the host on one device."""
 
     addresses: tuple[str, ...]
     routes: tuple[str, ...]
 
 
 def ip(*arguments: str) -> list[Entry]:
-    """What `ip` tells of."""
+    """Run `ip -j` and return its entries."""
     done = subprocess.run(["ip", "-j", *arguments], capture_output=True, text=True, check=False)
     return [entry for entry in json.loads(done.stdout or "[]") if entry]
 
 
 def change(lines: Iterable[str]) -> str:
-    """Carry out all lines, whatever becomes of others; the complaints."""
+    """Run all lines as `ip` commands, even if some fail. Return the error output."""
     command = ["ip", "-force", "-batch", "-"]
     done = subprocess.run(command, input="\n".join(lines), capture_output=True, text=True, check=False)
     return done.stderr.strip()
 
 
 def presence(device: str) -> Presence:
-    """Of the host at a device. Raises `Refused` where others will change it, who know nothing of bridges."""
+    """Read a device's addresses and routes. Raises `Refused` for DHCP, which would ignore the bridge."""
     addresses = []
     for entry in (entry for link in ip("address", "show", "dev", device) for entry in link["addr_info"]):
         if entry["scope"] == "link" or (entry.get("dynamic") and entry["family"] == "inet6"):
-            continue  # the bridge finds out the same by itself
+            continue  # the bridge configures such addresses by itself
         if entry.get("dynamic"):
             hint = "docs/networking.md has a bridge for the host's own configuration: then name that bridge"
             raise Refused(
@@ -82,22 +82,22 @@ def _route(entry: Entry) -> str:
 
 
 def appear(device: str, here: Presence) -> Iterator[str]:
-    """The lines that make the host reachable there."""
+    """The `ip` commands that add the addresses and routes to the device."""
     yield from (f"address replace {address} dev {device}" for address in here.addresses)
-    # A route may need another that comes after it.
+    # Twice, as a route may depend on a later one.
     for _ in range(2):
         yield from (f"route replace {route} dev {device}" for route in here.routes)
 
 
 def disappear(device: str, here: Presence) -> Iterator[str]:
-    """The lines that make it reachable there no more."""
+    """The `ip` commands that remove the addresses and routes from the device."""
     yield from (f"route del {route} dev {device}" for route in here.routes)
     plain = (address.removesuffix(" nodad").removesuffix(" broadcast +") for address in here.addresses)
     yield from (f"address del {address} dev {device}" for address in plain)
 
 
 def heard(device: str, known: Mapping[str, str] | None = None) -> dict[str, str]:
-    """Who answers there: MAC addresses by IP address, of those `known` or else of those heard lately."""
+    """Probe the `known` neighbours, or else the recent ones. Return IP -> MAC of those that answer."""
     if known is None:
         peers = (entry for entry in ip("neigh", "show", "dev", device) if _HEARD & {*entry["state"]})
         known = {entry["dst"]: entry["lladdr"] for entry in peers if "lladdr" in entry}
@@ -127,7 +127,7 @@ def _wait(done: Callable[[], bool], for_s: float) -> bool:
 
 
 def connect(lan: str, device: str) -> None:
-    """Have the LAN's bridge lead to the interface. Raises a LucError, and then all is as before."""
+    """Connect the LAN's bridge to the interface. On failure, roll back and raise a LucError."""
     links = {name: link for link in ip("-d", "link", "show") for name in _names(link)}
     link, wanted = links.get(device) or _vlan(device, links), lan_bridge(lan)
     master, own = links.get(link.get("master", ""), link), links.get(wanted)
@@ -145,7 +145,7 @@ def connect(lan: str, device: str) -> None:
 
 
 def settled(lans: Mapping[str, str]) -> bool:
-    """Whether each of these LANs has its interface as the port of a bridge made here, where the host is."""
+    """Whether each LAN's interface is the only uplink of our bridge, and has no addresses or routes."""
     try:
         return all(
             _ports(lan_bridge(lan)) == [port] and not any(presence(port)) for lan, port in lans.items()
@@ -163,7 +163,7 @@ def _kind(link: Entry) -> str:
 
 
 def _vlan(device: str, links: Mapping[str, Entry]) -> Entry:
-    """A VLAN of an interface is made when it is named."""
+    """Create the VLAN interface that a name like `eth0.10` stands for."""
     parts = _VLAN.fullmatch(device)
     if parts is None or parts["parent"] not in links:
         known = sorted({link["ifname"] for link in links.values() if link["link_type"] == "ether"})
@@ -175,7 +175,7 @@ def _vlan(device: str, links: Mapping[str, Entry]) -> Entry:
 
 
 def _rename(bridge: str, wanted: str, links: Mapping[str, Entry]) -> None:
-    """A bridge that was here before gets the name that all hosts know, besides its own."""
+    """Give an existing bridge the name that all hosts use for the LAN, as an alternative name."""
     if wanted in links:
         _release(links[wanted]["ifname"], wanted)
     if said := change([f"link property add dev {bridge} altname {wanted}"]):
@@ -183,7 +183,7 @@ def _rename(bridge: str, wanted: str, links: Mapping[str, Entry]) -> None:
 
 
 def _join(link: Entry, bridge: str) -> None:
-    """Make a bridge of which the interface is the port, and the host is there as it was at the interface."""
+    """Create a bridge with the interface as its port, and move the addresses and routes to the bridge."""
     device = link["ifname"]
     here, shown = presence(device), _shows_itself(device)
     answering = heard(device) if here.addresses else {}
@@ -220,13 +220,13 @@ def _join(link: Entry, bridge: str) -> None:
 
 
 def _leave_alone(device: str, *, alone: bool) -> None:
-    """Until the next boot systemd-networkd configures the port no more: it would take it from its bridge."""
-    # Of several files for an interface it uses the first by name.
+    """Make systemd-networkd ignore the port until the next boot, or it would take it off the bridge."""
+    # networkd uses the first matching file in name order.
     file = _NETWORKD / f"0-luc-{device}.network"
     if alone and _NETWORKD.parent.exists():
         _NETWORKD.mkdir(exist_ok=True)
         file.write_text(f"[Match]\nName={device}\n[Link]\nUnmanaged=yes\n")
-        # It reads as a user of its own, whatever the agent's files are like.
+        # networkd runs as its own user, and must read the file whatever the agent's umask is.
         _NETWORKD.chmod(0o755)
         file.chmod(0o644)
     else:
@@ -234,7 +234,7 @@ def _leave_alone(device: str, *, alone: bool) -> None:
 
 
 def _lost(bridge: str, answering: dict[str, str]) -> list[str]:
-    """Who does not answer the host any more."""
+    """The neighbours that answered before and do not answer through the bridge."""
     left = dict(answering)
 
     def all_heard() -> bool:
@@ -247,12 +247,12 @@ def _lost(bridge: str, answering: dict[str, str]) -> list[str]:
 
 
 def _shows_itself(device: str) -> bool:
-    """Whether the host has any address there; if it has none, a bridge must not give it one."""
+    """Whether the device has any address. If it has none, its bridge must not get one either."""
     return any(link["addr_info"] for link in ip("address", "show", "dev", device))
 
 
 def _follow_routers(device: str, bridge: str) -> None:
-    """Have IPv6 addresses as routers advertise them if the interface has such ones."""
+    """Let the bridge take IPv6 addresses from router advertisements if the interface did."""
     known = (entry for link in ip("-6", "address", "show", "dev", device) for entry in link["addr_info"])
     follow = any(entry.get("dynamic") for entry in known)
     for name, value in (("accept_ra", "2" if follow else "0"), ("autoconf", str(int(follow)))):
@@ -262,13 +262,13 @@ def _follow_routers(device: str, bridge: str) -> None:
 
 
 def _ports(bridge: str) -> list[str]:
-    """But for those of VMs."""
+    """The bridge's ports, without the taps of VMs."""
     ports = [link["ifname"] for link in ip("link", "show", "master", bridge)]
     return [port for port in ports if not port.startswith(LAN_TAP)]
 
 
 def _mend(device: str, bridge: str) -> None:
-    """Who configures the host's network again takes the port away, or gives it what the bridge has."""
+    """Repair a port after a network reconfiguration detached it or gave it the bridge's addresses."""
     here = presence(device)
     if here.addresses or here.routes or not _ports(bridge):
         change([*disappear(device, here), f"link set {device} up master {bridge}", *appear(bridge, here)])
@@ -276,7 +276,7 @@ def _mend(device: str, bridge: str) -> None:
 
 
 def _release(device: str, name: str) -> None:
-    """Take the LAN's name from a bridge, and undo the bridge if it was made here."""
+    """Remove the LAN's name from a bridge. Delete the bridge if we created it."""
     if device != name:
         change([f"link property del dev {device} altname {name}"])
         return
@@ -291,7 +291,7 @@ def _release(device: str, name: str) -> None:
 
 
 def arrange(lans: Mapping[str, str]) -> dict[str, tuple[str, str]]:
-    """Have these LANs, by name with their interfaces, and no others; for each that fails why, and a hint."""
+    """Set up these LANs (name -> interface) and remove all others. Return LAN -> (error, hint)."""
     failed = {}
     for link in ip("link", "show"):
         for name in _names(link):

@@ -1,4 +1,4 @@
-"""What libvirt says of its host, in the words of its capabilities."""
+"""Parses libvirt's capabilities XML of a host."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from lucos.model import Platform
 
 
 def qemu_user(capabilities: str) -> QemuUser:
-    """As whom QEMU runs: the owner that libvirt gives to what its guests use."""
+    """The user that QEMU runs as. libvirt makes it the owner of the files that guests use."""
     for model in ElementTree.fromstring(capabilities).iterfind("host/secmodel"):
         if model.findtext("model") == "dac":
             uid, _, gid = model.findtext("baselabel", "").partition(":")
@@ -24,7 +24,7 @@ def qemu_user(capabilities: str) -> QemuUser:
 
 
 def platform(domain_capabilities: str, accel: str) -> Platform:
-    """What guests with this acceleration can be shown."""
+    """The CPU models and the machine type that this host offers to guests with this acceleration."""
     found = ElementTree.fromstring(domain_capabilities)
     models = (model.text or "" for model in found.iterfind("cpu/mode[@name='custom']/model[@usable='yes']"))
     own = found.find("cpu/mode[@name='host-model']")

@@ -1,4 +1,4 @@
-"""What of a VM changes while it runs: its description, what its guest does, its size, its disks."""
+"""Changes to a running VM: its spec, its workload, its size and its disks."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def _note(domains: Domains, vm: str, **fields: object) -> VmSpec:
 
 
 def _enlarge(wanted: VmSpec, domains: Domains) -> VmSpec:
-    """Give a VM more CPUs and memory. Its record follows each step, as the next one may fail."""
+    """Give a VM more CPUs and memory. Update its record after each step, as the next one may fail."""
     for field, add in (("cpu", sizing.add_cpus), ("memory_mib", sizing.add_memory)):
         if (amount := getattr(wanted, field)) > getattr(domains.spec_of(wanted.id), field):
             add(domains.find(wanted.id), amount)
@@ -63,7 +63,7 @@ def _limit(wanted: VmSpec, domains: Domains) -> VmSpec:
 
 
 class Changing:
-    """`ask` sends a guest a command. QEMU finds disks at `socket`."""
+    """Changes running VMs. `ask` sends a command to a guest. QEMU reaches the disk service at `socket`."""
 
     def __init__(
         self,
@@ -82,7 +82,7 @@ class Changing:
         self._commands = commands
 
     async def describe(self, request: SetSpec) -> None:
-        """Have a VM be as described; what it cannot become while it runs stays."""
+        """Apply a new spec to a VM. What cannot change while the VM runs stays as it is."""
         spec, vm = request.spec, request.spec.id
         known = await self._call(vm, lambda d: d.spec_of(vm))
         if request.only:
@@ -138,7 +138,7 @@ class Changing:
         await self._call(vm, lambda d: _note(d, vm, workload=request.workload))
 
     def _change_cds(self, wanted: VmSpec, domains: Domains) -> VmSpec:
-        """A drive that the description lacks is emptied. Returns the VM as it is then."""
+        """Insert the wanted CDs and empty the drives that have none. Return the updated spec."""
         vm, cds = wanted.id, [*domains.spec_of(wanted.id).cdroms]
         flags = libvirt().VIR_DOMAIN_AFFECT_LIVE | libvirt().VIR_DOMAIN_DEVICE_MODIFY_FORCE
         for drive, image in enumerate(wanted.cdroms[: len(cds)] or [""] * len(cds)):
@@ -156,7 +156,7 @@ class Changing:
         return data_devices(await self._call(vm, lambda d: d.xml(vm)))
 
     async def _replicate(self, known: VmSpec, durability: str) -> VmSpec:
-        """Give all disks of a VM another durability, or none of them."""
+        """Change the durability of all disks of a VM. On failure, change it back for all."""
         vm, spec = known.id, msgspec.structs.replace(known, durability=durability)
         try:
             await self._call(vm, lambda d: self._disks.replicate(d.uuid(vm), spec))
@@ -183,7 +183,7 @@ class Changing:
         return here
 
     async def _unplug(self, vm: str, disk: DataDisk) -> None:
-        """Have the guest let a data disk go, and the store get what it wrote."""
+        """Detach a data disk, wait until the guest releases it, and upload its writes to the store."""
         until_s = time.monotonic() + _LETS_GO_S
         if device := (await self._devices(vm)).get(disk.name):
             xml = ElementTree.tostring(device, "unicode")
@@ -200,7 +200,7 @@ class Changing:
         await self._check_runs(vm, "a disk grows")
         size_bytes = size_gib << 30
         await self._call(vm, lambda _: self._disks.resize(disk, size_bytes))
-        # QEMU learns the size when it connects again, which it does when it next asks for something.
+        # QEMU reads the size when it reconnects to the disk service, which it does at its next request.
         await self._checkpoints.halt(vm)
         in_bytes = libvirt().VIR_DOMAIN_BLOCK_RESIZE_BYTES
         await self._call(vm, lambda d: d.find(vm).blockResize(device, size_bytes, in_bytes))

@@ -1,7 +1,7 @@
-"""Checkpoints of this host's VMs: made ready, stopped at the same instant as others, kept, and let go on.
+"""Checkpoints of this host's VMs: prepare a VM, pause it together with others, save it, and resume it.
 
-A VM that was stopped for one goes on whatever happens: whoever asked may be gone, and so may this agent. A
-mark beside the suspended VMs tells the next one.
+A VM that was paused for a checkpoint always resumes, even if the requester or this agent dies. For that, a
+marker file in the folder of suspended VMs tells the next agent to resume it.
 """
 
 from __future__ import annotations
@@ -26,12 +26,12 @@ from lucos.model import Pause, Unpause, VmState
 from lucos.model.datadisk import OF_DISK
 
 MARK = ".held"
-"""Ends the name of a VM's mark: it is to run on."""
+"""Suffix of the marker file of a VM that must be resumed."""
 COPY = ".memory"
-"""Ends the name of the file with a VM's memory until that is in the store."""
+"""Suffix of the file that holds a VM's memory until the store has it."""
 _FROZEN = "frozen"
-"""What a mark says when the guest is to write again, too."""
-_ALONE = -1  # the number of checkpoints that nobody else takes part in
+"""Content of the marker file when the guest's file systems must be thawed, too."""
+_ALONE = -1  # the hold number of a checkpoint of a single VM
 _ALONE_S = 30.0
 _RETRY_S = 0.2
 _THAW_S = 60.0
@@ -39,7 +39,7 @@ _STEPS = 16  # VMs that are stopped or marked at once
 
 
 class _Held(msgspec.Struct):
-    """`still` once the VM does not run, `stopped` if it was made to."""
+    """A hold on a VM. `still`: the VM is not running. `stopped`: this hold paused it."""
 
     number: int
     timer: asyncio.TimerHandle
@@ -48,7 +48,7 @@ class _Held(msgspec.Struct):
 
 
 class Checkpoints:
-    """`quick` is the pool for calls that must not wait behind others."""
+    """Takes checkpoints. `quick` is the thread pool for calls that must not wait behind others."""
 
     def __init__(self, folder: Path, call: Call, disks: Disks, quick: ThreadPoolExecutor) -> None:
         self._folder = folder
@@ -56,23 +56,23 @@ class Checkpoints:
         self._disks = disks
         self._quick = quick
         self._steps = ThreadPoolExecutor(_STEPS, "checkpoint")
-        # What is awaited here goes on in the disk service, also while its turn has not come.
+        # These threads only wait. The disk service uploads even while a call is still queued here.
         self._uploads = ThreadPoolExecutor(4, "checkpoint-upload")
         self._held: dict[str, _Held] = {}
         self._concealed: set[str] = set()
         self._ends: set[asyncio.Task[None]] = set()
 
     def holder(self, vm: str) -> int:
-        """The number by which the VM is held; 0 when it is not."""
+        """The number of the hold on the VM, or 0 if there is none."""
         return self._held[vm].number if vm in self._held else 0
 
     @property
     def stopped(self) -> set[str]:
-        """VMs that only stand still for a moment."""
+        """The VMs that are briefly paused for a checkpoint."""
         return {vm for vm, held in self._held.items() if held.stopped}
 
     def conceals(self, vm: str, change: str) -> bool:
-        """Whether a change of the VM is but a part of its checkpoint."""
+        """Whether this pause or resume is part of a checkpoint, and so must not be reported."""
         if vm not in self._concealed or change not in ("paused", "resumed"):
             return False
         if change == "resumed":
@@ -80,7 +80,7 @@ class Checkpoints:
         return True
 
     def start(self) -> None:
-        """Let VMs go on that a former agent held."""
+        """Resume the VMs that a previous agent left paused, and delete its memory copies."""
         for mark in self._folder.glob(f"*{MARK}"):
             self._spawn(self._go_on(mark.name.removesuffix(MARK)))
         for copy in self._folder.glob(f"*{COPY}"):
@@ -96,7 +96,7 @@ class Checkpoints:
         self._uploads.shutdown(wait=False, cancel_futures=True)
 
     async def take(self, request: Hold | Checkpoint | Forget) -> tuple[int, tuple[str, ...]]:
-        """Do what is asked; of a checkpoint, its version and those of the data disks (`NAME@NUMBER`)."""
+        """Carry out a request. For a checkpoint, return its version and the data disks' `NAME@NUMBER`."""
         match request:
             case Hold():
                 await self._hold(request)
@@ -123,7 +123,7 @@ class Checkpoints:
             raise
 
     async def let_go(self, vm: str, number: int) -> None:
-        """Let the VM go on if it is held by that number."""
+        """Release the VM if its hold has this number."""
         held = self._held.get(vm)
         if held is not None and held.number == number:
             held.timer.cancel()
@@ -132,12 +132,12 @@ class Checkpoints:
                 del self._held[vm]
 
     async def halt(self, vm: str) -> None:
-        """Stop a VM for a moment, in which QEMU brings all that it holds to the disks."""
+        """Pause a VM briefly, which makes QEMU flush its pending writes to the disks."""
         await self._hold(Hold(0, vm, _ALONE, _ALONE_S, still=True))
         await self.let_go(vm, _ALONE)
 
     async def _keep(self, request: Checkpoint) -> tuple[int, tuple[str, ...]]:
-        """The versions that the disks are now; whether it worked or not, the VM goes on."""
+        """Save the disks as new versions and return these. The VM resumes even on failure."""
         vm, number = request.vm, request.hold or _ALONE
         disks = await self._call(vm, lambda d: _disks_of(d, vm, request.disk), self._quick)
         if not request.hold:
@@ -171,12 +171,12 @@ class Checkpoints:
         return version, tuple(f"{disks[disk]}@{self._disks.kept(disk)}" for disk in others)
 
     def _prepare(self, domains: Domains, vm: str, freezing: bool) -> None:
-        """Have the disk ready to be kept, and its guest leave it in order if it can be asked to."""
+        """Prepare the disks for a checkpoint. With `freezing`, freeze the guest's file systems."""
         running = domains.state(vm) is VmState.RUNNING
         for disk, whose in names_of(domains.uuid(vm), domains.spec_of(vm)).items():
             self._disks.prepare(disk, *whose)
         if running and freezing:
-            domains.next_state(Pause(vm, ""))  # raises when it cannot be
+            domains.next_state(Pause(vm, ""))  # raises if the VM cannot be paused
             self._mark(vm).write_text(_FROZEN)
             if not freeze(domains.find(vm)):
                 self._mark(vm).unlink()
@@ -191,14 +191,14 @@ class Checkpoints:
             return True
 
         self._concealed.add(vm)
-        held.stopped = True  # it may be before the answer comes
+        held.stopped = True  # the VM may pause before the call returns
         held.stopped = await self._call(vm, stop, self._steps)
         held.still = True
         if not held.stopped:
             self._concealed.discard(vm)
 
     async def _go_on(self, vm: str) -> None:
-        """Let a VM run and write that bears a mark, as soon as it can be told to."""
+        """Resume and thaw a VM that has a marker file. Retry until that is possible."""
 
         def go_on(domains: Domains) -> bool:
             if domains.state(vm) is VmState.PAUSED:
@@ -211,9 +211,9 @@ class Checkpoints:
             try:
                 if await self._call(vm, go_on, self._quick) or time.monotonic() > until_s:
                     break
-            except (Unreachable, Refused):  # without libvirtd, or without a lease
+            except (Unreachable, Refused):  # libvirtd is down, or the host has no lease
                 pass
-            except LucError:  # it has ended
+            except LucError:  # the VM has ended
                 break
             await asyncio.sleep(_RETRY_S)
         mark.unlink(missing_ok=True)
@@ -231,7 +231,7 @@ class Checkpoints:
 
 
 def _disks_of(domains: Domains, vm: str, data: str) -> dict[str, str]:
-    """The images of all disks of the VM, its own first, or of one `data` disk; by the names of the disks."""
+    """Map disk name -> image for all disks of the VM, its boot disk first, or for one `data` disk."""
     names = names_of(domains.uuid(vm), domains.spec_of(vm))
     found = {disk: image for disk, (image, _) in names.items() if not data or image == data + OF_DISK}
     if not found:
@@ -240,7 +240,7 @@ def _disks_of(domains: Domains, vm: str, data: str) -> dict[str, str]:
 
 
 def _memory(domains: Domains, vm: str, wanted: bool, copy: Path) -> Path | None:
-    """The file with the memory of a VM that stands still: of one that sleeps, or `copy` if it is `wanted`."""
+    """The memory file of a suspended VM. For a paused VM, write it to `copy` if `wanted`."""
     saved = domains.saved_memory(vm)
     if saved or not wanted:
         return saved

@@ -30,7 +30,7 @@ from lucos.hypervisors.settings import HypervisorSettings
 from lucos.model import Interface, VmSpec
 
 _IDENTITY_S = 300.0
-# What a domain's description says of the one VM. The rest must stay as QEMU saved it.
+# The parts of the domain XML that identify one VM. The rest must stay as QEMU saved it.
 _OWN = (
     *("name", "metadata", "sysinfo"),
     *(f"devices/{each}" for each in ("serial/log", "interface/mac", "interface/target")),
@@ -68,13 +68,13 @@ _HOOK = "set -- {}\n[ ! -e /etc/luc-cloned ] || . /etc/luc-cloned\n"
 async def clone(
     spec: VmSpec, image: str, settings: HypervisorSettings, call: Call, disks: Disks, commands: Commands
 ) -> None:
-    """Start `spec` from a checkpoint with memory. It does not run on with the identity of another VM."""
+    """Start `spec` from a checkpoint with memory. Kill the clone if it cannot get its own identity."""
     vm, began_s = spec.id, time.monotonic()
     template = await call(vm, partial(_resume, spec, image, settings, disks))
     try:
         # This also waits for the guest's agent, which may miss the first request.
         await call(vm, lambda d: thaw_restored(d.find(vm)))
-        # The identity takes a guest about as long as all before it. Questions meanwhile only slow it down.
+        # Setting the identity takes about as long as the steps so far. Polling sooner only slows it.
         order = RunCommand(0, vm, clone_script(template, spec), for_s=_IDENTITY_S)
         ran = await commands.run(order, expected_s=time.monotonic() - began_s)
         if ran.code != 0:
@@ -89,7 +89,7 @@ async def clone(
 
 
 def _resume(spec: VmSpec, image: str, settings: HypervisorSettings, disks: Disks, domains: Domains) -> VmSpec:
-    """Returns the VM whose memory it was."""
+    """Restore the checkpoint as the new VM. Return the spec of the VM that it was taken from."""
     domains.check_new(spec.id)
     memory, disk = settings.saved_dir / f"{spec.id}.partial", str(uuid4())
     try:
@@ -115,7 +115,7 @@ def _resume(spec: VmSpec, image: str, settings: HypervisorSettings, disks: Disks
 
 
 def clone_xml(saved: str, spec: VmSpec, uuid: str, console_log: Path) -> str:
-    """The description of a saved domain, for another VM with the same devices."""
+    """Rewrite the XML of a saved domain for another VM with the same devices."""
     domain = ElementTree.fromstring(saved.replace(uuid_of_domain(saved), uuid))
     own = ElementTree.fromstring(domain_xml(spec, uuid, "kvm", console_log, Path()))
     for path in _OWN:

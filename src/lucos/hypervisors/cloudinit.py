@@ -1,4 +1,4 @@
-"""What cloud-init in a guest is told, as the files of its NoCloud source.
+"""Builds the files of cloud-init's NoCloud data source for a guest.
 
 Source: https://cloudinit.readthedocs.io/en/latest/reference/datasources/nocloud.html
 """
@@ -17,11 +17,11 @@ from lucos.model.names import host_name
 
 
 def seed_files(spec: VmSpec) -> dict[str, str]:
-    """The files for a VM, {} if nothing is to be told. What is written here is JSON, which is also YAML."""
+    """The seed files of a VM, or {} without cloud-init. We write JSON, which is also YAML."""
     told, link = spec.cloud_init, spec.interface
     if told is None:
         return {}
-    # An instance that keeps its id is not set up anew when it is started again.
+    # The id is stable, so cloud-init does not set the VM up again at each start.
     meta = {"instance-id": spec.id, "local-hostname": host_name(spec.id.partition(".")[2])}
     config: dict[str, Any] = {"user": told.user} if told.user else {}
     if told.host_seed:
@@ -47,7 +47,7 @@ def _ethernets(spec: VmSpec) -> dict[str, Any]:
         if not link.lan:
             continue
         found[f"lan{number}"] = {**_on_lan(link), "set-name": f"eth{number + bool(spec.interface)}"}
-        # What goes outside does so by the LAN, where the VM is known by its own address.
+        # Outbound traffic prefers the LAN, where the VM has an address of its own.
         for route in found.get("net0", {}).get("routes", ()):
             route["metric"] = 2000
     return found
@@ -79,7 +79,7 @@ def _ethernet(link: Interface) -> dict[str, Any]:
 
 
 def _hosts_script(link: Interface) -> str:
-    """Runs at each boot: the names of the network's VMs take the place of those that an earlier one wrote."""
+    """A script that replaces our entries in /etc/hosts with the network's VMs at each boot."""
     lines = [
         f"{ip_address(row.address) + n} {row.name}{'' if row.first is None else row.first + n} # luc"
         for row in link.hosts

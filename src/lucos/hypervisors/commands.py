@@ -1,4 +1,4 @@
-"""Commands in guests, by qemu-guest-agent: begun there, and asked after until they have ended."""
+"""Runs commands in guests through qemu-guest-agent: starts each one, then polls until it has ended."""
 
 from __future__ import annotations
 
@@ -19,16 +19,16 @@ from lucos.hypervisors.connection import libvirt
 from lucos.hypervisors.domains import Domains
 from lucos.hypervisors.migration import Call
 
-# An answer with both streams, in base64, is a message between agents.
+# Both streams, in base64, must fit into one message between agents.
 STREAM_BYTES_MAX = 1024 * 1024
 # With twice as much, a request gets stuck between libvirt and qemu-guest-agent.
 SEND_BYTES_MAX = 90 * 1024
 _STATUS = "guest-exec-status"
 _ANSWER_S = 10
-# Of libvirtd's 20 workers. A guest that hangs holds one for seconds.
+# libvirtd has 20 workers. A guest that hangs occupies one for seconds.
 _THREADS = 12
 _FIRST_S, _LAST_S = 0.04, 1.0
-"""Between two questions whether it has ended; the guest's agent tells nobody by itself."""
+"""Shortest and longest pause between polls. qemu-guest-agent does not report that a command has ended."""
 # The line comes by standard input, so that no shell's quotes are needed. The guest cuts the output, as
 # libvirt drops an answer of more than 4 MiB.
 _SHELL = f"""line=$(cat); exec </dev/null 5>&1
@@ -50,9 +50,9 @@ class Commands:
         self._threads.shutdown(wait=False, cancel_futures=True)
 
     async def run(self, request: RunCommand, expected_s: float = 0.0) -> Ran:
-        """Run the line, or wait for the process of an earlier one, for `for_s` at most.
+        """Run the command line, or wait for the process of an earlier one, for at most `for_s`.
 
-        The first question whether the line has ended comes after `expected_s`.
+        The first poll comes after `expected_s`.
         """
         self._running += 1
         try:
@@ -70,12 +70,12 @@ class Commands:
     async def _wait(self, vm: str, pid: int, until_s: float) -> Ran:
         began_s = time.monotonic()
         while True:
-            # Questions take CPU from the commands, so many commands are asked after less often.
+            # Polling takes CPU from the commands, so poll less often when many run.
             await asyncio.sleep(min(max(_FIRST_S * self._running, (time.monotonic() - began_s) / 3), _LAST_S))
             status = await self._ask(vm, _STATUS, {"pid": pid})
             if status["exited"]:
                 out, err = (b64decode(status.get(name, "")) for name in ("out-data", "err-data"))
-                # A signal ends it as shells say it.
+                # Report death by a signal as shells do: 128 + its number.
                 code = status.get("exitcode", 128 + status.get("signal", 0))
                 cut = max(len(out), len(err)) > STREAM_BYTES_MAX
                 return Ran(pid, code, out[:STREAM_BYTES_MAX], err[:STREAM_BYTES_MAX], cut)
@@ -88,7 +88,7 @@ class Commands:
             hint = "luc cp copies a script to the guest"
             raise InputError(f"a command has {SEND_BYTES_MAX >> 10} KiB at most", hint=hint)
         if request.data:
-            # The agent makes files that all may read and write, so this one is where only root gets.
+            # qemu-guest-agent creates files that anyone may read and write, so use root's folder.
             path = f"/root/.luc-input-{secrets.token_hex(8)}"
             await self._write(request.vm, path, request.data)
             line = f"exec <{path}; rm {path}\n".encode() + line

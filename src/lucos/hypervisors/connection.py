@@ -1,4 +1,4 @@
-"""The connection to libvirtd: opened with checks, events through libvirt's own loop, errors in our words."""
+"""The connection to libvirtd: checks on opening, libvirt's event loop, and translation of errors."""
 
 from __future__ import annotations
 
@@ -54,9 +54,9 @@ def libvirt() -> Any:
 
 
 class Connection:
-    """One open connection. All methods but the constructor's callbacks block: call them from worker threads.
+    """One open connection. Its methods block, so call them from worker threads.
 
-    The callbacks are called in libvirt's event thread and must return at once.
+    The callbacks run in libvirt's event thread and must return at once.
     """
 
     def __init__(
@@ -135,7 +135,7 @@ def dotted(version: int) -> str:
 
 
 def explain(error: Any, vm: str) -> LucError:
-    """A libvirtError about `vm` as one of our errors. Its text may be in any language."""
+    """Translate a libvirtError about `vm` into a LucError. libvirt's text may be in any language."""
     lv = libvirt()
     code, text = error.get_error_code(), error.get_error_message() or str(error)
     if code == lv.VIR_ERR_NO_DOMAIN:
@@ -152,7 +152,7 @@ def explain(error: Any, vm: str) -> LucError:
         )
     if code in (lv.VIR_ERR_OPERATION_INVALID, lv.VIR_ERR_OPERATION_DENIED):
         return Refused(f"{vm}: {text}")
-    # QEMU's own words, which libvirt has it say in English.
+    # This text comes from QEMU, which libvirt runs with an English locale.
     if code == lv.VIR_ERR_NO_MEMORY or "annot allocate memory" in text:
         return Refused(f"{vm}: this host has not enough memory: {text}")
     return OperationFailed(f"{vm}: {text}")

@@ -8,7 +8,7 @@ from lucos.images.serving.nvram import places
 from lucos.images.uefi import FIRMWARE_FILES
 from lucos.model import Hardware
 
-# q35 needs a port for each device: five that any VM may have, and four for disks that come while it runs.
+# q35 needs a port for each device: five that any VM may have, and four for hot-plugged disks.
 _PORTS = 5 + 4
 
 

@@ -1,7 +1,7 @@
-"""Answers guests that ask for an address (DHCP): each gets what is on record for it, wherever it runs.
+"""A DHCP server that gives each guest its recorded address, on whichever host it runs.
 
-A host answers only its own VMs. Addresses never change, so they are given for good, and nobody has to renew
-them. Sources: RFC 2131 and RFC 2132; MTU is option 26.
+A host answers only its own VMs. Addresses never change, so leases are infinite and need no renewal. Sources:
+RFC 2131 and RFC 2132; MTU is option 26.
 """
 
 from __future__ import annotations
@@ -27,9 +27,9 @@ Heed = Callable[[socket.socket, Segment], None]
 
 
 class DhcpServer:
-    """One socket for each network that has VMs here.
+    """One socket for each network that has VMs on this host.
 
-    `listen` opens it on a bridge, `heed` answers what comes: for IPv4, unless others are given.
+    `listen` opens the socket on a bridge, and `heed` answers a request. Both default to IPv4.
     """
 
     def __init__(self, listen: Listen | None = None, heed: Heed | None = None) -> None:
@@ -43,7 +43,7 @@ class DhcpServer:
         for network in self._sockets.keys() - self._segments.keys():
             self._close(network)
         for network in self._segments.keys() - self._sockets.keys():
-            # Where another program has the port, guests with cloud-init do without.
+            # If another program has the port, serve no DHCP. Guests with cloud-init do not need it.
             with suppress(OSError):
                 self._sockets[network] = self._listen(devices[network])
                 asyncio.get_running_loop().add_reader(self._sockets[network], self._read, network)
@@ -81,7 +81,7 @@ def _heed(server: socket.socket, segment: Segment) -> None:
 
 
 def answer(packet: bytes, segment: Segment) -> bytes | None:
-    """What a guest's packet is answered with; None for others and for what is no question."""
+    """The reply to a guest's DHCP request. None for an unknown guest or any other packet."""
     if len(packet) < _FIXED_BYTES + 4 or packet[0] != _REQUEST or packet[_FIXED_BYTES:][:4] != _COOKIE:
         return None
     mac = packet[28:34].hex(":")
@@ -93,7 +93,7 @@ def answer(packet: bytes, segment: Segment) -> bytes | None:
     link = IPv4Interface(address)
     server = link.network[1].packed
     if kind == _ASK and asked.get(54, server) != server:
-        return None  # it has taken somebody else's offer
+        return None  # the guest has accepted another server's offer
     wanted = asked.get(50, packet[12:16])
     if kind == _ASK and wanted not in (link.ip.packed, bytes(4)):
         return _reply(packet, _REFUSE, IPv4Address(0), [(54, server)])
@@ -104,7 +104,7 @@ def answer(packet: bytes, segment: Segment) -> bytes | None:
 
 
 def _options(data: bytes) -> dict[int, bytes]:
-    """Those that are whole and not empty."""
+    """Parse DHCP options. Skip truncated and empty ones."""
     found = {}
     while len(data) > 1 and data[0] != 255:
         if data[0] == 0:

@@ -1,8 +1,8 @@
-"""Gives guests that ask for it the IPv6 address that is on record for them, wherever they run.
+"""Gives each guest that asks its recorded IPv6 address, on whichever host it runs.
 
-A guest that comes up looks for routers. Its host answers as one that leads nowhere, and sends the guest to
-DHCP for an address, which the host answers, too. It reads frames, as these tell the guest's MAC address, and
-needs no IPv6 itself. Sources: RFC 4861 (advertisements), RFC 8415 (DHCPv6).
+A booting guest solicits routers. Its host advertises no default route and refers the guest to DHCPv6, which
+it also serves. The host reads raw frames, which carry the guest's MAC address, and so needs no IPv6 itself.
+Sources: RFC 4861 (advertisements), RFC 8415 (DHCPv6).
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ _CLIENT_ID, _SERVER_ID, _IDENTITY, _ADDRESS, _STATUS, _AT_ONCE = 1, 2, 3, 5, 13,
 _FOR_GOOD = b"\xff" * 4
 _GATEWAY = 1
 _SO_ATTACH_FILTER = 26
-# Of what reaches the bridge only the questions: UDP to port 547, and router solicitations.
+# A BPF program that passes only UDP to port 547 and router solicitations.
 _FILTER = (
     (0x30, 0, 0, 6),
     (0x15, 0, 2, _UDP),
@@ -42,7 +42,7 @@ _FILTER = (
 
 
 def listening(device: str) -> socket.socket:
-    """A socket that gets the questions of guests on a bridge."""
+    """Open a socket that receives the guests' requests on a bridge."""
     questions = socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM, 0)
     try:
         questions.setblocking(False)
@@ -57,21 +57,21 @@ def listening(device: str) -> socket.socket:
 
 
 def heed(questions: socket.socket, segment: Segment) -> None:
-    """Answer what has come."""
+    """Read one request and answer it."""
     packet, (device, _, _, _, sender) = questions.recvfrom(2048)
     if reply := answer(packet, sender.hex(":"), segment):
         questions.sendto(reply, (device, _IPV6, 0, 0, sender))
 
 
 def answer(packet: bytes, mac: str, segment: Segment) -> bytes | None:
-    """What a guest's IPv6 packet is answered with; None for others and for what is no question."""
+    """The reply to a guest's IPv6 request. None for an unknown guest or any other packet."""
     address = next((known for known in segment.own.get(mac, ()) if ":" in known), "")
     if not address or len(packet) < _HEADER_BYTES + _UDP_BYTES or packet[0] >> 4 != 6:
         return None
     link, guest, body = IPv6Interface(address), packet[8:24], packet[_HEADER_BYTES:]
     router = mac_of(segment.network, _GATEWAY)
     if packet[6] == _ICMP and body[0] == _SOLICITATION:
-        # A question without an address is answered to all, as nobody could be reached there.
+        # A solicitation without a source address is answered to all nodes.
         to = guest if any(guest) else IPv6Address("ff02::1").packed
         return _packet(_ICMP, link_local(router), to, _advertisement(link, router, segment.mtu))
     if packet[6] != _UDP or struct.unpack_from(">H", body, 2)[0] != _SERVER_PORT:
@@ -83,7 +83,7 @@ def answer(packet: bytes, mac: str, segment: Segment) -> bytes | None:
 
 
 def _advertisement(link: IPv6Interface, router: str, mtu: int) -> bytes:
-    """No way outside; addresses by DHCP; and which ones are near."""
+    """A router advertisement: no default route, addresses by DHCP, and the on-link prefix."""
     near = link.network
     return b"".join(
         (
@@ -120,7 +120,7 @@ def _dhcp(question: bytes, link: IPv6Interface, router: str) -> bytes | None:
 
 
 def _options(data: bytes) -> Iterator[tuple[int, bytes]]:
-    """Those that are whole."""
+    """Parse DHCPv6 options, up to the first truncated one."""
     while len(data) >= 4:
         code, length = struct.unpack_from(">HH", data)
         if len(data) < 4 + length:
@@ -134,7 +134,7 @@ def _option(code: int, value: bytes) -> bytes:
 
 
 def _packet(protocol: int, source: IPv6Address, to: bytes, body: bytes) -> bytes:
-    """With its checksum, which is two bytes into what ICMP says and six into UDP's header."""
+    """Build an IPv6 packet. The checksum is at offset 2 of ICMP's header and at offset 6 of UDP's."""
     at = 2 if protocol == _ICMP else 6
     summed = source.packed + to + struct.pack(">II", len(body), protocol) + body + bytes(len(body) % 2)
     total = sum(struct.unpack(f">{len(summed) // 2}H", summed))

@@ -1,4 +1,4 @@
-"""The disks of this host's VMs, as the hypervisor asks the host's disk service for them. Calls block."""
+"""The hypervisor's client of this host's disk service. Calls block."""
 
 from __future__ import annotations
 
@@ -24,23 +24,22 @@ log = logging.getLogger(__name__)
 
 
 def names_of(disk: str, spec: VmSpec) -> dict[str, tuple[str, str]]:
-    """The disks of the VM with that domain, by their names: whose each is, and as what it began."""
+    """Map each disk of the VM to (owner, origin image). `disk` is the UUID of the VM's domain."""
     if spec.adopted:
         return {}
     return {disk: (spec.id, spec.image)} | {data.life: (data.kept, data.kept) for data in spec.disks}
 
 
 def lasting(disk: str, spec: VmSpec) -> dict[str, tuple[str, str]]:
-    """Those of them that outlast the VM."""
+    """Like `names_of`, but only the disks that outlast the VM."""
     return {name: whose for name, whose in names_of(disk, spec).items() if name != disk or not spec.fresh}
 
 
 class Disks:
-    """A disk is known by the UUID of its VM's domain, which is never used again and moves with the VM. A
-    data disk has another such name each time that it is attached.
+    """A boot disk is named by the UUID of its VM's domain, which is never reused and moves with the VM. A
+    data disk gets a new UUID each time it is attached.
 
-    `folder` is where the service answers, `port` where those of other hosts
-    listen.
+    `folder` holds the local service's sockets. The services of other hosts listen at `port`.
     """
 
     def __init__(self, folder: Path, port: int) -> None:
@@ -48,7 +47,7 @@ class Disks:
         self._port = port
 
     def describe(self, image: str) -> dict[str, str]:
-        """What an image says of itself. Raises `UnknownObject` with those there are."""
+        """An image's metadata. Raises `UnknownObject`, which lists the existing images."""
         return self._ask("describe", dict[str, str], image=image)
 
     def attach(
@@ -60,7 +59,7 @@ class Disks:
         durability: str = "",
         **how: object,
     ) -> dict[str, str]:
-        """Make the disk of `vm`, which boots from `image`; what that image says of itself.
+        """Create the boot disk of `vm` from `image`, and return the image's metadata.
 
         The files of a `seed` are served beside it as the disk `DISK.seed`.
         """
@@ -81,15 +80,15 @@ class Disks:
             self._ask("replicate", object, disk=name, vm=vm, image=image, on=spec.durability == REPLICATED)
 
     def replicas(self, disks: list[str]) -> str:
-        """For people: which hosts have copies of the writes to these disks, or why none has."""
+        """A text for users: which hosts have copies of the writes to these disks, or why none has."""
         return self._ask("replicas", str, disks=disks)
 
     def equip(
         self, disk: str, spec: VmSpec, image: str, seed: Mapping[str, str] | None
     ) -> tuple[dict[str, str], VmSpec]:
-        """As `attach`, for a VM that boots from `image` as `ports.Perform` has it, with its data disks.
+        """Attach the boot disk and the data disks of a VM. `image` is as in `ports.Perform`.
 
-        The VM is returned as it is with those, with the versions of its CDs, and with its image's hardware.
+        Return the image's metadata, and the spec with these disks, CD versions and the image's hardware.
         """
         own = {LEFT: "left", LAST: "last"}.get(image, "")
         image = spec.image if own else image or spec.image
@@ -99,7 +98,7 @@ class Disks:
         size = {"size_bytes": spec.disk_gib << 30} if spec.disk_gib else {}
         data: list[DataDisk] = []
         try:
-            data.extend(self.plug(each, spec.durability) for each in spec.disks)  # as far as it comes
+            data.extend(self.plug(each, spec.durability) for each in spec.disks)  # kept for the cleanup
             about = self.attach(
                 disk, image, spec.id, seed, spec.durability, again=own, fresh=spec.fresh, **size
             )
@@ -121,7 +120,7 @@ class Disks:
         return image and self._ask("cd", str, image=image)
 
     def share(self, shares: dict[str, int]) -> None:
-        """Give these disks their shares of the service's time, and all others the usual ones."""
+        """Give these disks their shares of the service's time, and all others the default share."""
         self._ask("share", object, shares=shares)
 
     def save_nvram(self, disk: str, spec: VmSpec) -> None:
@@ -129,7 +128,7 @@ class Disks:
         self._ask("save_nvram", object, disk=disk, vm=spec.id, origin=spec.image)
 
     def plug(self, disk: DataDisk, durability: str = "") -> DataDisk:
-        """Serve a data disk as it was let go, or as its `life` says."""
+        """Serve a data disk as it was last detached, or in the version that its `life` names."""
         size, again = disk.size_gib << 30, "last" if disk.life == LAST else "left"
         image = disk.kept
         if disk.life.startswith(f"{image}@"):
@@ -140,15 +139,15 @@ class Disks:
         return msgspec.structs.replace(disk, life=life)
 
     def resize(self, disk: str, size_bytes: int) -> None:
-        """Have a disk be so large from the next connection on. Raises `Refused` when it is larger."""
+        """Set a disk's size from QEMU's next connection on. Raises `Refused` if it would shrink."""
         self._ask("resize", object, disk=disk, size_bytes=size_bytes)
 
     def end(self, disk: str, vm: str = "", image: str = "") -> None:
-        """Its VM, which began with `image`, has ended: have the store keep what it wrote."""
+        """Report that the disk's VM, booted from `image`, has ended. The store then keeps its writes."""
         self._ask("end", object, disk=disk, vm=vm, image=image)
 
     def settled(self, disk: str, timeout_s: float) -> bool:
-        """Wait until the store has the disk of a VM that has ended, which it gets later all the same."""
+        """Wait until the store has an ended VM's disk. False on timeout; the upload continues."""
         try:
             return not disk or self._ask("ended", bool, disk=disk, timeout_s=timeout_s)
         except LucError as error:
@@ -156,9 +155,9 @@ class Disks:
             return True
 
     def discard(self, vms: tuple[str, ...], *, keep: bool = False, earlier: bool = True) -> list[str]:
-        """Delete the disks of VMs, or `keep` them as images of other names: these.
+        """Delete the disks of VMs. With `keep`, rename their images instead and return the new names.
 
-        Unless `earlier`, what is kept of former lives stays.
+        With `earlier=False`, what the store has from earlier runs of the VMs stays.
         """
         return self._ask("discard", list[str], vms=vms, keep=keep, earlier=earlier)
 
@@ -171,15 +170,15 @@ class Disks:
         return self._ask("sizes", dict[str, int], images=images)
 
     def prepare(self, disk: str, vm: str, origin: str) -> None:
-        """Have checkpoints of the disk be versions of the image called as the VM, booted from `origin`."""
+        """Make the disk's checkpoints versions of the image named `vm`, which is based on `origin`."""
         self._ask("prepare", object, disk=disk, vm=vm, origin=origin)
 
     def mark(self, disk: str, note: str) -> None:
-        """Make a checkpoint of the disk as it is now; when this returns, the guest may go on."""
+        """Take a checkpoint of the disk as it is now. The guest may resume when this returns."""
         self._ask("mark", object, disk=disk, note=note)
 
     def kept(self, disk: str) -> int:
-        """Wait until that checkpoint is in the store; which version of the image it is."""
+        """Wait until the disk's checkpoint is in the store, and return its version number."""
         return self._ask("kept", int, disk=disk)
 
     def remember(self, image: str, path: Path) -> None:
@@ -187,7 +186,7 @@ class Disks:
         self._ask("remember", object, image=image, path=str(path))
 
     def recall(self, image: str, path: Path, *, shared: bool = False) -> None:
-        """Have that memory in a file again. Hosts keep what is `shared` for a while, and pass it on."""
+        """Fetch saved memory into a file. Hosts cache `shared` memory for a while and serve it."""
         self._ask("recall_shared" if shared else "recall", object, image=image, path=str(path))
 
     def forget(self, images: tuple[str, ...]) -> None:
@@ -195,15 +194,15 @@ class Disks:
         self._ask("forget", object, images=images)
 
     def revert(self, image: str) -> int:
-        """Have the image of a VM or data disk that is off be what it was; see `keeping.Revert`."""
+        """Revert the image of a stopped VM or data disk to an earlier version; see `keeping.Revert`."""
         return self._ask("revert", int, image=image)
 
     def names(self) -> list[str]:
-        """Those whose VMs are here."""
+        """The names of the disks whose VMs are on this host."""
         return self._ask("names", list[str])
 
     def leave(self, disk: str, address: str, spec: VmSpec) -> Way:
-        """Before a migration: have its disks served there too; the sockets by which the VM can go."""
+        """Before a migration, make the target host serve the disks too. Return the sockets to use."""
         there, way = f"{address}:{self._port}", None
         try:
             for data in spec.disks:
@@ -215,20 +214,20 @@ class Disks:
         return way
 
     def keep(self, disk: str, address: str, spec: VmSpec, way: Way | None = None) -> None:
-        """The migration by that way failed, or never began."""
+        """Undo `leave` after a migration that failed or never began."""
         there = f"{address}:{self._port}"
-        with suppress(LucError):  # that host lets go of a disk that it heard no more of
+        with suppress(LucError):  # the target drops a disk by itself when it hears no more of it
             for data in spec.disks:
                 self._ask("keep", object, disk=data.life, address=there)
             if way:
                 self._ask("keep", object, disk=disk, address=there, meeting=Path(way.memory).name)
 
     def take(self, disk: str) -> None:
-        """Its VM has arrived here."""
+        """Take over a disk whose VM has arrived on this host."""
         self._ask("take", object, disk=disk)
 
     def follow(self, disk: str, change: str, spec: VmSpec) -> None:
-        """The VM with that domain ("": none yet) has arrived, or has ended."""
+        """Tell the service that a VM has arrived or ended. `disk` is its domain's UUID, or "" if none."""
         for name, whose in names_of(disk, spec).items():
             self._follow(name, change, *whose)
 
@@ -236,24 +235,24 @@ class Disks:
         try:
             if disk:
                 self.take(disk) if change == "arrived" else self.end(disk, vm, image)
-        except LucError as error:  # the agent looks after what is left when it starts
+        except LucError as error:  # `tend` catches up when the agent next starts
             log.warning("the disk %s of a VM that has %s: %s", disk, change, error)
 
     def unplug(self, disk: DataDisk, timeout_s: float) -> None:
-        """Nothing uses a data disk here any more: the store gets it. Wait so long for that."""
+        """Release a detached data disk, and wait up to `timeout_s` until the store has it."""
         self._follow(disk.life, "stopped", disk.kept, disk.kept)
         self.settled(disk.life, timeout_s)
 
     def save(self, disk: str, vm: str, image: str) -> None:
-        """Have the store get a disk as it is now; see `follow` for whose it is. Its guest runs on."""
+        """Upload the disk's current state while its guest runs on. `vm`, `image`: see `names_of`."""
         self._ask("save", object, disk=disk, vm=vm, image=image)
 
     def unsaved(self, disks: list[str]) -> tuple[int, float]:
-        """How many bytes of disks the store has not, and since when (Unix time)."""
+        """How many bytes of these disks are not in the store yet, and since when (Unix time)."""
         return self._ask("unsaved", tuple[int, float], disks=disks)
 
     def tend(self, machines: Iterable[tuple[str, VmSpec]]) -> None:
-        """Do what was to be done while no agent was here, which has these domains and VMs."""
+        """Catch up on VMs that arrived or ended while no agent ran. `machines` are those here now."""
         here = {name for disk, spec in machines for name in names_of(disk, spec)}
         for disk in here:
             self._follow(disk, "arrived")

@@ -1,7 +1,7 @@
-"""A VM as libvirt's domain XML, with its VmSpec in the metadata: the hypervisor's record is the truth.
+"""Builds a VM's libvirt domain XML. The VmSpec in its metadata is the authoritative record.
 
-It boots from its disk, which the host's disk service serves over NBD at the same path on each host: so the
-description stays true when the VM moves.
+The disk service serves the VM's disks over NBD at the same socket path on every host, so the XML stays valid
+when the VM moves.
 """
 
 from __future__ import annotations
@@ -28,14 +28,14 @@ from lucos.model.names import NAME_MAX, host_name
 METADATA_URI = "urn:lucos:vm:1"
 METADATA_KEY = "lucos"
 GUEST_PORT = "org.lucos.guest.0"
-# Translated code of one guest. QEMU's default under emulation is a gigabyte for each.
+# The cache for one guest's translated code. QEMU's default under emulation is a gigabyte.
 _TB_CACHE_MIB = 30
 # With less, the mini guest fills it a second time at its first commands, and QEMU translates all again.
 _MINI_TB_CACHE_MIB = 34
 # From 2 MiB on, video memory takes a whole huge page of the host. A VM too small for a desktop gets less.
 _DESKTOP_MIB = 256
 
-# How long a guest's requests wait for a disk service that is started again, before they fail and it stops.
+# How long a guest's I/O waits for a restarting disk service. Then it fails and QEMU pauses the guest.
 _DISK_RETURNS_S = 300
 
 FIRST_DISK = "vda"
@@ -76,14 +76,14 @@ _DOMAIN = """\
   </devices>
 {board}{probing}</domain>
 """
-# libvirt would show the domain's UUID, which names the disk and is new at each start.
+# Without this the guest would see the domain's UUID, which names the disk and changes at each start.
 _BOARD = """\
   <commandline xmlns='http://libvirt.org/schemas/domain/qemu/1.0'>
     <arg value='-smbios'/><arg value='type=1,uuid={}'/>
   </commandline>
 """
-# libvirt then reads the CPU's features with 2 questions instead of 300 (qemuProcessFetchGuestCPU). That way
-# knows no features of MSRs, which KVM and the model of the host have.
+# With this, libvirt reads the CPU's features in 2 queries instead of 300 (qemuProcessFetchGuestCPU). That
+# method misses MSR features, which KVM and the host CPU model have.
 _QUICK_PROBING = """\
   <capabilities xmlns='http://libvirt.org/schemas/domain/qemu/1.0'>
     <del capability='cpu-unavailable-features'/>
@@ -102,7 +102,7 @@ _CDROM = """\
       <driver name='qemu' type='raw'/>{source}<target dev='{device}' bus='sata'/><readonly/>{boot}
     </disk>
 """
-# Without its boot ROM, which would cost every boot a while.
+# The card's boot ROM is off, as it would slow every boot.
 _INTERFACE = """\
     <interface type='bridge'>
       <source bridge='{bridge}'/><target dev='{tap}'/><mac address='{mac}'/>{mtu}
@@ -117,11 +117,11 @@ _UNPLUGGED = """\
 
 
 def domain_xml(spec: VmSpec, uuid: str, accel: str, console_log: Path, disks_socket: Path) -> str:
-    """The domain that boots `spec` from the disk called `uuid`, as itself; `accel` is kvm or tcg."""
+    """The XML of a domain that boots `spec`. `uuid` names both domain and disk. `accel` is kvm or tcg."""
     tcg, hardware = accel != "kvm", spec.hardware.settled()
     disks = [_disk_xml(uuid, FIRST_DISK, hardware.disk_bus, disks_socket, "<boot order='1'/>")]
     machine = machine_type(hardware, spec.machine)
-    spec = msgspec.structs.replace(spec, machine=spec.machine and machine, leases=())  # it asks DHCP again
+    spec = msgspec.structs.replace(spec, machine=spec.machine and machine, leases=())  # DHCP will run again
     if spec.cloud_init:
         # SATA has no read-only disks.
         disks.append(_disk_xml(f"{uuid}{SEED}", "vdb", "virtio", disks_socket, "<readonly/>"))
@@ -159,7 +159,7 @@ def domain_xml(spec: VmSpec, uuid: str, accel: str, console_log: Path, disks_soc
 
 
 def data_disk_xml(disk: DataDisk, device: str, disks_socket: Path, bus: str | None = None) -> str:
-    """Guests find it by its name: /dev/disk/by-id/virtio-NAME."""
+    """The XML of a data disk. Guests find it at /dev/disk/by-id/virtio-NAME."""
     return _disk_xml(disk.life, device, bus, disks_socket, f"<serial>{escape(disk.name)}</serial>")
 
 
@@ -183,19 +183,19 @@ def _source_xml(export: str, socket: Path) -> str:
 
 
 def data_devices(xml: str) -> dict[str, ElementTree.Element]:
-    """The data disks of a domain as it runs, by name."""
+    """The data disks in a running domain's XML, by name."""
     disks = ElementTree.fromstring(xml).iterfind("devices/disk")
     return {name: disk for disk in disks if (name := disk.findtext("serial", ""))}
 
 
 def device_of(disk: ElementTree.Element) -> str:
-    """What it is called in the domain: vdc."""
+    """The disk's device name in the domain, such as vdc."""
     target = disk.find("target")
     return "" if target is None else target.get("dev", "")
 
 
 def free_device(xml: str) -> str:
-    """The next for a data disk."""
+    """The next free device name for a data disk."""
     taken = set(map(device_of, ElementTree.fromstring(xml).iterfind("devices/disk")))
     return next(device for device in _FURTHER if device not in taken)
 
@@ -221,8 +221,8 @@ def _interfaces(spec: VmSpec) -> Iterator[str]:
 
 
 def words_of(spec: VmSpec) -> Iterator[str]:
-    """What a guest is told of itself."""
-    # It becomes the guest's host name, which may be as long as the name of a VM.
+    """The `luc.KEY=VALUE` settings that a guest reads from its SMBIOS serial number."""
+    # This becomes the guest's host name, so it may have at most NAME_MAX characters.
     yield f"luc.name={spec.id if len(spec.id) <= NAME_MAX else host_name(spec.id.partition('.')[2])}"
     yield f"luc.workload={spec.workload}"
     if spec.interface:
@@ -236,7 +236,7 @@ def words_of(spec: VmSpec) -> Iterator[str]:
 
 
 def shown(spec: VmSpec) -> VmSpec:
-    """The spec as the domain has it, without what cloud-init is told: libvirt shows it to all local users."""
+    """The spec without its cloud-init data, since libvirt shows a domain's XML to all local users."""
     return msgspec.structs.replace(spec, cloud_init=CloudInit()) if spec.cloud_init else spec
 
 

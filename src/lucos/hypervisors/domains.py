@@ -1,6 +1,6 @@
-"""What libvirt does to one domain, as blocking calls: everything here runs in worker threads.
+"""Blocking libvirt operations on domains. Everything here runs in worker threads.
 
-Domains without our metadata are not ours: what they use is read, and they are never touched.
+Domains without our metadata are not ours: we read their resource use, and never change them.
 """
 
 from __future__ import annotations
@@ -43,12 +43,12 @@ from lucos.model import (
     after_vm_event,
 )
 
-# For a failed disk; libvirt forgets that reason when it fails again at once. Not by people (1) or a move (2).
+# Pause reasons of a failed disk: 5, or 0 (unknown) if it fails again at once. Not a user (1) or a move (2).
 _PAUSED_BY_DISK = (0, 5)
 
 
 class Reading(NamedTuple):
-    """What `Sampled` tells of a host."""
+    """The readings that a `Sampled` message carries."""
 
     vms: tuple[VmSample, ...]
     others: tuple[VmSample, ...]
@@ -68,9 +68,9 @@ class Domains:
         self._memory_mib: dict[str, float] = {}  # by UUID, as last reported
         self._others = OtherVms(self._processes)
         self._balloon_due_s = 0.0
-        self.outgoing: set[str] = set()  # migrations that a former agent began
+        self.outgoing: set[str] = set()  # migrations that a previous agent began
         self.sleeping = self._read_saved()
-        self._saving: dict[str, VmSpec] = {}  # neither here nor asleep for a moment
+        self._saving: dict[str, VmSpec] = {}  # VMs in the middle of a save or restore
         ours = [domain for domain in self._raw.listAllDomains() if self.specs.of(domain)]
         self.found = {domain.name() for domain in self._raw.listAllDomains() if domain.isActive()}
         self.outgoing.update(domain.name() for domain in ours if self._is_leaving(domain))
@@ -79,7 +79,7 @@ class Domains:
                 self.specs.hide(domain.UUIDString())
         self._ledger = Ledger(settings.ledger_dir, settings.boot_file)
         self._cold = self._ledger.take_stock({d.UUIDString(): s for d in ours if (s := self.specs.of(d))})
-        # What was saved is more than a disk.
+        # Prefer saved memory: it restores more than the disk alone.
         self._cold = {vm: left for vm, left in self._cold.items() if vm not in self.sleeping}
         self.sleeping |= {vm: left.spec for vm, left in self._cold.items()}
 
@@ -91,12 +91,12 @@ class Domains:
         self._others.forget(uuid)
 
     def account(self, uuid: str, change: str, spec: VmSpec) -> None:
-        """Keep on record who runs, for the time after a power cut."""
+        """Record in the ledger which VMs run, for recovery after a power cut."""
         if change in ("started", "resumed", "arrived"):
             self.specs.hide(uuid)
             self._ledger.note(uuid, spec)
         elif change in ("stopped", "crashed", "left", "suspended") and not spec.adopted:
-            # What was adopted is ended by libvirt when the host shuts down, and is to come back.
+            # An adopted VM stays in the ledger: libvirt stops it at host shutdown, and it must return.
             self._ledger.drop(uuid)
 
     def find(self, vm: str) -> Any:
@@ -108,13 +108,13 @@ class Domains:
         return domain
 
     def spec_of(self, vm: str) -> VmSpec:
-        """Of our VM of that name, running or asleep. Raises as `state`."""
+        """The spec of our running or suspended VM of that name. Raises like `state`."""
         spec = self.sleeping.get(vm) or self.specs.of(self.find(vm))
         assert spec is not None
         return spec
 
     def uuid(self, vm: str) -> str:
-        """By which its disk is known. Raises as `state`."""
+        """The UUID of the VM's domain, which also names its disk. Raises like `state`."""
         if vm in self._cold:
             return self._cold[vm].disk
         if vm in self.sleeping:
@@ -122,7 +122,7 @@ class Domains:
         return str(self.find(vm).UUIDString())
 
     def machines(self, *, asleep: bool = True) -> list[tuple[str, VmSpec]]:
-        """All our VMs here, each with the UUID by which its disk is known."""
+        """All our VMs on this host, each with the UUID that names its disk."""
         found = [(d.UUIDString(), s) for d in self._raw.listAllDomains() if (s := self.specs.of(d))]
         return found + [(self.uuid(vm), spec) for vm, spec in list(self.sleeping.items()) if asleep]
 
@@ -136,27 +136,27 @@ class Domains:
         return found or VmState.KILLED
 
     def running(self, vm: str, hint: str) -> Any:
-        """Our domain of that name; raises `Refused` with the hint unless it runs, and as `state`."""
+        """Our running domain of that name. Raises `Refused` with `hint` if it is in another state."""
         if (state := self.state(vm)) is not VmState.RUNNING:
             raise Refused(f"{vm} is {state}", hint=hint)
         return self.find(vm)
 
     def next_state(self, action: AnyAction) -> VmState:
-        """What `action` makes of its VM; raises `Refused` where it cannot, and as `state`."""
+        """The VM's state after `action`. Raises `Refused` if it is not allowed, else like `state`."""
         if isinstance(action, BootNode | ShutdownNode):
             hint = "drain it instead"
             raise Refused(f"{action.node} cannot be switched on or off by its hypervisor", hint=hint)
         state = self.state(action.vm)
         awake = state is not VmState.SLEEPING and not isinstance(action, Kill)
         if awake and self._processes.is_frozen(self.find(action.vm)):
-            # Its process answers nobody.
+            # A frozen QEMU process would not answer.
             raise Refused(
                 f"{action.vm} is frozen: this host has no lease", hint="it goes on when the registry answers"
             )
         return after_vm_event(state, type(action).__name__.lower())
 
     def platform(self, accel: str) -> Platform:
-        """What guests can be shown here."""
+        """The CPU models and the machine type that this host offers to guests."""
         kind = "kvm" if accel == "kvm" else "qemu"
         return platform(self._raw.getDomainCapabilities(None, "x86_64", "pc", kind), accel)
 
@@ -168,7 +168,7 @@ class Domains:
             raise AlreadyExists(f"a VM {vm} exists already on this host", hint="luc ps shows its state")
 
     def boot(self, spec: VmSpec, uuid: str, memory_min_mib: int, accel: str) -> None:
-        """Start a new domain from the disk called `uuid`; the guest is booting when this returns."""
+        """Start a new domain from the disk named `uuid`. The guest is booting when this returns."""
         if spec.memory_mib < memory_min_mib:
             raise InputError(
                 f"{spec.id}: image {spec.image} needs {memory_min_mib} MiB, not {spec.memory_mib}",
@@ -184,13 +184,13 @@ class Domains:
         try:
             self._raw.createXML(domain_xml(spec, uuid, accel, log, self._settings.disks_socket))
         except self._lv.libvirtError:
-            self.check_new(spec.id)  # somebody else may have been quicker
+            self.check_new(spec.id)  # another caller may have created it first
             raise
 
     def adopt(self, spec: VmSpec, adopted: Adopted) -> None:
-        """Have a VM that libvirt has be ours until it ends, and start it if it is off.
+        """Manage an existing libvirt VM until it ends, and start it if it is off.
 
-        Only the description of the running domain changes: what is defined stays as it is.
+        Only the running domain's XML changes. Its persistent definition stays as it is.
         """
         domain = self._raw.lookupByName(adopted.name)
         if (known := self.specs.of(domain)) and known.id != spec.id:
@@ -202,7 +202,7 @@ class Domains:
         self._describe(domain, spec)
 
     def give_back(self, vm: str) -> None:
-        """Leave a VM that was adopted to libvirt, as it runs."""
+        """Stop managing an adopted VM. It keeps running under libvirt."""
         domain = self.find(vm)
         spec = self.specs.of(domain)
         if spec is None or spec.adopted is None:
@@ -234,7 +234,7 @@ class Domains:
         self.find(vm).resume()
 
     def suspend(self, vm: str) -> None:
-        """Memory to disk. The file appears whole or not at all."""
+        """Save the VM's memory to disk. The file appears complete or not at all."""
         domain, path = self.find(vm), self._saved(vm)
         partial = path.with_suffix(".partial")
         spec = self.specs.of(domain)
@@ -249,7 +249,7 @@ class Domains:
             del self._saving[vm]
 
     def resume(self, vm: str, accel: str) -> None:
-        """Have a VM go on from its memory; one that lost that in a power cut boots from its disk as it is."""
+        """Resume a VM from its saved memory. If a power cut lost that, boot it from its disk."""
         if (left := self._cold.get(vm)) and left.spec.adopted:
             self.adopt(left.spec, left.spec.adopted)  # libvirt may have started it with the host
         elif left:
@@ -259,17 +259,17 @@ class Domains:
         self._drop_saved(vm)
 
     def saved_memory(self, vm: str) -> Path | None:
-        """The file with the memory of a VM that sleeps."""
+        """The memory file of a suspended VM, if it has one."""
         return self._saved(vm) if vm in self.sleeping and vm not in self._cold else None
 
     def copy_memory(self, vm: str, path: Path) -> None:
-        """Write the memory of a VM that is paused to a file, as if it slept; it stays as it is."""
+        """Write a paused VM's memory to a file in the format of a suspend. The VM stays paused."""
         domain = self.find(vm)
         flags = self._lv.VIR_DOMAIN_SNAPSHOT_CREATE_NO_METADATA
         domain.snapshotCreateXML(snapshot_xml(domain.XMLDesc(), path), flags)
 
     def wake(self, request: Perform, disks: Disks) -> None:
-        """Have a VM go on here that slept elsewhere, as a checkpoint has it."""
+        """Resume a VM on this host from a checkpoint with memory, which any host may have taken."""
         spec, vm = request.spec, request.action.vm
         if spec is None or spec.id != vm:
             raise InputError(f"resume of {vm} from {request.image} without its specification")
@@ -312,9 +312,9 @@ class Domains:
     def migrate(
         self, vm: str, way: Way, bandwidth_mibps: float, force: bool, post_copy: bool = False
     ) -> None:
-        """Live migration by those sockets, returning at its end; `abort` ends it sooner.
+        """Migrate a VM live over the sockets of `way`. Block until the end, or until `abort`.
 
-        QEMU slows a guest down that writes too much. With `post_copy`, it may switch before all is copied.
+        QEMU throttles a guest that writes too much. With `post_copy`, it may switch before all is copied.
         """
         domain = self.find(vm)
         qemu = self._qemu_version // 1_000_000
@@ -330,7 +330,7 @@ class Domains:
         flags = lv.VIR_MIGRATE_LIVE | lv.VIR_MIGRATE_PEER2PEER | lv.VIR_MIGRATE_AUTO_CONVERGE
         if post_copy:
             flags |= lv.VIR_MIGRATE_POSTCOPY
-        # libvirtd carries out five calls of a client at once, and this one may take hours.
+        # Use a new connection: libvirtd runs only five calls per client, and this one may take hours.
         with closing(lv.open(self._settings.uri)) as apart:
             leaving = apart.lookupByUUIDString(domain.UUIDString())
             leaving.migrateToURI3(f"qemu+unix:///system?socket={quote(way.libvirt)}", parameters, flags)
@@ -354,7 +354,7 @@ class Domains:
     # --- Statistics ---------------------------------------------------------------------------------
 
     def sample(self, leaving: set[str], stopped: set[str]) -> Reading:
-        """All VMs here; this agent migrates those `leaving`, and lets those `stopped` go on in a moment."""
+        """Sample all VMs. `leaving` are migrating away. `stopped` are briefly paused for a checkpoint."""
         lv = self._lv
         wanted = lv.VIR_DOMAIN_STATS_STATE | lv.VIR_DOMAIN_STATS_CPU_TOTAL
         now_s = time.monotonic()
@@ -362,7 +362,7 @@ class Domains:
             # Each reading wakes every QEMU, which the rest of a sample does not.
             self._balloon_due_s = now_s + BALLOON_PERIOD_S
             wanted |= lv.VIR_DOMAIN_STATS_BALLOON
-        # A domain that another job holds answers with what libvirt knows, instead of being waited for.
+        # Do not wait for a domain that another job holds. libvirt then returns what it already knows.
         flags = lv.VIR_CONNECT_GET_ALL_DOMAINS_STATS_NOWAIT
         asleep = {**self._saving, **self.sleeping}
         samples = [VmSample(spec, VmState.SLEEPING, workload=spec.workload) for spec in asleep.values()]
@@ -380,10 +380,10 @@ class Domains:
             spec = self.specs.of(domain)
             state, incoming = state_of(statistics.get("state.state", 0), statistics.get("state.reason", 0))
             if spec is None or state is None or (incoming and spec.id in asleep):
-                continue  # nobody's yet, or still being woken from disk
+                continue  # not described yet, or still being restored from disk
             by_disk = statistics.get("state.reason") in _PAUSED_BY_DISK and not spec.adopted
             if state is VmState.PAUSED and by_disk:
-                # The disk was full, or away: the guest tries again, and stops again if it still is.
+                # The disk was full or unreachable. Retry: QEMU pauses the guest again if it still is.
                 with suppress(self._lv.libvirtError):
                     domain.resume()
             if spec.id in self.outgoing and not self._is_leaving(domain):
@@ -392,7 +392,7 @@ class Domains:
             samples.append(
                 VmSample(
                     spec,
-                    # The moment in which a VM is stopped for its switch or its checkpoint is not a pause.
+                    # Do not report the short pause for a migration's switch or for a checkpoint.
                     VmState.RUNNING if (migrating and incoming) or spec.id in stopped else state,
                     cpu_time_s=statistics.get("cpu.time", 0) / 1e9,
                     run_delay_s=self._processes.run_delay_s(domain),
@@ -405,7 +405,7 @@ class Domains:
         return Reading(tuple(samples), self._others.samples(others), max(set_aside_mib, 0.0))
 
     def _frozen_sample(self, domain: Any, leaving: set[str]) -> list[VmSample]:
-        """Of a VM whose process would answer no question."""
+        """Sample a frozen VM without querying its QEMU process, which would not answer."""
         spec = self.specs.of(domain)
         found, incoming = state_of(*domain.state())
         if spec is None or found is None:
@@ -440,7 +440,7 @@ class Domains:
     def _read_saved(self) -> dict[str, VmSpec]:
         found: dict[str, VmSpec] = {}
         for path in self._settings.saved_dir.glob("*.save"):
-            # A file that cannot be read stays where it is: it must not keep the other VMs from being found.
+            # Skip an unreadable file, so that the other suspended VMs are still found.
             with suppress(self._lv.libvirtError, InputError):
                 spec = spec_of_domain(self._saved_xml(path))
                 if spec is not None:

@@ -1,4 +1,4 @@
-"""Ending VMs, and having their guests boot again: these are asked, and get the time they need."""
+"""Shuts down, kills and reboots VMs. A guest is asked first, and gets time to comply."""
 
 from __future__ import annotations
 
@@ -21,16 +21,16 @@ T = TypeVar("T")
 _ENDS = ("stopped", "crashed", "left", "suspended", "migration-failed", "rebooted")
 
 _THREADS = 256
-# For what a VM wrote to reach the store, beyond the time that its guest has to shut down.
+# Time for a VM's writes to reach the store, on top of the guest's time to shut down.
 _KEEPING_S = 20.0
 _WAIT_S = 1.0
 _REBOOT_S = 120.0
 _SECOND_RESET_S = 3.0
-_GUEST_S = 5.0  # for a guest to take the order to power off, before its ACPI button is pressed
+_GUEST_S = 5.0  # for a guest to accept `poweroff`, before its ACPI button is pressed
 
 
 class Endings:
-    """`ask` sends a guest a command."""
+    """Ends and reboots the VMs of one host. `ask` sends a command to a guest."""
 
     def __init__(self, call: Call, ask: Callable[[str, str, float], Awaitable[str]], disks: Disks) -> None:
         self._call = call
@@ -51,16 +51,16 @@ class Endings:
         return False
 
     def changed(self, vm: str, change: str) -> None:
-        """What `DomainChanged` says of a VM."""
+        """Wake the caller that waits for this VM to end or reboot. `change` is from `DomainChanged`."""
         if vm in self._waiting and change in _ENDS:
             self._waiting[vm].set()
 
     async def in_thread(self, wait: Callable[[], T]) -> T:
-        """Wait for the disk service, with nobody else behind."""
+        """Run a blocking wait for the disk service in a thread where it delays no other call."""
         return await asyncio.get_running_loop().run_in_executor(self._threads, wait)
 
     async def run(self, action: Shutdown | Kill, timeout_s: float) -> None:
-        """End a VM, and wait a while for the store to get its disk, which it does in any case."""
+        """End a VM, and wait a limited time for its disks to reach the store. The upload continues."""
         vm, until_s = action.vm, time.monotonic() + timeout_s + _KEEPING_S
         spec = await self._call(vm, lambda d: d.spec_of(vm))
         disk = "" if spec.adopted else await self._call(vm, lambda d: d.uuid(vm))
@@ -75,7 +75,7 @@ class Endings:
 
         def settle() -> None:
             self._disks.follow(disk, "stopped", spec)
-            # In short waits, for which an agent that stops can wait.
+            # Wait in short steps, so that a stopping agent is not held up.
             while names and not self._closing and (left_s := until_s - time.monotonic()) > 0:
                 if self._disks.settled(names[-1], min(left_s, _WAIT_S)):
                     names.pop()
@@ -83,7 +83,7 @@ class Endings:
         await self.in_thread(settle)
 
     async def reboot(self, vm: str, *, hard: bool) -> None:
-        """Have its guest boot again, and return when it does. Unless this is `hard` it shuts down first."""
+        """Reboot the guest, and return at its reset. Without `hard`, the guest shuts down first."""
 
         def begin(domains: Domains) -> None:
             domain = domains.running(vm, "only a running guest can boot again")
@@ -109,9 +109,9 @@ class Endings:
         self._threads.shutdown(wait=False, cancel_futures=True)
 
     async def _shut_down(self, vm: str, timeout_s: float) -> None:
-        """Ask the guest, then press its button; when the time is over, destroy it.
+        """Send `poweroff` to the guest, or else press its power button. Destroy the VM after `timeout_s`.
 
-        One that was adopted is not: its disks are nobody's copy.
+        An adopted VM is never destroyed, as its disks have no other copy.
         """
         ended = self._waiting[vm] = asyncio.Event()
         try:
@@ -119,7 +119,7 @@ class Endings:
                 try:
                     await self._ask(vm, "poweroff", _GUEST_S)
                 except (Unreachable, InputError):
-                    with suppress(UnknownObject):  # it was off before its answer came
+                    with suppress(UnknownObject):  # it was off before it answered
                         await self._call(vm, lambda d: d.press_power_button(vm))
                 await ended.wait()
         except TimeoutError:

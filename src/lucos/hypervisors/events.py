@@ -1,4 +1,4 @@
-"""libvirt's life-cycle events in the words of `DomainChanged`."""
+"""Translates libvirt's life-cycle events into the changes of `DomainChanged`."""
 
 from __future__ import annotations
 
@@ -17,32 +17,32 @@ _CHANGES: dict[tuple[int, int | None], str] = {
     (_STOPPED, 2): "crashed",
     (_STOPPED, 3): "left",
     (_STOPPED, 4): "suspended",
-    (_STOPPED, 5): "crashed",  # its QEMU ended unasked
+    (_STOPPED, 5): "crashed",  # its QEMU exited unexpectedly
     (_STOPPED, None): "stopped",
     (_CRASHED, None): "crashed",
 }
 
 
 def reason(event: int, detail: int) -> str:
-    """Why it happened, where that is worth telling."""
+    """The reason for an event (a panic, or a guest that powered off), or "" if none is worth reporting."""
     if (event, detail) in ((_CRASHED, 0), (_STOPPED, 2)):
         return PANIC
     return SWITCHED_OFF if (event, detail) == (_STOPPED, 0) else ""
 
 
 class Changes:
-    """Names the changes of one host's VMs; to do so it remembers who is here and who is being received."""
+    """Translates the events of one host's VMs. Tracks which VMs are present and which are incoming."""
 
     def __init__(self) -> None:
         self._present: set[str] = set()
         self._incoming: set[str] = set()
 
     def found(self, vms: set[str]) -> None:
-        """Those present when the connection was made, whatever was missed before."""
+        """Reset the state to the VMs found on connecting, as events may have been missed."""
         self._present, self._incoming = set(vms), set()
 
     def change(self, vm: str, event: int, detail: int) -> str:
-        """The change, or "" when the event means nothing to anybody but libvirt."""
+        """The change for an event, or "" if the event is internal to libvirt."""
         change = _CHANGES.get((event, detail), _CHANGES.get((event, None), ""))
         incoming, present = vm in self._incoming, vm in self._present
         if event == _STOPPED:

@@ -1,11 +1,10 @@
-"""What guests and strangers may reach by way of a host: one nftables table, always replaced as a whole.
+"""The host's firewall for guests and outsiders: one nftables table, always replaced as a whole.
 
-Guests can send anything to their host's bridge. The host answers pings and DHCP, and takes answers to what it
-sent. It passes on only what VMs of a network with an uplink send outside: not to other networks, not to hosts
-of the LUC, to which it would seem to come from one of their own, and to no address at a port where hosts
-listen. VXLAN frames come from members only. Forwarding, switched on for guests, serves nobody else.
-
-Connections to published ports go on to VMs in the host's own name, so that answers come back to it.
+Guests can send anything to their host's bridge. The host accepts only pings, DHCP and replies. It forwards
+only outbound traffic of networks with an uplink, and never to other networks, to the hosts' ports at any
+address, or to hosts of the LUC, which would take it for a member's traffic. Only members may send VXLAN
+frames. IP forwarding, switched on for guests, serves nobody else. Connections to published ports are
+masqueraded, so that the VM's replies return through this host.
 """
 
 from __future__ import annotations
@@ -56,7 +55,7 @@ _NAMES = """  chain names {{
     iifname . ip daddr {{ {gateways} }} meta l4proto {{ tcp, udp }} th dport 53 dnat ip to {resolver}
   }}
 """
-# Frames between VMs never come by here, so what the host translated for "luc-*" is a published port's.
+# Frames between VMs never pass here, so all DNAT traffic to "luc-*" belongs to a published port.
 _PUBLISHED = """  map published {{
     type inet_service : verdict
 {ports}  }}
@@ -80,7 +79,7 @@ _PUBLISHED = """  map published {{
     oifname "luc-*" ct status dnat masquerade
   }}
 """
-# What others have this host translate, such as the published port of a container, is not ours to judge.
+# Accept traffic that other software translates, such as the published port of a container.
 _CLOSED = """  set closed {{
     type ifname
     elements = {{ {devices} }}
@@ -94,9 +93,9 @@ _CLOSED = """  set closed {{
 
 
 class Closed(NamedTuple):
-    """The `devices` between which this host passed nothing on until it did so for guests.
+    """The `devices` on which this host forwarded nothing before it switched forwarding on for guests.
 
-    On `bridges` among them frames pass as before.
+    `bridges` are the bridges among them. Their bridged frames pass as before.
     """
 
     devices: tuple[str, ...] = ()
@@ -115,15 +114,15 @@ def rules_for(
     closed: Closed = NOTHING,
     passing: Sequence[Passing] = (),
 ) -> str:
-    """The table for these bridges, each with its address (and prefix length) if it leads outside, else "".
+    """Build the table. `gateways` maps each bridge to its address/prefix, or to "" without an uplink.
 
-    `resolver` gets what guests ask of the gateway's name server, "" if there is none. The `hosts` of the LUC
-    listen at `ports`. Published ones are in `passing`.
+    DNS queries to a gateway go to `resolver` ("" for none). The `hosts` of the LUC listen at `ports`.
+    `passing` lists the published ports.
     """
     if not gateways and not closed.devices:
         return NO_RULES
     links = {bridge: IPv4Interface(gateway) for bridge, gateway in gateways.items() if gateway}
-    # At the address of a published port there is one of the hosts, too.
+    # The address of a published port also leads to a host.
     known = dict.fromkeys((*hosts, *(p.address for p in passing if p.address)))
     near = [host for host in known if ip_address(host).version == 4]
     text = NO_RULES + "table inet luc {\n"
@@ -166,7 +165,7 @@ def _published(passing: Sequence[Passing], links: Mapping[str, IPv4Interface], n
 
 
 def _judged(port: Passing, near: Sequence[str]) -> str:
-    """Guests come to this only from where they may."""
+    """The rules that admit a port's callers. Guests were already filtered before this chain."""
     if port.callers is None:
         return f"    {_spread(port.to)}\n"
     ranges = collapse_addresses(map(IPv4Network, (*port.callers, *near)))
@@ -179,7 +178,7 @@ def _elements(those: Sequence[str]) -> str:
 
 
 def _spread(to: Sequence[str]) -> str:
-    """Send each new connection to the next of these."""
+    """A DNAT rule that spreads new connections over these targets, round robin."""
     if len(to) == 1:
         return f"meta l4proto tcp dnat ip to {to[0]}"
     turns = ", ".join(f"{turn} : {place.replace(':', ' . ')}" for turn, place in enumerate(to))
@@ -194,7 +193,7 @@ def _members(hosts: Sequence[str]) -> Iterator[str]:
 
 def _forward(gateways: Iterable[str], closed: Closed) -> Iterator[str]:
     yield "type filter hook forward priority filter - 10"
-    # Where bridged frames come by here too, they come from the bridge they go to.
+    # If bridged frames pass this hook too, their input and output device are the same bridge.
     if pairs := ", ".join(f'"{bridge}" . "{bridge}"' for bridge in (*gateways, *closed.bridges)):
         yield f"iifname . oifname {{ {pairs} }} accept"
     if gateways:
@@ -211,7 +210,7 @@ def _lines(rules: Iterable[str]) -> str:
 
 
 def is_address(text: str) -> bool:
-    """Whether it is an IP address: what other hosts say of themselves ends up in commands."""
+    """Whether the text is an IP address. Addresses that other hosts report end up in commands."""
     try:
         ip_address(text)
     except ValueError:
@@ -220,7 +219,7 @@ def is_address(text: str) -> bool:
 
 
 def find_resolver() -> str:
-    """A name server that this host asks and others can reach, "" if there is none."""
+    """This host's first IPv4 name server that is not on loopback, or "" if there is none."""
     for path in (Path("/run/systemd/resolve/resolv.conf"), Path("/etc/resolv.conf")):
         lines = path.read_text().splitlines() if path.exists() else []
         for line in lines:

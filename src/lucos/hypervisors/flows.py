@@ -11,10 +11,10 @@ from heapq import heapify, heappop, heappush
 
 
 class Link:
-    """What carries flows: `capacity_mibps` is shared by those in `flows`.
+    """A link whose `capacity_mibps` is shared by its `flows`.
 
-    `wanted_mibps` is what they would take if each shared nothing; `full` says whether that is too much, as
-    far as the present rates know.
+    `wanted_mibps` is the sum of the rates that the flows would have alone. `full` says whether that exceeded
+    the capacity when the rates were last computed.
     """
 
     __slots__ = ("capacity_mibps", "flows", "full", "wanted_mibps")
@@ -42,7 +42,7 @@ class Flow:
 
 
 class Flows:
-    """The flows under way. Changes gather until `share` gives everyone concerned its new rate."""
+    """The active flows. Changes accumulate until `share` recomputes the affected rates."""
 
     def __init__(self) -> None:
         self._links: dict[Link, None] = {}
@@ -54,7 +54,7 @@ class Flows:
         return bool(self._links)
 
     def start(self, flow: Flow) -> None:
-        """Begin to flow, once."""
+        """Start a flow. Call this only once for each."""
         limits = [link.capacity_mibps for link in flow.links]
         flow.alone_mibps = min(limits) if not flow.cap_mibps else min(flow.cap_mibps, *limits)
         self._flows[flow] = None
@@ -64,7 +64,7 @@ class Flows:
             self._links[link] = None
 
     def stop(self, flow: Flow) -> None:
-        """Harmless when it does not flow."""
+        """Stop a flow. Harmless if it is not active."""
         flow.rate_mibps = 0.0
         self._flows.pop(flow, None)
         for link in flow.links:
@@ -85,7 +85,7 @@ class Flows:
             flow.rate_mibps = rate_mibps
 
     def share(self) -> list[Flow]:
-        """Share again what was touched since the last call; returns the flows whose rate changed."""
+        """Recompute the rates affected since the last call. Return the flows whose rate changed."""
         flows = self._reached()
         changed = []
         for flow, rate_mibps in zip(flows, filled(flows), strict=True):
@@ -95,7 +95,7 @@ class Flows:
         return changed
 
     def _reached(self) -> list[Flow]:
-        """The flows that what was touched concerns: those started, and those it shares full links with."""
+        """The affected flows: the new ones, and those connected to a change through full links."""
         flows, links = self._flows, self._links
         self._flows, self._links = {}, {}
         queue = []
@@ -125,10 +125,10 @@ def filled(flows: list[Flow]) -> list[float]:
     left_mibps = {link: link.capacity_mibps for flow in flows for link in flow.links if link.full}
     rising = {link: len(link.flows) for link in left_mibps}
     rates: dict[Flow, float] = {}
-    # What a link that is not full leaves a flow is a cap as good as its own.
+    # A link that is not full only limits a flow to `alone_mibps`, which acts like a cap.
     capped = sorted(flows, key=lambda flow: flow.alone_mibps, reverse=True) if rising else []
-    # The common rate at which a link is full only rises as flows are fixed below it, so that an entry of the
-    # heap is at worst too low, and is put back when it is.
+    # The rate at which a link fills only rises as slower flows are fixed. So a heap entry is at worst too
+    # low, and is then pushed back with its new value.
     heap = [(left_mibps[link] / rising[link], order, link) for order, link in enumerate(rising)]
     heapify(heap)
 

@@ -1,4 +1,4 @@
-"""What this host's agent tells the watchdog, and that there is one."""
+"""The agent's side of the watchdog: writes the guard file, and starts the watchdog if none runs."""
 
 from __future__ import annotations
 
@@ -20,19 +20,19 @@ def watchdog_command(guard: Path) -> list[str]:
 
 
 def allow(guard: Path, until_s: float, vms: Iterable[str]) -> None:
-    """Let these leased VMs run until `until_s` on the monotonic clock, under a watchdog that runs."""
+    """Let these leased VMs run until `until_s` (monotonic clock). Start the watchdog if none runs."""
     _ensure(guard)
     _write(guard, until_s + _offset_s(), vms)
 
 
 def curb(guard: Path, until_s: float) -> None:
-    """Let those that may run do so until `until_s` on the monotonic clock at the latest."""
+    """Shorten the allowed time to `until_s` (monotonic clock). Never extend it."""
     allowed_s, vms = watchdog.read(guard)
     _write(guard, min(allowed_s, until_s + _offset_s()), vms)
 
 
 def heed(guard: Path, word: Guard | Curb) -> None:
-    """Do what the agent says of its leased VMs."""
+    """Apply a `Guard` or `Curb` message to the guard file."""
     if isinstance(word, Guard):
         allow(guard, word.until_s, word.vms)
     else:
@@ -40,7 +40,7 @@ def heed(guard: Path, word: Guard | Curb) -> None:
 
 
 def _offset_s() -> float:
-    """From the monotonic clock to the watchdog's, which counts the machine's sleep too."""
+    """The offset from the monotonic clock to the watchdog's, which also counts system suspend."""
     return watchdog.since_boot_s() - time.monotonic()
 
 

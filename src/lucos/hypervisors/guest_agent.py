@@ -1,4 +1,4 @@
-"""What qemu-guest-agent does around the instant of a checkpoint, in guests that have it. Calls block."""
+"""Freezes and thaws a guest's file systems for a checkpoint, through qemu-guest-agent. Calls block."""
 
 from __future__ import annotations
 
@@ -15,19 +15,19 @@ _COMMAND_TIMEOUT = 112
 
 
 def freeze(domain: Any) -> bool:
-    """Have all that was written brought to the disk, and nothing more written; whether `thaw` is needed."""
+    """Flush and freeze the guest's file systems. Return whether `thaw` is needed."""
     lv = libvirt()
     try:
         domain.agentSetResponseTimeout(_ANSWER_S, 0)
         domain.fsFreeze()
     except lv.libvirtError as error:
-        # One that is slow may do it yet. Others are not there, or cannot.
+        # After a timeout the guest may still freeze. Other errors mean no agent, or no support.
         return bool(error.get_error_code() == _COMMAND_TIMEOUT)
     return True
 
 
 def thaw_restored(domain: Any) -> None:
-    """The memory in a checkpoint is that of a frozen guest."""
+    """Thaw a guest restored from a checkpoint, whose memory was saved with its file systems frozen."""
     domain.agentSetResponseTimeout(_ANSWER_S, 0)
     for _ in range(_THAWS_MAX):
         if ElementTree.fromstring(domain.XMLDesc()).find(_CONNECTED) is None or thaw(domain):
@@ -35,7 +35,7 @@ def thaw_restored(domain: Any) -> None:
 
 
 def thaw(domain: Any) -> bool:
-    """Have the guest write again; False when it has not heard."""
+    """Thaw the guest's file systems. Return False if its agent did not respond."""
     lv = libvirt()
     try:
         domain.fsThaw()

@@ -1,4 +1,4 @@
-"""What a guest's lines carry: commands over its virtio-serial port, one answer line each; its console."""
+"""Channels to a guest: commands over its virtio-serial port, with one answer line each, and its console."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from pathlib import Path
 
 from lucos.errors import InputError, OperationFailed, Unreachable
 
-# How a guest says that it is up: it may come at any moment.
+# A guest announces with this prefix that it is up. Such a line may come at any moment.
 ANNOUNCEMENT = "lucos-guest "
 
 

@@ -1,4 +1,4 @@
-"""The keys of VMs' ssh servers: they follow from a secret of the VE, so that nobody has to keep them."""
+"""SSH host keys of VMs. They are derived from a secret of the VE, so they need no storage."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ from lucos.model import VirtualEnvironment
 
 
 class HostKey(NamedTuple):
-    """As OpenSSH has them in files."""
+    """A key pair in OpenSSH's file formats."""
 
     private: str
     public: str
 
 
 def host_key(seed: str, vm: str) -> HostKey:
-    """That of a VM (`VE.name`) whose VE has this seed."""
+    """Derive the key of a VM (`VE.name`) from its VE's seed."""
     secret = hmac.digest(seed.encode(), f"ssh host key of {vm}".encode(), hashlib.sha256)
     key = Ed25519PrivateKey.from_private_bytes(secret)
     return HostKey(
@@ -32,7 +32,7 @@ def host_key(seed: str, vm: str) -> HostKey:
 
 
 def with_host_seed(ve: VirtualEnvironment) -> VirtualEnvironment:
-    """The VE with a new secret, if it has cloud-init. One that is on record keeps the one it has there."""
+    """The VE with a new seed for its cloud-init VMs. A VE already in the registry keeps its old seed."""
     seed = secrets.token_urlsafe(32)
     vms = (
         msgspec.structs.replace(vm, cloud_init=msgspec.structs.replace(vm.cloud_init, host_seed=seed))

@@ -1,6 +1,6 @@
-"""The LANs of this host for its agent: made when that starts, and again when others change them.
+"""Sets up this host's LANs when the agent starts, and repairs them when other programs change them.
 
-Changes are the work of `bridging`, in a process of its own.
+`bridging` makes the changes, in a separate process.
 """
 
 from __future__ import annotations
@@ -24,12 +24,12 @@ _GROUPS = 0x1 | 0x10
 _HEADER = struct.Struct("=IHHII")
 _INDEX = struct.Struct("=4xi")
 _RECEIVE_BYTES = 1 << 16
-# Whoever configures a network does more than one thing.
+# A reconfiguration comes as a burst of changes. Wait this long for its end.
 _SETTLE_S = 1.0
 
 
 class Lans:
-    """`wanted` has the interface of each LAN by name. `complain(text)` is called for one that fails."""
+    """`wanted` maps each LAN's name to its interface. `complain(text)` is called when a LAN fails."""
 
     def __init__(self, wanted: Mapping[str, str], complain: Callable[[str], None]) -> None:
         self._wanted = wanted
@@ -39,7 +39,7 @@ class Lans:
         self.ready: tuple[str, ...] = ()
 
     async def start(self) -> None:
-        """Have the LANs; `ready` are those that there are."""
+        """Set up the LANs. Afterwards `ready` names those that work."""
         left = {name for _, name in socket.if_nameindex() if name.startswith(lan_bridge(""))}
         if left == {*map(lan_bridge, self._wanted)} and await asyncio.to_thread(settled, self._wanted):
             self.ready = tuple(sorted(self._wanted))
@@ -52,17 +52,17 @@ class Lans:
             self._watching = asyncio.create_task(self._watch(changes))
 
     async def close(self) -> None:
-        """The LANs stay as they are."""
+        """Stop watching. The LANs stay as they are."""
         if self._watching:
             self._watching.cancel()
             with suppress(asyncio.CancelledError):
                 await self._watching
 
     async def _arrange(self, wanted: Mapping[str, str]) -> tuple[str, ...]:
-        """Have these, and no others; returns those that there are."""
+        """Set up these LANs and remove all others. Return those that work."""
         command = [sys.executable, "-m", "lucos.hypervisors.bridging", json.dumps(dict(wanted))]
         pipe = asyncio.subprocess.PIPE
-        # It ends what it has begun, also when the agent is stopped meanwhile.
+        # In its own session, the process finishes even if the agent is stopped meanwhile.
         process = await asyncio.create_subprocess_exec(
             *command, stdout=pipe, stderr=pipe, start_new_session=True
         )
@@ -78,7 +78,7 @@ class Lans:
         return tuple(sorted(wanted.keys() - self._failed.keys()))
 
     async def _watch(self, changes: socket.socket) -> None:
-        """Mend what there was when somebody has changed one of the interfaces."""
+        """Repair the ready LANs whenever one of their interfaces changes."""
         loop = asyncio.get_running_loop()
         ready = {lan: self._wanted[lan] for lan in self.ready}
         with changes:
@@ -86,18 +86,18 @@ class Lans:
                 try:
                     data = await loop.sock_recv(changes, _RECEIVE_BYTES)
                 except OSError:
-                    data = b""  # more happened than there was room to tell
+                    data = b""  # the socket's buffer overflowed, so changes were lost
                 if data and not self._concerns(data):
                     continue
                 await asyncio.sleep(_SETTLE_S)
                 with suppress(BlockingIOError):
                     while changes.recv(_RECEIVE_BYTES):
                         pass
-                # What this changes is heard, too: then it looks once more, and finds all in order.
+                # A repair causes netlink messages too. They trigger one more pass, which changes nothing.
                 await self._arrange(ready)
 
     def _concerns(self, data: bytes) -> bool:
-        """Whether the kernel's messages tell of one of the interfaces."""
+        """Whether these netlink messages concern an interface of a LAN."""
         names = {*self._wanted.values()}
         while len(data) >= _HEADER.size + _INDEX.size:
             length = max(_HEADER.unpack_from(data)[0], _HEADER.size)

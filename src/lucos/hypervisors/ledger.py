@@ -1,4 +1,4 @@
-"""Which VMs run on this host, and on which disks: after a power cut libvirt knows nothing of them."""
+"""Records which VMs run on this host and on which disks, since libvirt forgets them in a power cut."""
 
 from __future__ import annotations
 
@@ -16,16 +16,16 @@ from lucos.model import VmSpec, from_json, to_json
 
 
 class Left(NamedTuple):
-    """What a power cut left of a VM."""
+    """The disk and spec of a VM that a power cut stopped."""
 
     disk: str
     spec: VmSpec
 
 
 class Ledger:
-    """A file for each disk whose VM runs: in which life of the host, and what it is.
+    """One file for each running VM, named after its disk. It holds the host's boot id and the spec.
 
-    `boot` is a file that does not survive a reboot; it tells one life from the next.
+    `boot` is the file with the boot id. It must not survive a reboot.
     """
 
     def __init__(self, folder: Path, boot: Path) -> None:
@@ -33,11 +33,11 @@ class Ledger:
         self._folder = folder
         self._life = _life(boot)
         self._written: dict[str, VmSpec] = {}
-        # Threads note the same VM: that which started it, and that which writes its rules down.
+        # Two threads may record the same VM: the one that started it, and the one that stores its rules.
         self._lock = RLock()
 
     def take_stock(self, running: Mapping[str, VmSpec]) -> dict[str, Left]:
-        """By name the VMs that went down with the host and have not run since; `running` are by disk."""
+        """The VMs, by name, that went down with the host and have not run since. `running` is by disk."""
         for disk, spec in running.items():
             self.note(disk, spec)
         found: dict[str, Left] = {}
@@ -56,27 +56,27 @@ class Ledger:
         return found
 
     def note(self, disk: str, spec: VmSpec) -> None:
-        """The VM runs now, and is as described."""
+        """Record that the VM runs with this spec."""
         with self._lock:
             if self._written.get(disk) != spec:
                 write_durably(self._folder / disk, self._life.encode() + b"\n" + to_json(spec))
                 self._written[disk] = spec
 
     def drop(self, disk: str) -> None:
-        """Its VM runs here no more."""
+        """Remove the record of a VM that has stopped running on this host."""
         with self._lock:
             self._written.pop(disk, None)
             (self._folder / disk).unlink(missing_ok=True)
 
     def over(self, left: Left) -> None:
-        """That VM was ended, or runs again, which may be on record already."""
+        """Remove the record from before the power cut, unless the VM runs again and has replaced it."""
         with self._lock:
             if left.disk not in self._written:
                 self.drop(left.disk)
 
 
 def _life(boot: Path) -> str:
-    """What the file says; the first who asks writes it."""
+    """Read the boot id from the file. The first caller after a boot creates it."""
     boot.parent.mkdir(parents=True, exist_ok=True)
     draft = boot.with_name(f"{boot.name}.{os.getpid()}")
     draft.write_text(str(uuid4()))

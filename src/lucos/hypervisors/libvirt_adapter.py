@@ -74,7 +74,7 @@ T = TypeVar("T")
 
 
 class _Done(NamedTuple):
-    """What `Performed` tells of a success."""
+    """The fields of a successful `Performed`."""
 
     downtime_ms: float = 0.0
     version: int = 0
@@ -112,7 +112,7 @@ class LibvirtHypervisor:
         self._domains: Domains | None = None
         self._closing = False
 
-    # --- Life ---------------------------------------------------------------------------------------
+    # --- Start and stop -----------------------------------------------------------------------------
 
     async def start(self) -> None:
         """Connect; raises `EnvironmentMissing` (libvirt absent or old, not root) or `Unreachable`."""
@@ -244,7 +244,7 @@ class LibvirtHypervisor:
             case Reboot(call_id=call_id, vm=vm, hard=hard):
                 self._answer(call_id, sender, vm, "reboot", lambda: self._endings.reboot(vm, hard=hard))
             case RunCommand(call_id=call_id, vm=vm):
-                about = f"command {call_id} in {vm}"  # the VM itself stays free for all else
+                about = f"command {call_id} in {vm}"  # not the VM's name, so the VM is not marked busy
                 self._answer(call_id, sender, about, "run", lambda: self._run_command(message))
             case SetWorkload(call_id=call_id, vm=vm):
                 self._answer(call_id, sender, vm, "load", lambda: self._changing.load(message))
@@ -276,7 +276,7 @@ class LibvirtHypervisor:
         work: Callable[[], Coroutine[Any, Any, _Done | None]],
         hold: int = 0,
     ) -> None:
-        """Run `work` unless the VM is busy, or held by another number than `hold`; send its outcome."""
+        """Run `work` and send its outcome. Refuse if the VM is busy or under a hold other than `hold`."""
         started_s = time.monotonic()
 
         def reply(error: LucError | None, done: _Done = _Done()) -> None:  # noqa: B008 - immutable
@@ -290,7 +290,7 @@ class LibvirtHypervisor:
                 reply(None, await work() or _Done())
             except LucError as error:
                 reply(error)
-            except Exception as error:  # whatever it is, the asker must hear of it
+            except Exception as error:  # the caller must get an answer in any case
                 reply(OperationFailed(f"{what} of {vm}: {error}"))
                 raise
             finally:
@@ -311,7 +311,7 @@ class LibvirtHypervisor:
         return await self._loop.run_in_executor(pool, call)
 
     async def _call(self, vm: str, call: Callable[[Domains], T], pool: ThreadPoolExecutor | None = None) -> T:
-        """`call` on the domains in a worker thread, with libvirt's errors made ours."""
+        """Run `call` on the domains in a worker thread, and translate libvirt's errors."""
         domains = self._domains
         if self._connection is None or domains is None:
             raise Unreachable(f"{vm}: libvirtd is not connected", hint="systemctl status libvirtd")
@@ -402,14 +402,14 @@ class LibvirtHypervisor:
         return await self._call(vm, lambda d: open_screen(d, vm, self._config))
 
     async def migration_progress(self, vm: str) -> MigrationProgress | None:
-        """How far the migration of `vm` away from here is; None when none is under way."""
+        """The progress of the outgoing migration of `vm`, or None if there is none."""
         return await self._migrations.progress(vm)
 
-    # --- What happens ---------------------------------------------------------------------------------
+    # --- Samples and events ---------------------------------------------------------------------------
 
     async def _sample(self, call_id: int, sender: str) -> None:
         leaving = {vm for vm, what in self._busy.items() if what == "migrate"}
-        # Taken before the reading: what happens during it is newer than it.
+        # Take the time first, so that any event during the reading counts as newer.
         time_s, stopped = time.monotonic(), self._checkpoints.stopped
         try:
             reading = await self._call("sample", lambda d: d.sample(leaving, stopped), self._quick)
@@ -422,7 +422,7 @@ class LibvirtHypervisor:
     def _on_lifecycle(self, vm: str, uuid: str, event: int, detail: int) -> None:
         change = self._changes.change(vm, event, detail)
         vm = self._domains.specs.id_of(uuid, vm) if self._domains else vm
-        # Going to disk, a VM is stopped on the way.
+        # Checkpoints and suspends pause the VM as one of their steps. Do not report that.
         if self._checkpoints.conceals(vm, change):
             return
         if change and not (change == "paused" and self._busy.get(vm) == "suspend"):

@@ -1,9 +1,9 @@
-"""The Links port over Linux: a bridge and a VXLAN device for each network, kept by `ip` and `bridge`.
+"""The Links port on Linux: a bridge and a VXLAN device for each network, managed with `ip` and `bridge`.
 
-The VMs of a host hang on the bridge `luc-NUMBER`, and `lucvx-NUMBER` carries their frames to other hosts.
-Nothing is learnt or searched for: forwarding entries say where each VM is, and the bridge answers for those
-elsewhere (ARP, neighbour discovery). Broadcasts, and what no entry knows, go to all hosts that take part.
-A host that talks to VMs does so by `luc-NUMBERh`, which hangs on the bridge as a VM does (by `lucp-NUMBER`).
+A host's VMs attach to the bridge `luc-NUMBER`, and `lucvx-NUMBER` carries their frames to other hosts. There
+is no MAC learning: forwarding entries say where each VM is, and the bridge answers ARP and neighbour
+discovery for remote VMs. Broadcasts and frames without an entry go to all hosts of the network. A host talks
+to VMs through `luc-NUMBERh`, which is attached to the bridge like a VM (through `lucp-NUMBER`).
 """
 
 from __future__ import annotations
@@ -67,11 +67,11 @@ _FORWARDING = Path("/proc/sys/net/ipv4/ip_forward")
 _TRIES = 3
 _NO_RULES = firewall.NO_RULES + access.NO_RULES + NO_TAP_RULES + access.NO_LAN_RULES + rate_rules(())
 _DEVICES = ("bridge", "vxlan", "host")
-# By its gateway's address a host reaches only VMs that it has itself.
+# Prefer the host device: from the gateway address a host reaches only its own VMs.
 _METRICS = {"host": 1000, "gateway": 2000}
 _BATCHES = {"links": "ip", "forwarding": "bridge", "neighbours": "ip"}
 
-# What there is or shall be: ("vxlan", device) -> address and MTU, ("mac", device, MAC, host) and so on.
+# Actual or desired kernel state: ("vxlan", device) -> address and MTU, ("mac", device, MAC, host), etc.
 Entry = tuple[str, ...]
 Entries = dict[Entry, str]
 Deliver = Callable[[str, Message], None]
@@ -83,19 +83,19 @@ def bridge_of(network: int) -> str:
 
 
 def host_device(network: int) -> str:
-    """By which a host talks to VMs of the network."""
+    """The device through which a host talks to the VMs of a network."""
     return f"luc-{network}h"
 
 
 def link_mtu(address: str) -> int:
-    """Of this host's link that has the address, in bytes; the usual one for an address that none has."""
+    """The MTU in bytes of the interface that has this address, or the usual MTU if none has it."""
     command = ["ip", "-j", "address", "show", "to", address]
     links = json.loads(subprocess.run(command, capture_output=True, check=False).stdout or b"[]")
     return min((link["mtu"] for link in links if link), default=MTU_USUAL)
 
 
 def entries_of(address: str, segments: Iterable[Segment]) -> Entries:
-    """What a host that others reach at `address` shall have."""
+    """The desired entries of a host that other hosts reach at `address`."""
     found: Entries = {}
     for segment in segments:
         bridge, vxlan = bridge_of(segment.network), f"lucvx-{segment.network}"
@@ -131,7 +131,7 @@ def _neighbours_of(entries: Entries) -> dict[int, tuple[Neighbour, ...]]:
 
 
 def commands(have: Entries, want: Entries) -> list[tuple[str, str]]:
-    """What makes `want` of `have`: lines by the batch that they belong to, in the order of `_BATCHES`."""
+    """The commands that turn `have` into `want`, as (batch, line), in the order of `_BATCHES`."""
     lost = {key[1] for key, value in have.items() if key[0] in _DEVICES and want.get(key) != value}
     lines = [("links", f"link del {device}") for device in sorted(lost)]
     kept = {key: value for key, value in have.items() if key[1] not in lost}
@@ -149,7 +149,7 @@ def _without(kind: str, device: str, what: str) -> Iterator[tuple[str, str]]:
         yield "forwarding", f"fdb del {_EVERYBODY} dev {device} dst {what} self"
     else:
         yield "forwarding", f"fdb del {what} dev {device} self"
-        # It has gone over to the VM's own port if the VM came here and has been heard.
+        # If the VM came here and has sent a frame, this entry has already moved to the VM's own port.
         yield "forwarding", f"fdb del {what} dev {device} master"
 
 
@@ -186,7 +186,7 @@ def _with(key: Entry, value: str) -> Iterator[tuple[str, str]]:
 class LinuxLinks:
     """One host's links. `deliver(to, message)` is called in the loop's thread.
 
-    Guests reach nobody at `ports`, those where hosts of the LUC listen.
+    Guests cannot connect to `ports`, where the hosts of the LUC listen, at any address.
     """
 
     def __init__(
@@ -229,7 +229,7 @@ class LinuxLinks:
         task.add_done_callback(self._tasks.discard)
 
     def know(self, hosts: Iterable[str]) -> None:
-        """These are addresses of hosts of the LUC, too: who arranges networks may not know all."""
+        """Set further host addresses for the firewall, as the sender of `Arrange` may not know all."""
         before, self._hosts = self._hosts, frozenset(hosts)
         if self._asked and self._hosts != before:
             self.receive(*self._asked)
@@ -291,7 +291,7 @@ class LinuxLinks:
         self._deliver(sender, Leases(request.call_id, await leases(guests)))
 
     async def _find_listeners(self, request: FindListeners, sender: str) -> None:
-        """None where `ss` says nothing: then nobody is in the way."""
+        """Report which programs listen at the ports. If `ss` fails, report none."""
         programs: dict[int, str] = {}
         with suppress(LucError):
             programs = listeners((await run("ss", "-H", "-ltnp"))[0], request.ports)
@@ -308,9 +308,9 @@ class LinuxLinks:
         self._deliver(sender, await answer_place(request))
 
     async def _close(self, forward: bool) -> Closed:
-        """What stays closed to others while this host forwards for guests.
+        """The devices that must not forward for others while this host forwards for guests.
 
-        A host that forwarded before goes on to do so; an agent that starts reads what the last one closed.
+        A host that forwarded before keeps doing so. A new agent reads from nftables what the last one closed.
         """
         if not int(_FORWARDING.read_text()):
             self._closed = await _passing_nothing_on() if forward else NOTHING
@@ -321,7 +321,7 @@ class LinuxLinks:
         return self._closed or NOTHING
 
     async def _protect(self, rules: str) -> None:
-        """Have these rules; a host that never had a network need not know of nftables."""
+        """Load these rules if they changed. A host that never had a network does not need nftables."""
         if rules != self._rules and (rules != _NO_RULES or which("nft")):
             if complaints := (await run("nft", "-f", "-", given=rules))[1]:
                 raise OperationFailed(
@@ -332,7 +332,7 @@ class LinuxLinks:
             self._watch = self._watch or TableWatch(lambda gone: self._begin(self._protect_again(gone)))
 
     async def _protect_again(self, gone: set[str]) -> None:
-        """Somebody has deleted the rules, as Debian's nftables.service does when it is loaded again."""
+        """Restore our tables after another program deleted them, as a reload of nftables.service does."""
         async with self._turn:
             if "" in gone or any(f" {table} {{" in self._rules for table in gone):
                 rules, self._rules = self._rules, ""
@@ -341,7 +341,7 @@ class LinuxLinks:
                     await self._protect(rules)
 
     async def _arrange(self, want: Entries) -> None:
-        """What counts is what there is in the end: a command may fail as its work is done already."""
+        """Bring the kernel to `want`. Only the result counts: a command may fail as it is already done."""
         have, self._have = self._have, None
         said = ""
         for _ in range(_TRIES):
@@ -359,7 +359,7 @@ class LinuxLinks:
 
 
 async def _apply(lines: list[tuple[str, str]]) -> str:
-    """Run all lines, whatever happens to others; the complaints."""
+    """Run all lines, even if some fail. Return the error output."""
     complaints = ""
     for batch, program in _BATCHES.items():
         given = "".join(f"{line}\n" for name, line in lines if name == batch)
@@ -371,10 +371,10 @@ async def _apply(lines: list[tuple[str, str]]) -> str:
 
 
 def _set_up(device: str) -> None:
-    """Where IPv6 is switched off for new devices, a bridge could not answer for neighbours.
+    """Set the device's sysctls. IPv6 must be on, or a bridge could not answer neighbour discovery.
 
-    A host has two devices in a network: each answers for its own address only, and takes what comes in by it
-    though answers may leave by the other.
+    A host has two devices in a network. Each answers ARP for its own address only, and accepts packets whose
+    replies may leave through the other.
     """
     settings = {
         "ipv6/conf/{}/disable_ipv6": "0",
@@ -388,7 +388,7 @@ def _set_up(device: str) -> None:
 
 
 async def _observe() -> Entries:
-    """What there is of ours."""
+    """Read our devices, addresses, forwarding entries and neighbours from the kernel."""
     found: Entries = {}
     for link in await read("ip", "-d", "address", "show"):
         device, mtu = link["ifname"], link["mtu"]
@@ -415,7 +415,7 @@ async def _observe() -> Entries:
 
 
 async def _passing_nothing_on() -> Closed:
-    """The devices there are, but for ours and those that belong to another one."""
+    """All devices of the host, except ours, loopback, and ports of another device."""
     links = [link["ifname"] for link in await read("ip", "link", "show") if "master" not in link]
     devices = tuple(name for name in links if name != "lo" and not _OURS.match(name))
     return Closed(devices, tuple(name for name in await _bridges() if name in devices))

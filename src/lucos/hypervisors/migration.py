@@ -1,4 +1,4 @@
-"""Live migrations away from this host, each with one definite end: the VM has left, or it still runs here."""
+"""Outgoing live migrations. Each ends in one of two ways: the VM has left, or it still runs here."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from lucos.hypervisors.settings import HypervisorSettings
 _MOVES_MAX = 64
 _LOOK_S = 1.0
 _ABORT_TRIES = 30  # a second apart
-_STATISTICS_S = 2.0  # for the downtime to be known after the end
+_STATISTICS_S = 2.0  # wait for libvirt to report the downtime after the end
 
 T = TypeVar("T")
 
@@ -47,12 +47,12 @@ class Migrations:
         self._call = call
         self._publish = publish
         self._quick = quick
-        # A thread waits for each migration, for hours maybe: other actions need theirs.
+        # Each migration blocks a thread, maybe for hours, so they must not use the pool of other actions.
         self._movers = ThreadPoolExecutor(_MOVES_MAX, "migration")
         self._downtimes: dict[str, asyncio.Future[float]] = {}
 
     async def run(self, vm: str, request: Perform) -> float:
-        """Migrate `vm`; the milliseconds for which it stood still, or a LucError that says where it is."""
+        """Migrate `vm` and return its downtime in ms. An error says where the VM is now."""
         address = request.destination_address
         cap_mibps = request.bandwidth_mibps or self._config.bandwidth_mibps
         pace = Pace(_now_s(), min(request.timeout_s, self._config.migration_timeout_s or request.timeout_s))
@@ -80,16 +80,16 @@ class Migrations:
             del self._downtimes[vm]
 
     async def inherit(self, vm: str) -> None:
-        """See a migration that a former agent began to its end, or end it when it gets nowhere."""
+        """Watch a migration that a previous agent began, and abort it if it makes no progress."""
         pace, why, tries = Pace(_now_s(), self._config.migration_timeout_s), "", _ABORT_TRIES
-        with suppress(LucError):  # it has left, or libvirtd has
+        with suppress(LucError):  # the VM has left, or libvirtd is down
             while tries and (progress := await self.progress(vm)) is not None:
                 try:
                     pace.look(_now_s(), progress)
                 except OperationFailed as error:
                     why, tries = error.message, tries - 1
                     await self.abort(vm)
-                await asyncio.sleep(_LOOK_S)  # libvirt announces the end of no job that failed
+                await asyncio.sleep(_LOOK_S)  # poll: libvirt sends no event for a job that failed
             if why:
                 text = f"begun by a former agent: {why}; it is still here"
                 self._publish(DomainChanged(vm, "migration-failed", text))
@@ -103,13 +103,13 @@ class Migrations:
         self._movers.shutdown(wait=False, cancel_futures=True)
 
     def completed(self, vm: str, statistics: dict[str, int]) -> None:
-        """libvirt's statistics of a job that succeeded."""
+        """Take the downtime from libvirt's statistics of a job that succeeded."""
         downtime = self._downtimes.get(vm)
         if downtime is not None and not downtime.done() and "downtime" in statistics:
             downtime.set_result(float(statistics["downtime"]))
 
     async def progress(self, vm: str) -> MigrationProgress | None:
-        """How far the migration of `vm` is; None when none is under way. Raises `UnknownObject`."""
+        """The progress of the migration of `vm`, or None if there is none. Raises `UnknownObject`."""
         job = await self._call(vm, lambda d: d.job(vm), self._quick)
         if not job.get("memory_total"):
             return None
@@ -125,10 +125,10 @@ class Migrations:
         )
 
     async def _attend(self, vm: str, copying: asyncio.Future[None], pace: Pace, *, post_copy: bool) -> None:
-        """Return at its end; raises `OperationFailed` when it got nowhere and was ended."""
+        """Watch the migration until it ends. If it makes no progress, abort and raise `OperationFailed`."""
         while not (await asyncio.wait({copying}, timeout=_LOOK_S))[0]:
             progress = None
-            with suppress(LucError):  # libvirtd is being started again
+            with suppress(LucError):  # libvirtd is restarting
                 progress = await self.progress(vm)
             try:
                 pace.look(_now_s(), progress)
@@ -138,23 +138,23 @@ class Migrations:
             if post_copy and pace.wants_post_copy:
                 with suppress(LucError):  # it has just ended
                     await self._call(vm, lambda d: d.find(vm).migrateStartPostCopy(), self._quick)
-                # From here on there is no way back.
+                # A migration in post-copy cannot be aborted.
                 await asyncio.wait({copying})
 
     async def _end(self, vm: str, copying: asyncio.Future[None], why: OperationFailed) -> None:
-        """Abort a migration until it has ended; raises `why` unless it came through."""
+        """Repeat the abort until the migration has ended. Raise `why` unless it succeeded after all."""
         for _ in range(_ABORT_TRIES):
             await self.abort(vm)
             if (await asyncio.wait({copying}, timeout=1.0))[0]:
                 break
         else:
-            # Nobody will wait for it any more; its error must not be reported as forgotten.
+            # Nobody awaits it from here on. Fetch its exception, or asyncio logs it as never retrieved.
             copying.add_done_callback(lambda ended: ended.exception())
         if not copying.done() or copying.exception() is not None:
             raise why
 
     async def _failed(self, vm: str, address: str, error: LucError) -> LucError:
-        """What to tell of a failed migration: where the VM is now is what matters."""
+        """Publish the failure of a migration, and build an error that says where the VM is now."""
         reason, spec = error.message.removeprefix(f"{vm}: "), None
         try:
             spec = await self._call(vm, lambda d: d.specs.of(d.find(vm)), self._quick)

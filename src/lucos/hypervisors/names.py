@@ -1,6 +1,6 @@
-"""Names of VMs for all programs of a host: in /etc/hosts, which the C library and systemd-resolved read.
+"""Writes the names of VMs to /etc/hosts, where the C library and systemd-resolved find them.
 
-Each line of ours says so, and no others are touched.
+Our lines carry a marker. Other lines are never changed.
 """
 
 from __future__ import annotations
@@ -13,13 +13,13 @@ from pathlib import Path
 
 HOSTS = Path("/etc/hosts")
 OURS = "# luc agent"
-"""Ends our lines; the package's postrm knows it, too."""
+"""The marker at the end of our lines. The package's postrm uses it, too."""
 OFF = "# no luc names"
-"""With this line in it the file is left without names."""
+"""If the file has this line, no names are written."""
 
 
 def write_names(names: Mapping[str, str], hosts: Path = HOSTS) -> None:
-    """Have these names, each with its address, in the place of those that were written before."""
+    """Replace our lines in the file with these names (name -> address)."""
     before = hosts.read_bytes() if hosts.exists() else b""
     lines = before.decode(errors="surrogateescape").removesuffix("\n").split("\n")
     kept = [line for line in lines if not line.endswith(OURS)]
@@ -31,7 +31,7 @@ def write_names(names: Mapping[str, str], hosts: Path = HOSTS) -> None:
 
 
 def _replace(path: Path, content: bytes) -> None:
-    """By another file at once; in place where the file itself is mounted, as in containers."""
+    """Replace the file atomically. Write in place if it is a mount point, as in containers."""
     draft = path.with_name(path.name + ".luc")
     with draft.open("wb") as file:
         file.write(content)

@@ -1,4 +1,4 @@
-"""The VMs that libvirt has without us: what they are and use is read, and they are never touched."""
+"""Samples the libvirt VMs that LUC OS does not manage. They are only read, never changed."""
 
 from __future__ import annotations
 
@@ -15,21 +15,21 @@ from lucos.model import Adopted, VmSpec, VmState
 
 
 class _Facts(NamedTuple):
-    """Of the description of a domain, which is too long to be read each second."""
+    """Facts cached from a domain's XML, which is too long to read each second."""
 
     on_huge_pages: bool
     stays: str
 
 
 class OtherVms:
-    """All by questions that libvirt answers at once, whatever the guest does."""
+    """Uses only libvirt calls that return at once, whatever the guest does."""
 
     def __init__(self, processes: Processes) -> None:
         self._processes = processes
         self._facts: dict[str, _Facts] = {}  # by UUID
 
     def samples(self, domains: Iterable[Any]) -> tuple[VmSample, ...]:
-        """Of those that are still there."""
+        """Sample the domains. Skip those that have disappeared."""
         found = []
         for domain in domains:
             with suppress(libvirt().libvirtError):
@@ -41,16 +41,16 @@ class OtherVms:
         name, memory_mib, facts = domain.name(), memory_kib // 1024, self._facts_of(domain)
         spec = VmSpec(name, "", "", cpus, memory_mib, adopted=Adopted(name, facts.stays))
         if not domain.isActive():
-            self.forget(domain.UUIDString())  # it may begin as another
+            self.forget(domain.UUIDString())  # its XML may differ at its next start
             return VmSample(spec, VmState.READY)
         state, _ = state_of(number)
-        # Huge pages are set aside already.
+        # Huge pages are already counted as reserved.
         used_mib = 0.0 if facts.on_huge_pages else float(memory_mib)
         run_delay_s = self._processes.run_delay_s(domain)
         return VmSample(spec, state or VmState.RUNNING, cpu_time_ns / 1e9, run_delay_s, used_mib)
 
     def on_huge_pages_mib(self, domain: Any) -> float:
-        """What a VM that was adopted has of the huge pages: it counts as one of ours."""
+        """The huge pages of an adopted VM, in MiB. They count as its memory, not as reserved."""
         return domain.info()[2] / 1024 if self._facts_of(domain).on_huge_pages else 0.0
 
     def _facts_of(self, domain: Any) -> _Facts:
@@ -61,13 +61,13 @@ class OtherVms:
         return self._facts[uuid]
 
     def forget(self, uuid: str) -> None:
-        """It is off."""
+        """Drop the cached data of a domain that is off."""
         self._facts.pop(uuid, None)
         self._processes.forget(uuid)
 
 
 def why_it_stays(xml: ElementTree.Element) -> str:
-    """What keeps a domain on its host, in words."""
+    """A text for users: why a domain cannot leave its host."""
     for disk in xml.iterfind("devices/disk"):
         source = disk.find("source")
         if source is not None and disk.get("type") != "network":

@@ -1,4 +1,4 @@
-"""Whether a live migration gets anywhere. It is told all it knows, the time too."""
+"""Decides whether a live migration makes progress. Pure: the caller passes in all data, even the time."""
 
 from __future__ import annotations
 
@@ -10,18 +10,18 @@ from lucos.errors import OperationFailed
 from lucos.model.moving import COPIES_MAX
 
 STALLED_S = 30.0
-"""With nothing getting through for so long, a migration is over."""
+"""A migration that sends nothing for this long has failed."""
 BEGINNING_S = 120.0
-"""The same before the first memory is sent: QEMU has to start at the destination."""
+"""The limit before the first memory is sent. It is longer, as QEMU has to start at the destination."""
 ROUNDS_MIN = 3
 HOPE_S = 10.0
-"""A guest goes on to post-copy after that many rounds, unless the end is as near as this."""
+"""After `ROUNDS_MIN` rounds a guest switches to post-copy, unless the end is within `HOPE_S`."""
 
 
 class MigrationProgress(msgspec.Struct, frozen=True):
-    """A migration under way: what memory is left, how fast it goes, and the pass it is in.
+    """The state of a running migration: remaining memory, speed and round.
 
-    `sent_mib` counts memory that was sent again, `dirty_mibps` is what the guest writes meanwhile.
+    `sent_mib` includes memory that was sent again. `dirty_mibps` is the guest's write rate.
     """
 
     elapsed_s: float
@@ -39,7 +39,7 @@ class MigrationProgress(msgspec.Struct, frozen=True):
 
     @property
     def left_s(self) -> float | None:
-        """How long it still takes; None while the guest writes almost as fast as its memory is sent."""
+        """The estimated time left. None while the guest writes almost as fast as its memory is sent."""
         gained_mibps = self.rate_mibps - self.dirty_mibps
         return self.memory_remaining_mib / gained_mibps if gained_mibps > self.rate_mibps / 4 else None
 
@@ -50,7 +50,7 @@ class MigrationProgress(msgspec.Struct, frozen=True):
 
 
 class Pace:
-    """Judges one migration, looked at about once a second; it may take `limit_s` (0: as long as it moves)."""
+    """Checks one migration about once a second. `limit_s` is its time limit (0: none while it moves)."""
 
     def __init__(self, now_s: float, limit_s: float = 0.0) -> None:
         self._until_s = now_s + limit_s if limit_s else inf
@@ -59,7 +59,7 @@ class Pace:
         self._last: MigrationProgress | None = None
 
     def look(self, now_s: float, progress: MigrationProgress | None) -> None:
-        """Raises `OperationFailed` when it will not end; `progress` is None before memory is sent."""
+        """Raise `OperationFailed` if the migration will not end. `progress` is None before any is sent."""
         if now_s >= self._until_s:
             raise OperationFailed(f"not done within {self._limit_s:g} s")
         last, self._last = self._last, progress

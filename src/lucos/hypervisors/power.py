@@ -1,4 +1,4 @@
-"""What hosts draw: watts by CPU load, and their energy, exact between changes of load or power state."""
+"""Power model of hosts: watts by CPU load, and energy, exact between changes of load or power state."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ class Meter:
         self.watts = self.unloaded_watts
 
     def turn(self, power: Power, load: float, now_s: float) -> None:
-        """From now on the host draws what this state and load make it draw."""
+        """Count the energy up to now, and set `watts` for the new state and load."""
         self._joules += self.watts * (now_s - self._since_s)
         self._since_s = now_s
         if power is ON:

@@ -1,4 +1,4 @@
-"""Pre-copy live migration in rounds (SimGrid's model; the seeds' simulations used it). Pure: no time."""
+"""Pre-copy live migration in rounds (SimGrid's model, used by the seeds' simulations). Has no clock."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ class PreCopy:
         self.rounds = 0
 
     def advance(self, sent_mib: float, dirtied_mib: float) -> None:
-        """Account for a while within a round."""
+        """Count memory that was sent and dirtied within the current round."""
         self.remaining_mib = max(self.remaining_mib - sent_mib, 0.0)
         self.dirtied_mib = min(self.dirtied_mib + dirtied_mib, self.dirty_max_mib)
 
     def next_round(self) -> None:
-        """All of the round is sent."""
+        """Begin the next round, after all of the current one is sent."""
         self.remaining_mib, self.dirtied_mib = self.dirtied_mib, 0.0
         self.rounds += 1

@@ -1,4 +1,4 @@
-"""What the kernel tells of the QEMU processes of domains."""
+"""Reads the state of the domains' QEMU processes from /proc."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ class Processes:
         self._pids: dict[str, int] = {}  # by UUID
 
     def pid(self, domain: Any) -> int:
-        """Of the domain's QEMU; 0 while it has none."""
+        """The PID of the domain's QEMU, or 0 while it has none."""
         uuid = domain.UUIDString()
         if uuid not in self._pids:
             path = self._settings.seen_from_here(f"{LIBVIRT}/{domain.name()}.pid")
@@ -26,7 +26,7 @@ class Processes:
         return self._pids[uuid]
 
     def is_frozen(self, domain: Any) -> bool:
-        """Whether it answers nobody, as the watchdog has stopped it."""
+        """Whether the watchdog has stopped the domain's QEMU, which then answers no call."""
         return is_frozen(self.pid(domain), self._settings.seen_from_here("/proc"))
 
     def run_delay_s(self, domain: Any) -> float:
@@ -35,5 +35,5 @@ class Processes:
         return run_delay_s(pid, self._settings.seen_from_here("/proc")) if pid else 0.0
 
     def forget(self, uuid: str) -> None:
-        """It has ended."""
+        """Drop the cached PID of a domain that has ended."""
         self._pids.pop(uuid, None)

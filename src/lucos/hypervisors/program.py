@@ -1,4 +1,4 @@
-"""What a simulated guest does when it has a job: phases of work and of waiting, then it stops by itself."""
+"""The job of a simulated guest: phases of work and of waiting, after which the guest stops."""
 
 from __future__ import annotations
 
@@ -65,10 +65,10 @@ class Run:
         return True
 
     def pace(self, now_s: float, cores: float) -> float | None:
-        """From now on the guest is given `cores` (below 0: it does not run).
+        """Set the guest's CPU to `cores` from now on (below 0: it does not run).
 
-        Returns in how many seconds the phase ends then, for the caller to set `timer`; None when it never
-        does, or when the timer that is set is right.
+        Return the seconds until the phase ends, for the caller to set `timer`. Return None if it never ends,
+        or if the current timer is still right.
         """
         per_s = max(cores, 0.0) if self.phase.cpu_s else float(cores >= 0.0)
         if per_s == self._per_s:

@@ -1,7 +1,7 @@
-"""Limits and shares of what VMs send and receive.
+"""Network limits and shares of VMs.
 
-nftables drops what is over a limit. For shares it names each VM's class in the priority of its packets, and
-HTB queues them on the host's interfaces: tc-htb(8).
+nftables drops traffic over a limit. For shares, it writes each VM's class into the priority of its packets,
+and HTB queues them on the host's interfaces: tc-htb(8).
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from lucos.hypervisors.tools import read, run
 
 _HANDLE = "4c00"
 _LINK_CLASS, _HOST_CLASS, _FIRST_VM_CLASS = 1, 2, 3
-# A class sends at least one packet in its turn, and with segmentation offload a packet is this large.
+# A class sends at least one packet per round, and with segmentation offload a packet is this large.
 _PACKET_BYTES = 64 << 10
 _TURN_MAX_BYTES = 8 << 20
 _QUEUE_MS = 20
@@ -42,7 +42,7 @@ _ROUTED = """table inet luc_rate {{
 
 
 def rate_rules(rates: Sequence[Rate]) -> str:
-    """The tables, as `nft -f` takes them. The kernel lets a second's worth pass at once."""
+    """The tables, as `nft -f` takes them. The kernel allows a burst of one second's traffic."""
     chains, marks = "", []
     jumps: dict[str, list[str]] = {"sent": [], "received": []}
     for number, rate in enumerate(rates, _FIRST_VM_CLASS):
@@ -61,7 +61,7 @@ def rate_rules(rates: Sequence[Rate]) -> str:
 
 
 class Queues:
-    """Of the interfaces in `link_mbps`. A failure goes to `complain`: VMs run without their shares."""
+    """The HTB queues of the interfaces in `link_mbps`. Failures go to `complain`, and VMs run on."""
 
     def __init__(self, link_mbps: Mapping[str, int], complain: Callable[[str], None]) -> None:
         self._link_mbps = link_mbps
@@ -78,7 +78,7 @@ class Queues:
         want = self._link_mbps if shares else {}
         lines = [f"qdisc del dev {device} root" for device in have - want.keys()]
         for device, mbps in want.items():
-            if device not in have:  # `add` leaves a queue alone that the administrator has set up
+            if device not in have:  # unlike `replace`, `add` keeps an administrator's own queue
                 lines.append(f"qdisc add dev {device} root handle {_HANDLE}: htb default {_HOST_CLASS}")
             lines += _classes(device, mbps, shares)
         if lines and (said := (await run("tc", "-force", "-batch", "-", given="\n".join(lines)))[1]):
@@ -89,7 +89,7 @@ class Queues:
 
 
 def _classes(device: str, mbps: int, of_vms: list[int]) -> Iterator[str]:
-    """Each is sure of its part of the link, and borrows in the same proportion what others leave."""
+    """The HTB classes. Each has a guaranteed part of the link, and borrows the rest in proportion."""
     shares, bytes_per_ms = [max(of_vms), *of_vms], mbps * 125
     change, most = f"class replace dev {device}", f"ceil {mbps}mbit cburst {max(bytes_per_ms, 1600)}"
     whole = f"rate {mbps}mbit burst {max(bytes_per_ms, 1600)} {most} quantum {_PACKET_BYTES}"

@@ -1,4 +1,4 @@
-"""How a host talks to VMs by its own address in their network, and who takes connections on the host."""
+"""Connects from a host to VMs through its own address in their network, and finds local listeners."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ _LINE_BYTES_MAX = 4096
 async def connect(
     device: str, address: str, port: int, timeout_s: float = CONNECT_S
 ) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-    """A TCP connection to a VM; raises `OSError`.
+    """Open a TCP connection to a VM. Raises `OSError`.
 
-    Networks of VEs may have the same addresses: `device` says which is meant.
+    Networks of VEs may use the same addresses, so `device` selects the network.
     """
     connection = socket.socket(socket.AF_INET, socket.SOCK_STREAM)
     try:
@@ -31,7 +31,7 @@ async def connect(
 
 
 async def answers(device: str, address: str, port: int, path: str = "") -> bool:
-    """Whether it takes connections, and with a `path` answers for that by HTTP, not with an error."""
+    """Whether the port accepts connections and, with a `path`, answers a GET with 2xx or 3xx."""
     try:
         reader, writer = await connect(device, address, port)
     except OSError:
@@ -50,7 +50,7 @@ async def answers(device: str, address: str, port: int, path: str = "") -> bool:
 
 
 def listeners(said: str, ports: Collection[int]) -> dict[int, str]:
-    """Programs by port, as `ss -ltnp` tells of them, but for those that only hear their own host."""
+    """Parse the output of `ss -ltnp` into port -> program. Skip listeners on loopback."""
     found: dict[int, str] = {}
     for line in said.splitlines():
         place = line.split()[3] if line.count(" ") > 3 else ""

@@ -1,6 +1,6 @@
-"""Hears from the kernel when somebody deletes an nftables table, as `nft flush ruleset` does with all.
+"""Gets a netlink message when an nftables table is deleted, for example by `nft flush ruleset`.
 
-Source: include/uapi/linux/netfilter/nfnetlink.h and nf_tables.h. Nothing is asked, so waiting costs nothing.
+Source: include/uapi/linux/netfilter/nfnetlink.h and nf_tables.h. There is no polling.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ _RECEIVE_BYTES = 1 << 18
 
 
 class TableWatch:
-    """Calls `gone` with the tables that were deleted and that nobody has made again; "" may be any."""
+    """Calls `gone` with the tables that were deleted and not recreated. "" stands for any table."""
 
     def __init__(self, gone: Callable[[set[str]], None]) -> None:
         self._gone = gone
@@ -36,7 +36,7 @@ class TableWatch:
         self._socket.close()
 
     def _read(self) -> None:
-        """All that has come: who replaces a table deletes it first."""
+        """Read all pending messages before reporting, since replacing a table first deletes it."""
         gone: set[str] = set()
         while True:
             try:
@@ -46,7 +46,7 @@ class TableWatch:
             except OSError as error:
                 if error.errno != errno.ENOBUFS:
                     raise
-                gone.add("")  # more happened than there was room to tell
+                gone.add("")  # the socket's buffer overflowed, so messages were lost
                 continue
             for kind, table in tables_in(data):
                 gone.discard(table)
@@ -56,7 +56,7 @@ class TableWatch:
 
 
 def tables_in(data: bytes) -> Iterator[tuple[int, str]]:
-    """The tables that messages of the kernel tell of, each with what happened."""
+    """Parse netlink messages into (created or deleted, table name)."""
     while len(data) >= _HEADER.size:
         length, kind, *_ = _HEADER.unpack_from(data)
         subsystem, what = divmod(kind, 256)

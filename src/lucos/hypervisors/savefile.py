@@ -1,4 +1,4 @@
-"""The files in which libvirt saves the memory of VMs: copied from one that goes on, or taken up anew."""
+"""libvirt's files of saved memory: the snapshot XML that writes one, and edits of the XML inside one."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _COOKIE_AT = 5
 
 
 def snapshot_xml(domain: str, path: Path) -> str:
-    """Describe a snapshot of the memory alone of the domain with that description."""
+    """The XML of a memory-only snapshot, given the domain's XML."""
     targets = ElementTree.fromstring(domain).iterfind("devices/disk/target")
     disks = "".join(f"<disk name={quoteattr(target.get('dev', ''))} snapshot='no'/>" for target in targets)
     memory = f"<memory snapshot='external' file={quoteattr(str(path))}/>"
@@ -30,7 +30,7 @@ def description(path: Path) -> str:
 
 
 def redescribe(path: Path, xml: str) -> None:
-    """Replace the description. libvirt leaves room for that, but itself refuses another name or UUID."""
+    """Replace the file's domain XML. libvirt leaves room for that, but refuses a new name or UUID."""
     with path.open("r+b") as file:
         header = list(_HEADER.unpack(file.read(_HEADER.size)))
         texts, first = file.read(header[2]), xml.encode() + b"\0"
@@ -45,7 +45,7 @@ def redescribe(path: Path, xml: str) -> None:
 def renew(path: Path, uuid: str, spec: VmSpec) -> None:
     """Give the VM in a file a new UUID and the data disks of `spec`.
 
-    Its former life may still be on another host: the disks of both must not have the same name.
+    An earlier instance of the VM may still exist on another host, and their disks need different names.
     """
     xml = description(path)
     was, lives = spec_of_domain(xml) or spec, {disk.name: disk.life for disk in spec.disks}

@@ -1,7 +1,7 @@
-"""The store gets the disks of VMs every so often, if they are to lose no more than that with their host.
+"""Uploads the disks of VMs to the store periodically, to bound what they lose if their host fails.
 
-It always gets UEFI variables and TPMs: they are small, and an encrypted disk is lost without them. The same
-round gives the disk service the shares of disks, also after a move or a restart of the service.
+UEFI variables and TPMs are always uploaded: they are small, and an encrypted disk is lost without them. The
+same loop sends the disks' shares to the disk service, so these survive a move or a restart of the service.
 """
 
 from __future__ import annotations
@@ -43,9 +43,9 @@ class Savings:
         self._threads.shutdown(wait=False, cancel_futures=True)
 
     async def unsaved(self, vm: str, data: str = "") -> tuple[int, float, str]:
-        """How many bytes of its disks, or of one `data` disk, would be lost with this host.
+        """How many bytes of the VM's disks, or of one `data` disk, would be lost with this host.
 
-        Also since when (Unix time), and in words where they are replicated to.
+        Also returns since when (Unix time), and a text that names the hosts with replicas.
         """
         uuid, spec = await self._call(vm, lambda d: (d.uuid(vm), d.spec_of(vm)))
         names = [disk.life for disk in spec.disks if disk.name == data] or [*names_of(uuid, spec)]
@@ -57,10 +57,10 @@ class Savings:
     async def _run(self) -> None:
         while True:
             await asyncio.sleep(LOOK_S)
-            with suppress(LucError):  # libvirtd is being started again
+            with suppress(LucError):  # libvirtd is restarting
                 here = await self._call("saving", lambda d: d.machines(asleep=False))
                 wanted = {uuid: spec for uuid, spec in here if every_s(spec.durability)}
-                # When one that has just come was saved last is not known here.
+                # A VM that has just arrived is due at once, as the time of its last upload is unknown.
                 self._due_s = {uuid: self._due_s.get(uuid, 0.0) for uuid in wanted}
                 await asyncio.gather(*(self._save(uuid, spec) for uuid, spec in wanted.items()))
 
@@ -73,14 +73,14 @@ class Savings:
                 self._shares = shares
 
     async def _tend(self) -> None:
-        """Apart from the disks, which may take long."""
+        """Update shares and NVRAM in a loop of its own, since disk uploads may take long."""
 
         def save(domains: Domains) -> None:
             here = domains.machines(asleep=False)
             self._share(here)
             for uuid, spec in here:
                 if spec.hardware.has_nvram and not spec.fresh:
-                    with suppress(LucError):  # it is moving, or the store is away: the next round tries again
+                    with suppress(LucError):  # moving, or the store is down: the next round retries
                         self._disks.save_nvram(uuid, spec)
 
         while True:
@@ -100,7 +100,7 @@ class Savings:
 
         try:
             await loop.run_in_executor(self._threads, save)
-        except UnknownObject:  # it is on its way here, or away
+        except UnknownObject:  # the VM is arriving or leaving
             pass
         except LucError as error:
             log.warning("the store did not get the disks of %s: %s", spec.id, error)

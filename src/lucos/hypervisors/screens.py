@@ -1,4 +1,4 @@
-"""The screen of a domain. QEMU listens nowhere: libvirt hands it one end of a socket pair."""
+"""Opens a domain's VNC screen. QEMU has no listening port: libvirt hands it one end of a socket pair."""
 
 from __future__ import annotations
 

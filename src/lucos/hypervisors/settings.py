@@ -1,4 +1,4 @@
-"""What a libvirt hypervisor adapter is told by its host."""
+"""The settings of the libvirt adapter."""
 
 from __future__ import annotations
 
@@ -13,16 +13,16 @@ _LIBVIRTD_SOCKETS = "/run/libvirt/virtqemud-sock", "/run/libvirt/libvirt-sock"
 
 
 def libvirtd_sockets(uri: str) -> tuple[Path, ...]:
-    """Where the libvirtd that `uri` names may listen on this host, the likeliest first.
+    """The sockets at which the libvirtd of `uri` may listen on this host, the likeliest first.
 
-    One daemon for all, or virtqemud for QEMU alone: the usual place of either stands for both.
+    A host runs either the monolithic libvirtd or virtqemud. The default socket of either stands for both.
     """
     named = parse_qs(urlsplit(uri).query).get("socket", ())
     return tuple(map(Path, _LIBVIRTD_SOCKETS if not named or named[0] in _LIBVIRTD_SOCKETS else named))
 
 
 def uri_of_running(uri: str) -> str:
-    """`uri` with the place where the daemon listens that runs here, if it names the usual one of either."""
+    """If `uri` names a default socket, replace it with that of the daemon that runs on this host."""
     named = next((place for place in _LIBVIRTD_SOCKETS if uri.endswith(f"?socket={place}")), "")
     for place in libvirtd_sockets(uri) if named else ():
         with socket.socket(socket.AF_UNIX) as probe:
@@ -32,16 +32,14 @@ def uri_of_running(uri: str) -> str:
 
 
 class HypervisorSettings(msgspec.Struct, frozen=True):
-    """`uri` names the local libvirtd; `node` this host; `accel` is auto, kvm or tcg.
+    """`uri` names the local libvirtd, and `node` this host. `accel` is auto, kvm or tcg.
 
-    `disks_dir` is the folder in which the host's disk service answers, `disks_socket` where it serves the
-    disks (as libvirtd sees it), `disks_port` where those of other hosts listen.
-
-    `console_dir` receives `VM.log`, the guests' serial output; its parent keeps suspended VMs and the
-    verdict on KVM. `bandwidth_mibps` caps migrations that name no cap of their own (0: no cap) and
-    `migration_timeout_s` bounds every one (0: see `Pace`). `root` is where libvirtd's root directory is seen
-    from here (`/proc/PID/root` when it lives in another mount namespace). `guard` is the file that tells the
-    watchdog which leased VMs may run.
+    `disks_dir` holds the disk service's sockets. It serves disks at `disks_socket` (a path as libvirtd sees
+    it). The disk services of other hosts listen at `disks_port`. `console_dir` receives `VM.log`, the guests'
+    serial output; its parent keeps suspended VMs and the result of the KVM test. `bandwidth_mibps` caps
+    migrations without a cap of their own (0: no cap), and `migration_timeout_s` bounds each (0: see `Pace`).
+    `root` is libvirtd's root directory as this process sees it (`/proc/PID/root` for another mount
+    namespace). `guard` is the file that tells the watchdog which leased VMs may run.
     """
 
     uri: str
@@ -68,7 +66,7 @@ class HypervisorSettings(msgspec.Struct, frozen=True):
 
     @property
     def ledger_dir(self) -> Path:
-        """Where it is written which VMs run."""
+        """The folder of the ledger, which records the running VMs."""
         return self.state_dir / "running"
 
     @property
@@ -77,5 +75,5 @@ class HypervisorSettings(msgspec.Struct, frozen=True):
         return self.guard.with_name("boot")
 
     def seen_from_here(self, path: str) -> Path:
-        """Where a path that libvirtd names is found by this process."""
+        """Translate a path of libvirtd into a path of this process."""
         return self.root / path.lstrip("/")

@@ -41,21 +41,21 @@ __all__ = ["SimulatedFleet", "SimulatedHypervisor", "SimulatedSampleDue"]
 
 
 class SimulatedSampleDue(Reminder, frozen=True):
-    """To oneself: it is time to tell `sender`, if its `Sample` of that `call_id` is still its last."""
+    """A timer: send `sender` a reading, if `call_id` is still that of its latest `Sample`."""
 
     sender: str
     call_id: int
 
 
 class SimulatedHoldOver(Reminder, frozen=True):
-    """To oneself: a VM has been held for long enough."""
+    """A timer: the hold on a VM has expired."""
 
     vm: str
     hold: int
 
 
 class _Waiting(msgspec.Struct):
-    """Who asked for readings whenever something differs, and when it had the last; `due` when it does."""
+    """A request for readings on each change. `since_s`: the last reading. `due`: one is scheduled."""
 
     call_id: int
     since_s: float
@@ -64,7 +64,7 @@ class _Waiting(msgspec.Struct):
 
 
 class _Told(msgspec.Struct):
-    """The version of the last reading that somebody had, and the VMs known by it (a dict, for its order)."""
+    """The version of a sender's last reading, and the VMs that it knows (a dict, for its order)."""
 
     version: int
     vms: dict[str, None]
@@ -115,7 +115,7 @@ class SimulatedHypervisor(Actor):
             case Reboot(call_id=call_id, vm=vm):
                 self._attempt(call_id, sender, lambda: self._fleet.reboot(self.world.node, vm))
             case RunCommand(call_id=call_id, vm=vm) if self._fleet.answers(self.world.node, vm):
-                self.world.send(sender, Performed(call_id, True, ran=Ran(1, 0)))  # it does nothing
+                self.world.send(sender, Performed(call_id, True, ran=Ran(1, 0)))  # nothing is run
             case RunCommand(call_id=call_id, vm=vm):
                 self._answer(call_id, sender, Refused(f"{vm}: its guest has no agent that answers"))
             case SetSpec(call_id=call_id, spec=spec, only=only):
@@ -143,7 +143,7 @@ class SimulatedHypervisor(Actor):
             case Checkpoint():
                 self._checkpoint(message, sender)
             case Subscribe():
-                # Who subscribes (again) has just begun: it knows nothing yet.
+                # A subscriber has just started or restarted, so it knows no earlier reading.
                 self._told.pop(sender, None)
                 self._waiting.pop(sender, None)
                 self._host.calm_pct = None
@@ -190,7 +190,7 @@ class SimulatedHypervisor(Actor):
     # --- Readings -------------------------------------------------------------------------------------
 
     def _tell(self, asker: str, request: Sample) -> None:
-        """All VMs; what they want only to who waits for changes: others measure it, as on real hosts."""
+        """Send all VMs. Only requests with a period get `wanted_pct`; others measure, as on real hosts."""
         call_id, vms = request.call_id, self._fleet.sample(self.world.node)
         if not request.period_s:
             vms = tuple(msgspec.structs.replace(vm, wanted_pct=-1.0) for vm in vms)
@@ -198,7 +198,7 @@ class SimulatedHypervisor(Actor):
         self.world.send(asker, Sampled(call_id, self.world.now_s(), vms, others=self._host.others))
 
     def _changes(self, asker: str, call_id: int) -> Sampled:
-        """The VMs that are not as they were at the last reading."""
+        """A partial reading: the VMs that changed since the asker's last reading."""
         told, present = self._told[asker], self._host.domains
         vms = self._fleet.sample(self.world.node, told.version)
         told.version = self._host.version
@@ -215,13 +215,13 @@ class SimulatedHypervisor(Actor):
             self._tell(sender, request)
         if request.period_s > 0.0:
             self._waiting[sender] = _Waiting(request.call_id, self.world.now_s(), request.period_s)
-            # Nobody else may miss what does not matter to one.
+            # Small changes may be held back only if a single sender waits for readings.
             self._host.calm_pct = request.calm_pct if len(self._waiting) == 1 else None
             self._node.before[actor_of(sender)] = partial(self._catch_up, sender)
             self._look()
 
     def _catch_up(self, asker: str, source: str) -> None:
-        """`asker` is about to get a message from `source`: first it gets what did not matter until then."""
+        """Before `asker` gets a message from `source`, deliver the changes that `calm_pct` held back."""
         host = self._host
         if host.calm_pct is None or source == self._address:
             return
@@ -230,7 +230,7 @@ class SimulatedHypervisor(Actor):
             self._node.deliver(actor_of(asker), self._address, self._changes(asker, waiting.call_id))
 
     def _look(self) -> None:
-        """Answer at their next period those for whom something differs; be called when it does for others."""
+        """Schedule a reading for each asker that is behind, at its next period. Watch on for the others."""
         for asker, waiting in self._waiting.items():
             if waiting.due or self._told[asker].version == self._host.version:
                 continue

@@ -19,7 +19,7 @@ HELD = "held"
 
 
 class Instant(msgspec.Struct, frozen=True):
-    """A version has the disk as it was from `since_s` to `until_s`: all that time its VM stood still."""
+    """A version holds the disk as it was from `since_s` to `until_s`, while its VM was not running."""
 
     since_s: float
     until_s: float
@@ -31,9 +31,9 @@ class _Hold(msgspec.Struct):
 
 
 class Checkpoints:
-    """What outlives all hosts: `versions` that were published, by VM and number, and `memories` by image.
+    """The simulated store, which outlives all hosts.
 
-    `disks` are those of VMs, as the store has them.
+    `versions` are the published ones, by VM and number. `memories` are by image, and `disks` by VM.
     """
 
     def __init__(self, guests: Guests, upload_s: float) -> None:
@@ -49,7 +49,7 @@ class Checkpoints:
         guests.ended = self.end
 
     def equip(self, domain: Domain, image: str) -> None:
-        """Give a VM that is to boot its disk. Raises `UnknownObject` for a version that there is not."""
+        """Give a VM its disk before it boots. Raises `UnknownObject` for an unknown version."""
         if image in (LEFT, LAST):
             domain.disk = copy(self.disks.get(domain.spec.id, domain.disk))
             domain.image = domain.disk.image
@@ -58,12 +58,12 @@ class Checkpoints:
             domain.image, domain.disk = image, Disk(image)
 
     def begin(self, domain: Domain) -> None:
-        """From now on the VM has this disk and no other, and the store has it as it is now."""
+        """Make this the VM's only current disk, and save its present state in the store."""
         self._lives[domain.spec.id], self.disks[domain.spec.id] = domain.disk, copy(domain.disk)
         self._save(domain.spec, domain.disk)
 
     def _save(self, spec: VmSpec, disk: Disk) -> None:
-        """The store gets the disk every so often, if it is to, for as long as the VM has that."""
+        """Save the disk in the store as often as its durability asks, while it is the VM's current disk."""
         if spec.durability == REPLICATED:
             self.disks[spec.id] = disk
         elif (pause_s := every_s(spec.durability)) and self._lives.get(spec.id) is disk:
@@ -71,7 +71,7 @@ class Checkpoints:
             self._simulation.schedule(pause_s, lambda: self._save(spec, disk))
 
     def end(self, domain: Domain) -> None:
-        """Keep the disk of a VM, unless that has another one by now."""
+        """Save the disk of a VM that has ended, unless the VM has a newer disk by now."""
         vm = domain.spec.id
         if self._lives.get(vm) is domain.disk:
             del self._lives[vm]
@@ -80,7 +80,7 @@ class Checkpoints:
                 del self.disks[vm]
 
     def discard(self, vms: tuple[str, ...], *, keep: bool) -> tuple[str, ...]:
-        """Delete the disks of VMs, or `keep` them as images: these."""
+        """Delete the disks of VMs. With `keep`, return the names of the images that they become."""
         for vm in vms:
             self._lives.pop(vm, None)
         gone = [self.disks.pop(vm, None) for vm in vms]
@@ -88,7 +88,7 @@ class Checkpoints:
         return tuple(names) if keep else ()
 
     def hold(self, host: Host, vm: str, number: int, still: bool) -> None:
-        """Raises `UnknownObject`, or `Refused` when something else is under way."""
+        """Hold a VM, paused if `still`. Raises `UnknownObject`, or `Refused` if the VM is busy."""
         domain = host.domain(vm)
         held = self._holds.get(domain)
         if held is None or held.number != number:
@@ -102,13 +102,13 @@ class Checkpoints:
                 self._guests.enter(domain, VmState.PAUSED)
 
     def let_go(self, host: Host, vm: str, number: int) -> None:
-        """It goes on if it is held by that number."""
+        """Release the VM if its hold has this number."""
         domain = host.domains.get(vm)
         if domain is not None and domain in self._holds and self._holds[domain].number == number:
             self._release(domain)
 
     def let_all_go(self, host: Host) -> None:
-        """Their holds are over, as those who look after them have begun anew."""
+        """Release all holds on a host, because its agent has restarted."""
         for domain in list(host.domains.values()):
             if domain in self._holds:
                 self._release(domain)
@@ -122,7 +122,7 @@ class Checkpoints:
         *,
         memory: bool = False,
     ) -> None:
-        """Publish the disks as they are now; `done` gets what `Performed` says. Raises as `hold`."""
+        """Publish the disks as they are now. `done` gets the fields of `Performed`. Raises like `hold`."""
         now_s = self._simulation.now_s
         domain = host.domain(vm) if number else host.idle_domain(vm)
         instant = Instant(now_s, now_s)
@@ -162,7 +162,7 @@ class Checkpoints:
             raise UnknownObject(f"image {vm} has no version {number}")
 
     def wake(self, image: str, host: Host) -> Domain:
-        """The VM that slept in that version, asleep on `host`. Raises `UnknownObject` without its memory."""
+        """The VM saved in that version, suspended on `host`. Raises `UnknownObject` without its memory."""
         self.check(image)
         if image not in self.memories:
             raise UnknownObject(f"{image} has no memory")

@@ -1,7 +1,7 @@
 """A simulated fleet of hypervisors.
 
-It is the physical truth: it outlives crashes of agents, has no opinion on what should run, and records
-in `broken` whenever a VM runs twice. It is driven by events alone: a fleet in which nothing changes costs
+The fleet is the physical state: it outlives crashes of agents, never decides what should run, and records in
+`broken` whenever a VM runs twice. It is driven by events alone: a fleet in which nothing changes costs
 nothing, whatever its size.
 """
 
@@ -69,11 +69,11 @@ class SimulatedFleet:
         standby_watts: float = 0.0,
         unloaded_watts: float | None = None,
     ) -> None:
-        """Its name is also the address at which migrations reach it.
+        """Add a host. Its name is also the address at which migrations reach it.
 
-        `link_mibps` is what its network carries each way (0: as the settings say). `watts` is its power at
-        evenly spaced CPU loads from idle to full; without it no energy is accounted for. `unloaded_watts` is
-        that without any load (None: as idle).
+        `link_mibps` is its bandwidth each way (0: as the settings say). `watts` is its power at evenly spaced
+        CPU loads from idle to full; without it no energy is counted. `unloaded_watts` is its power without
+        any load (None: as idle).
         """
         host = Host(name, capacity, site, link_mibps or self.settings.link_mibps)
         if watts:
@@ -81,7 +81,7 @@ class SimulatedFleet:
         self._hosts[name] = host
 
     def set_backbone(self, site: str, mibps: float) -> None:
-        """What the connection of `site` to all others carries, each way, for migrations; 0 does not limit."""
+        """Set the migration bandwidth between `site` and all other sites, each way. 0 means no limit."""
         self._migrations.set_backbone(site, mibps)
 
     def host(self, name: str) -> Host:
@@ -124,11 +124,11 @@ class SimulatedFleet:
         dirty_intensity: float = 0.0,
         used_mib: float | None = None,
     ) -> None:
-        """A VM that runs on `host` at once, without a boot; its demand is its workload's when not given.
+        """Put a running VM on `host` at once, without a boot. `cpu_pct` defaults to its workload's.
 
         It dirties memory at `dirty_intensity` times the bandwidth of its migration when it gets a whole core,
-        besides what its workload dirties. Of its memory only `used_mib` (all when not given) is sent first.
-        Raises `AlreadyExists` or `Refused` when the host cannot take it.
+        besides what its workload dirties. The first round sends only `used_mib` (default: all memory). Raises
+        `AlreadyExists` or `Refused` when the host cannot take it.
         """
         domain = Domain(self._hosts[host], spec, spec.workload)
         domain.dirty_intensity = dirty_intensity
@@ -140,11 +140,11 @@ class SimulatedFleet:
         self._start(domain)
 
     def occupy(self, host: str, *others: VmSample) -> None:
-        """Have `host` run `others` besides the VMs of the LUC; they want their `wanted_pct`."""
+        """Set the unmanaged VMs that `host` runs besides those of the LUC. Each uses its `wanted_pct`."""
         self._hosts[host].occupy(others, self.simulation.now_s)
 
     def set_program(self, vm: str, program: Program) -> None:
-        """Give the guest a job: at once where it runs, and anew at each boot until it is finished."""
+        """Give the guest a job. It starts at once, and restarts at each boot until it is finished."""
         self._guests.programs[vm] = program
         for domain in self._guests.lives(vm):
             if domain.state is not VmState.READY:
@@ -158,12 +158,12 @@ class SimulatedFleet:
         return places
 
     def where(self, vm: str) -> str:
-        """The host that the VM is on, asleep included; empty when it is on none."""
+        """The host that the VM is on, even if suspended. Empty when it is on none."""
         here = (d.host.name for d in self._guests.lives(vm) if not (d.incoming or d.cold))
         return next(here, "")
 
     def lives(self, vm: str) -> Sequence[Domain]:
-        """The VM on each host that has something of it, up or not."""
+        """The VM's domains on all hosts, including hosts that are down."""
         return self._guests.lives(vm)
 
     def asleep(self) -> set[str]:
@@ -171,7 +171,7 @@ class SimulatedFleet:
         return {domain.spec.id for domain in self._guests.in_state(VmState.SLEEPING)}
 
     def data_disks(self) -> dict[str, set[str]]:
-        """By data disk the VMs that can use it now: those that run, and those that people have paused."""
+        """Map each data disk to the VMs that can use it now: running ones, and those that users paused."""
         found: dict[str, set[str]] = {}
         for state in (VmState.RUNNING, VmState.PAUSED):
             for domain in self._guests.in_state(state):
@@ -198,7 +198,7 @@ class SimulatedFleet:
             self._guests.want(domain, cpu_pct)
 
     def set_demands(self, demands: Iterable[tuple[str, float]]) -> None:
-        """The same for many VMs at one instant: no host is ever asked for a part of it."""
+        """`set_demand` for many VMs at one instant, so that no host sees a partial update."""
         lives = self._guests.lives
         self._guests.want_all((domain, cpu_pct) for vm, cpu_pct in demands for domain in lives(vm))
 
@@ -224,7 +224,7 @@ class SimulatedFleet:
                 self._guests.remove(domain, "crashed", "the guest died")
 
     def hang_vm(self, vm: str) -> None:
-        """The guest gives no more signs of life, in this life."""
+        """Make the guest stop responding until it reboots or gets a new domain."""
         self._hung.update(self._guests.lives(vm))
 
     # --- The hypervisor of one host -----------------------------------------------------------------
@@ -254,7 +254,7 @@ class SimulatedFleet:
         self._guests.begin(domain)
 
     def reboot(self, host: str, vm: str) -> None:
-        """Have the guest begin again. Raises `UnknownObject` or `Refused` when no such guest runs."""
+        """Reboot the guest. Raises `UnknownObject` or `Refused` when no such guest runs."""
         domain = self._hosts[host].idle_domain(vm)
         if domain.state is not VmState.RUNNING:
             raise Refused(f"{vm} is {domain.state}", hint="only a running guest can boot again")
@@ -270,7 +270,7 @@ class SimulatedFleet:
         domain.host.changed(domain)
 
     def answers(self, host: str, vm: str) -> bool:
-        """Whether the guest is there, runs, and gives signs of life."""
+        """Whether the guest is on the host, runs, and responds."""
         domain = self._hosts[host].domains.get(vm)
         if domain is None or domain in self._hung or domain in self._boots.booting:
             return False
@@ -361,7 +361,7 @@ class SimulatedFleet:
         self.simulation.schedule(lasts_s, complete)
 
     def _adopt(self, host: Host, spec: VmSpec, name: str) -> None:
-        """One of the host's other VMs is one of the LUC from now on, and runs on as it did."""
+        """Adopt one of the host's unmanaged VMs. It keeps running with the same demand."""
         sample = next((other for other in host.others if other.spec.id == name), None)
         if sample is None:
             raise UnknownObject(f"no VM {name} on {host.name}")
@@ -369,7 +369,7 @@ class SimulatedFleet:
         self.place(spec, host.name, sample.wanted_pct)
 
     def give_back(self, host: str, vm: str) -> None:
-        """A VM that was adopted is one of the host's other VMs again."""
+        """Turn an adopted VM back into one of the host's unmanaged VMs."""
         domain = self._hosts[host].idle_domain(vm)
         spec, name = domain.spec, domain.spec.adopted.name if domain.spec.adopted else vm
         self._guests.remove(domain)
@@ -385,7 +385,7 @@ class SimulatedFleet:
         domain.host.notify(domain, "started")
 
     def _course(self, action: AnyAction) -> tuple[float, str]:
-        """How long an action lasts and what `DomainChanged` calls its end."""
+        """How long an action lasts, and the `DomainChanged.change` that reports its end."""
         settings = self.settings
         return {
             Boot: (settings.boot_s, "started"),
@@ -398,7 +398,7 @@ class SimulatedFleet:
         }[type(action)]
 
     def _turn(self, host: Host, action: BootNode | ShutdownNode, finish: Finish) -> None:
-        """Put the host into standby or wake it; its agent, reachable throughout, stands for what can."""
+        """Put the host into standby or wake it. Its agent stays reachable, and models what wakes it."""
         if action.node != host.name:
             raise InputError(f"{host.name} cannot switch {action.node} on or off")
         if isinstance(action, ShutdownNode):

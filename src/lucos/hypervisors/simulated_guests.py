@@ -16,10 +16,10 @@ from lucos.model import VmState
 
 
 class Guests:
-    """`broken` records whenever a VM runs twice. `on_load` hears of hosts whose load or power changed.
+    """`broken` records whenever a VM runs twice. `on_load` hooks get hosts whose load or power changed.
 
-    `on_run` hears of each VM that has begun or ceased to run, `on_end` the name of each that was stopped or
-    has finished. `ended` is called with each VM that has, or has crashed.
+    `on_run` hooks get each VM that starts or stops running. `on_end` hooks get the name of each VM that was
+    stopped or has finished. `ended` gets those VMs too, and the ones that crashed.
     """
 
     def __init__(self, simulation: Simulation) -> None:
@@ -35,7 +35,7 @@ class Guests:
         self._lives: dict[str, tuple[Domain, ...]] = {}
 
     def lives(self, vm: str) -> Sequence[Domain]:
-        """The VM on each host that has something of it."""
+        """The VM's domains on all hosts."""
         return self._lives.get(vm, ())
 
     def in_state(self, state: VmState) -> Iterator[Domain]:
@@ -50,7 +50,7 @@ class Guests:
         self._lives[domain.spec.id] = (*self.lives(domain.spec.id), domain)
 
     def enter(self, domain: Domain, state: VmState) -> None:
-        """Take a state, and record it if the VM now runs twice. One that may not run is frozen instead."""
+        """Set a VM's state, and record if it now runs twice. A VM that may not run is frozen instead."""
         now_s, was = self.simulation.now_s, domain.state
         domain.frozen = state is RUNNING and not domain.host.allows(domain, now_s)
         if domain.frozen:
@@ -77,7 +77,7 @@ class Guests:
         domain.host.changed(domain)
 
     def guard(self, host: Host, until_s: float, vms: Iterable[str]) -> None:
-        """Freeze the leased VMs of `host` but `vms`, and all at `until_s`; others go on."""
+        """Let the leased `vms` of `host` run until `until_s`, and freeze its other leased VMs."""
         guarded, lasts = frozenset(vms), self.simulation.now_s < min(host.guard_until_s, until_s)
         same, host.guard_until_s = lasts and guarded == host.guarded, until_s
         if not same:
@@ -97,7 +97,7 @@ class Guests:
                 self.enter(domain, RUNNING)
 
     def remove(self, domain: Domain, change: str = "", detail: str = "") -> None:
-        """Take a VM off its host, whatever it does, and tell its agent of the `change`."""
+        """Take a VM off its host, in any state, and report `change` to the host's agent."""
         vm, host = domain.spec.id, domain.host
         self.enter(domain, VmState.KILLED)
         del host.domains[vm]
@@ -116,7 +116,7 @@ class Guests:
             domain.gone()
 
     def set_power(self, host: Host, power: Power, *, disks_stay: bool = False) -> None:
-        """With the power off, suspended VMs are on disk and stay; of all others the disks at most."""
+        """Set the power. At power off, suspended VMs stay; of other VMs only the disks, if `disks_stay`."""
         host.power = power
         host.turns += 1
         for domain in list(host.domains.values()) if power is Power.OFF else ():
@@ -133,16 +133,16 @@ class Guests:
             self._lives[left.spec.id] = (*self.lives(left.spec.id), left)
         self._loaded(host)
 
-    # --- What they want -------------------------------------------------------------------------------
+    # --- CPU demand -----------------------------------------------------------------------------------
 
     def want(self, domain: Domain, cpu_pct: float) -> None:
-        """The guest wants that much from now on, in percent of a core, at most its virtual CPUs."""
+        """Set the guest's CPU demand, in percent of a core, at most its virtual CPUs."""
         if self._wants(domain, cpu_pct):
             self._loaded(domain.host)
             domain.host.changed(domain, load=True)
 
     def want_all(self, demands: Iterable[tuple[Domain, float]]) -> None:
-        """The same for many at one instant: a host's load is that of after all of them."""
+        """`want` for many VMs at one instant: each host's load is updated once, after all of them."""
         changed = [domain for domain, cpu_pct in demands if self._wants(domain, cpu_pct)]
         for host in dict.fromkeys(domain.host for domain in changed):
             self._loaded(host)
@@ -150,7 +150,7 @@ class Guests:
             domain.host.changed(domain, load=True)
 
     def _wants(self, domain: Domain, cpu_pct: float) -> bool:
-        """Whether that changes the load of its host."""
+        """Set the demand. Return whether that changed the load of the host."""
         wanted_pct = domain.demand_of(cpu_pct)
         more_pct = wanted_pct - domain.demand_pct
         if not more_pct:
@@ -200,7 +200,7 @@ class Guests:
         self._pace(domain, run)
 
     def _pace(self, domain: Domain, run: Run) -> None:
-        """Say when the present phase ends at the present share of the CPU."""
+        """Schedule the end of the current phase, at the current share of the CPU."""
         cores = domain.demand_pct / 100.0 * domain.host.share if domain.state is RUNNING else -1.0
         end_s = run.pace(self.simulation.now_s, cores)
         if end_s is not None:

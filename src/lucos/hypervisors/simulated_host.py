@@ -1,4 +1,4 @@
-"""Simulated hosts and the VMs on them: memory, CPU sharing, counters, power. No time of their own."""
+"""Simulated hosts and their VMs: memory, CPU sharing, counters, power. The caller passes in the time."""
 
 from __future__ import annotations
 
@@ -69,20 +69,19 @@ class FleetSettings(msgspec.Struct, frozen=True):
 
 
 class Disk(msgspec.Struct):
-    """What a guest has `written`, of whatever unit, since its disk began as `image`."""
+    """A simulated disk. `written` counts the guest's writes, in any unit, since it was `image`."""
 
     image: str
     written: int = 0
 
 
 class Domain:
-    """A VM on one host; another object after each migration or restart, so identity tells lives apart.
+    """A VM on one host. Each migration or restart makes a new object, so identity tells instances apart.
 
-    `demand_pct` is what the guest wants while it runs. With `dirty_intensity` it also dirties memory at that
-    share of its migration's bandwidth when it gets a whole core. What it never used of its memory are zero
-    pages, which are not sent: `used_mib` is the rest. One that is `frozen` is paused for want of a lease.
-    `gone` is called when something else than its migration takes the VM away. It was booted from `image`.
-    One that is `cold` went down with its host's power: only its disk is left.
+    `demand_pct` is the guest's CPU demand while it runs. With `dirty_intensity` it also dirties memory at
+    that share of its migration's bandwidth when it gets a whole core. A migration sends only `used_mib`; the
+    rest are zero pages. `frozen`: paused because its host has no lease. `cold`: a power cut left only its
+    disk. `gone` is called when anything but its migration removes the VM. It was booted from `image`.
     """
 
     __slots__ = (
@@ -131,25 +130,25 @@ class Domain:
         self.gone: Callable[[], None] | None = None
 
     def set_workload(self, workload: str) -> None:
-        """What the guest does, before it runs; raises `InputError` for what is no workload."""
+        """Set the workload before the guest runs. Raises `InputError` for an invalid one."""
         parsed = parse_workload(workload)
         self.workload = workload
         self.dirty_mibps = float(parsed.dirty_mib_per_s)
         self.demand_pct = self.demand_of(parsed.cpu_pct)
 
     def demand_of(self, cpu_pct: float) -> float:
-        """What the guest can want: at most its virtual CPUs."""
+        """Round a CPU demand, and cap it at the guest's virtual CPUs."""
         wanted_pct = round(cpu_pct / _QUANTUM_PCT) * _QUANTUM_PCT
         return wanted_pct if wanted_pct <= 100.0 else min(wanted_pct, 100.0 * self.spec.cpu)
 
     def copy_to(self, host: Host, state: VmState = VmState.READY) -> Domain:
-        """Another life of the same guest: it goes on with what it did."""
+        """A new domain on `host` that takes over this guest's state and program."""
         other = Domain(host, self.spec, self.workload, state)
         self.hand_over(other)
         return other
 
     def saved(self, host: Host) -> Domain:
-        """The same guest asleep on `host`, once more: this one loses nothing."""
+        """A suspended copy of the guest on `host`. This domain keeps its own state."""
         run = deepcopy(self.run)
         other = self.copy_to(host, VmState.SLEEPING)
         self.run, other.disk = run, copy(self.disk)
@@ -174,14 +173,14 @@ class Domain:
 
 
 class Host:
-    """A machine. `demand_pct` is what its running VMs want, in percent of a core, at every instant.
+    """A machine. `demand_pct` is the current CPU demand of its running VMs, in percent of a core.
 
-    `version` grows with every change that a reading of its VMs would show; `watcher` is called at the next
-    such change, once, but not for loads that change while their sum is within `calm_pct`. `turns` counts
-    changes of power. `lacked_s` is the time for which a guest that always wants a core did not get it. Its
-    leased VMs run only until `guard_until_s` and if they are `guarded`. `others` are VMs that it runs besides
-    those of the LUC. It is `strained` while it is overloaded or not on. `on_strain` is called after each
-    change of load or power that finds it or leaves it so.
+    `version` grows with every change that a reading of its VMs would show. `watcher` is called once, at the
+    next such change, except for load changes whose sum stays within `calm_pct`. `turns` counts changes of
+    power. `lacked_s` is how long a guest that always wants a core did not get one. Leased VMs run only if
+    they are in `guarded`, and only until `guard_until_s`. `others` are its unmanaged VMs. The host is
+    `strained` while it is overloaded or not on. `on_strain` is called after each change of load or power
+    before or after which the host is strained.
     """
 
     __slots__ = (
@@ -243,12 +242,12 @@ class Host:
 
     @property
     def up(self) -> bool:
-        """Whether it has power, if only in standby: then its agent is reachable, but no VM can run."""
+        """Whether it has power. In standby its agent is reachable, but no VM can run."""
         return self.power is not Power.OFF
 
     @property
     def standby(self) -> bool:
-        """Whether it runs no VM to save power: in standby, on the way to it, or on the way back."""
+        """Whether it is in standby, entering it, or waking from it."""
         return self.power is not Power.ON and self.power is not Power.OFF
 
     def settle(self, now_s: float) -> None:
@@ -259,7 +258,7 @@ class Host:
         self.settled_s = now_s
 
     def add_demand(self, cpu_pct: float, now_s: float) -> None:
-        """The running VMs want that much more (below 0: less): each gets its share of what there is."""
+        """Add to the CPU demand (below 0: subtract), and recompute the share that each VM gets."""
         self.settle(now_s)
         self.demand_pct += cpu_pct
         capacity_pct = self.capacity.cpu_pct
@@ -268,7 +267,7 @@ class Host:
         self.share = capacity_pct / self.demand_pct if self.demand_pct > capacity_pct else 1.0
 
     def occupy(self, others: tuple[VmSample, ...], now_s: float) -> None:
-        """From now on it runs these VMs besides, and no others; they get what they want."""
+        """Replace the host's unmanaged VMs. They always get the CPU that they want."""
         self.others = others
         self.add_demand(0.0, now_s)
         self.changed(None)
@@ -298,14 +297,14 @@ class Host:
         return domain
 
     def idle_domain(self, vm: str) -> Domain:
-        """The same, when no action is under way on it; raises `Refused` otherwise."""
+        """Like `domain`, but raises `Refused` while an action on the VM is under way."""
         domain = self.domain(vm)
         if domain.busy:
             raise Refused(f"{vm} on {self.name} is busy: {domain.busy}", hint="wait for it to end")
         return domain
 
     def samples(self, now_s: float, since_version: int = -1) -> tuple[VmSample, ...]:
-        """What the hypervisor lists (not the VMs still being started) and changed after `since_version`."""
+        """Samples of the VMs that changed after `since_version`, except those still being started."""
         found = []
         for domain in self.domains.values():
             state = domain.state
@@ -314,7 +313,7 @@ class Host:
             domain.settle(now_s)
             migrating = domain.busy in ("migrate", "post-copy")
             if domain.busy in ("migrate", "held") and state is VmState.PAUSED:
-                # The moment in which a VM is stopped for its switch or its checkpoint is not a pause.
+                # Do not report the short pause for a migration's switch or for a checkpoint.
                 state = RUNNING
             sample = VmSample(
                 domain.spec,
@@ -325,14 +324,14 @@ class Host:
                 domain.incoming,
                 migrating,
                 domain.workload,
-                # Its source knows what one that is only incoming wants.
+                # The source host reports the demand of an incoming VM.
                 -1.0 if domain.incoming else domain.demand_pct if state is RUNNING else 0.0,
             )
             found.append(sample)
         return tuple(found)
 
     def changed(self, domain: Domain | None, *, load: bool = False) -> None:
-        """What a reading shows of `domain` (None: of `others`) is not what it was; `load`: only its load."""
+        """Note a change of `domain` (None: of `others`) for the next reading. `load`: of its load only."""
         self.version += 1
         if domain is not None:
             domain.version = self.version

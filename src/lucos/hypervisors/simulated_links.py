@@ -1,4 +1,4 @@
-"""The Links port of a simulated host: it remembers what it was told to have."""
+"""The Links port of a simulated host. It only remembers the networks and addresses that were requested."""
 
 from __future__ import annotations
 

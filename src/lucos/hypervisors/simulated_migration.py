@@ -92,7 +92,7 @@ class _Migration(Flow):
 
 
 def _progress(m: _Migration, round_s: float) -> MigrationProgress:
-    """What QEMU would say when a round that took `round_s` has ended."""
+    """The progress that QEMU would report at the end of a round that took `round_s`."""
     left_mib, memory_mib = m.copy.remaining_mib, m.leaving.spec.memory_mib
     return MigrationProgress(
         0.0, memory_mib, left_mib, m.pace_mibps, m.copy.rounds + 1, 0.0, left_mib / round_s
@@ -123,7 +123,7 @@ class Migrations:
         return [(m.leaving.spec.id, m.source.name, m.destination.name) for m in self._under_way.values()]
 
     def set_backbone(self, site: str, mibps: float) -> None:
-        """What the site's connection to all others carries each way; 0: it does not limit what begins now."""
+        """Set the site's bandwidth to all others, each way. 0: new migrations have no such limit."""
         if not mibps:
             self._backbones.pop(site, None)
         elif site in self._backbones:
@@ -136,7 +136,7 @@ class Migrations:
     # --- Beginning and end ----------------------------------------------------------------------------
 
     def start(self, host: Host, request: Perform, action: Migrate, finish: Finish) -> None:
-        """Begin; raises a `LucError` when it cannot."""
+        """Begin a migration. Raises a `LucError` if that is not possible."""
         leaving, vm = host.idle_domain(action.vm), action.vm
         after_vm_event(leaving.state, "migrate")
         where = request.destination_address or action.destination
@@ -171,7 +171,7 @@ class Migrations:
         return PreCopy(min(used_mib, memory_mib), dirty_max_mib)
 
     def _prepared(self, m: _Migration) -> None:
-        """QEMU waits at the destination."""
+        """The destination's QEMU is ready, so start copying."""
         if self._under_way.get(m.leaving) is not m:
             return
         self.settle(m.leaving)
@@ -197,7 +197,7 @@ class Migrations:
         return links
 
     def abort(self, host: Host, vm: str) -> None:
-        """End the migration of `vm` away from `host`, unless it is past that."""
+        """Abort the migration of `vm` away from `host`, unless the VM has been stopped for the switch."""
         m = self._under_way.get(host.domains[vm]) if vm in host.domains else None
         if m is not None and m.stage is _Stage.COPY:
             self._fail(m, "aborted")
@@ -216,7 +216,7 @@ class Migrations:
                 timer.cancel()
 
     def _fail(self, m: _Migration, reason: str) -> None:
-        """The VM stays at its source, or runs again there, if the source still has it; see `_lose`."""
+        """End a failed migration. The VM runs on at its source, if it is still there; but see `_lose`."""
         vm, guests = m.leaving.spec.id, self._guests
         self._end(m)
         if m.stage is _Stage.FETCH:
@@ -231,7 +231,7 @@ class Migrations:
         m.finish(OperationFailed(f"migration of {vm} to {m.destination.name}: {reason}"), 0.0)
 
     def _lose(self, m: _Migration, reason: str) -> None:
-        """Half of the VM's memory is on either end: without one of them it is no more."""
+        """A failure during post-copy kills the VM, as its memory is split between both hosts."""
         vm = m.leaving.spec.id
         there = m.destination.domains.get(vm) is m.arriving
         if there:
@@ -240,7 +240,7 @@ class Migrations:
             self._guests.remove(m.leaving, "left" if there else "crashed", reason)
 
     def _missed(self, m: _Migration) -> None:
-        """The destination has lost the VM: by its own crash, which the source notices late, or otherwise."""
+        """Handle the loss of the VM at the destination. If that host crashed, the source notices late."""
         if m.destination.up or m.stage is _Stage.FETCH:
             self._fail(m, f"{m.destination.name} lost it")
         else:
@@ -249,7 +249,7 @@ class Migrations:
     # --- Cuts -----------------------------------------------------------------------------------------
 
     def look(self) -> None:
-        """Hosts have crashed or returned, or the network was cut or healed."""
+        """Recheck all migrations after a host crashed or returned, or the network was cut or healed."""
         for m in list(self._under_way.values()):
             if m.leaving in self._under_way:
                 self._check(m)
@@ -311,7 +311,7 @@ class Migrations:
         self._touch()
 
     def _halt(self, m: _Migration) -> None:
-        """Send no more; what is due at the end of the sending is off."""
+        """Stop sending, and cancel the timer for the end of the round."""
         self._flows.stop(m)
         self._share_cpu(m.source, m.destination)
         m.pace_mibps = 0.0
@@ -319,7 +319,7 @@ class Migrations:
             m.timer.cancel()
 
     def _touch(self) -> None:
-        # Once for all that changes at this instant.
+        # Recompute the rates once for all changes of this instant.
         if self._flows.unsettled and not self._sharing:
             self._sharing = True
             self._simulation.schedule(0.0, self._share)
@@ -332,14 +332,14 @@ class Migrations:
             self._pace(flow)
 
     def _pace(self, m: _Migration) -> None:
-        """Say when this round ends with the bandwidth of now."""
+        """Schedule the end of this round at the current bandwidth."""
         m.pace_mibps = m.rate_mibps
         if m.timer is not None:
             m.timer.cancel()
         m.timer = self._simulation.schedule(m.copy.remaining_mib / m.pace_mibps, lambda: self._sent(m))
 
     def _sent(self, m: _Migration) -> None:
-        """All of the round is at the destination."""
+        """Handle the end of a round, when all of its memory has reached the destination."""
         self.settle(m.leaving)
         if m.stage is _Stage.FETCH:
             self._fetched(m)
@@ -376,7 +376,7 @@ class Migrations:
         m.timer = self._simulation.schedule(self._settings.switch_s, lambda: self._switch(m))
 
     def _switch(self, m: _Migration) -> None:
-        """The VM runs at its destination."""
+        """Let the VM run at its destination."""
         leaving, arriving = m.leaving, m.arriving
         m.downtime_s = self._simulation.now_s - m.stopped_at_s
         leaving.hand_over(arriving)

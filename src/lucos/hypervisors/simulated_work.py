@@ -1,4 +1,4 @@
-"""What simulated hosts do besides running VMs: boots and migrations compete with these for CPU and disk."""
+"""Boots and migrations on simulated hosts, which compete with the running VMs for CPU and disk."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from lucos.model.workload import parse_workload
 
 
 def cores_each(settings: FleetSettings, host: Host, tasks: int) -> float:
-    """What each of so many tasks gets of a core, when each wants a whole one beside the VMs."""
+    """The share of a core that each of `tasks` tasks gets, when each wants a whole core beside the VMs."""
     wanted_pct = host.demand_pct + 100.0 * tasks
     for domain in host.domains.values() if settings.write_cpu_pct else ():
         if domain.state is VmState.RUNNING:
@@ -43,7 +43,7 @@ class SharedWork:
         if not amount:
             done()
             return
-        if not self._tasks:  # not sooner: loads change very often in runs that have no such work
+        if not self._tasks:  # register late: loads change very often in runs without such work
             self._guests.on_load.append(self._pace)
         self._tasks.setdefault(host, []).append(_Task(amount, done))
         self._pace(host)

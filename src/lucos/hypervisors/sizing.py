@@ -1,7 +1,7 @@
-"""A domain's room to grow and its limits: in its description, and changed while it runs. Calls block.
+"""A domain's maximum size and its limits, both in its XML and changed while it runs. Calls block.
 
-Memory comes as modules, not by a balloon, which a guest without its driver would ignore.
-Source: https://libvirt.org/formatdomain.html
+Memory is added as DIMMs, not by a balloon, which a guest without the driver would ignore. Source:
+https://libvirt.org/formatdomain.html
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ _DISKS = "devices/disk[@device='disk']"
 
 
 def sized(xml: str, spec: VmSpec) -> str:
-    """The description of a domain with the VM's room to grow, and its limits."""
+    """Add the VM's maximum CPUs and memory, and its limits, to a domain's XML."""
     if not (spec.cpu_max or spec.memory_max_mib or spec.limits != NO_LIMITS):
         return xml
     domain = ElementTree.fromstring(xml)
@@ -51,14 +51,14 @@ def add_cpus(domain: Any, cpu: int) -> None:
 
 
 def add_memory(domain: Any, memory_mib: int) -> None:
-    """Plug in what the domain lacks of `memory_mib`."""
+    """Hot-plug memory until the domain has `memory_mib`."""
     if (more_mib := memory_mib - domain.maxMemory() // 1024) > 0:
         target = f"<target><size unit='MiB'>{more_mib}</size><node>0</node></target>"
         domain.attachDeviceFlags(f"<memory model='dimm'>{target}</memory>", libvirt().VIR_DOMAIN_AFFECT_LIVE)
 
 
 def limit(domain: Any, was: Limits, now: Limits) -> None:
-    """Set other limits for CPU and disks, also for disks that are new."""
+    """Change the CPU and disk limits. The disk limits also apply to newly attached disks."""
     live = libvirt().VIR_DOMAIN_AFFECT_LIVE
     if changes := _cpu_changes(was, now):
         try:
@@ -72,7 +72,7 @@ def limit(domain: Any, was: Limits, now: Limits) -> None:
 
 
 def _cpu_changes(was: Limits, now: Limits) -> dict[str, int]:
-    """Only what changes: libvirt refuses any of it on a host where it has no control groups."""
+    """Only the CPU parameters that change: libvirt refuses all of them on a host without cgroups."""
     changes = {}
     if now.cpu_pct != was.cpu_pct:
         changes = {"global_period": _PERIOD_US, "global_quota": now.cpu_pct * _PERIOD_US // 100 or -1}

@@ -1,4 +1,4 @@
-"""What the domains of a connection are to us: their metadata, which names the VM that each one is."""
+"""Reads, writes and caches the VmSpec in each domain's metadata, and maps VM ids to libvirt's names."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class Specs:
             spec = None
             try:
                 if not domain.isActive():
-                    return None  # it may begin as ours
+                    return None  # do not cache: it may be ours once it starts
                 element = domain.metadata(self._lv.VIR_DOMAIN_METADATA_ELEMENT, METADATA_URI)
                 spec = spec_of_metadata(element)
             except self._lv.libvirtError as error:
@@ -36,7 +36,7 @@ class Specs:
             except InputError:
                 pass
             if spec and domain.name() != (spec.adopted.name if spec.adopted else spec.id):
-                spec = None  # somebody has defined a copy
+                spec = None  # a copy of one of our domains, under another name
             # Another thread may have adopted it meanwhile.
             spec = self._known.setdefault(uuid, spec)
             self._name(spec)
@@ -44,7 +44,7 @@ class Specs:
         return None if spec and spec.adopted and domain.ID() < 0 else spec
 
     def by_uuid(self, uuid: str) -> VmSpec | None:
-        """The same for a domain known by its UUID, which may have ended since."""
+        """Like `of`, for a domain's UUID. The domain may have ended since."""
         if uuid in self._known:
             return self._known[uuid]
         try:
@@ -53,7 +53,7 @@ class Specs:
             return None
 
     def id_of(self, uuid: str, name: str) -> str:
-        """What we call a domain that libvirt calls `name`."""
+        """Our id of the domain that libvirt calls `name`."""
         spec = self._known.get(uuid)
         return spec.id if spec else name
 
@@ -62,14 +62,14 @@ class Specs:
         return self._names.get(vm, vm)
 
     def write(self, domain: Any, spec: VmSpec | None) -> None:
-        """Have another spec in the metadata of the domain as it runs, or none: it is not ours any more."""
+        """Write a spec into the running domain's metadata. None removes it, so the domain is not ours."""
         flags, element = self._lv.VIR_DOMAIN_AFFECT_LIVE, self._lv.VIR_DOMAIN_METADATA_ELEMENT
         domain.setMetadata(element, spec and metadata_xml(spec), METADATA_KEY, METADATA_URI, flags)
         self._name(spec)
         self._known[domain.UUIDString()] = spec and shown(spec)
 
     def hide(self, uuid: str) -> None:
-        """Take out of a domain what cloud-init is told: earlier releases wrote it there."""
+        """Remove the cloud-init data that earlier releases wrote into a domain's metadata."""
         spec = self.by_uuid(uuid)
         if spec and spec != shown(spec):
             with suppress(self._lv.libvirtError):  # it has ended

@@ -24,7 +24,7 @@ def parse_schedstat(text: str) -> tuple[float, float]:
 def run_delay_s(pid: int, proc: Path = Path("/proc")) -> float:
     """Seconds that a QEMU's vCPU threads were runnable but not running; 0 when it is gone.
 
-    Its other threads wake often for next to no work: on a throttled host their waits would count as demand.
+    Its other threads wake often and do little: on a throttled host their waits would count as demand.
     """
     total_s = 0.0
     try:
@@ -41,7 +41,7 @@ def run_delay_s(pid: int, proc: Path = Path("/proc")) -> float:
 
 
 def state_of(state: int, reason: int = 0) -> tuple[VmState | None, bool]:
-    """(state, whether it is only being received) by libvirt's numbers; None when it starts or ended."""
+    """Translate libvirt's numbers to (state, is incoming). None for a VM that is starting or has ended."""
     if state in _RUNNING_STATES:
         return VmState.RUNNING, False
     if state in _PAUSED_STATES and (state, reason) != (3, _REASON_STARTING):
@@ -50,7 +50,7 @@ def state_of(state: int, reason: int = 0) -> tuple[VmState | None, bool]:
 
 
 def memory_used_mib(stats: Mapping[str, int]) -> float:
-    """What the guest uses by its balloon's statistics; what it was given while it has not reported yet."""
+    """The guest's used memory by its balloon's statistics, or all its memory until it has reported."""
     available = stats.get("balloon.available")
     unused = stats.get("balloon.unused")
     if available is None or unused is None:

@@ -16,7 +16,7 @@ _ESCAPE = re.compile(r"\x1b\[[0-9;=?]*[A-Za-z]|[^\n -~]")
 _CURSOR_MOVE = re.compile(r"\x1b\[[0-9;]*H")
 _PANIC = re.compile(r"Kernel panic - not syncing: (.*)")
 _TAIL_MAX, _WHY_MAX = 4096, 200
-# Linux goes on with its log after a prompt.
+# Linux may print log lines after a prompt.
 _LOG = r"(\s*\[ *\d+\.\d+\].*+)*"
 _BEFORE_SYSTEM = {
     "refused by secure boot": r"failed to load .*: Access Denied(\s+BdsDxe.*+)*\s+BdsDxe: Press any key.*",
@@ -36,7 +36,7 @@ _IN_SYSTEM = {
 
 
 class Symptom(NamedTuple):
-    """`words` are what the guest printed, without what a user typed; `why` is the reason in them."""
+    """`words` is the guest's output, without what a user typed. `why` is the reason that it gives."""
 
     cause: str
     words: str
@@ -51,7 +51,7 @@ class Symptom(NamedTuple):
 
 
 def symptoms(*outputs: str) -> list[Symptom]:
-    """What the ends of a guest's outputs suggest, the most telling first."""
+    """The symptoms at the ends of a guest's outputs, the most specific first."""
     tails = [_readable(output)[-_TAIL_MAX:] for output in outputs]
     return [
         Symptom(
@@ -64,7 +64,7 @@ def symptoms(*outputs: str) -> list[Symptom]:
 
 
 def panic_in(output: str) -> Symptom | None:
-    """Of a guest that has restarted since."""
+    """Find a kernel panic anywhere in the output, for a guest that has rebooted since."""
     found = _PANIC.search(_readable(output))
     return Symptom(PANIC, found[0], found[1][:_WHY_MAX]) if found else None
 
@@ -80,10 +80,10 @@ def _readable(output: str) -> str:
 
 
 def runs_no_system(registers: str) -> bool:
-    """By QEMU's `info registers`.
+    """Whether the guest is still in its firmware or boot loader, judged by QEMU's `info registers`.
 
     A BIOS and its boot loaders run without paging. UEFI runs in 64 bits with its interrupt table below 4 GiB,
     and 64-bit kernels keep theirs at the top of the address space.
     """
-    first = registers.partition("CPU#1")[0]  # a system need not use the others
+    first = registers.partition("CPU#1")[0]  # an operating system need not use the other CPUs
     return bool(re.search(r"^CR0=[0-7]|^IDT= +0{8}[0-9a-f]{8} ", first, re.MULTILINE))

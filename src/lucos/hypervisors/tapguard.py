@@ -1,11 +1,10 @@
-"""What guests may say that they are: rules of nftables for what comes from their own devices.
+"""Anti-spoofing: nftables rules for the frames that guests send through their tap devices.
 
-In the network of a VE a guest may use any address but those of the others, and no guest answers DHCP or
-advertises routers. On a LAN, where nobody knows all others, it uses its own address only: that of its VE's
-file, or one that the LAN's DHCP has given it. The kernel notes what DHCP gives, also while no agent runs.
-
-IPv6 addresses there must end as the MAC address says (EUI-64, RFC 4291), as those that guests make themselves
-usually do.
+In a VE's network a guest may use any address except those of the other VMs. No guest may answer DHCP or
+advertise routers. On a LAN the other machines are unknown, so a guest may use only its own address: the one
+in its VE's file, or one from the LAN's DHCP server. The kernel records DHCP leases, even while no agent runs.
+IPv6 addresses on a LAN must end in the EUI-64 of the MAC address (RFC 4291), as self-configured ones usually
+do.
 """
 
 from __future__ import annotations
@@ -52,7 +51,7 @@ _NETWORK = """  chain net{number} {{
     icmpv6 type nd-neighbor-advert @th,64,112 {{ {targets} }} iifname . @th,64,128 != {{ {own_targets} }} drop
   }}
 """
-# The set stays when the rest is written again: a guest whose address it forgot would be cut off.
+# The set `leased` survives a rewrite of the rules: a guest whose address was lost would be cut off.
 _LAN = """table bridge luc_lan {{
   set leased {{
     typeof iifname . @th,192,32
@@ -143,7 +142,7 @@ def _network(segment: Segment) -> str:
 
 
 def _taken(subnet: IPv4Network, macs: Iterable[str]) -> Iterator[str]:
-    """The IPv4 addresses that go with these, and the gateway's: few ranges, as VMs are numbered in turn."""
+    """The IPv4 ranges of these MAC addresses and the gateway. VMs are numbered in order, so few result."""
     known = {1, *(int(mac[12:14] + mac[15:], 16) for mac in macs)}
     numbers = sorted(number for number in known if number < subnet.num_addresses)
     for _, row in groupby(enumerate(numbers), lambda at: at[1] - at[0]):
@@ -168,12 +167,12 @@ def _lan(guests: Mapping[str, str]) -> str:
 
 
 def _pairs(those: Iterable[tuple[str, object]], tap_of: Callable[[str], str] = lan_tap) -> str:
-    """Elements of a set: the device of the VM with a MAC address, and what it may have."""
+    """Format set elements `tap . value` from pairs of a VM's MAC address and a value that it may use."""
     return ", ".join(f'"{tap_of(mac)}" . {value}' for mac, value in those)
 
 
 async def leases(guests: Iterable[LanGuest]) -> dict[str, str]:
-    """What DHCP gave these, by MAC address; of several addresses the latest."""
+    """The address that DHCP last gave each of these guests, by MAC address."""
     said = (await run("nft", "-j", "list", "set", "bridge", "luc_lan", "leased"))[0]
     found: dict[str, tuple[int, str]] = {}
     for entry in json.loads(said or "{}").get("nftables", ()):

@@ -1,6 +1,6 @@
-"""What the devices are called that connect VMs with bridges of their hosts, the same on every host.
+"""Names of the tap devices that connect VMs to bridges. They are the same on every host.
 
-The name of a VM's device follows from its MAC address: a host can have rules for it before the VM comes.
+A tap's name follows from the VM's MAC address, so a host can load rules for it before the VM arrives.
 """
 
 from __future__ import annotations
@@ -8,9 +8,9 @@ from __future__ import annotations
 from ipaddress import IPv6Address
 
 VE_TAP = "lucv"
-"""Begins the names of devices of VMs in networks of VEs; six hexadecimal digits of the network follow."""
+"""The prefix of taps in networks of VEs. The network's number follows, in six hexadecimal digits."""
 LAN_TAP = "lucw"
-"""The same for VMs on a LAN."""
+"""The prefix of taps on a LAN."""
 
 
 def ve_tap(mac: str) -> str:
@@ -24,11 +24,11 @@ def lan_tap(mac: str) -> str:
 
 
 def lan_bridge(lan: str) -> str:
-    """A name of the bridge that leads to the LAN; one that existed before has its own name, too."""
+    """The name of a LAN's bridge. A bridge that existed before has it as an alternative name."""
     return f"lucl-{lan}"
 
 
 def link_local(mac: str) -> IPv6Address:
-    """The address that follows from a MAC address."""
+    """The IPv6 link-local address of a MAC address (EUI-64)."""
     value = int(mac.replace(":", ""), 16) ^ 0x02 << 40
     return IPv6Address(0xFE80 << 112 | (value >> 24) << 40 | 0xFFFE << 24 | value & 0xFFFFFF)

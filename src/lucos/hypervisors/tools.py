@@ -1,4 +1,4 @@
-"""The programs of iproute2 and nftables, which arrange a host's network."""
+"""Runs the programs of iproute2 and nftables, which configure a host's network."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ _COMMAND_S = 10.0
 
 
 async def read(program: str, *arguments: str) -> list[dict[str, Any]]:
-    """What it lists as JSON."""
+    """Run the program with `-j` and return its entries."""
     said, complaints = await run(program, "-j", *arguments)
     if complaints:
         raise OperationFailed(f"{program} {' '.join(arguments)}: {complaints.strip()}")
@@ -20,7 +20,7 @@ async def read(program: str, *arguments: str) -> list[dict[str, Any]]:
 
 
 async def run(program: str, *arguments: str, given: str = "") -> tuple[str, str]:
-    """What it says, and what it complains of."""
+    """Run the program with `given` as its input. Return its standard output and standard error."""
     pipe = asyncio.subprocess.PIPE
     try:
         process = await asyncio.create_subprocess_exec(

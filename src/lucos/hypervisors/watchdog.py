@@ -1,9 +1,9 @@
 """The watchdog of a host: freezes its leased VMs when the host's lease may be over, whatever the agent does.
 
-Run as a program of its own, `python watchdog.py GUARD LOCK`, it needs nothing but Python, libvirt's record of
-its QEMU processes, and signals. The agent writes to the file GUARD until when (seconds since the machine's
-boot, sleep included) which VMs may run; LOCK is held while the watchdog runs. VMs without a lease are never
-touched.
+It runs as a separate program, `python watchdog.py GUARD LOCK`, and needs only Python, libvirt's record of its
+QEMU processes, and signals. The agent writes to the file GUARD which VMs may run, and until when (seconds
+since boot, including system suspend). The watchdog holds LOCK while it runs. It never touches VMs without a
+lease.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ def is_frozen(pid: int, proc: Path = Path("/proc")) -> bool:
 
 
 def read(guard: Path) -> tuple[float, list[str]]:
-    """Until when which VMs may run; none when the file cannot be read."""
+    """Read the deadline and the VMs that may run until then. An unreadable file allows none."""
     try:
         until, *vms = guard.read_text().splitlines()
         return float(until), vms
@@ -53,10 +53,10 @@ class Watchdog:
         self._libvirt = libvirt
         self._leased: dict[
             str, tuple[int, bool]
-        ] = {}  # by name: when its record was written, and the verdict
+        ] = {}  # by name: the time of its XML file, and whether it is leased
 
     def look(self) -> None:
-        """Freeze who may not run now; let go on who may."""
+        """Freeze the VMs that may not run now, and continue those that may."""
         allowed = self._allowed()
         for name, pid in self._vms():
             if (name in allowed) is is_frozen(pid):
@@ -64,7 +64,7 @@ class Watchdog:
                     os.kill(pid, signal.SIGCONT if name in allowed else signal.SIGSTOP)
 
     def end_frozen(self) -> None:
-        """End those that stand still. Only for a host that shuts down, which would wait for them."""
+        """Kill the frozen VMs. Only for a host that shuts down, which would wait for them."""
         for _, pid in self._vms():
             if is_frozen(pid):
                 with suppress(ProcessLookupError):
@@ -88,7 +88,7 @@ class Watchdog:
                 if self._leased[name][1]:
                     yield name, int(record.with_suffix(".pid").read_text())
             except (OSError, ValueError):
-                continue  # it begins or ends just now
+                continue  # the VM is starting or ending right now
 
 
 def main() -> None:
@@ -97,7 +97,7 @@ def main() -> None:
     try:
         fcntl.flock(held, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
-        return  # another one watches
+        return  # another watchdog runs
     with suppress(PermissionError):
         os.setpriority(os.PRIO_PROCESS, 0, -20)
     watchdog = Watchdog(guard)
