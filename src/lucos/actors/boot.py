@@ -1,4 +1,4 @@
-"""The machine's present boot: what tells it from others, and the clock that counts from it."""
+"""The id of the machine's current boot, and the clock that counts from that boot."""
 
 from __future__ import annotations
 
@@ -12,5 +12,5 @@ def boot_id() -> str:
 
 
 def since_boot_s() -> float:
-    """Time since the machine started, its sleep included: the same for all processes, and nobody sets it."""
+    """Seconds since boot, including system suspend. It is the same for all processes and cannot be set."""
     return time.clock_gettime(time.CLOCK_BOOTTIME)

@@ -11,13 +11,13 @@ from lucos.actors.world import Timer, World
 
 
 class CallTimeout(Reminder, frozen=True):
-    """To oneself: the call's deadline passed."""
+    """A timer: the call's deadline has passed."""
 
     call_id: int
 
 
 class CallAgain(Reminder, frozen=True):
-    """To oneself: the question or its answer may have been lost."""
+    """A timer: repeat the question, as it or its answer may have been lost."""
 
     call_id: int
 
@@ -46,7 +46,7 @@ class Calls:
         self._again: dict[int, tuple[str, Message, float, Timer]] = {}
 
     def number(self) -> int:
-        """A call id of its own, for a question whose answer has no deadline and is not awaited here."""
+        """Allocate a call id, also for a question whose answer is not awaited here."""
         self._next += 1
         return self._next
 

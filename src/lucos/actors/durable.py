@@ -1,4 +1,4 @@
-"""Small files that are replaced as a whole."""
+"""Atomic, durable replacement of small files."""
 
 from __future__ import annotations
 

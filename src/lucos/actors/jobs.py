@@ -1,4 +1,4 @@
-"""The Jobs port: runs the commands of batch jobs in this host's guests, and stores what they leave."""
+"""The Jobs port: runs the commands of batch jobs in this host's guests, and stores their results."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ JOBS = "jobs"
 
 
 class Task(msgspec.Struct, frozen=True):
-    """A job's command in one VM. `key` is the job's, and `attempt` counts its restarts.
+    """A job's command in one VM. `key` identifies the job, and `attempt` counts its restarts.
 
-    A command that is known to have `started` never starts again. `stop` ends it, and keeps what it has left.
+    A command that is known to have `started` never starts again. `stop` ends it and keeps its results.
     """
 
     vm: str
@@ -26,7 +26,7 @@ class Task(msgspec.Struct, frozen=True):
 
 
 class TaskState(msgspec.Struct, frozen=True):
-    """`note` is for people. A command is `lost` when its guest has booted again."""
+    """`note` is a text for users. A command is `lost` when its guest has rebooted."""
 
     note: str = ""
     started: bool = False

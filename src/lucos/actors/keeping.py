@@ -13,7 +13,7 @@ class Forget(Message, frozen=True):
 
 
 class Discard(Message, frozen=True):
-    """Delete the disks of VMs, also of those that have yet to end; answered by `Performed`.
+    """Delete the disks of VMs, even of those that have yet to end; answered by `Performed`.
 
     With `keep` they stay as images.
     """

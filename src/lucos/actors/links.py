@@ -1,4 +1,4 @@
-"""What the port `LINKS` is asked: the virtual networks of VEs on one host, and its part in those outside."""
+"""Messages of the port `LINKS`: the virtual networks of VEs on one host, its LANs and published ports."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ class Neighbour(msgspec.Struct, frozen=True):
 
 
 class Segment(msgspec.Struct, frozen=True):
-    """One host's part of a network: VMs here are on one switch with the `neighbours`.
+    """One host's part of a network. Its VMs are on one switch with the `neighbours`.
 
-    `gateway` (with its prefix length) is where the host passes on what goes outside, "" for nowhere. `host`
-    is an address of the host's own, by which it talks to VMs as one of them. `guests` are VMs of this host by
-    MAC address, with the address and the name that each gets when it asks (DHCP). `allow` are rules
-    (`model.access`) for VMs of this host by MAC address, which do not bind the `hosts` of the LUC, by theirs.
-    `own` has all addresses of the VMs that are here or will be.
+    `gateway` (with prefix length) is the address at which the host routes outbound traffic, "" for none.
+    `host` is the host's own address in the network. `guests` maps the MAC addresses of local VMs to the
+    address and name that DHCP gives them. `allow` maps them to access rules (`model.access`), from which the
+    MAC addresses in `hosts` are exempt. `own` has all addresses of the VMs that are on this host or about to
+    arrive.
     """
 
     network: int
@@ -37,7 +37,7 @@ class Segment(msgspec.Struct, frozen=True):
 
 
 class LanGuest(msgspec.Struct, frozen=True):
-    """The link of a VM of this host to a LAN. Without an `address` it has the one that DHCP gives it."""
+    """A local VM's card on a LAN. Without an `address` it uses the one from the LAN's DHCP server."""
 
     mac: str
     address: str = ""
@@ -57,10 +57,10 @@ class Rate(msgspec.Struct, frozen=True):
 
 
 class Passing(msgspec.Struct, frozen=True):
-    """TCP connections to `port` of this host go on to VMs, in turn: `ADDRESS:PORT` each.
+    """Forwards TCP connections to `port` of this host to the VMs in `to` (`ADDRESS:PORT`), round robin.
 
-    With an `address` only those to that one do, while this host has it. If there are `callers`, only these
-    ranges and the hosts may connect. VMs of this host may in these `networks`.
+    With an `address`, only connections to it are forwarded, while this host holds it. With `callers`, only
+    these ranges and the hosts may connect. Local VMs may connect if they are in one of the `networks`.
     """
 
     port: int
@@ -71,10 +71,10 @@ class Passing(msgspec.Struct, frozen=True):
 
 
 class Arrange(Message, frozen=True):
-    """Have exactly these segments on this host, which others reach at `address`; answered by `Arranged`.
+    """Set up exactly these segments on this host, which others reach at `address`; answered by `Arranged`.
 
-    `hosts` are the addresses of those in the LUC: only they bring frames of VMs elsewhere, and what VMs send
-    outside does not get to them. `lan_guests` are here or will be.
+    `hosts` are the addresses of the LUC's hosts. Only they may send VXLAN frames, and outbound traffic of VMs
+    cannot reach them. `lan_guests` are on this host or about to arrive.
     """
 
     call_id: int
@@ -87,7 +87,7 @@ class Arrange(Message, frozen=True):
 
 
 class Arranged(Message, frozen=True):
-    """`error` says what could not be had; asked again, the port does what is left to do."""
+    """`error` says what failed. After another `Arrange`, the port does the remaining work."""
 
     call_id: int
     error: str = ""
@@ -111,7 +111,7 @@ class FindLeases(Message, frozen=True):
 
 
 class Leases(Message, frozen=True):
-    """By MAC address."""
+    """The addresses from DHCP, by MAC address."""
 
     call_id: int
     addresses: dict[str, str]
@@ -132,13 +132,13 @@ class Listeners(Message, frozen=True):
 
 
 class KnowNames(Message, frozen=True):
-    """Have the programs of this host find these names, each with its IPv4 address, and no others of VMs."""
+    """Make these names of VMs (name -> IPv4 address) resolve on this host, and remove all others."""
 
     names: dict[str, str]
 
 
 class Check(Message, frozen=True):
-    """Does a VM take connections, and with a `path` answer for it by HTTP? Answered by `Checked`."""
+    """Does a VM accept connections, and answer an HTTP GET of `path` if given? Answered by `Checked`."""
 
     call_id: int
     network: int
@@ -153,9 +153,9 @@ class Checked(Message, frozen=True):
 
 
 class FindPlace(Message, frozen=True):
-    """Could this host have that IPv4 address? Answered by `Place`.
+    """Could this host hold that IPv4 address? Answered by `Place`.
 
-    With `ask` it also asks the others on that subnet who has it.
+    With `ask`, the host also probes the subnet for another holder.
     """
 
     call_id: int
@@ -164,9 +164,9 @@ class FindPlace(Message, frozen=True):
 
 
 class HaveAddress(Message, frozen=True):
-    """Have that IPv4 address for `lasts_s` from now (0: no more), and tell the LAN. Answered by `Place`.
+    """Hold and announce that IPv4 address for `lasts_s` from now (0: release it). Answered by `Place`.
 
-    It ends by itself, whatever becomes of the agent.
+    The address expires even if the agent dies.
     """
 
     call_id: int
@@ -175,9 +175,9 @@ class HaveAddress(Message, frozen=True):
 
 
 class Place(Message, frozen=True):
-    """`device` has the subnet of the address; "" if none has. `ours`: this host has it by `HaveAddress`.
+    """`device` is on the address's subnet, or "". `ours`: this host holds it through `HaveAddress`.
 
-    `taken` tells who else has it, for good: another machine, or this host itself.
+    `taken` names another holder: another machine, or this host's own permanent configuration.
     """
 
     call_id: int

@@ -25,7 +25,7 @@ class Message(msgspec.Struct, frozen=True, tag=True):
     def __init_subclass__(cls, **_: Any) -> None:
         super().__init_subclass__()
         known = _types.setdefault(cls.__name__, cls)
-        # A class is created twice when msgspec adds slots to it; another of that name would take its frames.
+        # msgspec creates a class twice to add slots. A class of another module would take its frames.
         if known.__module__ != cls.__module__:
             raise TypeError(f"{cls.__module__} and {known.__module__} both call a message {cls.__name__}")
         _types[cls.__name__] = cls
@@ -45,7 +45,7 @@ M = TypeVar("M", bound=Message)
 
 
 class Stamp(msgspec.Struct, frozen=True, array_like=True):
-    """When a datagram was sent: the `number`th of a `session` of its sender, at `time_s` by its clock.
+    """Identifies a datagram: the `number`th of its sender's `session`, sent at `time_s` by its clock.
 
     Each start of an agent begins a session with a greater number.
     """

@@ -30,9 +30,9 @@ SOLVER = "solver"
 # --- Hypervisor ---------------------------------------------------------------------------------
 
 LEFT = "@left"
-"""Instead of an image: a VM boots from its own disk as it left that, and from its image if it has none."""
+"""In place of an image: boot from the VM's own disk of its last run, or from its image if it has none."""
 LAST = "@last"
-"""The same when what was written last is lost with a host: from what the store has."""
+"""Like `LEFT`, after a host was lost with the latest writes: boot from what the store has."""
 
 
 class Perform(Message, frozen=True):
@@ -342,7 +342,7 @@ class RegistryDelete(Message, frozen=True):
 class RegistryLease(Message, frozen=True):
     """Take or renew the lease of a record for `ttl_s` (0 releases it); refused while another holds it.
 
-    It lasts `ttl_s` from when this was asked for at least, and may last longer.
+    The lease lasts at least `ttl_s` from the time of the request, and may last longer.
     """
 
     call_id: int
@@ -380,13 +380,13 @@ class RegistryReply(Message, frozen=True):
 
 
 class Warm(Message, frozen=True):
-    """A problem may come soon: be ready for it. No answer."""
+    """Start the solver, as a problem may come soon. No answer."""
 
 
 class Solve(Message, frozen=True):
-    """Solve a placement problem; answered by one `Solved` to the sender, at `deadline_s` from now at last.
+    """Solve a placement problem; answered by one `Solved` within `deadline_s` from now.
 
-    Problems wait for one another in the order they came.
+    Problems are solved one at a time, in the order of arrival.
     """
 
     call_id: int

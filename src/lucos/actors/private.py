@@ -1,4 +1,4 @@
-"""What we keep is for the user who runs us alone, also where an earlier release let others read it."""
+"""Keeps our files and folders private to our user, even those that an earlier release left readable."""
 
 from __future__ import annotations
 
@@ -12,15 +12,15 @@ _PASSING = 0o011
 
 
 def private_folder(folder: Path) -> None:
-    """Make a folder that no other user may look into, or make one that is there so."""
+    """Create a folder that other users cannot access, or restrict an existing one."""
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     close_to_others(folder)
 
 
 def close_to_others(path: str | Path, *, passable: bool = False) -> None:
-    """Take from other users what they may do with a file or folder of ours, if it is there.
+    """Remove the permissions of group and others from a file or folder of ours, if it exists.
 
-    Through a folder that is `passable` they may still reach what they know the name of.
+    A `passable` folder keeps its execute bits, so others can still reach files whose names they know.
     """
     with suppress(FileNotFoundError, PermissionError):
         known = os.lstat(path)

@@ -1,4 +1,4 @@
-"""What each of our processes asks of the system when it begins."""
+"""Common setup of our processes: umask, limit of open files, and signals."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ from threading import Event, Thread
 
 
 def begin_process() -> None:
-    """Keep what it writes from other users, and let it open as many files as the system allows.
+    """Make new files private, and raise the limit of open files to the hard limit.
 
-    By default that is 1024, which the disks of some 100 VMs take.
+    The default limit is 1024, which the disks of some 100 VMs use up.
     """
     os.umask(0o077)
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
@@ -19,9 +19,9 @@ def begin_process() -> None:
 
 
 def asked_to_end() -> Event:
-    """Is set once the process gets SIGINT or SIGTERM; only its main thread may call this.
+    """An event that is set on SIGINT or SIGTERM. Call this from the main thread only.
 
-    Python runs handlers in the main thread, which does not wake for a signal that another thread took.
+    A pipe is needed: handlers run in the main thread, which does not wake if another thread got the signal.
     """
     ended = Event()
     read, write = os.pipe()

@@ -11,16 +11,16 @@ Request = RegistryGet | Write
 
 
 def without_values(records: tuple[Record, ...], request: RegistryGet) -> tuple[Record, ...]:
-    """The records as they were asked for."""
+    """The records, without their values if the request is `keys_only`."""
     if not request.keys_only:
         return records
     return tuple(msgspec.structs.replace(record, value=b"") for record in records)
 
 
 def after_write(record: Record | None, request: Write) -> tuple[bool, Record | None]:
-    """(whether `request` is allowed on `record`, the record then; None when there is none any more).
+    """Return whether `request` is allowed on `record`, and the resulting record (None if there is none).
 
-    The adapter keeps when the lease ends: a `record` whose lease is over comes without its holder.
+    The adapter tracks when leases end, and must pass a `record` with an expired lease without its holder.
     """
     if isinstance(request, RegistryLease):
         if record is None or record.holder not in ("", request.holder):

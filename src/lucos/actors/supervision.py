@@ -1,4 +1,4 @@
-"""Let it crash: what becomes of an actor that raised, decided by cause and bounded in number.
+"""Supervision: decides by the cause what happens to an actor that raised, and limits its restarts.
 
 Source: the seeds' AkkaArc (one-for-one, two retries in a second; decide by the cause of the failure).
 """
@@ -14,7 +14,7 @@ from lucos.errors import LucError
 class Decision(StrEnum):
     RESUME = "resume"  # drop the message, keep the state
     RESTART = "restart"  # new instance from its durable state
-    ESCALATE = "escalate"  # the supervisor fails in turn; at the top, the agent does
+    ESCALATE = "escalate"  # the parent actor fails too; at the top, the agent does
 
 
 class Supervisor:

@@ -1,4 +1,4 @@
-"""The account of a demo: what happened as sentences while it happens, and as JSON at the end."""
+"""Reports a demo: as sentences while it runs, and as JSON at the end."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ class DetectionEntry(msgspec.Struct):
 
 
 class Report(msgspec.Struct):
-    """`demo-report.json`. Times in seconds since the demo began, but `phases` and `seconds`: durations."""
+    """`demo-report.json`. Times are seconds since the demo began; `phases` and `seconds` are durations."""
 
     hosts: int
     vms: int
@@ -68,7 +68,7 @@ class Account:
         self._heard: set[tuple[float, str, str, str]] = set()
 
     def killed(self, node: str, at_s: float) -> None:
-        """`node` is killed at `at_s` of the events' clock: what is said of it from now on are detections."""
+        """Note that `node` was killed at `at_s` (events' clock), so that its detection can be timed."""
         self._killed = (node, at_s)
 
     def hear(self, event: Event) -> None:
@@ -156,7 +156,7 @@ class Account:
             self.report.phases[name] = round(clock() - began_s, 2)
 
     def close(self) -> None:
-        """The last lines a newcomer reads."""
+        """Print the closing summary."""
         report = self.report
         total_s = sum(report.phases.values())
         ended = [v for v in report.violations if v.end_s is not None]

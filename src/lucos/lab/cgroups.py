@@ -1,8 +1,8 @@
 """The cgroups that own everything a lab starts.
 
-A lab is one cgroup `luc-lab.NAME` with a leaf for each part. A process joins its leaf before it becomes what
-it is to be and its children are born there, so membership is exact: no recorded pid can be stale or recycled,
-and a process that is late to join a lab already taken down finds no cgroup and ends.
+A lab is one cgroup `luc-lab.NAME` with a leaf for each part. A process joins its leaf before it executes its
+program, and its children inherit the leaf. So membership is exact, and no stored pid can be stale or reused.
+A process that starts after its lab was taken down finds no cgroup and exits.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ def mounted() -> tuple[Path, int]:
 
 
 def tree(lab: str) -> Path:
-    """The cgroup of a lab, made or not."""
+    """The path of a lab's cgroup, which need not exist."""
     return mounted()[0] / f"luc-lab.{lab}"
 
 

@@ -1,4 +1,4 @@
-"""`luc demo`: the main job once, on real guests or simulated, told as it happens.
+"""`luc demo`: shows overload, drain and host failure on real or simulated guests, and narrates them.
 
 Four hosts on two sites run a shop of 8 VMs. One host becomes overloaded while its neighbour has no room; a
 partition grows until it has a solution and VMs migrate. A host is drained, then killed, and all notice.

@@ -1,4 +1,4 @@
-"""The members of etcd of a lab, at etcd's usual ports."""
+"""Builds the commands of a lab's etcd members, which use etcd's usual ports."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ HEALTH_PORT = 2381
 def member_command(
     name: str, addresses: Mapping[str, str], data: Path, certificates: Path | None = None
 ) -> list[str]:
-    """Member `name` of those at `addresses`, by name; `data` is its folder.
+    """The command of member `name`. `addresses` has all members by name, and `data` is its folder.
 
-    With `certificates`, a folder with `ca.pem`, `host.pem` and `host.key`, all connections are mutual TLS.
-    Only `GET /health` at `HEALTH_PORT` never is.
+    With `certificates`, a folder with `ca.pem`, `host.pem` and `host.key`, all connections use mutual TLS,
+    except `GET /health` at `HEALTH_PORT`.
     """
     secure = certificates is not None
     peers = {one: etcd_member.url(at, PEER_PORT, secure=secure) for one, at in addresses.items()}

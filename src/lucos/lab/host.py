@@ -38,7 +38,7 @@ from lucos.lab.processes import JOIN, run, start, wait_until
 from lucos.lab.record import Host, LabRecord, data_dir
 
 STORE = Path("/var/lib/luc/store")
-# Asking QEMU what it can do takes libvirt 8 s: the answers are kept for the hosts and labs to come.
+# libvirt takes 8 s to probe QEMU's capabilities, so the result is cached for later hosts and labs.
 CAPABILITIES = Path("/var/cache/luc-lab/capabilities")
 LIBVIRTD_TIMEOUT_S = 60.0
 AGENT_TIMEOUT_S = 90.0
@@ -76,12 +76,12 @@ keepalive_count = 3
 
 
 def agent_group(host: Host) -> Path:
-    """The agent's cgroup: no quota, for the agent governs the host rather than being its guest."""
+    """The agent's cgroup. It has no CPU quota, as the agent is not part of the guests' load."""
     return cgroups.tree(host.lab) / f"{host.name}-agent"
 
 
 def guests_group(host: Host) -> Path:
-    """The cgroup of libvirtd and the guests, whose CPU is the host's."""
+    """The cgroup of libvirtd and the guests. Its CPU quota is the host's capacity."""
     return cgroups.tree(host.lab) / f"{host.name}-guests"
 
 
@@ -158,13 +158,13 @@ def start_libvirtd(record: LabRecord, host: Host) -> None:
         start(group, inside(host, *command), log=host.libvirtd_log)
         what = f"libvirtd of {host.name}"
         _wait_for_socket(host.libvirt_socket, group, LIBVIRTD_TIMEOUT_S, what, host.libvirtd_log)
-        # Answered only when libvirtd knows what QEMU can do, so the first guest does not wait for it.
+        # This returns only after libvirtd has probed QEMU, so the first guest need not wait for that.
         run(["virsh", "-q", "-c", libvirt_uri(host), "capabilities"])
     cgroups.limit_cpu(group, record.cpus)
 
 
 def keep_capabilities(host: Host) -> None:
-    """Keep what libvirtd of this host learnt about QEMU for those started later."""
+    """Cache the QEMU capabilities that this host's libvirtd probed, for libvirtds started later."""
     _copy_capabilities(host.root_dir / _LEARNT, CAPABILITIES)
 
 
@@ -192,7 +192,7 @@ def kill_libvirtd(host: Host) -> None:
 
 
 def start_etcd(record: LabRecord, host: Host) -> None:
-    """Start the host's member of etcd if it has one that does not run; it finds its data again."""
+    """Start the host's etcd member, with its existing data, if it has one that does not run."""
     if host in record.etcd_hosts and not cgroups.pids(etcd_group(host)):
         addresses = {member.name: member.address for member in record.etcd_hosts}
         command = member_command(host.name, addresses, Path("/var/lib/luc/etcd"), Path("/etc/luc"))
@@ -200,7 +200,7 @@ def start_etcd(record: LabRecord, host: Host) -> None:
 
 
 def wait_for_etcd(host: Host) -> None:
-    """Wait until the host's member of etcd and most others answer."""
+    """Wait until the host's etcd member is healthy, which needs a quorum."""
     probe = inside(host, "bash", "-c", _ASK_HEALTH, host.address, str(HEALTH_PORT))
 
     def healthy() -> bool:
@@ -212,7 +212,6 @@ def wait_for_etcd(host: Host) -> None:
 
 
 def kill_etcd(host: Host) -> None:
-    """SIGKILL the host's member of etcd."""
     cgroups.kill_all(etcd_group(host))
 
 
@@ -222,7 +221,7 @@ def start_disks(host: Host) -> None:
     if not cgroups.pids(group):
         command = service_command(load_config(host.root_dir / "etc/luc/agent.toml"))
         start(group, inside(host, *command), log=host.disks_log)
-        # As the host sees it: the disks may be on a file system of its own.
+        # Go through the host's root, as the disks may be on a file system that only the host has mounted.
         root = Path(f"/proc/{holder_pid(host.lab, host.name)}/root")
         answers = root / "var/lib/luc/guests" / control.NAME
         _wait_for_socket(answers, group, AGENT_TIMEOUT_S, f"the disk service of {host.name}", host.disks_log)
@@ -243,7 +242,7 @@ def start_agent(record: LabRecord, host: Host) -> None:
 
 
 def stop_agent(host: Host) -> None:
-    """SIGTERM, as the system would, and wait for its end; an agent that does not end in time is killed."""
+    """Send the agent SIGTERM, as systemd would, and wait. Kill it if it does not end in time."""
     group, pid = agent_group(host), agent_pid(host)
     if pid is None:
         return
@@ -271,11 +270,11 @@ def kill_host(host: Host) -> None:
     cgroups.kill_all(guests_group(host))
     cgroups.kill_all(watchdog_group(host))
     with suppress(LucError):  # its namespace may be gone
-        run(inside(host, "nft", "delete table inet luc"))  # the kernel would go on to serve published ports
+        run(inside(host, "nft", "delete table inet luc"))  # else the kernel keeps serving published ports
 
 
 def revive_host(record: LabRecord, host: Host) -> None:
-    """Start what does not run of the host's daemons; one without agent and libvirtd has an empty /run."""
+    """Start the host's daemons that do not run. Clear its /run first if agent and libvirtd are both dead."""
     if not cgroups.pids(guests_group(host)) and agent_pid(host) is None:
         for path in host.run_dir.iterdir():
             shutil.rmtree(path) if path.is_dir() else path.unlink()
@@ -287,12 +286,12 @@ def revive_host(record: LabRecord, host: Host) -> None:
 
 
 def forget_disks(lab: str) -> None:
-    """Let the machine's image store forget the VMs and jobs of a lab of which no process is left."""
+    """Delete a lab's VM disks and job files from the machine's image store. The lab must be stopped."""
     with suppress(LucError, OSError):
         JobFiles(lambda: Library(STORE.parent), data_dir(lab) / "pki/ca.pem").keep_only((), young_s=0.0)
     with closing(Library(STORE.parent)) as images:
         for folder in data_dir(lab).glob("*/var/lib/luc/guests"):
-            with suppress(LucError):  # the lab goes in any case
+            with suppress(LucError):  # the lab is removed in any case
                 for state in folder.glob(f"*/{MIRROR_STATE}"):
                     Mirror.delete(state.parent, images.blobs)
 
@@ -330,7 +329,7 @@ def _write_agent_files(record: LabRecord, host: Host) -> None:
 
 
 def _etcd_urls(record: LabRecord, host: Host) -> tuple[str, ...]:
-    """Those of the lab's members of etcd, the nearest first."""
+    """The client URLs of the lab's etcd members, the nearest first."""
     nearest = sorted(record.etcd_hosts, key=lambda other: (other != host, other.site != host.site))
     return tuple(client_url(member.address, secure=True) for member in nearest)
 

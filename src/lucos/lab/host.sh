@@ -1,4 +1,4 @@
-# Makes the new mount, UTS and network namespaces it runs in a host, then holds them open.
+# Sets up the new mount, UTS and network namespaces that it runs in as a lab host, then holds them open.
 # Arguments: the host's name, the folder of its own files, what it sees as /run, the image store and registry it shares.
 set -eu
 name=$1 own=$2 run=$3 store=$4 registry=$5
@@ -19,6 +19,6 @@ if [ -e /proc/sys/net/ipv6/conf/all/disable_ipv6 ]; then
 fi
 ip link set lo up
 
-# Last, for it hides the lab's own folders. It also hides the machine's D-Bus, so no machined takes the guests.
+# Last, because it hides the lab's own folders. It also hides the machine's D-Bus, so no machined takes the guests.
 mount --bind "$run" /run
 exec sleep infinity >/dev/null 2>&1

@@ -107,9 +107,9 @@ def lab_up(
 ) -> LabState:
     """Make `nodes` hosts on `sites` sites `rtt_ms` apart, each with `cpus` cores for its guests.
 
-    With the `registry` "etcd" the first hosts have a member of it each, instead of an SQLite file for all.
-    `luc` is the command that starts the CLI, with an absolute path; agents run it. When anything fails, what
-    was made is removed. Raises `InputError`, `EnvironmentMissing`, `AlreadyExists`, `OperationFailed`.
+    With `registry="etcd"` the first hosts each run an etcd member; otherwise all share an SQLite file. `luc`
+    is the command that starts the CLI, with an absolute path; agents run it. When anything fails, what was
+    made is removed. Raises `InputError`, `EnvironmentMissing`, `AlreadyExists`, `OperationFailed`.
     """
     command = tuple(luc or [sys.executable, "-m", "lucos.cli"])
     plan = LabRecord(name, nodes, sites, rtt_ms, cpus, memory_mib, agents, command)
@@ -128,7 +128,7 @@ def lab_up(
 
 
 def lab_together(state: LabState, timeout_s: float = 20.0) -> None:
-    """Wait until the agent of every host knows all others alive; raises `OperationFailed` otherwise."""
+    """Wait until every agent sees all hosts as alive. Raises `OperationFailed` on timeout."""
     deadline_s = time.monotonic() + timeout_s
     for one in state.hosts:
         client = Client(one.socket)
@@ -160,7 +160,7 @@ def _build(record: LabRecord, say: Say) -> None:
         each(host.create_host, record.hosts)
         say("hosts and network made")
         each(host.start_etcd, record.etcd_hosts)
-        # One alone first: what it learns about QEMU in 8 s the others are given.
+        # Start one libvirtd first: it probes QEMU for 8 s, and the others reuse the result.
         host.start_libvirtd(record, first)
         host.keep_capabilities(first)
         each(host.start_libvirtd, rest)
@@ -210,7 +210,7 @@ def lab_list() -> list[str]:
 
 
 def lab_down(name: str = "lab", say: Say = _quiet) -> None:
-    """Kill and remove all of a lab, whole or in pieces; harmless when there is none."""
+    """Kill and remove a lab, even a half-made one. Harmless when there is none."""
     check_name(name)
     require_root()
     with exclusive(name):
@@ -286,12 +286,12 @@ def lab_kill(name: str, host_name: str) -> None:
 
 
 def lab_revive(name: str, host_name: str) -> None:
-    """Start what does not run of a host's daemons again."""
+    """Start those daemons of a host that do not run."""
     host.revive_host(*_find(name, host_name))
 
 
 def lab_seen(name: str, host_name: str, timeout_s: float = 20.0) -> bool:
-    """Wait until another host knows a host alive again; False if none does in time."""
+    """Wait until another host sees this host as alive again. False if none does in time."""
     others = [one for one in lab_state(name).hosts if one.name != host_name and "agent" in one.pids]
     deadline_s = time.monotonic() + timeout_s
     while others and time.monotonic() < deadline_s:
@@ -340,5 +340,5 @@ def kill_etcd(name: str, host_name: str) -> None:
 
 
 def start_etcd(name: str, host_name: str) -> None:
-    """Start a host's member of etcd again, with its data; it takes part as soon as most others are there."""
+    """Start a host's etcd member again, with its data. It serves as soon as there is a quorum."""
     host.start_etcd(*_find(name, host_name))

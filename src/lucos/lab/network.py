@@ -98,7 +98,7 @@ def plan_cut(
 
 
 def cut_rules(record: LabRecord) -> str:
-    """The nftables text that makes the lab's cuts, and no others, hold."""
+    """The nftables script that enforces exactly the lab's cuts."""
     pairs = {pair for cut in record.cuts for pair in cut.pairs()}
     # Adding before deleting makes the deletion succeed also when there is no table yet.
     fresh = "table bridge lab\ndelete table bridge lab\n"
@@ -114,5 +114,5 @@ def cut_rules(record: LabRecord) -> str:
 
 
 def apply_cuts(record: LabRecord) -> None:
-    """Make exactly the recorded cuts hold, in one step."""
+    """Enforce exactly the recorded cuts, atomically."""
     run(_inside(holder_pid(record.name, "switch"), "nft", "-f", "-"), cut_rules(record))

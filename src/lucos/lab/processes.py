@@ -13,12 +13,12 @@ from lucos.errors import OperationFailed
 
 COMMAND_TIMEOUT_S = 60.0
 
-# The shell joins the group before it becomes the program, so that no process is ever outside it.
+# The shell joins the cgroup before it executes the program, so that no process is ever outside it.
 JOIN = 'echo $$ >"$0/cgroup.procs" && exec "$@"'
 
 
 def wait_until(condition: Callable[[], bool], timeout_s: float, what: str, poll_s: float = 0.02) -> None:
-    """Poll `condition`, for what the kernel announces by no event; raises `OperationFailed` naming `what`."""
+    """Poll `condition`, for states that have no event. On timeout raise `OperationFailed` with `what`."""
     deadline_s = time.monotonic() + timeout_s
     while not condition():
         if time.monotonic() > deadline_s:

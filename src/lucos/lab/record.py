@@ -1,7 +1,7 @@
-"""What a lab is: its record on disk, and the names, addresses and folders that follow from it.
+"""A lab's record on disk, and the names, addresses and folders that derive from it.
 
-The record is written before anything it speaks of is made, and every name derives from it, so that a lab of
-which any part was killed can still be found and removed whole.
+The record is written before anything else is made, and every name derives from it. So a lab can always be
+found and fully removed, whichever part of it was killed.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ class Host(msgspec.Struct, frozen=True):
 
     @property
     def root_dir(self) -> Path:
-        """Holds what the host sees as its own: `etc/luc` here is its /etc/luc."""
+        """The host's private files: `etc/luc` in this folder is its /etc/luc."""
         return DATA_ROOT / self.lab / self.name
 
     @property
@@ -99,7 +99,7 @@ class Cut(msgspec.Struct, frozen=True):
     oneway: bool
 
     def pairs(self) -> set[tuple[str, str]]:
-        """(sender, receiver) of every way that is closed."""
+        """(sender, receiver) of every direction that is cut."""
         pairs = {(host, peer) for host in self.hosts for peer in self.peers if host != peer}
         return pairs if self.oneway else pairs | {(peer, host) for host, peer in pairs}
 
@@ -129,14 +129,14 @@ class LabRecord(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def etcd_hosts(self) -> tuple[Host, ...]:
-        """Those with a member of etcd: three, of which one may be lost, or one, as two are no safer."""
+        """The hosts with an etcd member: three, of which one may fail, or one, as two are no safer."""
         if self.registry != "etcd":
             return ()
         return self.hosts[: 3 if self.nodes >= 3 else 1]
 
     @property
     def consoles(self) -> dict[str, Path]:
-        """The folder of each host with what its guests said."""
+        """Each host's folder with the console logs of its guests."""
         return {host.name: host.root_dir / "var/lib/luc/console" for host in self.hosts}
 
     def host(self, name: str) -> Host:
@@ -217,9 +217,9 @@ def read_record(name: str) -> LabRecord:
 
 @contextmanager
 def exclusive(name: str) -> Iterator[None]:
-    """Hold the lab against other commands that change it; raises `Refused` if one does not end.
+    """Lock the lab against other commands that change it. Raises `Refused` if the wait times out.
 
-    The kernel frees an abstract socket's name when its holder dies, and there is no file to leave behind.
+    The lock is an abstract socket: the kernel frees it when its holder dies, and no file is left behind.
     """
     with socket.socket(socket.AF_UNIX) as lock:
 

@@ -1,4 +1,4 @@
-"""What `luc demo` plays: a shop on four hosts of two sites."""
+"""The scenario of `luc demo`: a shop on four hosts of two sites."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from lucos.environments.vefile import load_ve
 from lucos.model import VirtualEnvironment
 
 HOSTS, SITES, RTT_MS, CPUS = 4, 2, 20.0, 0.5
-# What the VMs of the busy host want together, and one VM of the full one, in percent of a core.
+# CPU demand in percent of a core: of all VMs on the busy host together, and of one VM on the full host.
 BUSY_PCT, NEAR_FULL_PCT = 54, 28
 
 

@@ -29,10 +29,10 @@ _VNET_HEADER_BYTES = 10
 
 
 class Switch:
-    """A learning switch over frame-oriented file descriptors, with the same delay on every way.
+    """A learning switch over frame-oriented file descriptors, with the same delay in every direction.
 
-    Each frame starts with `header_bytes` that are passed on untouched. Beyond `queue_bytes_max` bytes under
-    way, frames are dropped, as on any full link.
+    Each frame starts with `header_bytes` that are passed on untouched. Beyond `QUEUE_BYTES_MAX` queued bytes,
+    frames are dropped, as on any full link.
     """
 
     def __init__(self, ports: list[int], delay_s: float, *, header_bytes: int = 0) -> None:
@@ -57,7 +57,7 @@ class Switch:
                 self._under_way.append((now_s + self._delay_s, out, frame))
 
     def wait_s(self, now_s: float) -> float | None:
-        """Until the next frame is due; None when there is none."""
+        """Seconds until the next frame is due; None when there is none."""
         return max(0.0, self._under_way[0][0] - now_s) if self._under_way else None
 
     def deliver(self, now_s: float) -> None:

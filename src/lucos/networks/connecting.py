@@ -1,4 +1,4 @@
-"""What whoever brings VMs to a host does first."""
+"""Prepares a VM's networks on a host. Call `connect` before a VM boots on the host or migrates to it."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from lucos.model import VmSpec
 from lucos.networks.lans import on_lans
 from lucos.networks.messages import NETWORKS, Prepare, Prepared
 
-# Less than the source of a migration waits for its destination's word.
+# Shorter than the time that a migration's source waits for the destination's answer.
 PREPARE_TIMEOUT_S = 2.5
 
 
 def connect(calls: Calls, spec: VmSpec | None, then: Callable[[str], None]) -> None:
-    """Have the network of a VM reach this host; `then` gets why it does not, "" when it does."""
+    """Set up the VM's networks on this host. `then` gets the error, or "" on success."""
     if spec is None or (spec.interface is None and not spec.lan_names):
         then("")
         return

@@ -1,7 +1,7 @@
-"""Two hosts claim one VM. The later claim counts, unless its host is silent while the other one answers.
+"""Two hosts report the same VM. The later report wins, unless its host is silent and the other answers.
 
-A host that dies cannot withdraw its claims. So when a VM restarts on a host that had it before, that host's
-claim is the earlier one.
+A host that dies cannot withdraw its reports. So when a VM restarts on a host that had it before, that host's
+report is the earlier one.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ class AnswerDue(Reminder, frozen=True):
 
 
 class Disputes:
-    """Part of the networks tracker, which passes `AnswerDue` on."""
+    """Part of the networks tracker, which calls `decide` on `AnswerDue`."""
 
     def __init__(self, world: World, whereabouts: Whereabouts) -> None:
         self._world = world
@@ -30,14 +30,14 @@ class Disputes:
         self._awaited: set[tuple[int, str]] = set()
 
     def ask_earlier(self, networks: Iterable[int], present: Container[str]) -> None:
-        """Ask the hosts whose claims do not count whether they still make them."""
+        """Ask the hosts with the earlier, losing reports whether they still have those VMs."""
         for network in networks:
             for earlier, _ in self._whereabouts.disputes(network):
                 if earlier in present:
                     self._ask(earlier, network)
 
     def heard(self, node: str, network: int) -> None:
-        """`node` has just named its VMs."""
+        """Handle a report of `node`. If it insists on a VM, ask the host with the later report."""
         if (network, node) in self._awaited:
             self._awaited.remove((network, node))
             return
@@ -53,5 +53,5 @@ class Disputes:
             self._whereabouts.prefer(due.earlier, due.network, due.latest)
 
     def _ask(self, node: str, network: int) -> None:
-        # No host has this VM, so each corrects it.
+        # No VM has an empty MAC address, so the host always answers with a correction.
         self._world.send(address(node, NETWORKS), Compare({network: ("",)}))

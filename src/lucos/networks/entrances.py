@@ -1,4 +1,4 @@
-"""Published ports on one host: to which VMs new connections go, and which VMs of this host take them."""
+"""Published ports on one host: which VMs get new connections, and health checks of the local VMs."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from lucos.networks.messages import Entrance, TakePorts
 from lucos.networks.whereabouts import Whereabouts
 
 CHECK_S, CHECK_TIMEOUT_S = 2.0, 1.5
-# A guest that is busy or moves may miss one.
+# A guest that is busy or migrating may miss one check.
 MISSES_MAX = 2
 
 
@@ -29,10 +29,10 @@ def passing_to(
     present: Collection[str],
     leaving: Mapping[str, int],
 ) -> tuple[Passing, ...]:
-    """Where connections to ports of VEs in `network` go: to VMs that answer, on hosts that are `present`.
+    """The forwarding of the published ports in `network`: to healthy VMs on hosts that are `present`.
 
-    If there are none, all that run somewhere may get them: it may be the checks that fail. VMs that
-    may connect do so by their own host, from a network of those that are `leaving` there, by VE.
+    If no VM is healthy, use all that run, as the checks may be at fault. VMs that may connect do so through
+    their own host. `leaving` maps the VEs with an uplink on this host to their networks.
     """
     found = []
     for address, port, entrance in ports.entrances:
@@ -56,9 +56,9 @@ def passing_to(
 
 
 class Checks:
-    """Asks the VMs of this host that share a port with others whether they take connections.
+    """Checks whether the local VMs that share a published port with other VMs accept connections.
 
-    `changed` is called with the networks in which others answer than before. The owner passes `CheckDue` on.
+    `changed` gets the networks whose set of failing VMs changed. The owner calls `beat` on `CheckDue`.
     """
 
     def __init__(self, world: World, calls: Calls, changed: Callable[[set[int]], None]) -> None:
@@ -90,12 +90,12 @@ class Checks:
             self._world.after(CHECK_S, CheckDue())
 
     def silent(self, network: int) -> tuple[str, ...]:
-        """Those that do not answer, as `Attached` has them."""
+        """The VMs that fail their checks, in the format of `Attached.silent`."""
         missing = (key for key, misses in self._misses.items() if misses >= MISSES_MAX)
         return tuple(sorted(vm for where, vm in missing if where == network))
 
     def beat(self) -> None:
-        """Ask all; `CheckDue` has come."""
+        """Run all checks. Call this on `CheckDue`."""
         self._due = bool(self._wanted)
         if self._due:
             self._world.after(CHECK_S, CheckDue())

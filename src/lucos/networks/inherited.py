@@ -1,7 +1,7 @@
 """Forwarding entries that the previous agent left in the kernel.
 
 A new agent learns from other agents where VMs are, and some of these may be stopped, too. So it keeps each
-entry until a host says something newer.
+entry until a host reports something newer.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ class Inherited:
         return {entry.host for entries in self._entries.values() for entry in entries}
 
     def replace(self, network: int, host: str, interfaces: Iterable[Interface]) -> bool:
-        """The host at that address has these VMs and no others. Returns whether the network had entries."""
+        """Drop the entries of `host` (an address) and of these VMs. Return whether the network had any."""
         before = self._entries.pop(network, ())
         macs = {link.card_mac for link in interfaces} if before else ()
         if left := tuple(entry for entry in before if entry.host != host and entry.mac not in macs):

@@ -1,6 +1,6 @@
-"""The cards of a host's VMs: those on LANs, the addresses that DHCP gave them, and limits of their traffic.
+"""Tracks the cards of a host's VMs: those on LANs, their DHCP addresses, and their traffic limits.
 
-What DHCP gives is written into the VM's own record: people see it, and the next host lets the VM keep it.
+DHCP addresses are written into the VM's spec, so users see them and the next host lets the VM keep them.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from lucos.model import VmSpec
 from lucos.model.limits import USUAL_SHARES
 
 LEASES_S = 10.0
-# For a VM to begin to come after its host was told of it.
+# How long the rules for an announced VM are kept while it has not begun to arrive.
 EXPECTED_S = 60.0
 TIMEOUT_S = 5.0
 _COME = ("started", "arrived", "resumed")
@@ -29,12 +29,12 @@ class LeasesDue(Reminder, frozen=True):
 
 
 def on_lans(spec: VmSpec) -> tuple[LanGuest, ...]:
-    """How its host knows the cards that a VM has on LANs."""
+    """The VM's cards on LANs, as the Links port takes them."""
     return tuple(LanGuest(link.mac, spec.address_on(link), spec.lan_allow) for link in spec.links if link.lan)
 
 
 def _asking(spec: VmSpec) -> list[str]:
-    """The MAC addresses of its cards that ask DHCP."""
+    """The MAC addresses of the VM's cards that use DHCP."""
     return [link.mac for link in spec.links if link.lan and not link.address]
 
 
@@ -50,19 +50,19 @@ class LanGuests:
         self._calls = calls
         self._changed = changed
         self._here: dict[str, VmSpec] = {}
-        self._plain: dict[str, VmSpec] = {}  # the others, which only count beside VMs with other shares
-        self._expected: dict[LanGuest, float] = {}  # until when
+        self._plain: dict[str, VmSpec] = {}  # the other VMs; they count only if a VM has non-default shares
+        self._expected: dict[LanGuest, float] = {}  # with the time of expiry
         self._due = False
 
     def all(self) -> tuple[LanGuest, ...]:
-        """Those that are here or will be."""
+        """The LAN cards of the VMs that are on this host or expected."""
         now_s = self._world.now_s()
         self._expected = {guest: until_s for guest, until_s in self._expected.items() if until_s > now_s}
         here = {guest.mac: guest for guest in chain(self._expected, *map(on_lans, self._here.values()))}
         return tuple(guest for _, guest in sorted(here.items()))
 
     def rates(self) -> tuple[Rate, ...]:
-        """Of the VMs here that have a limit; of all, if any has other shares than the usual ones."""
+        """The rates of local VMs that have a limit, or of all if any VM has non-default shares."""
         shared = any(spec.limits.network_shares != USUAL_SHARES for spec in self._here.values())
         return tuple(
             Rate(
@@ -76,25 +76,25 @@ class LanGuests:
         )
 
     def expect(self, guests: Iterable[LanGuest]) -> None:
-        """The cards of a VM that is about to come."""
+        """Add the cards of a VM that is about to arrive."""
         self._expected |= dict.fromkeys(guests, self._world.now_s() + EXPECTED_S)
 
     def described(self, spec: VmSpec) -> None:
-        """A VM here may have other limits and rules."""
+        """Take over the changed limits and rules of a local VM."""
         if spec.id in self._here or _matters(spec):
             known = self._here.get(spec.id, spec)
             self._here[spec.id] = msgspec.structs.replace(known, limits=spec.limits, lan_allow=spec.lan_allow)
             self._changed()
 
     def sampled(self, here: Iterable[VmSpec]) -> None:
-        """These VMs run here, and no others."""
+        """Replace the set of VMs that run on this host."""
         self._here, self._plain = {}, {}
         for spec in here:
             (self._here if _matters(spec) else self._plain)[spec.id] = spec
         self._look()
 
     def receive(self, message: Message, gone: Iterable[str]) -> None:
-        """`gone` are the changes after which a VM is not here any more."""
+        """Handle a timer or a `DomainChanged`. `gone` lists the changes that remove a VM from the host."""
         if isinstance(message, LeasesDue):
             self._due = False
             self._calls.ask(LINKS, FindLeases, TIMEOUT_S, self._leased)
@@ -114,7 +114,7 @@ class LanGuests:
             self._plain[message.vm] = message.spec
 
     def _look(self) -> None:
-        """Ask from time to time while there are VMs that DHCP may give another address."""
+        """Schedule the next poll of DHCP leases, if any VM uses DHCP."""
         if not self._due and any(map(_asking, self._here.values())):
             self._due = True
             self._world.after(LEASES_S, LeasesDue())

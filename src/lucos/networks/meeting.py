@@ -1,8 +1,8 @@
-"""How hosts that take part in one network find each other where their views do not hold all hosts.
+"""How the hosts of one network find each other when their views do not hold all hosts.
 
-Each network has a meeting place: the host that owns its name on the ring, and the next one, should that be
-lost. Who takes part says there from time to time which VMs it has, and what it takes the others to have.
-Where that is not what these said themselves, it learns whom to ask. So it need not ask them all.
+Each network has two meeting places: the host that owns its name on the ring, and the next host as a backup.
+Each host of the network periodically sends a meeting place its own VMs, and a checksum of what it believes
+the others have. If that differs from their own reports, it learns which hosts to ask, and need not ask all.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from lucos.networks.whereabouts import Whereabouts
 from lucos.overlay.members import Member
 from lucos.overlay.messages import MEMBERSHIP, LookedUp, Lookup
 
-# Several times as long as hosts let pass between two visits to one place.
+# A member expires after this, which is several times the interval between its visits to one place.
 STAYS_S = 180.0
 PLACES = 2
 LOOKUP_S = 5.0
@@ -26,7 +26,7 @@ Says = dict[str, tuple[str, ...]]
 
 
 class Group:
-    """The hosts that take part in one network. At a meeting place, `says` has the VMs that each named."""
+    """The hosts of one network. At a meeting place, `says` has the VMs that each one reported."""
 
     def __init__(self) -> None:
         self.members: dict[str, Member] = {}
@@ -46,7 +46,7 @@ class Group:
         self._all_until_s = now_s + STAYS_S
 
     def expire(self, now_s: float) -> None:
-        """Drop the hosts of which nothing was heard for long."""
+        """Drop the hosts that have been silent for `STAYS_S`."""
         if now_s < self._all_until_s:
             return
         for node in [node for node, until_s in self._until_s.items() if until_s <= now_s]:
@@ -56,7 +56,7 @@ class Group:
         self._all_until_s = min(self._until_s.values(), default=0.0)
 
     def checksum(self, says: Says, visitor: str) -> int:
-        """The same for the same VMs on the members and the visitor. `says` must never change in place."""
+        """A checksum of the VMs of the members and the visitor. Cached: never change `says` in place."""
         if says is not self._summed:
             text = ";".join(f"{n} {' '.join(says.get(n, ()))}" for n in sorted({visitor, *self.members}))
             self._summed, self._sum = says, zlib.crc32(text.encode())
@@ -64,7 +64,7 @@ class Group:
 
 
 class Meeting:
-    """This host as a visitor, and as a meeting place."""
+    """This host's two roles: a visitor of meeting places, and a meeting place."""
 
     def __init__(self, world: World, calls: Calls, whereabouts: Whereabouts) -> None:
         self._world = world
@@ -75,7 +75,7 @@ class Meeting:
         self._met: dict[int, Group] = {}
 
     def met(self, network: int) -> Iterable[str]:
-        """The other hosts that take part in a network of this one."""
+        """The other known hosts of a network that this host is in."""
         return self._met[network].members if network in self._met else ()
 
     def addresses(self) -> dict[str, str]:
@@ -83,7 +83,7 @@ class Meeting:
         return {node: m.address for group in self._met.values() for node, m in group.members.items()}
 
     def visit(self, networks: Iterable[int], me: Member, *, news: bool) -> None:
-        """Say that this host takes part in these: at all places if that is `news`, else at each by turns."""
+        """Report this host's networks to their meeting places: to all with `news`, else alternating."""
         self._visits += 1
         turn = self._visits % PLACES
         for network in networks:
@@ -99,7 +99,7 @@ class Meeting:
             self._world.send(address(host.node, NETWORKS), part)
 
     def welcome(self, part: TakePart) -> None:
-        """As the meeting place, name the other hosts to a visitor."""
+        """As the meeting place, record a visitor and tell it the network's other hosts."""
         here, network = part.member.node, part.network
         group = self._living(self._guests, network)
         guests = group.members
@@ -114,7 +114,7 @@ class Meeting:
         self._world.send(address(here, NETWORKS), answer)
 
     def introduced(self, part: TakingPart, me: Member | None) -> list[str]:
-        """Hosts that take part in a network of this one; those to ask which VMs they have."""
+        """Record the hosts that a meeting place named. Return those that must be asked for their VMs."""
         group, now_s = self._living(self._met, part.network), self._world.now_s()
         if part.agreed:
             group.renew(now_s)
@@ -123,9 +123,9 @@ class Meeting:
         taken, said = self._whereabouts.by_host(part.network), part.says
         wrong = [n for n in named if said is None or n not in known or taken.get(n, ()) != said.get(n)]
         if said is not None and self._world.node in said:
-            # These are all that the place knows: others may have left.
+            # The place listed all hosts that it knows, so the others may have left.
             wrong += [node for node in known if node not in named and taken.get(node)]
-            # A place cannot introduce this host: after a restart it does not know who has met whom.
+            # Introduce this host itself: a place that restarted does not know which hosts have met.
             if me:
                 hello = TakingPart(part.network, (me,), {me.node: taken.get(me.node, ())})
                 for node in (node for node in named if node not in known):
@@ -135,12 +135,12 @@ class Meeting:
         return wrong
 
     def keep(self, networks: Iterable[int]) -> None:
-        """This host takes part in no others."""
+        """Forget the groups of all networks except these."""
         for network in self._met.keys() - set(networks):
             del self._met[network]
 
     def _living(self, groups: dict[int, Group], network: int) -> Group:
-        """The group of a network. A new one first clears out those that are empty."""
+        """The group of a network, without expired hosts. Creating a group first deletes empty ones."""
         if network not in groups:
             for number, group in [*groups.items()]:
                 group.expire(self._world.now_s())

@@ -1,4 +1,4 @@
-"""What the networks trackers of the hosts tell each other, and what they are asked."""
+"""Messages between the networks trackers of hosts, and requests to them."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from lucos.overlay.members import Member
 
 NETWORKS = "networks"
 PORTS = "ports"
-"""Knows the published ports of all VEs."""
+"""The name of the actor that knows the published ports of all VEs."""
 
 
 class Prepare(Message, frozen=True):
-    """A VM with this interface is about to come here: its network must be there first.
+    """Set up the network of a VM with this interface, which is about to arrive on this host.
 
-    It may be on `lans`, too, or only there. Answered by `Prepared`.
+    `lans` are its cards on LANs, which may be its only ones. Answered by `Prepared`.
     """
 
     call_id: int
@@ -28,7 +28,7 @@ class Prepare(Message, frozen=True):
 
 
 class Described(Message, frozen=True):
-    """A VM of this host has another description, with other rules or limits for its links."""
+    """The spec of a local VM has changed, maybe with other rules or limits for its cards."""
 
     spec: VmSpec
 
@@ -41,7 +41,7 @@ class Prepared(Message, frozen=True):
 class Attached(Message, frozen=True):
     """All VMs of `network` that are on the sender's host now, and that host itself if it talks to them.
 
-    `silent` are those that do not answer a check: `MAC PORT` each.
+    `silent` lists the VMs that fail their check, each as `MAC PORT`.
     """
 
     network: int
@@ -50,10 +50,10 @@ class Attached(Message, frozen=True):
 
 
 class TakePart(Message, frozen=True):
-    """To the host where those with VMs of `network` meet: `member` is one. Answered by `TakingPart`.
+    """Tells the meeting place of `network` that `member` is one of its hosts. Answered by `TakingPart`.
 
-    `says` is what it has there (`Whereabouts.by_host`), and `belief` sums up what it takes all to say. Older
-    releases say neither.
+    `says` lists the member's own VMs (`Whereabouts.by_host`). `belief` is a checksum of what it believes all
+    hosts have. Older releases send neither.
     """
 
     network: int
@@ -63,9 +63,9 @@ class TakePart(Message, frozen=True):
 
 
 class TakingPart(Message, frozen=True):
-    """Other hosts with VMs of `network`, and what each `says` that it has; older releases leave that out.
+    """The other hosts of `network`, and in `says` the VMs that each reported. Older releases omit `says`.
 
-    With `agreed` the receiver knew all that, and nobody is named.
+    With `agreed`, the receiver's checksum was right, and `members` is empty.
     """
 
     network: int
@@ -77,7 +77,7 @@ class TakingPart(Message, frozen=True):
 class Compare(Message, frozen=True):
     """What the sender believes to be on the receiver's host: MAC addresses by network, and those `silent`.
 
-    Answered by an `Attached` for each network of which that is not true.
+    Answered by an `Attached` for each network in which that is wrong.
     """
 
     known: dict[int, tuple[str, ...]]
@@ -85,10 +85,10 @@ class Compare(Message, frozen=True):
 
 
 class Entrance(msgspec.Struct, frozen=True, omit_defaults=True):
-    """TCP connections to a published port go on to port `at` of VMs of `ve`, of those that answer its check.
+    """The target of a published port: TCP port `at` of those VMs of `ve` that pass the check.
 
-    `vms` are their numbers in `network`, which has the IPv4 range `subnet`. `check` is a path that they
-    answer by HTTP, or "" for connections as such.
+    `vms` are their numbers in `network`, which has the IPv4 range `subnet`. `check` is the path of an HTTP
+    check, or "" to check only that they accept connections.
     """
 
     ve: str
@@ -103,19 +103,19 @@ class Entrance(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class TakePorts(Message, frozen=True):
-    """From `PORTS`: take connections to these ports, and have one of these `numbers` where VMs are numbered.
+    """From `PORTS`: forward these published ports, and use one of `numbers` for the host's own address.
 
-    They are this host's alone, and count from the end of a network's range.
+    No other host has these numbers. They count from the end of a network's range.
     """
 
     numbers: tuple[int, ...]
     ports: dict[int, Entrance]
     at: dict[str, Entrance] = {}
-    """By `ADDRESS:PORT`, for those that are taken at one address alone."""
+    """The ports that are published at one address only, by `ADDRESS:PORT`."""
 
     @property
     def entrances(self) -> Iterator[tuple[str, int, Entrance]]:
-        """Each with its address ("": any of the host) and port."""
+        """Each entrance with its address ("": any address of the host) and port."""
         yield from (("", port, entrance) for port, entrance in sorted(self.ports.items()))
         for place, entrance in sorted(self.at.items()):
             address, _, port = place.rpartition(":")
@@ -123,32 +123,32 @@ class TakePorts(Message, frozen=True):
 
 
 class StandBack(Message, frozen=True):
-    """To `PORTS`: whether this host is being emptied, and must hand its addresses to others."""
+    """To `PORTS`: whether this host is draining, and so must hand its addresses to other hosts."""
 
     back: bool
 
 
 class AddressFree(Message, frozen=True):
-    """To `PORTS` of other hosts: who had the address of a published port gives it up."""
+    """To `PORTS` of other hosts: the sender has released the address of a published port."""
 
     address: str
 
 
 class NeedNumber(Message, frozen=True):
-    """To `PORTS`: of these numbers there is none that is free in some network."""
+    """To `PORTS`: this host needs another number, as all of these are taken in some network."""
 
     numbers: tuple[int, ...]
 
 
 class Enter(Message, frozen=True):
-    """This host wants to talk to VMs in the network of `interface` until `Exit`; answered by `Entered`."""
+    """This host needs an address in the network of `interface` until `Exit`; answered by `Entered`."""
 
     call_id: int
     interface: Interface
 
 
 class Entered(Message, frozen=True):
-    """`address` is this host's own there, with its prefix length."""
+    """`address` is this host's own address in the network, with its prefix length."""
 
     call_id: int
     address: str = ""
@@ -156,6 +156,6 @@ class Entered(Message, frozen=True):
 
 
 class Exit(Message, frozen=True):
-    """One who entered needs the network no more."""
+    """Ends one `Enter`: its sender has finished with the network."""
 
     network: int

@@ -12,7 +12,7 @@ class ArrangeDue(Reminder, frozen=True):
 
 
 class AwayTooLong(Reminder, frozen=True):
-    """Forget the VMs of `node`, if it is still away since then."""
+    """Forget the VMs of `node`, if it has been away ever since `since_s`."""
 
     node: str
     since_s: float

@@ -1,7 +1,7 @@
-"""How a host itself takes part in networks of VEs: for published ports, and for people who call a VM.
+"""A host's own addresses in networks of VEs: for published ports, and for users who connect to a VM.
 
-A host has numbers that no other host has, and they count from the end of each network's range, while VMs are
-numbered from its beginning. VMs come first: where one has the address, its host takes its next number.
+Each host has numbers that no other host has. They count from the end of a network's range, while VMs count
+from its beginning. VMs have priority: if a VM has the address, the host uses its next number.
 """
 
 from __future__ import annotations
@@ -20,17 +20,17 @@ from lucos.networks.whereabouts import Whereabouts
 
 
 class _Kept(msgspec.Struct, array_like=True):
-    """What the next agent begins with, so that connections through this host outlive this one."""
+    """The durable state, so that connections through this host survive a restart of the agent."""
 
     ports: TakePorts = TakePorts((), {})
     links: dict[int, Interface] = {}
 
 
 class Standing:
-    """`links` are those of this host itself, by network.
+    """`links` are this host's own interfaces, by network.
 
-    `changed` is called with networks of which others must hear: this host has another link, or other VMs
-    answer. The owner passes its messages to `receive`, and calls `look` when VMs came or went.
+    `changed` gets the networks to announce to other hosts, because a link or a check's result changed. The
+    owner passes its messages to `receive`, and calls `look` when VMs arrive or leave.
     """
 
     def __init__(
@@ -67,7 +67,7 @@ class Standing:
                 pass
 
     def look(self, here: Collection[str], *, save: bool = False) -> None:
-        """Have the links that are needed. VMs with the MAC addresses `here` are on this host."""
+        """Recompute the host's own links. `here` are the MAC addresses of the local VMs."""
         self._here = here
         before, self.links = self.links, {}
         for network, (subnet, mtu) in sorted(self._ranges().items()):
@@ -90,12 +90,12 @@ class Standing:
         return {i.network: (IPv4Interface(i.addresses[0]).network, i.mtu) for i in visited} | found
 
     def _addresses(self, subnet: IPv4Network) -> tuple[str, ...]:
-        """Those that this host's numbers mean; the first two and the last of a range are nobody's."""
+        """The addresses of this host's numbers. The first two and the last of a range are reserved."""
         last = subnet.num_addresses - 2
         return tuple(f"{subnet[last - n]}/{subnet.prefixlen}" for n in self._ports.numbers if last - n > 1)
 
     def _is_full(self, subnet: IPv4Network) -> bool:
-        """Whether another number would be of no use."""
+        """Whether the range is too small for this host's numbers, so that another would not help."""
         return len(self._addresses(subnet)) < len(self._ports.numbers)
 
     def _is_free(self, network: int, mac: str) -> bool:
@@ -103,7 +103,7 @@ class Standing:
         return mac not in self._here and not any(others)
 
     def entered(self, error: str) -> None:
-        """All links are there, or not: answer those who wait for them."""
+        """Answer the waiting `Enter` requests, after the links were set up or failed with `error`."""
         waiting, self._entering = self._entering, []
         for request, sender in waiting:
             link = self.links.get(request.interface.network)
@@ -116,15 +116,15 @@ class Standing:
                 self._entering.append((request, sender))
 
     def silent(self, network: int) -> tuple[str, ...]:
-        """VMs of this host that do not answer, as `Attached` has them."""
+        """The local VMs that fail their checks, in the format of `Attached.silent`."""
         return self._checks.silent(network)
 
     def passing(
         self, network: int, present: Collection[str], leaving: Mapping[str, int]
     ) -> tuple[Passing, ...]:
-        """What becomes of connections to published ports of the VEs in this network.
+        """The forwarding of the published ports of the VEs in this network.
 
-        `leaving` are the networks of VEs whose VMs get outside by this host.
+        `leaving` maps the VEs whose VMs have an uplink through this host to their networks.
         """
         if network not in self.links:
             return ()

@@ -1,12 +1,11 @@
-"""The networks tracker of one host: which devices and forwarding entries the host needs, and why.
+"""The networks tracker of one host: decides which devices and forwarding entries the host needs.
 
-A host takes part in the networks of the VMs it has or expects. It tells the others at once when a VM of one
-comes or goes, and those that take part forward to it from then on. Messages can be lost and agents
-restart: so who takes part in a network asks the others from time to time whether what it believes is true.
+A host joins the networks of the VMs that it has or expects. When a VM arrives or leaves, the host tells the
+others at once, and the hosts of that network update their forwarding. Messages can be lost and agents
+restart, so each host also periodically asks the others to correct what it believes. "The others" are all
+hosts if a view holds them all. Otherwise they are the hosts of the network, found through `meeting`.
 
-The others are all hosts, as long as a view holds them all, and else those that take part: they meet to find
-out whom to ask (`meeting`).
-A host takes part itself where it passes connections on to VMs (`standing`).
+A host also joins a network, with an address of its own, to forward connections to VMs (`standing`).
 """
 
 from __future__ import annotations
@@ -41,17 +40,17 @@ from lucos.overlay.members import Member
 from lucos.overlay.messages import MEMBERSHIP, MembersChanged, Watch
 
 COMPARE_S, VISIT_S = 10.0, 30.0
-# A new agent visits sooner, at pauses that grow by this: in a rolling restart others miss its questions.
+# A new agent visits sooner, at pauses that grow by this, as others miss its questions in a rolling restart.
 EARLY_S = 3.0
-# With more others each is asked more rarely.
+# With more other hosts than this, each is asked less often.
 MANY_OTHERS = 64
-# An agent that starts leaves everything as it finds it until the others have told it where VMs are.
+# A new agent changes nothing for this long, so that the others can first tell it where VMs are.
 LISTEN_S = 1.5
-# Where these must be found first.
+# Extra time if it must first find those hosts through a meeting place.
 FIND_S = 3.0
-# VMs of a host whose agent ended run on, and are reached there as long as no other host has them.
+# VMs keep running when their agent dies. Forward to them this long, unless another host reports them.
 AWAY_S = 900.0
-# For a VM to begin to come after its network was prepared.
+# How long a prepared network is kept for a VM that has not begun to arrive.
 EXPECTED_S = 60.0
 ARRANGE_TIMEOUT_S = 15.0
 SAMPLE_TIMEOUT_S = 10.0
@@ -61,7 +60,7 @@ _GONE = ("left", "stopped", "crashed", "suspended")
 
 
 def _link(spec: VmSpec | None) -> Interface | None:
-    """What hosts tell each other of a VM: not the names that only it needs."""
+    """A VM's interface as hosts exchange it, without the host names that only the guest needs."""
     return msgspec.structs.replace(spec.interface, hosts=()) if spec and spec.interface else None
 
 
@@ -70,25 +69,25 @@ class Networks(Actor):
         super().__init__(world)
         self._calls = Calls(world)
         self._me: Member | None = None
-        self._view: dict[str, str] = {}  # present hosts in the view: their addresses
-        self._met: dict[str, str] = {}  # the same of those that share a network with this one
+        self._view: dict[str, str] = {}  # host -> address, for present hosts in the view
+        self._met: dict[str, str] = {}  # host -> address, for hosts that share a network with this one
         self._whole = True
-        self._hosts: dict[str, str] = {}  # present ones: their addresses
-        self._away: dict[str, tuple[str, float]] = {}  # lately present ones: their addresses, and since when
-        self._addresses: tuple[str, ...] = ()  # of both
+        self._hosts: dict[str, str] = {}  # host -> address, for both of the above
+        self._away: dict[str, tuple[str, float]] = {}  # recently absent host -> address, and since when
+        self._addresses: tuple[str, ...] = ()  # of present and recently absent hosts
         self._here: dict[str, Interface] = {}  # by VM
-        self._guests: dict[int, dict[str, tuple[str, str]]] = {}  # the same as `Segment` has them, by network
+        self._guests: dict[int, dict[str, tuple[str, str]]] = {}  # `Segment.guests`, by network
         self._incoming: dict[str, Interface] = {}
-        self._expected: dict[str, tuple[Interface, float]] = {}  # by MAC address, with the end of patience
+        self._expected: dict[str, tuple[Interface, float]] = {}  # by MAC address, with the time of expiry
         self._whereabouts = Whereabouts()
         self._inherited = Inherited(self._whereabouts)
         self._meeting = Meeting(world, self._calls, self._whereabouts)
         self._disputes = Disputes(world, self._whereabouts)
         self._standing = Standing(world, self._calls, self._whereabouts, self._announce)
         self._lans = LanGuests(world, self._calls, self._arrange)
-        self._neighbours: dict[int, tuple[Neighbour, ...]] = {}  # as long as nothing changes
-        self._passing: dict[int, tuple[Passing, ...]] = {}  # the same
-        self._local: list[Segment] | None = None  # the same
+        self._neighbours: dict[int, tuple[Neighbour, ...]] = {}  # a cache
+        self._passing: dict[int, tuple[Passing, ...]] = {}  # a cache
+        self._local: list[Segment] | None = None  # a cache
         self._arranged: Arrange | None = None
         self._arranging = False
         self._listening = True
@@ -129,7 +128,7 @@ class Networks(Actor):
                 self._waiting.append((call_id, sender))
                 self._follow()
             case Attached(network=network, interfaces=interfaces, silent=silent):
-                # Of others that take part nothing is believed until they are known to be there.
+                # Ignore reports from hosts that are not known to be present.
                 if network in self._joined and node_of(sender) in self._hosts:
                     self._said(node_of(sender), network, interfaces, silent)
                     self._disputes.heard(node_of(sender), network)
@@ -173,7 +172,7 @@ class Networks(Actor):
     # --- the VMs of this host ---------------------------------------------------------------------------
 
     def _sample(self) -> None:
-        """Read what is here; again if something happened meanwhile, of which the reading may not know."""
+        """Read the local VMs. Repeat if one changed meanwhile, as the reading may have missed that."""
         changes = self._changes
 
         def sampled(answer: Sampled | None) -> None:
@@ -220,7 +219,7 @@ class Networks(Actor):
             self._attach({**self._here, vm: interface})
 
     def _attach(self, here: dict[str, Interface]) -> None:
-        """These VMs are here now: tell everybody of the networks in which that is news."""
+        """Set the local VMs, and announce the networks in which they changed."""
         before, self._here = self._here, here
         self._guests = {}
         for vm, guest in here.items():
@@ -233,12 +232,12 @@ class Networks(Actor):
         self._look_around()
 
     def _look_around(self) -> None:
-        """VMs came or went, here or elsewhere: this host may need another address."""
+        """Recheck this host's own addresses after VMs arrived or left, here or elsewhere."""
         if not self._listening:
             self._standing.look({interface.mac for interface in self._here.values()})
 
     def _announce(self, changed: set[int]) -> None:
-        """Tell everybody what there is here of these networks, and follow what else may have changed."""
+        """Send the local VMs of these networks to the other hosts, then update the joined networks."""
         self._passing.clear()
         for network in sorted(changed):
             here = self._attached(network)
@@ -281,7 +280,7 @@ class Networks(Actor):
             self._visit(self._joined, news=True)
 
     def _visit(self, networks: set[int], *, news: bool) -> None:
-        """Meet the others that take part in these, if they are not all known."""
+        """Visit the meeting places of these networks, unless the view holds all hosts."""
         if self._me and networks and not self._whole:
             self._meeting.visit(sorted(networks), self._me, news=news)
 
@@ -309,7 +308,7 @@ class Networks(Actor):
             self._arrange()
 
     def _compare(self, nodes: list[str], networks: set[int]) -> None:
-        """Have `nodes` correct what is believed of them."""
+        """Ask `nodes` to correct what this host believes about their VMs."""
         for node in nodes if networks else ():
             known = {network: self._whereabouts.macs(node, network) for network in sorted(networks)}
             for network in known:
@@ -321,7 +320,7 @@ class Networks(Actor):
     # --- what this host needs -----------------------------------------------------------------------------
 
     def _present(self) -> dict[int, dict[str, Interface]]:
-        """By network and MAC address the links of VMs that are here or will be: rules wait for them."""
+        """The links of local and expected VMs, by network and MAC address. Rules precede a VM's arrival."""
         found: dict[int, dict[str, Interface]] = {}
         coming = (*(link for link, _ in self._expected.values()), *self._incoming.values())
         for link in (*coming, *self._here.values()):
@@ -329,9 +328,9 @@ class Networks(Actor):
         return found
 
     def _follow(self, changed: Collection[int] = (), *, compare: bool = False) -> None:
-        """Take part in the networks of the VMs that are or will be here, and in no others.
+        """Join the networks of the local and expected VMs, and leave all others.
 
-        In those that have `changed` VMs have come or gone.
+        `changed` are the networks in which VMs arrived or left.
         """
         now_s = self.world.now_s()
         self._expected = {mac: (link, s) for mac, (link, s) in self._expected.items() if s > now_s}
@@ -356,7 +355,7 @@ class Networks(Actor):
         self._arrange()
 
     def _all_addresses(self) -> tuple[str, ...]:
-        """Of all hosts that may have VMs."""
+        """The addresses of all hosts that may have VMs."""
         return tuple(sorted([*self._hosts.values(), *(address for address, _ in self._away.values())]))
 
     def _address_of(self, node: str) -> str:
@@ -410,7 +409,7 @@ class Networks(Actor):
         return tuple(passing for network in sorted(self._passing) for passing in self._passing[network])
 
     def _arrange(self) -> None:
-        """Have the port make it so, one change after the other; then answer those who wait for it."""
+        """Send the wanted state to the Links port, one request at a time. Then answer waiting callers."""
         me = self._hosts.get(self.world.node)
         if self._listening or self._arranging or me is None:
             return

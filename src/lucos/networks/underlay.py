@@ -1,4 +1,4 @@
-"""What lies below the networks of VEs: the links between hosts."""
+"""The MTU of the underlay: the links between hosts that carry the networks of VEs."""
 
 from __future__ import annotations
 
@@ -7,10 +7,10 @@ from collections.abc import Iterable
 from lucos.overlay.members import Member
 
 MTU_TAG = "mtu"
-"""By this tag a host tells the MTU of its link, if it is not the usual one."""
+"""The membership tag in which a host announces the MTU of its link, if it is not the usual one."""
 MTU_USUAL = 1500
 
-# Of VXLAN: the frame's own header, and those of VXLAN, UDP and IP around it.
+# VXLAN's overhead: the inner Ethernet header, and the VXLAN, UDP and IP headers around it.
 _HEADERS_IPV4, _HEADERS_IPV6 = 50, 70
 
 

@@ -1,4 +1,4 @@
-"""Which VM of a network is on which host, as the hosts say."""
+"""Which VM of a network is on which host, according to the hosts' reports."""
 
 from __future__ import annotations
 
@@ -11,21 +11,21 @@ _more = attrgetter("of_host", "own_mac")
 
 
 class Whereabouts:
-    """What each host said last. While a VM moves two claim it: who began to do so later is right."""
+    """Each host's latest report. While a VM moves, two hosts report it: the one that began later wins."""
 
     def __init__(self) -> None:
-        # Network -> MAC address -> host, the latest claim last.
+        # Network -> MAC address -> host -> interface, the latest report last.
         self._claims: dict[int, dict[str, dict[str, Interface]]] = {}
         self._silent: dict[tuple[int, str], tuple[str, ...]] = {}
-        # Each change makes a new dict: meetings keep a checksum for as long as they see the same one.
+        # Each change makes a new dict, as `Group.checksum` caches by the dict's identity.
         self._by_host: dict[int, dict[str, tuple[str, ...]]] = {}
 
     def said(
         self, node: str, network: int, interfaces: Iterable[Interface], silent: tuple[str, ...] = ()
     ) -> bool:
-        """`node` has these VMs of `network`, and no others; `silent` ones as in `Attached`.
+        """Record that `node` has exactly these VMs of `network`. `silent` is as in `Attached`.
 
-        Returns whether that is news.
+        Returns whether anything changed.
         """
         here = {interface.mac: interface for interface in interfaces}
         known = self.by_host(network).get(node, ())
@@ -46,29 +46,29 @@ class Whereabouts:
         return True
 
     def macs(self, node: str, network: int) -> tuple[str, ...]:
-        """Those that `node` claims, in order."""
+        """The sorted MAC addresses that `node` reports."""
         claims = self._claims.get(network, {})
         return tuple(sorted(mac for mac, nodes in claims.items() if node in nodes))
 
     def silent(self, node: str, network: int) -> tuple[str, ...]:
-        """What `node` says of VMs that do not answer."""
+        """The VMs that `node` reports as failing their checks."""
         return self._silent.get((network, node), ())
 
     def by_host(self, network: int) -> dict[str, tuple[str, ...]]:
-        """What each host says in short: its VMs, in order, and those that do not answer."""
+        """Each host's report in short: its sorted MAC addresses, then its `silent` entries."""
         return self._by_host.get(network, {})
 
     def hosts(self, network: int, mac: str) -> tuple[str, ...]:
-        """Who claims to have it, the latest last."""
+        """The hosts that report this MAC address, the latest last."""
         return tuple(self._claims.get(network, {}).get(mac, ()))
 
     def disputes(self, network: int) -> list[tuple[str, str]]:
-        """Pairs of hosts that claim one VM: an earlier one, and the latest."""
+        """Pairs of hosts that report the same VM: an earlier one, and the latest."""
         several = ([*nodes] for nodes in self._claims.get(network, {}).values() if len(nodes) > 1)
         return sorted({(earlier, nodes[-1]) for nodes in several for earlier in nodes[:-1]})
 
     def prefer(self, node: str, network: int, over: str) -> None:
-        """`node` is right about the VMs for which `over` was."""
+        """Let `node` win for the VMs that it reports and for which `over` has won so far."""
         for nodes in self._claims.get(network, {}).values():
             if node in nodes and next(reversed(nodes)) == over:
                 nodes[node] = nodes.pop(node)
@@ -80,13 +80,13 @@ class Whereabouts:
                 yield next(reversed(nodes.items()))
 
     def forget(self, nodes: set[str]) -> None:
-        """These hosts are gone, and with them their VMs."""
+        """Forget these hosts and their VMs."""
         for network in self._claims:
             for node in nodes:
                 self.said(node, network, ())
 
     def keep(self, networks: set[int]) -> None:
-        """Nothing need be known of other networks."""
+        """Forget all networks except these."""
         for network in (self._claims.keys() | self._by_host.keys()) - networks:
             self._claims.pop(network, None)
             self._by_host.pop(network, None)

@@ -1,8 +1,8 @@
-"""When SQLite's log goes into its database: never while somebody writes.
+"""Checkpoints of SQLite's write-ahead log, which must never run during a write.
 
-A checkpoint beside a write may lose what was committed, before SQLite 3.51.3 and but for 3.50.7 and 3.44.6
-(https://sqlite.org/wal.html#walresetbug). Those that SQLite begins by itself run beside the writes of other
-processes. So it begins none here: writers share a lock, and a checkpoint needs it alone.
+Before SQLite 3.51.3, except in 3.50.7 and 3.44.6, a checkpoint during a write may lose committed data
+(https://sqlite.org/wal.html#walresetbug). Automatic checkpoints can overlap the writes of other processes, so
+they are off. Writers take a shared lock, and a checkpoint takes it exclusively.
 """
 
 from __future__ import annotations
@@ -16,12 +16,12 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 LOG_BYTES = 4 << 20
-"""Of the log, from which on it goes into the database."""
+"""The size of the log above which a checkpoint runs."""
 PAUSE_S = 0.001
 
 
 class Checkpoints:
-    """Of one connection. The lock is on the folder, which is there as long as any connection."""
+    """The checkpoints of one connection. The lock is on the folder, which outlives every connection."""
 
     def __init__(self, path: Path, connection: sqlite3.Connection, timeout_s: float) -> None:
         connection.execute("PRAGMA wal_autocheckpoint = 0")
@@ -32,7 +32,7 @@ class Checkpoints:
 
     @contextmanager
     def writing(self) -> Iterator[None]:
-        """Whoever writes does it within this. Raises `sqlite3.OperationalError` after a long wait."""
+        """Wrap every write in this. Raises `sqlite3.OperationalError` if the lock times out."""
         self._share()
         try:
             yield
@@ -56,7 +56,7 @@ class Checkpoints:
                 time.sleep(PAUSE_S)
 
     def _checkpoint(self) -> None:
-        """If nobody writes just now; else the next writer does it."""
+        """Run a checkpoint unless a write is under way. In that case the next writer runs it."""
         with suppress(BlockingIOError):
             fcntl.flock(self._folder, fcntl.LOCK_EX | fcntl.LOCK_NB)
             try:

@@ -1,16 +1,16 @@
-"""Membership's datagrams: UDP packets sealed with the cluster's keyring.
+"""Membership's datagrams: UDP packets encrypted (sealed) with the cluster's keyring.
 
-A packet is `2 (1 byte) | key id (4) | salt (12) | number (8) | AES-GCM of the frame`; all before the number
-is associated data. Each sender seals with a key of its own, made of a key of the ring and its salt, and takes
-a new salt before that key has sealed more than is safe. The first key of the ring seals, all open, so keys
-are replaced one host at a time.
+A packet is `2 (1 byte) | key id (4) | salt (12) | number (8) | AES-GCM of the frame`; everything before the
+number is associated data. Each sender derives its own key from a ring key and its salt, and takes a new salt
+before that key has sealed more than is safe. The first ring key encrypts and all decrypt, so keys can be
+replaced one host at a time.
 
-To hosts not heard yet, and to those of an older release, go packets `1 | key id | nonce (12) | AES-GCM`. They
-are sealed with the key of the ring itself, which must not seal more than 2**32 of them, whoever sends.
+Hosts not heard from yet, and hosts of an older release, get packets `1 | key id | nonce (12) | AES-GCM`.
+These use the ring key itself, which must not seal more than 2**32 packets over all senders.
 
-Whoever holds a key can send in any host's name, so only `Datagram`s are accepted: they say who is there, and
-order nothing. Their stamps tell repeated and old ones. Agents of an older release send none, and ignore those
-of others: a host that has not sent a stamp lately is heard without.
+Anyone with a key can send in any host's name, so only `Datagram`s are accepted: they report membership and
+command nothing. Stamps expose repeated and old datagrams. Agents of an older release send no stamps and
+ignore them, so a host that has not sent one lately is accepted without.
 """
 
 from __future__ import annotations
@@ -40,9 +40,9 @@ COMPLAINTS_MAX = 100
 SEALED_MAX = 2**32
 """Packets that a sender seals with one salt."""
 SALTS_MAX = 4096
-"""Of others, whose keys are kept."""
+"""How many salts of other senders are cached with their derived keys."""
 _SHARED, _OWN = b"\x01", b"\x02"
-"""Versions of packets."""
+"""The version bytes of the two packet formats."""
 _KEY_ID_BYTES = 4
 _NONCE_BYTES = 12
 _NUMBER_BYTES = 8
@@ -53,7 +53,7 @@ ResolveDatagram = Callable[[str], tuple[str, int] | None]
 
 
 class Keyring:
-    """AES keys of 16, 24 or 32 bytes; the first seals, all open."""
+    """AES keys of 16, 24 or 32 bytes. The first one encrypts, and all decrypt."""
 
     def __init__(self, keys: Sequence[bytes]) -> None:
         self._keys = {hashlib.blake2s(key, digest_size=_KEY_ID_BYTES).digest(): key for key in keys}
@@ -68,12 +68,12 @@ class Keyring:
         self._renew()
 
     def seal(self, payload: bytes) -> bytes:
-        """For any release."""
+        """Encrypt with the shared ring key, in the format that every release reads."""
         header, nonce = _SHARED + self._sealing, os.urandom(_NONCE_BYTES)
         return header + nonce + self._shared[self._sealing].encrypt(nonce, payload, header)
 
     def seal_own(self, payload: bytes) -> bytes:
-        """With a key that nobody else seals with."""
+        """Encrypt with this sender's own derived key."""
         if self._sealed == SEALED_MAX:
             self._renew()
         number = self._sealed.to_bytes(_NUMBER_BYTES, "big")
@@ -96,7 +96,7 @@ class Keyring:
         header, sealed = packet[: _HEADER_BYTES + _NONCE_BYTES], packet[_HEADER_BYTES + _NONCE_BYTES :]
         cipher = self._others.get(header) or self._made_for(header)
         payload = cipher.decrypt(_nonce(sealed[:_NUMBER_BYTES]), sealed[_NUMBER_BYTES:], header)
-        if header not in self._others:  # only of those who have the key
+        if header not in self._others:  # cache only after the packet has proved authentic
             self._others[header] = cipher
             if len(self._others) > SALTS_MAX:
                 del self._others[next(iter(self._others))]
@@ -108,7 +108,7 @@ class Keyring:
         self._sealed = 0
 
     def _made_for(self, header: bytes) -> AESGCM:
-        """Raises `KeyError` for a key that is not in the ring."""
+        """Derive the cipher for a header. Raises `KeyError` for a key that is not in the ring."""
         return AESGCM(hashlib.blake2s(header, key=self._keys[header[1:_HEADER_BYTES]]).digest())
 
 
@@ -119,9 +119,9 @@ def _nonce(number: bytes) -> bytes:
 class SealedDatagrams(asyncio.DatagramProtocol):
     """The UDP end of `node`. `resolve(node)` gives a peer's `(ip, port)`.
 
-    An address `@IP:PORT/actor` reaches whoever listens there: so a node finds its first peers, whose names it
-    does not know. All that cannot be sent or is refused is counted in `dropped`, by reason. With the file
-    `session`, others take this host's datagrams for new ones also when its clock was set back.
+    An address `@IP:PORT/actor` reaches whoever listens there, so a node can find its first peers without
+    their names. `dropped` counts unsent and refused datagrams by reason. The file `session` makes peers
+    accept this host's datagrams as new even after its clock was set back.
     """
 
     def __init__(
@@ -144,7 +144,7 @@ class SealedDatagrams(asyncio.DatagramProtocol):
         self._number = 0
         self._heard = Heard()
         self._up_to_date: set[str] = set()
-        """Hosts whose release stamps datagrams, and knows those sealed with a key of the sender's own."""
+        """Hosts whose release stamps datagrams and reads those sealed with a derived key."""
         self._complained: set[str] = set()
 
     @property
@@ -152,7 +152,7 @@ class SealedDatagrams(asyncio.DatagramProtocol):
         return self.statistics.dropped
 
     async def start(self, ip: str, port: int, on_message: OnMessage) -> int:
-        """Listen and return the port (a free one for 0); raises `Refused` when it cannot be had."""
+        """Listen and return the port (a free one for 0). Raises `Refused` if it cannot be bound."""
         self._on_message = on_message
         loop = asyncio.get_running_loop()
         try:
@@ -225,7 +225,7 @@ class SealedDatagrams(asyncio.DatagramProtocol):
             self._up_to_date.add(node)
 
     def _refuse(self, node: str, objection: str) -> None:
-        """Count; say once when it may be the host's own fault that nobody hears it."""
+        """Count a refused datagram. Warn once per host if its clock may be the cause."""
         self.dropped[objection] += 1
         if objection == OLD and node not in self._complained and len(self._complained) < COMPLAINTS_MAX:
             self._complained.add(node)
@@ -242,6 +242,6 @@ class SealedDatagrams(asyncio.DatagramProtocol):
         self._paused = False
 
     def error_received(self, exc: Exception) -> None:
-        # What ICMP says of a peer (nobody listens there) is for membership to find out by silence.
+        # Ignore ICMP errors such as "port unreachable": membership detects dead peers by their silence.
         self.dropped["network error"] += 1
         self._log.debug("datagram: %s", exc)

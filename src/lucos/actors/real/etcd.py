@@ -1,21 +1,21 @@
 """The Registry port on an etcd cluster, for hosts on several machines.
 
-A record K is four keys of etcd's, read and written together in transactions:
+A record K is four etcd keys, which are read and written together in transactions:
 
     luc/record/K          its value; its version is etcd's, counted from the key's creation
-    luc/holder/K          who has its lease
-    luc/holder/K\\0lasts   for how long, in seconds since both were written last
-    luc/epoch/K           written at each taking of the lease, so that etcd's count of that is the epoch
+    luc/holder/K          the holder of its lease
+    luc/holder/K\\0lasts   the length of the lease, in seconds from the last write of these two keys
+    luc/epoch/K           written each time the lease is taken, so that this key's version is the epoch
 
-A lease is renewed by writing its keys again, which the members agree on, and it is over when they were not
-written for so long. How old they are follows from their revision (`revisions`), so whoever reads them can
-tell, and deletes them. An agent that asks nothing for a while asks for the latest revision alone, from the
-nearest member, which needs no leader for that.
+A holder renews its lease by writing its two keys again, which goes through consensus. The lease expires when
+the keys are older than its length. Any reader can tell their age from their revision (`revisions`), and
+deletes expired ones. An idle agent polls the latest revision from the nearest member, which needs no leader
+for that.
 
-The keys hang on a lease of etcd's, which ends later and only tidies up. It is never kept alive: that is
-between the client and the leader alone, and a leader that hung and was replaced then ends leases that were
-renewed since (etcd issue 15247). Earlier releases granted one of the length of the lease for each renewal,
-and did not write how long it lasts. They wait for etcd to delete the keys.
+The keys are attached to an etcd lease, which expires later and only cleans up. It is never kept alive: a
+keep-alive reaches only the leader, and a leader that hung and was replaced then revokes leases that were
+renewed since (etcd issue 15247). Earlier releases granted an etcd lease of the exact length at each renewal,
+and wrote no `lasts` key. They wait for etcd to delete the keys.
 """
 
 from __future__ import annotations
@@ -52,13 +52,13 @@ from lucos.actors.records import Request
 from lucos.model.ready import ready
 
 CONNECTIONS = 4
-# Once between two renewals of a host's lease.
+# Ask for the revision once between two renewals of a host's lease.
 HEAR_S = 1.25
-# A lease of etcd's is used for so long, and ends so much later than it has to.
+# An etcd lease is reused for REUSE_S, and expires SPARE_S later than needed.
 REUSE_S, SPARE_S = 60.0, 10.0
-# Earlier releases renewed theirs more often.
+# Earlier releases renewed their leases more often than this, so only older keys need a check.
 DOUBT_S = 3.0
-# Of etcd's 128 operations in a transaction.
+# etcd allows 128 operations in a transaction.
 ENDED_AT_ONCE = 100
 LASTS = b"\0lasts"
 RECORD, HOLDER, EPOCH = _SPACES = ("luc/record/", "luc/holder/", "luc/epoch/")
@@ -67,10 +67,10 @@ RECORD, HOLDER, EPOCH = _SPACES = ("luc/record/", "luc/holder/", "luc/epoch/")
 class EtcdRegistry(ThreadedRegistry):
     """`endpoints` are the members' client URLs, the nearest first; `tls` is for those with https.
 
-    A list may be changed meanwhile, as members come and go.
+    The caller may change that list later, as members come and go.
 
-    Reads see every write that was answered before, through whichever member. What one member does not answer
-    the next is asked, except for writes that may have been done: these end with an `error`.
+    Reads see every write that was answered before, through any member. If a member does not answer, the next
+    one is asked. A write that may have taken effect is not repeated, and ends with an `error`.
     """
 
     def __init__(self, endpoints: Sequence[str], tls: ssl.SSLContext | None, deliver: Deliver) -> None:
@@ -138,7 +138,7 @@ class _Txn(msgspec.Struct, frozen=True):
     header: _Header = _Header()
 
 
-ready(_Txn)  # it contains itself: a decorator would come too early
+ready(_Txn)  # a recursive type, for which a decorator would run too early
 
 
 @ready
@@ -149,11 +149,11 @@ class _Grant(msgspec.Struct, frozen=True):
 
 @ready
 class _Granted(msgspec.Struct, frozen=True, rename={"ttl_s": "grantedTTL"}):
-    ttl_s: int = 0  # 0: it is over
+    ttl_s: int = 0  # 0: the lease has expired
 
 
 Json = dict[str, Any]
-# What a transaction found at its end, in each of the spaces.
+# The keys that a transaction read at its end, for each of `_SPACES`.
 _Reads = list[tuple[_KeyValue, ...]]
 
 
@@ -166,7 +166,7 @@ def _key(space: str, key: str) -> bytes:
 
 
 def _read(key: str) -> list[Json]:
-    """With how long the lease lasts: no other key is between the two."""
+    """The reads of a record's keys. The holder's range includes its `LASTS` key, and no other."""
     reads: list[Json] = [{"request_range": {"key": _key(space, key)}} for space in _SPACES]
     reads[_SPACES.index(HOLDER)]["request_range"]["range_end"] = _key(HOLDER, key) + b"\x01"
     return reads
@@ -174,7 +174,7 @@ def _read(key: str) -> list[Json]:
 
 def _range(space: str, prefix: str) -> Json:
     start = _key(space, prefix)
-    # UTF-8 has no byte 255, so the last one can grow.
+    # UTF-8 has no byte 255, so the last byte can be incremented.
     return {"key": start, "range_end": start[:-1] + bytes([start[-1] + 1])}
 
 
@@ -202,14 +202,14 @@ def _records(read: _Reads) -> tuple[Record, ...]:
 
 
 class EtcdRecords:
-    """One connection's worth of the registry, for one thread; several can share their `revisions`."""
+    """The registry over one etcd connection, for one thread. Several can share their `revisions`."""
 
     def __init__(self, client: EtcdClient, revisions: Revisions | None = None) -> None:
         self._client = client
         self._revisions = revisions or Revisions()
         self._grant: _Grant | None = None
         self._grant_until_s = 0.0
-        self._hanging: set[str] = set()  # whose keys hang on it
+        self._hanging: set[str] = set()  # records whose holder keys are attached to `_grant`
 
     def answer(self, request: Request, until_s: float) -> RegistryReply:
         try:
@@ -227,7 +227,7 @@ class EtcdRecords:
             return RegistryReply(request.call_id, False, error=f"etcd: {error}")
 
     def hear(self) -> None:
-        """Hear of the latest revision, if some member knows one."""
+        """Ask any member for the latest revision, and record it. Failures are ignored."""
         question, until_s = {"key": _key("", "luc"), "serializable": True}, time.monotonic() + HEAR_S
         with suppress(EtcdFailed):
             answer = self._client.ask("/v3/kv/range", question, _Heard, until_s, again=True)
@@ -237,7 +237,7 @@ class EtcdRecords:
         self._client.close()
 
     def _ask(self, txn: Json, until_s: float, *, again: bool = False) -> tuple[bool, tuple[Record, ...]]:
-        """Whether a condition of `txn` held, and what it read at the end."""
+        """Run `txn`. Return whether one of its conditions held, and the records that it read."""
         ok, read = self._carry_out(txn, until_s, again=again)
         return ok, _records(read)
 
@@ -259,7 +259,7 @@ class EtcdRecords:
         return _records(read)
 
     def _end(self, read: _Reads, until_s: float) -> bool:
-        """Delete the holders whose leases are over; False when there are none."""
+        """Delete the holder keys of expired leases. Return False if there are none."""
         holders = read[_SPACES.index(HOLDER)]
         lasts = {(kv.key, kv.mod_revision): float(kv.value) for kv in holders if kv.key.endswith(LASTS)}
         over = []
@@ -274,7 +274,7 @@ class EtcdRecords:
                 over.append(held)
         for first in range(0, len(over), ENDED_AT_ONCE):
             some = over[first : first + ENDED_AT_ONCE]
-            # If one was renewed meanwhile, the others wait for who reads them next.
+            # If one was renewed meanwhile, none is deleted. The next reader deletes the others.
             txn = {
                 "compare": [
                     {"key": held.key, "target": "MOD", "result": "EQUAL", "mod_revision": held.mod_revision}
@@ -286,7 +286,7 @@ class EtcdRecords:
         return bool(over)
 
     def _granted_s(self, lease: int, until_s: float) -> float:
-        """How long a lease of an earlier release lasts."""
+        """The TTL of an etcd lease that an earlier release granted. Infinite if it is unknown."""
         try:
             granted = self._client.ask("/v3/lease/timetolive", {"ID": lease}, _Granted, until_s, again=True)
         except EtcdFailed:  # there may be no leader just now
@@ -300,14 +300,14 @@ class EtcdRecords:
             grant = self._granted(request.ttl_s, until_s)
             try:
                 if request.key in self._hanging:
-                    # What is held already is held no less when several members are asked.
+                    # A renewal is idempotent, so it may be retried on other members.
                     ok, read = self._carry_out(_renewing(request, grant), until_s, again=True)
                     if ok:
                         return ok, _records(read)
                     self._hanging.discard(request.key)
                 ok, read = self._carry_out(_leasing(request, grant), until_s)
             except EtcdFailed:
-                self._grant = None  # it may have ended, if this host slept
+                self._grant = None  # it may have expired while this host was suspended
                 raise
             records = _records(read)
             if ok:
@@ -315,25 +315,25 @@ class EtcdRecords:
             if ok or not records:
                 return ok, records
             if records[0].holder == request.holder:
-                # Written after the grant, by an earlier request of this holder that was long under way.
+                # A delayed earlier request of this holder wrote the key after the grant.
                 self._grant = None
             elif not self._end(read, until_s):
                 return ok, records
 
     def _granted(self, ttl_s: float, until_s: float) -> _Grant:
-        """A lease of etcd's that lasts for longer than `ttl_s` from now."""
+        """An etcd lease that lasts longer than `ttl_s` from now."""
         now_s = time.monotonic()
         if self._grant is None or now_s + ttl_s > self._grant_until_s:
             self._hanging.clear()
             ttl = {"TTL": math.ceil(ttl_s + REUSE_S + SPARE_S)}
-            # One on which no key hangs means nothing: asking twice does no harm.
+            # A retry is harmless: an etcd lease without keys has no effect.
             self._grant = self._client.ask("/v3/lease/grant", ttl, _Grant, until_s, again=True)
             self._grant_until_s = now_s + ttl_s + REUSE_S
         return self._grant
 
 
 def _listen(records: EtcdRecords, revisions: Revisions, over: Event) -> None:
-    """Ask for the revision alone whenever nothing else was asked for a while."""
+    """Poll the revision whenever no other request has returned one for `HEAR_S`."""
     while not over.wait(max(0.05, revisions.heard_s + HEAR_S - time.monotonic())):
         if time.monotonic() >= revisions.heard_s + HEAR_S:
             records.hear()
@@ -359,7 +359,7 @@ def _deleting(request: RegistryDelete) -> Json:
 
 
 def _held_by(request: RegistryLease) -> list[Json]:
-    """The record is there, and so is its holder's lease."""
+    """The conditions that the record exists and that this holder has its lease."""
     value = request.holder.encode()
     return [_exists(request.key), _compare(HOLDER, request.key, "VALUE", "value", value)]
 
@@ -390,7 +390,7 @@ def _lasting(request: RegistryLease, grant: _Grant) -> list[Json]:
 
 
 def _renewing(request: RegistryLease, grant: _Grant) -> Json:
-    """Only if it is held, and hangs on this lease of etcd's."""
+    """A transaction that renews the lease only if it is held and attached to this etcd lease."""
     same = _compare(HOLDER, request.key, "LEASE", "lease", grant.ID)
     return {
         "compare": [*_held_by(request), same],
@@ -399,10 +399,10 @@ def _renewing(request: RegistryLease, grant: _Grant) -> Json:
 
 
 def _leasing(request: RegistryLease, grant: _Grant) -> Json:
-    """Renew the lease or take it if it is free.
+    """A transaction that renews the lease, or takes it if it is free.
 
-    A renewal counts only if the holder's key was not written since the grant. One that was long under way
-    would otherwise hang it on an older lease of etcd's, which ends earlier.
+    A renewal counts only if the holder's key was not written since the grant. Otherwise a delayed renewal
+    would attach the key to an older etcd lease, which expires earlier.
     """
     key, lease = request.key, _lasting(request, grant)
     unchanged = _compare(HOLDER, key, "MOD", "mod_revision", grant.header.revision + 1, "LESS")

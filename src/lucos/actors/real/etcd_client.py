@@ -20,7 +20,7 @@ import msgspec
 from lucos.model.ready import ready
 
 ROUND_PAUSE_S = 0.1
-# gRPC's codes for what this member cannot do now, but another one may: deadline exceeded, unavailable.
+# gRPC codes after which another member may succeed: deadline exceeded, unavailable.
 _MEMBER_AT_FAULT = (4, 14)
 
 T = TypeVar("T")
@@ -31,7 +31,7 @@ class EtcdFailed(Exception):
 
 
 class _MemberFailed(Exception):
-    """`sent`: what was asked may have been done all the same."""
+    """One member failed. With `sent`, the request may still have taken effect."""
 
     def __init__(self, reason: object, *, sent: bool) -> None:
         super().__init__(reason)
@@ -48,8 +48,8 @@ class _Refusal(msgspec.Struct):
 class EtcdClient:
     """Asks one member until it fails, then the next one. For one thread.
 
-    `endpoints` are URLs; for https, `tls` checks the members' certificates and shows this host's. Who changes
-    the sequence meanwhile changes whom the next request goes to.
+    `endpoints` are URLs. For https, `tls` checks the members' certificates and presents this host's. A change
+    to `endpoints` takes effect at the next request.
     """
 
     def __init__(self, endpoints: Sequence[str], tls: ssl.SSLContext | None) -> None:
@@ -60,9 +60,9 @@ class EtcdClient:
         self._connection: HTTPConnection | None = None
 
     def ask(self, path: str, body: object, answer: type[T], until_s: float, *, again: bool) -> T:
-        """What etcd answers by `until_s` of the monotonic clock; raises `EtcdFailed`.
+        """Return etcd's answer by `until_s` of the monotonic clock, or raise `EtcdFailed`.
 
-        With `again` the next member is asked even if one failed that may have done what it was asked.
+        With `again`, retry on the next member even if the failed request may have taken effect.
         """
         content = msgspec.json.encode(body)
         endpoints = tuple(self._endpoints)
@@ -81,7 +81,7 @@ class EtcdClient:
             except _MemberFailed as failure:
                 self.close()
                 self._at = (self._at + 1) % len(endpoints)
-                # The last try may only have had no time left, which says less than an earlier failure.
+                # Prefer an earlier error to a timeout, as the last try may just have had no time left.
                 if not (why and failure.timed_out):
                     why = f"{endpoint}: {failure}"
                 if (failure.sent and not again) or time.monotonic() + ROUND_PAUSE_S > until_s:
@@ -96,7 +96,7 @@ class EtcdClient:
             self._connection = None
 
     def _connect(self, endpoint: str, until_s: float) -> None:
-        """Connect to it, unless the last connection is still open."""
+        """Connect to the endpoint, unless the last connection to it is still open."""
         if self._connection is not None and (self._connected_to != endpoint or _is_closed(self._connection)):
             self.close()
         if self._connection is None:
@@ -110,7 +110,7 @@ class EtcdClient:
             try:
                 self._connection.connect()
                 self._connected_to = endpoint
-            except (OSError, UnicodeError) as error:  # a name that cannot be one is the latter
+            except (OSError, UnicodeError) as error:  # UnicodeError: an invalid host name
                 raise _MemberFailed(error, sent=False) from None
 
     def _exchange(self, path: str, content: bytes, until_s: float) -> bytes:
@@ -136,7 +136,7 @@ def _left_s(until_s: float) -> float:
 
 
 def _is_closed(connection: HTTPConnection) -> bool:
-    """Whether the member ended an idle connection: seen before anything is sent, it leaves no doubt."""
+    """Whether the member closed an idle connection. Found before sending, that makes a retry safe."""
     if connection.sock is None:
         return True
     poll = select.poll()

@@ -1,4 +1,4 @@
-"""What keeps an etcd cluster in order: its members, how they do, and room in their files.
+"""Administration of an etcd cluster: its members, their status, and the space in their databases.
 
 Source: https://etcd.io/docs/v3.4/op-guide/runtime-configuration/ and /learning/design-learner/
 """
@@ -17,14 +17,14 @@ from lucos.actors.real.etcd_client import EtcdClient
 from lucos.model.ready import ready
 
 NO_SPACE = "NOSPACE"
-# A file of 2 GiB is written within it on a slow disk.
+# Long enough to write a file of 2 GiB on a slow disk.
 DEFRAGMENT_TIMEOUT_S = 60.0
 
 T = TypeVar("T")
 
 
 class EtcdMember(msgspec.Struct, frozen=True):
-    """One on the cluster's list. Until it has started it has no `name` and no `client_urls`."""
+    """An entry of the cluster's member list. Until it has started it has no `name` and no `client_urls`."""
 
     id: int = msgspec.field(name="ID")
     name: str = ""
@@ -39,7 +39,7 @@ class _Header(msgspec.Struct, frozen=True):
 
 
 class EtcdStatus(msgspec.Struct, frozen=True, rename="camel"):
-    """How one member does. `leader` is 0 while it knows of none; sizes are of its file, in bytes."""
+    """The status of one member. `leader` is 0 while it knows none. Sizes are of its database, in bytes."""
 
     header: _Header
     version: str = ""
@@ -94,24 +94,24 @@ class EtcdCluster:
         self._timeout_s = timeout_s
 
     def members(self) -> tuple[EtcdMember, ...]:
-        """The list as it is now, not as a member that lags behind knows it."""
+        """The current member list, never the stale list of a member that lags behind."""
         until_s = time.monotonic() + self._timeout_s
         with closing(EtcdClient(self._endpoints, self._tls)) as client:
             while True:
-                # A read that all agree on brings the member that is asked up to date.
+                # A linearizable read brings the member that answers it up to date.
                 fresh = client.ask("/v3/kv/range", {"key": b"\0"}, _Done, until_s, again=True)
                 listed = client.ask("/v3/cluster/member/list", {}, _Members, until_s, again=True)
                 if fresh.header.member_id == listed.header.member_id:
                     return listed.members
 
     def add(self, peer_url: str) -> EtcdMember:
-        """Add one that learns: it has no vote, and cannot harm the others. There can be one at a time."""
+        """Add a learner: it has no vote, so it cannot harm the quorum. etcd allows one at a time."""
         body = {"peerURLs": [peer_url], "isLearner": True}
         added = self._ask("/v3/cluster/member/add", body, _Members)
         return next(member for member in added.members if peer_url in member.peer_urls)
 
     def promote(self, member: int) -> None:
-        """Give it a vote; etcd refuses while it has not learnt nearly everything."""
+        """Give a learner a vote. etcd refuses until the learner has nearly caught up."""
         self._ask("/v3/cluster/member/promote", {"ID": str(member)}, _Done)
 
     def remove(self, member: int) -> None:
@@ -121,18 +121,18 @@ class EtcdCluster:
         return self._ask("/v3/maintenance/status", {}, EtcdStatus, endpoint)
 
     def copy(self, endpoint: str, prefix: str) -> dict[str, bytes]:
-        """What one member knows of the keys with that prefix, also if it is cut off from all others."""
+        """Read the keys with that prefix from one member, even if it is cut off from all others."""
         start = prefix.encode()
         body = {"key": start, "range_end": start[:-1] + bytes([start[-1] + 1]), "serializable": True}
         found = self._ask("/v3/kv/range", body, _Copy, endpoint)
         return {kv.key.decode().removeprefix(prefix): kv.value for kv in found.kvs}
 
     def defragment(self, endpoint: str) -> None:
-        """Have one member rewrite its file; it answers nobody meanwhile."""
+        """Make one member rewrite its database file. It answers no requests meanwhile."""
         self._ask("/v3/maintenance/defragment", {}, _Done, endpoint, DEFRAGMENT_TIMEOUT_S)
 
     def compact(self) -> None:
-        """Forget what the records were before; their files get no smaller by it."""
+        """Drop the history of the records. This does not shrink the database files."""
         now = self._ask("/v3/kv/range", {"key": b"\0"}, _Done).header.revision
         self._ask("/v3/kv/compaction", {"revision": now, "physical": True}, _Done)
 
@@ -142,7 +142,7 @@ class EtcdCluster:
         return tuple(alarm.member for alarm in found.alarms if alarm.alarm == NO_SPACE)
 
     def write_again(self, member: int) -> None:
-        """End the alarm of one that was full."""
+        """Clear the NOSPACE alarm of a member, so that it accepts writes again."""
         body = {"action": "DEACTIVATE", "memberID": str(member), "alarm": NO_SPACE}
         self._ask("/v3/maintenance/alarm", body, _Done)
 

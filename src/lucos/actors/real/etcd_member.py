@@ -11,8 +11,8 @@ from pathlib import Path
 
 from lucos.model.places import at_port
 
-# Long enough that a busy machine does not lose its leader. Leases last one and a half of it at least, and a
-# new leader prolongs them by it.
+# Long enough that a busy machine does not lose its leader. Leases last at least 1.5 times this, and a new
+# leader prolongs them by it.
 ELECTION_MS = 1_000
 # A member whose file has grown to this refuses all writes.
 QUOTA_BYTES = 2 * 2**30
@@ -33,9 +33,9 @@ def member_options(
 ) -> dict[str, str]:
     """The options of member `name`, which answers clients at the URL `client`.
 
-    `peers` has the members' URLs for one another by name, this one's included, and `data` is its folder. With
-    `certificates`, the files of the authority, of this host's certificate and of its key, all connections are
-    mutual TLS. `revoked` lists those that do not count (see `revoking`).
+    `peers` maps all members' names, including this one, to their peer URLs. `data` is the member's folder.
+    With `certificates` (the files of the authority, this host's certificate and its key), all connections use
+    mutual TLS. `revoked` is a certificate revocation list (see `revoking`).
     """
     options = {
         "name": name,
@@ -64,15 +64,15 @@ def member_options(
                 f"{side}cert-file": certificate,
                 f"{side}key-file": key,
             }
-        # A host may reach others from an address that its certificate does not have: the authority counts.
+        # A host may connect from an address that its certificate lacks. The authority's signature suffices.
         options["experimental-peer-skip-client-san-verification"] = "true"
     return options | (revoking(revoked) if revoked else {})
 
 
 def revoking(revoked: Path) -> dict[str, str]:
-    """The options that have a member refuse the certificates in a revocation list (DER).
+    """The options that make a member refuse the certificates in a revocation list (DER).
 
-    It reads the file at each new connection, and lets nobody in when there is none.
+    The member reads the file at each new connection, and refuses everyone if the file is missing.
     """
     return {f"{side}-crl-file": str(revoked) for side in ("client", "peer")}
 

@@ -15,7 +15,7 @@ from urllib.parse import urlsplit
 import msgspec
 
 CONNECT_S, RETRY_S = 5.0, 1.0
-# A member that hangs looks like one without news.
+# Reconnect after this much silence, as a member that hangs looks like one without changes.
 SILENCE_S = 300.0
 # HTTP/1.0 gets the stream without chunks. With `hasleader`, a member that is cut off ends the stream.
 _REQUEST = b"POST /v3/watch HTTP/1.0\r\nGrpc-Metadata-Hasleader: true\r\nContent-Length: %d\r\n\r\n%b"

@@ -1,4 +1,4 @@
-"""Bounds and counters of the ways to other nodes."""
+"""Limits and counters of the transport to other nodes."""
 
 from __future__ import annotations
 

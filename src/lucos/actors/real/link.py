@@ -36,7 +36,7 @@ class Secrets:
     key: bytes
 
     def __post_init__(self) -> None:
-        # gRPC would only say that it cannot listen.
+        # Check here, as gRPC would only report that it cannot listen.
         try:
             x509.load_pem_x509_certificates(self.ca)
             public = x509.load_pem_x509_certificate(self.certificate).public_key()
@@ -56,7 +56,7 @@ class Secrets:
 class Dialler:
     """Opens channels to peers; `resolve(node)` gives `ip:port`, None for an unknown node.
 
-    `find(node)` may make it known.
+    `find(node)` looks an unknown node up.
     """
 
     secrets: Secrets
@@ -97,7 +97,7 @@ def common_options(limits: TransportLimits) -> Options:
         ("grpc.max_send_message_length", FRAME_BYTES_MAX),
         ("grpc.keepalive_time_ms", int(limits.keepalive_s * 1000)),
         ("grpc.keepalive_timeout_ms", int(limits.keepalive_timeout_s * 1000)),
-        # gRPC waits for the answer to a ping by this one, a minute by default, whatever the former says.
+        # gRPC waits this long for a ping's answer, a minute by default, and ignores the option above.
         ("grpc.http2.ping_timeout_ms", int(limits.keepalive_timeout_s * 1000)),
         ("grpc.http2.max_pings_without_data", 0),
         ("grpc.enable_channelz", 0),
@@ -105,12 +105,12 @@ def common_options(limits: TransportLimits) -> Options:
 
 
 class Link:
-    """Sends frames to `peer` in their order; `on_end(link)` is called when it has closed.
+    """Sends frames to `peer` in order. `on_end(link)` is called when the link has closed.
 
-    `on_objection(why)` is called when the peer says that this node may not speak to it.
+    `on_objection(why)` is called when the peer denies this node access.
 
-    A frame waits `message_age_max_s` for a connection at most. One that was handed to a stream is never sent
-    again, so none arrives twice.
+    A frame waits at most `message_age_max_s` for a connection. A frame that was handed to a stream is never
+    sent again, so none arrives twice.
     """
 
     def __init__(
@@ -153,7 +153,7 @@ class Link:
             await self._task
 
     async def _run(self) -> None:
-        """Sessions with pauses between them, until nothing is left to send."""
+        """Connect and reconnect, with backoff, until nothing is left to send."""
         try:
             while self._queue:
                 trouble = await self._session()
@@ -166,11 +166,11 @@ class Link:
                     self._backoff_s = min(self._backoff_s * 2, self._limits.backoff_max_s)
                 self._drop_old()
         finally:
-            # Before any other task runs: a frame offered to an ended link would be lost.
+            # Call this before any other task runs: a frame offered to an ended link would be lost.
             self._on_end(self)
 
     async def _session(self) -> str:
-        """One connection from its opening to its end: why it failed, "" when it was idle."""
+        """Run one connection to its end. Return why it failed, or "" if it closed when idle."""
         channel = await self._dialler.reach(self.peer)
         if channel is None:
             self._statistics.dropped["unknown peer"] += len(self._queue)
@@ -194,7 +194,7 @@ class Link:
         except asyncio.InvalidStateError:
             return "closed by the peer"
         finally:
-            # A peer that lets us in only to turn us out at once is no reason to hurry back.
+            # Keep the backoff if the peer accepted the connection and closed it at once.
             if self._loop.time() - connected_s > self._limits.backoff_max_s:
                 self._backoff_s = self._limits.backoff_min_s
                 self._last_trouble = ""

@@ -1,4 +1,4 @@
-"""Values that are too large for etcd as they are: a VE with many rules repeats them for each VM."""
+"""Compresses values that are too large for etcd. A VE with many rules repeats them for each VM."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ _PACKED = b"\0zlib\0"
 
 
 def packed(key: str, value: bytes) -> bytes:
-    """The value as it is if etcd takes it, else packed; raises `EtcdFailed` when that is too large, too."""
+    """The value itself if it fits into etcd, else compressed. Raises `EtcdFailed` if that is too large."""
     if len(value) <= VALUE_BYTES_MAX:
         return value
     small = _PACKED + zlib.compress(value, 1)

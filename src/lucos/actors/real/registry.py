@@ -103,9 +103,9 @@ class SqliteRecords:
         return self._connection
 
     def _keep_private(self) -> None:
-        """Other users may not read VMs' records. SQLite gives its log the mode of the file."""
+        """Keep other users from reading VMs' records. SQLite gives its log the mode of the file."""
         if self._inode is None:
-            # Only a file that is not there: to close one would end the locks that this process has on it.
+            # Open only a new file: closing an existing one would drop this process's locks on it.
             with suppress(OSError):
                 os.close(os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600))
         for end in ("", "-wal", "-shm"):
@@ -126,7 +126,7 @@ def _use_write_ahead_log(connection: sqlite3.Connection) -> None:
 
 
 def _transaction(connection: sqlite3.Connection) -> sqlite3.Connection:
-    """For a `with`, which commits or rolls back."""
+    """Begin a transaction. Use the result in a `with`, which commits or rolls back."""
     connection.execute("BEGIN IMMEDIATE")
     return connection
 

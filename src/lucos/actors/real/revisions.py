@@ -9,15 +9,15 @@ from __future__ import annotations
 from bisect import bisect_left
 from threading import Lock
 
-# Between those that are kept; so many reach back for a quarter of an hour.
+# The least time between two recorded revisions. KEPT_MAX of them cover a quarter of an hour.
 PAUSE_S = 0.25
 KEPT_MAX = 4096
-# In so long the members may have been stopped, and started again with records of an earlier time.
+# After this much silence, the members may have been restarted from an older backup.
 SILENCE_S = 10.0
 
 
 class Revisions:
-    """Which revision was heard of when, by the monotonic clock; for several threads."""
+    """Records when each revision was first seen, by the monotonic clock. Thread-safe."""
 
     def __init__(self) -> None:
         self._lock = Lock()
@@ -28,10 +28,10 @@ class Revisions:
         self.heard_s = 0.0
 
     def heard(self, cluster: int, revision: int, now_s: float, at_least: int = 0) -> None:
-        """An answer that has just come had that revision.
+        """Record the revision of an answer that has just arrived.
 
-        `at_least` is `latest` as it was before the question, if the members agreed on the answer: one that is
-        behind it comes from records that were restored, in which the same numbers are those of other writes.
+        For a linearizable request, `at_least` is `latest` from before the request. A lower revision means
+        that a backup was restored, in which the same numbers belong to other writes.
         """
         with self._lock:
             if cluster != self._cluster or revision < at_least or now_s > self.heard_s + SILENCE_S:
@@ -50,7 +50,7 @@ class Revisions:
                 del self._times_s[: KEPT_MAX // 2]
 
     def age_s(self, revision: int, now_s: float) -> float:
-        """How old the write of that revision is at least."""
+        """A lower bound of the age of the write with that revision."""
         with self._lock:
             at = bisect_left(self._revisions, revision)
             return now_s - self._times_s[at] if at < len(self._times_s) else 0.0

@@ -93,9 +93,9 @@ class _Timer:
 
 @dataclass(eq=False)
 class _Cell:
-    """A named place of the node: an actor (it has a factory), a port, or the end of an `ask`.
+    """A named receiver on the node: an actor (it has a factory), a port, or the caller of an `ask`.
 
-    A `private` one hears this node only. It is among the ready ones just while its mailbox holds something.
+    A `private` cell receives from this node only. A cell is in `_ready` exactly while it has mail.
     """
 
     name: str
@@ -145,7 +145,7 @@ class RealRuntime:
         self._turn_planned = False
         self._taps: list[Tap] = []
 
-    # --- what lives here ------------------------------------------------------------------------
+    # --- actors and ports -----------------------------------------------------------------------
 
     def spawn(self, name: str, factory: ActorFactory, *, parent: str | None = None) -> None:
         """Start an actor; what its factory raises reaches the caller."""
@@ -247,7 +247,7 @@ class RealRuntime:
             self.enqueue(cell, message, sender)
 
     def enqueue(self, cell: _Cell, message: Message, sender: str, timer: _Timer | None = None) -> None:
-        """Put a message in a mailbox; timers pass its bound, for a lost one would stall the actor."""
+        """Put a message in a mailbox. Timers may exceed its limit, as a lost one would stall the actor."""
         if not cell.mailbox:
             self._ready.append(cell)
         cell.mailbox.append((message, sender, timer))
@@ -259,7 +259,7 @@ class RealRuntime:
             self.loop.call_soon(self._turn)
 
     def _turn(self) -> None:
-        """Serve the mailboxes in rotation, then let the loop see to sockets and timers."""
+        """Serve the mailboxes in rotation for `TURN_S`, then let the loop handle sockets and timers."""
         until_s = self.loop.time() + TURN_S
         try:
             while self._ready:
@@ -297,9 +297,9 @@ class RealRuntime:
         cell.handle = cell.factory(cell.world).receive
 
     def _failed(self, cell: _Cell, error: Exception, *, foreign: bool = False) -> None:
-        """Do what the supervisor decides, going up as long as it escalates.
+        """Apply the supervisor's decision, and pass the failure to the parent if it escalates.
 
-        What is `foreign`, sent by another node, never ends this one, however often it is sent.
+        A failure on a `foreign` message, one from another node, never escalates, however often it recurs.
         """
         decision = self._decide(cell, error, foreign=foreign)
         while decision is Decision.RESTART:
@@ -328,7 +328,7 @@ class RealRuntime:
         return decision
 
     def _end(self, cell: _Cell) -> None:
-        """End an incarnation: its timers become void, its children go."""
+        """End an incarnation: void its timers and stop its children."""
         if cell.world is not None:
             cell.world.ended = True
         for child in list(cell.children):

@@ -1,8 +1,8 @@
-"""The Solver port as a process (`lucos.placement.worker`), which is there only while it is of use.
+"""The Solver port as a process (`lucos.placement.worker`) that runs only on demand.
 
-Solving takes memory and CPU that an idle agent must not hold. The process is started for the first problem,
-or when told that one may come, and ended after `idle_s` without any. One that takes too long is killed, one
-that dies is replaced, and its caller gets an error.
+Solving takes memory and CPU that an idle agent must not hold. The process starts at the first problem or
+`Warm`, and ends after `idle_s` without any. A process that takes too long is killed, and one that dies is
+replaced. In both cases the caller gets an error.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ class SolverProcess:
 
     @property
     def pid(self) -> int | None:
-        """The process, while there is one."""
+        """The worker's PID, or None while none runs."""
         return self._process.pid if self._process else None
 
     def receive(self, message: Message, sender: str) -> None:
@@ -74,7 +74,7 @@ class SolverProcess:
             self._serving = asyncio.get_running_loop().create_task(self._serve())
 
     async def close(self) -> None:
-        """End the process; what still waits is not answered."""
+        """End the process. Waiting problems get no answer."""
         if self._serving is not None:
             self._serving.cancel()
             with suppress(asyncio.CancelledError):
@@ -82,7 +82,7 @@ class SolverProcess:
         await self._end()
 
     async def _serve(self) -> None:
-        """One problem after the other, until none has come for `idle_s`."""
+        """Solve the problems in order, until none has come for `idle_s`."""
         while not self._queue.empty():  # one may come while the process ends
             with suppress(TimeoutError):
                 while True:
@@ -90,7 +90,7 @@ class SolverProcess:
                     if waiting is not None:
                         self._deliver(waiting.sender, await self._answer(waiting))
                     else:
-                        with suppress(OSError):  # the first problem will tell
+                        with suppress(OSError):  # the first problem will report the error
                             await self._started()
             await self._end()
 
@@ -106,7 +106,7 @@ class SolverProcess:
         except (OSError, asyncio.IncompleteReadError, msgspec.MsgspecError) as why:
             error, kind = f"its process failed: {why}", "OperationFailed"
         finally:
-            if reply is None:  # what it says next would answer a question nobody asks any more
+            if reply is None:  # a late reply would be taken for that of the next problem
                 await self._end()
         if reply is None:
             return Solved(request.call_id, error=error, kind=kind)

@@ -1,4 +1,4 @@
-"""Stamps tell repeated and old datagrams from new ones, although clocks differ and may be set back."""
+"""Replay protection for datagrams, by stamps. It works although clocks differ and may be set back."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ from lucos.actors.message import Stamp
 WINDOW = 1024
 """How many datagrams of a sender may overtake another one."""
 STRANGER_S = 24 * 3600
-"""The greatest difference of clocks to a sender not heard before: hosts start with clocks hours off."""
+"""The greatest clock difference to a new sender. It is large, as hosts start with clocks hours off."""
 UNSTAMPED_S = 5.0
-"""How long after a host's last stamp one without is refused; later it may run an older release again."""
+"""Refuse a host's unstamped datagrams this long after its last stamp. Later it may run an older release."""
 SENDERS_MAX = 16_384
 
 REPEATED = "repeated"
@@ -37,18 +37,18 @@ class _Newest(NamedTuple):
     session: int
     number: int
     seen: int
-    """The last `WINDOW` numbers that came, as bits, the newest lowest."""
+    """A bitmap of which of the last `WINDOW` numbers arrived. The lowest bit is the newest."""
     at_s: float
 
 
 class Heard:
-    """What came from each sender, as far as it decides what may still come."""
+    """The replay window of each sender."""
 
     def __init__(self) -> None:
         self._newest: dict[str, _Newest] = {}
 
     def objection(self, sender: str, stamp: Stamp | None, now_s: float, time_s: float) -> str:
-        """Why a datagram is refused, "" for a new one, which counts as heard from here on.
+        """Why a datagram is refused, or "" for a new one, which is then recorded as seen.
 
         `now_s` is monotonic, `time_s` Unix time.
         """
@@ -76,7 +76,7 @@ class Heard:
         return ""
 
     def _keep(self, sender: str, newest: _Newest) -> None:
-        """The one that was silent longest is forgotten first."""
+        """Store a sender's window. Beyond `SENDERS_MAX`, drop the sender that was silent longest."""
         self._newest.pop(sender, None)
         self._newest[sender] = newest
         if len(self._newest) > SENDERS_MAX:

@@ -36,12 +36,12 @@ _Context = grpc.aio.ServicerContext[bytes, bytes]
 
 
 class GrpcTransport:
-    """The transport of `node`. `resolve(node)` gives a peer's `ip:port`, None when it is unknown: then
-    `find(node)` looks for it first.
+    """The transport of `node`. `resolve(node)` gives a peer's `ip:port`, or None if it is unknown. In that
+    case `find(node)` looks it up first.
 
     `statistics[peer]` counts what was sent, received and dropped. `on_tunnel(kind, argument, tunnel)` serves
-    the byte streams that peers open with `tunnel`. `objection(certificate)`, in PEM, says why a peer may not
-    speak, "" when it may; `on_objection(why)` is called when a peer says so of this node.
+    the byte streams that peers open with `tunnel`. `objection(certificate)` gets a peer's PEM and returns why
+    it is denied access, or "". `on_objection(why)` is called when a peer denies this node access.
     """
 
     def __init__(
@@ -72,7 +72,7 @@ class GrpcTransport:
         self._server: grpc.aio.Server | None = None
 
     async def start(self, ip: str, port: int, on_message: OnMessage) -> int:
-        """Listen and return the port (a free one for 0); raises `Refused` when it cannot be had."""
+        """Listen and return the port (a free one for 0). Raises `Refused` if it cannot be bound."""
         self._on_message = on_message
         methods: dict[str, grpc.RpcMethodHandler[bytes, bytes]] = {
             FRAMES: grpc.stream_stream_rpc_method_handler(self._serve_frames),
@@ -172,7 +172,7 @@ class GrpcTransport:
         return True
 
     def _refuse(self, peer: str, reason: str, text: str) -> None:
-        """Count; log the first of its kind, for a faulty peer repeats itself."""
+        """Count a refused frame. Log only the first of its kind, as a faulty peer repeats itself."""
         dropped = self.statistics[peer].dropped
         if not dropped[reason]:
             self._log.warning("%s %s", peer, text)
@@ -183,7 +183,7 @@ class GrpcTransport:
         await serve_tunnel(context, self._on_tunnel)
 
     async def _turn_away(self, context: _Context) -> None:
-        """End the call of a peer that may not speak."""
+        """Abort the call if the peer's certificate is denied access."""
         if why := self._objection(next(iter(context.auth_context()["x509_pem_cert"]))):
             await context.abort(grpc.StatusCode.PERMISSION_DENIED, why)
 

@@ -49,7 +49,7 @@ class Tunnel:
             raise Unreachable("the tunnel is closed") from None
 
     async def finish(self) -> None:
-        """Nothing more will be written. Of this only the serving end hears before the tunnel closes."""
+        """End writing. Only the opener can signal this before the tunnel closes."""
         if self._close is not None:
             with suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):
                 await self._stream.done_writing()
@@ -73,7 +73,7 @@ async def open_tunnel(dialler: Dialler, node: str, kind: str, argument: str) -> 
     async def close() -> None:
         with suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError, TimeoutError):
             await call.done_writing()
-            # The other end reads what was written before it goes.
+            # Let the other end read what was written before the channel closes.
             await asyncio.wait_for(call.code(), CLOSE_TIMEOUT_S)
         call.cancel()
         await channel.close()

@@ -1,4 +1,4 @@
-"""What the real registries share: requests wait their turn off the loop's thread, and each gets an answer."""
+"""The base of the real registries: requests queue for worker threads, and each one gets an answer."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from lucos.actors.ports import RegistryGet, RegistryReply
 from lucos.actors.records import Request, Write
 
 PENDING_MAX = 1_000
-# Less than callers wait, so that they hear why.
+# Shorter than the callers' timeout, so that they get the reason for a failure.
 PATIENCE_S = 4.5
 
 Deliver = Callable[[str, Message], None]
 
 
 class Connection(Protocol):
-    """One way to the records, used from one thread."""
+    """One connection to the records, used from one thread."""
 
     def answer(self, request: Request, until_s: float) -> RegistryReply:
         """Carry out `request` by `until_s` of the monotonic clock; whatever goes wrong is in the reply."""
@@ -32,8 +32,8 @@ class Connection(Protocol):
 class ThreadedRegistry:
     """Answers registry requests through `deliver(sender, reply)`.
 
-    Those about one key are carried out in their order; with several connections others may overtake them.
-    What has waited too long for its turn is not done.
+    Requests about one key run in order. With several connections, other requests may overtake them. A request
+    that was queued for longer than `PATIENCE_S` fails without running.
     """
 
     def __init__(self, connections: Sequence[Connection], deliver: Deliver) -> None:

@@ -20,7 +20,7 @@ class Link(msgspec.Struct, frozen=True):
 
 
 class Network:
-    """`listeners` are called after each change of what is cut."""
+    """`listeners` are called after each cut or heal."""
 
     def __init__(
         self,

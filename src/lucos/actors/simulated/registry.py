@@ -36,7 +36,7 @@ class SimulatedRegistryStore:
         self.cut_off: set[str] = set()
         self.records: dict[str, Record] = {}
         self.requests = 0
-        self._keys: list[str] = []  # those of the records, in order
+        self._keys: list[str] = []  # the sorted keys of `records`
         self._lease_ends_s: dict[str, float] = {}
         self._watches: dict[str, tuple[World, tuple[str, ...]]] = {}  # by watcher
         self._watchers: dict[str, list[str]] = {}  # by prefix
@@ -76,7 +76,7 @@ class SimulatedRegistryStore:
         return RegistryReply(request.call_id, allowed, (after,) if after else ())
 
     def _begin_with(self, prefix: str) -> list[str]:
-        """The keys that do, in order."""
+        """The keys that start with `prefix`, in order."""
         if len(self._keys) != len(self.records):
             self._keys = sorted(self.records)
         return self._keys[bisect_left(self._keys, prefix) : bisect_left(self._keys, prefix + LAST)]

@@ -54,7 +54,7 @@ class _Cell:
 
 
 class SimulatedWorld:
-    """World of one actor instance; deaf once that instance is gone."""
+    """The world of one actor instance. Once the instance is gone, its sends and timers do nothing."""
 
     __slots__ = ("_address", "_birth", "_host", "_random", "_simulation", "live", "name", "node")
 
@@ -112,7 +112,7 @@ class SimulatedWorld:
 class SimulatedNode:
     """One host's agent. `boot` spawns its actors; it runs again after each restart of the agent.
 
-    `before` has what is called, with the sender, before an actor gets a message.
+    `before` maps an actor's name to a hook, which gets the sender before each message to that actor.
     """
 
     def __init__(self, simulation: Simulation, name: str, boot: Callable[[SimulatedNode], None]) -> None:
@@ -213,8 +213,8 @@ class SimulatedNode:
 
 
 class Simulation:
-    """`keep_events` keeps what actors emit in `events`. Counted are messages between nodes and, with
-    `count_bytes`, the frames that the real transport would send for them.
+    """With `keep_events`, the actors' events are kept in `events`. Messages between nodes are counted. With
+    `count_bytes`, so are the bytes of the frames that the real transport would send for them.
     """
 
     def __init__(
@@ -242,7 +242,7 @@ class Simulation:
         self.observers: list[Callable[[float, str, str, Message], None]] = []
         self._heap: list[tuple[float, int, Scheduled]] = []
         self._soon: list[tuple[float, int, Scheduled]] = []
-        # What is due at once: it comes after all that the heaps have for this instant.
+        # Calls without a delay. They run after all heap entries of the same instant.
         self.due: deque[Scheduled] = deque()
         self._held: dict[tuple[str, str], deque[tuple[float, int, str, str, Message]]] = {}
         self._sequence = 0

@@ -26,7 +26,7 @@ class SolverCost(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class SimulatedThought(Reminder, frozen=True):
-    """The time that solving takes is over."""
+    """A timer: the simulated solving time has passed."""
 
     request: Solve
     sender: str

@@ -1,4 +1,4 @@
-"""Fault campaigns on real hosts and guests: things break in an order by seed, and nothing may be lost."""
+"""Fault campaigns on real hosts and guests: inject a seeded sequence of faults, and check for losses."""
 
 from lucos.lab.campaign.campaign import Campaign, run_campaign, run_on
 from lucos.lab.campaign.ground import Ground

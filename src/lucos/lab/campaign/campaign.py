@@ -1,4 +1,4 @@
-"""A campaign: real faults in an order by seed while VEs run, move, are checkpointed and suspended."""
+"""A campaign: a seeded sequence of real faults while VEs run, migrate, are checkpointed and suspended."""
 
 from __future__ import annotations
 
@@ -30,10 +30,10 @@ from lucos.model import Event, VirtualEnvironment
 from lucos.simulator.campaign import Fault, Kind, Meanwhile, draw
 
 HELD_S = 15.0
-"""How long what breaks stays broken, if it can be mended: longer than a lease."""
+"""How long a fault lasts before it is repaired: longer than a lease."""
 CALM_S = 180.0
 ANEW_S = 60.0
-"""How long a guest that was killed or hangs may take to be started again, before it is hit once more."""
+"""How long a killed or hung guest may take to be restarted, before the fault is injected again."""
 TRIES = 3
 LONG_S = 400.0
 
@@ -55,14 +55,14 @@ restart = "always"
 heartbeat_s = 5
 """
 _HELD = frozenset(Kind) - {Kind.GUEST_KILLED, Kind.GUEST_HUNG, Kind.LIBVIRTD_KILLED}
-# What says that somebody has noticed, and that it is over.
+# Prefixes of the events that show that an agent has detected a fault.
 _NOTICED = ("member.", "vm.crashed", "vm.hung", "vm.lost", "lease.lost", "hypervisor.connection-lost")
 
 Say = Callable[[str], None]
 
 
 def run_campaign(seed: int, count: int, report: Path | None = None, say: Say = print) -> Report:
-    """Run it in a lab of its own and write the report; raises `OperationFailed` when anything was lost."""
+    """Run a campaign in a new lab and write the report. Raises `OperationFailed` if anything was lost."""
     with closing(Library(STORE.parent)) as images:
         install_mini(images, progress=say)
     name = f"campaign-{seed}"
@@ -78,7 +78,7 @@ def run_campaign(seed: int, count: int, report: Path | None = None, say: Say = p
 
 
 def run_on(ground: Ground, seed: int, count: int, report: Path | None = None, say: Say = print) -> Report:
-    """Run it on hosts that have the image `mini`, write the report and print its summary."""
+    """Run a campaign on hosts that have the image `mini`, write the report and print its summary."""
     if missing := [kind for kind in Kind if kind not in ground.kinds]:
         say(f"left out, as it cannot be had here: {', '.join(missing)}")
     campaign = Campaign(f"campaign-{seed}", seed, say, ground)
@@ -97,7 +97,7 @@ def run_on(ground: Ground, seed: int, count: int, report: Path | None = None, sa
 
 
 class Campaign:
-    """Two VEs on the hosts of `ground`; without one, on those of a lab that is made for it."""
+    """Runs two VEs on the hosts of `ground`, or in a new lab if there is no `ground`."""
 
     def __init__(self, name: str, seed: int, say: Say, ground: Ground | None = None) -> None:
         self.report = Report(seed)
@@ -119,10 +119,10 @@ class Campaign:
     def close(self) -> None:
         self._observer.close()
 
-    # --- asking -----------------------------------------------------------------------------------------
+    # --- queries ----------------------------------------------------------------------------------------
 
     def _client(self) -> Client:
-        """Of any agent that answers."""
+        """A client of any agent that answers."""
         for host in self._ground.hosts:
             client = self._ground.client(host)
             with suppress(LucError):
@@ -134,7 +134,7 @@ class Campaign:
         return self._client().call(requests.Ps())
 
     def _events(self, since_s: float) -> list[Event]:
-        """From the hosts' files: they tell also of hosts that nobody reaches."""
+        """Read the events from the hosts' files, which works for unreachable hosts too."""
         found = []
         for host in self._ground.hosts:
             file = self._ground.state_dir(host) / "events.jsonl"
@@ -148,7 +148,7 @@ class Campaign:
     # --- a fault ----------------------------------------------------------------------------------------
 
     def go_through(self, fault: Fault) -> None:
-        """Begin what is done meanwhile, break something, mend it, and wait until everything runs."""
+        """Start the concurrent operation, inject the fault, repair it, and wait until everything runs."""
         meant = self._begin(fault)
         time.sleep(fault.after_s)
         target = self._injection.target(fault)
@@ -179,9 +179,9 @@ class Campaign:
         )
 
     def _hit(self, kind: Kind, target: str, before: Stamp | None) -> float:
-        """Break and mend it; when that began. A guest must begin anew after what it said `before`.
+        """Inject and repair a fault, and return when it began. A hit guest must reboot after `before`.
 
-        One that was on its way to another host may not have been hit, and is hit again.
+        A guest that was migrating may have escaped the fault, so it is hit again.
         """
         for _ in range(TRIES):
             hit_s = time.time()
@@ -197,7 +197,7 @@ class Campaign:
         return hit_s
 
     def _begins_anew(self, vm: str, before: Stamp) -> bool:
-        """Wait for it: a guest that hangs counts on until that is noticed."""
+        """Wait until the guest has a new boot id. A hung guest keeps ticking until the hang is detected."""
         deadline_s = time.monotonic() + ANEW_S
         while (last := self._observer.last(vm)) and last.boot == before.boot:
             if time.monotonic() > deadline_s:
@@ -206,7 +206,7 @@ class Campaign:
         return True
 
     def _begin(self, fault: Fault) -> list[str]:
-        """Start what is done meanwhile; the VMs that are meant to run all the time."""
+        """Start the operation that runs during the fault. Return the VMs that must run throughout."""
         ve = self.ves[fault.pick // 3 % len(self.ves)]
         others = [vm for vm in self.vms if vm not in {spec.id for spec in ve.vms}]
         match fault.meanwhile:
@@ -214,7 +214,7 @@ class Campaign:
                 node = self._ground.hosts[fault.pick // 5 % len(self._ground.hosts)]
                 self._do(ve, requests.Migrate(ve.vms[0].id, node))
             case Meanwhile.CHECKPOINT:
-                # With a note, for those without give way to newer ones.
+                # Give it a note, since newer checkpoints replace those without one.
                 self._do(ve, requests.Checkpoint(ve.name, "campaign"))
             case Meanwhile.SUSPEND:
                 self._do(ve, requests.Suspend(ve.name))
@@ -224,7 +224,7 @@ class Campaign:
         return self.vms
 
     def _do(self, about: VirtualEnvironment, request: Request[Any]) -> None:
-        """In the background: a fault may keep it from ending, and may make it fail."""
+        """Send a request in the background, as a fault may make it hang or fail."""
         if about.name in self._busy and self._busy[about.name].is_alive():
             return
         client = self._client()
@@ -241,7 +241,7 @@ class Campaign:
     # --- what must hold ---------------------------------------------------------------------------------
 
     def _calm(self, after: str) -> None:
-        """Wait until everything runs and counts, by the rules; what does not is lost."""
+        """Wait until all VMs run, tick and keep their rules. On timeout, report the losses and raise."""
         deadline_s = time.monotonic() + CALM_S
         while wrong := self._wrong():
             if time.monotonic() > deadline_s:
@@ -252,7 +252,7 @@ class Campaign:
             time.sleep(0.5)
 
     def _wrong(self) -> list[str]:
-        """What is not as it should be now; VEs that sleep are told to go on."""
+        """List what is wrong now, and resume suspended VEs."""
         try:
             client = self._client()
             ves = {row.name: row for row in client.call(requests.Ves())}
@@ -277,6 +277,6 @@ class Campaign:
         return wrong
 
     def check_checkpoints(self) -> None:
-        """Each that was acknowledged is there, and all its data."""
+        """Check that each acknowledged checkpoint exists with all its data."""
         self.report.checkpoints_lost += self._ground.lost_checkpoints(self._checkpoints)
         self._say(f"{len(self._checkpoints)} checkpoints were acknowledged; all data of them were read")

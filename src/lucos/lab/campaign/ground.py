@@ -10,29 +10,29 @@ from lucos.agent.client import Client
 from lucos.simulator.campaign import Kind
 
 DISK_MIB = 512
-"""The room that each host has for the disks of its VMs: little, so that it can be used up."""
+"""Each host's space for the disks of its VMs. It is small, so that a fault can fill it."""
 GUESTS = "/var/lib/luc/guests"
 
 Mend = Callable[[], None]
 
 
 class Ground(Protocol):
-    """Hosts with an agent each, and how to break them. Folders are the hosts' own, as seen from here."""
+    """Hosts with an agent each, and how to break them. Paths lead from this process to a host's folders."""
 
     hosts: tuple[str, ...]
     kinds: tuple[Kind, ...]
-    """What can be broken here."""
+    """The kinds of faults that these hosts support."""
     link: str
     """The hosts' network interface."""
 
     def client(self, host: str) -> Client: ...
 
     def state_dir(self, host: str) -> Path:
-        """Its /var/lib/luc, which can be read also while the host is dead."""
+        """The host's /var/lib/luc, which is readable even while the host is dead."""
         ...
 
     def run_dir(self, host: str) -> Path:
-        """Its /run."""
+        """The host's /run."""
         ...
 
     def run(self, host: str, *argv: str) -> None:
@@ -40,17 +40,17 @@ class Ground(Protocol):
         ...
 
     def kill_guest(self, host: str, pid: int) -> None:
-        """SIGKILL the QEMU that has this number there."""
+        """SIGKILL the QEMU with this PID on the host."""
         ...
 
     def targets(self, kind: Kind) -> list[str]:
-        """The hosts or sites that can be hit by it."""
+        """The hosts or sites that a fault of this kind can hit."""
         ...
 
     def inflict(self, kind: Kind, target: str) -> Mend:
-        """Break a daemon, a host or the network; what is returned mends it."""
+        """Break a daemon, a host or the network. Return a function that repairs it."""
         ...
 
     def lost_checkpoints(self, checkpoints: list[str]) -> list[str]:
-        """Those that are not there with all their data, with the reason."""
+        """The checkpoints that are missing or damaged, with the reason."""
         ...

@@ -1,4 +1,4 @@
-"""Breaking real things, and mending them."""
+"""Injects real faults, and repairs them."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _WRITES_MAX = 100
 
 
 class Injection:
-    """What faults do to the hosts of `ground`; `where` tells on which host a VM runs."""
+    """Injects faults into the hosts of `ground`. `where()` maps each VM to its host."""
 
     def __init__(self, ground: Ground, where: Callable[[], dict[str, str]]) -> None:
         self._ground = ground
@@ -32,7 +32,7 @@ class Injection:
         return targets[fault.pick % len(targets)]
 
     def inflict(self, kind: Kind, target: str) -> Mend:
-        """Have it happen; what is returned mends it."""
+        """Inject the fault. Return a function that repairs it."""
         match kind:
             case Kind.GUEST_KILLED:
                 if host := self._awake().get(target):
@@ -55,7 +55,7 @@ class Injection:
         return self._ground.run_dir(host) / f"libvirt/qemu/{vm}.pid"
 
     def _tell_guest(self, vm: str, command: str) -> bool:
-        """Whether it answered."""
+        """Send a command to a guest. Return whether it answered."""
         host = self._awake().get(vm)
         channels = self._ground.run_dir(host) / "libvirt/qemu/channel" if host else None
         ports = channels.glob(f"*-{vm[:20]}/{GUEST_PORT}") if channels else ()
@@ -67,8 +67,8 @@ class Injection:
         return False
 
     def _fill_disk(self, host: str) -> Mend:
-        """No room is left on the host, and a guest writes until it stops."""
-        with suppress(LucError):  # that there is no room for more is what is wanted
+        """Fill the host's disk, then make a guest write until it stops answering."""
+        with suppress(LucError):  # dd is meant to fail with a full disk
             self._ground.run(host, "dd", "if=/dev/zero", f"of={_BALLAST}", "bs=1M", f"count={2 * DISK_MIB}")
         here = [vm for vm, its in self._awake().items() if its == host]
         for number in range(_WRITES_MAX if here else 0):

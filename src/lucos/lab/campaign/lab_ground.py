@@ -1,4 +1,4 @@
-"""A lab as the ground of a campaign: four hosts on two sites, with etcd on three of them."""
+"""Runs a campaign's hosts in a lab: four hosts on two sites, with etcd on three of them."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""The observer of a campaign hears what every guest counts aloud, wherever it runs.
+"""The observer of a campaign reads the ticks that every guest prints, on whichever host it runs.
 
-It reads the consoles from outside, so no cut keeps anything from it. A guest says its number four times a
-second, with the id of its boot: two lives of one VM at the same time cannot hide.
+It reads the console logs from outside, so network cuts do not affect it. A guest prints a counter and its
+boot id four times a second, which exposes two instances of one VM that run at the same time.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ _TICK = re.compile(rb"^tick (\d+) uptime=[\d.]+ boot=([0-9a-f-]{36})\r?$")
 
 
 class Stamp(NamedTuple):
-    """A number that a guest said; `at_s` is Unix time."""
+    """One tick that a guest printed; `at_s` is Unix time."""
 
     at_s: float
     host: str
@@ -29,7 +29,7 @@ class Stamp(NamedTuple):
 
 
 class Observer:
-    """`consoles` are the hosts' folders of consoles. `ran_twice` says in words each time that a VM did."""
+    """`consoles` maps hosts to their console folders. `ran_twice` describes each time a VM ran twice."""
 
     def __init__(self, consoles: Mapping[str, Path], vms: Iterable[str]) -> None:
         self.ran_twice: list[str] = []
@@ -45,16 +45,16 @@ class Observer:
         self._thread.join()
 
     def last(self, vm: str) -> Stamp | None:
-        """What the guest said last."""
+        """The guest's latest tick."""
         stamps = self._stamps[vm]
         return stamps[-1] if stamps else None
 
     def began_s(self, vm: str, boot: str) -> float:
-        """When the guest said its first number of that boot, in Unix time."""
+        """When the guest printed the first tick of that boot, in Unix time."""
         return next(stamp.at_s for stamp in self._stamps[vm] if stamp.boot == boot)
 
     def silence_s(self, vm: str, since_s: float) -> float:
-        """The longest time since `since_s` in which the guest said nothing, beyond its usual pauses."""
+        """The longest time since `since_s` without a tick, beyond the usual pause between two."""
         heard = [since_s, *(s.at_s for s in self._stamps[vm] if s.at_s > since_s), time.time()]
         longest_s = max(later - sooner for sooner, later in pairwise(heard))
         return max(0.0, longest_s - 2 * TICK_S)
@@ -68,7 +68,7 @@ class Observer:
                     for host, folder in self._consoles.items()
                     for number, boot in self._new(folder / f"{vm}.log")
                 ]
-                # Of what came since the last look only the numbers tell the order.
+                # Ticks read in one poll have the same time, so order them by number.
                 for stamp in sorted(found, key=lambda stamp: stamp.number):
                     self._judge(vm, stamp)
                     self._stamps[vm].append(stamp)
@@ -88,7 +88,7 @@ class Observer:
         return [found.groups() for line in lines if (found := _TICK.match(line))]  # type: ignore[misc]
 
     def _judge(self, vm: str, stamp: Stamp) -> None:
-        """Within one boot numbers only grow, and when another has begun the one before is over for good."""
+        """Record a double run if the number does not grow within a boot, or if an earlier boot returns."""
         said = self._stamps[vm]
         if not said:
             return

@@ -1,4 +1,4 @@
-"""What a campaign tells in the end: each fault with its times, and all that should be empty."""
+"""The report of a campaign: each fault with its times, and the lists of failures."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ import msgspec
 class Row(msgspec.Struct, frozen=True):
     """One fault, in seconds: `at_s` since the start, the others since the fault.
 
-    `detected_s`: until an agent said that something is wrong; `restarted_s`: until the last VM that had to be
-    started again counted. 0 when there was nothing to notice, or to start. `unavailable_s` is the longest
-    silence of a VM that was meant to run.
+    `detected_s` is the time until an agent reported it. `restarted_s` is the time until the last restarted VM
+    ticked. Each is 0 if there was nothing to detect or restart. `unavailable_s` is the longest silence of a
+    VM that was meant to run.
     """
 
     kind: str
@@ -24,7 +24,7 @@ class Row(msgspec.Struct, frozen=True):
 
 
 class Report(msgspec.Struct):
-    """`campaign-report.json`: the faults, and all that should be empty."""
+    """`campaign-report.json`: the faults, and lists of failures, which should all be empty."""
 
     seed: int
     faults: list[Row] = []
