@@ -86,7 +86,7 @@ async def _asked(place: Place, address: str) -> Place:
                     taken = f"the machine {mac} answers for it on {place.device}"
                     return Place(place.call_id, place.device, taken=taken)
     except OSError as error:
-        return Place(place.call_id, place.device, error=f"cannot ask on {place.device}: {error.strerror}")
+        return Place(place.call_id, place.device, error=f"ARP failed on {place.device}: {error.strerror}")
     return place
 
 

@@ -230,5 +230,5 @@ class Boots:
                 picture = f"; its screen: {watch.picture}" if watch.picture.exists() else ""
                 self._publish(DomainChanged(watch.vm, "stuck", watch.trouble + picture))
             elif before and not watch.trouble:
-                self._publish(DomainChanged(watch.vm, "unstuck", f"it is past: {before}"))
+                self._publish(DomainChanged(watch.vm, "unstuck", f"it has recovered from: {before}"))
         del self._watches[watch.vm]

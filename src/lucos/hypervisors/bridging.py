@@ -59,7 +59,7 @@ def presence(device: str) -> Presence:
         if entry["scope"] == "link" or (entry.get("dynamic") and entry["family"] == "inet6"):
             continue  # the bridge configures such addresses by itself
         if entry.get("dynamic"):
-            hint = "docs/networking.md has a bridge for the host's own configuration: then name that bridge"
+            hint = "add a bridge to the host's own configuration (docs/networking.md), and name that"
             raise Refused(
                 f"{device} has its address by DHCP, which would not renew it for a bridge", hint=hint
             )
@@ -179,7 +179,7 @@ def _rename(bridge: str, wanted: str, links: Mapping[str, Entry]) -> None:
     if wanted in links:
         _release(links[wanted]["ifname"], wanted)
     if said := change([f"link property add dev {bridge} altname {wanted}"]):
-        raise OperationFailed(f"{bridge} cannot be called {wanted}: {said}")
+        raise OperationFailed(f"the bridge {bridge} cannot get the alternative name {wanted}: {said}")
 
 
 def _join(link: Entry, bridge: str) -> None:

@@ -90,7 +90,8 @@ class Changing:
         disks, wanted = {disk.name: disk for disk in known.disks}, {disk.name for disk in spec.disks}
         if known.hardware.disk_bus == "sata" and disks.keys() != wanted:
             raise Refused(
-                f"{vm} has SATA disks, which cannot come or go while it runs", hint=f"luc stop {vm}"
+                f"{vm} has SATA disks, which cannot be attached or detached while it runs",
+                hint=f"luc stop {vm}",
             )
         if spec.limits != known.limits:  # first, as a host may refuse them
             known = await self._call(vm, partial(_limit, spec))
@@ -192,7 +193,7 @@ class Changing:
         while disk.name in await self._devices(vm):  # libvirt waits for a moment only
             if time.monotonic() > until_s:
                 hint = f"unmount it in the guest, or luc stop {vm}"
-                raise Refused(f"the guest of {vm} does not let go of the disk {disk.name}", hint=hint)
+                raise Refused(f"the guest of {vm} does not release the disk {disk.name}", hint=hint)
             await asyncio.sleep(_LOOK_S)
         await self._call(vm, lambda _: self._disks.unplug(disk, _KEEPING_S))
 

@@ -146,7 +146,7 @@ class Checkpoints:
                 await self._hold(Hold(0, vm, number, _ALONE_S, still=True))
         held = self._held.get(vm)
         if held is None or held.number != number or not (held.still or number == _ALONE):
-            raise Refused(f"{vm} went on before its disk was saved", hint="try again")
+            raise Refused(f"{vm} resumed before its disk was saved", hint="try again")
         held.timer.cancel()
         copy = self._folder / f"{vm}{COPY}"
         try:
@@ -235,7 +235,7 @@ def _disks_of(domains: Domains, vm: str, data: str) -> dict[str, str]:
     names = names_of(domains.uuid(vm), domains.spec_of(vm))
     found = {disk: image for disk, (image, _) in names.items() if not data or image == data + OF_DISK}
     if not found:
-        raise UnknownObject(f"{vm} has no disk {data}", hint="luc disk ls shows who has it")
+        raise UnknownObject(f"{vm} has no disk {data}", hint="luc disk ls shows which VM has it")
     return found
 
 

@@ -78,7 +78,7 @@ async def clone(
         order = RunCommand(0, vm, clone_script(template, spec), for_s=_IDENTITY_S)
         ran = await commands.run(order, expected_s=time.monotonic() - began_s)
         if ran.code != 0:
-            said = ran.err_tail or (f"exit code {ran.code}" if ran.code else "its guest does not finish")
+            said = ran.err_tail or (f"exit code {ran.code}" if ran.code else "the script timed out")
             raise OperationFailed(f"{vm}: its identity cannot be set: {said}")
     except BaseException:
         with suppress(LucError):

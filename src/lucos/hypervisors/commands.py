@@ -131,8 +131,8 @@ class Commands:
                     raise OperationFailed(f"{vm}: its guest's agent: {said}") from None
                 if self._lacks_agent(vm):
                     said = f"{vm}: its guest has booted, and runs no qemu-guest-agent"
-                    raise EnvironmentMissing(said, hint="luc exec --ssh needs none") from None
-                hint = "it may boot or hang; if it lacks qemu-guest-agent, luc exec --ssh needs none"
+                    raise EnvironmentMissing(said, hint="luc exec --ssh works without it") from None
+                hint = "it may be booting or hung; if it lacks qemu-guest-agent, use luc exec --ssh"
                 raise OperationFailed(f"{vm}: its guest has no agent that answers", hint=hint) from None
 
         return json.loads(await self._call(vm, ask, self._threads))["return"]

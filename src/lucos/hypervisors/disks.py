@@ -155,7 +155,7 @@ class Disks:
             return True
 
     def discard(self, vms: tuple[str, ...], *, keep: bool = False, earlier: bool = True) -> list[str]:
-        """Delete the disks of VMs. With `keep`, rename their images instead and return the new names.
+        """Delete the disks of VMs. With `keep`, first copy them to new images and return their names.
 
         With `earlier=False`, what the store has from earlier runs of the VMs stays.
         """

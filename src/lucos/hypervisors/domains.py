@@ -151,7 +151,7 @@ class Domains:
         if awake and self._processes.is_frozen(self.find(action.vm)):
             # A frozen QEMU process would not answer.
             raise Refused(
-                f"{action.vm} is frozen: this host has no lease", hint="it goes on when the registry answers"
+                f"{action.vm} is frozen: this host has no lease", hint="it resumes when the registry answers"
             )
         return after_vm_event(state, type(action).__name__.lower())
 

@@ -98,7 +98,7 @@ class Endings:
                 await self._call(vm, begin)
                 await booted.wait()
         except TimeoutError:
-            hint = f"luc reset {vm} does not ask its guest"
+            hint = f"luc reset {vm} restarts it without a shutdown"
             raise OperationFailed(f"{vm} has not shut down within {_REBOOT_S:g} s", hint=hint) from None
         finally:
             del self._waiting[vm]

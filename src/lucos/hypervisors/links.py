@@ -336,7 +336,7 @@ class LinuxLinks:
         async with self._turn:
             if "" in gone or any(f" {table} {{" in self._rules for table in gone):
                 rules, self._rules = self._rules, ""
-                log.warning("the nftables rules for guests were deleted; they come back")
+                log.warning("the nftables rules for guests were deleted; restoring them")
                 with suppress(LucError):  # the next change tries again
                     await self._protect(rules)
 
@@ -352,7 +352,7 @@ class LinuxLinks:
             have = None if said else want
         if have != want:
             raise OperationFailed(
-                f"the virtual networks are not as they should be: {said}",
+                f"the virtual networks could not be set up: {said}",
                 hint="luc doctor looks for the cause",
             )
         self._have = want

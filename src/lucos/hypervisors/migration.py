@@ -91,7 +91,7 @@ class Migrations:
                     await self.abort(vm)
                 await asyncio.sleep(_LOOK_S)  # poll: libvirt sends no event for a job that failed
             if why:
-                text = f"begun by a former agent: {why}; it is still here"
+                text = f"begun before the agent restarted: {why}; it is still here"
                 self._publish(DomainChanged(vm, "migration-failed", text))
 
     async def abort(self, vm: str) -> None:
@@ -162,13 +162,13 @@ class Migrations:
             if isinstance(error, Unreachable):
                 reason = "the destination stopped answering"
         except Unreachable:
-            where = "where it is will be known when libvirtd here answers again"
+            where = "its location is unknown until this host's libvirtd answers again"
         except LucError:
             where = "it does not run here any more"
         if not isinstance(error, Refused):  # refused: it never began
             self._publish(DomainChanged(vm, "migration-failed", reason, spec))
         cls = type(error) if isinstance(error, (Refused, Unreachable)) else OperationFailed
-        hint = error.hint or "luc events says more; luc doctor checks the way between hosts"
+        hint = error.hint or "luc events says more; luc doctor checks the connections between hosts"
         return cls(f"migration of {vm} to {address}: {reason}; {where}", hint=hint)
 
 

@@ -16,7 +16,7 @@ from lucos.model import VmState
 def open_screen(domains: Domains, vm: str, settings: HypervisorSettings) -> socket.socket:
     """A connection to the VM's VNC server; the call blocks."""
     if domains.state(vm) is VmState.SLEEPING:
-        raise Refused(f"{vm} is suspended", hint="luc resume lets it go on")
+        raise Refused(f"{vm} is suspended", hint="resume its VE with luc resume")
     domain = domains.find(vm)
     if Processes(settings).is_frozen(domain):
         raise Refused(f"{vm} is frozen: its host has no lease", hint="luc doctor says more")

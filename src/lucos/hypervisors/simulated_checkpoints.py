@@ -129,7 +129,7 @@ class Checkpoints:
         if number:
             held = self._holds.get(domain)
             if held is None or held.number != number or held.since_s < 0.0:
-                raise Refused(f"{vm} went on before its disk was saved", hint="try again")
+                raise Refused(f"{vm} resumed before its disk was saved", hint="try again")
             instant = Instant(held.since_s, now_s)
         saved = domain.saved(host) if memory or domain.state is VmState.SLEEPING else None
         if number:

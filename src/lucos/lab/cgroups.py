@@ -55,7 +55,7 @@ def create(lab: str, leaf: str) -> Path:
                 (group / "cgroup.subtree_control").write_text("+cpu")
     except OSError as error:
         raise EnvironmentMissing(
-            f"this machine lets no cgroup be made that limits CPU: {error}",
+            f"cannot create a cgroup that limits CPU: {error}",
             hint="in a container, run it privileged with its own writable cgroups",
         ) from None
     return parent / leaf

@@ -168,7 +168,7 @@ class _Demo:
             report = self._client.call(requests.Drain(victim, timeout_s=120.0), answer_timeout_s=150.0)
             if report.stuck:
                 raise OperationFailed(f"{victim} could not be drained: {report.stuck}")
-            self._wait("its relief", lambda: not self._account.open_violations(), 30.0)
+            self._wait("the drain's end", lambda: not self._account.open_violations(), 30.0)
             self._until_no_partition()
         with self._account.phase("kill", f"{victim} is killed: agent, libvirtd and all"):
             self._account.killed(victim, time.time())

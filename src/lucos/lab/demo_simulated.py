@@ -82,7 +82,7 @@ def run_simulated(say: Say) -> Account:
     with account.phase("drain", f"{victim} is drained: its VMs move away", clock):
         luc.drain(victim)
         wait("the drain", lambda: victim not in where().values(), 120.0)
-        wait("its relief", lambda: not account.open_violations(), 30.0)
+        wait("the drain's end", lambda: not account.open_violations(), 30.0)
     with account.phase("kill", f"{victim} is killed", clock):
         account.killed(victim, simulation.now_s)
         luc.fleet.crash_host(victim)

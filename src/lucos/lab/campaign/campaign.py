@@ -80,7 +80,7 @@ def run_campaign(seed: int, count: int, report: Path | None = None, say: Say = p
 def run_on(ground: Ground, seed: int, count: int, report: Path | None = None, say: Say = print) -> Report:
     """Run a campaign on hosts that have the image `mini`, write the report and print its summary."""
     if missing := [kind for kind in Kind if kind not in ground.kinds]:
-        say(f"left out, as it cannot be had here: {', '.join(missing)}")
+        say(f"faults left out, as these hosts do not support them: {', '.join(missing)}")
     campaign = Campaign(f"campaign-{seed}", seed, say, ground)
     try:
         for fault in draw(seed, count, ground.kinds):
@@ -269,7 +269,7 @@ class Campaign:
             if vm not in rows or rows[vm].state != "running":
                 wrong.append(f"{vm} is {rows[vm].state if vm in rows else 'unknown'}")
             elif stamp is None or now_s - stamp.at_s > 2.0:
-                wrong.append(f"{vm} says nothing")
+                wrong.append(f"{vm} prints no ticks")
         for ve in self.ves:
             nodes = [rows[vm.id].node for vm in ve.vms if vm.id in rows]
             if len(set(nodes)) < len(nodes):
@@ -279,4 +279,4 @@ class Campaign:
     def check_checkpoints(self) -> None:
         """Check that each acknowledged checkpoint exists with all its data."""
         self.report.checkpoints_lost += self._ground.lost_checkpoints(self._checkpoints)
-        self._say(f"{len(self._checkpoints)} checkpoints were acknowledged; all data of them were read")
+        self._say(f"{len(self._checkpoints)} checkpoints were acknowledged; all their data was read")
