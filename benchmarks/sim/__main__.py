@@ -9,7 +9,7 @@ import subprocess
 import sys
 
 from benchmarks.parts import Part, run_parts
-from benchmarks.sim import overlay, runs
+from benchmarks.sim import listing, overlay, runs
 from rich.console import Console
 
 
@@ -27,6 +27,7 @@ PARTS: dict[str, Part] = {
     "fidelity": runs.show_fidelity,
     "vmplaces": runs.show_vmplaces,
     "locality": runs.show_locality,
+    "listing": listing.show_listing,
     "planetlab": module("planetlab"),
     "vjobs": module("vjobs"),
     "detection": overlay.show_detection,

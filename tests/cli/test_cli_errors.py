@@ -15,8 +15,9 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
-from fake_agent import FakeAgent
+from fake_agent import DB, WEB1, FakeAgent
 from typer.main import get_command
 
 from lucos.agent import client, requests
@@ -297,6 +298,23 @@ def test_top_draws_and_leaves_with_q(agent: FakeAgent, terminal: Callable[..., T
     luc.wait_for(b"of 2 hosts")
     os.write(luc.fd, b"q")
     assert luc.end() == 0
+
+
+def test_ps_shows_the_first_answers_while_it_waits(terminal: Callable[..., Terminal], tmp_path: Path) -> None:
+    with socket.socket(socket.AF_UNIX) as slow:
+        slow.bind(str(tmp_path / "slow.sock"))
+        slow.listen()
+        slow.settimeout(30)
+        luc = terminal("ps", "--socket", str(tmp_path / "slow.sock"))
+        with slow.accept()[0] as whole, slow.accept()[0] as quick:
+            assert b"quick" not in whole.recv(1000)
+            assert b"quick" in quick.recv(1000)
+            quick.sendall(msgspec.json.encode({"ok": True, "result": [WEB1]}) + b"\n")
+            luc.wait_for(b"shop.web1")
+            assert b"waiting for more hosts" in luc.seen
+            whole.sendall(msgspec.json.encode({"ok": True, "result": [WEB1, DB]}) + b"\n")
+            assert luc.end() == 0
+    assert b"shop.db" in luc.seen
 
 
 def test_colours_and_progress_on_a_terminal(agent: FakeAgent, terminal: Callable[..., Terminal]) -> None:

@@ -117,7 +117,10 @@ def test_hosts_that_give_no_answer_are_named_and_hide_no_others(crowd: Crowd) ->
     for name in dead:
         simulation.nodes[name].crash()
     began_s = simulation.now_s
-    survey = crowd.survey("h1")
+    first = crowd.client.tell("h1", ENVIRONMENTS, lambda call: Survey(call, quick=True))
+    whole = crowd.client.tell("h1", ENVIRONMENTS, Survey)
+    assert HOSTS / 2 < len(crowd.client.wait(first, 0.75).snapshots) < HOSTS
+    survey = crowd.client.wait(whole)
     assert simulation.now_s - began_s < 3.0
     assert sorted(survey.silent) == sorted(dead)
     assert len(survey.snapshots) == HOSTS - len(dead)

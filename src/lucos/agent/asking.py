@@ -37,9 +37,9 @@ async def survey_of(agent: Surroundings, ve: str = "") -> Surveyed:
     return answer
 
 
-async def glance_at(agent: Surroundings, emit: Emit) -> Surveyed:
+async def glance_at(agent: Surroundings, emit: Emit, *, quick: bool = False) -> Surveyed:
     """A survey for listings: it returns what is known, and warns through `emit` of what did not answer."""
-    answer = await _survey(agent)
+    answer = await _survey(agent, quick=quick)
     if answer.error:
         text = (
             f"{await _blame(agent, answer.error)}: VMs without a host are missing here, and VEs cannot be "
@@ -95,8 +95,8 @@ async def documents_of(agent: Surroundings, prefix: str, kind: type[T]) -> tuple
     return found
 
 
-async def _survey(agent: Surroundings, ve: str = "") -> Surveyed:
-    answer = await agent.runtime.ask(ENVIRONMENTS, partial(Survey, ve=ve), SURVEY_TIMEOUT_S)
+async def _survey(agent: Surroundings, ve: str = "", *, quick: bool = False) -> Surveyed:
+    answer = await agent.runtime.ask(ENVIRONMENTS, partial(Survey, ve=ve, quick=quick), SURVEY_TIMEOUT_S)
     assert isinstance(answer, Surveyed)
     return answer
 

@@ -32,6 +32,7 @@ START_S = 10.0
 
 T = TypeVar("T")
 OnEvent = Callable[[Event], None]
+ready(Event)
 
 
 class _Failure(msgspec.Struct):

@@ -28,7 +28,8 @@ async def tell_events(agent: Parts, request: requests.Events, emit: Emit) -> Non
             hosts, unknown = await all_hosts(agent)
         if request.follow:
             log.ask_peers(hosts)
-        past, silent = await past_events(agent, hosts, request.since_s, request.limit)
+        timeout_s = EVENTS_S if agent.whole or request.near else MANY_EVENTS_S
+        past, silent = await past_events(agent, hosts, request.since_s, request.limit, timeout_s)
         if not request.near:
             await warn_of_silent(agent, [*silent, *unknown], emit)
         for event in past:
@@ -43,7 +44,7 @@ async def tell_events(agent: Parts, request: requests.Events, emit: Emit) -> Non
 
 
 async def past_events(
-    agent: Surroundings, hosts: Sequence[str], since_s: float, limit: int
+    agent: Surroundings, hosts: Sequence[str], since_s: float, limit: int, timeout_s: float = EVENTS_S
 ) -> tuple[list[Event], list[str]]:
     """The last `limit` events of these hosts in order of time, and the hosts that did not answer."""
 
@@ -56,7 +57,6 @@ async def past_events(
         assert isinstance(answer, Events)
         return host, answer.events
 
-    timeout_s = EVENTS_S if agent.whole else MANY_EVENTS_S
     past: list[Event] = []
     silent = []
     # Merge each answer as it arrives, to bound the memory in a large LUC.

@@ -88,7 +88,7 @@ class Operations:
 
     async def ps(self, request: requests.Ps, emit: Emit) -> list[VmRow]:
         ve = request.ve
-        survey = await glance_at(self._agent, emit)
+        survey = await glance_at(self._agent, emit, quick=request.quick)
         rows = vm_rows(survey, ve, stopped=request.stopped)
         if ve and not rows and not survey.error and find_ve(survey, ve) is None:
             vjobs = await vjobs_of(self._agent)
@@ -96,8 +96,8 @@ class Operations:
                 raise unknown("VE", ve, [*vjobs, *(v.name for v in survey.ves)])
         return rows
 
-    async def nodes(self, _: requests.Nodes, emit: Emit) -> list[NodeRow]:
-        return node_rows(await glance_at(self._agent, emit), self._agent.members())
+    async def nodes(self, request: requests.Nodes, emit: Emit) -> list[NodeRow]:
+        return node_rows(await glance_at(self._agent, emit, quick=request.quick), self._agent.members())
 
     async def ves(self, _: requests.Ves) -> list[VeRow]:
         survey = await self._survey()

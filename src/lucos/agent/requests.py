@@ -60,14 +60,15 @@ class Doctor(Request[list[Finding]], frozen=True):
 
 
 class Ps(Request[list[VmRow]], frozen=True):
-    """`stopped`: include stopped VMs."""
+    """`stopped`: include stopped VMs. `quick`: wait less than a second for hosts."""
 
     ve: str = ""
     stopped: bool = False
+    quick: bool = False
 
 
 class Nodes(Request[list[NodeRow]], frozen=True):
-    pass
+    quick: bool = False
 
 
 class Ves(Request[list[VeRow]], frozen=True):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 import time
+from functools import partial
 from typing import Annotated
 
 import msgspec
@@ -12,6 +13,7 @@ import typer
 from lucos.agent import requests
 from lucos.agent.client import Client
 from lucos.agent.protocol import WARNING, Info, VmRow
+from lucos.cli import live
 from lucos.cli.options import Format, Output, Socket, examples
 from lucos.cli.render import event_line, fact_lines, rows_for_people, show, show_rows, warn
 from lucos.cli.rows import COLUMNS, VM_COLUMNS
@@ -33,7 +35,14 @@ def ps(
     socket: Socket = "",
 ) -> None:
     """List VMs with their hosts, states, and CPU demand and use."""
-    rows = Client(socket).call(requests.Ps(ve, everything), on_event=warn)
+    client, warnings = Client(socket), list[Event]()
+
+    def ask(quick: bool) -> list[VmRow]:
+        return client.call(requests.Ps(ve, everything, quick), on_event=None if quick else warnings.append)
+
+    rows = live.with_preview(ask, partial(rows_for_people, columns=VM_COLUMNS))
+    for warning in warnings:
+        warn(warning)
     empty = "no VM" if everything else "no VM runs; luc ps -a lists stopped VMs, too"
     show_rows(rows, VM_COLUMNS, output, empty=f"{empty}; luc run FILE starts a virtual environment")
     if output is Format.TABLE and (stuck := [row for row in rows if row.trouble]):
@@ -160,10 +169,8 @@ def top(
     socket: Socket = "",
 ) -> None:
     """Watch hosts, VMs and events live; q or ctrl-C quits."""
-    from lucos.cli import live
-
-    client = Client(socket)
+    draw = partial(live.picture, Client(socket))
     if once or not sys.stdout.isatty():
-        print("\n".join(live.picture(client)))
+        print("\n".join(draw()))
     else:
-        live.watch(lambda: live.picture(client), interval_s=interval)
+        live.watch(draw, first=lambda: live.with_preview(draw, list), interval_s=interval)

@@ -69,7 +69,13 @@ class Luc:
         return Lock(self.locks, ve)
 
     async def look(
-        self, ve: str = "", nodes: Iterable[str] = (), *, room: bool = False, new: bool = False
+        self,
+        ve: str = "",
+        nodes: Iterable[str] = (),
+        *,
+        room: bool = False,
+        new: bool = False,
+        quick: bool = False,
     ) -> Surveyed:
         """Survey the hosts and the records. The result's `error` says why records could not be read.
 
@@ -82,7 +88,7 @@ class Luc:
         stopped = any(m.status is Status.LEFT for m in self.surveyor.members.values())
         wanted = (PREFIX, HOSTS) if stopped or not self.surveyor.whole else (PREFIX,)
         replies = await read_each(self.calls, wanted)
-        found = await self.surveyor.all_hosts()
+        found = await self.surveyor.all_hosts(quick=quick)
         silent = (*sorted(found.silent), *(f"the hosts after {host}" for host in sorted(found.gaps)))
         departed = [found.members[host] for host in found.departed if host not in found.snapshots]
         left = {member.node for member in departed if member.status is Status.LEFT}

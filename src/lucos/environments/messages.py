@@ -205,6 +205,7 @@ class Survey(Message, frozen=True):
 
     call_id: int
     ve: str = ""  # a partial survey with this VE is enough
+    quick: bool = False  # hosts that do not answer at once count as silent
 
 
 class SurveyPart(Message, frozen=True):

@@ -23,7 +23,7 @@ from lucos.overlay.messages import MEMBERSHIP, LookedUp, Lookup
 from lucos.overlay.ring import POSITIONS, ring_distance, ring_position
 from lucos.resources.messages import HOST, Snapshot, TakeSnapshot
 
-WHOLE_S = 2.0
+WHOLE_S, QUICK_S = 2.0, 0.7
 # ALL_S allows two rounds, even if one hop of the lookup between them does not answer.
 ALL_S, ROUND_S, LOOKUP_S, SHORT_S = 2.9, 1.2, 0.9, 0.4
 # Each level of the tree gets less time, so that its answer is back before its parent's deadline.
@@ -69,10 +69,10 @@ class Surveyor:
         self._ordered = self.members
         self._order: list[str] = []
 
-    async def all_hosts(self) -> Found:
+    async def all_hosts(self, *, quick: bool = False) -> Found:
         until_s = self._world.now_s() + ALL_S
-        found = await self._ask_part(self._node, WHOLE_S if self.whole else ROUND_S)
-        again = bool(found.silent or found.gaps) and not self.whole
+        found = await self._ask_part(self._node, QUICK_S if quick else WHOLE_S if self.whole else ROUND_S)
+        again = bool(found.silent or found.gaps) and not (self.whole or quick)
         while again:
             await self._ask_again(found, until_s)
             again = bool(found.gaps) and self._world.now_s() + SHORT_S < until_s

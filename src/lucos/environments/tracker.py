@@ -103,7 +103,7 @@ class Environments(Actor):
                 pass
 
     async def _survey(self, request: Survey, sender: str) -> None:
-        survey = await self._luc.look(request.ve)
+        survey = await self._luc.look(request.ve, quick=request.quick)
         self.world.send(sender, replace(survey, call_id=request.call_id))
 
     async def _survey_part(self, request: SurveyPart, sender: str) -> None:
