@@ -9,11 +9,19 @@ from pathlib import Path
 
 import pytest
 
+from lucos.hypervisors.firewall import find_resolver
 from lucos.hypervisors.names import OFF, write_names
 
 OWN = "127.0.0.1 localhost\n\n# printers\n192.0.2.7\tprinter"
 NAMES = {"web1.shop.luc": "10.1.0.2", "db.shop.luc": "10.1.0.3"}
 LINES = "10.1.0.2 web1.shop.luc # luc agent\n10.1.0.3 db.shop.luc # luc agent\n"
+
+
+@pytest.mark.parametrize("end", ["", " # office", "\t; office", "\r"])
+def test_the_resolver_is_the_first_ipv4_server_off_loopback(tmp_path: Path, end: str) -> None:
+    others = "# caf\xe9\nnameserver 127.0.0.53\nnameserver fe80::1%eth0.10\nnameserver dns.example\n"
+    (tmp_path / "resolv.conf").write_text(f"{others}nameserver 192.0.2.53{end}\n", encoding="latin-1")
+    assert find_resolver([tmp_path / "absent", tmp_path / "resolv.conf"]) == "192.0.2.53"
 
 
 def test_lines_of_others_stay_as_they_are(tmp_path: Path) -> None:

@@ -9,8 +9,10 @@ masqueraded, so that the VM's replies return through this host.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from ipaddress import IPv4Interface, IPv4Network, collapse_addresses, ip_address
+from contextlib import suppress
+from ipaddress import IPv4Address, IPv4Interface, IPv4Network, collapse_addresses, ip_address
 from pathlib import Path
 from typing import NamedTuple
 
@@ -218,12 +220,16 @@ def is_address(text: str) -> bool:
     return "%" not in text
 
 
-def find_resolver() -> str:
+_NAMESERVER = re.compile(r"nameserver\s+([^\s#;]+)")
+_RESOLVERS = (Path("/run/systemd/resolve/resolv.conf"), Path("/etc/resolv.conf"))
+
+
+def find_resolver(paths: Iterable[Path] = _RESOLVERS) -> str:
     """This host's first IPv4 name server that is not on loopback, or "" if there is none."""
-    for path in (Path("/run/systemd/resolve/resolv.conf"), Path("/etc/resolv.conf")):
-        lines = path.read_text().splitlines() if path.exists() else []
-        for line in lines:
-            server = line.removeprefix("nameserver").strip()
-            if line.startswith("nameserver") and "." in server and not ip_address(server).is_loopback:
-                return server
+    for path in paths:
+        lines = path.read_text(errors="replace").splitlines() if path.exists() else []
+        for found in filter(None, map(_NAMESERVER.match, lines)):
+            with suppress(ValueError):
+                if not IPv4Address(found[1]).is_loopback:
+                    return found[1]
     return ""
