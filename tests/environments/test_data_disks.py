@@ -83,6 +83,7 @@ def test_a_disk_is_attached_and_detached_while_vms_run(story: Story) -> None:
     assert "shop.a has the disk data" in do(story, "rm").error
     assert not do(story, "resize", DataDisk("data", 20)).error
     assert "disks only grow" in do(story, "resize", DataDisk("data", 5)).error
+    assert "no size was given" in do(story, "resize", DataDisk("data")).error
     (domain,) = story.luc.fleet.lives("shop.a")
     assert domain.spec.disks == (DataDisk("data", 20),)
     assert not story.move("shop.a", "h3" if story.where("shop.a") != "h3" else "h2").error
@@ -96,6 +97,14 @@ def test_a_disk_is_attached_and_detached_while_vms_run(story: Story) -> None:
     assert not do(story, "rm").error
     assert DISKS + "data" not in story.luc.registry.records
     story.check()
+
+
+def test_a_disk_on_a_silent_host_gets_no_snapshot_of_its_older_copy(story: Story) -> None:
+    assert not story.run(having(environment("shop", "a"), "shop.a", DATA)).error
+    home = story.where("shop.a")
+    asked = "h1" if home != "h1" else "h2"
+    story.luc.simulation.network.cut([asked], [home])
+    assert f"which shop.a has: it may run on {home}" in do(story, "snapshot", at=asked).error
 
 
 def test_a_changed_file_attaches_and_detaches(story: Story) -> None:

@@ -36,7 +36,7 @@ from lucos.environments.survey import (
     unknown,
     ve_of,
 )
-from lucos.errors import AlreadyExists, InputError, OperationFailed, Refused, from_wire
+from lucos.errors import AlreadyExists, InputError, OperationFailed, Refused, UnknownObject, from_wire
 from lucos.model import DataDisk, Outcome, VirtualEnvironment, VmSpec
 from lucos.model.datadisk import DISKS_MAX
 from lucos.resources import claims
@@ -77,7 +77,7 @@ async def _attach(luc: Luc, request: ManageDisk, record: DiskRecord) -> Outcome:
         if spec.adopted:
             raise Refused(f"{vm} was adopted from libvirt, which looks after its disks")
         if len(spec.disks) == DISKS_MAX:
-            raise Refused(f"{vm} has {DISKS_MAX} data disks, and that is the most")
+            raise Refused(f"{vm} has the maximum of {DISKS_MAX} data disks", hint="luc disk detach frees one")
         disk = await claim_one(luc, record.disk, vm)
         disks = (*(each for each in spec.disks if each.name != name), disk)
         await record_change(luc, ve, vm, disks=disks)
@@ -116,6 +116,8 @@ async def _detach(luc: Luc, request: ManageDisk, record: DiskRecord) -> Outcome:
 
 async def _resize(luc: Luc, request: ManageDisk, record: DiskRecord) -> Outcome:
     name, vm, size_gib = record.disk.name, record.vm, request.disk.size_gib
+    if not size_gib:
+        raise InputError(f"no size was given for the disk {name}", hint=f"luc disk resize {name} 20")
     check_growth(record.disk, size_gib)
 
     def larger(before: DiskRecord | None) -> DiskRecord | None:
@@ -137,7 +139,12 @@ async def _resize(luc: Luc, request: ManageDisk, record: DiskRecord) -> Outcome:
 async def _snapshot(luc: Luc, request: ManageDisk, record: DiskRecord) -> Outcome:
     """Snapshot the disk on its VM's host, or in the store if no running VM has it."""
     disk, vm = record.disk, record.vm
-    node = locations(await luc.survey(ve_of(vm))).get(vm, "") if vm else ""
+    survey = await luc.survey(ve_of(vm)) if vm else None
+    node = locations(survey).get(vm, "") if survey else ""
+    ve = find_ve(survey, ve_of(vm)) if survey and not node else None
+    if survey and ve and vm not in ve.off and (why := hidden(survey, vm)):
+        hint = "try again when luc node ls shows its host as alive"
+        raise Refused(f"no snapshot of the disk {disk.name}, which {vm} has: {why}", hint=hint)
     if node:
         keep = partial(Checkpoint, vm=vm, note=request.note, disk=disk.name)
         answer = await luc.calls.reply(address(node, HOST), keep, CHECKPOINT_S)
@@ -216,10 +223,14 @@ async def _mark_busy(luc: Luc, record: DiskRecord, doing: str) -> None:
     """Mark the disk busy, so that no VM can attach it. Raises `Refused` if it is attached or busy."""
 
     def begun(before: DiskRecord | None) -> DiskRecord:
-        if before is None or before.vm or before.done not in ("", "create", doing):
-            who = before.vm or f"luc disk {before.done}" if before else "nobody"
+        name = record.disk.name
+        if before is None:
+            raise UnknownObject(f"the disk {name} was removed meanwhile", hint="luc disk ls shows all")
+        if before.vm:
+            raise Refused(f"{before.vm} has the disk {name}", hint=f"luc disk detach {name}")
+        if before.done not in ("", "create", doing):
             raise Refused(
-                f"{who} has the disk {record.disk.name}", hint=f"luc disk detach {record.disk.name}"
+                f"luc disk {before.done} has the disk {name}", hint="if it was interrupted, repeat it"
             )
         return replace(before, done=doing)
 
