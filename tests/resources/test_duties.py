@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import pytest
 from central_stories import Story
+from msgspec.structs import replace
 
 from lucos.actors import address
+from lucos.actors.ports import SetSpec
+from lucos.model import Constraint
 from lucos.resources.messages import HOST, SetDraining
 from lucos.resources.schedulers.entropy import EntropySettings
 from lucos.resources.schedulers.queue import QueueSettings
@@ -44,6 +47,21 @@ def test_an_overload_ends(story: Story) -> None:
     until_calm(story)
     assert story.events("violation.start")
     assert story.events("migration.end")
+
+
+def test_a_broken_rule_is_repaired(story: Story) -> None:
+    (domain,) = story.luc.fleet.lives("ve.h4a")
+    banned = replace(domain.spec, constraints=(Constraint("ban", ("ve.h4a",), ("h4",)),))
+    story.simulation.transmit("h4", "test", address("h4", HOST), SetSpec(0, banned))
+    until_calm(story)
+    assert story.luc.fleet.where("ve.h4a") not in ("", "h4")
+
+
+def test_a_violation_without_a_solution_is_reported(story: Story) -> None:
+    for node in story.luc.names:
+        drain(story, node)
+    story.pass_time(PATIENCE_S)
+    assert "h2" in {event.subject for event in story.events("violation.unresolved")}
 
 
 def test_a_draining_host_ends_up_empty(story: Story) -> None:

@@ -142,6 +142,10 @@ class Round:
         plan, why = await self._solve(problem)
         if why:
             tell_unresolved(self._world, self._survey.snapshots, why)
+        elif not plan.actions:
+            for node in sorted({vm.node or "" for vm in self._survey.others()}):
+                if self._survey.snapshots[node].node.draining:
+                    self._world.emit("violation.unresolved", node, "no other host can take it", nowhere=True)
         if why or not plan.actions:
             return False
         await self._carry_out(partial(Execution, plan, "", self._calls, self._settings.action_timeout_s))
