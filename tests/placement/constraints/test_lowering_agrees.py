@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from itertools import combinations, product
+from itertools import chain, combinations, product
 
 import msgspec
 import pytest
@@ -17,7 +17,7 @@ from lucos.model import Constraint, VmState
 from lucos.model.signature import Modes
 from lucos.placement.arrays import KILLED, READY, RUNNING, SLEEPING, Arrays
 from lucos.placement.cluster import Cluster
-from lucos.placement.constraints import KINDS, SIGNATURES
+from lucos.placement.constraints import KINDS, SIGNATURES, Kind
 from lucos.placement.constraints.schedules import Scheduled
 from lucos.placement.moment import Moment
 from lucos.placement.problem import Problem
@@ -99,6 +99,26 @@ def test_the_lowering_allows_what_the_checker_allows(kind: str, data: st.DataObj
         may = allowed(arrays, place, online)
         assert not (may and breach), f"{rule} is allowed: {moment.hosts}, but {breach}"
         assert not (exact and not may and breach is None), f"{rule} is forbidden: {moment.hosts}"
+
+
+@pytest.mark.parametrize("kind", SPATIAL)
+@QUICK
+@given(data=st.data())
+def test_attributes_of_a_kind_agree_with_its_checker(kind: str, data: st.DataObject) -> None:
+    rule, cluster = drawn(data, kind)
+    arrays, meaning, start = arrays_of(Problem(cluster, (rule,))), KINDS[kind], beginning(cluster)
+    assert meaning.direct == (type(meaning).admits is not Kind.admits)
+    for place, online in results(arrays, nodes_may_change=False):
+        if meaning.broken(rule, moment_of(arrays, place, online, start)):
+            continue
+        where = {arrays.vms[vm]: arrays.nodes[node] for vm, node in place.items()}
+        sets = [{where[vm] for vm in vms if vm in where} for vms in rule.sets or zip(rule.vms)]
+        used, named = set().union(*sets), {*rule.nodes, *chain(*rule.groups)}
+        assert not meaning.gathers or len(used) <= 1
+        assert not meaning.separates or len(used) == sum(map(len, sets))
+        assert not (meaning.confines and named) or used <= named
+        assert not meaning.excludes or not used & named
+        assert not meaning.closes or named.isdisjoint(where.values())
 
 
 @pytest.mark.parametrize("kind", [name for name in SPATIAL if SIGNATURES[name].modes is Modes.BOTH])

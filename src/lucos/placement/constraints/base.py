@@ -52,7 +52,7 @@ class Kind:
     fewest: ClassVar[int] = 1
     """With fewer VMs, or sets of VMs, the rule always holds."""
     confines: ClassVar[bool] = False
-    """Its VMs may run only on the nodes that it names."""
+    """Its VMs may run only on the nodes that it names, if it names any."""
     excludes: ClassVar[bool] = False
     """Its VMs may not run on the nodes that it names."""
     closes: ClassVar[bool] = False
