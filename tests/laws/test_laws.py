@@ -15,6 +15,7 @@ SCHEDULERS = (DVMS, RING, DVMS, ENTROPY, DVMS, RING, DVMS, SNOOZE)
 
 
 def test_laws_hold_through_a_random_life(law_seed: int) -> None:
+    print(f"replay: pytest tests/laws/test_laws.py --law-seed {law_seed} -s")
     life = RandomLife(law_seed, scheduler=SCHEDULERS[law_seed % len(SCHEDULERS)])
     life.start()
     life.live(45.0)

@@ -87,13 +87,12 @@ class Laws:
 
     def fail(self, law: int, text: str) -> None:
         """A law does not hold now: raise, or note it."""
-        seed, now_s = self._simulation.seed, self._simulation.now_s
-        told = f"law {law} broken at {now_s:.3f} s: {text}"
+        told = f"law {law} broken at {self._simulation.now_s:.3f} s: {text}"
         if self._mode == "light":
             if len(self.broken) < BROKEN_MAX and told not in self.broken:
                 self.broken.append(told)
             return
-        raise LawBroken(f"{told}\nreplay: pytest tests/laws/test_laws.py --law-seed {seed} -s")
+        raise LawBroken(told)
 
     # --- what is heard ------------------------------------------------------------------------------
 

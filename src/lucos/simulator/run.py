@@ -276,6 +276,4 @@ def _run_luc(
             return run.summary()
         except LawBroken as error:
             words = f"{scenario.name} with seed {seed}: {error}"
-            raise OperationFailed(
-                words.partition("\n")[0], hint="luc sim replay shows what led to it"
-            ) from None
+            raise OperationFailed(words, hint="luc sim replay shows what led to it") from None
