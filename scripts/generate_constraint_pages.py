@@ -59,6 +59,10 @@ Write one module in `src/lucos/placement/constraints`; nothing else has to know 
 4. `mistakes`: what can be wrong in a rule beyond its signature.
 5. `broken` (at an instant) or `broken_by_plan` (when actions run): the checker's side, on names.
 6. `prepare` and `lower`: the solver's side, on arrays, in the forms of `primitives.py`.
+7. The attributes of `Kind` in `base.py`: what checker, planner and hosts may assume of the rule.
+
+A rule that no primitive can express, such as "at most three of these VMs on a node", needs a new primitive.
+That is work on the solver: `mypy` names the places in `placement/searching` that must handle it.
 
 `tests/placement/constraints` compares both sides on every result of tiny clusters, for every kind that is
 there. `scripts/generate_constraint_pages.py` writes these pages.
@@ -153,6 +157,9 @@ def main() -> int:
         print(f"{'out of date' if check else 'wrote'}: docs/constraints/{path.name}")
         if not check:
             path.write_text(text)
+    for path in () if check else {*PAGES.iterdir()} - {PAGES / name for name in files()}:
+        print(f"deleted: docs/constraints/{path.name}")
+        path.unlink()
     return 1 if check and stale else 0
 
 
