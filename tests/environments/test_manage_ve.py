@@ -195,7 +195,7 @@ def test_what_was_done_but_not_recorded_is_said(story: Story) -> None:
     story.luc.registry.unavailable = True
     answer = story.wait(call)
     assert answer.error == "shop: done on its hosts, but registry: the registry does not answer h1"
-    assert answer.hint == "ask for it again when the registry answers"
+    assert answer.hint == "repeat the command when the registry answers"
     story.luc.registry.unavailable = False
     assert story.manage("kill", "shop").outcomes[0].state == "lost"
     assert story.is_stopped()

@@ -46,12 +46,12 @@ def test_a_file_puts_vms_on_a_lan() -> None:
         ("192.0.2.50/24", "192.0.2.50", 'on a LAN it is like address = "192.0.2.50/24"'),
         ("192.0.2.50/24", "192.0.2.254/24", "192.0.2.255, for shop.web2, is no address of a machine"),
         ("192.0.2.1", "198.51.100.1", "'198.51.100.1' is no address in 192.0.2.0/24"),
-        ('lan = "office"\naddress', "address", "a gateway goes with lan and address"),
+        ('lan = "office"\naddress', "address", "gateway needs lan and address"),
         ('db"\nlan = "office"', 'db"\nlan = "Office 1"', "1 to 10 of a-z, digits and -"),
         (
             'db"\nlan = "office"',
             'db"\nlan = "office"\naddress = "192.0.2.51/24"',
-            "192.0.2.51 is for shop.web2 already",
+            "shop.web2 already has 192.0.2.51",
         ),
     ],
 )
@@ -135,7 +135,7 @@ mac = "0050.56aa.bb02"
     [
         ("0050.56aa.bb02", "00:50:56", "16:1: '00:50:56' is no MAC address"),
         ("0050.56aa.bb02", "01:00:5e:00:00:01", "16:1: 01:00:5e:00:00:01 is a multicast or reserved"),
-        ("bb02", "bb01", "16:1: 00:50:56:aa:bb:01 is for edge.router already"),
+        ("bb02", "bb01", "16:1: edge.router already has 00:50:56:aa:bb:01"),
         ('"router"', '"router"\ncount = 2', "13:1: 2 VMs cannot share a MAC address"),
         ("[network]", "", "12:1: vm.mac needs a network"),
         ('lan = "office"', 'address = "192.0.2.9/24"', "14:1: a card without a LAN has no address"),

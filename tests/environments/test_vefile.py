@@ -113,7 +113,7 @@ def test_a_count_of_one_is_numbered() -> None:
         ),
         (ONE + 'address = "10.1.0.2"\n', "6:1: an address needs a range"),
         (PORT + 'address = "192.0.2"\n', "9:1: publish.address: must be an IPv4 address, not '192.0.2'"),
-        (PORT + 'address = "127.0.0.1"\n', "9:1: 127.0.0.1 is no address that a host can have for others"),
+        (PORT + 'address = "127.0.0.1"\n', "9:1: 127.0.0.1 is a loopback, multicast or reserved address"),
         (PORT + PORT.removeprefix(ONE), "10:1: port 443 is published twice"),
         (ONE + 'allow = ["tcp/80"]\n', "6:1: vm.allow needs a network"),
         (NET + 'allow = ["http"]\n', "7:1: network.allow: must be a protocol and port, such as tcp/22"),

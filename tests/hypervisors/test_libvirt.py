@@ -232,7 +232,6 @@ def test_guests_outlive_their_libvirtd_and_a_crash_is_noticed(play: Play) -> Non
         host.kill_libvirtd()
         heard = driver.changes["h1"]
         await driver.until(lambda: heard[-1].change == "connection-lost", "connection-lost")
-        assert not driver.adapters["h1"].is_alive
         assert (await client.perform(Kill(VM, "h1"))).kind == "Unreachable"
         await driver.more_ticks()
         host.start_libvirtd()

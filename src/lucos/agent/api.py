@@ -117,7 +117,8 @@ class Api:
             if isinstance(request, Connect):
                 node, called = await self._in_any_case(request, self._operations.called)
                 if self._carried >= CARRIED_MAX:
-                    raise Refused(f"the agent already carries {CARRIED_MAX} connections", hint="end some")
+                    hint = "close some consoles or connections to VMs"
+                    raise Refused(f"the agent already carries {CARRIED_MAX} connections", hint=hint)
                 vm = await call_from(self._agent, node, called)
                 self._carried += 1
                 try:

@@ -29,6 +29,7 @@ QUICK_S = 3.0
 ANSWER_BYTES_MAX = 32 * 1024 * 1024
 ARCHIVE_BYTES_MAX = 2**30
 _TOO_LARGE = "too large: luc cp copies up to 1 GiB; luc forward --help shows how scp reaches VMs"
+_FULL = "/var/tmp or the memory of the guest may be full"
 Progress = Callable[[str, int, int], None]
 
 
@@ -78,7 +79,8 @@ class _Guests:
         results = self._client.call(request, answer_timeout_s=None)
         for ran in results:
             if ran.code != 0:
-                failed[ran.vm] = ran.error or ran.err.strip().partition("\n")[0][:200]
+                said = ran.error or ran.err.strip().partition("\n")[0][:200]
+                failed[ran.vm] = said or f"exit code {ran.code} without a message: {_FULL}"
         return {ran.vm: b64decode(ran.out) for ran in results if ran.code == 0}
 
 

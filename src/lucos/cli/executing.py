@@ -71,7 +71,11 @@ def execute(
     else:
         # The time-out is that of each VM, and some wait for their turn.
         request = requests.Exec(target, line, timeout_s, parallel)
-        results = Client(socket).call(request, answer_timeout_s=None)
+        try:
+            results = Client(socket).call(request, answer_timeout_s=None)
+        except KeyboardInterrupt:
+            say("the command goes on in the guests where it has begun")
+            raise
     if output is Format.TABLE and len(results) == 1 and not each:
         _print(results[0])
     else:
@@ -121,7 +125,7 @@ def _print(ran: GuestRan) -> None:
         stream.write(plain(text) if stream.isatty() else text)
         stream.flush()
     if ran.error and ran.code is not None:
-        say(one_line(ran.error))
+        say(f"\n{ran.vm}: {one_line(ran.error)}")
 
 
 def _error(ran: GuestRan) -> str:

@@ -52,7 +52,7 @@ def ve_name(vm: str, asked: str = "") -> str:
     plain = unicodedata.normalize("NFKD", vm).encode("ascii", "ignore").decode().lower()
     name = re.sub(r"[^a-z0-9]+", "-", plain).strip("-")[:NAME_MAX].strip("-")
     if asked or not name:
-        what = f"{asked!r} is no name for a VE" if asked else f"{vm!r} has no letter for the name of a VE"
+        what = f"{asked!r} is not a valid VE name" if asked else f"no VE name can be derived from {vm!r}"
         raise InputError(what, hint=f"--ve NAME gives it one: {VE_NAME_RULE}")
     return name
 
@@ -68,7 +68,7 @@ async def adopt(luc: Luc, request: AdoptVm) -> tuple[Outcome, ...]:
     ve = _environment(name, node, spec)
     if not known:
         # A known VM has a record already: it or its host was off, and only libvirt has managed it since.
-        hint = f"--ve gives that of {request.vm} another name"
+        hint = f"choose another name for the VE of {request.vm} with --ve NAME"
         if find_ve(survey, name):
             raise AlreadyExists(f"a VE called {name} exists already", hint=hint)
         await create(luc.calls, ve)
@@ -78,7 +78,7 @@ async def adopt(luc: Luc, request: AdoptVm) -> tuple[Outcome, ...]:
         answers = await luc.act(boot, {spec.id: node}, "taken over from libvirt", specs={spec.id: spec})
         answer = answers[spec.id]
         if answer is None:
-            hint = f"it goes on by itself when {node} answers; luc release {name} ends that"
+            hint = f"the adoption continues when {node} answers; luc release {name} cancels it"
             raise Unreachable(f"{node} did not answer", hint=hint)
         if not answer.ok:
             if not known:

@@ -92,7 +92,7 @@ async def _record(luc: Luc, checkpoint: VeCheckpoint) -> None:
     except LucError as error:
         counts, why = False, error.message
     if not counts:
-        raise OperationFailed(f"the checkpoint does not count: {why}", hint="try again")
+        raise OperationFailed(f"the checkpoint was not recorded: {why}", hint="try again")
 
 
 async def remove_checkpoint(luc: Luc, request: RemoveCheckpoint) -> tuple[Outcome, ...]:
@@ -108,6 +108,6 @@ async def remove_checkpoint(luc: Luc, request: RemoveCheckpoint) -> tuple[Outcom
         try:
             await forget(luc.calls, [each for each in found if each.void or each is chosen])
         except LucError as error:
-            hint = "ask for it again: what is left of it goes then"
+            hint = "repeat the command to delete the rest"
             raise from_wire(error.kind, error.message, hint) from None
     return tuple(Outcome(vm, True, image=image) for vm, image in chosen.disks.items())

@@ -104,7 +104,7 @@ async def newest(calls: Calls, ve: VirtualEnvironment) -> Origins:
             had = ((disk.kept, last[vm.id].disks) for vm in ve.vms if vm.id in last for disk in vm.disks)
             data = {image: versions[image] for image, versions in had if image in versions}
             return Origins(images, memory | asleep, asleep, data)
-    raise Unreachable(f"others make checkpoints of {ve.name} all the time", hint="try again")
+    raise Unreachable(f"other checkpoints of {ve.name} keep getting in the way", hint="try again")
 
 
 def has_all_disks(checkpoint: VeCheckpoint, vm: VmSpec) -> bool:

@@ -123,7 +123,7 @@ def _check_form(data: str, name: str, wrong: Wrong) -> None:
 def _check_parts(data: str, wrong: Wrong) -> None:
     message = message_from_string(data)
     if message.get_content_maintype() == "multipart" and not message.is_multipart():
-        raise wrong("user_data", "its parts are not found", "each begins with -- and the boundary")
+        raise wrong("user_data", "the multipart data has no parts", "each begins with -- and the boundary")
     for number, part in enumerate(message.walk()):
         if part.get_content_type() == "text/cloud-config":
             content = part.get_payload(decode=True)

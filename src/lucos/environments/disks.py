@@ -23,7 +23,8 @@ async def discard(luc: Luc, vms: Sequence[str], *, keep: bool) -> dict[str, str]
     answer = await luc.calls.reply(HYPERVISOR, partial(Discard, vms=tuple(vms), keep=keep), DISCARD_S)
     if answer is None or not answer.ok:
         why = answer.error if answer else "no answer in time"
-        raise OperationFailed(f"the disks of {vms[0].partition('.')[0]} cannot be deleted now: {why}")
+        hint = "repeat the command; luc doctor checks the store"
+        raise OperationFailed(f"the disks of {vms[0].partition('.')[0]} cannot be deleted: {why}", hint=hint)
     return dict(zip(vms, answer.images, strict=False))
 
 

@@ -31,7 +31,7 @@ async def address_vjobs(luc: Luc, request: AddressVjobs, sender: str) -> None:
         survey, vjobs = await luc.look(), []
         for vjob in request.vjobs:
             if vjob.network and vjob.network.uplink and vjob.network.subnet:
-                why = "hosts could not tell the jobs of one range apart"
+                why = "jobs with an uplink cannot share a subnet"
                 raise Refused(f"{vjob.name} has an uplink and a subnet: {why}", hint="leave subnet out")
             ve = await give_addresses(
                 luc, survey, VirtualEnvironment(vjob.name, vjob.vms, network=vjob.network)

@@ -97,7 +97,7 @@ class Cards:
 
     def _take(self, field: str, lan: str, address: str, vm: str, fault: Fault) -> None:
         if other := self._owners.get((lan, address)):
-            raise fault(field, f"{address} is for {other} already", "")
+            raise fault(field, f"{other} already has {address}", "")
         self._owners[lan, address] = vm
 
 
@@ -128,7 +128,7 @@ def _check_gateway(card: CardTable, fault: Fault) -> None:
         return
     if not (card.lan and card.address):
         hint = "DHCP, or network.uplink, gives another"
-        raise fault("gateway", "a gateway goes with lan and address", hint)
+        raise fault("gateway", "gateway needs lan and address", hint)
     hosts = _address(card, fault).network
     try:
         known = IPv4Address(card.gateway) in hosts

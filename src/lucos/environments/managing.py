@@ -116,7 +116,7 @@ async def manage(luc: Luc, request: ManageVms) -> tuple[Outcome, ...]:
         if verb == "remove" and ve is not None and len(done) == len(vms):
             # Delete the checkpoints too: their disks are gone.
             await forget(luc.calls, await read(luc.calls, name))
-        hint = "ask for it again when the registry answers"
+        hint = "repeat the command when the registry answers"
         with suppress(Gone):
             await amend(luc.calls, name, change, f"{target}: done on its hosts, but ", hint)
         if event == "remove" and record and record.publish and len(done) == len(record.vms):

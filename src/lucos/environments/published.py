@@ -193,7 +193,7 @@ async def _free(calls: Calls, addresses: set[str]) -> None:
 
 def _check_room(after: Published, others: int) -> None:
     if len(after.ports) + len(after.at) > PORTS_MAX:
-        raise Refused(f"VEs of this LUC publish {others} ports, and {PORTS_MAX} are the most")
+        raise Refused(f"VEs of this LUC publish {others} ports; the limit is {PORTS_MAX}")
     if len(after.addresses) > ADDRESSES_MAX:
         raise Refused(f"VEs of this LUC can publish ports at {ADDRESSES_MAX} addresses at most")
 

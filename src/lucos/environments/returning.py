@@ -78,7 +78,7 @@ async def wake(luc: Luc, request: WakeVms) -> tuple[Outcome, ...]:
         if ve.state not in (VeState.RUNNING, VeState.PAUSED):
             return ()
         if any(view.frozen for view in suspended.values()):
-            raise Refused(f"{here} has yet to record which VMs it has")
+            raise Refused(f"{here} has not renewed its ownership records yet")
         wakes = {vm: (Resume(vm, here), f"{here} is back") for vm in suspended if vm not in ve.leaving}
         woken = await _order(luc, wakes, VmState.RUNNING)
         pauses = {o.vm: (Pause(o.vm, here), "its VE is paused") for o in woken if o.ok}

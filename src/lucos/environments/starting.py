@@ -70,7 +70,7 @@ async def _start_again(
 ) -> tuple[Outcome, ...]:
     """Restart a stopped VE with its existing disks and the settings in its current file."""
     if left := {vm.id for vm in known.vms} - {vm.id for vm in ve.vms}:
-        hint = f"luc apply does without it, and keeps its disk as an image; luc start {ve.name} starts it"
+        hint = f"luc apply removes it, and keeps its disk as an image; luc start {ve.name} starts all VMs"
         raise Refused(f"{ve.name} has the VM {min(left)}, which the file does not describe", hint=hint)
     check_disks(known, ve)
     check_placeable(survey, ve)

@@ -195,7 +195,7 @@ def check_placeable(survey: Surveyed, ve: VirtualEnvironment) -> None:
         raise InputError(f"{ve.name} has no VM", hint="a VE needs at least one")
     other = spelled(ve.name, (known.name for known in survey.ves))
     if other not in ("", ve.name):
-        raise AlreadyExists(f"a VE called {other} exists already", hint="letter case makes no other name")
+        raise AlreadyExists(f"a VE called {other} exists already", hint="choose another: names ignore case")
     where = locations(survey)
     for vm in ve.vms:
         if vm.adopted:

@@ -110,7 +110,7 @@ def with_lan_rules(
 
 def _rules(allow: Sequence[str], place: tuple[str, int, str], places: Places) -> tuple[str, ...]:
     if len(allow) > RULES_MAX:
-        raise places.error(f"{len(allow)} rules are too many: {RULES_MAX} are the most", *place)
+        raise places.error(f"{len(allow)} rules are too many; the limit is {RULES_MAX}", *place)
     for text in allow:
         try:
             rule_of(text)
@@ -162,7 +162,7 @@ def _own_address(text: str, index: int, places: Places) -> str:
     place = ("publish", index, "address")
     address = _parse(IPv4Address, text, "an IPv4 address", places, place)
     if address.is_loopback or address.is_multicast or address.is_unspecified or address.is_reserved:
-        raise places.error(f"{address} is no address that a host can have for others", *place)
+        raise places.error(f"{address} is a loopback, multicast or reserved address", *place)
     return str(address)
 
 

@@ -34,7 +34,7 @@ from lucos.resources import claims
 from lucos.resources.execution import nodes_of
 from lucos.resources.repair import why_not
 
-GOES_ON = "it goes on by itself: luc ve ls shows when it runs"
+GOES_ON = "the reconciler tries again; luc ve ls shows when it runs"
 
 
 class Waking:

@@ -174,7 +174,7 @@ class Custody:
 
         def renewed(why: str) -> None:
             if why or not self._seen:
-                self._stepped_aside(why or f"it is not known yet what runs on {self._world.node}")
+                self._stepped_aside(why or f"{self._world.node} has not read its VMs yet")
             else:
                 self._mend()
 
@@ -200,7 +200,7 @@ class Custody:
     def _have_lease(self, then: Callable[[str], None]) -> None:
         if not self._seen:
             # A frozen VM of the same name may be here, and taking ownership would unfreeze it.
-            then(f"it is not known yet what runs on {self._world.node}")
+            then(f"{self._world.node} has not read its VMs yet")
             return
         if not self._beating:
             self._beating = True

@@ -97,7 +97,7 @@ def short_of(snapshots: Mapping[str, Snapshot], policy: RepairPolicy = POLICY) -
     lacking_pct = lack_pct(snapshots, policy)
     if lacking_pct <= 0.0:
         return ""
-    return f"{len(snapshots)} nodes may take {lacking_pct:.0f} % CPU less than must leave those in need"
+    return f"{len(snapshots)} nodes lack {lacking_pct:.0f} % CPU to relieve the overloaded ones"
 
 
 def lack_pct(snapshots: Mapping[str, Snapshot], policy: RepairPolicy) -> float:

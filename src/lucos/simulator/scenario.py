@@ -91,7 +91,7 @@ class ArrivalsTable(Table, frozen=True):
 class OwnersTable(Table, frozen=True):
     """[owners]: the VMs of [vms] are in `ves` VEs of equal size, and hosts run the whole agent for them.
 
-    The owner of each has it started within the first `interval_s`. Then each `interval_s` on the mean the
+    The owner of each has it started within the first `interval_s`. Then each `interval_s` on average the
     owner has it changed (a VM more or less, another rule), suspended and resumed, or stopped and started.
     """
 

@@ -279,4 +279,4 @@ class Campaign:
     def check_checkpoints(self) -> None:
         """Check that each acknowledged checkpoint exists with all its data."""
         self.report.checkpoints_lost += self._ground.lost_checkpoints(self._checkpoints)
-        self._say(f"{len(self._checkpoints)} checkpoints were acknowledged; all their data was read")
+        self._say(f"{len(self._checkpoints)} checkpoints were acknowledged, and have been checked")
