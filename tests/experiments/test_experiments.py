@@ -9,11 +9,20 @@ import sys
 from pathlib import Path
 
 import pytest
+from matplotlib.figure import Figure
 from pyarrow import parquet
 
+from lucos import __version__
+from lucos.agent import requests
+from lucos.agent.protocol import Info
 from lucos.cli.main import main
 from lucos.errors import InputError, LucError, OperationFailed, Refused
-from lucos.experiments import Experiment, Results, fit
+from lucos.experiments import Experiment, Results, fit, write_report
+from lucos.experiments.real import Lab
+from lucos.experiments.report import missing_of
+from lucos.experiments.testbeds import Simulator
+from lucos.simulator.compare import Spread
+from lucos.simulator.plots import draw_series
 
 ROOT = Path(__file__).parents[2]
 MOVES = """\
@@ -165,7 +174,7 @@ def test_only_failed_runs_are_done_again() -> None:
     assert sorted(row["calls.value"] for row in experiment.run("out").rows()) == list(range(1, 9))
     with pytest.raises(Refused, match="another experiment is running"):
         experiment.run("out", say=lambda _: experiment.run("out"))
-    with pytest.raises(InputError, match="other settings: step"):
+    with pytest.raises(InputError, match=r"other settings: command of step 1 \(sum\)$"):
         Experiment(written(LOCAL.replace("6", "7"))).run("out")
 
 
@@ -195,6 +204,8 @@ def test_the_report_has_intervals_and_published_results(capsys: pytest.CaptureFi
         ("[hosts]", "[host]", "did you mean hosts"),
         ('"h1"', '"h3"', "no host h3"),
         ("at_once = 4", 'vms = "db*"', "x.toml:23:1: no VM is called db"),
+        ("at_once = 4", "count = 3", "count is 3, and the VE has only 1 VM$"),
+        ("at_once = 4", 'count = 3\nvms = "w*"', r"count is 3, and w\* matches only 1 VM$"),
         ("at_once = 4", "for_s = 4", "migrate has no field for_s"),
         ('"move"', '"deploy"', "two steps"),
         ('"migrate"\nat_once = 4', '"deploy"', "migrate needs a fleet"),
@@ -217,9 +228,100 @@ def test_shipped_and_shown_files_load() -> None:
         assert len(Experiment(file).runs) > 1
 
 
+def test_the_python_example_works() -> None:
+    page = (ROOT / "docs/experiments.md").read_text()
+    shown = dict(re.findall(r"```(toml experiment|python)\n(.*?)```", page, re.DOTALL))
+    Path("moves.toml").write_text(shown["toml experiment"])
+    exec(shown["python"], {})
+    assert Path("results/mine/report.html").exists()
+
+
+def test_a_failure_is_reported_until_its_run_succeeds(capsys: pytest.CaptureFixture[str]) -> None:
+    written(LOCAL.replace("test !", ": '<i>'; test !"))
+    Path("broken1").touch()
+    assert luc("run x.toml --set n=1 -o out") == 6
+    assert "luc experiment report out " in capsys.readouterr().err
+    for line in ("report out --parquet", "run x.toml --set n=3 -o out", "report out"):
+        assert luc(line) == 0
+        assert re.search(r"4 runs failed\n  n = 1, sign = \*, repeat 1, 2: .*code 1", capsys.readouterr().out)
+    page = Path("out/report.html").read_text()
+    assert re.search(r"<li>n = 1, sign = /, repeat 1, 2: step sum: [^<]*&lt;i&gt;", page)
+    assert "<i>" not in page
+    assert luc("report out --format json") == 0
+    assert "4 runs failed" in capsys.readouterr().err
+    Path("broken1").unlink()
+    results = Experiment("x.toml", {"n": 1, "repeat": 1}).run("out")
+    assert ([failure.seed for failure in results.failures], results.missing) == ([2, 2], 2)
+    assert len(list(Path("out").rglob("failure.json"))) == 2
+
+
+def test_many_long_failures_are_cut_and_end_with_their_settings() -> None:
+    file = written(LOCAL.replace("test !", f"exit 1; {'x' * 5000}"))
+    with pytest.raises(OperationFailed):
+        Experiment(file, {"n": list(range(10))}).run("out")
+    lines = missing_of(Results("out"))
+    assert (lines[0], lines[-1][:11]) == ("40 runs failed", "and 20 more")
+    assert len("".join(lines)) < 4000
+    assert not Experiment(written(LOCAL)).run("out").missing
+
+
+def test_the_page_shows_the_set_up_and_series_that_coincide() -> None:
+    results = Experiment(written(MOVES), {"guests": [1, 2], "size": 100, "repeat": 2}).run(
+        "out", simulated=True
+    )
+    page = write_report(results)[0].read_text()
+    for part in (
+        f"<th>luc</th><td>{__version__}<",
+        "count = 2, cpus = 0.5",
+        "{{link}} MiB/s",
+        "<th>step 2</th><td>migrate: name = move, at_once = 4<",
+        "A mean without ± is",
+    ):
+        assert part in page
+    axes = Figure().subplots()
+    draw_series(axes, [(name, "1", Spread(1.0)) for name in "abcdefg"])
+    assert len({series[0].get_marker() for series in axes.containers}) == 7
+
+
+def test_a_lab_tells_whether_it_emulates(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def call(_: Lab, request: requests.Info) -> Info:
+        return Info("node", request.name, facts={"accel": "tcg"})
+
+    monkeypatch.setattr(Lab, "call", call)
+    monkeypatch.setattr(Simulator, "accel", lambda _: Lab(Path()).accel())
+    results = Experiment(written(MOVES), ONE).run("out", simulated=True)
+    assert "with emulation" in write_report(results)[0].read_text()
+
+
+def test_simulated_guests_rewrite_only_16_mib() -> None:
+    text = MOVES.replace('"w"', '"w"\nworkload = "dirty:200"') + "[hypervisor]\nsetup_s = 0\n"
+    sets = ONE | {"guests": 1}
+    (row,) = Experiment(written(text), sets).run("out", simulated=True).rows()
+    assert row["move.traffic_mib"] == pytest.approx(100 + 16)
+    with pytest.raises(OperationFailed, match="dirtied too fast") as caught:
+        Experiment(written(text + "dirty_set_mib = 0\n"), sets).run("all", simulated=True)
+    assert "post_copy" in caught.value.hint
+
+
+@pytest.mark.parametrize(
+    ("workload", "size", "field"), [("cpu:40", 100, "overcommit or cpus"), ("idle", 600, "memory_mib")]
+)
+def test_a_full_host_names_the_setting_that_helps(workload: str, size: int, field: str) -> None:
+    text = MOVES.replace('"w"', f'"w"\nworkload = "{workload}"')
+    with pytest.raises(OperationFailed, match="has no room") as caught:
+        Experiment(written(text), ONE | {"size": size}).run("out", simulated=True)
+    assert caught.value.hint.startswith(
+        f"raise {field} of [hosts]; changed settings need another folder (-o)"
+    )
+
+
 def test_the_fit_finds_known_terms_and_cannot_see_held_out_runs() -> None:
     text = MOVES + "[hypervisor]\nsetup_s = 2\nsetup_cpu_s = 0.2\nused_base_mib = 30\nused_share = 0.3\n"
     Experiment(written(text), {"guests": [1, 4], "link": 20}).run("out", simulated=True)
+    with pytest.raises(InputError, match="out has results of the simulator"):
+        fit(Results("out"))
+    heading = Path("out/experiment.json")
+    heading.write_text(heading.read_text().replace("the simulator", "a lab"))
     assert luc("fit out -o model.toml") == 0
     again = Experiment(written(MOVES), {"guests": 3, "size": 150, "link": 20}, model="model.toml")
     (row,) = again.run("again", simulated=True).rows()

@@ -94,7 +94,7 @@ def run(
         raise
     finally:
         signal.signal(signal.SIGTERM, before)
-    show(results.rows(), output, lambda: _lines(results))
+    _show(results, output)
     say(f"luc experiment report {shlex.quote(str(directory))} writes plots and CSV files")
 
 
@@ -108,7 +108,7 @@ def report(
     from lucos.experiments import Results, write_report
 
     results = Results(directory)
-    show(results.rows(), output, lambda: _lines(results))
+    _show(results, output)
     with working("writing the report"):
         written = write_report(results, parquet=parquet)
     say(f"wrote {', '.join(map(str, written))}")
@@ -140,13 +140,20 @@ def fit(
             raise InputError(f"cannot write {model}: {error.strerror}") from None
 
 
+def _show(results: Results, output: Format) -> None:
+    from lucos.experiments.report import missing_of
+
+    missing = "\n  ".join(missing_of(results))
+    show(results.rows(), output, lambda: _lines(results) + ["", missing] * bool(missing))
+    if missing and output is not Format.TABLE:
+        say(missing)
+
+
 def _lines(results: Results) -> list[str]:
     from lucos.experiments.file import label_of
     from lucos.experiments.report import caption_of, cells_of, figures_by_step, measure_of
 
     lines = [f"{results.heading.about.name}: {caption_of(results)}"]
-    if results.missing:
-        lines.append(f"{results.missing} runs failed or are not done.")
     for step, figures in figures_by_step(results).items():
         head, *rows = cells_of(results, figures)
         columns = [

@@ -112,12 +112,18 @@ class Published(msgspec.Struct, frozen=True):
     over: dict[str, Value] = {}
 
 
+class Model(FleetSettings, frozen=True):
+    """The simulated hypervisor, with the memory that `dirty:` rewrites in the mini guest."""
+
+    dirty_set_mib: Annotated[float, Meta(ge=0, le=1e9)] = 16.0
+
+
 class Tables(msgspec.Struct, frozen=True):
     experiment: About
     step: Annotated[tuple[Step, ...], Meta(max_length=1000)] = ()
     hosts: Hosts | None = None
     scheduler: SchedulerSettings = SchedulerSettings("none")
-    hypervisor: FleetSettings = FleetSettings()
+    hypervisor: Model = Model()
     published: tuple[Published, ...] = ()
 
 

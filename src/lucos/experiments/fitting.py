@@ -18,6 +18,7 @@ from lucos.actors.simulated import Simulation
 from lucos.errors import InputError
 from lucos.experiments.file import label_of
 from lucos.experiments.results import Batch, Guest, Results
+from lucos.experiments.testbeds import Simulator
 from lucos.hypervisors.simulated_fleet import SimulatedFleet
 from lucos.hypervisors.simulated_host import FleetSettings
 from lucos.model import Boot, Migrate, Resources, VmSpec
@@ -63,7 +64,13 @@ class Fit(msgspec.Struct, frozen=True):
 
 
 def fit(*results: Results) -> Fit:
-    """Raises `InputError` when fewer than two combinations have migrations or boots."""
+    """Raises `InputError` at simulated results, or unless two combinations have migrations or boots."""
+    for each in results:
+        if each.heading.testbed == Simulator.title:
+            raise InputError(
+                f"{each.directory} has results of the simulator, which say nothing about real guests",
+                hint="luc experiment run FILE without --simulated makes results to fit to",
+            )
     found = Fit({}, [])
     for kind in _START:
         by_combination: dict[tuple[str, str], list[Batch]] = {}

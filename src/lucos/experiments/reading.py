@@ -21,6 +21,7 @@ from lucos.experiments.file import EVERY_STEP, RUNS_MAX, STEP_FIELDS, Run, Step,
 from lucos.hypervisors.simulated_host import FleetSettings
 from lucos.model.names import matches
 from lucos.model.workload import check_workload
+from lucos.plain import counted
 from lucos.texts import read_text, suggestion
 from lucos.tomlfile import Document
 
@@ -174,7 +175,8 @@ def _wrong_targets(step: Step, run: Run) -> Iterator[tuple[str, str]]:
         if not found:
             yield "vms", f"no VM is called {step.vms}; the first one is {run.vms[0].id}"
         if found < (step.count or 0):
-            yield "count", f"count is {step.count}, and only {found} VMs are called {step.vms}"
+            which = "the VE has" if step.vms == "*" else f"{step.vms} matches"
+            yield "count", f"count is {step.count}, and {which} only {counted(found, 'VM')}"
     if step.hosts and not fnmatch.filter(run.hosts.names, step.hosts):
         yield "hosts", f"no host is called {step.hosts}; there are h1 to h{run.hosts.count}"
     if step.do == "fault" and not run.spared:

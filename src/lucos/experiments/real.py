@@ -182,6 +182,11 @@ class Lab(RunningLuc):
         (lab.lab_kill if kind == "host killed" else lab.kill_agent)(name, host)
         return partial(lab.lab_revive, name, host)
 
+    async def accel(self) -> str:
+        with suppress(LucError):
+            return str((await self.call(requests.Info("@h1"))).facts.get("accel", ""))
+        return ""
+
     def sent_mib(self) -> float:
         return sum(map(network.sent_bytes, self._record.hosts)) / 2**20
 

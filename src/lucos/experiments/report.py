@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import csv
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from html import escape
 from pathlib import Path
 from typing import Any
@@ -11,22 +11,56 @@ from typing import Any
 import msgspec
 
 from lucos.errors import InputError
-from lucos.experiments.file import Published, Value, label_of
+from lucos.experiments.file import Hosts, Model, Published, Value, label_of
+from lucos.experiments.real import Lab
 from lucos.experiments.results import Results
-from lucos.plain import counted
+from lucos.experiments.testbeds import Simulator
+from lucos.plain import counted, listed, one_line
 from lucos.simulator.compare import Spread
 from lucos.simulator.parquet import write_table
 from lucos.simulator.plots import RED, draw, draw_series
 from lucos.simulator.report import REPORT, document, section
+from lucos.simulator.sweep import FAILURE
 
 Points = Sequence[tuple[dict[str, Value], Spread]]
+_FAILURES_MAX = 10
+_TEXT_MAX = 300
+_ACCELS = {"kvm": "KVM", "tcg": "emulation (no KVM)"}
 
 
 def caption_of(results: Results) -> str:
-    said = "Each combination ran once, so there are no confidence intervals."
-    if any(row.runs > 1 for row in results.combinations()):
+    rows = results.combinations()
+    said = (
+        "Each combination ran once, so there are no confidence intervals." if rows else "None has a result."
+    )
+    if any(row.runs > 1 for row in rows):
         said = "Means over repetitions, ± half of their 95 % confidence interval."
-    return f"{counted(len(results.runs), 'run')}; testbed: {results.heading.testbed}. {said}"
+        if any(s.interval and "±" not in s.interval for row in rows for s in row.figures.values()):
+            said += " A mean without ± is of one run, or of runs that agree in the digits shown."
+    total = counted(len(results.runs) + results.missing, "run")
+    runs = f"{len(results.runs)} of {total}" if results.missing else total
+    return f"{runs}; testbed: {results.heading.testbed}. {said}"
+
+
+def missing_of(results: Results) -> list[str]:
+    """How many runs have no result, and then which failed and why. Empty if all have one."""
+    repeats: dict[tuple[str, str], list[int]] = {}
+    for failure in results.failures:
+        repeats.setdefault((label_of(failure.keys), failure.reason), []).append(failure.seed)
+    lines = [
+        f"{_cut(label) + ', ' if label else ''}repeat {listed(seeds)}: {_cut(reason)}"
+        for (label, reason), seeds in list(repeats.items())[:_FAILURES_MAX]
+    ]
+    if rest := sum(map(len, list(repeats.values())[_FAILURES_MAX:])):
+        lines.append(f"and {rest} more; {FAILURE} in the folder of each run says why")
+    lines += sorted({f"hint: {_cut(failure.hint)}" for failure in results.failures if failure.hint})
+    counts = {"failed": len(results.failures), "not done": results.missing - len(results.failures)}
+    head = ", ".join(f"{counted(number, 'run')} {what}" for what, number in counts.items() if number)
+    return [head, *lines] if head else []
+
+
+def _cut(text: str) -> str:
+    return one_line(text if len(text) <= _TEXT_MAX else text[:_TEXT_MAX] + "…")
 
 
 def write_report(results: Results, *, parquet: bool = False) -> list[Path]:
@@ -41,7 +75,7 @@ def write_report(results: Results, *, parquet: bool = False) -> list[Path]:
     try:
         _write_csv(written[1], results.rows())
         _write_csv(written[2], means)
-        if parquet:
+        if parquet and results.runs:
             written.append(folder / "runs.parquet")
             write_table(written[3], results.rows())
         written[0].write_text(_page(results), encoding="utf-8")
@@ -87,8 +121,11 @@ def measure_of(results: Results, published: Published) -> str:
 def _page(results: Results) -> str:
     about, rows = results.heading.about, results.combinations()
     parts = [f"<p>{escape(about.description)}</p>"]
-    if results.missing:
-        parts.append(f"<p><b>{results.missing} runs failed or are not done. sweep.json lists them.</b></p>")
+    if missing := missing_of(results):
+        items = "".join(f"<li>{escape(line)}</li>" for line in missing[1:])
+        parts.append(f'<p style="color: var(--bad)"><b>{escape(missing[0])}</b></p><ul>{items}</ul>')
+    facts = (f"<tr><th>{escape(k)}</th><td>{escape(_cut(v))}</td></tr>" for k, v in _set_up(results) if v)
+    parts.append(section("Set-up", f"<table>{''.join(facts)}</table>"))
     for published in results.heading.published:
         ours = results.ours(published)
         body = f'<p class="soft">{escape(published.source)}</p>'
@@ -108,11 +145,34 @@ def _page(results: Results) -> str:
     return document(about.name, caption_of(results), parts)
 
 
+def _set_up(results: Results) -> Iterator[tuple[str, str]]:
+    """As the file says it, so with `{{parameters}}`."""
+    settings = (results.runs or results.failures)[0].settings
+    accels = sorted({_ACCELS.get(run.accel, run.accel) for run in results.runs} - {""})
+    yield "testbed", results.heading.testbed + f" with {' and '.join(accels)}" * bool(accels)
+    yield "luc", listed(sorted({run.luc for run in results.runs} - {""}))
+    simulated = results.heading.testbed == Simulator.title
+    if simulated or results.heading.testbed == Lab.title:
+        hosts = msgspec.structs.asdict(Hosts()) | settings.get("hosts", {})
+        model = settings.get("hypervisor", {}) if simulated else {}
+        link = hosts.pop("link_mibps") or (simulated and model.get("link_mibps", Model().link_mibps))
+        yield "hosts", label_of(hosts)
+        yield "links", f"{link} MiB/s for each host" if link else "no limit"
+        yield "scheduler", label_of(settings.get("scheduler", {}))
+        yield "model", label_of(model)
+    for vm in settings.get("vm", ()):
+        yield "VMs", label_of(vm)
+    for n, step in enumerate(settings.get("step", ()), 1):
+        fields = label_of({key: value for key, value in step.items() if key != "do"})
+        yield f"step {n}", step["do"] + f": {fields}" * bool(fields)
+
+
 def _table(rows: Iterable[Sequence[str]]) -> str:
     lines = []
     for n, row in enumerate(rows):
         tag = "td" if n else "th"
-        lines.append("".join(f'<{tag} class="number">{escape(cell)}</{tag}>' for cell in row))
+        begin = f'<{tag} class="number" style="padding: .25rem 1rem">'
+        lines.append("".join(f"{begin}{escape(cell)}</{tag}>" for cell in row))
     return f'<div class="wide"><table><tr>{"</tr><tr>".join(lines)}</tr></table></div><p></p>'
 
 

@@ -6,7 +6,7 @@ import os
 from collections.abc import Iterator
 from itertools import groupby
 from pathlib import Path
-from typing import Any, Literal, NamedTuple
+from typing import Any, Literal, NamedTuple, TypeVar
 
 import msgspec
 
@@ -14,6 +14,7 @@ from lucos.errors import InputError
 from lucos.experiments.file import About, Hosts, Published, Value, folder_of
 from lucos.simulator.compare import Spread, spread
 from lucos.simulator.digest import SUMMARY
+from lucos.simulator.sweep import FAILURE
 
 HEADING = "experiment.json"
 
@@ -41,7 +42,10 @@ class Batch(msgspec.Struct, frozen=True):
 
 
 class Result(msgspec.Struct, frozen=True):
-    """Of one run. `figures` are called STEP.FIGURE; `output` is what guests printed, by step and VM."""
+    """Of one run. `figures` are called STEP.FIGURE; `output` is what guests printed, by step and VM.
+
+    `luc` is the version that did the run. `accel` is kvm or tcg, where it is known.
+    """
 
     keys: dict[str, Value]
     seed: int
@@ -49,6 +53,21 @@ class Result(msgspec.Struct, frozen=True):
     figures: dict[str, float] = {}
     output: dict[str, dict[str, str]] = {}
     batches: list[Batch] = []
+    luc: str = ""
+    accel: str = ""
+
+
+class Failure(msgspec.Struct, frozen=True):
+    """Why a run has no result. `hint` names the settings that may help, where they are known."""
+
+    keys: dict[str, Value]
+    seed: int
+    settings: dict[str, Any]
+    reason: str
+    hint: str = ""
+
+
+Record = TypeVar("Record", Result, Failure)
 
 
 class Heading(msgspec.Struct, frozen=True):
@@ -65,9 +84,17 @@ class Combination(NamedTuple):
 
 
 def finished(directory: Path) -> Iterator[Result]:
-    for path in sorted(directory.glob(f"*/seed-*/{SUMMARY}")):
+    return _records(directory, SUMMARY, Result)
+
+
+def failed(directory: Path) -> Iterator[Failure]:
+    return _records(directory, FAILURE, Failure)
+
+
+def _records(directory: Path, name: str, kind: type[Record]) -> Iterator[Record]:
+    for path in sorted(directory.glob(f"*/seed-*/{name}")):
         try:
-            yield msgspec.json.decode(path.read_bytes(), type=Result)
+            yield msgspec.json.decode(path.read_bytes(), type=kind)
         except msgspec.ValidationError:
             raise InputError(
                 f"{path} is not the result of an experiment", hint="choose another folder"
@@ -77,7 +104,10 @@ def finished(directory: Path) -> Iterator[Result]:
 
 
 class Results:
-    """The finished `runs` in a folder, and how many are `missing`. Raises `InputError` when it has none."""
+    """The finished `runs` in a folder, and its `failures`. Raises `InputError` when it has neither.
+
+    `missing` counts the failures, and the runs that the last command has not done yet.
+    """
 
     def __init__(self, directory: Path | str) -> None:
         self.directory = Path(directory)
@@ -90,9 +120,12 @@ class Results:
         except (OSError, msgspec.DecodeError):
             raise lacking from None
         self.runs = sorted(finished(self.directory), key=_order)
-        if not self.runs:
+        done = {folder_of(run.keys, run.seed) for run in self.runs}
+        failures = {folder_of(run.keys, run.seed): run for run in failed(self.directory)}
+        self.failures = sorted((failures[folder] for folder in failures.keys() - done), key=_order)
+        if not (self.runs or self.failures):
             raise lacking
-        self.missing = len({*self.heading.folders} - {folder_of(run.keys, run.seed) for run in self.runs})
+        self.missing = len({*self.heading.folders, *failures} - done)
         self.figures = list(dict.fromkeys(name for run in self.runs for name in run.figures))
 
     def rows(self) -> list[dict[str, Value | None]]:
@@ -135,5 +168,5 @@ class Results:
         return found
 
 
-def _order(run: Result) -> tuple[Any, ...]:
+def _order(run: Result | Failure) -> tuple[Any, ...]:
     return *((isinstance(value, str), value) for value in run.keys.values()), run.seed

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import fcntl
+import re
+import shlex
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
@@ -12,15 +14,16 @@ import msgspec
 from msgspec.structs import replace
 
 from lucos.environments.reading import Reading
-from lucos.errors import InputError, LucError, Refused
-from lucos.experiments.file import Run, label_of
+from lucos.errors import InputError, LucError, OperationFailed, Refused
+from lucos.experiments.file import Run, folder_of, label_of
 from lucos.experiments.reading import read_runs
 from lucos.experiments.real import Lab, RunningLuc, clean_up
-from lucos.experiments.results import HEADING, Heading, Results, finished
+from lucos.experiments.results import HEADING, Failure, Heading, Results, failed, finished
 from lucos.experiments.steps import Steps
 from lucos.experiments.testbeds import Simulator, Testbed
+from lucos.plain import listed
 from lucos.simulator.run import SUMMARY, write_atomically
-from lucos.simulator.sweep import RunState, SweepIndex
+from lucos.simulator.sweep import FAILURE, RunState, SweepIndex
 
 
 class Experiment:
@@ -63,6 +66,9 @@ class Experiment:
                     testbed.check(run)
                 except Refused as error:
                     raise Refused(f"with {label}: " * bool(label) + error.message, hint=error.hint) from None
+            for old in failed(directory):
+                if old.settings != settings:  # of a file that has been changed since, before any result
+                    (directory / folder_of(old.keys, old.seed) / FAILURE).unlink(missing_ok=True)
             heading = Heading(first.tables.experiment, first.tables.published, testbed.title, (*index.runs,))
             write_atomically(directory / HEADING, msgspec.json.encode(heading))
             if len(todo) < len(runs):
@@ -70,7 +76,12 @@ class Experiment:
             for number, run in enumerate(todo, len(runs) - len(todo) + 1):
                 say(f"run {number} of {len(runs)}: {label_of({**run.keys, 'repeat': run.seed})}")
                 _perform(run, testbed, index, say)
-        index.raise_failed()
+        try:
+            index.raise_failed()
+        except OperationFailed as error:
+            remedy = next(filter(None, (_remedy(why, testbed) for why in index.reasons.values())), error.hint)
+            hint = f"{remedy}. luc experiment report {shlex.quote(str(directory))} shows results and failures"
+            raise OperationFailed(error.message, hint=hint) from None
         return Results(directory)
 
 
@@ -103,17 +114,53 @@ def _perform(run: Run, testbed: Testbed, index: SweepIndex[Run], say: Callable[[
         testbed.perform(run, work)
     except LucError as error:
         say(f"  failed: {error.in_full}")
+        failure = Failure(run.keys, run.seed, run.settings, error.message, _remedy(error.message, testbed))
+        write_atomically(path / FAILURE, msgspec.json.format(msgspec.json.encode(failure)))
         index.enter(run.folder, RunState.FAILED, error.message)
     else:
+        (path / FAILURE).unlink(missing_ok=True)
         index.enter(run.folder, RunState.DONE)
+
+
+def _remedy(reason: str, testbed: Testbed) -> str:
+    """The settings of the file that help against a failure; "" if none is known to."""
+    full = re.search(r"has no room: \d+ of \d+ % CPU and (\d+) of (\d+) MiB", reason)
+    if full and testbed.described:
+        change = "raise " + ("memory_mib" if int(full[1]) > int(full[2]) else "overcommit or cpus")
+    elif "dirtied too fast" in reason and testbed.simulated:
+        change = (
+            "simulated guests are not slowed down to let a migration end: set post_copy or raise link_mibps"
+        )
+    else:
+        return ""
+    return f"{change} of [hosts]; changed settings need another folder (-o)"
 
 
 def _check_folder(directory: Path, settings: dict[str, Any]) -> None:
     """Results may have taken hours, so they are neither overwritten nor mixed with others."""
     for result in finished(directory):
-        if other := [k for k in settings | result.settings if settings.get(k) != result.settings.get(k)]:
+        if other := list(_differences(result.settings, settings)):
             hint = "choose another folder with -o, or remove this one"
-            raise InputError(f"{directory} has results with other settings: {', '.join(other)}", hint=hint)
+            raise InputError(f"{directory} has results with other settings: {listed(other)}", hint=hint)
+
+
+def _differences(old: Any, new: Any, place: str = "") -> Iterator[str]:
+    """The fields that differ, such as `at_once of step 2 (move)`."""
+    if old == new:
+        return
+    if isinstance(old, dict | None) and isinstance(new, dict | None) and (old or new):
+        old, new = old or {}, new or {}
+        for key in new | old:
+            yield from _differences(old.get(key), new.get(key), f"{key} of {place}" if place else key)
+    elif isinstance(old, list) and isinstance(new, list) and all(isinstance(x, dict) for x in old + new):
+        if len(old) != len(new):
+            yield f"{len(old)} of [[{place}]] there and {len(new)} here"
+            return
+        for n, (was, now) in enumerate(zip(old, new, strict=True), 1):
+            called = was.get("name") or was.get("do")
+            yield from _differences(was, now, f"{place} {n}" + (f" ({called})" if called else ""))
+    else:
+        yield place
 
 
 @contextmanager

@@ -15,6 +15,7 @@ from statistics import fmean
 
 import msgspec
 
+from lucos import __version__
 from lucos.agent import requests
 from lucos.agent.protocol import GuestRan, Outcome, VmRow
 from lucos.errors import LucError, OperationFailed, Unreachable
@@ -34,7 +35,7 @@ class Steps:
 
     def __init__(self, run: Run, testbed: Testbed, say: Callable[[str], None]) -> None:
         self._run, self._testbed, self._call, self._say = run, testbed, testbed.call, say
-        self._result = Result(run.keys, run.seed, run.settings)
+        self._result = Result(run.keys, run.seed, run.settings, luc=__version__)
         self._ve = run.fleet.ve.name if run.fleet else ""
         self._workloads = {vm.id: vm.workload for vm in run.vms}
         self._slept_on: dict[str, str] = {}
@@ -43,6 +44,7 @@ class Steps:
 
     async def perform(self) -> Result:
         """Raises `OperationFailed` at the first step that fails."""
+        accel = await self._testbed.accel()
         try:
             async with asyncio.TaskGroup() as group:
                 for step in self._run.tables.step:
@@ -51,7 +53,7 @@ class Steps:
                         await task
         except ExceptionGroup as errors:
             raise errors.exceptions[0] from None
-        return self._result
+        return msgspec.structs.replace(self._result, accel=accel)
 
     async def _step(self, step: Step) -> None:
         title, clock = step.name or step.do, asyncio.get_running_loop().time

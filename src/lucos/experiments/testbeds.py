@@ -47,6 +47,10 @@ class Testbed:
     def inflict(self, kind: str, host: str) -> Repair:
         raise NotImplementedError
 
+    async def accel(self) -> str:
+        """What runs the guests, kvm or tcg; "" where it is not known."""
+        return ""
+
     def sent_mib(self) -> float | None:
         """All that hosts have sent each other; None where it is not known."""
         return None

@@ -6,6 +6,7 @@ import io
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from importlib import import_module
+from itertools import cycle
 from math import ceil, isfinite
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -19,6 +20,8 @@ from lucos.simulator.digest import Digest
 # Legible on white and on black alike.
 BLUE, ORANGE, GREEN, RED, PURPLE, TEAL = "#4c8dd6", "#e0872e", "#4fae5f", "#dd5555", "#9b7fd4", "#33a3a3"
 COLOURS = (BLUE, ORANGE, GREEN, RED, PURPLE, TEAL)
+# Drawn hollow, so that series which coincide all show.
+_MARKERS = "os^vD<>"
 _TEXT = "#010203"
 PICTURES = ("svg", "png", "pdf")
 _PLANES = {"SCHEDULING": "schedulers", "OVERLAY": "overlay"}
@@ -362,11 +365,10 @@ def draw_series(axes: Any, values: Sequence[tuple[str, str, Spread]], *, doublin
         if spread.mean is not None:
             series.setdefault(name, []).append((places[x], spread.mean, spread.ci95 or 0.0))
     line = "-" if _are_numbers(places) else ""  # there is nothing between two words
-    for (name, points), colour in zip(series.items(), COLOURS * len(series), strict=False):
+    for (name, points), colour, marker in zip(series.items(), cycle(COLOURS), cycle(_MARKERS)):
         at, means, intervals = zip(*sorted(points), strict=True)
-        axes.errorbar(
-            at, means, yerr=intervals, color=colour, ls=line, marker="o", ms=4, capsize=3, label=name
-        )
+        look = {"color": colour, "ls": line, "marker": marker, "ms": 7, "mfc": "none"}
+        axes.errorbar(at, means, yerr=intervals, capsize=3, label=name, **look)
     if doubling and len(places) > 1:
         axes.set_xscale("log", base=2)
     axes.set_xticks(list(places.values()), list(places))
