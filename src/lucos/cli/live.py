@@ -64,7 +64,7 @@ def _begin(work: Callable[[], T]) -> Future[T]:
 def with_preview(ask: Callable[[bool], T], lines: Callable[[T], list[str]]) -> T:
     """The result of `ask`. While it waits for silent hosts, the terminal shows that of a quick `ask`."""
     whole = _begin(partial(ask, False))
-    if sys.stdout.isatty() and not wait([whole], SLOW_S).done:
+    if not wait([whole], SLOW_S).done:
         from rich.live import Live
         from rich.text import Text
 

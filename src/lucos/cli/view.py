@@ -13,7 +13,6 @@ import typer
 from lucos.agent import requests
 from lucos.agent.client import Client
 from lucos.agent.protocol import WARNING, Info, VmRow
-from lucos.cli import live
 from lucos.cli.options import Format, Output, Socket, examples
 from lucos.cli.render import event_line, fact_lines, rows_for_people, show, show_rows, warn
 from lucos.cli.rows import COLUMNS, VM_COLUMNS
@@ -40,7 +39,12 @@ def ps(
     def ask(quick: bool) -> list[VmRow]:
         return client.call(requests.Ps(ve, everything, quick), on_event=None if quick else warnings.append)
 
-    rows = live.with_preview(ask, partial(rows_for_people, columns=VM_COLUMNS))
+    if sys.stdout.isatty():
+        from lucos.cli import live
+
+        rows = live.with_preview(ask, partial(rows_for_people, columns=VM_COLUMNS))
+    else:
+        rows = ask(False)
     for warning in warnings:
         warn(warning)
     empty = "no VM" if everything else "no VM runs; luc ps -a lists stopped VMs, too"
@@ -169,6 +173,8 @@ def top(
     socket: Socket = "",
 ) -> None:
     """Watch hosts, VMs and events live; q or ctrl-C quits."""
+    from lucos.cli import live
+
     draw = partial(live.picture, Client(socket))
     if once or not sys.stdout.isatty():
         print("\n".join(draw()))
