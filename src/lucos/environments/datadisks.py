@@ -139,12 +139,13 @@ async def _resize(luc: Luc, request: ManageDisk, record: DiskRecord) -> Outcome:
 async def _snapshot(luc: Luc, request: ManageDisk, record: DiskRecord) -> Outcome:
     """Snapshot the disk on its VM's host, or in the store if no running VM has it."""
     disk, vm = record.disk, record.vm
-    survey = await luc.survey(ve_of(vm)) if vm else None
-    node = locations(survey).get(vm, "") if survey else ""
-    ve = find_ve(survey, ve_of(vm)) if survey and not node else None
-    if survey and ve and vm not in ve.off and (why := hidden(survey, vm)):
-        hint = "try again when luc node ls shows its host as alive"
-        raise Refused(f"no snapshot of the disk {disk.name}, which {vm} has: {why}", hint=hint)
+    node = ""
+    if vm:
+        survey = await luc.survey(ve_of(vm))
+        node, ve = locations(survey).get(vm, ""), find_ve(survey, ve_of(vm))
+        if not node and ve and vm not in ve.off and (why := hidden(survey, vm)):
+            hint = "try again when luc node ls shows its host as alive"
+            raise Refused(f"no snapshot of the disk {disk.name}, which {vm} has: {why}", hint=hint)
     if node:
         keep = partial(Checkpoint, vm=vm, note=request.note, disk=disk.name)
         answer = await luc.calls.reply(address(node, HOST), keep, CHECKPOINT_S)
