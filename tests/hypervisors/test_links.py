@@ -8,13 +8,16 @@ import sys
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from lucos.actors.links import Arrange, Arranged, FindNeighbours, Neighbour, Segment
 from lucos.hypervisors.links import commands, entries_of
+from lucos.hypervisors.newcomers import only_adds_vms
 
 HERE = "10.0.0.1"
 _FAR = Neighbour("02:00:00:07:00:02", ("10.1.0.2", "fd01::2"), "10.0.0.2")
 _NEAR = Neighbour("02:00:00:07:00:03", ("10.1.0.3",), "10.0.0.3")
+_NEW = Neighbour("02:00:00:07:00:04", ("10.1.0.4",), _NEAR.host)
 
 
 def test_a_vm_that_moves_takes_one_command_of_one_program() -> None:
@@ -26,6 +29,23 @@ def test_a_vm_that_moves_takes_one_command_of_one_program() -> None:
         ("forwarding", f"fdb replace {_FAR.mac} dev lucvx-7 dst 10.0.0.3 self master static"),
     ]
     assert commands(after, after) == []
+
+
+def test_only_a_new_vm_on_a_known_host_may_wait() -> None:
+    def asked(*vms: Neighbour, gateway: str = "", hosts: tuple[str, ...] = ()) -> Arrange:
+        return Arrange(len(vms), HERE, (Segment(7, 1450, gateway, vms),), hosts)
+
+    before = asked(_FAR, _NEAR)
+    assert only_adds_vms(before, asked(_FAR, _NEAR, _NEW))
+    urgent = {
+        "a new host": asked(_FAR, _NEAR, replace(_NEW, host="10.0.0.4")),
+        "a VM has gone": asked(_FAR, _NEW),
+        "a VM has moved": asked(_FAR, replace(_NEAR, host=_FAR.host), _NEW),
+        "an uplink": asked(_FAR, _NEAR, _NEW, gateway="10.1.0.1/24"),
+        "a host has joined": asked(_FAR, _NEAR, _NEW, hosts=("10.0.0.4",)),
+        "the network has gone": Arrange(1, HERE, ()),
+    }
+    assert [why for why, after in urgent.items() if only_adds_vms(before, after)] == []
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="makes a network namespace")
@@ -65,6 +85,12 @@ if __name__ == "__main__":
         links.receive(FindNeighbours(2), "networks")
         found = (await answers.get()).by_network
         assert entries_of(HERE, [Segment(7, 1450, "", found[7]), Segment(8, 1450)]) == await _observe()
+        # A new VM just after a change: its entries follow the answer, without another request.
+        grown = Segment(7, 1450, "", (_FAR, _NEAR, _NEW)), Segment(8, 1450)
+        links.receive(Arrange(3, HERE, grown), "networks")
+        assert await answers.get() == Arranged(3)
+        while await _observe() != entries_of(HERE, grown):
+            pass
         # The VM comes here: once it was heard its entry hangs on its own port.
         subprocess.run(["ip", "link", "add", "vm", "master", "luc-7", "type", "veth"], check=True)
         taken = f"bridge fdb replace {_FAR.mac} dev vm master static".split()

@@ -50,6 +50,7 @@ from lucos.hypervisors.firewall import (
     rules_for,
 )
 from lucos.hypervisors.names import write_names
+from lucos.hypervisors.newcomers import Newcomers
 from lucos.hypervisors.rates import Queues, rate_rules
 from lucos.hypervisors.reaching import answers, listeners
 from lucos.hypervisors.ruleset import TableWatch
@@ -65,7 +66,7 @@ _OURS = re.compile(r"luc(vx|p)?-\d+h?\Z")
 _EVERYBODY = "00:00:00:00:00:00"
 _FORWARDING = Path("/proc/sys/net/ipv4/ip_forward")
 _TRIES = 3
-_NO_RULES = firewall.NO_RULES + access.NO_RULES + NO_TAP_RULES + access.NO_LAN_RULES + rate_rules(())
+_NO_RULES = (firewall.NO_RULES, access.NO_RULES, NO_TAP_RULES, access.NO_LAN_RULES, rate_rules(()))
 _DEVICES = ("bridge", "vxlan", "host")
 # Prefer the host device: from the gateway address a host reaches only its own VMs.
 _METRICS = {"host": 1000, "gateway": 2000}
@@ -197,7 +198,8 @@ class LinuxLinks:
         self._ports = tuple(ports)
         self._closed: Closed | None = None
         self._have: Entries | None = None
-        self._rules = ""
+        self._rules: tuple[str, ...] = ()
+        self._newcomers = Newcomers(self._arrange_now)
         self._dhcp, self._dhcp6 = DhcpServer(), DhcpServer(dhcp6.listening, dhcp6.heed)
         self._watch: TableWatch | None = None
         self._hosts: frozenset[str] = frozenset()
@@ -209,7 +211,11 @@ class LinuxLinks:
     def receive(self, message: Message, sender: str) -> None:
         if isinstance(message, Arrange):
             self._asked = message, sender
-            self._begin(self._answer(message, sender))
+            if self._newcomers.can_wait(message):
+                self._asked = message, ""
+                self._deliver(sender, Arranged(message.call_id))
+            else:
+                self._arrange_now()
         elif isinstance(message, Check):
             self._begin(self._check(message, sender))
         elif isinstance(message, FindNeighbours):
@@ -231,11 +237,17 @@ class LinuxLinks:
     def know(self, hosts: Iterable[str]) -> None:
         """Set further host addresses for the firewall, as the sender of `Arrange` may not know all."""
         before, self._hosts = self._hosts, frozenset(hosts)
-        if self._asked and self._hosts != before:
-            self.receive(*self._asked)
+        if self._hosts != before:
+            self._arrange_now()
+
+    def _arrange_now(self) -> None:
+        if self._asked:
+            self._newcomers.begin(self._asked[0])
+            self._begin(self._answer(*self._asked))
 
     async def close(self) -> None:
         """Stop; networks stay as they are."""
+        self._newcomers.close()
         self._dhcp.close()
         self._dhcp6.close()
         if self._watch:
@@ -260,9 +272,9 @@ class LinuxLinks:
                     closed=closed,
                     passing=request.passing,
                 )
-                rules += access.access_rules(segments) + tap_rules(segments, request.lan_guests)
-                rules += access.lan_access_rules(request.lan_guests) + rate_rules(request.rates)
-                await self._protect(rules)
+                of_ves = access.access_rules(segments), tap_rules(segments, request.lan_guests)
+                of_lans = access.lan_access_rules(request.lan_guests)
+                await self._protect((rules, *of_ves, of_lans, rate_rules(request.rates)))
                 if self._queues:
                     await self._queues.arrange(request.rates)
                 if forward:
@@ -272,9 +284,14 @@ class LinuxLinks:
                 self._dhcp.serve(bridges, segments)
                 self._dhcp6.serve(bridges, segments)
         except LucError as error:
-            self._deliver(sender, Arranged(request.call_id, error.message))
+            said = error.message
         else:
-            self._deliver(sender, Arranged(request.call_id))
+            said = ""
+            self._newcomers.done(request)
+        if sender:
+            self._deliver(sender, Arranged(request.call_id, said))
+        elif said:  # it had its answer before; the next change tries again
+            log.warning("new VMs of other hosts are not entered: %s", said)
 
     async def _check(self, request: Check, sender: str) -> None:
         ok = await answers(host_device(request.network), request.address, request.port, request.path)
@@ -320,10 +337,11 @@ class LinuxLinks:
             self._closed = Closed(devices, tuple(name for name in await _bridges() if name in devices))
         return self._closed or NOTHING
 
-    async def _protect(self, rules: str) -> None:
-        """Load these rules if they changed. A host that never had a network does not need nftables."""
-        if rules != self._rules and (rules != _NO_RULES or which("nft")):
-            if complaints := (await run("nft", "-f", "-", given=rules))[1]:
+    async def _protect(self, rules: tuple[str, ...]) -> None:
+        """Load the tables that changed. A host that never had a network does not need nftables."""
+        changed = "".join(tables for tables in rules if tables not in self._rules)
+        if changed and (rules != _NO_RULES or which("nft")):
+            if complaints := (await run("nft", "-f", "-", given=changed))[1]:
                 raise OperationFailed(
                     f"nftables refuses the rules for guests: {complaints.strip()}",
                     hint="modprobe nf_tables, if the kernel lacks it",
@@ -334,8 +352,8 @@ class LinuxLinks:
     async def _protect_again(self, gone: set[str]) -> None:
         """Restore our tables after another program deleted them, as a reload of nftables.service does."""
         async with self._turn:
-            if "" in gone or any(f" {table} {{" in self._rules for table in gone):
-                rules, self._rules = self._rules, ""
+            if "" in gone or any(f" {table} {{" in "".join(self._rules) for table in gone):
+                rules, self._rules = self._rules, ()
                 log.warning("the nftables rules for guests were deleted; restoring them")
                 with suppress(LucError):  # the next change tries again
                     await self._protect(rules)
