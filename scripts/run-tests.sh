@@ -22,6 +22,7 @@ if [ "$(id -u)" = 0 ]; then
     beside=$!
     printf 'test: lab tests (real guests), and what only computes beside them\n'
     .venv/bin/pytest -q -m lab </dev/null || status=1
+    .venv/bin/pytest -q tests/guests/test_real_fleets.py -k clones_get_routes </dev/null || status=1
     wait "$beside" || status=1
     beside=''
     printf 'test: beside them\n'

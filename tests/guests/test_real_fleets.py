@@ -15,14 +15,14 @@ from lucos.lab.processes import run
 
 pytestmark = pytest.mark.lab
 
-LASTING = "hostname; cat /sys/class/net/eth0/address; ip -4 -o address show eth0"
+LASTING = "hostname; cat /sys/class/net/eth0/address; ip -4 address show eth0 | grep -o 'inet [^ ]*'"
 IDENTITY = f"{LASTING}; cd /proc/sys/kernel/random; cat /etc/machine-id boot_id uuid"
 
 
-def describe(lab: GuestLab, image: Path, vm: str, more: str) -> str:
+def describe(lab: GuestLab, image: Path, vm: str, more: str, network: str = "") -> str:
     lab.ve = f"{lab.name}-storm"
     ve = f'[ve]\nname = "{lab.ve}"\nimage = "{lab.image(image)}"\n'
-    lab.file.write_text(f'{ve}[[vm]]\nname = "w"\n{vm}\n[network]\n[fleet]\n{more}')
+    lab.file.write_text(f'{ve}[[vm]]\nname = "w"\n{vm}\n[network]\n{network}\n[fleet]\n{more}')
     return str(lab.file)
 
 
@@ -48,6 +48,25 @@ def test_mini_guests(lab: GuestLab, mini: Path, start: str) -> None:
     assert "no guest has that command" in lab.attempt("exec", lab.ve, "gcc").stderr
     lab.attempt("exec", "--timeout", "1", "w1", "kill -STOP -1")
     assert "2 with exit code 0, 1 with no result" in lab.attempt("exec", lab.ve, "true").stderr
+
+
+@pytest.mark.parametrize("network", ["uplink = true", 'subnet6 = "fd00:1::/64"'])
+def test_clones_get_routes_and_addresses_and_begin_their_workload_again(
+    lab: GuestLab, mini: Path, network: str
+) -> None:
+    """The mini guest's agent sets the identity, and with IPv6 the script that other guests get."""
+    file = describe(lab, mini, 'count = 3\nworkload = "talk:w1"', 'start = "clone"', network)
+    assert "failed" not in lab.luc("deploy", file)
+    check_all_differ(lab, f"{IDENTITY}; ip -o address show eth0 | grep global | tail -1", 3)
+    if "uplink" in network:
+        lab.luc("exec", lab.ve, "ip route | grep default")
+    lab.luc(
+        "exec",
+        "--timeout",
+        "60",
+        lab.ve,
+        "until grep -q 'answers=[0-9][0-9].* ok' /run/peers/*; do sleep 1; done",
+    )
 
 
 def test_an_image_without_the_agent(lab: GuestLab, tmp_path: Path) -> None:

@@ -60,7 +60,7 @@ GOLDEN = """\
       <target dev='vda' bus='virtio'/><boot order='1'/>
     </disk>
     <controller type='usb' model='none'/>
-    <controller type='virtio-serial' index='0'/>
+    <controller type='virtio-serial' index='0' ports='4'/>
     <serial type='pty'><log file="/var/console/web.1.log" append='on'/></serial>
     <channel type='unix'><source mode='bind'/><target type='virtio' name='org.lucos.guest.0'/></channel>
     <panic model='isa'/>

@@ -90,9 +90,9 @@ def test_what_has_to_be_installed_is_named_at_once(tmp_path: Path, monkeypatch: 
         monkeypatch.setattr(mini, "BUSYBOX", tmp_path / "busybox")
         if content:
             mini.BUSYBOX.write_bytes(content)
-        with pytest.raises(EnvironmentMissing, match="mcopy, a static busybox") as caught:
+        with pytest.raises(EnvironmentMissing, match="mcopy, tcc, a static busybox") as caught:
             mini.build_mini(tmp_path / "mini.raw", progress=print)
-        assert caught.value.hint == "apt-get install busybox-static mtools"
+        assert caught.value.hint == "apt-get install busybox-static mtools tcc"
 
 
 def _guest_accepts(workload: str) -> bool:
@@ -146,7 +146,7 @@ def test_the_guest_script_has_what_it_runs() -> None:
     script = re.sub(r"#.*", "", "".join(path.read_text() for path in mini.GUEST_SCRIPTS))
     applets = subprocess.run([str(mini.BUSYBOX), "--list"], capture_output=True, text=True, check=True)
     builtin = {"echo", "kill", "printf", "read", "true"}
-    only_words = {"busybox", "false", "fsfreeze", "hosts", "id", "link", "route", "tty", "uptime", "w"}
+    only_words = {"busybox", "false", "hosts", "id", "link", "route", "tty", "uptime", "w"}
     used = set(re.findall(r"[a-z]+", script)) & set(applets.stdout.split()) - builtin - only_words
     assert used >= {"mount", "insmod", "dd"}
     assert used <= set(mini._APPLETS_START + mini._APPLETS_CONSOLE)

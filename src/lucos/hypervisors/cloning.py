@@ -20,7 +20,7 @@ from lucos.errors import LucError, OperationFailed, Refused
 from lucos.hypervisors.cloudinit import seed_files
 from lucos.hypervisors.commands import Commands
 from lucos.hypervisors.disks import Disks
-from lucos.hypervisors.domain_xml import domain_xml, spec_of_domain, uuid_of_domain, words_of
+from lucos.hypervisors.domain_xml import domain_xml, guest_name, spec_of_domain, uuid_of_domain, words_of
 from lucos.hypervisors.domains import Domains
 from lucos.hypervisors.guest_agent import thaw_restored
 from lucos.hypervisors.hostkeys import host_key
@@ -74,6 +74,8 @@ async def clone(
     try:
         # This also waits for the guest's agent, which may miss the first request.
         await call(vm, lambda d: thaw_restored(d.find(vm)))
+        if (identity := mini_identity(spec)) and await commands.identify(vm, identity):
+            return
         # Setting the identity takes about as long as the steps so far. Polling sooner only slows it.
         order = RunCommand(0, vm, clone_script(template, spec), for_s=_IDENTITY_S)
         ran = await commands.run(order, expected_s=time.monotonic() - began_s)
@@ -124,6 +126,24 @@ def clone_xml(saved: str, spec: VmSpec, uuid: str, console_log: Path) -> str:
     for log in domain.iterfind("devices/console/log"):
         log.set("file", str(console_log))
     return ElementTree.tostring(domain, encoding="unicode")
+
+
+def mini_identity(spec: VmSpec) -> dict[str, bytes] | None:
+    """What the mini guest's agent needs to do the work of `clone_script`. It cannot set IPv6 addresses."""
+    identity = {
+        "seed": secrets.token_bytes(32),
+        "boot-id": f"{uuid4()}\n".encode(),
+        "machine-id": f"{uuid4().hex}\n".encode(),
+        "name": guest_name(spec).encode(),
+    }
+    if link := spec.interface:
+        if len(link.addresses) > 1:
+            return None
+        address = ip_interface(link.addresses[0])
+        identity["mac"] = bytes.fromhex(link.card_mac.replace(":", ""))
+        identity["address"], identity["netmask"] = address.packed, address.netmask.packed
+        identity["gateway"] = ip_interface(link.gateway).packed if link.gateway else b""
+    return identity
 
 
 def clone_script(template: VmSpec, spec: VmSpec) -> str:

@@ -7,14 +7,22 @@ import json
 import secrets
 import time
 from base64 import b64decode, b64encode
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from threading import local
 from typing import Any
 
 from lucos.actors.ports import Ran, RunCommand
-from lucos.errors import EnvironmentMissing, InputError, LucError, OperationFailed, ResultLost, UnknownObject
+from lucos.errors import (
+    EnvironmentMissing,
+    InputError,
+    LucError,
+    OperationFailed,
+    Refused,
+    ResultLost,
+    UnknownObject,
+)
 from lucos.hypervisors.connection import libvirt
 from lucos.hypervisors.domains import Domains
 from lucos.hypervisors.migration import Call
@@ -23,8 +31,8 @@ from lucos.hypervisors.migration import Call
 STREAM_BYTES_MAX = 1024 * 1024
 # With twice as much, a request gets stuck between libvirt and qemu-guest-agent.
 SEND_BYTES_MAX = 90 * 1024
-_STATUS = "guest-exec-status"
-_ANSWER_S = 10
+_STATUS, _CLONE = "guest-exec-status", "luc-clone"
+_ANSWER_S, _CLONE_S = 10, 60
 # libvirtd has 20 workers. A guest that hangs occupies one for seconds.
 _THREADS = 12
 _FIRST_S, _LAST_S = 0.04, 1.0
@@ -66,6 +74,15 @@ class Commands:
             return Ran(pid)
         finally:
             self._running -= 1
+
+    async def identify(self, vm: str, identity: Mapping[str, bytes]) -> bool:
+        """Let the mini guest's agent set the identity of a clone. False if the guest has another agent."""
+        fields = {name: b64encode(value).decode() for name, value in identity.items()}
+        try:
+            await self._ask(vm, _CLONE, fields, _CLONE_S)
+        except Refused:
+            return False
+        return True
 
     async def _wait(self, vm: str, pid: int, until_s: float) -> Ran:
         began_s = time.monotonic()
@@ -109,7 +126,7 @@ class Commands:
                 await self._ask(vm, "guest-file-close", file)
             raise
 
-    async def _ask(self, vm: str, command: str, arguments: dict[str, Any]) -> Any:
+    async def _ask(self, vm: str, command: str, arguments: dict[str, Any], timeout_s: int = _ANSWER_S) -> Any:
         import libvirt_qemu
 
         lv, question = libvirt(), json.dumps({"execute": command, "arguments": arguments})
@@ -121,12 +138,15 @@ class Commands:
                 domains.running(vm, "only running guests take commands")
             domain = self._thread.connection.lookupByName(domains.specs.name_of(vm))
             try:
-                return str(libvirt_qemu.qemuAgentCommand(domain, question, _ANSWER_S, 0))
+                return str(libvirt_qemu.qemuAgentCommand(domain, question, timeout_s, 0))
             except lv.libvirtError as error:
                 said = error.get_error_message() or ""
                 # The guest's agent has no error codes. It says "disabled" while a checkpoint freezes it.
                 if f"command '{_STATUS}'" in said and "disabled" not in said:
                     raise ResultLost("the result is lost: its guest may have rebooted") from None
+                # The mini guest's agent names an errno when it knows the command and fails.
+                if f"command '{_CLONE}'" in said and "errno" not in said:
+                    raise Refused(said) from None
                 if error.get_error_code() != lv.VIR_ERR_AGENT_UNRESPONSIVE:
                     raise OperationFailed(f"{vm}: its guest's agent: {said}") from None
                 if self._lacks_agent(vm):

@@ -45,6 +45,7 @@ _FURTHER = [f"vd{letter}" for letter in ascii_lowercase if letter not in "abef"]
 # How often guests report their memory.
 BALLOON_PERIOD_S = 10
 
+# QEMU would prepare 31 serial ports, and poll two queues for each whenever it wakes.
 _DOMAIN = """\
 <domain type={type}>
   <name>{name}</name>
@@ -64,7 +65,7 @@ _DOMAIN = """\
   <on_crash>destroy</on_crash>
   <devices>
 {disks}{interface}    {controllers}
-    <controller type='virtio-serial' index='0'/>
+    <controller type='virtio-serial' index='0' ports='4'/>
     <serial type='pty'><log file={console_log} append='on'/></serial>
     <channel type='unix'><source mode='bind'/><target type='virtio' name='{port}'/></channel>
     <panic model='isa'/>
@@ -220,10 +221,14 @@ def _interfaces(spec: VmSpec) -> Iterator[str]:
             yield _UNPLUGGED.format(mac=lan.mac, model=model)
 
 
+def guest_name(spec: VmSpec) -> str:
+    """The mini guest's host name, which may have at most NAME_MAX characters."""
+    return spec.id if len(spec.id) <= NAME_MAX else host_name(spec.id.partition(".")[2])
+
+
 def words_of(spec: VmSpec) -> Iterator[str]:
     """The `luc.KEY=VALUE` settings that a guest reads from its SMBIOS serial number."""
-    # This becomes the guest's host name, so it may have at most NAME_MAX characters.
-    yield f"luc.name={spec.id if len(spec.id) <= NAME_MAX else host_name(spec.id.partition('.')[2])}"
+    yield f"luc.name={guest_name(spec)}"
     yield f"luc.workload={spec.workload}"
     if spec.interface:
         yield f"luc.address={','.join(spec.interface.addresses)}"

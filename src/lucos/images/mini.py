@@ -26,11 +26,10 @@ from lucos.images.programs import run_program
 
 META_PACKAGE = "linux-image-cloud-amd64"
 BUSYBOX = Path("/bin/busybox")
-TOOLS = {"mformat": "mtools", "mcopy": "mtools"}
+TOOLS = {"mformat": "mtools", "mcopy": "mtools", "tcc": "tcc"}
 """What else it takes, and the Debian package that has it."""
-GUEST_SCRIPTS = tuple(
-    Path(__file__).with_name("guest") / name for name in ("init.sh", "peers.sh", "agent.awk")
-)
+_GUEST = Path(__file__).with_name("guest")
+GUEST_SCRIPTS, AGENT_SOURCE = (_GUEST / "init.sh", _GUEST / "peers.sh"), _GUEST / "agent.c"
 MEMORY_MIN_MIB = 80
 READY = "lucos-guest up"
 """What its serial console says once it is up."""
@@ -75,7 +74,8 @@ Progress = Callable[[str], None]
 
 def install_mini(images: Library, *, progress: Progress) -> Version:
     """Have the latest version of the image `mini` be what the sources here make; quick when it is."""
-    sources = (*map(Path(__file__).with_name, ("mini.py", "cpio.py", "loader.py")), *GUEST_SCRIPTS)
+    builders = map(Path(__file__).with_name, ("mini.py", "cpio.py", "loader.py"))
+    sources = (*builders, *GUEST_SCRIPTS, AGENT_SOURCE)
     note = f"sources {blake3(b''.join(path.read_bytes() for path in sources)).hexdigest()[:16]}"
     with suppress(UnknownObject):
         latest = images.catalogue.resolve("mini").version
@@ -108,8 +108,15 @@ def build_mini(disk: Path, *, kernel_package: Path | None = None, progress: Prog
         if len(kernels) != 1:
             raise InputError(f"{kernel_package} is not a Debian kernel package: no boot/vmlinuz-* in it")
         progress("packing the guest's disk")
-        _make_disk(work, kernels[0].read_bytes(), _initramfs(BUSYBOX.read_bytes(), tree))
+        initrd = _initramfs(BUSYBOX.read_bytes(), build_agent(work).read_bytes(), tree)
+        _make_disk(work, kernels[0].read_bytes(), initrd)
         (work / "disk").rename(disk)
+
+
+def build_agent(folder: Path) -> Path:
+    """Compile the guest's agent into `folder`."""
+    _run("tcc", "-Wall", "-nostdlib", "-static", "-o", "luc-agent", str(AGENT_SOURCE), cwd=folder)
+    return folder / "luc-agent"
 
 
 def _make_disk(work: Path, kernel: bytes, initrd: bytes) -> None:
@@ -160,7 +167,7 @@ def _run(*command: str, cwd: Path) -> str:
     return run_program(*command, cwd=cwd, absent=absent, failed="run apt-get update, then try again")
 
 
-def _initramfs(busybox: bytes, tree: Path) -> bytes:
+def _initramfs(busybox: bytes, agent: bytes, tree: Path) -> bytes:
     archive = Cpio()
     for name in ("bin", "dev", "disk", "etc", "modules", "proc", "root", "run", "run/peers", "sys", "tmp"):
         archive.directory(name)
@@ -169,10 +176,10 @@ def _initramfs(busybox: bytes, tree: Path) -> bytes:
     archive.file("bin/busybox", busybox, executable=True)
     for applet in _APPLETS_START + _APPLETS_CONSOLE:
         archive.link(f"bin/{applet}", "busybox")
-    init, peers, agent = (path.read_bytes() for path in GUEST_SCRIPTS)
+    init, peers = (path.read_bytes() for path in GUEST_SCRIPTS)
     archive.file("init", init, executable=True)
     archive.file("peers.sh", peers)
-    archive.file("agent.awk", agent)
+    archive.file("bin/luc-agent", agent, executable=True)
     archive.file("bin/luc-reseed", _reseed(), executable=True)
     packed: list[str] = []
     for group, wanted in (("base", _MODULES_BASE + _MODULES_DISK), ("network", _MODULES_NETWORK)):

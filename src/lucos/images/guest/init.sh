@@ -15,21 +15,22 @@ case $(dmesg) in *'PIT calibration deviates'*) reboot -f ;; esac
 name=mini address='' gateway='' hosts='' lan='' workload=idle
 # The host describes the VM in the serial number of its machine.
 read -r words </sys/class/dmi/id/product_serial
-describe() {
-    for word in $words; do
-        case $word in
-            luc.name=*) name=${word#*=} ;;
-            luc.address=*) address=${word#*=} ;;
-            luc.gateway=*) gateway=${word#*=} ;;
-            luc.hosts=*) hosts=${word#*=} ;;
-            luc.lan=*) lan=${word#*=} ;;
-            luc.workload=*) workload=${word#*=} ;;
-        esac
-    done
+for word in $words; do
+    case $word in
+        luc.name=*) name=${word#*=} ;;
+        luc.address=*) address=${word#*=} ;;
+        luc.gateway=*) gateway=${word#*=} ;;
+        luc.hosts=*) hosts=${word#*=} ;;
+        luc.lan=*) lan=${word#*=} ;;
+        luc.workload=*) workload=${word#*=} ;;
+    esac
+done
+echo "$name" >/proc/sys/kernel/hostname
+identify() { # a clone gets another name and boot id
+    read -r name </proc/sys/kernel/hostname
     read -r boot </proc/sys/kernel/random/boot_id
-    echo "$name" >/proc/sys/kernel/hostname
 }
-describe
+identify
 load() { while read -r module; do insmod "/modules/$module"; done <"/modules/$1"; }
 load base
 [ -z "$address$lan" ] || load network
@@ -180,6 +181,7 @@ file() { # the file on the disk that a command names
     case $file in '' | */* | .*) return 1 ;; esac
 }
 answer() { # one command line
+    identify
     case $1 in
         "workload "*) if run "${1#* }"; then workload=${1#* }; echo "ok workload=$workload"; else echo "error $why"; fi ;;
         ping | "ping "*) read -r up _ </proc/uptime; echo "ok${1#ping} name=$name workload=$workload boot=$boot uptime=$up" ;;
@@ -210,15 +212,9 @@ dd if="$button" of=/dev/null bs=24 count=1 2>/dev/null && poweroff -f &
 while :; do read -r _ && setsid cttyhack sh; done </dev/ttyS0 >/dev/ttyS0 2>&1 & # a shell after Enter
 
 hello() { echo "lucos-guest up name=$name workload=$workload boot=$boot"; }
-# A clone has another description and boot id, and begins its workload again.
-echo 'echo "$*" >/run/words; echo "${1#*=}" >/proc/sys/kernel/hostname; kill -USR1 1' >/etc/luc-cloned
-cloned() {
-    read -r words </run/words
-    describe
-    run idle; run "$workload"
-    hello >/dev/ttyS0
-}
-trap cloned USR1
+# A clone begins its workload again.
+echo 'echo "${1#*=}" >/proc/sys/kernel/hostname; kill -USR1 1' >/etc/luc-cloned
+[ "$workload" = idle ] || trap 'identify; run idle; run "$workload"' USR1
 
 port() { # the device by the name that the host gave it; its name may come after it
     for _ in 1 2 3 4 5 6 7 8 9 10; do
@@ -231,7 +227,7 @@ port() { # the device by the name that the host gave it; its name may come after
 }
 
 hello >/dev/ttyS0
-{ port org.qemu.guest_agent.0; [ -z "$device" ] || exec awk -f /agent.awk <>"$device" >&0; } &
+{ port org.qemu.guest_agent.0; [ -z "$device" ] || exec luc-agent <>"$device" >&0; } &
 port org.lucos.guest.0
 [ -n "$device" ] || while :; do rest 1000; done
 exec 3<>"$device"

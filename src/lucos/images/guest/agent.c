@@ -1,0 +1,299 @@
+/* The mini guest's qemu-guest-agent: it runs commands, writes files, and freezes the disk for a checkpoint.
+ * Requests come on standard input, one a line, and answers go to standard output.
+ *
+ * It uses Linux's system calls for x86-64 and no library. An emulator translates all code again in each
+ * clone, so a shell and its programs would double the time that a clone takes.
+ */
+
+enum { READ, WRITE, OPEN, CLOSE, IOCTL = 16, PREAD, DUP2 = 33, NANOSLEEP = 35, SOCKET = 41, VFORK = 58,
+       EXECVE, EXIT, WAIT4, MOUNT = 165 };
+enum { O_WRONLY = 1, O_RDWR, O_CREAT = 0100, O_TRUNC = 01000, O_CLOEXEC = 02000000, O_TMPFILE = 020200000 };
+enum { WNOHANG = 1, MS_BIND = 0x1000, ECHILD = 10, ENOSPC = 28, RNDRESEEDCRNG = 0x5207 };
+enum { AF_INET = 2, SOCK_DGRAM = 2, ARPHRD_ETHER = 1, RTF_UP = 1, RTF_GATEWAY = 2, SIOCADDRT = 0x890B,
+       SIOCSIFADDR = 0x8916, SIOCSIFNETMASK = 0x891C, SIOCSIFHWADDR = 0x8924 };
+
+enum { REQUEST_BYTES = 256 << 10 };    /* room for commands.SEND_BYTES_MAX in base64 */
+enum { STREAM_BYTES = (1 << 20) + 1 }; /* one more than commands.STREAM_BYTES_MAX, to show a cut */
+enum { PIECE_BYTES = 3 << 12, COMMANDS_MAX = 256 };
+
+static const char DIGITS[] = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
+static char received[REQUEST_BYTES], *request, decoded[REQUEST_BYTES], value_of_digit[256];
+static char answer[4 * PIECE_BYTES];
+static long answer_bytes, serial, frozen;
+static long error; /* the first errno that `must` saw in this request */
+
+/* An entry without a serial is free. The pid of a command that has ended is 0. */
+static struct command { long serial, pid, out, err; int status; } commands[COMMANDS_MAX];
+
+static long syscall(long number, long a, long b, long c, long d) {
+    asm volatile("mov %5, %%r10; xor %%r8, %%r8; syscall"
+                 : "=a"(number) : "0"(number), "D"(a), "S"(b), "d"(c), "m"(d)
+                 : "rcx", "r8", "r10", "r11", "memory");
+    return number;
+}
+#define CALL(number, a, b, c, d, ...) syscall(number, (long)(a), (long)(b), (long)(c), (long)(d))
+#define call(...) CALL(__VA_ARGS__, 0, 0, 0, 0)
+
+static long must(long result) {
+    if (result < 0 && !error) error = -result;
+    return result;
+}
+
+static long write_all(long file, const char *data, long left) {
+    for (long done; left > 0; data += done, left -= done)
+        if ((done = call(WRITE, file, data, left)) < 0) return done;
+    return 0;
+}
+
+/* --- Requests: JSON as libvirt writes it, without spaces --- */
+
+static char *after(char *text, const char *start) {
+    while (*start)
+        if (*text++ != *start++) return 0;
+    return text;
+}
+
+/* Where its value begins, after the quote of a text; "" if it is absent. */
+static char *field(const char *name) {
+    for (char *at = request, *value; *at; at++)
+        if (*at == '"' && (value = after(at + 1, name)) && (value = after(value, "\":")))
+            return value + (*value == '"');
+    return "";
+}
+
+static int is(const char *command) {
+    char *end = after(field("execute"), command);
+    return end && *end == '"';
+}
+
+static long number(const char *name) {
+    long value = 0;
+    for (char *at = field(name); *at >= '0' && *at <= '9'; at++) value = 10 * value + *at - '0';
+    return value;
+}
+
+static long decode(const char *name, char *into) { /* from base64; returns the length */
+    long length = 0, bits = 0, count = 0;
+    for (unsigned char *at = (unsigned char *)field(name); *at && *at != '"' && *at != '='; at++) {
+        bits = bits << 6 | value_of_digit[*at];
+        if ((count += 6) >= 8) into[length++] = bits >> (count -= 8);
+    }
+    into[length] = 0;
+    return length;
+}
+
+/* --- Answers --- */
+
+static void flush(void) {
+    write_all(1, answer, answer_bytes);
+    answer_bytes = 0;
+}
+
+static void say(const char *text) {
+    while (*text) answer[answer_bytes++] = *text++;
+}
+
+static void say_number(long value) {
+    if (value > 9) say_number(value / 10);
+    answer[answer_bytes++] = '0' + value % 10;
+}
+
+static void say_file(long file) { /* in base64 */
+    unsigned char *piece = (unsigned char *)decoded;
+    for (long offset = 0, length = PIECE_BYTES; length == PIECE_BYTES; offset += length) {
+        length = STREAM_BYTES - offset < PIECE_BYTES ? STREAM_BYTES - offset : PIECE_BYTES;
+        if ((length = call(PREAD, file, piece, length, offset)) <= 0) return;
+        piece[length] = piece[length + 1] = 0;
+        for (long at = 0; at < length; at += 3) {
+            long bits = piece[at] << 16 | piece[at + 1] << 8 | piece[at + 2];
+            for (int n = 0; n < 4; n++)
+                answer[answer_bytes++] = at + n > length ? '=' : DIGITS[bits >> (18 - 6 * n) & 63];
+        }
+        if (answer_bytes > 2 * PIECE_BYTES) flush();
+    }
+}
+
+static void refuse(const char *class, const char *why) {
+    say("{\"error\":{\"class\":\""), say(class), say("\",\"desc\":\""), say(why);
+    if (error) say_number(error);
+    say("\"}}");
+}
+
+static void reply(const char *before, long value, const char *behind) { /* a negative value is left out */
+    if (error == ENOSPC) return refuse("GenericError", "no space left: errno ");
+    if (error) return refuse("GenericError", "errno ");
+    say("{\"return\":"), say(before);
+    if (value >= 0) say_number(value);
+    say(behind), say("}");
+}
+
+/* --- Commands --- */
+
+static long start_shell(const char *line, long out, long err) {
+    const char *words[] = {"sh", "-c", line, 0}, *environment[] = {"PATH=/bin", "HOME=/", 0};
+    long pid;
+    /* Not through `call`: the child would overwrite its frame on the stack that both share. */
+    asm volatile("syscall" : "=a"(pid) : "0"(VFORK) : "rcx", "r11", "memory");
+    if (pid) return pid;
+    call(CLOSE, 0), call(OPEN, "/dev/null"), call(DUP2, out, 1), call(DUP2, err, 2);
+    call(EXECVE, "/bin/sh", words, environment);
+    return call(EXIT, 126);
+}
+
+static int succeeds(const char *line) {
+    int status = 1;
+    long pid = must(start_shell(line, 2, 2));
+    return pid > 0 && call(WAIT4, pid, &status) == pid && !status;
+}
+
+static int has_ended(struct command *command) {
+    if (command->pid > 0 && call(WAIT4, command->pid, &command->status, WNOHANG)) command->pid = 0;
+    return command->pid <= 0;
+}
+
+static void forget(struct command *command) {
+    if (command->serial) call(CLOSE, command->out), call(CLOSE, command->err);
+    command->serial = 0;
+}
+
+static struct command *free_entry(void) { /* else that of the oldest result that nobody has fetched */
+    struct command *oldest = 0;
+    for (struct command *each = commands; each < commands + COMMANDS_MAX; each++) {
+        if (!each->serial) return each;
+        if (has_ended(each) && (!oldest || each->serial < oldest->serial)) oldest = each;
+    }
+    if (oldest) forget(oldest);
+    return oldest;
+}
+
+static long temporary_file(void) { return must(call(OPEN, "/tmp", O_TMPFILE | O_RDWR | O_CLOEXEC, 0600)); }
+
+static void execute(void) { /* the input is a line for the shell, whatever program the host names */
+    struct command *command = free_entry();
+    if (!command) return refuse("GenericError", "too many commands run");
+    command->serial = ++serial;
+    command->out = temporary_file();
+    command->err = temporary_file();
+    decode("input-data", decoded);
+    if (!error) command->pid = must(start_shell(decoded, command->out, command->err));
+    if (error) forget(command);
+    reply("{\"pid\":", serial, "}");
+}
+
+static void report(long wanted) {
+    struct command *command = commands;
+    while (!wanted || command->serial != wanted)
+        if (++command == commands + COMMANDS_MAX) return refuse("GenericError", "no such command");
+    if (!has_ended(command)) return reply("{\"exited\":false}", -1, "");
+    int signal = command->status & 127;
+    say("{\"return\":{\"exited\":true,"), say(signal ? "\"signal\":" : "\"exitcode\":");
+    say_number(signal ? signal : command->status >> 8);
+    say(",\"out-data\":\""), say_file(command->out);
+    say("\",\"err-data\":\""), say_file(command->err), say("\"}}");
+    forget(command);
+}
+
+/* --- Files --- */
+
+static long create(const char *path) {
+    return must(call(OPEN, path, O_WRONLY | O_CREAT | O_TRUNC | O_CLOEXEC, 0644));
+}
+
+static long open_named(void) {
+    char *path = field("path"), *end = path;
+    while (*end && *end != '"') end++;
+    *end = 0;
+    return create(path);
+}
+
+static long handle(void) { return number("handle") > 2 ? number("handle") : -1; }
+
+static void write_field(long file, const char *name) {
+    must(write_all(file, decoded, decode(name, decoded)));
+}
+
+static void save_field(const char *path, const char *name) {
+    long file = create(path);
+    write_field(file, name);
+    call(CLOSE, file);
+}
+
+/* FAT cannot be frozen, but read only comes to the same: all is on the disk, which is marked as in order. */
+static void freeze(void) {
+    frozen = succeeds(": >/run/frozen;"
+                      "for _ in 1 2 3 4 5; do mount -o remount,ro /disk && exit; sleep 0.1; done;"
+                      "! rm /run/frozen");
+    if (frozen) reply("", 1, "");
+    else refuse("GenericError", "the disk is busy");
+}
+
+static void thaw(void) {
+    frozen = frozen && !succeeds("mount -o remount,rw /disk; rm -f /run/frozen");
+    reply("", 1, "");
+}
+
+/* --- Clones: what cloning.clone_script does in other guests --- */
+
+struct address { short family; char data[14]; }; /* data: a MAC address, or a port and an IPv4 address */
+static struct { char name[16]; struct address address; long unused; } card = {"eth0"};
+static struct { long unused; struct address to, gateway, mask; short flags; char more[62]; } route = {
+    0, {AF_INET}, {AF_INET}, {AF_INET}, RTF_UP | RTF_GATEWAY};
+
+static void set_card(long socket, long what, short family, const char *name) {
+    card.address.family = family;
+    if (decode(name, card.address.data + (family == AF_INET ? 2 : 0)))
+        must(call(IOCTL, socket, what, &card));
+}
+
+static void become_clone(void) {
+    long random = create("/dev/urandom"), socket = must(call(SOCKET, AF_INET, SOCK_DGRAM));
+    write_field(random, "seed");
+    must(call(IOCTL, random, RNDRESEEDCRNG));
+    save_field("/run/luc-boot-id", "boot-id");
+    must(call(MOUNT, "/run/luc-boot-id", "/proc/sys/kernel/random/boot_id", 0, MS_BIND));
+    save_field("/etc/machine-id", "machine-id");
+    save_field("/proc/sys/kernel/hostname", "name");
+    set_card(socket, SIOCSIFHWADDR, ARPHRD_ETHER, "mac");
+    set_card(socket, SIOCSIFADDR, AF_INET, "address");
+    set_card(socket, SIOCSIFNETMASK, AF_INET, "netmask");
+    if (decode("gateway", route.gateway.data + 2)) must(call(IOCTL, socket, SIOCADDRT, &route));
+    call(CLOSE, random), call(CLOSE, socket);
+    /* This tells init.sh. It also makes the emulator translate what commands need, so the first is quick. */
+    if (!succeeds("kill -USR1 1")) must(-ECHILD);
+    reply("{}", -1, "");
+}
+
+static void serve(void) {
+    if (is("guest-exec")) execute();
+    else if (is("guest-exec-status")) report(number("pid"));
+    else if (is("guest-sync")) reply("", number("id"), "");
+    else if (is("guest-sync-delimited")) say("\377"), reply("", number("id"), "");
+    else if (is("guest-ping")) reply("{}", -1, "");
+    else if (is("guest-file-open")) reply("", open_named(), "");
+    else if (is("guest-file-write")) write_field(handle(), "buf-b64"), reply("{}", -1, "");
+    else if (is("guest-file-close")) must(call(CLOSE, handle())), reply("{}", -1, "");
+    else if (is("guest-fsfreeze-freeze")) freeze();
+    else if (is("guest-fsfreeze-thaw")) thaw();
+    else if (is("guest-fsfreeze-status")) reply(frozen ? "\"frozen\"" : "\"thawed\"", -1, "");
+    else if (is("luc-clone")) become_clone();
+    else refuse("CommandNotFound", "this guest knows no such command");
+    say("\n"), flush();
+}
+
+void _start(void) {
+    static const long pause[] = {0, 200 * 1000 * 1000};
+    for (int value = 0; value < 64; value++) value_of_digit[DIGITS[value]] = value;
+    for (long have = 0;;) {
+        long got = call(READ, 0, received + have, REQUEST_BYTES - have);
+        if (got <= 0) { /* no host is at the other end, or the request is too long */
+            have = 0;
+            call(NANOSLEEP, pause);
+        } else if (received[(have += got) - 1] == '\n') {
+            /* The host has given up on all requests but its last. */
+            received[--have] = 0;
+            for (request = received + have; request > received && request[-1] != '\n';) request--;
+            have = error = 0;
+            serve();
+        }
+    }
+}
