@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import mmap
 import os
 import subprocess
 import sys
@@ -18,8 +19,10 @@ from contextlib import suppress
 from pathlib import Path
 
 from lucos.lab import cgroups, lab_down, lab_together, lab_up
+from lucos.networks.tracker import LISTEN_S
 
 _LAB = f"b{os.getpid()}"
+_PROBE_MIB = 1024
 _FLEET = """
 [ve]
 name = "{name}"
@@ -66,6 +69,15 @@ def busy() -> Counter[str]:
     return ticks
 
 
+def first_use_ms_per_mib() -> float:
+    """What fresh memory costs. In a VM whose host takes free pages back, that is 40 times the usual."""
+    began_s = time.monotonic()
+    with mmap.mmap(-1, _PROBE_MIB << 20, mmap.MAP_PRIVATE) as memory:
+        memory.madvise(mmap.MADV_HUGEPAGE)
+        memory[:: mmap.PAGESIZE] = b"x" * (len(memory) // mmap.PAGESIZE)
+    return (time.monotonic() - began_s) * 1000 / _PROBE_MIB
+
+
 def measure(name: str, file: Path, start: str) -> None:
     print(luc("deploy", str(file), "--watch", title=f"deploy by {start}"), end="")
     for _ in range(3):
@@ -79,6 +91,7 @@ def measure(name: str, file: Path, start: str) -> None:
         data.write_bytes(os.urandom(size_kib << 10))
         luc("cp", str(data), f"{target}:/disk", title=f"cp of {size_kib} KiB to {whom}")
         luc("cp", f"{target}:/disk/data", f"{file.parent}/back/", title=f"cp of {size_kib} KiB from {whom}")
+    print(f"the first use of memory takes {first_use_ms_per_mib():.2f} ms for each MiB")
     luc("rm", "-y", name, title="rm")
 
 
@@ -107,6 +120,7 @@ def main() -> None:
                 memory_mib = 128 * (asked.count // asked.hosts + 2)
                 lab = lab_up(name, nodes=asked.hosts, cpus=asked.cpus, memory_mib=memory_mib)
                 lab_together(lab)
+                time.sleep(LISTEN_S)  # new agents set up no network before
                 os.environ["LUC_SOCKET"] = lab.host("h1").socket
                 measure(name, file, start)
             finally:
