@@ -232,3 +232,11 @@ def test_a_check_that_hangs_or_fails_holds_nobody_up() -> None:
     assert "no answer within 0.5 s" in found[0].text
     assert "what a day" in found[1].text
     assert found[2].status is Status.OK
+
+
+def test_kvm_is_tested_also_if_the_configuration_demands_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("lucos.hypervisors.accel.KVM_DEVICE", tmp_path / "kvm")
+    (demanded,), (emulated,) = (software.check_kvm(accel, tmp_path) for accel in ("kvm", "tcg"))
+    assert (demanded.status, emulated.status) == (Status.ERROR, Status.OK)

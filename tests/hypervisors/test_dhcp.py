@@ -15,9 +15,19 @@ MAC = "02:00:00:07:00:02"
 SEGMENT = Segment(7, 1450, guests={MAC: ("10.1.0.2/24", "web1")})
 
 
-def test_what_is_no_question_of_a_guest_gets_no_answer() -> None:
+def asking(kind: int) -> bytes:
     question = b"\x01\x01\x06".ljust(28, b"\0") + bytes.fromhex(MAC.replace(":", ""))
-    question = question.ljust(236, b"\0") + b"\x63\x82\x53\x63\x35\x01\x01\xff"
+    return question.ljust(236, b"\0") + b"\x63\x82\x53\x63\x35\x01" + bytes([kind, 255])
+
+
+def test_a_guest_that_only_asks_for_settings_gets_no_lease() -> None:
+    offer, settings, for_good = answer(asking(1), SEGMENT), answer(asking(8), SEGMENT), b"\x33\x04\xff"
+    assert (offer[16:20], for_good in offer) == (bytes([10, 1, 0, 2]), True)
+    assert (settings[16:20], for_good in settings, b"web1" in settings) == (bytes(4), False, True)
+
+
+def test_what_is_no_question_of_a_guest_gets_no_answer() -> None:
+    question = asking(1)
     assert answer(question, SEGMENT)
     assert not answer(question, Segment(7, 1450))
     for cut in garbled(question):

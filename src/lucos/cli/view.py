@@ -39,14 +39,16 @@ def ps(
     def ask(quick: bool) -> list[VmRow]:
         return client.call(requests.Ps(ve, everything, quick), on_event=None if quick else warnings.append)
 
-    if sys.stdout.isatty():
-        from lucos.cli import live
+    try:
+        if sys.stdout.isatty():
+            from lucos.cli import live
 
-        rows = live.with_preview(ask, partial(rows_for_people, columns=VM_COLUMNS))
-    else:
-        rows = ask(False)
-    for warning in warnings:
-        warn(warning)
+            rows = live.with_preview(ask, partial(rows_for_people, columns=VM_COLUMNS))
+        else:
+            rows = ask(False)
+    finally:  # a silent host may be the reason for an error
+        for warning in warnings:
+            warn(warning)
     empty = "no VM" if everything else "no VM runs; luc ps -a lists stopped VMs, too"
     show_rows(rows, VM_COLUMNS, output, empty=f"{empty}; luc run FILE starts a virtual environment")
     if output is Format.TABLE and (stuck := [row for row in rows if row.trouble]):

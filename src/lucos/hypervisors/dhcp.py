@@ -97,10 +97,12 @@ def answer(packet: bytes, segment: Segment) -> bytes | None:
     wanted = asked.get(50, packet[12:16])
     if kind == _ASK and wanted not in (link.ip.packed, bytes(4)):
         return _reply(packet, _REFUSE, IPv4Address(0), [(54, server)])
-    told = [(54, server), (51, _FOR_GOOD), (1, link.netmask.packed), (26, struct.pack(">H", segment.mtu))]
+    told = [(54, server), (1, link.netmask.packed), (26, struct.pack(">H", segment.mtu))]
     told += [(12, name.encode())]
     told += [(3, server), (6, server)] if segment.gateway else []
-    return _reply(packet, _OFFER if kind == _DISCOVER else _ACKNOWLEDGE, link.ip, told)
+    if kind == _INFORM:  # RFC 2131, 4.3.5: no address and no lease time
+        return _reply(packet, _ACKNOWLEDGE, IPv4Address(0), told)
+    return _reply(packet, _OFFER if kind == _DISCOVER else _ACKNOWLEDGE, link.ip, [*told, (51, _FOR_GOOD)])
 
 
 def _options(data: bytes) -> dict[int, bytes]:

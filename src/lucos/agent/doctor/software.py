@@ -80,10 +80,13 @@ def backports(sources: str) -> str:
 
 def check_kvm(wanted: str, state_dir: Path) -> list[Finding]:
     """`wanted` is `hypervisor.accel` of the configuration."""
-    if wanted != "auto":
+    if wanted == "tcg":
         return [ok(f"{wanted}, as the configuration says")]
     user = known_user(state_dir / "guests") or QemuUser(os.geteuid(), os.getegid())
-    verdict = asyncio.run(decide(wanted, state_dir / "accel.json", user))
+    verdict = asyncio.run(decide("auto", state_dir / "accel.json", user))
+    if wanted == "kvm" != verdict.accel:
+        text = f'{verdict.reason}, and the configuration says accel = "kvm": guests will fail'
+        return [error(text, 'write accel = "auto" under [hypervisor] in agent.toml')]
     flags = re.search(r"^flags\s*:(.*)$", Path("/proc/cpuinfo").read_text(), re.MULTILINE)
     return judge_kvm(verdict, KVM_DEVICE.exists(), set(flags[1].split()) if flags else set())
 
