@@ -335,6 +335,13 @@ def test_a_command_in_one_guest_is_as_if_it_ran_here(agent: FakeAgent, luc: Luc)
     assert (asked.target, asked.line) == ("db", """sh -c 'echo '"'"'a  b'"'"'; exit 3'""")
 
 
+def test_commands_and_their_output_are_text(agent: FakeAgent, luc: Luc) -> None:
+    agent.answers["exec"] = [GuestRan("shop.db", 0, b"\xff".decode(errors="replace"), "")]
+    assert "not UTF-8 were replaced" in luc("exec", "db", "cat /bin/sh").err
+    refused = luc("exec", "db", "echo", b"\xff".decode(errors="surrogateescape"))
+    assert (refused.code, "is not UTF-8 text" in refused.err) == (2, True)
+
+
 def test_what_many_guests_say_alike_is_shown_once(agent: FakeAgent, luc: Luc) -> None:
     alike = [GuestRan(f"shop.web{n}", 0, "6.1.0\n") for n in range(1, 10)]
     agent.answers["exec"] = [

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 import pytest
@@ -57,6 +58,10 @@ def test_clones_get_routes_and_addresses_and_begin_their_workload_again(
     """The mini guest's agent sets the identity, and with IPv6 the script that other guests get."""
     file = describe(lab, mini, 'count = 3\nworkload = "talk:w1"', 'start = "clone"', network)
     assert "failed" not in lab.luc("deploy", file)
+    if "subnet6" in network:
+        lab.luc("exec", lab.ve, "for n in 2 3 4; do ping -c 1 -W 5 fd00:1::$n || exit; done")
+    before_s = time.time()
+    assert int(lab.luc("exec", "w3", "date +%s")) > before_s - 3
     check_all_differ(lab, f"{IDENTITY}; ip -o address show eth0 | grep global | tail -1", 3)
     if "uplink" in network:
         lab.luc("exec", lab.ve, "ip route | grep default")

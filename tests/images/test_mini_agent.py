@@ -37,13 +37,15 @@ class Agent(subprocess.Popen):
 @pytest.fixture
 def agent(tmp_path: Path):
     pipe = subprocess.PIPE
-    with Agent([build_agent(tmp_path)], stdin=pipe, stdout=pipe, cwd=tmp_path) as process:
+    with Agent(
+        [build_agent(tmp_path)], stdin=pipe, stdout=pipe, cwd=tmp_path, start_new_session=True
+    ) as process:
         yield process
         process.kill()
 
 
 def test_a_command_gives_its_streams_and_how_it_ended(agent: Agent) -> None:
-    first, second = agent.begin('cat; echo "it\'s ü"; echo no >&2; exit 3'), agent.begin("kill -9 $$")
+    first, second = agent.begin('cat; echo "it\'s ü"; echo no >&2; exit 3'), agent.begin("kill -9 0")
     assert agent.result(second)["signal"] == 9
     done = agent.result(first)
     assert (done["exitcode"], done["out"].decode(), done["err"]) == (3, "it's ü\n", b"no\n")
@@ -60,6 +62,18 @@ def test_a_file_goes_in_and_comes_out_up_to_the_limit(agent: Agent, tmp_path: Pa
     assert (tmp_path / "data").read_bytes() == data
     done = agent.result(agent.begin("cat data; cat data >&2"))
     assert done["out"] == done["err"] == data[: STREAM_BYTES_MAX + 1]
+
+
+def test_output_that_nobody_wants_takes_no_room_and_stops_nobody(agent: Agent, tmp_path: Path) -> None:
+    os.mkfifo(tmp_path / "go"), os.mkfifo(tmp_path / "done")
+    flood = "head -c 50000000 /dev/zero && echo all >done"
+    assert agent.result(agent.begin(f"{{ cat go; {flood}; }} & echo begun"))["out"] == b"begun\n"
+    (tmp_path / "go").write_text("after the result")
+    assert (tmp_path / "done").read_text() == "all\n"
+    agent.begin(flood)
+    assert (tmp_path / "done").read_text() == "all\n"
+    resident_pages = int(Path(f"/proc/{agent.pid}/statm").read_text().split()[1])
+    assert resident_pages < 1000
 
 
 def test_failures_are_named_and_the_agent_goes_on(agent: Agent) -> None:

@@ -113,7 +113,11 @@ class _Connection:
 
     def ask(self, request: Request[T], on_event: OnEvent | None = None) -> T:
         op = request.op
-        line = msgspec.json.encode({"v": API_VERSION, "op": op, "args": request.args}) + b"\n"
+        try:
+            line = msgspec.json.encode({"v": API_VERSION, "op": op, "args": request.args}) + b"\n"
+        except UnicodeEncodeError:
+            hint = "set the terminal to UTF-8; luc cp copies binary data"
+            raise InputError(f"an argument of {op} is not UTF-8 text", hint=hint) from None
         if len(line) > REQUEST_BYTES_MAX:
             sizes = f"{len(line) >> 20} MiB, and an agent takes {REQUEST_BYTES_MAX >> 20}"
             hint = "describe the VMs in several VEs, or with fewer rules"

@@ -255,7 +255,7 @@ def load(
 
 @app.command(epilog=examples("luc console shop.web1", "luc console tick.clock | head"))
 def console(vm: Vm, socket: Socket = "") -> None:
-    """Connect to a VM's serial console; ctrl-] quits. In a pipe, print the console's output."""
+    """Connect to a VM's serial console; ctrl-] quits. In a pipe, print its output until interrupted."""
     from lucos.cli.terminal import attach
 
     line, said = Client(socket).console(vm)

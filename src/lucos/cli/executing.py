@@ -124,6 +124,8 @@ def _print(ran: GuestRan) -> None:
     for text, stream in ((ran.out, sys.stdout), (ran.err, sys.stderr)):
         stream.write(plain(text) if stream.isatty() else text)
         stream.flush()
+    if "\N{REPLACEMENT CHARACTER}" in ran.out:
+        say(f"\n{ran.vm}: bytes that are not UTF-8 were replaced; luc cp copies files unchanged")
     if ran.error and ran.code is not None:
         say(f"\n{ran.vm}: {one_line(ran.error)}")
 

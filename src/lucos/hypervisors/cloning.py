@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import secrets
+import struct
 import time
 from contextlib import suppress
 from functools import partial
@@ -134,6 +135,7 @@ def mini_identity(spec: VmSpec) -> dict[str, bytes] | None:
         "seed": secrets.token_bytes(32),
         "boot-id": f"{uuid4()}\n".encode(),
         "machine-id": f"{uuid4().hex}\n".encode(),
+        "time": struct.pack("<2q", *divmod(time.time_ns(), 10**9)),
         "name": guest_name(spec).encode(),
     }
     if link := spec.interface:
@@ -150,6 +152,7 @@ def clone_script(template: VmSpec, spec: VmSpec) -> str:
     seed = spec.cloud_init.host_seed if spec.cloud_init else ""
     return (
         _CHANCE.format(seed=secrets.token_hex(32), boot=uuid4())
+        + f"date -s @{time.time():.0f} >/dev/null || :\n"  # the clock stood still since the checkpoint
         + identity_script(spec, seed and host_key(seed, spec.id).private, uuid4().hex)
         + (_card(template.interface, spec.interface) if template.interface and spec.interface else "")
         + _HOOK.format(join(words_of(spec)))

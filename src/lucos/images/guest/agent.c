@@ -5,30 +5,36 @@
  * clone, so a shell and its programs would double the time that a clone takes.
  */
 
-enum { READ, WRITE, OPEN, CLOSE, IOCTL = 16, PREAD, DUP2 = 33, NANOSLEEP = 35, SOCKET = 41, VFORK = 58,
-       EXECVE, EXIT, WAIT4, MOUNT = 165 };
-enum { O_WRONLY = 1, O_RDWR, O_CREAT = 0100, O_TRUNC = 01000, O_CLOEXEC = 02000000, O_TMPFILE = 020200000 };
-enum { WNOHANG = 1, MS_BIND = 0x1000, ECHILD = 10, ENOSPC = 28, RNDRESEEDCRNG = 0x5207 };
+enum { READ, WRITE, OPEN, CLOSE, POLL = 7, MMAP = 9, MUNMAP = 11, IOCTL = 16, DUP2 = 33, SOCKET = 41,
+       VFORK = 58, EXECVE, EXIT, WAIT4, FCNTL = 72, SETSID = 112, MOUNT = 165, CLOCK_SETTIME = 227,
+       PIPE2 = 293 };
+enum { O_WRONLY = 1, O_CREAT = 0100, O_TRUNC = 01000, O_NONBLOCK = 04000, O_CLOEXEC = 02000000, F_SETFL = 4 };
+enum { PROT_READ_WRITE = 3, MAP_PRIVATE_ANONYMOUS = 0x22, POLLIN = 1, WNOHANG = 1, MS_BIND = 0x1000 };
+enum { ECHILD = 10, ENOSPC = 28, RNDRESEEDCRNG = 0x5207 };
 enum { AF_INET = 2, SOCK_DGRAM = 2, ARPHRD_ETHER = 1, RTF_UP = 1, RTF_GATEWAY = 2, SIOCADDRT = 0x890B,
        SIOCSIFADDR = 0x8916, SIOCSIFNETMASK = 0x891C, SIOCSIFHWADDR = 0x8924 };
 
 enum { REQUEST_BYTES = 256 << 10 };    /* room for commands.SEND_BYTES_MAX in base64 */
 enum { STREAM_BYTES = (1 << 20) + 1 }; /* one more than commands.STREAM_BYTES_MAX, to show a cut */
-enum { PIECE_BYTES = 3 << 12, COMMANDS_MAX = 256 };
+enum { ANSWER_BYTES = 32 << 10, COMMANDS_MAX = 256, NO_HOST_MS = 200 };
 
 static const char DIGITS[] = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
 static char received[REQUEST_BYTES], *request, decoded[REQUEST_BYTES], value_of_digit[256];
-static char answer[4 * PIECE_BYTES];
+static char answer[ANSWER_BYTES + 256];
 static long answer_bytes, serial, frozen;
 static long error; /* the first errno that `must` saw in this request */
 
-/* An entry without a serial is free. The pid of a command that has ended is 0. */
-static struct command { long serial, pid, out, err; int status; } commands[COMMANDS_MAX];
+/* The pid of a command that has ended is 0, and so is the serial of one whose result is gone. */
+struct stream { unsigned char *data; long length; };
+static struct command { long serial, pid; int status; struct stream streams[2]; } commands[COMMANDS_MAX];
+/* The host's port, then two pipes for each command; -1 when closed. Only the first `used` commands count. */
+static struct pollfd { int file; short wanted, ready; } watched[1 + 2 * COMMANDS_MAX] = {{0, POLLIN}};
+static long used;
 
 static long syscall(long number, long a, long b, long c, long d) {
-    asm volatile("mov %5, %%r10; xor %%r8, %%r8; syscall"
+    asm volatile("mov %5, %%r10; xor %%r8, %%r8; xor %%r9, %%r9; syscall"
                  : "=a"(number) : "0"(number), "D"(a), "S"(b), "d"(c), "m"(d)
-                 : "rcx", "r8", "r10", "r11", "memory");
+                 : "rcx", "r8", "r9", "r10", "r11", "memory");
     return number;
 }
 #define CALL(number, a, b, c, d, ...) syscall(number, (long)(a), (long)(b), (long)(c), (long)(d))
@@ -98,18 +104,12 @@ static void say_number(long value) {
     answer[answer_bytes++] = '0' + value % 10;
 }
 
-static void say_file(long file) { /* in base64 */
-    unsigned char *piece = (unsigned char *)decoded;
-    for (long offset = 0, length = PIECE_BYTES; length == PIECE_BYTES; offset += length) {
-        length = STREAM_BYTES - offset < PIECE_BYTES ? STREAM_BYTES - offset : PIECE_BYTES;
-        if ((length = call(PREAD, file, piece, length, offset)) <= 0) return;
-        piece[length] = piece[length + 1] = 0;
-        for (long at = 0; at < length; at += 3) {
-            long bits = piece[at] << 16 | piece[at + 1] << 8 | piece[at + 2];
-            for (int n = 0; n < 4; n++)
-                answer[answer_bytes++] = at + n > length ? '=' : DIGITS[bits >> (18 - 6 * n) & 63];
-        }
-        if (answer_bytes > 2 * PIECE_BYTES) flush();
+static void say_stream(struct stream *stream) { /* in base64; zeros follow its data */
+    for (long at = 0; at < stream->length; at += 3) {
+        long bits = stream->data[at] << 16 | stream->data[at + 1] << 8 | stream->data[at + 2];
+        for (int n = 0; n < 4; n++)
+            answer[answer_bytes++] = at + n > stream->length ? '=' : DIGITS[bits >> (18 - 6 * n) & 63];
+        if (answer_bytes > ANSWER_BYTES) flush();
     }
 }
 
@@ -135,6 +135,7 @@ static long start_shell(const char *line, long out, long err) {
     /* Not through `call`: the child would overwrite its frame on the stack that both share. */
     asm volatile("syscall" : "=a"(pid) : "0"(VFORK) : "rcx", "r11", "memory");
     if (pid) return pid;
+    call(SETSID, 0); /* or `kill 0` would end the agent */
     call(CLOSE, 0), call(OPEN, "/dev/null"), call(DUP2, out, 1), call(DUP2, err, 2);
     call(EXECVE, "/bin/sh", words, environment);
     return call(EXIT, 126);
@@ -151,32 +152,60 @@ static int has_ended(struct command *command) {
     return command->pid <= 0;
 }
 
+static struct pollfd *pipes_of(struct command *command) { return watched + 1 + 2 * (command - commands); }
+
+/* Reads all that a pipe holds. What is too much, or is printed after the result has gone, is dropped. */
+static void drain(struct command *command, int which) {
+    struct pollfd *pipe = pipes_of(command) + which;
+    struct stream *stream = command->streams + which;
+    long got = call(READ, pipe->file, decoded, sizeof decoded);
+    if (!got) call(CLOSE, pipe->file), pipe->file = -1;
+    if (got <= 0 || !command->serial) return;
+    if (!stream->data) {
+        long place = call(MMAP, 0, STREAM_BYTES, PROT_READ_WRITE, MAP_PRIVATE_ANONYMOUS);
+        if (place < 0) return;
+        stream->data = (unsigned char *)place;
+    }
+    for (long at = 0; at < got && stream->length < STREAM_BYTES;)
+        stream->data[stream->length++] = decoded[at++];
+}
+
 static void forget(struct command *command) {
-    if (command->serial) call(CLOSE, command->out), call(CLOSE, command->err);
+    for (struct stream *stream = command->streams; stream < command->streams + 2; stream++) {
+        if (stream->data) call(MUNMAP, stream->data, STREAM_BYTES);
+        stream->data = 0, stream->length = 0;
+    }
     command->serial = 0;
 }
 
 static struct command *free_entry(void) { /* else that of the oldest result that nobody has fetched */
     struct command *oldest = 0;
-    for (struct command *each = commands; each < commands + COMMANDS_MAX; each++) {
+    for (struct command *each = commands; each < commands + used; each++) {
+        if (!has_ended(each) || pipes_of(each)[0].file >= 0 || pipes_of(each)[1].file >= 0) continue;
         if (!each->serial) return each;
-        if (has_ended(each) && (!oldest || each->serial < oldest->serial)) oldest = each;
+        if (!oldest || each->serial < oldest->serial) oldest = each;
     }
+    if (used < COMMANDS_MAX) return commands + used++;
     if (oldest) forget(oldest);
     return oldest;
 }
 
-static long temporary_file(void) { return must(call(OPEN, "/tmp", O_TMPFILE | O_RDWR | O_CLOEXEC, 0600)); }
+static long open_pipe(struct pollfd *pipe) { /* returns the end to write to */
+    int ends[] = {-1, -1};
+    must(call(PIPE2, ends, O_CLOEXEC));
+    call(FCNTL, ends[0], F_SETFL, O_NONBLOCK);
+    pipe->file = ends[0], pipe->wanted = POLLIN;
+    return ends[1];
+}
 
 static void execute(void) { /* the input is a line for the shell, whatever program the host names */
     struct command *command = free_entry();
     if (!command) return refuse("GenericError", "too many commands run");
-    command->serial = ++serial;
-    command->out = temporary_file();
-    command->err = temporary_file();
+    long out = open_pipe(pipes_of(command)), err = open_pipe(pipes_of(command) + 1);
     decode("input-data", decoded);
-    if (!error) command->pid = must(start_shell(decoded, command->out, command->err));
-    if (error) forget(command);
+    if (!error) command->pid = must(start_shell(decoded, out, err));
+    if (!error) command->serial = ++serial;
+    call(CLOSE, out), call(CLOSE, err);
     reply("{\"pid\":", serial, "}");
 }
 
@@ -185,11 +214,12 @@ static void report(long wanted) {
     while (!wanted || command->serial != wanted)
         if (++command == commands + COMMANDS_MAX) return refuse("GenericError", "no such command");
     if (!has_ended(command)) return reply("{\"exited\":false}", -1, "");
+    drain(command, 0), drain(command, 1);
     int signal = command->status & 127;
     say("{\"return\":{\"exited\":true,"), say(signal ? "\"signal\":" : "\"exitcode\":");
     say_number(signal ? signal : command->status >> 8);
-    say(",\"out-data\":\""), say_file(command->out);
-    say("\",\"err-data\":\""), say_file(command->err), say("\"}}");
+    say(",\"out-data\":\""), say_stream(command->streams);
+    say("\",\"err-data\":\""), say_stream(command->streams + 1), say("\"}}");
     forget(command);
 }
 
@@ -249,6 +279,8 @@ static void become_clone(void) {
     long random = create("/dev/urandom"), socket = must(call(SOCKET, AF_INET, SOCK_DGRAM));
     write_field(random, "seed");
     must(call(IOCTL, random, RNDRESEEDCRNG));
+    decode("time", decoded);
+    must(call(CLOCK_SETTIME, 0, decoded));
     save_field("/run/luc-boot-id", "boot-id");
     must(call(MOUNT, "/run/luc-boot-id", "/proc/sys/kernel/random/boot_id", 0, MS_BIND));
     save_field("/etc/machine-id", "machine-id");
@@ -280,20 +312,26 @@ static void serve(void) {
     say("\n"), flush();
 }
 
+static int receive(void) { /* false if no host is at the other end, or its request is too long */
+    static long have;
+    long got = call(READ, 0, received + have, REQUEST_BYTES - have);
+    if (got <= 0) return have = 0;
+    if (received[(have += got) - 1] != '\n') return 1;
+    /* The host has given up on all requests but its last. */
+    received[--have] = 0;
+    for (request = received + have; request > received && request[-1] != '\n';) request--;
+    have = error = 0;
+    serve();
+    return 1;
+}
+
 void _start(void) {
-    static const long pause[] = {0, 200 * 1000 * 1000};
     for (int value = 0; value < 64; value++) value_of_digit[DIGITS[value]] = value;
-    for (long have = 0;;) {
-        long got = call(READ, 0, received + have, REQUEST_BYTES - have);
-        if (got <= 0) { /* no host is at the other end, or the request is too long */
-            have = 0;
-            call(NANOSLEEP, pause);
-        } else if (received[(have += got) - 1] == '\n') {
-            /* The host has given up on all requests but its last. */
-            received[--have] = 0;
-            for (request = received + have; request > received && request[-1] != '\n';) request--;
-            have = error = 0;
-            serve();
-        }
+    for (;;) {
+        /* A port without a host is always ready, so it is left out for a while. */
+        call(POLL, watched, 1 + 2 * used, watched->file ? NO_HOST_MS : -1);
+        for (long n = 0; n < 2 * used; n++)
+            if (watched[1 + n].ready) drain(commands + n / 2, n % 2);
+        watched->file = watched->ready && !receive() ? -1 : 0;
     }
 }

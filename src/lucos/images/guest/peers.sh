@@ -1,7 +1,11 @@
 # What guests with a network interface do more: addresses and names, and workloads that keep trying a peer.
 
 # Without an IPv6 address it would only send multicasts, which wake the QEMU of every other guest.
-case $address in *:*) ;; ?*) echo 1 >/proc/sys/net/ipv6/conf/eth0/disable_ipv6 ;; esac
+# With one, the check for duplicates would keep it from the guest for up to 2 s.
+case $address in
+    *:*) echo 0 >/proc/sys/net/ipv6/conf/eth0/accept_dad ;;
+    ?*) echo 1 >/proc/sys/net/ipv6/conf/eth0/disable_ipv6 ;;
+esac
 ip link set lo up
 ip link set eth0 up
 echo "127.0.0.1 localhost" >/etc/hosts
