@@ -49,6 +49,8 @@ def test_mistakes(luc: Luc, tmp_path: Path) -> None:
     assert "gone: No such file" in luc("cp", "gone", f"db:{tmp_path}").err
     ran = luc("cp", f"db:{tmp_path}/gone", ".")
     assert (ran.code, "failed for shop.db: cp:" in ran.err) == (6, True)
+    Path("file").write_text("some")
+    assert "must fit into its /var/tmp" in luc("cp", "file", "db:/dev/full").err
     assert not list(tmp_path.glob("luc-cp*"))
 
 

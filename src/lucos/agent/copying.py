@@ -30,6 +30,7 @@ ANSWER_BYTES_MAX = 32 * 1024 * 1024
 ARCHIVE_BYTES_MAX = 2**30
 _TOO_LARGE = "too large: luc cp copies up to 1 GiB; luc forward --help shows how scp reaches VMs"
 _FULL = "/var/tmp or the memory of the guest may be full"
+_STAGED = " (two copies must fit into its /var/tmp, too; the target may be incomplete)"
 Progress = Callable[[str, int, int], None]
 
 
@@ -80,6 +81,7 @@ class _Guests:
         for ran in results:
             if ran.code != 0:
                 said = ran.error or ran.err.strip().partition("\n")[0][:200]
+                said += _STAGED if "No space left" in said else ""
                 failed[ran.vm] = said or f"exit code {ran.code} without a message: {_FULL}"
         return {ran.vm: b64decode(ran.out) for ran in results if ran.code == 0}
 
