@@ -2,7 +2,7 @@
  * Requests come on standard input, one a line, and answers go to standard output.
  *
  * It uses Linux's system calls for x86-64 and no library. An emulator translates all code again in each
- * clone, so a shell and its programs would double the time that a clone takes.
+ * clone, so every library and every further program would make clones slower.
  */
 
 enum { READ, WRITE, OPEN, CLOSE, POLL = 7, MMAP = 9, MUNMAP = 11, IOCTL = 16, DUP2 = 33, SOCKET = 41,
