@@ -16,7 +16,7 @@ from lucos.lab.processes import run
 
 pytestmark = pytest.mark.lab
 
-LASTING = "hostname; cat /sys/class/net/eth0/address; ip -4 address show eth0 | grep -o 'inet [^ ]*'"
+LASTING = "hostname; cat /sys/class/net/eth0/address; ip -4 -o address show eth0"
 IDENTITY = f"{LASTING}; cd /proc/sys/kernel/random; cat /etc/machine-id boot_id uuid"
 
 
@@ -65,13 +65,9 @@ def test_clones_get_routes_and_addresses_and_begin_their_workload_again(
     check_all_differ(lab, f"{IDENTITY}; ip -o address show eth0 | grep global | tail -1", 3)
     if "uplink" in network:
         lab.luc("exec", lab.ve, "ip route | grep default")
-    lab.luc(
-        "exec",
-        "--timeout",
-        "60",
-        lab.ve,
-        "until grep -q 'answers=[0-9][0-9].* ok' /run/peers/*; do sleep 1; done",
-    )
+    # The first VM's counts came with its memory, so only new ones show a new connection.
+    talks = "rm -f /run/peers/*; until grep -q 'answers=[0-9][0-9].* ok' /run/peers/*; do sleep 1; done"
+    lab.luc("exec", "--timeout", "60", lab.ve, talks)
 
 
 def test_an_image_without_the_agent(lab: GuestLab, tmp_path: Path) -> None:

@@ -144,6 +144,7 @@ def mini_identity(spec: VmSpec) -> dict[str, bytes] | None:
         address = ip_interface(link.addresses[0])
         identity["mac"] = bytes.fromhex(link.card_mac.replace(":", ""))
         identity["address"], identity["netmask"] = address.packed, address.netmask.packed
+        identity["broadcast"] = bytes(4)  # none, as after a boot
         identity["gateway"] = ip_interface(link.gateway).packed if link.gateway else b""
     return identity
 

@@ -12,7 +12,7 @@ enum { O_WRONLY = 1, O_CREAT = 0100, O_TRUNC = 01000, O_NONBLOCK = 04000, O_CLOE
 enum { PROT_READ_WRITE = 3, MAP_PRIVATE_ANONYMOUS = 0x22, POLLIN = 1, WNOHANG = 1, MS_BIND = 0x1000 };
 enum { ECHILD = 10, ENOSPC = 28, RNDRESEEDCRNG = 0x5207 };
 enum { AF_INET = 2, SOCK_DGRAM = 2, ARPHRD_ETHER = 1, RTF_UP = 1, RTF_GATEWAY = 2, SIOCADDRT = 0x890B,
-       SIOCSIFADDR = 0x8916, SIOCSIFNETMASK = 0x891C, SIOCSIFHWADDR = 0x8924 };
+       SIOCSIFADDR = 0x8916, SIOCSIFBRDADDR = 0x891A, SIOCSIFNETMASK = 0x891C, SIOCSIFHWADDR = 0x8924 };
 
 enum { REQUEST_BYTES = 256 << 10 };    /* room for commands.SEND_BYTES_MAX in base64 */
 enum { STREAM_BYTES = (1 << 20) + 1 }; /* one more than commands.STREAM_BYTES_MAX, to show a cut */
@@ -287,6 +287,7 @@ static void become_clone(void) {
     save_field("/proc/sys/kernel/hostname", "name");
     set_card(socket, SIOCSIFHWADDR, ARPHRD_ETHER, "mac");
     set_card(socket, SIOCSIFADDR, AF_INET, "address");
+    set_card(socket, SIOCSIFBRDADDR, AF_INET, "broadcast");
     set_card(socket, SIOCSIFNETMASK, AF_INET, "netmask");
     if (decode("gateway", route.gateway.data + 2)) must(call(IOCTL, socket, SIOCADDRT, &route));
     call(CLOSE, random), call(CLOSE, socket);
