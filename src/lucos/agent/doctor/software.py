@@ -84,7 +84,7 @@ def check_kvm(wanted: str, state_dir: Path) -> list[Finding]:
         return [ok(f"{wanted}, as the configuration says")]
     user = known_user(state_dir / "guests") or QemuUser(os.geteuid(), os.getegid())
     verdict = asyncio.run(decide("auto", state_dir / "accel.json", user))
-    if wanted == "kvm" != verdict.accel:
+    if wanted == "kvm" and verdict.accel != "kvm":
         text = f'{verdict.reason}, and the configuration says accel = "kvm": guests will fail'
         return [error(text, 'write accel = "auto" under [hypervisor] in agent.toml')]
     flags = re.search(r"^flags\s*:(.*)$", Path("/proc/cpuinfo").read_text(), re.MULTILINE)
