@@ -5,6 +5,7 @@ Each line it prints is a promise: a version that was published with these bytes,
 
 from __future__ import annotations
 
+import os
 import sys
 from pathlib import Path
 from random import Random
@@ -21,7 +22,8 @@ SMALL = 4096
 
 
 def promise(*words: object) -> None:
-    print(*words, flush=True)
+    # One write, so that a kill cannot cut the line. With PYTHONUNBUFFERED, print writes each word alone.
+    os.write(sys.stdout.fileno(), f"{' '.join(map(str, words))}\n".encode())
 
 
 def main() -> None:
