@@ -21,7 +21,9 @@ def line_to_join(servers: Servers) -> list[str]:
     said = servers.machines["h1"].sh("luc invite 2>&1 || true")
     if named := re.search(r"type luc invite on (\w+)", said):
         said = servers.luc(named[1], "invite")
-    return said.splitlines()[-1].split()[1:]
+    line = said.splitlines()[-1].split()
+    assert line[:2] == ["luc", "join"], said
+    return line[1:]
 
 
 def statuses(servers: Servers) -> dict[str, str]:

@@ -5,14 +5,15 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from contextlib import closing, suppress
 from pathlib import Path
 
 import pytest
 from cryptography import x509
 
 from lucos.actors.ports import RegistryDelete, RegistryPut
-from lucos.actors.real.etcd_client import EtcdFailed
+from lucos.actors.real.etcd import EtcdRecords
+from lucos.actors.real.etcd_client import EtcdClient, EtcdFailed
 from lucos.actors.real.etcd_cluster import EtcdCluster
 from lucos.agent import registry
 from lucos.agent.config import RegistryConfig
@@ -119,6 +120,25 @@ def test_the_only_keeper_of_two_hosts_hands_the_registry_over_when_it_leaves(tmp
         assert h2.authority_key.exists()
         assert await h2.get("ve/web") == b"1"
         assert (await h2.put("ve/web", b"2", 1)).ok
+
+    tell(tmp_path, story)
+
+
+def test_a_write_that_a_learner_refuses_goes_to_the_next_member(tmp_path: Path) -> None:
+    """When one of three hosts leaves, another becomes a learner, and still asks its own member first."""
+
+    async def story(luc: Hosts) -> None:
+        h1, h2 = luc.add("h1"), luc.add("h2")
+        await h1.begin()
+        await h1.put("ve/web", b"1")
+        h2.join(h1)
+        await until(lambda: "ve/web" in h2.copy(), "a copy on h2")
+        learner_first = [client_url(host.config.agent.listen) for host in (h2, h1)]
+        with closing(EtcdRecords(EtcdClient(learner_first, tls(h2.config)))) as records:
+            put = RegistryPut(0, "ve/web", b"2", 1)
+            reply = await asyncio.to_thread(records.answer, put, time.monotonic() + 30.0)
+        assert (reply.ok, reply.error) == (True, "")
+        assert await h1.get("ve/web") == b"2"
 
     tell(tmp_path, story)
 

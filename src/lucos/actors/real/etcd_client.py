@@ -22,6 +22,8 @@ from lucos.model.ready import ready
 ROUND_PAUSE_S = 0.1
 # gRPC codes after which another member may succeed: deadline exceeded, unavailable.
 _MEMBER_AT_FAULT = (4, 14)
+# A learner refuses a request before it acts on it (etcd's `v3rpc/interceptor.go`), so a retry is safe.
+_LEARNER = "etcdserver: rpc not supported for learner"
 
 T = TypeVar("T")
 
@@ -126,6 +128,8 @@ class EtcdClient:
         if response.status == HTTPStatus.OK:
             return data
         refusal = msgspec.json.decode(data, type=_Refusal)
+        if refusal.message == _LEARNER:
+            raise _MemberFailed(refusal.message, sent=False)
         if refusal.code in _MEMBER_AT_FAULT:
             raise _MemberFailed(refusal.message, sent=True)
         raise EtcdFailed(refusal.message)
