@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import hashlib
-import os
 import resource
 import socket
 import ssl
@@ -11,6 +10,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
+from random import Random
 from threading import Thread
 
 import pytest
@@ -22,7 +22,7 @@ from lucos.images.formats.checksums import find_checksum
 from lucos.images.formats.fetching import name_in, opened
 
 MIB = 1024 * 1024
-DATA = os.urandom(3 * MIB + 17)
+DATA = Random(1).randbytes(3 * MIB + 17)
 
 
 class Web:
@@ -162,7 +162,7 @@ def test_a_list_of_checksums_lies_beside_the_file(
     web.files["/SHA256SUMS"] = lines.replace("\n", "\r\n").encode("utf-16")  # as PowerShell writes it
     assert fetch(checksums="SHA256SUMS") == DATA
     assert fetch(checksums=f"{web.url}/SHA256SUMS") == DATA
-    (tmp_path / "SHA256SUMS").write_text(lines.replace("0", "1"))  # one that is here counts more
+    (tmp_path / "SHA256SUMS").write_text(f"{'1' * 64}  disk.img\n")  # one that is here counts more
     with pytest.raises(InputError, match=r"disk\.img: damaged or another release: its SHA256 is"):
         fetch(checksums="SHA256SUMS")
     assert left(tmp_path) == 0
