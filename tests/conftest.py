@@ -1,5 +1,6 @@
 """Test helpers live in tests/support. What tests of several folders need is made here, once."""
 
+import signal
 import sys
 from contextlib import closing
 from pathlib import Path
@@ -11,6 +12,10 @@ from lucos.images.library import Library
 from lucos.images.mini import install_mini
 
 sys.path.insert(0, str(Path(__file__).parent))
+
+# A shell that starts the tests with & makes them ignore Ctrl-C, and their processes would inherit that.
+if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:
+    signal.signal(signal.SIGINT, signal.default_int_handler)
 
 # The same cases each time, however busy the machine is; `make fuzz` draws new ones.
 settings.register_profile(

@@ -215,12 +215,7 @@ def test_a_silent_agent(agent: FakeAgent, luc: Luc, monkeypatch: pytest.MonkeyPa
 
 
 def luc_process(*arguments: str, **options: Any) -> subprocess.Popen[bytes]:
-    """As a shell starts a command in the foreground: tests in the background inherit an ignored ctrl-C."""
-    before = signal.signal(signal.SIGINT, signal.default_int_handler)
-    try:
-        return subprocess.Popen([sys.executable, "-m", "lucos.cli", *arguments], **options)
-    finally:
-        signal.signal(signal.SIGINT, before)
+    return subprocess.Popen([sys.executable, "-m", "lucos.cli", *arguments], **options)
 
 
 @pytest.mark.parametrize("command", ["ps", "events"])

@@ -92,7 +92,6 @@ def test_ctrl_c_exits_130_without_a_summary(tmp_path: Path) -> None:
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
         text=True,
-        preexec_fn=lambda: signal.signal(signal.SIGINT, signal.default_int_handler),
     )
     try:
         deadline_s = time.monotonic() + 90.0

@@ -75,8 +75,7 @@ def test_the_first_session_works_as_printed(session: str, tmp_path: Path) -> Non
     for line in documents.typed(PAGE):
         print(f"# {line}")
         promise = PROMISES.get(line, promise)
-        # Tests that a shell started with & inherit an ignored SIGINT.
-        command = ["env", "--default-signal=INT", *LUC, *line.split()[1:]]
+        command = [*LUC, *line.split()[1:]]
         env = environment() | {"LUC_LAB": session}
         with (
             said.open("wb") as output,

@@ -123,7 +123,6 @@ def test_ctrl_c_ends_all_runs_and_leaves_no_summary(write: Write, tmp_path: Path
         stderr=subprocess.PIPE,
         text=True,
         process_group=0,
-        preexec_fn=lambda: signal.signal(signal.SIGINT, signal.default_int_handler),
     )
     try:
         wait_for(lambda: len(list(out.rglob("scenario.toml"))) == 2)
