@@ -11,13 +11,15 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 from random import Random
+from threading import Event
 
 import pytest
 
 from lucos.errors import OperationFailed
 from lucos.images.mirrors import Mirror, kept
 from lucos.images.mirrors.unflushed import NOTES_MAX
-from support.disk_history import CELL, SIZE, History
+from lucos.lab.processes import wait_until
+from support.disk_history import CELL, CHUNK, SIZE, History
 from support.mirrors import QUIET, read
 
 
@@ -34,6 +36,15 @@ def history(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[History
     with suppress(OSError):
         history.disk.close()
     history.blobs.close()
+
+
+def fail_a_flush(history: History) -> None:
+    """The medium breaks for one flush, of more than there are copies for."""
+    history.patch.setattr(kept, "WRITES_MAX", 0)
+    history.medium.broken = True
+    with pytest.raises(OSError):
+        history.disk.flush()
+    history.medium.broken = False
 
 
 def test_a_guest_goes_on_when_its_full_volume_has_grown(history: History) -> None:
@@ -53,15 +64,11 @@ def test_a_guest_goes_on_when_its_full_volume_has_grown(history: History) -> Non
     assert history.blobs.read(version.blob, version.number, CELL, CELL) == b"n" * CELL
 
 
-def test_a_failed_flush_is_not_forgotten(history: History, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_failed_flush_is_not_forgotten(history: History) -> None:
     """The kernel tells it once, and has dropped what the guest wrote; it was too much for copies."""
-    monkeypatch.setattr(kept, "WRITES_MAX", 0)
-    disk, medium = history.disk, history.medium
+    disk = history.disk
     base = disk.base
-    medium.broken = True
-    with pytest.raises(OSError):
-        disk.flush()
-    medium.broken = False
+    fail_a_flush(history)
     history.forget()
     for _ in range(2):
         with pytest.raises(OSError) as caught:
@@ -81,14 +88,8 @@ def test_a_failed_flush_is_not_forgotten(history: History, monkeypatch: pytest.M
     assert history.blobs.read(version.blob, version.number, 0, SIZE) == b"a" * SIZE
 
 
-def test_only_what_was_lost_has_to_be_written_again(
-    history: History, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(kept, "WRITES_MAX", 0)
-    history.medium.broken = True
-    with pytest.raises(OSError):
-        history.disk.flush()
-    history.medium.broken = False
+def test_only_what_was_lost_has_to_be_written_again(history: History) -> None:
+    fail_a_flush(history)
     history.disk.write(64, memoryview(b"a" * 192))
     history.disk.write(9984, memoryview(b"a" * 128))
     history.disk.flush()
@@ -165,12 +166,8 @@ def test_what_is_written_again_beside_a_flush_stays(
     history: History, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """While something is still lost, flushes fail, and the guest writes on."""
-    monkeypatch.setattr(kept, "WRITES_MAX", 0)
-    disk, medium = history.disk, history.medium
-    medium.broken = True
-    with pytest.raises(OSError):
-        disk.flush()
-    medium.broken = False
+    disk = history.disk
+    fail_a_flush(history)
     sync = os.fdatasync
 
     def write_and_sync(fd: int) -> None:
@@ -185,6 +182,38 @@ def test_what_is_written_again_beside_a_flush_stays(
     disk.write(9984, memoryview(b"a" * 128))
     disk.flush()
     assert read(disk, 0, 640) == b"a" * 640
+
+
+def test_a_read_does_not_trust_a_read_ahead_from_before_the_failure(history: History) -> None:
+    disk, fetched = history.disk, Event()
+
+    def fetch_and_stall(chunk: int, buffer: memoryview) -> bool:
+        came = disk._fetch(chunk, buffer)
+        fetched.set()
+        wait_until(lambda: disk.waited_for, 30.0, "the guest's read")
+        return came
+
+    history.patch.setattr(disk._fetcher, "_fetch", fetch_and_stall)
+    disk._fetcher.ahead([1])
+    assert fetched.wait(30.0)
+    disk.write(CHUNK, memoryview(b"n" * CELL))
+    fail_a_flush(history)
+    with pytest.raises(OSError):
+        read(disk, CHUNK, CELL)
+
+
+def test_a_small_write_stays_when_a_flush_has_just_lost_its_block(history: History) -> None:
+    disk, writing = history.disk, history.disk._gate.writing
+    assert read(disk, CHUNK, 2) == b"\xff\xff"
+
+    def fail_and_write():
+        history.patch.setattr(disk._gate, "writing", writing)
+        fail_a_flush(history)
+        return writing()
+
+    history.patch.setattr(disk._gate, "writing", fail_and_write)
+    disk.write(CHUNK, memoryview(b"n"))
+    assert read(disk, CHUNK, 2) == b"n\xff"
 
 
 def test_the_notes_of_a_guest_that_never_flushes_stay_few(history: History) -> None:

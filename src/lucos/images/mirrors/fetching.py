@@ -116,16 +116,17 @@ class Fetcher:
 
     def _bring(self, chunk: int) -> bool:
         """Fetch a chunk, or wait for who does; whether data came for this call."""
-        with self._changed:
-            other = self._running.get(chunk)
-            if other is None:
-                own = self._running[chunk] = _Fetch()
-        if other is not None:
+        waited = False
+        while True:
+            with self._changed:
+                if (other := self._running.get(chunk)) is None:
+                    own = self._running[chunk] = _Fetch()
+                    break
             with other.running:
                 pass
             if other.errno:
                 raise OSError(other.errno, os.strerror(other.errno))
-            return False
+            waited = True  # and look again: a failed flush may have lost the chunk since that fetch
         buffer = self._buffers.pop() if self._buffers else memoryview(bytearray(self._chunk_bytes))
         begun_s = monotonic()
         try:
@@ -137,7 +138,8 @@ class Fetcher:
         finally:
             self._buffers.append(buffer)
             with self._changed:
-                self._usual_s += (monotonic() - begun_s - self._usual_s) / 8
+                if not waited:
+                    self._usual_s += (monotonic() - begun_s - self._usual_s) / 8
                 del self._running[chunk]
             own.running.release()
 

@@ -202,28 +202,41 @@ class LazyDisk(ABC):
             return
         first, last = offset >> self._shift, (end - 1) >> self._shift
         for chunk in {first, last}:
-            partly = self._local.touched(chunk, offset, end) & ~self._local.covered(chunk, offset, end)
-            if partly & ~self._blocks[chunk]:
+            if self._needs_fetch(chunk, offset, end):
                 self._fetcher.demand([chunk])
         now = monotonic()
         for chunk in range(first, last + 1):
-            start = chunk << self._shift
-            with self._gate.writing(), self._local.lock(chunk):
-                if self._states[chunk] == FROZEN and self._instant is not None:
-                    self._instant.preserve(chunk)
-                elif self._states[chunk] == CLEAN and self._blocks[chunk] == WHOLE:
-                    self._before_change(chunk)
-                # Before the data: whenever this process ends, no modified chunk passes for a clean one.
-                if self._states[chunk] not in (DIRTY, ELSEWHERE, LOST):
-                    self._masks.mark(chunk, DIRTY)
-                begin, until = max(offset, start), min(end, start + self._local.chunk_bytes)
-                change(begin, until)
-                self._note((begin, until))
-                here = self._blocks[chunk]
-                if here != WHOLE:
-                    self._local.add(chunk, self._local.covered(chunk, offset, end))
+            while not self._modify_chunk(chunk, offset, end, change):
+                self._fetcher.demand([chunk])
             self._touched[chunk] = now
             self._unflushed.shorten()
+
+    def _needs_fetch(self, chunk: int, offset: int, end: int) -> bool:
+        """Whether the range changes a part of a block of this chunk that is missing."""
+        local, here = self._local, self._blocks[chunk]
+        return here != WHOLE and bool(
+            local.touched(chunk, offset, end) & ~local.covered(chunk, offset, end) & ~here
+        )
+
+    def _modify_chunk(self, chunk: int, offset: int, end: int, change: Callable[[int, int], None]) -> bool:
+        """Return False, with nothing changed, if a failed flush has just lost a block that it needs."""
+        with self._gate.writing(), self._local.lock(chunk):
+            if self._needs_fetch(chunk, offset, end):
+                return False
+            if self._states[chunk] == FROZEN and self._instant is not None:
+                self._instant.preserve(chunk)
+            elif self._states[chunk] == CLEAN and self._blocks[chunk] == WHOLE:
+                self._before_change(chunk)
+            # Before the data: whenever this process ends, no modified chunk passes for a clean one.
+            if self._states[chunk] not in (DIRTY, ELSEWHERE, LOST):
+                self._masks.mark(chunk, DIRTY)
+            start = chunk << self._shift
+            begin, until = max(offset, start), min(end, start + self._local.chunk_bytes)
+            change(begin, until)
+            self._note((begin, until))
+            if self._blocks[chunk] != WHOLE:
+                self._local.add(chunk, self._local.covered(chunk, offset, end))
+            return True
 
     def _fetch(self, chunk: int, buffer: memoryview) -> bool:
         """Complete a chunk, if it still needs it; whether that took data from elsewhere.
