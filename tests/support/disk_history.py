@@ -126,7 +126,7 @@ class History:
     def look(self) -> None:
         for first in range(0, self.cells, 10):
             with suppress(OSError):
-                self.compare(read(self.disk, first * CELL, 10 * CELL), first)
+                self.compare(read(self.disk, first * CELL, min(10, self.cells - first) * CELL), first)
 
     def flush(self) -> None:
         with suppress(OSError):
