@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import threading
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -88,6 +89,17 @@ def test_a_disk_moves(tmp_path: Path, blobs: Blobs, source: Mirror) -> None:
     version = there.commit()
     assert blobs.read(version.blob, version.number, 0, SIZE) == expected
     there.close()
+
+
+def test_a_disk_that_has_arrived_opens_without_a_flush(tmp_path: Path, blobs: Blobs, source: Mirror) -> None:
+    """If that flush failed, it would lose what the guest writes meanwhile."""
+    first, second = Link(source), Link(source)
+    with closing(take(tmp_path / "target", blobs, source.freeze(), first)):
+        assert first.released.wait(30.0)
+    with closing(Mirror.open(tmp_path / "target", blobs, QUIET, second)) as target:
+        assert second.released.wait(30.0)
+        assert not target._unflushed._begun
+        assert read(target) == EXPECTED
 
 
 def test_who_keeps_the_disk_writes_on(source: Mirror) -> None:

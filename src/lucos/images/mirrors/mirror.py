@@ -278,10 +278,9 @@ class Mirror(LazyDisk):
         A commit under way fails.
         """
         self._closing.set()
-        if self._puller.ident:
-            self._puller.join()
-        if self._offering.ident:
-            self._offering.join()
+        for thread in (self._puller, self._offering):
+            if thread.ident:
+                thread.join()
         self._fetcher.close()
         if self._watch is not None:
             self._watch.end()
@@ -432,10 +431,11 @@ class Mirror(LazyDisk):
                     if self._closing.is_set():
                         return
                     self._fetcher.demand(left[at : at + PULLED])
-                self.flush()
-                with self._changing:
-                    self._base.state.elsewhere = []
-                    self._base.save()
+                if self._base.state.elsewhere:
+                    self.flush()
+                    with self._changing:
+                        self._base.state.elsewhere = []
+                        self._base.save()
                 source.release()
                 return
             except (OSError, LucError) as error:
