@@ -1,4 +1,7 @@
-"""Disks on a medium that fills up, fails and goes down, compared with a model."""
+"""Disks on a medium that fills up, fails and goes down, compared with a model.
+
+Disks read ahead in threads, so a seed that failed may take a hundred runs to fail again.
+"""
 
 from __future__ import annotations
 
