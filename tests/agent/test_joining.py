@@ -268,6 +268,19 @@ def test_a_host_that_was_removed_needs_a_new_certificate(tmp_path: Path) -> None
     asyncio.run(story())
 
 
+def test_a_removed_host_that_returns_at_once_is_reported_once(tmp_path: Path) -> None:
+    async def story() -> None:
+        async with inviting(tmp_path) as h1, watching(h1, tmp_path / "h1", "h1") as watcher:
+            await h1.roster.remove("h2", "h1", time.time())
+            await h1.roster.came_back("h2", time.time())
+            await watcher.exclusion._look()
+            assert watcher.events == ["node.refused"]
+            async with watching(h1, tmp_path / "h1", "h1") as restarted:
+                assert restarted.events == []
+
+    asyncio.run(story())
+
+
 class Watching:
     """The exclusion of one host's agent."""
 

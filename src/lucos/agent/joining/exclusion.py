@@ -111,8 +111,9 @@ class Exclusion:
         elif not self._looked.is_set():
             await self._roster.hold(self._node, self._named)
         for node, removal in self._removed.items():
-            # Only the host that did the removal emits the event.
-            if removal.by == self._node and node in before and removal.back_s > before[node].back_s:
+            # Only the host that did the removal emits the event, and not again after its restart.
+            known_s = before[node].back_s if node in before else 0.0
+            if removal.by == self._node and self._looked.is_set() and removal.back_s > known_s:
                 self._tell(node)
 
     def _tell(self, node: str) -> None:
