@@ -140,6 +140,9 @@ class Host:
             for other in self._luc.by_name.values()
         ]
 
+    def present(self) -> list[str]:
+        return [other.node for other in self.members() if other.present]
+
     whole = True
 
     def refuse(self, error: LucError) -> None:

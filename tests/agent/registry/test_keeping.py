@@ -20,6 +20,7 @@ from lucos.agent.config import RegistryConfig
 from lucos.agent.registry.identity import Identity
 from lucos.agent.registry.member import client_url, tls
 from lucos.agent.registry.member import records as records_of
+from lucos.agent.registry.messages import KeepRegistry
 from lucos.errors import Refused
 from support.registry_hosts import Host, Hosts, until
 
@@ -68,6 +69,22 @@ def test_who_leaves_gets_no_seat_back_while_it_still_runs(tmp_path: Path) -> Non
         await h3.keeper.leave()
         await until(lambda: len(h1.keeper.endpoints) == 1, "one member for the two that stay")
         await until(lambda: not h3.keeps, "h3 without its member")
+
+    tell(tmp_path, story)
+
+
+def test_a_host_that_goes_before_it_starts_its_member_holds_nobody_up(tmp_path: Path) -> None:
+    async def story(luc: Hosts) -> None:
+        h1, h2, h3 = (luc.add(name) for name in ("h1", "h2", "h3"))
+        await h1.begin()
+        h2.join(h1)
+        unanswered = []
+        h2.runtime.arrive = lambda *frame: unanswered.extend(map(type, frame))
+        await until(lambda: KeepRegistry in unanswered, "the request to start a member")
+        await h2.stop_agent()
+        h3.join(h1)
+        await until(h3.authority_key.exists, "h3 with the authority's key")
+        assert not [text for text in h1.news if "did not answer" in text]
 
     tell(tmp_path, story)
 

@@ -9,20 +9,20 @@ from collections.abc import Mapping
 from ssl import SSLContext
 
 from lucos.actors import address
-from lucos.actors.real import RealRuntime
 from lucos.actors.real.etcd_client import EtcdFailed
 from lucos.actors.real.etcd_cluster import EtcdCluster
-from lucos.agent.config import AgentConfig
 from lucos.agent.registry.member import authority_key, client_url, peer_url
 from lucos.agent.registry.messages import KEEPER, Keeping, KeepRegistry
 from lucos.agent.registry.steps import Do, MemberChange, next_step
 from lucos.agent.registry.survey import MemberState, survey
 from lucos.agent.registry.upkeep import Note, Upkeep
+from lucos.agent.surroundings import Surroundings
 from lucos.errors import Unreachable
 
 # A member that does not answer within it counts as lost for now.
 STATUS_TIMEOUT_S = 2.0
 START_TIMEOUT_S = 60.0
+LOOK_S = 0.3
 # The time for a learner to catch up, and how long a host that failed is not tried again.
 LEARN_S = 120.0
 UNABLE_S = 900.0
@@ -31,11 +31,9 @@ log = logging.getLogger("lucos.registry")
 
 
 class Care:
-    def __init__(
-        self, config: AgentConfig, runtime: RealRuntime, endpoints: list[str], tls: SSLContext, note: Note
-    ) -> None:
-        self._config = config
-        self._runtime = runtime
+    def __init__(self, agent: Surroundings, endpoints: list[str], tls: SSLContext, note: Note) -> None:
+        self._agent = agent
+        self._config = agent.config
         self._cluster = EtcdCluster(endpoints, tls, STATUS_TIMEOUT_S)
         self._note = note
         self._upkeep = Upkeep(self._cluster, note)
@@ -92,13 +90,23 @@ class Care:
     async def _start(self, host: str, member: int, peers: dict[str, str]) -> None:
         key = authority_key(self._config)
         secret = key.read_bytes() if key.exists() else b""
-        try:
-            answer = await self._runtime.ask(
+        asking = asyncio.create_task(
+            self._agent.runtime.ask(
                 address(host, KEEPER), lambda call: KeepRegistry(call, member, peers, secret), START_TIMEOUT_S
             )
+        )
+        try:
+            # Other changes wait for this one, so stop waiting for a host that is gone.
+            while not asking.done():
+                if host not in self._agent.present():
+                    return
+                await asyncio.wait([asking], timeout=LOOK_S)
+            answer = asking.result()
             error = answer.error if isinstance(answer, Keeping) else ""
         except Unreachable as unreachable:
             error = unreachable.message
+        finally:
+            asking.cancel()
         if error:
             self._give_up(host, error)
 

@@ -71,7 +71,7 @@ class Keeper:
         if self._managed:
             tls = member.tls(self._config)
             self._cluster = EtcdCluster(self.endpoints, tls)
-            self._care = Care(self._config, agent.runtime, self.endpoints, tls, note)
+            self._care = Care(agent, self.endpoints, tls, note)
 
     def start(self) -> None:
         self._agent.runtime.register_port(KEEPER, self._receive)
