@@ -30,9 +30,9 @@ _INPUT = """  chain input {{
     iifname "luc-*" icmp type echo-request accept
     iifname "luc-*" udp dport 67 accept
     iifname "luc-*" drop
-    udp dport {port} jump vxlan
+    udp dport {port} jump members
   }}
-  chain vxlan {{
+  chain members {{
     iifname "lo" drop
     {members}
     drop
