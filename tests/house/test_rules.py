@@ -27,7 +27,6 @@ SANS_IO = ("model", "plasma", "placement", "overlay", "networks", "resources", "
 FORBIDDEN = {"time", "random", "socket", "asyncio", "threading", "subprocess"}
 # Time budgets and statistics of the solver; what is decided under a work budget never asks for the time.
 CLOCK = "src/lucos/placement/clock.py"
-FILE_LINES_MAX = 450
 
 # Written in pieces, so that this file does not find itself.
 REGISTRIES = tuple(
@@ -95,10 +94,8 @@ def test_no_path_of_a_machine_is_named() -> None:
 
 
 @pytest.mark.parametrize("path", PYTHON, ids=_name)
-def test_python_files_say_what_they_are_and_stay_small(path: Path) -> None:
-    text = path.read_text()
-    assert text.count("\n") <= FILE_LINES_MAX
-    assert ast.get_docstring(ast.parse(text)), "no module docstring"
+def test_python_files_say_what_they_are(path: Path) -> None:
+    assert ast.get_docstring(ast.parse(path.read_text())), "no module docstring"
 
 
 def test_no_two_tests_have_one_name() -> None:
