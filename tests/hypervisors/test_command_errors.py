@@ -12,6 +12,7 @@ import pytest
 from lucos.actors.ports import Ran, RunCommand
 from lucos.errors import LucError, UnknownObject
 from lucos.hypervisors.commands import Commands
+from lucos.hypervisors.guest_agent import GuestAgents
 
 
 def run(monkeypatch: pytest.MonkeyPatch, status: Exception) -> Ran:
@@ -20,8 +21,8 @@ def run(monkeypatch: pytest.MonkeyPatch, status: Exception) -> Ran:
 
     monkeypatch.setattr("libvirt.open", Mock())
     monkeypatch.setattr("libvirt_qemu.qemuAgentCommand", Mock(side_effect=['{"return": {"pid": 7}}', status]))
-    with closing(Commands("test:///default", call, lambda _vm: False)) as commands:
-        return asyncio.run(commands.run(RunCommand(1, "ve.a", "true")))
+    with closing(GuestAgents("test:///default", call)) as agents:
+        return asyncio.run(Commands(agents, lambda _vm: False).run(RunCommand(1, "ve.a", "true")))
 
 
 def test_a_command_of_a_vm_that_moved_can_be_followed(monkeypatch: pytest.MonkeyPatch) -> None:

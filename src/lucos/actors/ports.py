@@ -85,6 +85,7 @@ class Performed(Message, frozen=True):
 
     `downtime_ms` is the guest's freeze in a migration. `version` is the result of a `Checkpoint`. `time_s` is
     the host's time, for display. After a `Discard`, `images` has one image per VM, "" if it had no disk.
+    `note` is what the user should know about a success.
     """
 
     call_id: int
@@ -97,6 +98,7 @@ class Performed(Message, frozen=True):
     time_s: float = 0.0
     images: tuple[str, ...] = ()
     ran: Ran | None = None
+    note: str = ""
 
 
 class AbortMigration(Message, frozen=True):
@@ -177,6 +179,10 @@ class Ping(Message, frozen=True):
 
     call_id: int
     vm: str
+
+
+FREEZE_S = 90.0
+"""How long a `Hold` waits for a guest to flush, while others wait frozen. Windows gives up after 60 s."""
 
 
 class Hold(Message, frozen=True, tag="HoldVm"):

@@ -314,7 +314,8 @@ class Operations:
                 done = await self._executed(node, partial(question, vm=vm), timeout_s)
             except LucError as error:
                 return Outcome(vm, False, node=node, error=error.message)
-            return Outcome(vm, True, node=node, image=f"{vm}@{done.version}" if done.version else "")
+            image = f"{vm}@{done.version}" if done.version else ""
+            return Outcome(vm, True, node=node, image=image, note=done.note)
 
         return list(await self._narrated(emit, asyncio.gather(*map(one, vms)), set(vms)))
 

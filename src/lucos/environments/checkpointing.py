@@ -13,7 +13,7 @@ from functools import partial
 from msgspec.structs import replace
 
 from lucos.actors import Message, address
-from lucos.actors.ports import Checkpoint, Hold, LetGo
+from lucos.actors.ports import FREEZE_S, Checkpoint, Hold, LetGo
 from lucos.environments.checkpoints import choose, forget, next_number, read, surplus, write
 from lucos.environments.luc import Luc, check_answers
 from lucos.environments.messages import CheckpointVe, RemoveCheckpoint
@@ -24,7 +24,7 @@ from lucos.plain import counted
 from lucos.resources.messages import HOST, Executed
 from lucos.resources.orders import CHECKPOINT_S
 
-# Time for all guests to flush their writes to disk.
+# Time for all disks to be prepared.
 READY_S = 15.0
 # Time for all VMs to pause, and for their disks to be marked.
 STILL_S = 5.0
@@ -48,7 +48,7 @@ async def make_checkpoint(luc: Luc, request: CheckpointVe) -> tuple[Outcome, ...
             if vm.id not in where:
                 hint = "luc node ls shows which hosts are alive"
                 raise OperationFailed(f"{vm.id} is on no host that answers", hint=hint)
-        times_s, disks = await _keep(luc, ve, where, hold, request)
+        times_s, disks, notes = await _keep(luc, ve, where, hold, request)
         checkpoint = VeCheckpoint(number, ve, max(times_s), request.note, disks, memory=request.memory)
         await _record(luc, checkpoint)
         skew_ms = 1000.0 * (max(times_s) - min(times_s))
@@ -56,13 +56,13 @@ async def make_checkpoint(luc: Luc, request: CheckpointVe) -> tuple[Outcome, ...
         luc.world.emit("ve.checkpoint", name, text, number=number, skew_ms=skew_ms)
         with suppress(LucError):  # the next checkpoint deletes what remains
             await forget(luc.calls, surplus((*found, checkpoint), ve))
-    return tuple(Outcome(vm.id, True, node=where[vm.id], image=disks[vm.id]) for vm in ve.vms)
+    return tuple(Outcome(vm, True, node=where[vm], image=disks[vm], note=note) for vm, note in notes.items())
 
 
 async def _keep(
     luc: Luc, ve: VirtualEnvironment, where: Mapping[str, str], hold: int, request: CheckpointVe
-) -> tuple[list[float], dict[str, str]]:
-    """Return each VM's pause time and the disks' versions. If one VM fails, release all."""
+) -> tuple[list[float], dict[str, str], dict[str, str]]:
+    """Return each VM's pause time, the disks' versions and each VM's note. If one VM fails, release all."""
 
     async def ask(order: Callable[..., Message], timeout_s: float) -> dict[str, Executed]:
         orders = {vm.id: partial(order, vm=vm.id) for vm in ve.vms}
@@ -71,7 +71,7 @@ async def _keep(
         return {vm: answer for vm, answer in answers.items() if answer}
 
     try:
-        await ask(partial(Hold, hold=hold, for_s=READY_S), READY_S)
+        await ask(partial(Hold, hold=hold, for_s=READY_S + FREEZE_S), READY_S + FREEZE_S)
         stood = await ask(partial(Hold, hold=hold, for_s=STILL_S, still=True), STILL_S)
         # All VMs are paused now. A host whose hold has expired refuses to save the disk.
         take = partial(Checkpoint, note=request.note, hold=hold, memory=request.memory)
@@ -82,7 +82,8 @@ async def _keep(
         raise
     times_s = [answer.time_s for answer in stood.values()]
     data = {image.partition("@")[0]: image for answer in kept.values() for image in answer.images}
-    return times_s, {vm: f"{vm}@{answer.version}" for vm, answer in kept.items()} | data
+    disks = {vm: f"{vm}@{answer.version}" for vm, answer in kept.items()} | data
+    return times_s, disks, {vm.id: kept[vm.id].note for vm in ve.vms}
 
 
 async def _record(luc: Luc, checkpoint: VeCheckpoint) -> None:

@@ -7,20 +7,20 @@ marker file in the folder of suspended VMs tells the next agent to resume it.
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Coroutine
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 
 from lucos.actors.keeping import Forget
-from lucos.actors.ports import Checkpoint, Hold
+from lucos.actors.ports import FREEZE_S, Checkpoint, Hold
 from lucos.errors import LucError, Refused, UnknownObject, Unreachable
 from lucos.hypervisors.disks import Disks, names_of
 from lucos.hypervisors.domains import Domains
-from lucos.hypervisors.guest_agent import freeze, thaw
+from lucos.hypervisors.freezes import Freezes
+from lucos.hypervisors.guest_agent import GuestAgents
 from lucos.hypervisors.migration import Call
 from lucos.model import Pause, Unpause, VmState
 from lucos.model.datadisk import OF_DISK
@@ -34,23 +34,39 @@ _FROZEN = "frozen"
 _ALONE = -1  # the hold number of a checkpoint of a single VM
 _ALONE_S = 30.0
 _RETRY_S = 0.2
-_THAW_S = 60.0
 _STEPS = 16  # VMs that are stopped or marked at once
 
 
+class Kept(NamedTuple):
+    """A checkpoint's version, the data disks' `NAME@NUMBER`, and a note if the guest was not frozen."""
+
+    version: int = 0
+    images: tuple[str, ...] = ()
+    note: str = ""
+
+
 class _Held(msgspec.Struct):
-    """A hold on a VM. `still`: the VM is not running. `stopped`: this hold paused it."""
+    """A hold on a VM. `still`: the VM is not running. `stopped`: this hold paused it.
+
+    `unfrozen` says why the guest's file systems are not frozen. `turn` keeps a thaw behind the freeze.
+    """
 
     number: int
     timer: asyncio.TimerHandle
     still: bool = False
     stopped: bool = False
+    ending: bool = False
+    unfrozen: str = ""
+    turn: asyncio.Lock = msgspec.field(default_factory=asyncio.Lock)
 
 
 class Checkpoints:
     """Takes checkpoints. `quick` is the thread pool for calls that must not wait behind others."""
 
-    def __init__(self, folder: Path, call: Call, disks: Disks, quick: ThreadPoolExecutor) -> None:
+    def __init__(
+        self, folder: Path, call: Call, disks: Disks, quick: ThreadPoolExecutor, agents: GuestAgents
+    ) -> None:
+        self.freezes = Freezes(agents, call, self.holder)
         self._folder = folder
         self._call = call
         self._disks = disks
@@ -60,7 +76,7 @@ class Checkpoints:
         self._uploads = ThreadPoolExecutor(4, "checkpoint-upload")
         self._held: dict[str, _Held] = {}
         self._concealed: set[str] = set()
-        self._ends: set[asyncio.Task[None]] = set()
+        self._ends: set[asyncio.Task[object]] = set()
 
     def holder(self, vm: str) -> int:
         """The number of the hold on the VM, or 0 if there is none."""
@@ -92,11 +108,11 @@ class Checkpoints:
         for task in self._ends:
             task.cancel()
         await asyncio.gather(*self._ends, return_exceptions=True)
+        self.freezes.close()
         self._steps.shutdown(wait=False, cancel_futures=True)
         self._uploads.shutdown(wait=False, cancel_futures=True)
 
-    async def take(self, request: Hold | Checkpoint | Forget) -> tuple[int, tuple[str, ...]]:
-        """Carry out a request. For a checkpoint, return its version and the data disks' `NAME@NUMBER`."""
+    async def take(self, request: Hold | Checkpoint | Forget) -> Kept:
         match request:
             case Hold():
                 await self._hold(request)
@@ -104,10 +120,12 @@ class Checkpoints:
                 return await self._keep(request)
             case Forget(images=images):
                 await self._call(images[0], lambda _: self._disks.forget(images), self._uploads)
-        return 0, ()
+        return Kept()
 
     async def _hold(self, request: Hold) -> None:
         vm, number = request.vm, request.hold
+        if vm in self._held and self._held[vm].ending:
+            raise Refused(f"{vm} resumed before its disk was saved", hint="try again")
         timer = asyncio.get_running_loop().call_later(request.for_s, self._expire, vm, number)
         held = self._held.setdefault(vm, _Held(number, timer))
         if held.timer is not timer:
@@ -115,9 +133,14 @@ class Checkpoints:
             held.timer = timer
         try:
             if request.still and not held.still:
-                await self._stop(vm, held)
+                async with held.turn:
+                    await self._stop(vm, held)
             elif not request.still:
-                await self._call(vm, lambda d: self._prepare(d, vm, request.freeze), self._steps)
+                state = await self._call(vm, lambda d: self._prepare(d, vm), self._steps)
+                if request.freeze and state is VmState.RUNNING:
+                    held.unfrozen = await self._freeze(vm, held)
+                elif request.freeze and state is VmState.PAUSED:
+                    held.unfrozen = "it is paused"
         except BaseException:
             await self.let_go(vm, number)
             raise
@@ -127,7 +150,10 @@ class Checkpoints:
         held = self._held.get(vm)
         if held is not None and held.number == number:
             held.timer.cancel()
-            await self._go_on(vm)
+            held.ending = True
+            async with held.turn:
+                lapse = await self._go_on(vm)
+            held.unfrozen = held.unfrozen or lapse
             if self._held.get(vm) is held:
                 del self._held[vm]
 
@@ -136,16 +162,16 @@ class Checkpoints:
         await self._hold(Hold(0, vm, _ALONE, _ALONE_S, still=True))
         await self.let_go(vm, _ALONE)
 
-    async def _keep(self, request: Checkpoint) -> tuple[int, tuple[str, ...]]:
+    async def _keep(self, request: Checkpoint) -> Kept:
         """Save the disks as new versions and return these. The VM resumes even on failure."""
         vm, number = request.vm, request.hold or _ALONE
         disks = await self._call(vm, lambda d: _disks_of(d, vm, request.disk), self._quick)
         if not request.hold:
-            await self._hold(Hold(0, vm, number, _ALONE_S))
+            await self._hold(Hold(0, vm, number, _ALONE_S + FREEZE_S))
             if len(disks) > 1:  # all at one instant
                 await self._hold(Hold(0, vm, number, _ALONE_S, still=True))
         held = self._held.get(vm)
-        if held is None or held.number != number or not (held.still or number == _ALONE):
+        if held is None or held.number != number or held.ending or not (held.still or number == _ALONE):
             raise Refused(f"{vm} resumed before its disk was saved", hint="try again")
         held.timer.cancel()
         copy = self._folder / f"{vm}{COPY}"
@@ -155,7 +181,8 @@ class Checkpoints:
                 await self._call(vm, lambda _: self._mark_disks(disks, request.note), self._steps)
             finally:
                 await self.let_go(vm, number)
-            return await self._call(vm, lambda _: self._finish(vm, disks, memory), self._uploads)
+            kept = await self._call(vm, lambda _: self._finish(vm, disks, memory), self._uploads)
+            return Kept(*kept, held.unfrozen and f"not frozen: {held.unfrozen}")
         finally:
             copy.unlink(missing_ok=True)
 
@@ -170,16 +197,23 @@ class Checkpoints:
             self._disks.remember(f"{vm}@{version}", memory)
         return version, tuple(f"{disks[disk]}@{self._disks.kept(disk)}" for disk in others)
 
-    def _prepare(self, domains: Domains, vm: str, freezing: bool) -> None:
-        """Prepare the disks for a checkpoint. With `freezing`, freeze the guest's file systems."""
-        running = domains.state(vm) is VmState.RUNNING
+    def _prepare(self, domains: Domains, vm: str) -> VmState:
+        """Prepare the disks for a checkpoint, and return the VM's state."""
         for disk, whose in names_of(domains.uuid(vm), domains.spec_of(vm)).items():
             self._disks.prepare(disk, *whose)
-        if running and freezing:
+        if (state := domains.state(vm)) is VmState.RUNNING:
             domains.next_state(Pause(vm, ""))  # raises if the VM cannot be paused
+        return state
+
+    async def _freeze(self, vm: str, held: _Held) -> str:
+        """Freeze the guest's file systems. Return why that was not possible, or ""."""
+        if why := await self.freezes.obstacle(vm):
+            return why
+        async with held.turn:
+            if held.ending:
+                raise Refused(f"{vm} was released before its guest was frozen", hint="try again")
             self._mark(vm).write_text(_FROZEN)
-            if not freeze(domains.find(vm)):
-                self._mark(vm).unlink()
+            return await self.freezes.freeze(vm, lambda: not held.ending)
 
     async def _stop(self, vm: str, held: _Held) -> None:
         def stop(domains: Domains) -> bool:
@@ -197,31 +231,34 @@ class Checkpoints:
         if not held.stopped:
             self._concealed.discard(vm)
 
-    async def _go_on(self, vm: str) -> None:
-        """Resume and thaw a VM that has a marker file. Retry until that is possible."""
+    async def _go_on(self, vm: str) -> str:
+        """Resume and thaw a VM that has a marker file, as soon as possible. Return as `Freezes.thaw`."""
 
-        def go_on(domains: Domains) -> bool:
+        def go_on(domains: Domains) -> None:
             if domains.state(vm) is VmState.PAUSED:
                 domains.next_state(Unpause(vm, ""))
                 domains.unpause(vm)
-            return mark.read_text() != _FROZEN or thaw(domains.find(vm))
 
-        mark, until_s = self._mark(vm), time.monotonic() + _THAW_S
+        mark, lapse = self._mark(vm), ""
         while mark.exists():
+            frozen = mark.read_text() == _FROZEN
             try:
-                if await self._call(vm, go_on, self._quick) or time.monotonic() > until_s:
-                    break
+                await self._call(vm, go_on, self._quick)
+                if frozen:
+                    lapse = await self.freezes.thaw(vm)
+                break
             except (Unreachable, Refused):  # libvirtd is down, or the host has no lease
                 pass
             except LucError:  # the VM has ended
                 break
             await asyncio.sleep(_RETRY_S)
         mark.unlink(missing_ok=True)
+        return lapse
 
     def _expire(self, vm: str, number: int) -> None:
         self._spawn(self.let_go(vm, number))
 
-    def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
+    def _spawn(self, work: Coroutine[Any, Any, object]) -> None:
         task = asyncio.get_running_loop().create_task(work)
         self._ends.add(task)
         task.add_done_callback(self._ends.discard)

@@ -3,14 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import secrets
 import time
 from base64 import b64decode, b64encode
 from collections.abc import Callable, Mapping
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from threading import local
 from typing import Any
 
 from lucos.actors.ports import Ran, RunCommand
@@ -23,18 +20,14 @@ from lucos.errors import (
     ResultLost,
     UnknownObject,
 )
-from lucos.hypervisors.connection import libvirt
-from lucos.hypervisors.domains import Domains
-from lucos.hypervisors.migration import Call
+from lucos.hypervisors.guest_agent import ANSWER_S, GuestAgents, NoAgent, NoAnswer, Rejected
 
 # Both streams, in base64, must fit into one message between agents.
 STREAM_BYTES_MAX = 1024 * 1024
 # With twice as much, a request gets stuck between libvirt and qemu-guest-agent.
 SEND_BYTES_MAX = 90 * 1024
 _STATUS, _CLONE = "guest-exec-status", "luc-clone"
-_ANSWER_S, _CLONE_S = 10, 60
-# libvirtd has 20 workers. A guest that hangs occupies one for seconds.
-_THREADS = 12
+_CLONE_S = 60
 _FIRST_S, _LAST_S = 0.04, 1.0
 """Shortest and longest pause between polls. qemu-guest-agent does not report that a command has ended."""
 # The line comes by standard input, so that no shell's quotes are needed. The guest cuts the output, as
@@ -46,16 +39,9 @@ exit $({{ {{ run 2>&1 >&3 | first >&2; }} 3>&1 | first >&5; }} 4>&1)"""
 
 
 class Commands:
-    """Each thread has its own connection, as libvirtd carries out only five calls of a client at once."""
-
-    def __init__(self, uri: str, call: Call, lacks_agent: Callable[[str], bool]) -> None:
-        self._uri, self._call, self._lacks_agent = uri, call, lacks_agent
-        self._threads = ThreadPoolExecutor(_THREADS, "hypervisor-command")
-        self._thread = local()
+    def __init__(self, agents: GuestAgents, lacks_agent: Callable[[str], bool]) -> None:
+        self._agents, self._lacks_agent = agents, lacks_agent
         self._running = 0
-
-    def close(self) -> None:
-        self._threads.shutdown(wait=False, cancel_futures=True)
 
     async def run(self, request: RunCommand, expected_s: float = 0.0) -> Ran:
         """Run the command line, or wait for the process of an earlier one, for at most `for_s`.
@@ -69,7 +55,7 @@ class Commands:
                 return await self._wait(request.vm, request.pid, until_s)
             pid = await self._begin(request)
             await asyncio.sleep(min(expected_s, _LAST_S))
-            with suppress(UnknownObject):  # The VM has moved: the caller must not run the line again.
+            with suppress(UnknownObject, Refused):  # It has moved or paused: the line must not run again.
                 return await self._wait(request.vm, pid, until_s)
             return Ran(pid)
         finally:
@@ -126,33 +112,20 @@ class Commands:
                 await self._ask(vm, "guest-file-close", file)
             raise
 
-    async def _ask(self, vm: str, command: str, arguments: dict[str, Any], timeout_s: int = _ANSWER_S) -> Any:
-        import libvirt_qemu
-
-        lv, question = libvirt(), json.dumps({"execute": command, "arguments": arguments})
-
-        def ask(domains: Domains) -> str:
-            if getattr(self._thread, "domains", None) is not domains:  # libvirtd was restarted
-                self._thread.connection, self._thread.domains = lv.open(self._uri), domains
-            if command != _STATUS:
-                domains.running(vm, "only running guests take commands")
-            domain = self._thread.connection.lookupByName(domains.specs.name_of(vm))
-            try:
-                return str(libvirt_qemu.qemuAgentCommand(domain, question, timeout_s, 0))
-            except lv.libvirtError as error:
-                said = error.get_error_message() or ""
-                # The guest's agent has no error codes. It says "disabled" while a checkpoint freezes it.
-                if f"command '{_STATUS}'" in said and "disabled" not in said:
-                    raise ResultLost("the result is lost: its guest may have rebooted") from None
-                # The mini guest's agent names an errno when it knows the command and fails.
-                if f"command '{_CLONE}'" in said and "errno" not in said:
-                    raise Refused(said) from None
-                if error.get_error_code() != lv.VIR_ERR_AGENT_UNRESPONSIVE:
-                    raise OperationFailed(f"{vm}: its guest's agent: {said}") from None
-                if self._lacks_agent(vm):
-                    said = f"{vm}: its guest has booted, and runs no qemu-guest-agent"
-                    raise EnvironmentMissing(said, hint="luc exec --ssh works without it") from None
-                hint = "it may be booting or hung; if it lacks qemu-guest-agent, use luc exec --ssh"
-                raise OperationFailed(f"{vm}: its guest has no agent that answers", hint=hint) from None
-
-        return json.loads(await self._call(vm, ask, self._threads))["return"]
+    async def _ask(self, vm: str, command: str, arguments: dict[str, Any], timeout_s: int = ANSWER_S) -> Any:
+        try:
+            return await self._agents.ask(vm, command, arguments, timeout_s)
+        except Rejected as error:
+            # The agent says "disabled" while a checkpoint freezes it.
+            if command == _STATUS and "disabled" not in error.said:
+                raise ResultLost("the result is lost: its guest may have rebooted") from None
+            # The mini guest's agent names an errno when it knows the command and fails.
+            if command == _CLONE and "errno" not in error.said:
+                raise Refused(error.said) from None
+            raise
+        except (NoAgent, NoAnswer):
+            if self._lacks_agent(vm):
+                said = f"{vm}: its guest has booted, and runs no qemu-guest-agent"
+                raise EnvironmentMissing(said, hint="luc exec --ssh works without it") from None
+            hint = "it may be booting or hung; if it lacks qemu-guest-agent, use luc exec --ssh"
+            raise OperationFailed(f"{vm}: its guest has no agent that answers", hint=hint) from None

@@ -1,45 +1,98 @@
-"""Freezes and thaws a guest's file systems for a checkpoint, through qemu-guest-agent. Calls block."""
+"""Requests to qemu-guest-agent, which serves one at a time, in the order in which they were sent."""
 
 from __future__ import annotations
 
+import json
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from threading import local
 from typing import Any
 from xml.etree import ElementTree
 
+from lucos.errors import OperationFailed
 from lucos.hypervisors.connection import libvirt
+from lucos.hypervisors.domains import Domains
+from lucos.hypervisors.migration import Call
 
-_ANSWER_S = 3
-_THAWS_MAX = 6
+ANSWER_S = 10
+# libvirtd has 20 workers. A guest that hangs occupies one for seconds.
+_THREADS = 12
 _CONNECTED = "devices/channel/target[@name='org.qemu.guest_agent.0'][@state='connected']"
-_COMMAND_TIMEOUT = 112
-"""VIR_ERR_AGENT_COMMAND_TIMEOUT, which the Python binding of Debian 12 has no name for."""
 
 
-def freeze(domain: Any) -> bool:
-    """Flush and freeze the guest's file systems. Return whether `thaw` is needed."""
-    lv = libvirt()
-    try:
-        domain.agentSetResponseTimeout(_ANSWER_S, 0)
-        domain.fsFreeze()
-    except lv.libvirtError as error:
-        # After a timeout the guest may still freeze. Other errors mean no agent, or no support.
-        return bool(error.get_error_code() == _COMMAND_TIMEOUT)
-    return True
+class NoAgent(OperationFailed):
+    """No program in the guest has the agent's port open."""
+
+
+class NoAnswer(OperationFailed):
+    """The agent has its port open, and has not answered. It may still carry out the request."""
+
+
+class Rejected(OperationFailed):
+    """The agent answered with an error. It has no error codes, only the text `said`."""
+
+    def __init__(self, vm: str, said: str) -> None:
+        super().__init__(f"{vm}: its guest's agent: {said}")
+        self.said = said
+
+
+class GuestAgents:
+    """Each thread has its own connection, as libvirtd carries out only five calls of a client at once."""
+
+    def __init__(self, uri: str, call: Call) -> None:
+        self._uri, self._call = uri, call
+        self._threads = ThreadPoolExecutor(_THREADS, "guest-agent")
+        self._thread = local()
+
+    def close(self) -> None:
+        self._threads.shutdown(wait=False, cancel_futures=True)
+
+    async def ask(
+        self, vm: str, command: str, arguments: dict[str, Any] | None = None, timeout_s: int = ANSWER_S
+    ) -> Any:
+        """Return the agent's result. Raises the errors above, or `Refused` if the VM does not run."""
+
+        def ask(domains: Domains) -> Any:
+            if getattr(self._thread, "domains", None) is not domains:  # libvirtd was restarted
+                self._thread.connection, self._thread.domains = libvirt().open(self._uri), domains
+            domains.running(vm, "only running guests take commands")
+            domain = self._thread.connection.lookupByName(domains.specs.name_of(vm))
+            return _ask(domain, vm, command, arguments or {}, timeout_s)
+
+        return await self._call(vm, ask, self._threads)
+
+
+def has_agent(domain: Any) -> bool:
+    """Whether a program in the guest has the agent's port open. The port of a guest that hangs stays open."""
+    return ElementTree.fromstring(domain.XMLDesc()).find(_CONNECTED) is not None
 
 
 def thaw_restored(domain: Any) -> None:
-    """Thaw a guest restored from a checkpoint, whose memory was saved with its file systems frozen."""
-    domain.agentSetResponseTimeout(_ANSWER_S, 0)
-    for _ in range(_THAWS_MAX):
-        if ElementTree.fromstring(domain.XMLDesc()).find(_CONNECTED) is None or thaw(domain):
+    """Thaw a clone, whose agent may miss the first requests."""
+    for _ in range(6):
+        with suppress(NoAnswer):
+            with suppress(NoAgent, Rejected):
+                _ask(domain, domain.name(), "guest-fsfreeze-thaw", {}, 3)
             return
 
 
-def thaw(domain: Any) -> bool:
-    """Thaw the guest's file systems. Return False if its agent did not respond."""
-    lv = libvirt()
+def _ask(domain: Any, vm: str, command: str, arguments: dict[str, Any], timeout_s: int) -> Any:
+    import libvirt_qemu
+
+    lv, question = libvirt(), json.dumps({"execute": command, "arguments": arguments})
     try:
-        domain.fsThaw()
+        return json.loads(libvirt_qemu.qemuAgentCommand(domain, question, timeout_s, 0))["return"]
     except lv.libvirtError as error:
-        deaf = (_COMMAND_TIMEOUT, lv.VIR_ERR_AGENT_UNRESPONSIVE, lv.VIR_ERR_AGENT_UNSYNCED)
-        return error.get_error_code() not in deaf
-    return True
+        # Error codes do not help: libvirt 9 has one for a missing and for a late agent. Around the command's
+        # name, libvirt's text may be in any language.
+        _, named, said = (error.get_error_message() or "").partition(command)
+        if named:
+            raise Rejected(vm, said.partition(": ")[2] or said) from None
+        if error.get_error_domain() == lv.VIR_FROM_RPC or error.get_error_code() in (
+            lv.VIR_ERR_NO_DOMAIN,
+            lv.VIR_ERR_OPERATION_INVALID,
+        ):
+            raise
+        if not has_agent(domain):
+            raise NoAgent(f"{vm}: its guest runs no qemu-guest-agent") from None
+        raise NoAnswer(f"{vm}: its guest's agent does not answer: {error.get_error_message()}") from None

@@ -54,7 +54,7 @@ from lucos.hypervisors.domains import Domains
 from lucos.hypervisors.endings import Endings
 from lucos.hypervisors.events import Changes, reason
 from lucos.hypervisors.guarding import heed
-from lucos.hypervisors.guest_agent import thaw_restored
+from lucos.hypervisors.guest_agent import GuestAgents
 from lucos.hypervisors.guest_channel import ask_guest, open_console
 from lucos.hypervisors.migration import Migrations
 from lucos.hypervisors.pace import MigrationProgress
@@ -80,6 +80,7 @@ class _Done(NamedTuple):
     version: int = 0
     images: tuple[str, ...] = ()
     ran: Ran | None = None
+    note: str = ""
 
 
 class LibvirtHypervisor:
@@ -97,12 +98,13 @@ class LibvirtHypervisor:
         self._busy: dict[str, str] = {}
         self.disks = Disks(config.disks_dir, config.disks_port)
         self._migrations = Migrations(config, self._call, self._publish, self._quick, self.disks)
-        self._checkpoints = Checkpoints(config.saved_dir, self._call, self.disks, self._quick)
+        self._agents = GuestAgents(config.uri, self._call)
+        self._checkpoints = Checkpoints(config.saved_dir, self._call, self.disks, self._quick, self._agents)
         self.savings = Savings(self._call, self.disks)
         self.unsaved = self.savings.unsaved
         self._endings = Endings(self._call, self._ask, self.disks)
         self._boots = Boots(config, self._call, self._publish, self._busy)
-        self._commands = Commands(config.uri, self._call, self._boots.lacks_agent)
+        self._commands = Commands(self._agents, self._boots.lacks_agent)
         parts = self.disks, self._checkpoints, config.disks_socket, self._commands
         self._changing = Changing(self._call, self._ask, *parts)
         self._changes = Changes()
@@ -134,6 +136,8 @@ class LibvirtHypervisor:
         await self._in(self._actions, lambda: self.disks.tend(here))
         self.savings.start()
         self._boots.found(spec.id for _, spec in here)
+        for _, spec in here:
+            self._checkpoints.freezes.found(spec.id)
 
     async def close(self) -> None:
         """Disconnect; guests keep running. Migrations under way are aborted: their VMs stay here."""
@@ -146,7 +150,7 @@ class LibvirtHypervisor:
         await self._checkpoints.close()
         if self._connection is not None:
             await self._in(self._event_thread, self._connection.close)
-        for part in (self._migrations, self.savings, self._boots, self._endings, self._commands):
+        for part in (self._migrations, self.savings, self._boots, self._endings, self._agents):
             part.close()
         for pool in (self._actions, self._quick, self._event_thread):
             pool.shutdown(wait=False, cancel_futures=True)
@@ -337,7 +341,7 @@ class LibvirtHypervisor:
                 await clone(request.spec, request.image, self._config, self._call, self.disks, self._commands)
             case Resume() if request.image:
                 await self._call(vm, lambda d: d.wake(request, self.disks))
-                await self._call(vm, lambda d: thaw_restored(d.find(vm)))
+                await self._checkpoints.freezes.restored(vm)
             case Resume():
                 await self._call(vm, lambda d: d.resume(vm, self._verdict.accel))
             case Migrate():
@@ -367,8 +371,8 @@ class LibvirtHypervisor:
             raise
 
     async def _checkpoint(self, request: Hold | Checkpoint | Forget) -> _Done:
-        version, images = await self._checkpoints.take(request)
-        return _Done(version=version, images=images)
+        kept = await self._checkpoints.take(request)
+        return _Done(version=kept.version, images=kept.images, note=kept.note)
 
     async def _revert(self, image: str) -> _Done:
         return _Done(version=await self._in(self._actions, lambda: self.disks.revert(image)))
@@ -441,5 +445,7 @@ class LibvirtHypervisor:
 
     def _publish(self, change: DomainChanged) -> None:
         self._boots.changed(change.vm, change.change)
+        if change.change in ("arrived", "resumed"):
+            self._checkpoints.freezes.found(change.vm)
         for subscriber in self._subscribers:
             self._deliver(subscriber, change)

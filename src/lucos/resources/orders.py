@@ -60,7 +60,7 @@ class Orders:
                 error = f"{vm}: no answer within {timeout_s:g} s"
                 answer = Performed(order.call_id, False, error, "OperationFailed")
             elif answer.ok:
-                self._note(order, answer.version)
+                self._note(order, answer)
             executed = replace(Executed(*astuple(answer)), call_id=order.call_id, duration_s=0.0)
             self._world.send(sender, executed)
 
@@ -80,7 +80,7 @@ class Orders:
         else:
             claimed("")
 
-    def _note(self, order: Order, version: int) -> None:
+    def _note(self, order: Order, answer: Performed) -> None:
         match order:
             case SetWorkload(vm=vm, workload=workload):
                 # The warm-up assumption was about the former workload.
@@ -89,7 +89,8 @@ class Orders:
                 self._world.emit("vm.workload", vm, f"workload {workload}")
             case Checkpoint(vm=vm, disk=disk):
                 image = f"{disk}{OF_DISK}" if disk else vm
-                self._world.emit("vm.checkpoint", vm, f"version {version} of image {image}", version=version)
+                text = f"version {answer.version} of image {image}" + (answer.note and f", {answer.note}")
+                self._world.emit("vm.checkpoint", vm, text, version=answer.version)
             case SetSpec(spec=spec):
                 self._inventory.redescribed(spec)
                 if spec.interface or spec.links:
