@@ -40,6 +40,7 @@ from lucos.model import (
     VmState,
 )
 
+BOARD = "11111111-2222-3333-4444-555555555555"
 VM = "ve.a"
 CREEPING_MIBPS = 1.0  # a migration at this rate is not over while a scenario looks at it
 
@@ -89,7 +90,7 @@ class Client:
         return performed
 
     async def boot(self, workload: str = "idle", **spec: Any) -> VmSpec:
-        wanted = VmSpec(VM, "ve", "mini", workload=workload, **spec)
+        wanted = VmSpec(VM, "ve", "mini", workload=workload, **{"uuid": BOARD, **spec})
         await self.done(Boot(VM, "h1"), spec=wanted)
         return wanted
 

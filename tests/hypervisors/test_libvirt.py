@@ -13,7 +13,7 @@ from pwd import getpwnam
 
 import msgspec
 import pytest
-from conformance import CREEPING_MIBPS, SCENARIOS, VM, Client, Scenario
+from conformance import BOARD, CREEPING_MIBPS, SCENARIOS, VM, Client, Scenario
 from hosts import DISKS_PORT, DISKS_SOCKET, HostUnderTest
 
 from lucos.actors import Message
@@ -197,7 +197,7 @@ def test_a_guest_lives_through_load_suspension_migration_and_a_new_agent(play: P
         await driver.start("h2")
         adopted = (await client.sample("h2"))[VM]
         known = VmSpec(VM, "ve", "mini", workload="tick+cpu:50", cpu_model=cpu_model, machine=machine)
-        assert adopted.spec == known
+        assert adopted.spec == msgspec.structs.replace(known, uuid=BOARD)
         driver.assert_one_unbroken_life()
         stopped = await client.done(Shutdown(VM, "h2"), "h2", timeout_s=60.0)
         assert stopped.duration_s < 60.0

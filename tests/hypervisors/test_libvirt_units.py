@@ -41,25 +41,28 @@ GOLDEN = """\
 "lan_allow":null,"uuid":""}}</vm></metadata>
   <memory unit='MiB'>128</memory>
   <vcpu>2</vcpu>
+  <iothreads>1</iothreads>
   <os>
     <type arch='x86_64' machine='pc'>hvm</type>
     <smbios mode='sysinfo'/>
   </os>
   <sysinfo type='smbios'><system><entry name='serial'>luc.name=web.1 luc.workload=tick+cpu:20</entry>\
 </system></sysinfo>
-  <features><acpi/><tcg><tb-cache unit='MiB'>34</tb-cache></tcg></features>
+  <features><acpi/><tcg><tb-cache unit='MiB'>32</tb-cache></tcg></features>
+  <cpu><topology sockets='1' cores='2' threads='1'/></cpu>
   <clock offset='utc'><timer name='hpet' present='no'/></clock>
   <on_poweroff>destroy</on_poweroff>
   <on_reboot>restart</on_reboot>
   <on_crash>destroy</on_crash>
   <devices>
     <disk type='network' device='disk'>
-      <driver name='qemu' type='raw' cache='none' discard='unmap' error_policy='stop' rerror_policy='stop'/>
+      <driver name='qemu' type='raw' cache='none' discard='unmap' error_policy='stop' rerror_policy='stop'\
+ iothread='1'/>
       <source protocol='nbd' name="8c6bdc1e-0c1f-4d1c-9c43-0d6b1d7c2f11">\
 <host transport='unix' socket="/run/disks.sock"/><reconnect delay='300'/></source>
       <target dev='vda' bus='virtio'/><boot order='1'/>
     </disk>
-    <controller type='usb' model='none'/>
+    <controller type='usb' model='piix3-uhci'/><input type='tablet' bus='usb'/>
     <controller type='virtio-serial' index='0' ports='4'/>
     <serial type='pty'><log file="/var/console/web.1.log" append='on'/></serial>
     <channel type='unix'><source mode='bind'/><target type='virtio' name='org.lucos.guest.0'/></channel>
@@ -70,9 +73,6 @@ GOLDEN = """\
     <rng model='virtio'><backend model='random'>/dev/urandom</backend></rng>
     <memballoon model='virtio' freePageReporting='on'><stats period='10'/></memballoon>
   </devices>
-  <capabilities xmlns='http://libvirt.org/schemas/domain/qemu/1.0'>
-    <del capability='cpu-unavailable-features'/>
-  </capabilities>
 </domain>
 """
 
@@ -88,8 +88,7 @@ def test_domain_xml() -> None:
     assert "machine='pc-i440fx-9.2'" in xml
     assert "<model fallback='forbid'>EPYC</model>" in xml
     own = domain_xml(msgspec.structs.replace(SPEC, cpu_model="host"), UUID, "tcg", Path("/log"), sockets)
-    assert "<cpu mode='host-model'/>" in own
-    assert "capabilities" not in xml + own
+    assert "<cpu mode='host-model'>" in own
     assert "tb-cache" not in domain_xml(SPEC, UUID, "kvm", Path("/log"), sockets)
 
 
@@ -123,13 +122,13 @@ def test_what_a_guest_alone_is_told_is_not_in_its_domain() -> None:
 def test_what_an_earlier_release_wrote_into_a_running_domain_is_taken_out() -> None:
     domain = _Domain(f"<vm>{escape(to_json(TOLD).decode())}</vm>")
     specs = Specs(SimpleNamespace(lookupByUUIDString=lambda _: domain))
-    assert specs.of(domain) == TOLD
+    assert specs.of(domain) == msgspec.structs.replace(TOLD, uuid=UUID)
     specs.hide(UUID)
     specs.hide(UUID)
     assert domain.written == 1
     assert "hunter2" not in domain.element
     specs.forget(UUID)
-    assert specs.of(domain) == msgspec.structs.replace(SPEC, cloud_init=CloudInit())
+    assert specs.of(domain) == msgspec.structs.replace(SPEC, cloud_init=CloudInit(), uuid=UUID)
 
 
 class _Domain:
@@ -140,6 +139,9 @@ class _Domain:
 
     def UUIDString(self) -> str:  # noqa: N802 - libvirt's names
         return UUID
+
+    def XMLDesc(self) -> str:  # noqa: N802
+        return f"<domain><uuid>{UUID}</uuid></domain>"
 
     def isActive(self) -> bool:  # noqa: N802
         return True

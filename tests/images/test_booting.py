@@ -20,7 +20,7 @@ from support.nbd_client import Client
 
 BIOS, UEFI, CD = {"firmware": "bios"}, {"firmware": "uefi"}, {"cd": "yes", "machine": "q35"}
 EITHER = {"firmware": "bios", "boots_by": "both"}
-WINDOWS = {"disk_bus": "sata", "card_model": "e1000e", "clock": "local"}
+WINDOWS = {"os": "windows", "disk_bus": "sata", "card_model": "e1000e", "clock": "local"}
 BOTH = "-b boot -no-emul-boot -eltorito-alt-boot -e boot -no-emul-boot"
 
 

@@ -75,6 +75,13 @@ def info(
     show(found, output, lambda: _info_lines(found))
 
 
+def _setting(value: str | int) -> str:
+    """A field of `Hardware`; "" for one that needs no line."""
+    if value is True:
+        return "2.0"
+    return "" if value in (False, 1, "other") else str(value)
+
+
 def _info_lines(found: Info) -> list[str]:
     row = found.row
     pairs: dict[str, str] = {}
@@ -87,8 +94,9 @@ def _info_lines(found: Info) -> list[str]:
     if found.spec:
         hardware = found.spec.hardware
         chosen = (hardware.settled() if found.spec.machine else hardware).chosen().items()
-        pairs |= {key.replace("_", " "): "2.0" if value is True else value or "" for key, value in chosen}
+        pairs |= {key.replace("_", " "): _setting(value) for key, value in chosen}
         pairs |= {"cpu model": found.spec.cpu_model, "machine": found.spec.machine}
+        pairs["uuid"] = found.spec.uuid
         pairs |= {f"cd drive {drive}": cd or "empty" for drive, cd in enumerate(found.spec.cdroms, 1)}
         if link := found.spec.interface:
             pairs |= {"address": ", ".join(link.addresses), "mac address": link.card_mac}

@@ -166,7 +166,7 @@ def _set_at_start(old: VmSpec, new: VmSpec) -> Iterator[tuple[str, object, objec
             yield field, getattr(old, field), getattr(new, field)
     for field, wanted in new.hardware.chosen().items():
         yield field, getattr(old.hardware.settled(), field), wanted
-    if old.hardware.disk_bus == "sata":
+    if old.hardware.settled().disk_bus == "sata":
         had, wants = (tuple(sorted(disk.name for disk in vm.disks)) for vm in (old, new))
         yield "the SATA disks", had, wants
     if new.cdroms and not old.cdroms:

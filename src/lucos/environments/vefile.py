@@ -266,6 +266,16 @@ def _machine(content: _File, number: int, places: Places) -> tuple[Hardware, tup
     if (hardware.firmware, hardware.machine) == ("secure-boot", "pc"):
         place = ("vm", number) if group.machine else ("ve", 0)
         raise places.error("secure boot needs the machine q35", *place, "machine", hint="leave machine out")
+    cpus, parts = group.cpu_max or group.cpu, {"sockets": hardware.sockets, "threads": hardware.threads}
+    if cpus % ((hardware.sockets or 1) * (hardware.threads or 1)):
+        named = {key: amount for key, amount in parts.items() if amount}
+        said = " and ".join(f"{key} = {amount}" for key, amount in named.items())
+        field = "cpu_max" if group.cpu_max else "cpu"
+        raise places.error(
+            f"{field} {cpus} of {group.name} cannot be divided by {said}",
+            *("vm", number, next((key for key in named if getattr(group, key)), field)),
+            hint=f"{field} counts all threads of all cores of all sockets",
+        )
     cds = [group.cdrom] if isinstance(group.cdrom, str) else group.cdrom
     if len(cds) > CD_DRIVES:
         raise places.error(f"{len(cds)} CDs are too many: a VM has {CD_DRIVES} drives", "vm", number, "cdrom")

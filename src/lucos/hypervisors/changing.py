@@ -18,6 +18,7 @@ from lucos.hypervisors import sizing
 from lucos.hypervisors.checkpoints import Checkpoints
 from lucos.hypervisors.commands import Commands
 from lucos.hypervisors.connection import libvirt
+from lucos.hypervisors.devices import IO_THREAD
 from lucos.hypervisors.disks import Disks
 from lucos.hypervisors.domain_xml import (
     FIRST_DISK,
@@ -88,7 +89,7 @@ class Changing:
         if request.only:
             spec = msgspec.structs.replace(known, **{field: getattr(spec, field) for field in request.only})
         disks, wanted = {disk.name: disk for disk in known.disks}, {disk.name for disk in spec.disks}
-        if known.hardware.disk_bus == "sata" and disks.keys() != wanted:
+        if known.hardware.settled().disk_bus == "sata" and disks.keys() != wanted:
             raise Refused(
                 f"{vm} has SATA disks, which cannot be attached or detached while it runs",
                 hint=f"luc stop {vm}",
@@ -172,9 +173,15 @@ class Changing:
         here = await self._call(vm, lambda _: self._disks.plug(disk, durability))
 
         def attach(domains: Domains) -> None:
-            bus = domains.spec_of(vm).hardware.disk_bus
-            xml = data_disk_xml(here, free_device(domains.xml(vm)), self._socket, bus)
-            domains.find(vm).attachDeviceFlags(xml, libvirt().VIR_DOMAIN_AFFECT_LIVE)
+            domain, live = domains.find(vm), libvirt().VIR_DOMAIN_AFFECT_LIVE
+            if (
+                ElementTree.fromstring(domain.XMLDesc()).find("iothreads") is None
+            ):  # an earlier release started it
+                domain.addIOThread(IO_THREAD, live)
+            bus = domains.spec_of(vm).hardware.settled().disk_bus
+            domain.attachDeviceFlags(
+                data_disk_xml(here, free_device(domains.xml(vm)), self._socket, bus), live
+            )
 
         try:
             await self._call(vm, attach)

@@ -10,6 +10,25 @@ from lucos.model import Hardware
 
 # q35 needs a port for each device: five that any VM may have, and four for hot-plugged disks.
 _PORTS = 5 + 4
+_QUEUES_MAX = 8
+IO_THREAD = 1
+"""The id of the thread that serves a VM's disks, so that they do not wait for QEMU's main loop."""
+
+# Of those that QEMU recommends (docs/system/i386/hyperv.rst), the ones that ask nothing of the processor.
+# evmcs is Intel's, avic needs APIC virtualization, and reenlightenment ties a VM to its TSC frequency.
+_ENLIGHTENMENTS = (
+    "relaxed",
+    "vapic",
+    "vpindex",
+    "runtime",
+    "synic",
+    "stimer",
+    "frequencies",
+    "tlbflush",
+    "ipi",
+)
+# Windows counts the ticks of the RTC, and would lose those that it missed.
+_WINDOWS_TIMERS = "<timer name='rtc' tickpolicy='catchup'/><timer name='pit' tickpolicy='delay'/>"
 
 
 def machine_type(hardware: Hardware, versioned: str) -> str:
@@ -31,15 +50,42 @@ def loader_xml(hardware: Hardware, uuid: str) -> str:
     )
 
 
+def topology_xml(hardware: Hardware, cpus: int) -> str:
+    """`cpus` includes those that may be added later."""
+    sockets, threads = hardware.sockets or 1, hardware.threads or 1
+    return f"<topology sockets='{sockets}' cores='{cpus // (sockets * threads)}' threads='{threads}'/>"
+
+
+def features_xml(hardware: Hardware, *, kvm: bool) -> Iterator[str]:
+    if hardware.firmware == "secure-boot":
+        yield "<smm state='on'/>"
+    if kvm and hardware.os == "windows":
+        features = "".join(f"<{name} state='on'/>" for name in _ENLIGHTENMENTS)
+        yield f"<hyperv>{features}<spinlocks state='on' retries='4095'/></hyperv>"
+
+
+def clock_xml(hardware: Hardware, *, kvm: bool) -> str:
+    timers = "<timer name='hpet' present='no'/>"
+    if hardware.os == "windows":
+        timers += _WINDOWS_TIMERS + ("<timer name='hypervclock' present='yes'/>" if kvm else "")
+    return f"<clock offset='{'localtime' if hardware.clock == 'local' else 'utc'}'>{timers}</clock>"
+
+
+def queues_xml(hardware: Hardware, cpus: int) -> str:
+    """A virtio card has a pair of queues for each CPU. Each pair takes a thread of the host."""
+    several = hardware.card_model == "virtio" and cpus > 1
+    return f"<driver queues='{min(cpus, _QUEUES_MAX)}'/>" if several else ""
+
+
 def controllers_xml(hardware: Hardware, disks_and_cards: int) -> Iterator[str]:
     if hardware.machine == "q35":
         yield "<controller type='pci' model='pcie-root'/>"
         yield "<controller type='pci' model='pcie-root-port'/>" * (_PORTS + disks_and_cards)
-        # With a tablet, the pointer of a desktop follows that of the viewer.
-        yield "<controller type='usb' model='qemu-xhci'/><input type='tablet' bus='usb'/>"
-    else:
-        yield "<controller type='usb' model='none'/>"
+    # That of pc is part of its chipset, so it takes no PCI slot from a disk.
+    yield f"<controller type='usb' model='{'qemu-xhci' if hardware.machine == 'q35' else 'piix3-uhci'}'/>"
+    # With a tablet, the pointer of a desktop follows that of the viewer.
+    yield "<input type='tablet' bus='usb'/>"
     if hardware.disk_bus == "scsi":
-        yield "<controller type='scsi' model='virtio-scsi'/>"
+        yield f"<controller type='scsi' model='virtio-scsi'><driver iothread='{IO_THREAD}'/></controller>"
     if hardware.tpm:
         yield "<tpm model='tpm-tis'><backend type='emulator' version='2.0' persistent_state='yes'/></tpm>"

@@ -16,12 +16,22 @@ from xml.sax.saxutils import escape, quoteattr
 import msgspec
 
 from lucos.errors import InputError
-from lucos.hypervisors.devices import controllers_xml, loader_xml, machine_type
+from lucos.hypervisors.board import board_xml
+from lucos.hypervisors.devices import (
+    IO_THREAD,
+    clock_xml,
+    controllers_xml,
+    features_xml,
+    loader_xml,
+    machine_type,
+    queues_xml,
+    topology_xml,
+)
 from lucos.hypervisors.links import bridge_of
 from lucos.hypervisors.sizing import sized
 from lucos.hypervisors.taps import lan_bridge, lan_tap, ve_tap
 from lucos.images.serving.seeds import SEED
-from lucos.model import HOST_CPU, CloudInit, DataDisk, VmSpec, from_json, to_json
+from lucos.model import HOST_CPU, CloudInit, DataDisk, Hardware, VmSpec, from_json, to_json
 from lucos.model.hardware import CD_EXPORT
 from lucos.model.names import NAME_MAX, host_name
 
@@ -29,13 +39,12 @@ METADATA_URI = "urn:lucos:vm:1"
 METADATA_KEY = "lucos"
 GUEST_PORT = "org.lucos.guest.0"
 # The cache for one guest's translated code. QEMU's default under emulation is a gigabyte.
-_TB_CACHE_MIB = 30
-# With less, the mini guest fills it a second time at its first commands, and QEMU translates all again.
-_MINI_TB_CACHE_MIB = 34
+_TB_CACHE = "<tcg><tb-cache unit='MiB'>32</tb-cache></tcg>"
 # From 2 MiB on, video memory takes a whole huge page of the host. A VM too small for a desktop gets less.
 _DESKTOP_MIB = 256
 
 # How long a guest's I/O waits for a restarting disk service. Then it fails and QEMU pauses the guest.
+# libvirt before 9.2 ignores this, so there it pauses at once.
 _DISK_RETURNS_S = 300
 
 FIRST_DISK = "vda"
@@ -53,13 +62,15 @@ _DOMAIN = """\
   <metadata>{metadata}</metadata>
   <memory unit='MiB'>{memory_mib}</memory>
   <vcpu>{cpu}</vcpu>
+  <iothreads>1</iothreads>
   <os>
     <type arch='x86_64' machine='{machine}'>hvm</type>{loader}
     <smbios mode='sysinfo'/>
   </os>
   <sysinfo type='smbios'><system><entry name='serial'>{words}</entry></system></sysinfo>
   <features><acpi/>{features}</features>
-{cpu_model}  <clock offset='{clock}'><timer name='hpet' present='no'/></clock>
+  {processor}
+  {clock}
   <on_poweroff>destroy</on_poweroff>
   <on_reboot>restart</on_reboot>
   <on_crash>destroy</on_crash>
@@ -75,25 +86,13 @@ _DOMAIN = """\
     <rng model='virtio'><backend model='random'>/dev/urandom</backend></rng>
     <memballoon model='virtio' freePageReporting='on'><stats period='{balloon_s}'/></memballoon>
   </devices>
-{board}{probing}</domain>
-"""
-# Without this the guest would see the domain's UUID, which names the disk and changes at each start.
-_BOARD = """\
-  <commandline xmlns='http://libvirt.org/schemas/domain/qemu/1.0'>
-    <arg value='-smbios'/><arg value='type=1,uuid={}'/>
-  </commandline>
-"""
-# With this, libvirt reads the CPU's features in 2 queries instead of 300 (qemuProcessFetchGuestCPU). That
-# method misses MSR features, which KVM and the host CPU model have.
-_QUICK_PROBING = """\
-  <capabilities xmlns='http://libvirt.org/schemas/domain/qemu/1.0'>
-    <del capability='cpu-unavailable-features'/>
-  </capabilities>
+{board}</domain>
 """
 
 _DISK = """\
     <disk type='network' device='disk'>
-      <driver name='qemu' type='raw' cache='none' discard='unmap' error_policy='stop' rerror_policy='stop'/>
+      <driver name='qemu' type='raw' cache='none' discard='unmap' error_policy='stop' rerror_policy='stop'\
+{thread}/>
       {source}
       <target dev='{device}' bus='{bus}'/>{more}
     </disk>
@@ -107,7 +106,7 @@ _CDROM = """\
 _INTERFACE = """\
     <interface type='bridge'>
       <source bridge='{bridge}'/><target dev='{tap}'/><mac address='{mac}'/>{mtu}
-      <model type='{model}'/><rom enabled='no'/>
+      <model type='{model}'/>{queues}<rom enabled='no'/>
     </interface>
 """
 _UNPLUGGED = """\
@@ -119,7 +118,7 @@ _UNPLUGGED = """\
 
 def domain_xml(spec: VmSpec, uuid: str, accel: str, console_log: Path, disks_socket: Path) -> str:
     """The XML of a domain that boots `spec`. `uuid` names both domain and disk. `accel` is kvm or tcg."""
-    tcg, hardware = accel != "kvm", spec.hardware.settled()
+    kvm, hardware, cpus = accel == "kvm", spec.hardware.settled(), max(spec.cpu, spec.cpu_max)
     disks = [_disk_xml(uuid, FIRST_DISK, hardware.disk_bus, disks_socket, "<boot order='1'/>")]
     machine = machine_type(hardware, spec.machine)
     spec = msgspec.structs.replace(spec, machine=spec.machine and machine, leases=())  # DHCP will run again
@@ -129,12 +128,9 @@ def domain_xml(spec: VmSpec, uuid: str, accel: str, console_log: Path, disks_soc
     for data, device in zip(spec.disks, _FURTHER, strict=False):
         disks.append(data_disk_xml(data, device, disks_socket, hardware.disk_bus))
     cds = [cdrom_xml(drive, image, disks_socket) for drive, image in enumerate(spec.cdroms)]
-    cards = list(_interfaces(spec))
-    cache_mib = _MINI_TB_CACHE_MIB if spec.image.partition("@")[0] == "mini" else _TB_CACHE_MIB
-    features = f"<tcg><tb-cache unit='MiB'>{cache_mib}</tb-cache></tcg>" if tcg else ""
-    features += "<smm state='on'/>" if hardware.firmware == "secure-boot" else ""
+    cards = list(_interfaces(spec, hardware, cpus))
     xml = _DOMAIN.format(
-        type=quoteattr("qemu" if tcg else "kvm"),
+        type=quoteattr("kvm" if kvm else "qemu"),
         name=escape(spec.id),
         uuid=uuid,
         metadata=metadata_xml(spec).replace("<vm>", f"<vm xmlns='{METADATA_URI}'>"),
@@ -142,15 +138,14 @@ def domain_xml(spec: VmSpec, uuid: str, accel: str, console_log: Path, disks_soc
         cpu=spec.cpu,
         machine=escape(machine, {"'": ""}),
         loader=loader_xml(hardware, uuid),
-        clock="localtime" if hardware.clock == "local" else "utc",
+        clock=clock_xml(hardware, kvm=kvm),
         controllers="".join(controllers_xml(hardware, len(disks) + len(cards))),
-        cpu_model=_cpu_xml(spec.cpu_model),
+        processor=_cpu_xml(spec.cpu_model, topology_xml(hardware, cpus)),
         words=escape(" ".join(words_of(spec))),
         disks="".join(disks + cds),
-        features=features,
+        features="".join(features_xml(hardware, kvm=kvm)) + ("" if kvm else _TB_CACHE),
         console_log=quoteattr(str(console_log)),
-        board=spec.uuid and _BOARD.format(spec.uuid),
-        probing=_QUICK_PROBING if tcg and spec.cpu_model != HOST_CPU else "",
+        board=spec.uuid and board_xml(spec.uuid),
         port=GUEST_PORT,
         interface="".join(cards),
         video_kib=8192 if spec.memory_mib >= _DESKTOP_MIB else 1024,
@@ -175,7 +170,10 @@ def cdrom_xml(drive: int, image: str, disks_socket: Path) -> str:
 
 
 def _disk_xml(export: str, device: str, bus: str | None, socket: Path, more: str) -> str:
-    return _DISK.format(source=_source_xml(export, socket), device=device, bus=bus or "virtio", more=more)
+    bus = bus or "virtio"
+    # On SCSI the controller has the thread. SATA cannot have one.
+    thread = f" iothread='{IO_THREAD}'" if bus == "virtio" else ""
+    return _DISK.format(source=_source_xml(export, socket), device=device, bus=bus, thread=thread, more=more)
 
 
 def _source_xml(export: str, socket: Path) -> str:
@@ -201,16 +199,16 @@ def free_device(xml: str) -> str:
     return next(device for device in _FURTHER if device not in taken)
 
 
-def _cpu_xml(model: str) -> str:
+def _cpu_xml(model: str, topology: str) -> str:
     if model == HOST_CPU:
-        return "  <cpu mode='host-model'/>\n"
+        return f"<cpu mode='host-model'>{topology}</cpu>"
     known = f"<model fallback='forbid'>{escape(model)}</model>"
-    return f"  <cpu mode='custom' match='exact'>{known}</cpu>\n" if model else ""
+    return f"<cpu mode='custom' match='exact'>{known}{topology}</cpu>" if model else f"<cpu>{topology}</cpu>"
 
 
-def _interfaces(spec: VmSpec) -> Iterator[str]:
-    model = spec.hardware.card_model or "virtio"
-    card = partial(_INTERFACE.format, model=model)
+def _interfaces(spec: VmSpec, hardware: Hardware, cpus: int) -> Iterator[str]:
+    model = hardware.card_model
+    card = partial(_INTERFACE.format, model=model, queues=queues_xml(hardware, cpus))
     if link := spec.interface:
         mtu = f"<mtu size='{link.mtu}'/>"
         yield card(bridge=bridge_of(link.network), tap=ve_tap(link.mac), mac=link.card_mac, mtu=mtu)

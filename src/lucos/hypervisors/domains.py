@@ -18,6 +18,7 @@ import msgspec
 
 from lucos.actors.ports import Perform, VmSample
 from lucos.errors import AlreadyExists, InputError, Refused, UnknownObject
+from lucos.hypervisors.board import board_of
 from lucos.hypervisors.capabilities import platform
 from lucos.hypervisors.cloudinit import seed_files
 from lucos.hypervisors.connection import Connection, libvirt
@@ -295,7 +296,7 @@ class Domains:
     def set_spec(self, vm: str, spec: VmSpec) -> None:
         """Write another spec into the domain's metadata."""
         known = self.spec_of(vm)
-        from_boot = ("cpu_model", "machine", "hardware", "lan", "cards", "cpu_max", "memory_max_mib")
+        from_boot = ("cpu_model", "machine", "hardware", "lan", "cards", "cpu_max", "memory_max_mib", "uuid")
         kept = {field: getattr(known, field) for field in from_boot}
         leases = spec.leases or known.leases
         self._describe(self.find(vm), msgspec.structs.replace(spec, **kept, leases=leases))
@@ -442,7 +443,6 @@ class Domains:
         for path in self._settings.saved_dir.glob("*.save"):
             # Skip an unreadable file, so that the other suspended VMs are still found.
             with suppress(self._lv.libvirtError, InputError):
-                spec = spec_of_domain(self._saved_xml(path))
-                if spec is not None:
-                    found[spec.id] = spec
+                if spec := spec_of_domain(xml := self._saved_xml(path)):
+                    found[spec.id] = msgspec.structs.replace(spec, uuid=board_of(xml))
         return found

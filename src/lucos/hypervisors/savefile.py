@@ -8,6 +8,7 @@ from xml.etree import ElementTree
 from xml.sax.saxutils import quoteattr
 
 from lucos.errors import Refused
+from lucos.hypervisors.board import board_of, with_board
 from lucos.hypervisors.domain_xml import spec_of_domain, uuid_of_domain
 from lucos.model import VmSpec
 
@@ -46,12 +47,14 @@ def renew(path: Path, uuid: str, spec: VmSpec) -> None:
     """Give the VM in a file a new UUID and the data disks of `spec`.
 
     An earlier instance of the VM may still exist on another host, and their disks need different names.
+    The guest keeps the mainboard that it knows.
     """
     xml = description(path)
     was, lives = spec_of_domain(xml) or spec, {disk.name: disk.life for disk in spec.disks}
     if lives.keys() != {disk.name for disk in was.disks}:
         raise Refused(f"{spec.id} had other data disks when its memory was saved", hint=f"luc stop {spec.ve}")
     names = {uuid_of_domain(xml): uuid} | {disk.life: lives[disk.name] for disk in was.disks}
+    board = board_of(xml)
     for old, new in names.items():
         xml = xml.replace(old, new)
-    redescribe(path, xml)
+    redescribe(path, with_board(xml, board))

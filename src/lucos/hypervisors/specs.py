@@ -5,7 +5,10 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import Any
 
+from msgspec.structs import replace
+
 from lucos.errors import InputError
+from lucos.hypervisors.board import board_of
 from lucos.hypervisors.connection import libvirt
 from lucos.hypervisors.domain_xml import METADATA_KEY, METADATA_URI, metadata_xml, shown, spec_of_metadata
 from lucos.model import VmSpec
@@ -30,6 +33,8 @@ class Specs:
                     return None  # do not cache: it may be ours once it starts
                 element = domain.metadata(self._lv.VIR_DOMAIN_METADATA_ELEMENT, METADATA_URI)
                 spec = spec_of_metadata(element)
+                if not spec.adopted:  # earlier releases named no UUID
+                    spec = replace(spec, uuid=board_of(domain.XMLDesc()))
             except self._lv.libvirtError as error:
                 if error.get_error_code() != self._lv.VIR_ERR_NO_DOMAIN_METADATA:
                     return None

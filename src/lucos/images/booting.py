@@ -11,6 +11,7 @@ from uuid import UUID
 
 from lucos.errors import InputError
 from lucos.images.blobs import Snapshot
+from lucos.model.hardware import WINDOWS
 
 CD = "cd"
 """A key in the `about` of an image that was an ISO file."""
@@ -27,8 +28,6 @@ _BIOS_BOOT = {
 }
 _MICROSOFT_RESERVED = UUID("e3c9e316-0b5c-4db8-817d-f92df00215ae").bytes_le
 _BIOS_BOOTABLE = 1 << 2
-# Windows comes without virtio drivers.
-_WINDOWS = {"disk_bus": "sata", "card_model": "e1000e", "clock": "local"}
 
 
 def examine(disk: Snapshot) -> dict[str, str]:
@@ -67,7 +66,7 @@ def _cd(read: Read, volume: bytes) -> dict[str, str]:
     found = {"firmware": "uefi" if platforms == {_EFI} else "bios"}
     if volume[318:].startswith(b"MICROSOFT"):  # the publisher
         # Windows 11 installs only with both.
-        found |= _WINDOWS | ({"firmware": "secure-boot", "tpm": "true"} if _EFI in platforms else {})
+        found |= WINDOWS | ({"firmware": "secure-boot", "tpm": "true"} if _EFI in platforms else {})
     return found | (BOTH if platforms > {_EFI} else {})
 
 
@@ -88,4 +87,4 @@ def _disk(read: Read) -> dict[str, str]:
     if not (bios or uefi):
         return {}
     found = {"firmware": "bios" if bios else "uefi"}
-    return found | (_WINDOWS if windows else {}) | (BOTH if bios and uefi else {})
+    return found | (WINDOWS if windows else {}) | (BOTH if bios and uefi else {})

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Literal
+from typing import Annotated, Literal
 
 import msgspec
 
@@ -14,6 +14,10 @@ Machine = Literal["pc", "q35"]
 DiskBus = Literal["virtio", "scsi", "sata"]
 CardModel = Literal["virtio", "e1000e"]
 Clock = Literal["utc", "local"]
+System = Literal["windows", "other"]
+Parts = Annotated[int, msgspec.Meta(ge=1, le=255)]
+WINDOWS = {"os": "windows", "disk_bus": "sata", "card_model": "e1000e", "clock": "local"}
+"""What Windows gets unless its file says otherwise. It comes without virtio drivers."""
 CD_DRIVES = 2
 CD_EXPORT = "cd:"
 """With the image after it, the name by which QEMU asks the disk service for a CD."""
@@ -29,19 +33,25 @@ class Hardware(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
     disk_bus: DiskBus | None = None
     card_model: CardModel | None = None
     clock: Clock | None = None
+    os: System | None = None
+    sockets: Parts | None = None
+    threads: Parts | None = None
 
     @property
     def has_nvram(self) -> bool:
         """Whether it stores something beside its disks: UEFI variables, or a TPM."""
         return bool(self.tpm) or self.firmware not in (None, "bios")
 
-    def chosen(self) -> dict[str, str | bool]:
+    def chosen(self) -> dict[str, str | int]:
         """The fields that have a value."""
         return {name: value for name in FIELDS if (value := getattr(self, name)) is not None}
 
     def settled(self, about: Mapping[str, str] = {}) -> Hardware:
         """With a value in every field: its own, else the one in the image's `about`, else the default."""
-        wanted = msgspec.convert({**about, **self.chosen()}, Hardware, strict=False)
+        # Earlier releases wrote no `os` into images, and a local clock only into those of Windows.
+        windows = self.os == "windows" or about.get("clock") == WINDOWS["clock"]
+        usual = WINDOWS if windows else {}
+        wanted = msgspec.convert({**usual, **about, **self.chosen()}, Hardware, strict=False)
         firmware = wanted.firmware or "bios"
         if firmware == "secure-boot" and self.machine == "pc":
             firmware = "uefi"  # only the image asked for it
@@ -54,6 +64,9 @@ class Hardware(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
             disk_bus=disk_bus,
             card_model=card_model,
             clock=wanted.clock or "utc",
+            os=wanted.os or "other",
+            sockets=wanted.sockets or 1,
+            threads=wanted.threads or 1,
         )
 
 
