@@ -43,8 +43,6 @@ def edited(lab: GuestLab, disk: Path, file: str, text: str, at: str = "") -> str
     """An image of `disk` with another configuration of its boot loader."""
     copy = lab.file.with_name(f"{abs(hash(text))}.raw")
     run(["cp", "--sparse=always", str(disk), str(copy)])
-    if not at:  # the mini guest, whose own loader has no configuration
-        run(["syslinux", "--install", str(copy)])
     subprocess.run(
         ["mcopy", "-o", "-i", f"{copy}{at}", "-", f"::{file}"], input=f"{text}\n".encode(), check=True
     )

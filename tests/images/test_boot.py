@@ -36,7 +36,7 @@ def luc(*arguments: str) -> str:
 class Guest:
     """A QEMU that boots from `drive`, and the port on which its guest takes commands."""
 
-    def __init__(self, drive: str, folder: Path, *options: str) -> None:
+    def __init__(self, drive: str, folder: Path) -> None:
         port = folder / f"guest-{os.urandom(4).hex()}.sock"
         self._qemu = subprocess.Popen(
             [
@@ -55,7 +55,7 @@ class Guest:
                 *("-drive", f"file={drive},format=raw,if=virtio,cache=none"),
                 *("-device", "virtio-serial", "-chardev", f"socket,id=port,path={port},server=on,wait=off"),
                 *("-device", "virtserialport,chardev=port,name=org.lucos.guest.0"),
-                *("-serial", "stdio", *options),
+                *("-serial", "stdio"),
             ],
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
@@ -95,8 +95,7 @@ def test_a_clone_of_a_live_checkpoint_has_the_guests_files(state: Path) -> None:
         assert guest.ask("write note after") == "ok note"
     luc("clone", "web@2", "copy")
     (state / "mnt").mkdir()
-    by_bios = "-global", "virtio-blk-pci.disable-legacy=on"
-    with serving("copy", "--fuse", str(state / "mnt")) as file, Guest(file, state, *by_bios) as guest:
+    with serving("copy", "--fuse", str(state / "mnt")) as file, Guest(file, state) as guest:
         assert guest.ask("read note") == "ok before"
         assert guest.ask("write other x") == "ok other"
     with serving("web", "--nbd", f"unix:{state}/web.sock") as uri, Guest(uri, state) as guest:

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from lucos.errors import EnvironmentMissing, InputError, LucError, OperationFailed
-from lucos.images import loader, mini
+from lucos.images import mini
 from lucos.images.cpio import Cpio
 from lucos.images.library import Library
 from lucos.model.workload import parse_workload
@@ -30,13 +30,6 @@ def test_cpio_is_read_by_cpio(tmp_path: Path) -> None:
     assert (tmp_path / "bin/tool").stat().st_mode & 0o777 == 0o755
     assert (tmp_path / "empty").read_bytes() == b""
     assert (tmp_path / "pipe").is_fifo()
-
-
-def test_the_boot_sector_is_what_its_source_says(tmp_path: Path) -> None:
-    source, made, code = Path(loader.__file__).parent / "guest/loader.S", tmp_path / "o", tmp_path / "code"
-    subprocess.run(["as", "--64", source, "-o", made], check=True)
-    subprocess.run(["ld", "-Ttext=0x7c3e", "--oformat=binary", "-e", "0", made, "-o", code], check=True)
-    assert code.read_bytes() == loader.CODE
 
 
 def _deb(folder: Path) -> Path:
@@ -69,14 +62,18 @@ def test_the_mini_image_is_built_once(tmp_path: Path, monkeypatch: pytest.Monkey
     """Its disk boots on any PC: the tests on real guests show that. Here it is put into the store."""
     built = []
 
-    def build(disk: Path, *, progress: mini.Progress) -> None:
+    def build(disk: Path, *, progress: mini.Progress) -> str:
         built.append(disk)
         disk.write_bytes(bytes([len(built)]) * 4096)
+        return "6.12.48+deb13-cloud-amd64"
 
     monkeypatch.setattr(mini, "build_mini", build)
     with closing(Library(tmp_path)) as images:
         assert [mini.install_mini(images, progress=print).number for _ in range(2)] == [1, 1]
-        assert images.catalogue.get("mini").about["ready"] == mini.READY
+        assert (
+            images.catalogue.get("mini").about.items()
+            >= {"ready": mini.READY, "memory_min_mib": "96"}.items()
+        )
         monkeypatch.setattr(mini, "GUEST_SCRIPTS", (Path(__file__),))
         assert mini.install_mini(images, progress=print).number == 2
         assert len(built) == 2
@@ -90,9 +87,9 @@ def test_what_has_to_be_installed_is_named_at_once(tmp_path: Path, monkeypatch: 
         monkeypatch.setattr(mini, "BUSYBOX", tmp_path / "busybox")
         if content:
             mini.BUSYBOX.write_bytes(content)
-        with pytest.raises(EnvironmentMissing, match="mcopy, tcc, a static busybox") as caught:
+        with pytest.raises(EnvironmentMissing, match="mcopy, syslinux, tcc, a static busybox") as caught:
             mini.build_mini(tmp_path / "mini.raw", progress=print)
-        assert caught.value.hint == "apt-get install busybox-static mtools tcc"
+        assert caught.value.hint == "apt-get install busybox-static mtools syslinux tcc"
 
 
 def _guest_accepts(workload: str) -> bool:

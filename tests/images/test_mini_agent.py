@@ -1,4 +1,4 @@
-"""The mini guest's agent as a process of this machine. Freezing and clones need a guest: tests/guests."""
+"""The mini guest's agent as a process of this machine. Freezing needs a guest: tests/guests."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from lucos.hypervisors.commands import SEND_BYTES_MAX, STREAM_BYTES_MAX
-from lucos.images.mini import build_agent
+from lucos.images.mini import build_program
 
 pytestmark = pytest.mark.skipif(platform.machine() != "x86_64", reason="the guest is a PC")
 
@@ -38,7 +38,7 @@ class Agent(subprocess.Popen):
 def agent(tmp_path: Path):
     pipe = subprocess.PIPE
     with Agent(
-        [build_agent(tmp_path)], stdin=pipe, stdout=pipe, cwd=tmp_path, start_new_session=True
+        [build_program("agent", tmp_path)], stdin=pipe, stdout=pipe, cwd=tmp_path, start_new_session=True
     ) as process:
         yield process
         process.kill()

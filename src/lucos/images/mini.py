@@ -8,7 +8,6 @@ import lzma
 import os
 import re
 import shutil
-import struct
 import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -17,7 +16,6 @@ from pathlib import Path
 from blake3 import blake3
 
 from lucos.errors import EnvironmentMissing, InputError, OperationFailed, UnknownObject
-from lucos.images import loader
 from lucos.images.blobs import Version
 from lucos.images.cpio import Cpio
 from lucos.images.formats.importing import open_disks
@@ -26,11 +24,11 @@ from lucos.images.programs import run_program
 
 META_PACKAGE = "linux-image-cloud-amd64"
 BUSYBOX = Path("/bin/busybox")
-TOOLS = {"mformat": "mtools", "mcopy": "mtools", "tcc": "tcc"}
+TOOLS = {"mformat": "mtools", "mcopy": "mtools", "syslinux": "syslinux", "tcc": "tcc"}
 """What else it takes, and the Debian package that has it."""
 _GUEST = Path(__file__).with_name("guest")
-GUEST_SCRIPTS, AGENT_SOURCE = (_GUEST / "init.sh", _GUEST / "peers.sh"), _GUEST / "agent.c"
-MEMORY_MIN_MIB = 80
+GUEST_SCRIPTS = (_GUEST / "init.sh", _GUEST / "peers.sh")
+_PROGRAMS = ("agent", "reseed")
 READY = "lucos-guest up"
 """What its serial console says once it is up."""
 
@@ -45,37 +43,22 @@ _APPLETS_START = (
 )  # fmt: skip
 _APPLETS_CONSOLE = ("cttyhack", "dmesg", "free", "kill", "ls", "mkdir", "ps", "top")
 
-# What the kernel prepares and this guest never uses: an emulated one boots a fifth faster without.
-_LEFT_OUT = (
-    "ftrace_check_for_weak_functions,trace_eval_init,tracer_init_tracefs,slab_sysfs_init,crypto_kdf108_init,"
-    "load_system_certificate_list,blake2s_mod_init,nvme_core_init,nvme_init,init_ima,init_evm,"
-    "vga_arb_device_init,hugetlb_init,init_kprobes,dmi_sysfs_init,ksm_init,"
-    # The first of these would parse the kernel's BTF. TCP uses Reno without Cubic.
-    "cubictcp_register,btf_module_init,bpf_rstat_kfunc_init,bpf_key_sig_kfuncs_init,kfunc_init,"
-    "bpf_prog_test_run_init,bpf_tcp_ca_kfunc_init"
-)
-_OPTIONS = (
-    "console=ttyS0 quiet panic=-1 mitigations=off tsc=reliable no_timer_check cryptomgr.notests edd=off "
-    "noreplace-smp nokaslr lsm=none rodata=off init_on_alloc=0 audit=0 8250.nr_uarts=1 "
-    # Each fork and page fault would run this code, and each clone would translate it again.
-    "cgroup_disable=memory,cpu,cpuacct,io,pids,hugetlb norandmaps hardened_usercopy=off "
-    "randomize_kstack_offset=off noautogroup "
-    # These timers would wake an idle guest.
-    "psi=0 nowatchdog sysctl.vm.compaction_proactiveness=0 sysctl.vm.stat_interval=30 "
-    f"initcall_blacklist={_LEFT_OUT}"
-)
-
-_SIGNED = b"~Module signature appended~\n"
-_SIGNATURE_ABOUT_BYTES = 12
-"""What Linux's `struct module_signature` says of the signature before it; its size comes last."""
+# Without no_timer_check, Linux panics if a busy host holds it up while it tries its timer.
+_SYSLINUX = """\
+DEFAULT mini
+LABEL mini
+KERNEL vmlinuz
+INITRD initrd
+APPEND console=ttyS0 quiet panic=-1 no_timer_check
+"""
 
 Progress = Callable[[str], None]
 
 
 def install_mini(images: Library, *, progress: Progress) -> Version:
     """Have the latest version of the image `mini` be what the sources here make; quick when it is."""
-    builders = map(Path(__file__).with_name, ("mini.py", "cpio.py", "loader.py"))
-    sources = (*builders, *GUEST_SCRIPTS, AGENT_SOURCE)
+    builders = map(Path(__file__).with_name, ("mini.py", "cpio.py"))
+    sources = (*builders, *GUEST_SCRIPTS, *(_GUEST / f"{name}.c" for name in _PROGRAMS))
     note = f"sources {blake3(b''.join(path.read_bytes() for path in sources)).hexdigest()[:16]}"
     with suppress(UnknownObject):
         latest = images.catalogue.resolve("mini").version
@@ -83,16 +66,16 @@ def install_mini(images: Library, *, progress: Progress) -> Version:
             return latest
     with tempfile.TemporaryDirectory(prefix="luc-mini-") as folder:
         disk = Path(folder) / "mini.raw"
-        build_mini(disk, progress=progress)
-        about = {"ready": READY, "memory_min_mib": str(MEMORY_MIN_MIB)}
+        release = build_mini(disk, progress=progress)
+        about = {"ready": READY, "memory_min_mib": str(memory_min_mib(release))}
         return images.put("mini", open_disks(disk)[0], note=note, about=about)
 
 
-def build_mini(disk: Path, *, kernel_package: Path | None = None, progress: Progress) -> None:
+def build_mini(disk: Path, *, kernel_package: Path | None = None, progress: Progress) -> str:
     """Write the raw disk to the file `disk`, all or nothing; one already there is replaced.
 
     Needs no root. `kernel_package` is a Debian kernel package file; without one it is downloaded with
-    apt-get. `progress` is told each step in a few words.
+    apt-get. `progress` is told each step in a few words. Returns the release of the kernel.
     Raises `EnvironmentMissing`, `InputError` (not a kernel package) or `OperationFailed`.
     """
     _check_tools()
@@ -108,31 +91,35 @@ def build_mini(disk: Path, *, kernel_package: Path | None = None, progress: Prog
         if len(kernels) != 1:
             raise InputError(f"{kernel_package} is not a Debian kernel package: no boot/vmlinuz-* in it")
         progress("packing the guest's disk")
-        initrd = _initramfs(BUSYBOX.read_bytes(), build_agent(work).read_bytes(), tree)
-        _make_disk(work, kernels[0].read_bytes(), initrd)
+        programs = [build_program(name, work) for name in _PROGRAMS]
+        kernels[0].rename(work / "vmlinuz")
+        (work / "initrd").write_bytes(_initramfs(programs, tree))
+        (work / "syslinux.cfg").write_text(_SYSLINUX)
+        _make_disk(work, ("vmlinuz", "initrd", "syslinux.cfg"))
         (work / "disk").rename(disk)
+        return kernels[0].name.removeprefix("vmlinuz-")
 
 
-def build_agent(folder: Path) -> Path:
-    """Compile the guest's agent into `folder`."""
-    _run("tcc", "-Wall", "-nostdlib", "-static", "-o", "luc-agent", str(AGENT_SOURCE), cwd=folder)
-    return folder / "luc-agent"
+def memory_min_mib(release: str) -> int:
+    """What the guest needs with this release of Linux. Debian 13's runs out of memory in 80 MiB."""
+    return 80 if release.startswith("6.1.") else 96
 
 
-def _make_disk(work: Path, kernel: bytes, initrd: bytes) -> None:
-    """A FAT file system with both and their boot loader, in the file `disk`."""
-    files = {"loader": bytes(loader.HEAD_BYTES), "vmlinuz": kernel, "initrd": initrd}
+def build_program(name: str, folder: Path) -> Path:
+    """Compile one of the guest's programs into `folder`."""
+    _run("tcc", "-Wall", "-nostdlib", "-static", "-o", f"luc-{name}", str(_GUEST / f"{name}.c"), cwd=folder)
+    return folder / f"luc-{name}"
+
+
+def _make_disk(work: Path, files: tuple[str, ...]) -> None:
+    """A FAT file system with `files` and the boot loader that reads them, in the file `disk`."""
     with (work / "disk").open("wb") as disk:
         disk.truncate(DISK_MIB << 20)
-    for file, content in files.items():
-        (work / file).write_bytes(content)
-        os.utime(work / file, (1e9, 1e9))  # so that the same files make the same disk
-    cluster = str(loader.CLUSTER_BYTES // loader.SECTOR_BYTES)
-    _run("mformat", "-i", "disk", "-v", "LUC", "-N", "4C554300", "-c", cluster, "::", cwd=work)
+    for file in files:
+        os.utime(work / file, (1e9, 1e9))  # so that the same files make the same blocks
+    _run("mformat", "-i", "disk", "-v", "LUC", "-N", "4C554300", "-c", "64", "::", cwd=work)
     _run("mcopy", "-m", "-i", "disk", *files, "::", cwd=work)
-    made = bytearray((work / "disk").read_bytes())
-    loader.install(made, kernel, initrd, _OPTIONS)
-    (work / "disk").write_bytes(made)
+    _run("syslinux", "--install", "disk", cwd=work)
 
 
 def _check_tools() -> None:
@@ -167,38 +154,31 @@ def _run(*command: str, cwd: Path) -> str:
     return run_program(*command, cwd=cwd, absent=absent, failed="run apt-get update, then try again")
 
 
-def _initramfs(busybox: bytes, agent: bytes, tree: Path) -> bytes:
+def _initramfs(programs: list[Path], tree: Path) -> bytes:
     archive = Cpio()
     for name in ("bin", "dev", "disk", "etc", "modules", "proc", "root", "run", "run/peers", "sys", "tmp"):
         archive.directory(name)
     archive.character_device("dev/console", 5, 1)
     archive.fifo("never")
-    archive.file("bin/busybox", busybox, executable=True)
+    archive.file("bin/busybox", BUSYBOX.read_bytes(), executable=True)
     for applet in _APPLETS_START + _APPLETS_CONSOLE:
         archive.link(f"bin/{applet}", "busybox")
     init, peers = (path.read_bytes() for path in GUEST_SCRIPTS)
     archive.file("init", init, executable=True)
     archive.file("peers.sh", peers)
-    archive.file("bin/luc-agent", agent, executable=True)
-    archive.file("bin/luc-reseed", _reseed(), executable=True)
+    for program in programs:
+        archive.file(f"bin/{program.name}", program.read_bytes(), executable=True)
+    built_in = "".join(path.read_text() for path in tree.glob("**/modules.builtin"))
     packed: list[str] = []
     for group, wanted in (("base", _MODULES_BASE + _MODULES_DISK), ("network", _MODULES_NETWORK)):
-        order = [name for module in wanted for name in _with_dependencies(tree, module)]
+        loadable = [module for module in wanted if f"/{module}.ko" not in built_in]
+        order = [name for module in loadable for name in _with_dependencies(tree, module)]
         fresh = [name for name in dict.fromkeys(order) if name not in packed]
         for name in fresh:
             archive.file(f"modules/{name}.ko", _module(tree, name))
         archive.file(f"modules/{group}", "".join(f"{name}.ko\n" for name in fresh).encode())
         packed += fresh
     return archive.finish()
-
-
-def _reseed() -> bytes:
-    """A program for what busybox cannot do and a clone needs: exit(ioctl(0, RNDRESEEDCRNG))."""
-    # mov eax, 16; xor edi, edi; mov esi, 0x5207; syscall; mov edi, eax; mov eax, 60; syscall
-    code = bytes.fromhex("b810000000 31ff be07520000 0f05 89c7 b83c000000 0f05")
-    base, start = 0x400000, 120  # after the headers of the file and of its one segment, see elf(5)
-    header = struct.pack("<16s2HI3QI3H6x", b"\x7fELF\2\1\1", 2, 62, 1, base + start, 64, 0, 0, 64, 56, 1)
-    return header + struct.pack("<2I6Q", 1, 5, 0, base, base, *[start + len(code)] * 2, 4096) + code
 
 
 def _with_dependencies(tree: Path, module: str) -> Iterator[str]:
@@ -212,15 +192,7 @@ def _with_dependencies(tree: Path, module: str) -> Iterator[str]:
 def _module(tree: Path, name: str) -> bytes:
     for path in tree.glob(f"**/{name}.ko*"):
         data = path.read_bytes()
-        return _unsigned(lzma.decompress(data) if path.suffix == ".xz" else data)
+        return lzma.decompress(data) if path.suffix == ".xz" else data
     raise InputError(
         f"the kernel package has no module {name}", hint="use a Debian linux-image-cloud package"
     )
-
-
-def _unsigned(module: bytes) -> bytes:
-    """A module without its signature, which takes an emulated guest longer to check than the rest to load."""
-    if not module.endswith(_SIGNED):
-        return module
-    (size,) = struct.unpack_from(">I", module, len(module) - len(_SIGNED) - 4)
-    return module[: -len(_SIGNED) - _SIGNATURE_ABOUT_BYTES - size]

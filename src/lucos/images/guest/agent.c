@@ -1,18 +1,13 @@
 /* The mini guest's qemu-guest-agent: it runs commands, writes files, and freezes the disk for a checkpoint.
  * Requests come on standard input, one a line, and answers go to standard output.
  *
- * It uses Linux's system calls for x86-64 and no library. An emulator translates all code again in each
- * clone, so every library and every further program would make clones slower.
+ * It uses Linux's system calls for x86-64, as the guest has no C library.
  */
 
-enum { READ, WRITE, OPEN, CLOSE, POLL = 7, MMAP = 9, MUNMAP = 11, IOCTL = 16, DUP2 = 33, SOCKET = 41,
-       VFORK = 58, EXECVE, EXIT, WAIT4, FCNTL = 72, SETSID = 112, MOUNT = 165, CLOCK_SETTIME = 227,
-       PIPE2 = 293 };
+enum { READ, WRITE, OPEN, CLOSE, POLL = 7, MMAP = 9, MUNMAP = 11, DUP2 = 33, VFORK = 58, EXECVE, EXIT, WAIT4,
+       FCNTL = 72, SETSID = 112, PIPE2 = 293 };
 enum { O_WRONLY = 1, O_CREAT = 0100, O_TRUNC = 01000, O_NONBLOCK = 04000, O_CLOEXEC = 02000000, F_SETFL = 4 };
-enum { PROT_READ_WRITE = 3, MAP_PRIVATE_ANONYMOUS = 0x22, POLLIN = 1, WNOHANG = 1, MS_BIND = 0x1000 };
-enum { ECHILD = 10, ENOSPC = 28, RNDRESEEDCRNG = 0x5207 };
-enum { AF_INET = 2, SOCK_DGRAM = 2, ARPHRD_ETHER = 1, RTF_UP = 1, RTF_GATEWAY = 2, SIOCADDRT = 0x890B,
-       SIOCSIFADDR = 0x8916, SIOCSIFBRDADDR = 0x891A, SIOCSIFNETMASK = 0x891C, SIOCSIFHWADDR = 0x8924 };
+enum { PROT_READ_WRITE = 3, MAP_PRIVATE_ANONYMOUS = 0x22, POLLIN = 1, WNOHANG = 1, ENOSPC = 28 };
 
 enum { REQUEST_BYTES = 256 << 10 };    /* room for commands.SEND_BYTES_MAX in base64 */
 enum { STREAM_BYTES = (1 << 20) + 1 }; /* one more than commands.STREAM_BYTES_MAX, to show a cut */
@@ -242,12 +237,6 @@ static void write_field(long file, const char *name) {
     must(write_all(file, decoded, decode(name, decoded)));
 }
 
-static void save_field(const char *path, const char *name) {
-    long file = create(path);
-    write_field(file, name);
-    call(CLOSE, file);
-}
-
 /* FAT cannot be frozen, but read only comes to the same: all is on the disk, which is marked as in order. */
 static void freeze(void) {
     frozen = succeeds(": >/run/frozen;"
@@ -262,40 +251,6 @@ static void thaw(void) {
     reply("", 1, "");
 }
 
-/* --- Clones: what cloning.clone_script does in other guests --- */
-
-struct address { short family; char data[14]; }; /* data: a MAC address, or a port and an IPv4 address */
-static struct { char name[16]; struct address address; long unused; } card = {"eth0"};
-static struct { long unused; struct address to, gateway, mask; short flags; char more[62]; } route = {
-    0, {AF_INET}, {AF_INET}, {AF_INET}, RTF_UP | RTF_GATEWAY};
-
-static void set_card(long socket, long what, short family, const char *name) {
-    card.address.family = family;
-    if (decode(name, card.address.data + (family == AF_INET ? 2 : 0)))
-        must(call(IOCTL, socket, what, &card));
-}
-
-static void become_clone(void) {
-    long random = create("/dev/urandom"), socket = must(call(SOCKET, AF_INET, SOCK_DGRAM));
-    write_field(random, "seed");
-    must(call(IOCTL, random, RNDRESEEDCRNG));
-    decode("time", decoded);
-    must(call(CLOCK_SETTIME, 0, decoded));
-    save_field("/run/luc-boot-id", "boot-id");
-    must(call(MOUNT, "/run/luc-boot-id", "/proc/sys/kernel/random/boot_id", 0, MS_BIND));
-    save_field("/etc/machine-id", "machine-id");
-    save_field("/proc/sys/kernel/hostname", "name");
-    set_card(socket, SIOCSIFHWADDR, ARPHRD_ETHER, "mac");
-    set_card(socket, SIOCSIFADDR, AF_INET, "address");
-    set_card(socket, SIOCSIFBRDADDR, AF_INET, "broadcast");
-    set_card(socket, SIOCSIFNETMASK, AF_INET, "netmask");
-    if (decode("gateway", route.gateway.data + 2)) must(call(IOCTL, socket, SIOCADDRT, &route));
-    call(CLOSE, random), call(CLOSE, socket);
-    /* This tells init.sh. It also makes the emulator translate what commands need, so the first is quick. */
-    if (!succeeds("kill -USR1 1")) must(-ECHILD);
-    reply("{}", -1, "");
-}
-
 static void serve(void) {
     if (is("guest-exec")) execute();
     else if (is("guest-exec-status")) report(number("pid"));
@@ -308,7 +263,6 @@ static void serve(void) {
     else if (is("guest-fsfreeze-freeze")) freeze();
     else if (is("guest-fsfreeze-thaw")) thaw();
     else if (is("guest-fsfreeze-status")) reply(frozen ? "\"frozen\"" : "\"thawed\"", -1, "");
-    else if (is("luc-clone")) become_clone();
     else refuse("CommandNotFound", "this guest knows no such command");
     say("\n"), flush();
 }

@@ -82,15 +82,16 @@ work_steps() { # steps joined by commas
     poweroff -f
 }
 
-# Rewrites 16 MiB of memory in place, 64 KiB blocks, a burst every half second: that is the working set.
+# Rewrites 16 MiB of memory in place, or half of what is free: 64 KiB blocks, a burst every half second.
 work_dirty() { # MiB per second
-    for _ in 1 2 3 4 5 6 7 8 9; do cat /bin/busybox; done >/run/dirty
+    blocks=$(awk '/^MemAvailable/ { print ($2 < 32768 ? int($2 / 128) + 1 : 256) }' /proc/meminfo)
+    while cat /bin/busybox; do :; done 2>/dev/null | dd of=/run/dirty bs=64k count=$blocks iflag=fullblock 2>/dev/null
     clock; next_cs=$now_cs at=0
     while :; do
         left=$((8 * $1)) next_cs=$((next_cs + 50))
         while [ $left -gt 0 ]; do
-            [ $at -lt 256 ] || at=0
-            count=$((left < 256 - at ? left : 256 - at))
+            [ $at -lt $blocks ] || at=0
+            count=$((left < blocks - at ? left : blocks - at))
             dd if=/run/dirty of=/run/dirty bs=64k skip=$at seek=$at count=$count conv=notrunc 2>/dev/null
             left=$((left - count)) at=$((at + count))
         done
@@ -196,7 +197,7 @@ answer() { # one command line
             done
             echo "$said" ;;
         sync) sync; echo ok ;;
-        hang) while :; do rest 1000; done ;;
+        hang) kill -STOP $agent; while :; do rest 1000; done ;;
         poweroff) echo "ok poweroff"; poweroff -f ;;
         *) echo "error unknown command $1: workload W, write FILE TEXT, read FILE, peers, sync, ping, hang or poweroff" ;;
     esac
@@ -208,7 +209,7 @@ for input in /sys/class/input/event*; do # the keyboard is one, too
     read -r found <"$input/device/name"
     [ "$found" != 'Power Button' ] || button=/dev/input/${input##*/}
 done
-dd if="$button" of=/dev/null bs=24 count=1 2>/dev/null && poweroff -f &
+{ dd of=/dev/null bs=24 count=1 <&7 2>/dev/null && poweroff -f & } 7<"$button"
 while :; do read -r _ && setsid cttyhack sh; done </dev/ttyS0 >/dev/ttyS0 2>&1 & # a shell after Enter
 
 hello() { echo "lucos-guest up name=$name workload=$workload boot=$boot"; }
@@ -217,19 +218,18 @@ echo 'echo "${1#*=}" >/proc/sys/kernel/hostname; kill -USR1 1' >/etc/luc-cloned
 [ "$workload" = idle ] || trap 'identify; run idle; run "$workload"' USR1
 
 port() { # the device by the name that the host gave it; its name may come after it
-    for _ in 1 2 3 4 5 6 7 8 9 10; do
+    while :; do
         for device in /dev/vport*; do
             read -r found <"/sys/class/virtio-ports/${device##*/}/name" && [ "$found" = "$1" ] && return
         done 2>/dev/null
-        rest 0.1
+        rest 0.2
     done
-    device=''
 }
 
 hello >/dev/ttyS0
-{ port org.qemu.guest_agent.0; [ -z "$device" ] || exec luc-agent <>"$device" >&0; } &
+{ port org.qemu.guest_agent.0; exec luc-agent <>"$device" >&0; } &
+agent=$!
 port org.lucos.guest.0
-[ -n "$device" ] || while :; do rest 1000; done
 exec 3<>"$device"
 while :; do
     # Without a host at the other end a read returns at once, but a write waits. A signal ends only `wait`.
