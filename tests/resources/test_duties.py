@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections import Counter
+
 import pytest
 from central_stories import Story
 from msgspec.structs import replace
@@ -12,24 +14,61 @@ from lucos.model import Constraint
 from lucos.resources.messages import HOST, SetDraining
 from lucos.resources.schedulers.entropy import EntropySettings
 from lucos.resources.schedulers.queue import QueueSettings
+from lucos.resources.schedulers.snooze import SnoozeSettings
 from lucos.resources.schedulers.strategies import STRATEGIES, SchedulerSettings
 from lucos.resources.schedulers.threshold import ThresholdSettings
 
 PATIENCE_S = 240.0
 
 
-@pytest.fixture(params=sorted(STRATEGIES.keys() - {"none"}))
-def story(request: pytest.FixtureRequest) -> Story:
-    """Five hosts of 200 % CPU, with VMs that are no batch jobs."""
+def under(strategy: str, nodes: int = 5) -> Story:
+    """Hosts of 200 % CPU."""
     settings = SchedulerSettings(
-        request.param,
+        strategy.partition("-")[0],
+        snooze=SnoozeSettings(engine="greedy") if strategy == "snooze-greedy" else SnoozeSettings(),
         entropy=EntropySettings(period_s=8.0),
         queue=QueueSettings(period_s=8.0),
         threshold=ThresholdSettings(period_s=8.0),
     )
-    told = Story(settings)
+    return Story(settings, nodes)
+
+
+@pytest.fixture(params=sorted(STRATEGIES.keys() - {"none"}))
+def story(request: pytest.FixtureRequest) -> Story:
+    """Five hosts, with VMs that are no batch jobs."""
+    told = under(request.param)
     told.boot({"h2": 4, "h3": 2, "h4": 1})
     return told
+
+
+@pytest.fixture(params=[*sorted(STRATEGIES), "snooze-greedy"])
+def busy(request: pytest.FixtureRequest) -> Story:
+    """Four hosts with four VMs each, which use 160 of its 200 % CPU."""
+    told = under(request.param, 4)
+    told.boot(dict.fromkeys(told.luc.names, 4), cpu_pct=40.0, memory_mib=64)
+    return told
+
+
+def counts(story: Story) -> dict[str, int]:
+    return Counter(nodes[0] for nodes in story.luc.fleet.running().values())
+
+
+def bind(story: Story, vm: str, rule: Constraint) -> None:
+    (domain,) = story.luc.fleet.lives(vm)
+    node = story.luc.fleet.where(vm)
+    order = SetSpec(0, replace(domain.spec, constraints=(rule,)))
+    story.simulation.transmit(node, "test", address(node, HOST), order)
+    story.pass_time(3.0)
+
+
+def drained(story: Story, node: str, moves: int) -> None:
+    """So many VMs move, and then none for a long time."""
+    before = len(story.events("migration.start"))
+    drain(story, node)
+    story.pass_time(PATIENCE_S / 2)
+    assert [e.data["source"] for e in story.events("migration.start")[before:]] == [node] * moves
+    story.laws.check_vms()
+    assert story.simulation.failures == []
 
 
 def until_calm(story: Story) -> None:
@@ -50,9 +89,7 @@ def test_an_overload_ends(story: Story) -> None:
 
 
 def test_a_broken_rule_is_repaired(story: Story) -> None:
-    (domain,) = story.luc.fleet.lives("ve.h4a")
-    banned = replace(domain.spec, constraints=(Constraint("ban", ("ve.h4a",), ("h4",)),))
-    story.simulation.transmit("h4", "test", address("h4", HOST), SetSpec(0, banned))
+    bind(story, "ve.h4a", Constraint("ban", ("ve.h4a",), ("h4",)))
     until_calm(story)
     assert story.luc.fleet.where("ve.h4a") not in ("", "h4")
 
@@ -68,6 +105,55 @@ def test_a_draining_host_ends_up_empty(story: Story) -> None:
     drain(story, "h2")
     until_calm(story)
     assert "h2" not in {node for nodes in story.luc.fleet.running().values() for node in nodes}
+
+
+def test_a_drain_overloads_as_little_as_it_can_and_says_so(busy: Story) -> None:
+    drained(busy, "h2", 4)
+    assert sorted(counts(busy).values()) == [5, 5, 6]
+    (event,) = busy.events("node.overbooked")
+    assert counts(busy)[event.subject] == 6
+    assert f"{event.subject} will be overloaded: its VMs want 240 % CPU, and it has 200 %" in event.text
+
+
+def test_a_drain_fills_up_hosts_that_are_overloaded_already(busy: Story) -> None:
+    for node, cpu_pct in {"h1": 90, "h2": 55, "h3": 55, "h4": 55}.items():
+        busy.load(node, *[cpu_pct] * 4)
+    busy.pass_time(60.0)
+    drained(busy, "h2", 4)
+    assert counts(busy) == {"h1": 4, "h3": 6, "h4": 6}
+
+
+def test_rules_about_cpu_hold_in_a_drain(busy: Story) -> None:
+    bind(busy, "ve.h1a", Constraint("overbook", nodes=("h1",), resource="cpu_pct", amount=1.0))
+    bind(busy, "ve.h3a", Constraint("preserve", ("ve.h3a",), resource="cpu_pct", amount=40.0))
+    for node in ("h1", "h3"):
+        busy.load(node, 45, 45, 45, 45)
+    busy.pass_time(30.0)
+    drain(busy, "h2")
+    busy.pass_time(PATIENCE_S / 4)
+    assert counts(busy) == {"h1": 4, "h3": 4, "h4": 8}
+
+
+def test_a_vm_that_must_stay_keeps_no_other_on_a_draining_host(busy: Story) -> None:
+    bind(busy, "ve.h2a", Constraint("fence", ("ve.h2a",), ("h2",)))
+    for node in busy.luc.names:
+        busy.load(node, 48, 48, 48, 48)
+    busy.pass_time(30.0)
+    drained(busy, "h2", 3)
+    assert counts(busy) == {"h1": 5, "h2": 1, "h3": 5, "h4": 5}
+    last = [event for event in busy.events("violation.unresolved") if event.subject == "h2"][-1]
+    assert "CPU" not in last.text
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_dvms_empties_a_host_among_many_that_all_seek_help(seed: int) -> None:
+    story = under("dvms", 16)
+    story.boot(dict.fromkeys(story.luc.names, 4), cpu_pct=40.0, memory_mib=64)
+    for node in story.luc.names:
+        story.load(node, 60, 60, 60, 60)
+    story.pass_time(8.0 + 3.0 * seed)
+    drained(story, f"h{2 + seed}", 4)
+    assert max(counts(story).values()) == 5
 
 
 @pytest.mark.parametrize("lost", ["h1", "h5"])

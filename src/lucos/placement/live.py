@@ -19,6 +19,7 @@ from lucos.placement.constraints.amounts import virtual
 from lucos.placement.durations import Durations, Linear
 from lucos.placement.judging.instants import narrowed
 from lucos.placement.moment import Moment, guests_of
+from lucos.placement.overload import with_overload
 from lucos.placement.owned import Owned
 from lucos.placement.problem import UNNAMED, Objective, Problem
 
@@ -64,18 +65,20 @@ def problem_of(
     ended: Iterable[str] = (),
     objective: tuple[Objective, ...] = (Objective.MIGRATIONS,),
     partly: bool = False,
+    overload: bool = False,
 ) -> Problem:
     """Bring `configuration`, which may be a part of the cluster, to satisfy `constraints`.
 
     Instances without node are to run, and so are those `resumed`, which sleep, on the nodes that hold their
     memory. Those `ended` are shut down. VMs in `fixed` stay, and so do VMs bound to others that are not known
     here. `headroom` is the fraction of a receiving node's CPU that stays free. Draining nodes are emptied; if
-    only `partly`, as many leave as can.
+    only `partly`, as many leave as can. With `overload`, nodes take more CPU load than they have capacity.
     """
     known = configuration.instances
     stays = dict.fromkeys(fixed)
     wanted: dict[Constraint, None] = {}
     floors: dict[str, Quantities] = {}
+    preserved: set[str] = set()
     now = moment_of(configuration)
     for constraint in dict.fromkeys(constraints):
         part = narrowed(constraint, known, configuration.nodes)
@@ -86,6 +89,7 @@ def problem_of(
             for vm in rule.vms:
                 floor = floors.setdefault(vm, {})
                 floor[rule.resource] = max(rule.amount, floor.get(rule.resource, 0.0))
+            preserved.update(rule.vms if rule.resource == CPU and not rule.weight else ())
             continue
         if part.blind and meaning_of(rule).total:
             # What it counts on nodes elsewhere is not known: here that may at least not grow.
@@ -118,7 +122,8 @@ def problem_of(
         rules[Constraint("headroom", nodes=everywhere, continuous=False, resource=CPU, amount=headroom)] = (
             None
         )
-    return Problem(owned.cluster, tuple(rules), objective, DURATIONS)
+    problem = Problem(owned.cluster, tuple(rules), objective, DURATIONS)
+    return with_overload(problem, CPU, preserved) if overload else problem
 
 
 def _unfit(configuration: Configuration) -> Iterator[Constraint]:

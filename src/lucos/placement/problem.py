@@ -58,6 +58,9 @@ class Problem(msgspec.Struct, frozen=True):
     VMs and nodes keep their state unless a constraint asks for another. Soft constraints put `penalty`
     first among the objectives unless it is named. `ongoing` are actions that are already under way (times
     from now): their VMs are left alone until they end. Plans last as long as they need, up to `horizon_s`.
+
+    `nominal[resource][node]` is what a node really has where its capacity says more. The VMs that the best
+    plan moves or starts are then spread, so that nodes exceed these amounts as evenly as possible.
     """
 
     cluster: Cluster
@@ -67,6 +70,7 @@ class Problem(msgspec.Struct, frozen=True):
     limits: Limits = Limits()
     horizon_s: float = HORIZON_S
     ongoing: tuple[PlannedAction, ...] = ()
+    nominal: dict[str, dict[str, float]] = {}
 
     def __post_init__(self) -> None:
         given = (self.objective,) if isinstance(self.objective, str) else self.objective

@@ -52,6 +52,7 @@ def validate(problem: Problem) -> None:
 def _faults(problem: Problem) -> Iterator[str]:
     yield from _options(problem)
     yield from _nodes(problem.cluster)
+    yield from _nominal(problem)
     yield from _vms(problem.cluster)
     yield from _network(problem.cluster)
     yield from _ongoing(problem)
@@ -98,6 +99,15 @@ def _nodes(cluster: Cluster) -> Iterator[str]:
             yield from _wrong(f"durations of node {name}", node.durations_s)
         if node.watts and (len(node.watts) == 1 or _bad(node.watts)):
             yield f"node {name}: watts are two numbers or more, from idle to full, 0 or more"
+
+
+def _nominal(problem: Problem) -> Iterator[str]:
+    for resource, amounts in problem.nominal.items():
+        yield from _wrong(f"nominal {resource}", amounts)
+        for name in amounts:
+            node = problem.cluster.nodes.get(name)
+            if node is None or resource not in node.capacity:
+                yield f"nominal {resource}: no node {name} has a capacity of it"
 
 
 def _vms(cluster: Cluster) -> Iterator[str]:

@@ -11,7 +11,7 @@ from lucos.actors import Calls, World
 from lucos.model import BootNode, Migrate, Resources, Resume, ShutdownNode, Suspend
 from lucos.networks.connecting import connect
 from lucos.resources.custody import Custody
-from lucos.resources.demand import expected_cpu_pct
+from lucos.resources.demand import expected_cpu_pct, overload_text
 from lucos.resources.flights import Flights
 from lucos.resources.inventory import Inventory, Reservation
 from lucos.resources.messages import Execute, Reserve
@@ -50,9 +50,8 @@ class Admission:
                 return f"{vm} cannot begin without its description"
             if order.spec.adopted and self._inventory.others.runs(order.spec.adopted.name):
                 return ""
-            cpu_pct = 0.0 if order.overbook else expected_cpu_pct(order.spec.workload)
-            expected = Resources(cpu_pct, order.spec.memory_mib)
-            return self._inventory.no_room(order.spec, expected, self._world.now_s())
+            expected = Resources(expected_cpu_pct(order.spec.workload), order.spec.memory_mib)
+            return self._inventory.no_room(order.spec, expected, self._world.now_s(), overbook=order.overbook)
         if sample is None or sample.incoming:
             return f"{vm} is not on {self._world.node}"
         if isinstance(order.action, Migrate) and order.action.destination == self._world.node:
@@ -68,10 +67,17 @@ class Admission:
         if isinstance(order.action, Resume):
             now_s = self._world.now_s()
             demand = self._inventory.instance(sample, now_s).demand
-            if order.overbook:
-                demand = Resources(0.0, demand.memory_mib)
-            return self._inventory.no_room(sample.spec, demand, now_s)
+            return self._inventory.no_room(sample.spec, demand, now_s, overbook=order.overbook)
         return ""
+
+    def tell_overload(self, vm: str) -> None:
+        """Emit `node.overbooked` if CPU is short here now that `vm` has been admitted."""
+        inventory, here = self._inventory, self._world.node
+        load_pct = (inventory.load(self._world.now_s()) + inventory.reserved()).cpu_pct
+        capacity_pct = inventory.capacity().cpu_pct if inventory.ruled else inventory.node.capacity.cpu_pct
+        if text := overload_text(here, load_pct, capacity_pct):
+            data = {"load_pct": round(load_pct, 1), "capacity_pct": round(capacity_pct, 1)}
+            self._world.emit("node.overbooked", here, f"with {vm}, {text}", vm=vm, **data)
 
     def _switching_objection(self, action: BootNode | ShutdownNode) -> str:
         here, wanted = self._world.node, isinstance(action, BootNode)
@@ -92,8 +98,8 @@ class Admission:
         elif vm in inventory.reservations or inventory.get(vm) is not None:
             error = f"{vm} is already on its way to or on {self._world.node}"
         else:
-            demand = Resources(0.0, request.demand.memory_mib) if request.overbook else request.demand
-            error = inventory.no_room(request.spec, demand, self._world.now_s())
+            now_s = self._world.now_s()
+            error = inventory.no_room(request.spec, request.demand, now_s, overbook=request.overbook)
         if error:
             then(error)
             return
@@ -103,6 +109,8 @@ class Admission:
         def claimed(why: str) -> None:
             if why:
                 inventory.reservations.pop(vm, None)
+            elif request.overbook:
+                self.tell_overload(vm)
             then(why)
 
         def connected(why: str) -> None:

@@ -380,6 +380,8 @@ class Host(Actor):
                     self.world.node,
                     order.cause,
                 )
+            if answer.ok and isinstance(action, Boot | Resume) and (order.overbook or order.returns):
+                self._admission.tell_overload(vm)
             text = f"{order.cause}{'' if answer.ok else ': ' + answer.error}"
             if vm:
                 self.world.emit(f"vm.{what}" if answer.ok else f"vm.{what}-failed", vm, text)

@@ -12,7 +12,8 @@ import msgspec
 from lucos.actors.ports import Sampled, VmSample
 from lucos.model import Configuration, Constraint, Instance, Node, Resources, VmSpec, VmState
 from lucos.placement.judging.instants import broken, speaks_of
-from lucos.placement.live import judged, moment_of, overbooked
+from lucos.placement.live import CPU, judged, moment_of, overbooked
+from lucos.placement.overload import forbids_overload
 from lucos.resources.demand import IDLE_CPU_PCT, DemandTracker, expected_cpu_pct
 from lucos.resources.others import Others
 
@@ -281,8 +282,8 @@ class Inventory:
         left = f"{self.node.name} has {max(free_mib, 0.0):.0f} MiB left"
         return f"{left}, and {spec.id} needs {spec.memory_mib}"
 
-    def no_room(self, spec: VmSpec, demand: Resources, now_s: float) -> str:
-        """Why the VM cannot be admitted, counting all reservations; "" if it can."""
+    def no_room(self, spec: VmSpec, demand: Resources, now_s: float, *, overbook: bool = False) -> str:
+        """Why the VM cannot be admitted, counting all reservations; "" if it can. See `Execute.overbook`."""
         node = self.node
         if node.draining:
             return f"{node.name} is draining"
@@ -297,13 +298,18 @@ class Inventory:
         newcomer = Instance(spec, node.name, VmState.RUNNING, demand)
         after = Configuration(promised.nodes, {**promised.instances, spec.id: newcomer})
         load, capacity = after.load(node.name), overbooked(node.capacity, node.name, _rules(after))
-        if demand.cpu_pct <= IDLE_CPU_PCT:
-            # Never refuse an idle guest for lack of CPU.
+        wanted_pct = load.cpu_pct
+        firm = [rule for rule in _rules(after) if forbids_overload(rule, CPU, node.name, after.instances)]
+        # Never refuse an idle guest for lack of CPU.
+        if demand.cpu_pct <= IDLE_CPU_PCT or (overbook and not firm):
             load = Resources(min(load.cpu_pct, capacity.cpu_pct), load.memory_mib)
         if not load.fits(capacity):
+            because = (
+                f", and {firm[0]} forbids an overload" if firm and load.cpu_pct > capacity.cpu_pct else ""
+            )
             return (
-                f"{node.name} has no room: {load.cpu_pct:.0f} of {capacity.cpu_pct:.0f} % CPU and "
-                f"{load.memory_mib:.0f} of {capacity.memory_mib:.0f} MiB with {spec.id}"
+                f"{node.name} has no room: {wanted_pct:.0f} of {capacity.cpu_pct:.0f} % CPU and "
+                f"{load.memory_mib:.0f} of {capacity.memory_mib:.0f} MiB with {spec.id}{because}"
             )
         if not (rules := judged(_rules(after))):
             return ""

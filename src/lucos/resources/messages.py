@@ -21,8 +21,8 @@ class Execute(Message, frozen=True):
 
     `cause` appears in events. `partition` is the asking ISP, "" for users and the environments tracker. A VM
     suspended with `rest` stays suspended until it is resumed; without, a long suspension is a violation.
-    `image` is as in `Perform`. `overbook` skips the check of free CPU, for which the sender is then
-    responsible. `returns` marks a VM that continues on its host after that host was down.
+    `image` is as in `Perform`. `overbook` admits a VM although CPU is short, unless a rule forbids
+    that. `returns` marks a VM that continues on its host after that host was down.
     """
 
     call_id: int
@@ -175,6 +175,7 @@ class Violation(Message, frozen=True):
     reason: str
     since_s: float
     measured: bool = True
+    draining: bool = False
 
 
 class Relief(Message, frozen=True):

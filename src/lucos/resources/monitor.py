@@ -78,8 +78,9 @@ class Monitor:
         spare = self._detector.underload(load, capacity, now_s)
         if ruled and self._detector.rising:
             world.send(SCHEDULER, Rising())
-        if inventory.node.draining and not self._closing and (here := inventory.here()):
-            reason = f"draining with {counted(len(here), 'VM')}"
+        draining = inventory.node.draining and not self._closing and bool(inventory.here())
+        if draining:
+            reason = f"draining with {counted(len(inventory.here()), 'VM')}"
         elif not reason:
             reason = inventory.broken_rule(now_s) if ruled else ""
             reason = reason or ("" if granted else self._left_asleep(busy))
@@ -94,7 +95,7 @@ class Monitor:
         self.quiet &= measured
         if reason:
             if not self.quiet:
-                world.send(SCHEDULER, Violation(reason, self._since_s, measured))
+                world.send(SCHEDULER, Violation(reason, self._since_s, measured, draining))
         elif self.violation:
             world.send(SCHEDULER, Relief())
         elif spare and not granted and inventory.here():

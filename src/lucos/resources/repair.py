@@ -10,6 +10,7 @@ import msgspec
 from lucos.actors import World
 from lucos.actors.ports import Solved
 from lucos.model import Configuration, Constraint, Instance, Node, Resources, VmState
+from lucos.model.lifecycle import HOLDING
 from lucos.placement.live import problem_of
 from lucos.placement.problem import Problem
 from lucos.resources.demand import RELIEF
@@ -76,6 +77,26 @@ def repair_problem(
             instances[vm] = msgspec.structs.replace(instance, demand=demand)
     configuration = Configuration(nodes, instances)
     return problem_of(configuration, known, headroom=headroom, resumed=resumed, partly=partly)
+
+
+def evacuees(snapshots: Mapping[str, Snapshot]) -> bool:
+    """Whether a draining node still has VMs that hold its resources."""
+    return any(s.node.draining and any(i.state in HOLDING for i in s.instances) for s in snapshots.values())
+
+
+def drain_problem(
+    snapshots: Mapping[str, Snapshot], rules: tuple[Constraint, ...] = (), *, partly: bool = False
+) -> Problem:
+    """The problem of emptying draining nodes, with `partly` as far as can be, however short CPU is.
+
+    It is for when `repair_problem` has no plan. It keeps memory and rules, and relieves no overloaded node.
+    Its plan needs `overbook`.
+    """
+    ordered = sorted(snapshots.items())
+    nodes = {n: msgspec.structs.replace(s.node, capacity=s.node.capacity - s.reserved) for n, s in ordered}
+    instances = {instance.spec.id: instance for _, s in ordered for instance in s.instances}
+    known = (*rules, *(rule for instance in instances.values() for rule in instance.spec.constraints))
+    return problem_of(Configuration(nodes, instances), known, partly=partly, overload=True)
 
 
 def room_of(snapshot: Snapshot, policy: RepairPolicy) -> Resources:

@@ -36,6 +36,7 @@ class PlacementProblem(msgspec.Struct, frozen=True, omit_defaults=True):
     ongoing: tuple[PlannedAction, ...] = ()
     network: Network | None = None
     rtt_ms: dict[str, dict[str, float]] = {}
+    nominal: dict[str, dict[str, float]] = {}
 
 
 class PlacementPlan(msgspec.Struct, frozen=True, omit_defaults=True):

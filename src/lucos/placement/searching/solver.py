@@ -18,6 +18,7 @@ from lucos.placement.searching.fitting import crowd, relieve
 from lucos.placement.searching.repair import Style, repair
 from lucos.placement.searching.search import JOINT_MAX, Progress, Search
 from lucos.placement.searching.shaping import shape
+from lucos.placement.searching.spread import spread
 from lucos.placement.searching.state import Assignment
 from lucos.placement.validation import validate
 
@@ -36,6 +37,14 @@ def solve(problem: Problem, budget: Budget = PLAIN, on_progress: Progress | None
     """
     validate(problem)
     search = Search(problem, budget, on_progress)
+    solution = _solve(search, budget, on_progress)
+    if not problem.nominal or search.best is None:
+        return solution
+    spread(search)
+    return search.solution(Status.OPTIMAL if search.proved else Status.FEASIBLE)
+
+
+def _solve(search: Search, budget: Budget, on_progress: Progress | None) -> Solution:
     if not search.arrays.clashes and search.has_room:
         _repair(search)
         if search.proved:
@@ -48,7 +57,7 @@ def solve(problem: Problem, budget: Budget = PLAIN, on_progress: Progress | None
     solution = prove_or_improve(search)
     if solution.status is Status.INFEASIBLE and search.arrays.keeps_groups and search.pairs <= JOINT_MAX:
         # Groups that may not migrate can still leave: asleep.
-        found = prove_or_improve(Search(problem, budget, on_progress, naps=True))
+        found = prove_or_improve(Search(search.problem, budget, on_progress, naps=True))
         return found if found.solved else solution
     return solution
 

@@ -1,7 +1,8 @@
 """One round of a scheduler that decides for many nodes: monitor, decide, plan, execute.
 
 The round asks all nodes for a snapshot. It plans for those that obey its partition and have nothing in
-flight. Every step has a timeout, so a round always ends.
+flight. Every step has a timeout, so a round always ends. Where the scheduler's own decision leaves VMs on
+draining nodes, the round moves them although CPU is short: all of them, or else as many as can leave.
 """
 
 from __future__ import annotations
@@ -17,7 +18,15 @@ from lucos.model import Plan
 from lucos.placement.problem import Budget, Problem
 from lucos.resources.execution import Execution, beyond_hosts
 from lucos.resources.messages import HOST, Granted, Snapshot, TakeSnapshot
-from lucos.resources.repair import ANSWER_MARGIN_S, RepairPolicy, short_of, tell_unresolved, why_not
+from lucos.resources.repair import (
+    ANSWER_MARGIN_S,
+    RepairPolicy,
+    drain_problem,
+    evacuees,
+    short_of,
+    tell_unresolved,
+    why_not,
+)
 
 SOLVE_S_MIN = 0.5
 
@@ -91,6 +100,9 @@ class Round:
         self._monitoring = True
         self._over = False
         self._execution: Execution | None = None
+        self._awake: dict[str, Snapshot] = {}
+        self._drains = 0  # tries of `drain_problem`
+        self._stuck = ""
         world.send(SOLVER, Warm())
         for node in self._awaited:
             world.send(address(node, HOST), TakeSnapshot(self._question))
@@ -144,14 +156,14 @@ class Round:
             if snapshot.partition == self._partition and not snapshot.busy
         }
         self._snapshots = ours
-        awake = {name: snapshot for name, snapshot in ours.items() if snapshot.node.online}
+        self._awake = awake = {name: snapshot for name, snapshot in ours.items() if snapshot.node.online}
         decision = self._decide(awake) if awake else None
         if decision is None:
             self._end(Outcome.NOTHING)
         elif isinstance(decision, Plan):
             self._carry_out(decision)
         elif why := short_of(awake):
-            self._end(Outcome.UNSOLVED, why)
+            self._without_plan(why)
         else:
             self._solve(decision)
 
@@ -176,13 +188,24 @@ class Round:
         if solution is not None and not why:
             why = beyond_hosts(solution.plan)
         if why or solution is None:
-            self._end(Outcome.UNSOLVED, why)
+            self._without_plan(why)
         else:
             self._carry_out(solution.plan)
 
+    def _without_plan(self, why: str) -> None:
+        """`why` is empty if the plan has no actions."""
+        if self._drains == 1:
+            self._stuck = why
+        if self._drains < 2 and evacuees(self._awake):
+            self._drains += 1
+            self._solve(drain_problem(self._awake, partly=self._drains == 2))
+        else:
+            why = self._stuck or why
+            self._end(Outcome.UNSOLVED if why else Outcome.NOTHING, why)
+
     def _carry_out(self, plan: Plan) -> None:
         if not plan.actions:
-            self._end(Outcome.NOTHING)
+            self._without_plan("")
             return
         violations = [name for name, snapshot in self._snapshots.items() if snapshot.violation]
         self._world.emit(
@@ -194,8 +217,9 @@ class Round:
             nodes=len(self._snapshots),
             took_s=round(self._world.now_s() - self._began_s, 6),
         )
+        timeout_s = self._settings.action_timeout_s
         self._execution = Execution(
-            plan, self._partition, self._calls, self._settings.action_timeout_s, self._executed
+            plan, self._partition, self._calls, timeout_s, self._executed, overbook=bool(self._drains)
         )
         self._execution.start()
 

@@ -4,12 +4,13 @@ A scheduler is the actor `SCHEDULER` of each node. `tests/resources/test_duties.
 
 - It ends each `Violation` that its host reports, if other hosts have room: an overload, a broken rule, a
   drain, or a VM that a plan left suspended.
+- It empties a draining host also when the others lack CPU, with `repair.drain_problem`.
 - Otherwise it emits `violation.unresolved` for that host, with `nowhere` if no reachable host can help.
 - It moves VMs by sending `Execute` to host actors, as `Execution` does for a plan. A host accepts orders only
   from users and from the partition that its scheduler has `Granted`, so two plans never meet on a host.
 - It keeps working after the loss of any host, even a leader.
 
-`none` only reports violations. A scheduler may ignore `Relief`, `Rising`, `Underload` and `InFlight`.
+`none` only empties draining hosts. A scheduler may ignore `Relief`, `Rising`, `Underload` and `InFlight`.
 """
 
 from __future__ import annotations

@@ -2,16 +2,35 @@
 
 from __future__ import annotations
 
+from enum import IntEnum
+
 import msgspec
 
 from lucos.model import Plan
 from lucos.placement.problem import Budget, Problem
 from lucos.resources.messages import Snapshot
-from lucos.resources.repair import lack_pct, repair_problem, ruled, searchable, short_of
+from lucos.resources.repair import (
+    drain_problem,
+    evacuees,
+    lack_pct,
+    repair_problem,
+    ruled,
+    searchable,
+    short_of,
+)
 from lucos.resources.schedulers.dvms.settings import DvmsSettings
 
 # A partition larger than this that finds no plan is too full to gain from a search without relief margin.
 FEW = 8
+
+
+class Concession(IntEnum):
+    """What a plan gives up to empty draining hosts, in the order of the tries."""
+
+    NOTHING = 0
+    CPU = 1
+    SOME_VMS = 2  # keeps CPU, so that a VM that cannot leave does not hold up the relief of overloads
+    BOTH = 3
 
 
 class Attempts(msgspec.Struct):
@@ -24,7 +43,12 @@ class Attempts(msgspec.Struct):
     woken: bool = False  # hosts in standby may be used
     thorough: bool = False
     barely: str = ""  # why the full relief failed; set once the relief margin is dropped
-    stuck: str = ""  # why the full drain failed; set once a partial drain is accepted
+    concession: Concession = Concession.NOTHING
+    stuck: str = ""  # why draining hosts cannot be emptied, whatever CPU is left
+
+    @property
+    def overbook(self) -> bool:
+        return self.concession in (Concession.CPU, Concession.BOTH)
 
     @property
     def usable(self) -> dict[str, Snapshot]:
@@ -53,21 +77,28 @@ class Attempts(msgspec.Struct):
         )
 
     def try_harder(self, why: str) -> bool:
-        """Escalate: thorough search, then no relief margin, then a partial drain. False after the last."""
+        """Escalate: thorough search, then no relief margin, then concessions. False after the last."""
         snapshots, policy = self.snapshots, self.settings.repair
         if self.search():
             return True
         if 0 < len(snapshots) <= FEW and not self.barely and not short_of(snapshots, policy.barely):
             self.barely = why
             return True
-        if not self.stuck and any(snapshot.node.draining for snapshot in snapshots.values()):
-            self.stuck = why
-            return True
-        return False
+        return self.concede("")
+
+    def concede(self, why: str) -> bool:
+        """Go on to the next concession, as the last try failed for `why`. False if there is none."""
+        self.stuck = self.stuck or why
+        if self.concession is Concession.BOTH or not evacuees(self.snapshots):
+            return False
+        self.concession = Concession(self.concession + 1)
+        return True
 
     def question(self, emptied: str) -> tuple[Problem, Budget]:
         snapshots, settings = self.usable, self.settings
         policy = settings.repair.barely if self.barely else settings.repair
         work = settings.solve_work if self.thorough and (self.intricate or searchable(snapshots)) else 0.0
-        problem = repair_problem(snapshots, policy=policy, emptied=emptied, partly=bool(self.stuck))
-        return problem, Budget(work=work)
+        partly = self.concession >= Concession.SOME_VMS
+        if self.overbook:
+            return drain_problem(snapshots, partly=partly), Budget(work=work)
+        return repair_problem(snapshots, policy=policy, emptied=emptied, partly=partly), Budget(work=work)

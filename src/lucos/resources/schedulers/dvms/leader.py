@@ -258,9 +258,7 @@ class Leading:
         if self.purpose is Purpose.RELIEVE and self._tried.try_harder(why):
             self._ask_solver()
         else:
-            self.dissolve(
-                False, self._tried.stuck or self._tried.barely or why, full=self._route.needed_pct > 0.0
-            )
+            self.dissolve(False, self._tried.barely or why, full=self._route.needed_pct > 0.0)
 
     def _ask_solver(self) -> None:
         self.step = Step.SOLVING
@@ -283,8 +281,13 @@ class Leading:
         if solution is not None and not why:
             why = beyond_hosts(solution.plan)
         tried = self._tried
-        if tried.stuck and (why or solution is None or not solution.plan.actions):
-            self.dissolve(False, tried.stuck)
+        if tried.concession and (why or solution is None or not solution.plan.actions):
+            # A solver that did not answer has not shown that there is no plan.
+            self._nowhere &= solution is not None
+            if tried.concede(why or "no VM can leave"):
+                self._ask_solver()
+            else:
+                self.dissolve(False, f"no solution anywhere: {tried.stuck}" if self._nowhere else tried.stuck)
         elif why or solution is None:
             self._without_plan(why)
         elif not solution.plan.actions:
@@ -332,7 +335,9 @@ class Leading:
             self.step = Step.EXECUTING
             self.disarm()
             calls, timeout_s = self._tracker.calls, self._settings.action_timeout_s
-            self.execution = Execution(self._plan, str(self.isp), calls, timeout_s, self._executed)
+            self.execution = Execution(
+                self._plan, str(self.isp), calls, timeout_s, self._executed, overbook=self._tried.overbook
+            )
             self.execution.start()
 
     def _executed(self, failures: dict[str, str]) -> None:

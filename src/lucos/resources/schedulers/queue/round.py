@@ -31,7 +31,7 @@ from lucos.resources.schedulers.queue.switch import (
     ended_switch,
     goal_of,
     overfull,
-    relief_problem,
+    relief_problems,
     switch_problem,
     with_unpauses,
 )
@@ -137,19 +137,20 @@ class Round:
 
     async def _relieve(self) -> bool:
         """First repair violations by moving VMs that belong to no vjob. Returns whether a plan ran."""
-        if (problem := relief_problem(self._survey)) is None:
-            return False
-        plan, why = await self._solve(problem)
+        why: str | None = None
+        for problem in relief_problems(self._survey):
+            plan, why = await self._solve(problem)
+            if plan.actions and not why:
+                timeout_s, overbook = self._settings.action_timeout_s, bool(problem.nominal)
+                await self._carry_out(partial(Execution, plan, "", self._calls, timeout_s, overbook=overbook))
+                return True
         if why:
             tell_unresolved(self._world, self._survey.snapshots, why)
-        elif not plan.actions:
+        elif why is not None:
             for node in sorted({vm.node or "" for vm in self._survey.others()}):
                 if self._survey.snapshots[node].node.draining:
                     self._world.emit("violation.unresolved", node, "no other host can take it", nowhere=True)
-        if why or not plan.actions:
-            return False
-        await self._carry_out(partial(Execution, plan, "", self._calls, self._settings.action_timeout_s))
-        return True
+        return False
 
     async def _solve(self, problem: Problem) -> tuple[Plan, str]:
         """A plan, or why there is none."""

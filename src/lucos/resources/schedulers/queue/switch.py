@@ -5,7 +5,7 @@ Suspends, resumes and boots of a vjob go together; the placement engine finds th
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 
 import msgspec
 
@@ -29,7 +29,7 @@ from lucos.placement.live import problem_of, together
 from lucos.placement.problem import UNNAMED, Objective, Problem
 from lucos.resources.execution import Execution
 from lucos.resources.messages import Executed
-from lucos.resources.repair import holding, repair_problem
+from lucos.resources.repair import drain_problem, holding, repair_problem
 from lucos.resources.schedulers.queue.packing import Need
 from lucos.resources.schedulers.queue.survey import Survey, VjobView, rules_of
 from lucos.resources.schedulers.queue.vjob import VjobRecord
@@ -103,15 +103,17 @@ def switch_problem(survey: Survey, target: Target) -> Problem:
     return together(problem, {vm: instance.spec.ve for vm, instance in instances.items()})
 
 
-def relief_problem(survey: Survey) -> Problem | None:
-    """The problem of ending violations by moving only VMs of no vjob; None if there is no need."""
+def relief_problems(survey: Survey) -> Iterator[Problem]:
+    """The problems of ending violations by moving only VMs of no vjob, in the order of the tries."""
     vjobs = {spec.id for job in survey.jobs for spec in job.record.vjob.vms}
     awake = {name: snapshot for name, snapshot in survey.snapshots.items() if snapshot.node.online}
     theirs = {name: [v for v in s.vms if v.instance.spec.id not in vjobs] for name, s in awake.items()}
     if not any((awake[name].violation and vms) or any(v.parked for v in vms) for name, vms in theirs.items()):
-        return None
-    stay = Constraint("root", tuple(sorted(vjobs)), label=UNNAMED)
-    return repair_problem(awake, (stay,) if vjobs else (), partly=True)
+        return
+    stay = (Constraint("root", tuple(sorted(vjobs)), label=UNNAMED),) if vjobs else ()
+    yield repair_problem(awake, stay, partly=True)
+    if any(awake[name].node.draining and vms for name, vms in theirs.items()):
+        yield drain_problem(awake, stay, partly=True)
 
 
 def _instances(job: VjobView, target: Target, runs: bool) -> dict[str, Instance]:
