@@ -6,7 +6,7 @@ import os
 
 import pytest
 from garbled import garbled
-from namespaces import ip, machine, reaches, run_apart
+from namespaces import ip, machine, python, reaches, run_apart
 
 from lucos.actors.links import Arrange, Arranged, Segment
 from lucos.hypervisors.dhcp import answer
@@ -47,6 +47,18 @@ ip link set $interface mtu $mtu
 echo "$hostname $lease"
 """
 
+# It reads the answer as it crosses the link, as dhclient and Windows do, and adds up the checksum.
+_LISTENER = """
+import socket, struct
+wire = socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM, socket.htons(0x0800))
+print("listening", flush=True)
+while (packet := wire.recv(2000))[20:22] != bytes([0, 67]):
+    pass
+summed = packet[12:20] + bytes([0, 17]) + packet[24:26] + packet[20:] + bytes(len(packet) % 2)
+whole = sum(word for word, in struct.iter_unpack(">H", summed)) % 0xFFFF == 0
+print(socket.inet_ntoa(packet[12:16]), whole)
+"""
+
 if __name__ == "__main__":
     import asyncio
     import subprocess
@@ -68,10 +80,14 @@ if __name__ == "__main__":
         script = Path(stack.enter_context(TemporaryDirectory()), "script")
         script.write_text(_SCRIPT)
         script.chmod(0o755)
-        client = f"busybox udhcpc -i eth0 -n -q -f -t 3 -T 1 -O mtu -O hostname -s {script}"
+        client = f"busybox udhcpc -i eth0 -n -q -f -t 30 -T 1 -O mtu -O hostname -s {script}"
         command = ["nsenter", f"--net=/proc/{guest}/ns/net", *client.split()]
+        listener = stack.enter_context(python(guest, _LISTENER))
+        stack.callback(listener.kill)
+        assert listener.stdout.readline() == "listening\n"
         asked = await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True)
         assert asked.stdout == "web1 4294967295\n", asked.stderr
+        assert listener.stdout.readline() == "10.1.0.1 True\n"
         ip("address add 10.1.0.9/24 dev luc-7\n")
         assert reaches(guest, "10.1.0.9")
 

@@ -14,6 +14,7 @@ from contextlib import suppress
 from ipaddress import IPv4Address, IPv4Interface
 
 from lucos.actors.links import Segment
+from lucos.hypervisors.checksum import checksum
 
 SERVER_PORT, CLIENT_PORT = 67, 68
 _FIXED_BYTES = 236
@@ -21,6 +22,8 @@ _COOKIE = b"\x63\x82\x53\x63"
 _REQUEST, _REPLY = 1, 2
 _DISCOVER, _OFFER, _ASK, _ACKNOWLEDGE, _REFUSE, _INFORM = 1, 2, 3, 5, 6, 8
 _FOR_GOOD = b"\xff" * 4
+_EVERYBODY = IPv4Address("255.255.255.255")
+_DEVICE_NAME_BYTES = 16
 
 Listen = Callable[[str], socket.socket]
 Heed = Callable[[socket.socket, Segment], None]
@@ -76,8 +79,31 @@ def _listening(device: str) -> socket.socket:
 
 
 def _heed(server: socket.socket, segment: Segment) -> None:
-    if reply := answer(server.recv(2048), segment):
-        server.sendto(reply, ("255.255.255.255", CLIENT_PORT))
+    """Answer one request, through a raw socket.
+
+    With a UDP socket the kernel leaves the checksum to the network card. Under vhost nobody completes it, and
+    clients that read raw packets drop the answer.
+    """
+    if not (reply := answer(server.recv(2048), segment)):
+        return
+    address, _ = next(iter(segment.guests.values()))
+    device = server.getsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, _DEVICE_NAME_BYTES)
+    with socket.socket(socket.AF_INET, socket.SOCK_RAW | socket.SOCK_NONBLOCK, socket.IPPROTO_RAW) as raw:
+        raw.setsockopt(socket.SOL_SOCKET, socket.SO_BROADCAST, 1)
+        raw.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, device)
+        raw.sendto(_broadcast(_server_of(IPv4Interface(address)), reply), (str(_EVERYBODY), 0))
+
+
+def _broadcast(source: bytes, reply: bytes) -> bytes:
+    """An IPv4 packet to all clients. The kernel fills in the length and checksum of its header: raw(7)."""
+    ends, length = source + _EVERYBODY.packed, 8 + len(reply)
+    udp = struct.pack(">HHH", SERVER_PORT, CLIENT_PORT, length)
+    summed = checksum(ends + struct.pack(">HH", socket.IPPROTO_UDP, length) + udp + reply)
+    return struct.pack(">B7xBB2x", 0x45, 64, socket.IPPROTO_UDP) + ends + udp + summed + reply
+
+
+def _server_of(link: IPv4Interface) -> bytes:
+    return link.network[1].packed
 
 
 def answer(packet: bytes, segment: Segment) -> bytes | None:
@@ -91,7 +117,7 @@ def answer(packet: bytes, segment: Segment) -> bytes | None:
     if not address or kind not in (_DISCOVER, _ASK, _INFORM):
         return None
     link = IPv4Interface(address)
-    server = link.network[1].packed
+    server = _server_of(link)
     if kind == _ASK and asked.get(54, server) != server:
         return None  # the guest has accepted another server's offer
     wanted = asked.get(50, packet[12:16])

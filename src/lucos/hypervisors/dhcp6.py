@@ -14,6 +14,7 @@ from collections.abc import Iterator
 from ipaddress import IPv6Address, IPv6Interface
 
 from lucos.actors.links import Segment
+from lucos.hypervisors.checksum import checksum
 from lucos.hypervisors.taps import link_local
 from lucos.model import mac_of
 
@@ -136,9 +137,6 @@ def _option(code: int, value: bytes) -> bytes:
 def _packet(protocol: int, source: IPv6Address, to: bytes, body: bytes) -> bytes:
     """Build an IPv6 packet. The checksum is at offset 2 of ICMP's header and at offset 6 of UDP's."""
     at = 2 if protocol == _ICMP else 6
-    summed = source.packed + to + struct.pack(">II", len(body), protocol) + body + bytes(len(body) % 2)
-    total = sum(struct.unpack(f">{len(summed) // 2}H", summed))
-    while total >> 16:
-        total = (total & 0xFFFF) + (total >> 16)
-    body = body[:at] + struct.pack(">H", ~total & 0xFFFF or 0xFFFF) + body[at + 2 :]
+    summed = checksum(source.packed + to + struct.pack(">II", len(body), protocol) + body)
+    body = body[:at] + summed + body[at + 2 :]
     return struct.pack(">IHBB", 6 << 28, len(body), protocol, 255) + source.packed + to + body

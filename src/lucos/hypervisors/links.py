@@ -37,7 +37,7 @@ from lucos.actors.links import (
     Segment,
 )
 from lucos.errors import LucError, OperationFailed
-from lucos.hypervisors import access, dhcp6, firewall
+from lucos.hypervisors import access, dhcp6, mss
 from lucos.hypervisors.addresses import answer_place
 from lucos.hypervisors.dhcp import DhcpServer
 from lucos.hypervisors.firewall import (
@@ -54,7 +54,7 @@ from lucos.hypervisors.newcomers import Newcomers
 from lucos.hypervisors.rates import Queues, rate_rules
 from lucos.hypervisors.reaching import answers, listeners
 from lucos.hypervisors.ruleset import TableWatch
-from lucos.hypervisors.tapguard import NO_TAP_RULES, leases, tap_rules
+from lucos.hypervisors.tapguard import leases, tap_rules
 from lucos.hypervisors.tools import read, run
 from lucos.model import mac_at, mac_of
 from lucos.networks.underlay import MTU_USUAL
@@ -66,7 +66,6 @@ _OURS = re.compile(r"luc(vx|p)?-\d+h?\Z")
 _EVERYBODY = "00:00:00:00:00:00"
 _FORWARDING = Path("/proc/sys/net/ipv4/ip_forward")
 _TRIES = 3
-_NO_RULES = (firewall.NO_RULES, access.NO_RULES, NO_TAP_RULES, access.NO_LAN_RULES, rate_rules(()))
 _DEVICES = ("bridge", "vxlan", "host")
 # Prefer the host device: from the gateway address a host reaches only its own VMs.
 _METRICS = {"host": 1000, "gateway": 2000}
@@ -93,6 +92,28 @@ def link_mtu(address: str) -> int:
     command = ["ip", "-j", "address", "show", "to", address]
     links = json.loads(subprocess.run(command, capture_output=True, check=False).stdout or b"[]")
     return min((link["mtu"] for link in links if link), default=MTU_USUAL)
+
+
+def tables_of(
+    request: Arrange, hosts: Iterable[str], ports: Iterable[int], closed: Closed
+) -> tuple[str, ...]:
+    """All nftables tables of a host. `hosts` are further addresses of the LUC's hosts."""
+    segments = request.segments
+    return (
+        rules_for(
+            {bridge_of(segment.network): segment.gateway for segment in segments},
+            sorted(host for host in {*request.hosts, *hosts} if is_address(host)),
+            find_resolver(),
+            ports=ports,
+            closed=closed,
+            passing=request.passing,
+        ),
+        access.access_rules(segments),
+        tap_rules(segments, request.lan_guests),
+        mss.mss_rules(segments),
+        access.lan_access_rules(request.lan_guests),
+        rate_rules(request.rates),
+    )
 
 
 def entries_of(address: str, segments: Iterable[Segment]) -> Entries:
@@ -139,6 +160,13 @@ def commands(have: Entries, want: Entries) -> list[tuple[str, str]]:
     lines += [line for key in kept if key not in want for line in _without(*key)]
     lines += [line for key, value in want.items() if kept.get(key) != value for line in _with(key, value)]
     return sorted(lines, key=lambda line: list(_BATCHES).index(line[0]))
+
+
+def batches(lines: list[tuple[str, str]]) -> Iterator[tuple[str, str]]:
+    """The `commands` as input of `PROGRAM -batch`, each with its program."""
+    for batch, program in _BATCHES.items():
+        if given := "".join(f"{line}\n" for name, line in lines if name == batch):
+            yield program, given
 
 
 def _without(kind: str, device: str, what: str) -> Iterator[tuple[str, str]]:
@@ -258,23 +286,11 @@ class LinuxLinks:
 
     async def _answer(self, request: Arrange, sender: str) -> None:
         segments = request.segments
-        hosts = sorted(host for host in {*request.hosts, *self._hosts} if is_address(host))
-        gateways = {bridge_of(segment.network): segment.gateway for segment in segments}
         try:
             async with self._turn:
-                forward = bool(request.passing or any(gateways.values()))
+                forward = bool(request.passing or any(segment.gateway for segment in segments))
                 closed = await self._close(forward)
-                rules = rules_for(
-                    gateways,
-                    hosts,
-                    find_resolver(),
-                    ports=self._ports,
-                    closed=closed,
-                    passing=request.passing,
-                )
-                of_ves = access.access_rules(segments), tap_rules(segments, request.lan_guests)
-                of_lans = access.lan_access_rules(request.lan_guests)
-                await self._protect((rules, *of_ves, of_lans, rate_rules(request.rates)))
+                await self._protect(tables_of(request, self._hosts, self._ports, closed))
                 if self._queues:
                     await self._queues.arrange(request.rates)
                 if forward:
@@ -340,11 +356,11 @@ class LinuxLinks:
     async def _protect(self, rules: tuple[str, ...]) -> None:
         """Load the tables that changed. A host that never had a network does not need nftables."""
         changed = "".join(tables for tables in rules if tables not in self._rules)
-        if changed and (rules != _NO_RULES or which("nft")):
+        if changed and (which("nft") or rules != tables_of(Arrange(0, "", ()), (), (), NOTHING)):
             if complaints := (await run("nft", "-f", "-", given=changed))[1]:
                 raise OperationFailed(
                     f"nftables refuses the rules for guests: {complaints.strip()}",
-                    hint="modprobe nf_tables, if the kernel lacks it",
+                    hint="luc doctor looks for the cause",
                 )
             self._rules = rules
             self._watch = self._watch or TableWatch(lambda gone: self._begin(self._protect_again(gone)))
@@ -379,10 +395,8 @@ class LinuxLinks:
 async def _apply(lines: list[tuple[str, str]]) -> str:
     """Run all lines, even if some fail. Return the error output."""
     complaints = ""
-    for batch, program in _BATCHES.items():
-        given = "".join(f"{line}\n" for name, line in lines if name == batch)
-        if given:
-            complaints += (await run(program, "-force", "-batch", "-", given=given))[1]
+    for program, given in batches(lines):
+        complaints += (await run(program, "-force", "-batch", "-", given=given))[1]
         for device in re.findall(r"^link set (luc-\d+h?) up", given, re.MULTILINE):
             _set_up(device)
     return complaints.strip()

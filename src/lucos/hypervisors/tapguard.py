@@ -22,7 +22,6 @@ from lucos.model import mac_at, mac_of
 
 _NO_VE = "table bridge luc_ve\ndelete table bridge luc_ve\n"
 _NO_LAN = "table bridge luc_lan\ndelete table bridge luc_lan\n"
-NO_TAP_RULES = _NO_VE + _NO_LAN
 
 # DHCP and DHCPv6 servers speak from these ports.
 _ROGUES = """    udp sport { 67, 547 } drop

@@ -1,0 +1,13 @@
+"""The Internet checksum (RFC 1071), for packets that a host builds itself."""
+
+from __future__ import annotations
+
+import struct
+
+
+def checksum(data: bytes) -> bytes:
+    """Never zero, which in UDP means that there is none."""
+    total = sum(word for (word,) in struct.iter_unpack(">H", data + bytes(len(data) % 2)))
+    while total >> 16:
+        total = (total & 0xFFFF) + (total >> 16)
+    return struct.pack(">H", ~total & 0xFFFF or 0xFFFF)
