@@ -47,6 +47,7 @@ from lucos.agent.moving import AskProgress, progress_of
 from lucos.agent.private import keep_private
 from lucos.agent.registry.keeper import Keeper
 from lucos.agent.registry.opening import open_registry
+from lucos.agent.registry.releases import ETCD_TAG, installed_release
 from lucos.agent.risk import AskRisk, risk_of
 from lucos.agent.security import read_keyring
 from lucos.environments.messages import ENVIRONMENTS
@@ -338,6 +339,8 @@ class Agent:
         me = self.config.agent
         mtu = link_mtu(me.listen)
         tags = {} if mtu == MTU_USUAL else {MTU_TAG: str(mtu)}
+        if self.config.registry.managed and (etcd := installed_release()):
+            tags[ETCD_TAG] = etcd
         if storage := self.config.images.address:
             tags[STORAGE_TAG] = storage
         member = Member(self.node, me.listen, me.transport_port, me.membership_port, me.site, tags=tags)

@@ -35,6 +35,7 @@ from lucos.agent.joining.wire import (
     signed_part,
 )
 from lucos.agent.registry import known
+from lucos.agent.registry.releases import refuse_too_old, releases_of
 from lucos.errors import AlreadyExists, InputError, LucError, Refused
 from lucos.model.places import at_port
 from lucos.overlay import Member
@@ -182,6 +183,8 @@ class Door:
         public = security.read_request(application.request.encode())
         _check_addresses(application)
         self._check_members(application)
+        staying = releases_of(member for member in self._members() if member.status != "left")
+        refuse_too_old(node, application.etcd, staying, _keepers(self._config))
         await self._roster.claim(node, named(public, application.addresses[0]))
         removal = (await self._roster.removals()).get(node)
         after_s = removal.time_s if removal else 0.0

@@ -26,6 +26,7 @@ from lucos.agent.joining.wire import (
     accepted,
     signed_part,
 )
+from lucos.agent.registry.releases import installed_release
 from lucos.agent.security import request_certificate
 from lucos.errors import InputError, Refused, Unreachable
 
@@ -101,7 +102,8 @@ def join(
     # The authority vouches for the server; the address may be one that its certificate does not name.
     context.check_hostname = False
     context.load_verify_locations(cadata=greeting.ca)
-    application = msgspec.json.encode(Application(node, addresses, request_certificate(node, key).decode()))
+    request = request_certificate(node, key).decode()
+    application = msgspec.json.encode(Application(node, addresses, request, installed_release()))
     with _connected(place, context) as connection:
         _read(connection, Greeting)
         server = connection.getpeercert(binary_form=True)

@@ -34,11 +34,12 @@ class Greeting(msgspec.Struct, frozen=True):
 
 @ready
 class Application(msgspec.Struct, frozen=True):
-    """The new host's name, IP addresses (the agent's first) and certificate request."""
+    """The new host's name, IP addresses (the agent's first), certificate request, and its release of etcd."""
 
     node: str
     addresses: tuple[str, ...]
     request: str
+    etcd: str = ""
 
 
 @ready

@@ -13,6 +13,7 @@ from lucos.actors.real.etcd_client import EtcdFailed
 from lucos.actors.real.etcd_cluster import EtcdCluster
 from lucos.agent.registry.member import authority_key, client_url, peer_url
 from lucos.agent.registry.messages import KEEPER, Keeping, KeepRegistry
+from lucos.agent.registry.releases import releases_of, too_old
 from lucos.agent.registry.steps import Do, MemberChange, next_step
 from lucos.agent.registry.survey import MemberState, survey
 from lucos.agent.registry.upkeep import Note, Upkeep
@@ -48,10 +49,12 @@ class Care:
         peers = {peer_url(at): host for host, at in hosts.items()}
         states = await asyncio.to_thread(survey, self._cluster, peers)
         now_s = time.monotonic()
-        able = {host for host in hosts if self._unable_until_s.get(host, 0.0) < now_s}
+        old = too_old(releases_of(self._agent.members()), [s.host for s in states if s.member.name])
+        able = {host for host in hosts if host not in old and self._unable_until_s.get(host, 0.0) < now_s}
         step = next_step(able, [state.seat for state in states], gone)
-        if step is None:
+        if step is None or step.do is Do.START:
             self._watch_learner(states, now_s)
+        if step is None:
             await asyncio.to_thread(self._upkeep.tidy, states)
             return False, states
         log.info("%s %s: members are %s", step.do, step.host, [state.seat for state in states])
@@ -121,7 +124,8 @@ class Care:
         for one, since_s in self._learns_since_s.items():
             host, error = learners[one].host, learners[one].error
             if now_s - since_s > LEARN_S and self._unable_until_s.get(host, 0.0) < now_s:
-                self._give_up(host, error or "its etcd member does not catch up")
+                why = error or "its etcd member does not catch up"
+                self._give_up(host, f"{why}; journalctl -u luc-registry there says more")
 
     def _give_up(self, host: str, why: str) -> None:
         self._unable_until_s[host] = time.monotonic() + UNABLE_S

@@ -22,6 +22,7 @@ class Seat(msgspec.Struct, frozen=True):
     learns: bool = False
     started: bool = True
     leads: bool = False
+    release: tuple[int, ...] = ()
 
 
 class Do(StrEnum):
@@ -78,8 +79,10 @@ def next_step(
     surplus = leaving or (voters if len(staying) > wanted and all_run else [])
     if not staying or not surplus or running - 1 < majority(len(voters) - 1):
         return None
-    # Remove the leader last, as its removal forces an election.
-    return MemberChange(Do.REMOVE, max(surplus, key=lambda seat: (not seat.leads, seat.host)).host)
+    # Without its oldest member etcd moves on to a release that this member cannot join again. Among equals
+    # the leader goes last, as its removal forces an election.
+    first = max(surplus, key=lambda seat: (seat.release, not seat.leads, seat.host))
+    return MemberChange(Do.REMOVE, first.host)
 
 
 def _teach(seat: Seat, vote: bool) -> MemberChange | None:

@@ -9,6 +9,7 @@ import msgspec
 
 from lucos.actors.real.etcd_client import EtcdFailed
 from lucos.actors.real.etcd_cluster import EtcdCluster, EtcdMember, EtcdStatus
+from lucos.agent.registry.releases import numbers
 from lucos.agent.registry.steps import Seat
 
 
@@ -28,6 +29,7 @@ class MemberState(msgspec.Struct, frozen=True):
             learns=self.member.learns,
             started=bool(self.member.name),
             leads=self.status is not None and self.status.leads,
+            release=numbers(self.status.version) if self.status else (),
         )
 
 
