@@ -5,9 +5,10 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
+import msgspec
 import pytest
 
-from lucos.agent.doctor.between import CheckedHost, Visit, judge_stopped, judge_visits
+from lucos.agent.doctor.between import CheckedHost, Visit, judge_keepers, judge_stopped, judge_visits
 from lucos.agent.doctor.messages import About, Sight
 from lucos.agent.doctor.packets import Ear, Voice
 from lucos.agent.protocol import Finding, Status
@@ -27,6 +28,25 @@ def judged(*, mine: About = ABOUT, **changes: Any) -> dict[str, Finding]:
 def test_two_hosts_that_are_well() -> None:
     assert judged() == {}
     assert judge_visits(H1, ABOUT, []) == []
+
+
+def test_two_boards_with_one_uuid() -> None:
+    cheap = msgspec.structs.replace(ABOUT, board="03000200-0400-0500-0006-000700080009")
+    twin = judged(mine=cheap, about=cheap)["board"]
+    assert (twin.node, twin.status) == ("h2", Status.ERROR)
+    assert "as h1 has" in twin.text
+    assert "host_uuid" in twin.fix
+    assert judged(mine=cheap) == {}
+
+
+def test_a_registry_on_too_few_hosts_is_named_with_its_cause() -> None:
+    mixed = {"h1": "3.5", "h2": "3.4", "h3": "3.4"}
+    assert judge_keepers("h1", mixed, ["h1", "h2", "h3"]) == []
+    found = judge_keepers("h1", mixed, ["h1"])
+    assert [finding.node for finding in found] == ["h2", "h3"]
+    assert "on only 1 of 3 hosts: the etcd 3.4 of h2 cannot join the registry's etcd 3.5" in found[0].text
+    (unknown,) = judge_keepers("h1", {"h1": "3.5", "h2": "", "h3": ""}, ["h1"])
+    assert "luc events" in unknown.fix
 
 
 def test_each_direction_is_told_apart() -> None:

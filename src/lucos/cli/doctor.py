@@ -23,8 +23,8 @@ from lucos.plain import counted, one_line
 
 app = typer.Typer()
 
-PING_S = 2.0
-ANSWER_S = 15.0
+PING_S = 10.0
+ANSWER_S = 60.0
 
 _STYLES = {Status.OK: "green", Status.WARNING: "yellow", Status.ERROR: "red"}
 

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import re
 import time
+from contextlib import closing, suppress
 from pathlib import Path
+from xml.etree import ElementTree
 
 import lucos
 from lucos.actors.boot import boot_id
@@ -12,17 +14,28 @@ from lucos.agent.config import AgentConfig
 from lucos.agent.doctor.messages import About
 from lucos.agent.registry import known
 from lucos.errors import LucError
+from lucos.hypervisors.connection import libvirt
 
 
 def about_this_host(config: AgentConfig) -> About:
     text = Path("/proc/cpuinfo").read_text()
+    board = _board(config.hypervisor.uri)  # before the clock is read
     return About(
         lucos.__version__,
         time.time(),
         _first(r"vendor_id\s*: (.*)", text),
         _first(r"model name\s*: (.*)", text),
         _registry(config),
+        board,
     )
+
+
+def _board(uri: str) -> str:
+    with suppress(LucError):
+        module = libvirt()
+        with suppress(module.libvirtError), closing(module.open(uri)) as connection:
+            return ElementTree.fromstring(connection.getCapabilities()).findtext("host/uuid", "")
+    return ""
 
 
 def _first(pattern: str, text: str) -> str:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 import msgspec
@@ -10,6 +10,8 @@ import msgspec
 from lucos.agent.config import REGISTRY_PEER_PORT, REGISTRY_PORT
 from lucos.agent.doctor.messages import About, Sight
 from lucos.agent.protocol import Finding, Status
+from lucos.agent.registry.releases import UPGRADE, registry_release, too_old
+from lucos.agent.registry.steps import seats_wanted
 from lucos.hypervisors.firewall import VXLAN_PORT
 from lucos.hypervisors.settings import DISKS_PORT
 
@@ -55,6 +57,7 @@ def judge_visits(me: CheckedHost, mine: About, visits: Sequence[Visit]) -> list[
         *_versions(me, everybody),
         *_processors(me, everybody),
         *_registries(me, everybody),
+        *_boards(everybody),
     ]
 
 
@@ -63,6 +66,26 @@ def judge_stopped(nodes: Iterable[str]) -> list[Finding]:
     text = "it was stopped, or its host is off: other hosts soon start those of its VMs that may be restarted"
     fix = "systemctl start luc-agent on {0}; luc node remove {0} if it is gone for good"
     return [Finding(node, "agent", Status.WARNING, text, fix.format(node)) for node in nodes]
+
+
+def judge_keepers(node: str, releases: Mapping[str, str], keepers: Collection[str]) -> list[Finding]:
+    """Warn if fewer hosts keep the registry than the LUC has hosts for. `releases` are those of etcd."""
+    if len(keepers) >= seats_wanted(len(releases)):
+        return []
+    few = f"the registry is on only {len(keepers)} of {len(releases)} hosts"
+    unable, needed = too_old(releases, keepers), registry_release(releases, keepers)
+    found = [
+        Finding(
+            host,
+            "registry",
+            Status.WARNING,
+            f"{few}: the etcd {releases[host]} of {host} cannot join the registry's etcd {needed}",
+            f"upgrade {host}: {UPGRADE}",
+        )
+        for host in unable
+    ]
+    fix = "wait a minute after a host has joined or left; then luc events names the cause"
+    return found or [Finding(node, "registry", Status.WARNING, few, fix)]
 
 
 def _ways(me: CheckedHost, visits: Sequence[Visit]) -> list[Finding]:
@@ -168,6 +191,19 @@ def _processors(me: CheckedHost, everybody: dict[str, About]) -> list[Finding]:
         return [Finding(me.name, "processors", Status.OK, told)]
     text = f"VMs that use KVM cannot move between {_told(vendors)}"
     return [Finding(me.name, "processors", Status.WARNING, text, "a rule fence(VMS, HOSTS) keeps them apart")]
+
+
+def _boards(everybody: dict[str, About]) -> Iterable[Finding]:
+    """Cheap boards and cloned machines share a UUID, and libvirt takes them for one host."""
+    fix = (
+        'echo "host_uuid = \\"$(cat /proc/sys/kernel/random/uuid)\\"" >>/etc/libvirt/libvirtd.conf && '
+        "systemctl restart libvirtd"
+    )
+    for board, names in _grouped(everybody, "board").items():
+        first, *others = sorted(names)
+        for name in others:
+            text = f"it has the UUID {board}, as {first} has: libvirt moves no VM between them"
+            yield Finding(name, "board", Status.ERROR, text, fix)
 
 
 def _registries(me: CheckedHost, everybody: dict[str, About]) -> list[Finding]:

@@ -15,7 +15,7 @@ from lucos.agent.config import (
     HypervisorConfig,
     load_config,
 )
-from lucos.agent.doctor import identity, machine, services, software
+from lucos.agent.doctor import identity, machine, services, software, trials
 from lucos.agent.doctor.finding import Check, error, run_checks, warning
 from lucos.agent.doctor.forwarding import check_forwarding
 from lucos.agent.doctor.lans import check_lans
@@ -23,7 +23,8 @@ from lucos.agent.protocol import Finding
 from lucos.errors import InputError
 from lucos.hypervisors.firewall import VXLAN_PORT
 
-TIMEOUT_S = 4.0
+# AppArmor compiles a profile for the trial VM, which takes seconds on a busy host.
+TIMEOUT_S = 30.0
 FILE = Path("/etc/luc/agent.toml")
 NOTHING: Mapping[str, Check] = {}
 
@@ -59,6 +60,7 @@ def examine_with(
         "registry": partial(services.check_registry, config),
         "ports": partial(machine.check_ports, needed_ports(config)),
         **_machine_checks(config.hypervisor, me.state_dir),
+        "start": partial(trials.check_domain, config.hypervisor.uri),
         **({"lans": partial(check_lans, config.network.lans)} if config.network.lans else {}),
     }
     return run_checks(me.node, checks, TIMEOUT_S)
@@ -74,6 +76,8 @@ def _machine_checks(hypervisor: HypervisorConfig, state_dir: str) -> dict[str, C
         "memory": machine.check_memory,
         "disk": partial(machine.check_disk, Path(state_dir)),
         "clock": machine.check_clock,
+        "nftables": trials.check_rules,
+        "devices": trials.check_devices,
         "forwarding": check_forwarding,
     }
 

@@ -12,13 +12,17 @@ DOCTOR = "doctor"
 
 
 class About(msgspec.Struct, frozen=True):
-    """An agent's report on its host. `registry` is the registry's id, "" if unknown."""
+    """An agent's report on its host. `registry` is the registry's id, `board` the host's UUID in libvirt.
+
+    Both are "" if unknown.
+    """
 
     version: str
     clock_s: float
     vendor: str
     processor: str
     registry: str = ""
+    board: str = ""
 
 
 class Sight(msgspec.Struct, frozen=True):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Coroutine, Sequence
+from collections.abc import Coroutine, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import chain
@@ -15,12 +15,13 @@ from lucos.actors.message import node_of
 from lucos.agent.asking import all_hosts, member_of
 from lucos.agent.config import REGISTRY_PEER_PORT, REGISTRY_PORT
 from lucos.agent.doctor.about import about_this_host
-from lucos.agent.doctor.between import REFUSED, CheckedHost, Visit, judge_stopped, judge_visits
-from lucos.agent.doctor.host import examine_with
+from lucos.agent.doctor.between import REFUSED, CheckedHost, Visit, judge_keepers, judge_stopped, judge_visits
+from lucos.agent.doctor.host import TIMEOUT_S, examine_with
 from lucos.agent.doctor.messages import DOCTOR, Examine, Examined, Knock, Meet, Met, Sight
 from lucos.agent.doctor.packets import Ear, Voice
 from lucos.agent.protocol import Finding, Status
 from lucos.agent.registry import known
+from lucos.agent.registry.releases import releases_of
 from lucos.agent.surroundings import Surroundings
 from lucos.errors import LucError
 from lucos.networks.underlay import MTU_TAG, MTU_USUAL
@@ -29,7 +30,7 @@ from lucos.overlay import Status as MemberStatus
 
 CONNECT_S = 1.5
 MEET_S = 4.0
-EXAMINE_S = 8.0
+EXAMINE_S = TIMEOUT_S + MEET_S
 ROUND_S = 0.15
 ROUNDS = 8
 OTHERS_MAX = 32
@@ -60,16 +61,16 @@ class Doctor:
         """Check this host and its connections. With `everyone`, collect the findings of all hosts."""
         members = {m.node: m for m in self._agent.members() if m.status is not MemberStatus.LEFT}
         me = self._agent.node
-        stopped = judge_stopped(await self._stopped())
+        general = judge_stopped(await self._stopped()) + self._keepers(members.values())
         if not everyone:
-            return [*await self._examine([name for name in sorted(members) if name != me]), *stopped]
+            return [*await self._examine([name for name in sorted(members) if name != me]), *general]
         hosts, unknown = await all_hosts(self._agent)
         for who in unknown:
-            stopped.append(Finding(me, "hosts", Status.WARNING, f"not checked: {who}", "luc doctor"))
+            general.append(Finding(me, "hosts", Status.WARNING, f"not checked: {who}", "luc doctor"))
         names = sorted({*members, *hosts})
         asked = [me, *(node for node in hosts if node != me)]
         found = await asyncio.gather(*(self._findings_of(node, _next_half(names, node)) for node in asked))
-        return list(dict.fromkeys(chain(*found, stopped)))
+        return list(dict.fromkeys(chain(*found, general)))
 
     async def _findings_of(self, node: str, others: Sequence[str]) -> Sequence[Finding]:
         """Ask `node` to check itself and its connections to `others`."""
@@ -82,6 +83,13 @@ class Doctor:
             return [Finding(node, "agent", Status.ERROR, "its agent did not answer", f"luc doctor on {node}")]
         assert isinstance(answer, Examined)
         return answer.findings
+
+    def _keepers(self, members: Iterable[Member]) -> list[Finding]:
+        config = self._agent.config
+        if not config.registry.managed:
+            return []
+        releases = releases_of(member for member in members if member.present)
+        return judge_keepers(self._agent.node, releases, known(config).members)
 
     async def _stopped(self) -> list[str]:
         """The hosts whose agents were stopped but that are still members; none if the registry is down."""

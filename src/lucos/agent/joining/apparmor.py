@@ -5,12 +5,23 @@ from __future__ import annotations
 from importlib.resources import files
 from pathlib import Path
 
-_OURS = "abstractions/libvirt-qemu.d"
+_PLACE = Path("/etc/apparmor.d")
+_PROFILE = "abstractions/libvirt-qemu"
+_OURS = f"{_PROFILE}.d"
 
 
-def let_guests_in(place: Path = Path("/etc/apparmor.d")) -> None:
+def guests_may_enter(place: Path = _PLACE) -> bool:
+    """Whether libvirt's AppArmor profile for guests, if there is one, has our rules."""
+    profile, added = place / _PROFILE, place / "local" / _PROFILE
+    if not profile.exists():
+        return True
+    included = any(_OURS in file.read_text() for file in (profile, added) if file.exists())
+    return included and (place / _OURS / "luc").exists()
+
+
+def let_guests_in(place: Path = _PLACE) -> None:
     """Include our rules in libvirt's AppArmor profile for guests, if that profile exists."""
-    profile, added = place / "abstractions/libvirt-qemu", place / "local/abstractions/libvirt-qemu"
+    profile, added = place / _PROFILE, place / "local" / _PROFILE
     if not profile.exists():
         return
     rules = place / _OURS / "luc"

@@ -1,0 +1,36 @@
+"""luc doctor tries the rules and devices that a start needs, with the real nftables and kernel."""
+
+from __future__ import annotations
+
+import os
+import re
+
+import pytest
+
+from lucos.agent.doctor import trials
+from lucos.agent.protocol import Status
+from lucos.hypervisors import firewall, links
+
+pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="makes network namespaces")
+
+
+def test_this_machine_takes_all_rules_and_devices() -> None:
+    assert [found.status for found in (*trials.check_rules(), *trials.check_devices())] == [Status.OK] * 2
+
+
+def test_the_trial_has_every_table() -> None:
+    text = "".join(links.tables_of(trials.SAMPLE, (), (), firewall.NOTHING))
+    assert set(re.findall(r"delete table (\w+ \w+)", text)) <= set(re.findall(r"table (\w+ \w+) {", text))
+
+
+def test_a_keyword_as_the_name_of_a_chain_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(firewall, "_INPUT", firewall._INPUT.replace("chain members", "chain counter"))
+    (found,) = trials.check_rules()
+    assert found.status is Status.ERROR
+    assert "syntax error" in found.text
+
+
+def test_a_device_that_the_kernel_refuses_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(links, "VXLAN_PORT", "none")
+    (found,) = trials.check_devices()
+    assert found.status is Status.ERROR
