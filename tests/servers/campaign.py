@@ -9,7 +9,7 @@ import time
 from functools import partial
 from pathlib import Path
 
-from machines import ROOT, Bed, disk, run
+from machines import Bed, run
 
 from lucos.agent.client import Client
 from lucos.errors import LucError
@@ -18,6 +18,7 @@ from lucos.lab.campaign import run_on
 from lucos.lab.campaign.ground import DISK_MIB, GUESTS, Mend
 from lucos.simulator.campaign import Kind
 from servers import Servers, write_guest_disk
+from support.stock_debian import newest_package, with_package
 
 HOSTS = 4
 
@@ -109,7 +110,7 @@ class ServersGround:
 
 def make_servers(bed: Bed) -> Servers:
     """A LUC of four machines, as an administrator makes it; they have little room for the disks of VMs."""
-    machines = bed.up(HOSTS)
+    machines = bed.up(HOSTS, with_package(newest_package()))
     for machine in machines:
         # Mounted from outside, so that a power cut leaves it as it is.
         machine.cut()
@@ -138,10 +139,7 @@ def main() -> None:
     parser.add_argument("--bed", default="campaign", help="the name of the machines' bed")
     parser.add_argument("--keep", action="store_true", help="leave the machines on when something was lost")
     asked = parser.parse_args()
-    packages = sorted((ROOT / "dist").glob("luc_*.deb"), key=lambda path: path.stat().st_mtime)
-    if not packages:
-        parser.error("no package: make deb")
-    bed = Bed(asked.bed, disk(packages[-1]), asked.source and asked.source.resolve())
+    bed = Bed(asked.bed, asked.source and asked.source.resolve())
     broken = "it did not come to its end"
     try:
         began_s = time.monotonic()

@@ -9,9 +9,14 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from machines import ROOT, Bed, disk
+from machines import Bed
 
 from servers import Servers, figures, write_guest_disk
+from support.stock_debian import CODENAMES, newest_package, with_package
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--debian", type=int, choices=CODENAMES, default=13, help="the servers' release")
 
 
 @pytest.fixture(scope="session")
@@ -22,20 +27,25 @@ def guest_disk(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.fixture(scope="session")
-def servers(guest_disk: Path) -> Iterator[Servers]:
-    packages = sorted((ROOT / "dist").glob("luc_*.deb"), key=lambda path: path.stat().st_mtime)
-    assert packages, "no package: make deb"
+def bed() -> Iterator[Bed]:
     if os.geteuid() != 0:
         pytest.fail("machines need root: sudo make test-servers")
-    bed = Bed(f"t{os.getpid() % 10**7}", disk(packages[-1]))
+    bed = Bed(f"t{os.getpid() % 10**7}")
     try:
-        began_s = time.monotonic()
-        machines = bed.up(3)
-        figures.append(f"three servers booted in {time.monotonic() - began_s:.1f} s")
-        shutil.copy(guest_disk, machines[0].root / "root")
-        yield Servers(bed, machines)
+        yield bed
     finally:
         bed.down()
+
+
+@pytest.fixture(scope="session")
+def servers(bed: Bed, guest_disk: Path, pytestconfig: pytest.Config) -> Servers:
+    release = pytestconfig.getoption("debian")
+    layers = with_package(newest_package(), release)
+    began_s = time.monotonic()
+    machines = bed.up(3, layers)
+    figures.append(f"three servers with Debian {release} booted in {time.monotonic() - began_s:.1f} s")
+    shutil.copy(guest_disk, machines[0].root / "root")
+    return Servers(bed, machines)
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:

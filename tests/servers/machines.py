@@ -7,7 +7,6 @@ their own: they reach each other and nothing else. `python tests/servers/machine
 from __future__ import annotations
 
 import argparse
-import hashlib
 import os
 import re
 import shutil
@@ -18,14 +17,13 @@ import time
 import uuid
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from functools import partial
 from pathlib import Path
 
-ROOT = Path(__file__).parents[2]
-CACHE = Path("/var/cache/luc-machines")
+sys.path.insert(0, str(Path(__file__).parents[1]))  # as a program, it has no conftest
+
+from support.stock_debian import CODENAMES, newest_package, overlay, run, with_package
+
 MACHINES = Path("/var/lib/luc-machines")
-RELEASES = ("bookworm", "trixie")
-MINIMAL = "systemd,systemd-sysv,dbus,iproute2,ca-certificates,libpam-systemd,procps,kmod"
 NETWORK = "10.77.0"
 BOOT_S = 120.0
 
@@ -50,109 +48,12 @@ IgnoreCarrierLoss=yes
 """
 
 
-def run(*argv: object, **options: object) -> str:
-    """What a command says; raises `RuntimeError` with that when it fails."""
-    command = [str(part) for part in argv]
-    done = subprocess.run(command, capture_output=True, text=True, errors="replace", check=False, **options)
-    if done.returncode:
-        raise RuntimeError(f"{' '.join(command)}: {done.stdout}{done.stderr}")
-    return done.stdout
-
-
 def wait_until(condition: Callable[[], bool], timeout_s: float, what: str) -> None:
     deadline_s = time.monotonic() + timeout_s
     while not condition():
         if time.monotonic() > deadline_s:
             raise TimeoutError(f"{what}: not within {timeout_s:g} s")
         time.sleep(0.1)
-
-
-# --- the disk that machines begin with ------------------------------------------------------------------
-
-
-def _inside(root: Path, script: str) -> None:
-    """Run a script with the disk `root` as its file system and this machine's network."""
-    quiet = ("--register=no", "--keep-unit", "--pipe", "--resolv-conf=copy-host", "--capability=all")
-    setting = "--setenv=DEBIAN_FRONTEND=noninteractive"
-    run("systemd-nspawn", "-q", "-D", root, *quiet, setting, "bash", "-euc", script)
-
-
-def _overlay(below: list[Path], writes: Path, root: Path) -> None:
-    for folder in (writes, root, writes.with_name(f"{writes.name}.work")):
-        folder.mkdir(parents=True, exist_ok=True)
-    layers = f"lowerdir={':'.join(map(str, below))},upperdir={writes},workdir={writes}.work"
-    run("mount", "-t", "overlay", "overlay", "-o", layers, root)
-
-
-def _layer(name: str, below: list[Path], make: Callable[[Path], None]) -> list[Path]:
-    """The layers of a disk with one more on top, made once and kept."""
-    layer, draft = CACHE / name, CACHE / f"{name}.draft"
-    if not layer.exists():
-        print(f"machines: making the disk's part {name}", flush=True)
-        shutil.rmtree(draft, ignore_errors=True)
-        if below:
-            root = CACHE / f"{name}.root"
-            _overlay(below, draft, root)
-            try:
-                make(root)
-            finally:
-                run("umount", root)
-        else:
-            make(draft)
-        shutil.rmtree(f"{draft}.work", ignore_errors=True)
-        draft.rename(layer)
-    return [layer, *below]
-
-
-def _archives(release: str) -> str:
-    """This machine's Debian archives, as lines of sources.list, for a release."""
-    here = run("bash", "-c", '. /etc/os-release; printf "$VERSION_CODENAME"')
-    lines = run("bash", "-c", f". scripts/setup-system.sh; list_archives {here}", cwd=ROOT)
-    return lines.replace(here, release)
-
-
-def _debian(root: Path, release: str) -> None:
-    """A minimal Debian, with packages coming to it as they come to this machine."""
-    sources = _archives(release)
-    mirror = re.findall(rf"(\S+) {release} ", sources)[0]
-    run("debootstrap", "--variant=minbase", f"--include={MINIMAL}", release, root, mirror)
-    backports = f"deb {mirror} {release}-backports main\n"
-    (root / "etc/apt/sources.list").write_text(sources + ("" if "-backports" in sources else backports))
-    shutil.copytree("/etc/apt/apt.conf.d", root / "etc/apt/apt.conf.d", dirs_exist_ok=True)
-    _inside(root, "apt-get update -qq; systemctl enable -q systemd-networkd")
-
-
-def disk(package: Path, release: str = RELEASES[0]) -> list[Path]:
-    """The layers of a disk on which an administrator has installed the package."""
-    CACHE.mkdir(parents=True, exist_ok=True)
-    needs = run("dpkg-deb", "-f", package, "Depends", "Recommends")
-    names = [name for name in re.findall(r"[:,]\s*([a-z0-9.+-]+)", needs) if name != "python3"]
-    debian = _layer(f"debian-{release}", [], partial(_debian, release=release))
-    install = f"apt-get install -qqy --no-install-recommends -t {release}-backports"
-
-    def dependencies(root: Path) -> None:
-        _inside(root, f"{install} {' '.join(names)}")
-
-    key = hashlib.sha256(" ".join([release, *names]).encode()).hexdigest()[:12]
-    ready = _layer(f"needs-{key}", debian, dependencies)
-
-    def installed(root: Path) -> None:
-        shutil.copy(package, root / "root")
-        _inside(root, f"apt-get install -qqy /root/{package.name}")
-
-    key = hashlib.sha256(release.encode() + package.read_bytes()).hexdigest()[:12]
-    for old in CACHE.glob("luc-*"):
-        if not old.name.startswith(f"luc-{key}") and not _in_use(old):
-            shutil.rmtree(old, ignore_errors=True)
-    return _layer(f"luc-{key}", ready, installed)
-
-
-def _in_use(layer: Path) -> bool:
-    """Also while it is made."""
-    return str(layer) in Path("/proc/mounts").read_text()
-
-
-# --- machines -------------------------------------------------------------------------------------------
 
 
 class Machine:
@@ -184,10 +85,11 @@ class Machine:
         found = children.read_text().split() if runner and children.exists() else []
         return int(found[0]) if found else None
 
-    def new_disk(self) -> None:
+    def new_disk(self, layers: list[Path]) -> None:
         etc = self._folder / "up/etc"
         for place in ("systemd/network", "systemd/system/sysinit.target.wants"):
             (etc / place).mkdir(parents=True)
+        (self._folder / "layers").write_text("\n".join(map(str, layers)))
         board = uuid.uuid4()
         (etc / "hostname").write_text(f"{self.name}\n")
         (etc / "product_uuid").write_text(f"{board}\n")
@@ -204,7 +106,8 @@ class Machine:
         if self._runner():
             return
         if not os.path.ismount(self.root):
-            _overlay(self.bed.layers, self._folder / "up", self.root)
+            layers = [Path(line) for line in (self._folder / "layers").read_text().splitlines()]
+            overlay(layers, self._folder / "up", self.root)
         with suppress(RuntimeError):  # that of a machine that was switched off may last for a moment
             run("ip", "-n", self.bed.network, "link", "del", self._cable)
         # systemd-nspawn ends where an earlier run left its group in one hierarchy and not in the other.
@@ -312,24 +215,21 @@ class Machine:
 class Bed:
     """Machines h1 to hN on one switch. `source`: a checkout whose code they run, read-only."""
 
-    def __init__(
-        self, name: str = "bed", layers: list[Path] | None = None, source: Path | None = None
-    ) -> None:
+    def __init__(self, name: str = "bed", source: Path | None = None) -> None:
         if not re.fullmatch(r"[a-z0-9]{1,8}", name):
             raise ValueError("the name of a bed has one to eight small letters and digits")
         self.name, self.source = name, source
         self.network = f"luc-{name}"
         self.folder = MACHINES / name
-        self._record = self.folder / "layers"
-        if layers is None and self._record.exists():
-            first, *lines = self._record.read_text().splitlines()
-            layers, self.source = [Path(line) for line in lines], Path(first) if first else None
-        self.layers = layers or []
+        self._record = self.folder / "source"
+        if source is None and self._record.exists():
+            self.source = Path(self._record.read_text())
 
-    def up(self, count: int) -> list[Machine]:
-        """Start those of h1 to hN that do not run, and wait until all have booted."""
+    def up(self, count: int, layers: list[Path]) -> list[Machine]:
+        """Start those of h1 to hN that do not run, and wait for their boot. New ones have `layers`."""
         self.folder.mkdir(parents=True, exist_ok=True)
-        self._record.write_text("\n".join(map(str, (self.source or "", *self.layers))))
+        if self.source:
+            self._record.write_text(str(self.source))
         if not Path(f"/run/netns/{self.network}").exists():
             run("ip", "netns", "add", self.network)
             run("ip", "-n", self.network, "link", "add", "br0", "type", "bridge")
@@ -338,7 +238,7 @@ class Bed:
         machines = [Machine(self, f"h{number}") for number in range(1, count + 1)]
         for machine in machines:
             if not (self.folder / machine.name).exists():
-                machine.new_disk()
+                machine.new_disk(layers)
             machine.start()
         for machine in machines:
             machine.wait()
@@ -364,7 +264,7 @@ def main() -> None:
     up = does.add_parser("up", help="start machines h1 to hN that do not run; new ones have the package")
     up.add_argument("count", type=int)
     up.add_argument("--package", type=Path, help="the .deb that is installed; default: the newest in dist/")
-    up.add_argument("--release", choices=RELEASES, default=RELEASES[0], help="of Debian")
+    up.add_argument("--debian", type=int, choices=CODENAMES, default=13, help="the release of new ones")
     up.add_argument("--source", type=Path, help="a checkout whose code they run instead of the package's")
     for name, text in {
         "sh": "run a command there; without one a shell",
@@ -383,13 +283,8 @@ def main() -> None:
     asked = parser.parse_args()
     bed = Bed(asked.bed)
     if asked.does == "up":
-        packages = sorted((ROOT / "dist").glob("luc_*.deb"), key=lambda path: path.stat().st_mtime)
-        if not bed.layers:
-            package = asked.package or (packages[-1] if packages else parser.error("no package: make deb"))
-            bed = Bed(
-                asked.bed, disk(package.resolve(), asked.release), asked.source and asked.source.resolve()
-            )
-        bed.up(asked.count)
+        layers = with_package((asked.package or newest_package()).resolve(), asked.debian)
+        Bed(asked.bed, asked.source and asked.source.resolve()).up(asked.count, layers)
     elif asked.does == "ls":
         for machine in bed.machines():
             print(machine.name, machine.address, machine.init or "off")

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import json
 import subprocess
+import sys
 import time
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
@@ -23,6 +25,14 @@ from lucos.lab.processes import wait_until
 
 # What the tests measured, told at the end of the run.
 figures: list[str] = []
+
+# More than one packet, so that a wrong MTU shows.
+_ECHO = """
+import socket, sys
+with socket.create_connection((sys.argv[1], int(sys.argv[2])), timeout=5) as peer:
+    peer.sendall(b"?" * 5000)
+    assert peer.makefile("rb").read(5000) == b"?" * 5000
+"""
 
 
 def write_guest_disk(path: Path) -> None:
@@ -66,6 +76,16 @@ class Servers:
         assert code.strip() in ("2", "3", "4", "5", "6"), said
         assert "Traceback" not in said, said
         return said
+
+    def troubles(self, machine: str) -> set[str]:
+        """The checks of `luc doctor` that are not ok."""
+        found = json.loads(self.machines[machine].sh("luc doctor -o json || true"))
+        return {finding["check"] for finding in found if finding["status"] != "ok"}
+
+    def echoes(self, address: str, port: int) -> bool:
+        """Whether a client outside gets back what it sends there."""
+        command = self.outside(sys.executable, "-c", _ECHO, address, str(port))
+        return subprocess.run(command, capture_output=True, check=False).returncode == 0
 
     def outside(self, *argv: str) -> list[str]:
         """What runs `argv` on the switch, as a client that is none of the servers."""

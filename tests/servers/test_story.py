@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import re
 import time
+from functools import partial
 
 import pytest
+from machines import NETWORK
 
 from lucos.lab.processes import wait_until
 from servers import Servers, figures
@@ -33,6 +35,13 @@ plasma = "spread(web[1..2]); spread(db[1..2]);"
 [reliability]
 restart = "on-failure"
 
+[network]
+uplink = true
+
+[[publish]]
+port = 7
+to = "web"
+
 [cloud-init]
 user_data = "#cloud-config\\npassword: hunter2"
 """
@@ -53,8 +62,34 @@ def test_five_commands_lead_from_three_servers_to_a_running_ve(servers: Servers)
     assert set(servers.where("h3").values()) == {"h1", "h2", "h3"}
     servers.wait_calm()
     # Containers share this machine's clock, and some machines have no KVM.
-    bad = re.findall(r"^h2 +(.*?) +(?:warning|error) .*", servers.luc("h2", "doctor"), re.MULTILINE)
-    assert set(bad) <= {"kvm", "clock"}
+    wait_until(lambda: servers.troubles("h2") <= {"kvm", "clock"}, 120.0, "a doctor that finds nothing")
+    for check in ("nftables", "devices", "start"):
+        assert re.search(rf"^h2 +{check} +ok", servers.luc("h2", "doctor"), re.MULTILINE)
+
+
+def test_a_client_reaches_the_published_port_at_every_server(servers: Servers) -> None:
+    for machine in servers.machines.values():
+        wait_until(partial(servers.echoes, machine.address, 7), 120.0, f"an echo at {machine.name}")
+
+
+def test_one_command_launches_a_vm_that_reaches_the_outside_and_is_reached(servers: Servers) -> None:
+    servers.luc("h2", "launch", "debian", "one", "--memory", "128m", "--publish", "2007:7")
+    wait_until(partial(servers.echoes, servers.machines["h3"].address, 2007), 120.0, "an echo of one")
+    assert "1 packets received" in servers.luc("h1", "exec", "one", "--", "ping", "-c1", f"{NETWORK}.254")
+    servers.luc("h3", "rm", "one", "--yes")
+
+
+def test_debians_own_etcd_is_off_unless_somebody_uses_it(servers: Servers) -> None:
+    h3, state = servers.machines["h3"], "systemctl is-enabled etcd; systemctl is-active etcd; true"
+    assert h3.sh(state).split() == ["disabled", "inactive"]
+    again = "/var/lib/dpkg/info/luc.postinst configure 0.1.0 >/dev/null"
+    # The package of an earlier release left it on.
+    assert h3.sh(f"systemctl -q enable --now etcd; {again}; {state}").split() == ["disabled", "inactive"]
+    use = "urllib.request.urlopen('http://localhost:2379/v3/kv/put', json.dumps({'key': 'YQ=='}).encode())"
+    h3.sh(f'systemctl -q enable --now etcd; python3 -c "import json, urllib.request; {use}"')
+    assert h3.sh(f"{again}; {state}").split() == ["enabled", "active"]
+    h3.sh("systemctl disable --now etcd")
+    servers.wait_calm()
 
 
 def test_nothing_is_to_be_read_on_the_wire(servers: Servers) -> None:
