@@ -1,8 +1,9 @@
 # LUC OS. `make demo` shows it at work on real VMs, `make test` checks it; both set the machine up first.
 SHELL := /bin/bash
 BIN := .venv/bin
+DEBIAN ?= 13
 
-.PHONY: help setup image demo deb test fuzz test-guests test-servers test-servers-debian campaign campaign-servers lint docs explore bench-placement bench-sim bench-images clean
+.PHONY: help setup image demo deb test fuzz test-guests test-servers test-servers-debian test-servers-mixed test-kvm test-readme campaign campaign-servers lint docs explore bench-placement bench-sim bench-images clean
 
 help:  ## this list
 	@sed -n 's/^\([a-z-]*\):.*## /  make \1\t/p' Makefile
@@ -30,8 +31,17 @@ deb: setup  ## dist/luc_VERSION_amd64.deb, for servers with Debian 12 or 13
 test-guests: setup  ## Debian by BIOS, UEFI and secure boot, with a TPM, and its installer (as root)
 	@$(BIN)/pytest -q tests/guests </dev/null
 
-test-servers: deb  ## the package on three stock Debian servers, as an administrator uses it (as root)
-	@$(BIN)/pytest -q tests/servers </dev/null
+test-servers: deb  ## the package on three stock Debian servers, as an administrator uses it (as root); DEBIAN=12: not 13
+	@$(BIN)/pytest -q tests/servers --debian $(DEBIAN) </dev/null
+
+test-servers-mixed: deb  ## stock servers with Debian 12 and 13 in one LUC (as root)
+	@$(BIN)/pytest -q tests/servers/both_releases.py </dev/null
+
+test-kvm: deb  ## the package on whole servers with KVM and AppArmor, in QEMU (as root, an hour)
+	@$(BIN)/pytest -x -s tests/kvm </dev/null
+
+test-readme:  ## make demo and make test on a fresh Debian that has only make (as root); DEBIAN=12: not 13
+	@python3 tests/servers/readme.py --debian $(DEBIAN)
 
 test-servers-debian: deb  ## a client outside three stock servers reaches a real Debian guest (as root, ten minutes)
 	@$(BIN)/pytest -q tests/servers/debian_guest.py </dev/null

@@ -1,0 +1,50 @@
+"""Types the README's commands on a fresh Debian that has only make: `make test-readme`.
+
+The machine is a container with the last commit of this checkout. It shares this machine's network, as the
+commands install packages. Its disk is deleted in the end.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+sys.path.insert(0, str(Path(__file__).parents[1]))  # as a program, it has no conftest
+
+from support.stock_debian import CACHE, CODENAMES, INSTALL, NSPAWN, ROOT, bare, mounted, run
+
+# pip must reach its packages there as it does here.
+_SETTINGS = ("/etc/pip.conf", "/usr/local/share/ca-certificates")
+_VARIABLES = ("PIP_INDEX_URL", "http_proxy", "https_proxy", "no_proxy")
+_SCRIPT = f"""
+for groups in /sys/fs/cgroup/ /sys/fs/cgroup/*/; do mount -o remount,bind,rw $groups 2>/dev/null || true; done
+update-ca-certificates >/dev/null; apt-get update -qq; {INSTALL} make >/dev/null
+cd /srv/luc
+"""
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--debian", type=int, choices=CODENAMES, default=13)
+    parser.add_argument("commands", nargs="*", default=["make demo", "make test"])
+    asked = parser.parse_args()
+    layers = bare(asked.debian)
+    with tempfile.TemporaryDirectory(dir=CACHE) as folder, mounted(layers, Path(folder, "readme")) as root:
+        run("git", "clone", "-q", "--no-hardlinks", ROOT, root / "srv/luc")
+        for path in filter(os.path.exists, _SETTINGS):
+            run("cp", "-a", "--parents", path, root)
+        options = [f"--bind={device}" for device in ("/dev/fuse", "/dev/net/tun")]
+        options += [f"--setenv={name}={os.environ[name]}" for name in _VARIABLES if name in os.environ]
+        options += ["--capability=all", "--as-pid2", f"--machine=readme{os.getpid()}", "-D", str(root)]
+        script = _SCRIPT + "".join(f"echo '# {line}'; time {line}\n" for line in asked.commands)
+        writable = {**os.environ, "SYSTEMD_NSPAWN_API_VFS_WRITABLE": "yes"}
+        done = subprocess.run([*NSPAWN, *options, "bash", "-ec", script], env=writable, check=False)
+    sys.exit(done.returncode)
+
+
+if __name__ == "__main__":
+    main()
