@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial
 from typing import TypeVar
 
+from lucos.actors import address
 from lucos.actors.ports import REGISTRY, RegistryGet, RegistryReply
 from lucos.agent.protocol import WARNING
 from lucos.agent.registry import health
@@ -15,14 +16,18 @@ from lucos.agent.surroundings import Surroundings
 from lucos.environments.messages import ENVIRONMENTS, Survey, Surveyed
 from lucos.errors import LucError, RegistryFailed, Unreachable, from_wire
 from lucos.model import Event
+from lucos.model.overload import Overload, overload_of
 from lucos.overlay import Member
 from lucos.overlay.messages import MEMBERSHIP, LookedUp, Lookup
-from lucos.plain import listed
+from lucos.plain import counted, listed
+from lucos.resources.messages import HOST
 from lucos.resources.records import TIMEOUT_S, decode
+from lucos.resources.snapshots import AskRoom, Room
 
 SURVEY_TIMEOUT_S = 6.0
 HEALTH_S = 1.0
 LOOKUP_S = 5.0
+ROOM_TIMEOUT_S = 3.0
 NAMED_MAX = 5
 
 T = TypeVar("T")
@@ -53,6 +58,26 @@ async def glance_at(agent: Surroundings, emit: Emit, *, quick: bool = False) -> 
 async def warn_of_silent(agent: Surroundings, silent: Sequence[str], emit: Emit) -> None:
     if silent:
         text = f"no answer from {listed(silent, NAMED_MAX)}: this list is incomplete"
+        await emit(Event(time.time(), agent.node, WARNING, "hosts", text))
+
+
+async def warn_of_overloads(agent: Surroundings, nodes: Iterable[str], emit: Emit) -> None:
+    """Tell which of these hosts, which have just got VMs, are short of CPU; the worst first."""
+
+    async def ask(node: str) -> Overload | None:
+        try:
+            room = await agent.runtime.ask(address(node, HOST), AskRoom, ROOM_TIMEOUT_S)
+        except LucError:
+            return None  # the command has done its work all the same
+        assert isinstance(room, Room)
+        return overload_of(node, room.load_pct, room.capacity_pct)
+
+    found = [over for over in await asyncio.gather(*map(ask, sorted(set(nodes)))) if over]
+    found.sort(key=lambda over: over.capacity_pct / over.load_pct)
+    for over in found[:NAMED_MAX]:
+        await emit(Event(time.time(), agent.node, WARNING, over.node, str(over)))
+    if rest := found[NAMED_MAX:]:
+        text = f"{counted(len(rest), 'more host')} will be overloaded; luc node ls shows their loads"
         await emit(Event(time.time(), agent.node, WARNING, "hosts", text))
 
 

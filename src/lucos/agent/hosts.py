@@ -8,7 +8,7 @@ from functools import partial
 
 from lucos.actors.ports import HYPERVISOR, AbortMigration
 from lucos.agent import requests
-from lucos.agent.asking import Emit, member_of
+from lucos.agent.asking import Emit, member_of, warn_of_overloads
 from lucos.agent.config import TRANSPORT_PORT
 from lucos.agent.disks import shares_images
 from lucos.agent.joining.door import VALID_S
@@ -16,8 +16,9 @@ from lucos.agent.operations import Operations
 from lucos.agent.protocol import DrainReport, Invitation, Outcome
 from lucos.environments.evacuating import SUSPEND_TIMEOUT_S
 from lucos.environments.messages import Evacuate
-from lucos.environments.survey import unknown
+from lucos.environments.survey import locations, unknown
 from lucos.errors import Refused
+from lucos.model import VmState
 from lucos.model.places import at_port
 from lucos.networks.messages import NETWORKS, PORTS, TakePorts
 from lucos.overlay.messages import MEMBERSHIP, Remove, Removed
@@ -94,6 +95,9 @@ class HostOperations(Operations):
         before = await self._vms_on(request.node)
         work = self._drained(request.node, before, request.wait, request.timeout_s)
         report: DrainReport = await self._narrated(emit, work, {request.node, *before})
+        if report.moved:
+            where = locations(await self._survey())
+            await warn_of_overloads(self._agent, (where[vm] for vm in report.moved if vm in where), emit)
         return report
 
     async def _drained(self, node: str, before: set[str], wait: bool, timeout_s: float) -> DrainReport:
@@ -141,6 +145,8 @@ class HostOperations(Operations):
                 await asyncio.sleep(1.0)  # a VM was busy with another action
         finally:
             limit.cancel()
+        moved = (outcome.node for outcome in found.values() if outcome.state == VmState.RUNNING)
+        await warn_of_overloads(self._agent, moved, emit)
         return list(found.values())
 
     async def _snapshot(self) -> Snapshot:

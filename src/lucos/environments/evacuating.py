@@ -10,7 +10,7 @@ from lucos.model import Migrate, Outcome, Plan, PlannedAction, Suspend, VirtualE
 from lucos.placement.problem import Problem
 from lucos.resources.execution import AGAIN_S
 from lucos.resources.messages import HOST, Execute, SetDraining
-from lucos.resources.repair import repair_problem
+from lucos.resources.repair import drain_problem
 
 SUSPEND_TIMEOUT_S = 600.0
 _AWAKE = (VmState.RUNNING, VmState.PAUSED)
@@ -67,4 +67,4 @@ async def _moves(luc: Luc, survey: Surveyed, movable: set[str]) -> list[Migrate]
 
 def _leave_problem(survey: Surveyed) -> Problem:
     """The problem of emptying draining hosts as far as possible."""
-    return repair_problem(survey.snapshots, partly=True)
+    return drain_problem(survey.snapshots, partly=True)

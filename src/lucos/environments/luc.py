@@ -169,10 +169,18 @@ class Luc:
         *,
         force: bool = False,
         specs: Mapping[str, VmSpec] | None = None,
+        overbook: bool = False,
     ) -> dict[str, Executed | None]:
         """Send each VM's host an action. The answer is None if the host dies or times out."""
         orders = {
-            vm: partial(Execute, action=action, cause=cause, spec=(specs or {}).get(vm), force=force)
+            vm: partial(
+                Execute,
+                action=action,
+                cause=cause,
+                spec=(specs or {}).get(vm),
+                force=force,
+                overbook=overbook,
+            )
             for vm, action in actions.items()
         }
         return await self.ask_hosts(orders, where, ACTION_TIMEOUT_S, AGAIN_S)
@@ -216,10 +224,11 @@ class Luc:
     ) -> dict[int, Executed | None]:
         """Execute a plan in the order of its dependencies. Returns the answers by action number.
 
-        No action starts after a failure, because the plan's assumptions may be wrong.
+        No action starts after a failure, because the plan's assumptions may be wrong. The plan has weighed
+        CPU already, so a host that lacks it by now still takes its VMs.
         """
         begun: list[Execution] = []
-        execute = partial(Execution, images=images, rest=rest, boot_at_once=boot_at_once)
+        execute = partial(Execution, images=images, rest=rest, overbook=True, boot_at_once=boot_at_once)
 
         def begin(then: Callable[[dict[str, str]], None]) -> None:
             execution = execute(plan, "", self.calls, ACTION_TIMEOUT_S, then, specs)

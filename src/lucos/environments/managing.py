@@ -178,7 +178,7 @@ async def move(luc: Luc, request: MoveVm) -> tuple[Outcome]:
     action = {vm: Migrate(vm, where[vm], node)}
     until_s = luc.world.now_s() + DROPPING_S
     while True:
-        answers = await luc.act(action, where, "asked to migrate", force=request.force)
+        answers = await luc.act(action, where, "asked to migrate", force=request.force, overbook=True)
         outcome = outcome_of(vm, node, answers[vm], VmState.RUNNING)
         if outcome.ok:
             return (outcome,)

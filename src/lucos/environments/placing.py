@@ -57,9 +57,27 @@ class Posed(NamedTuple):
 
 
 async def ask_solver(
-    calls: Calls, survey: Surveyed, pose: Pose, ve: VirtualEnvironment | None, work: float = SOLVE_WORK
+    calls: Calls,
+    survey: Surveyed,
+    pose: Pose,
+    ve: VirtualEnvironment | None,
+    work: float = SOLVE_WORK,
+    overload: Pose | None = None,
 ) -> Posed:
-    """Ask the local solver for a plan. For a VE, try a few hosts first, which is much faster.
+    """Ask the local solver for a plan; if there is none, for one that may `overload` hosts.
+
+    That second try is left to a survey of all hosts, where one can be had: the others may have CPU to spare.
+    """
+    posed = await _ask(calls, survey, pose, ve, work)
+    if overload and why_not(posed.answer) and (not survey.partial or survey.silent):
+        return await _ask(calls, survey, overload, ve, work)
+    return posed
+
+
+async def _ask(
+    calls: Calls, survey: Surveyed, pose: Pose, ve: VirtualEnvironment | None, work: float
+) -> Posed:
+    """For a VE, try a few hosts first, which is much faster.
 
     With many hosts, `work` is spent only if the first quick plan may have more migrations than needed.
     """
@@ -132,13 +150,20 @@ class Placer:
         # Recently placed VMs: VM -> host, time of placement, VE.
         self._begun: dict[str, tuple[str, float, VirtualEnvironment]] = {}
 
-    async def place(self, survey: Surveyed, pose: Pose, ve: VirtualEnvironment) -> Posed:
-        """Wait for earlier problems, then `pose` this one and solve it."""
+    async def start(self, survey: Surveyed, ve: VirtualEnvironment) -> Posed:
+        """Place the VMs of `ve` that run nowhere."""
+        pose = partial(start_problem, ve=ve)
+        return await self.place(survey, pose, ve, partial(pose, overload=True))
+
+    async def place(
+        self, survey: Surveyed, pose: Pose, ve: VirtualEnvironment, overload: Pose | None = None
+    ) -> Posed:
+        """Wait for earlier problems, then `pose` this one and solve it, as `ask_solver` does."""
         if self._busy:
             await Reply(self._line.append)
         self._busy = True
         try:
-            posed = await self._solved(survey, pose, ve)
+            posed = await self._solved(survey, pose, ve, overload)
         except LucError:
             self._next()
             raise
@@ -151,13 +176,15 @@ class Placer:
         else:
             self._busy = False
 
-    async def _solved(self, survey: Surveyed, pose: Pose, ve: VirtualEnvironment) -> Posed:
+    async def _solved(
+        self, survey: Surveyed, pose: Pose, ve: VirtualEnvironment, overload: Pose | None
+    ) -> Posed:
         since_s = self._world.now_s() - COMING_S
         self._begun = {vm: begun for vm, begun in self._begun.items() if begun[1] > since_s}
         coming = {vm: node for vm, (node, _, _) in self._begun.items()}
         ves = {ve.name: ve for _, _, ve in self._begun.values()} | {ve.name: ve for ve in survey.ves}
         known = replace(survey, coming=coming, ves=tuple(ves.values()))
-        posed = await ask_solver(self._calls, known, pose, ve, work=0.0)
+        posed = await ask_solver(self._calls, known, pose, ve, 0.0, overload)
         if posed.answer and posed.answer.solution:
             actions = (step.action for step in posed.answer.solution.plan.actions)
             starts = (action for action in actions if isinstance(action, Boot | Resume))
@@ -200,30 +227,41 @@ def with_rules(ve: VirtualEnvironment) -> VirtualEnvironment:
     return replace(ve, vms=vms)
 
 
-def start_problem(survey: Surveyed, ve: VirtualEnvironment) -> Problem:
-    """Boot the missing VMs of `ve`. No VM moves, and hosts with a violation get no new VM."""
-    configuration, rules = _known(survey, ve, any_trouble=True)
+def start_problem(survey: Surveyed, ve: VirtualEnvironment, *, overload: bool = False) -> Problem:
+    """Boot the missing VMs of `ve`. No VM moves. Hosts with a violation get new VMs only with `overload`."""
+    configuration, rules = _known(survey, ve, any_trouble=True, overload=overload)
     running = (vm for vm, instance in configuration.instances.items() if instance.node is not None)
-    return problem_of(configuration, rules, fixed=running, objective=STARTING)
+    return problem_of(configuration, rules, fixed=running, objective=_objective(overload), overload=overload)
 
 
-def wake_problem(survey: Surveyed, ve: VirtualEnvironment, asleep: Sequence[str]) -> Problem:
+def wake_problem(
+    survey: Surveyed, ve: VirtualEnvironment, asleep: Sequence[str], *, overload: bool = False
+) -> Problem:
     """Resume the suspended VMs `asleep` of `ve`, and boot its missing VMs. No other VM moves."""
-    configuration, rules = _known(survey, ve, any_trouble=True)
+    configuration, rules = _known(survey, ve, any_trouble=True, overload=overload)
     instances = configuration.instances
     fixed = (vm for vm, instance in instances.items() if instance.node is not None)
-    return problem_of(configuration, rules, fixed=fixed, resumed=asleep, objective=STARTING)
+    return problem_of(
+        configuration, rules, fixed=fixed, resumed=asleep, objective=_objective(overload), overload=overload
+    )
 
 
-def change_problem(survey: Surveyed, ve: VirtualEnvironment, removed: Sequence[str]) -> Problem:
+def change_problem(
+    survey: Surveyed, ve: VirtualEnvironment, removed: Sequence[str], *, overload: bool = False
+) -> Problem:
     """Make `ve` match its file. Other VMs move only to make room; their violations are not repaired."""
-    configuration, rules = _known(survey, ve, any_trouble=False)
+    configuration, rules = _known(survey, ve, any_trouble=False, overload=overload)
     instances = dict(configuration.instances)
     for vm in ve.vms:
         if vm.memory_mib > (now := instances[vm.id]).spec.memory_mib:
             instances[vm.id] = replace(now, demand=Resources(now.demand.cpu_pct, vm.memory_mib))
     configuration = Configuration(configuration.nodes, instances)
-    return problem_of(configuration, rules, ended=removed, objective=STARTING)
+    return problem_of(configuration, rules, ended=removed, objective=_objective(overload), overload=overload)
+
+
+def _objective(overload: bool) -> tuple[Objective, ...]:
+    """Balance goes by capacities, which an overload has lifted. The solver spreads that by itself."""
+    return STARTING[:1] if overload else STARTING
 
 
 def nodes_left_out(problem: Problem) -> str:
@@ -239,12 +277,13 @@ def nodes_left_out(problem: Problem) -> str:
 
 
 def _known(
-    survey: Surveyed, ve: VirtualEnvironment, *, any_trouble: bool
+    survey: Surveyed, ve: VirtualEnvironment, *, any_trouble: bool, overload: bool
 ) -> tuple[Configuration, list[Constraint]]:
     """The current configuration, and the rules of its VMs and of `ve`.
 
     VMs of `ve` that run nowhere are added as ready to boot. Draining and overloaded hosts get no new VM. With
-    `any_trouble`, neither does any host with a violation.
+    `any_trouble`, neither does any host with a violation. With `overload`, only draining hosts and those that
+    lack memory get none.
     """
     nodes: dict[str, Node] = {}
     instances: dict[str, Instance] = {}
@@ -263,8 +302,9 @@ def _known(
         # An adopted VM may already run there, unmanaged since the host restarted. Do not count it twice.
         room = sum((vm.demand for vm in snapshot.strangers if vm.spec.id in adopted), room)
         load = holding(here.values())
-        fits = load.fits(overbooked(room, name, (r for i in here.values() for r in i.spec.constraints)))
-        if snapshot.node.draining or not fits or (any_trouble and snapshot.violation):
+        offered = overbooked(room, name, (r for i in here.values() for r in i.spec.constraints))
+        troubled = not load.fits(offered) or (any_trouble and bool(snapshot.violation))
+        if snapshot.node.draining or (load.memory_mib > offered.memory_mib if overload else troubled):
             room = Resources(max(room.cpu_pct, load.cpu_pct), max(room.memory_mib, load.memory_mib))
             shut.append(name)
         for vm in here.keys() & survey.coming.keys():

@@ -6,6 +6,7 @@ import msgspec
 
 from lucos.model.actions import Plan
 from lucos.model.entities import Constraint
+from lucos.model.overload import Overload
 
 
 class Proposal(msgspec.Struct, frozen=True):
@@ -21,6 +22,7 @@ class Proposal(msgspec.Struct, frozen=True):
     `rules_removed`: rules of the running VE that the file does not have.
     `files`: files that VMs get.
     `settings`: other changes, in words.
+    `overloads`: hosts to which the plan gives more CPU load than they can carry, as no other plan exists.
     """
 
     ve: str
@@ -36,6 +38,7 @@ class Proposal(msgspec.Struct, frozen=True):
     rules_removed: tuple[Constraint, ...] = ()
     files: tuple[str, ...] = ()
     settings: tuple[str, ...] = ()
+    overloads: tuple[Overload, ...] = ()
 
     @property
     def changes(self) -> bool:

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from lucos.model import Boot, Constraint, Kill, Migrate, Plan, Resume, Shutdown, Suspend
 from lucos.model.lifecycle import HOLDING
+from lucos.model.overload import Overload, overload_of
 from lucos.placement.cluster import Cluster
 from lucos.placement.constraints import meaning_of
 from lucos.placement.constraints.overbook import ratios_of
@@ -18,8 +19,6 @@ from lucos.placement.problem import Problem
 
 # Each preserved VM that is free to move adds a resource to the problem.
 FREE_MAX = 64
-# Sums of amounts are not exact.
-_ROUNDING = 0.01
 
 
 def forbids_overload(rule: Constraint, resource: str, node: str, guests: Container[str]) -> bool:
@@ -89,11 +88,8 @@ def loads_after(cluster: Cluster, plan: Plan, resource: str) -> dict[str, float]
     return loads
 
 
-def overloads(problem: Problem, plan: Plan, resource: str) -> dict[str, tuple[float, float]]:
-    """The load and the nominal amount of each node whose load `plan` raises beyond that amount."""
-    before, after = (loads_after(problem.cluster, each, resource) for each in (Plan(), plan))
-    return {
-        node: (after[node], has)
-        for node, has in problem.nominal.get(resource, {}).items()
-        if after[node] > max(has, before[node]) + _ROUNDING
-    }
+def overloads(problem: Problem, plan: Plan, cpu: str) -> tuple[Overload, ...]:
+    """The nodes whose load of the resource `cpu` the plan raises beyond the nominal amount."""
+    before, after = (loads_after(problem.cluster, each, cpu) for each in (Plan(), plan))
+    grown = ((node, has) for node, has in problem.nominal.get(cpu, {}).items() if after[node] > before[node])
+    return tuple(over for node, has in grown if (over := overload_of(node, after[node], has)))

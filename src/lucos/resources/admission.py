@@ -9,9 +9,10 @@ from collections.abc import Callable
 
 from lucos.actors import Calls, World
 from lucos.model import BootNode, Migrate, Resources, Resume, ShutdownNode, Suspend
+from lucos.model.overload import overload_of
 from lucos.networks.connecting import connect
 from lucos.resources.custody import Custody
-from lucos.resources.demand import expected_cpu_pct, overload_text
+from lucos.resources.demand import expected_cpu_pct
 from lucos.resources.flights import Flights
 from lucos.resources.inventory import Inventory, Reservation
 from lucos.resources.messages import Execute, Reserve
@@ -75,9 +76,9 @@ class Admission:
         inventory, here = self._inventory, self._world.node
         load_pct = (inventory.load(self._world.now_s()) + inventory.reserved()).cpu_pct
         capacity_pct = inventory.capacity().cpu_pct if inventory.ruled else inventory.node.capacity.cpu_pct
-        if text := overload_text(here, load_pct, capacity_pct):
-            data = {"load_pct": round(load_pct, 1), "capacity_pct": round(capacity_pct, 1)}
-            self._world.emit("node.overbooked", here, f"with {vm}, {text}", vm=vm, **data)
+        if over := overload_of(here, load_pct, capacity_pct):
+            data = {"load_pct": over.load_pct, "capacity_pct": over.capacity_pct}
+            self._world.emit("node.overbooked", here, f"with {vm}, {over}", vm=vm, **data)
 
     def _switching_objection(self, action: BootNode | ShutdownNode) -> str:
         here, wanted = self._world.node, isinstance(action, BootNode)

@@ -31,13 +31,6 @@ def expected_cpu_pct(workload: str) -> float:
         return IDLE_CPU_PCT
 
 
-def overload_text(node: str, load_pct: float, capacity_pct: float) -> str:
-    """Tell people by how much a host is overloaded; "" if it is not."""
-    if round(load_pct) <= round(capacity_pct):
-        return ""
-    return f"{node} will be overloaded: its VMs want {load_pct:.0f} % CPU, and it has {capacity_pct:.0f} %"
-
-
 class Demand(msgspec.Struct, frozen=True):
     """What a VM wants (`cpu_pct`) and gets (`used_pct`), and the counters it was computed from."""
 
