@@ -175,10 +175,26 @@ class Curb(Message, frozen=True):
 
 
 class Ping(Message, frozen=True):
-    """Ask the guest for a sign of life; answered by `Performed`, or not at all. A held VM counts as alive."""
+    """Ask the guest for a sign of life; answered by `Pinged`. The mini guest has `for_s` to give it."""
 
     call_id: int
     vm: str
+    for_s: float = 8.0
+
+
+MINI_PORT, AGENT_PORT = "org.lucos.guest.0", "org.qemu.guest_agent.0"
+
+
+class Pinged(Performed, frozen=True):
+    """Whether the guest has answered on `port`. Without a `port`: it has none open, or if `ok`, is excused.
+
+    A guest is excused while its VM is held, busy or not running, and when the hypervisor fails. After a miss,
+    `io_count` counts its finished disk requests and sent packets, and `run_delay_s` is as in `VmSample`.
+    """
+
+    port: str = ""
+    io_count: int = 0
+    run_delay_s: float = 0.0
 
 
 FREEZE_S = 90.0

@@ -44,6 +44,7 @@ class VmRow(msgspec.Struct, frozen=True, tag="vm"):
     `migrating_to`: the host it is moving to.
     `address`: its IPv4 address in the network of its VE.
     `trouble`: why a `stuck` guest does not come up.
+    `no_heartbeat`: why a VM with `heartbeat_s` has no heartbeat.
     """
 
     id: str
@@ -59,6 +60,7 @@ class VmRow(msgspec.Struct, frozen=True, tag="vm"):
     migrating_to: str = ""
     address: str = ""
     trouble: str = ""
+    no_heartbeat: str = ""
 
 
 @ready

@@ -13,6 +13,7 @@ import typer
 from lucos.agent import requests
 from lucos.agent.client import Client
 from lucos.agent.protocol import WARNING, Info, VmRow
+from lucos.cli.executing import named
 from lucos.cli.options import Format, Output, Socket, examples
 from lucos.cli.render import event_line, fact_lines, rows_for_people, show, show_rows, warn
 from lucos.cli.rows import COLUMNS, VM_COLUMNS
@@ -54,6 +55,9 @@ def ps(
     if output is Format.TABLE and (stuck := [row for row in rows if row.trouble]):
         print("", *(one_line(f"{row.id}: {row.trouble}") for row in stuck), sep="\n")
         print(f"luc screen {stuck[0].id} -o shot.png writes a picture of its screen")
+    if output is Format.TABLE:
+        for why in sorted({row.no_heartbeat for row in rows} - {""}):
+            print(one_line(f"no heartbeat of {named([r.id for r in rows if r.no_heartbeat == why])}: {why}"))
 
 
 @app.command(epilog=examples("luc info shop.web1", "luc info shop --file > shop.luc", "luc info h2 -o yaml"))
@@ -91,6 +95,7 @@ def _info_lines(found: Info) -> list[str]:
         pairs = {"image": found.spec.image, "workload": found.spec.workload}
     if isinstance(row, VmRow):
         pairs["trouble"] = row.trouble
+        pairs["heartbeat"] = row.no_heartbeat and f"none: {row.no_heartbeat}"
     if found.spec:
         hardware = found.spec.hardware
         chosen = (hardware.settled() if found.spec.machine else hardware).chosen().items()

@@ -3,21 +3,29 @@
 from __future__ import annotations
 
 import json
+import time
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from threading import local
-from typing import Any
+from typing import Any, TypeVar
 from xml.etree import ElementTree
 
+from lucos.actors.ports import AGENT_PORT
 from lucos.errors import OperationFailed
 from lucos.hypervisors.connection import libvirt
 from lucos.hypervisors.domains import Domains
 from lucos.hypervisors.migration import Call
 
 ANSWER_S = 10
+SYNC_S = 3
+"""After a miss libvirt first sends `guest-sync`, and waits this long for it at least."""
 # libvirtd has 20 workers. A guest that hangs occupies one for seconds.
 _THREADS = 12
-_CONNECTED = "devices/channel/target[@name='org.qemu.guest_agent.0'][@state='connected']"
+_COMMAND_TIMEOUT = 112
+"""VIR_ERR_AGENT_COMMAND_TIMEOUT, which the Python binding of Debian 12 has no name for."""
+
+T = TypeVar("T")
 
 
 class NoAgent(OperationFailed):
@@ -25,7 +33,14 @@ class NoAgent(OperationFailed):
 
 
 class NoAnswer(OperationFailed):
-    """The agent has its port open, and has not answered. It may still carry out the request."""
+    """The agent has its port open, and has not answered. It may still carry out the request.
+
+    Unless it `timed_out`, libvirt may not have asked: it waits for another request, or has dropped the agent.
+    """
+
+    def __init__(self, message: str, *, timed_out: bool = False) -> None:
+        super().__init__(message)
+        self.timed_out = timed_out
 
 
 class Rejected(OperationFailed):
@@ -51,20 +66,28 @@ class GuestAgents:
         self, vm: str, command: str, arguments: dict[str, Any] | None = None, timeout_s: int = ANSWER_S
     ) -> Any:
         """Return the agent's result. Raises the errors above, or `Refused` if the VM does not run."""
+        return await self.on_domain(vm, lambda domain: _ask(domain, vm, command, arguments or {}, timeout_s))
 
-        def ask(domains: Domains) -> Any:
+    async def on_domain(self, vm: str, work: Callable[[Any], T]) -> T:
+        """Do blocking work on the domain of a running VM."""
+
+        def run(domains: Domains) -> T:
             if getattr(self._thread, "domains", None) is not domains:  # libvirtd was restarted
                 self._thread.connection, self._thread.domains = libvirt().open(self._uri), domains
             domains.running(vm, "only running guests take commands")
-            domain = self._thread.connection.lookupByName(domains.specs.name_of(vm))
-            return _ask(domain, vm, command, arguments or {}, timeout_s)
+            return work(self._thread.connection.lookupByName(domains.specs.name_of(vm)))
 
-        return await self._call(vm, ask, self._threads)
+        return await self._call(vm, run, self._threads)
+
+
+def is_open(xml: str, port: str) -> bool:
+    """Whether a program in the guest has the port open. The ports of a guest that hangs stay open."""
+    path = f"devices/channel/target[@name='{port}'][@state='connected']"
+    return ElementTree.fromstring(xml).find(path) is not None
 
 
 def has_agent(domain: Any) -> bool:
-    """Whether a program in the guest has the agent's port open. The port of a guest that hangs stays open."""
-    return ElementTree.fromstring(domain.XMLDesc()).find(_CONNECTED) is not None
+    return is_open(domain.XMLDesc(), AGENT_PORT)
 
 
 def thaw_restored(domain: Any) -> None:
@@ -72,7 +95,7 @@ def thaw_restored(domain: Any) -> None:
     for _ in range(6):
         with suppress(NoAnswer):
             with suppress(NoAgent, Rejected):
-                _ask(domain, domain.name(), "guest-fsfreeze-thaw", {}, 3)
+                _ask(domain, domain.name(), "guest-fsfreeze-thaw", {}, SYNC_S)
             return
 
 
@@ -80,6 +103,7 @@ def _ask(domain: Any, vm: str, command: str, arguments: dict[str, Any], timeout_
     import libvirt_qemu
 
     lv, question = libvirt(), json.dumps({"execute": command, "arguments": arguments})
+    began_s = time.monotonic()
     try:
         return json.loads(libvirt_qemu.qemuAgentCommand(domain, question, timeout_s, 0))["return"]
     except lv.libvirtError as error:
@@ -95,4 +119,6 @@ def _ask(domain: Any, vm: str, command: str, arguments: dict[str, Any], timeout_
             raise
         if not has_agent(domain):
             raise NoAgent(f"{vm}: its guest runs no qemu-guest-agent") from None
-        raise NoAnswer(f"{vm}: its guest's agent does not answer: {error.get_error_message()}") from None
+        late = error.get_error_code() in (lv.VIR_ERR_AGENT_UNRESPONSIVE, _COMMAND_TIMEOUT)
+        text = f"{vm}: its guest's agent does not answer: {error.get_error_message()}"
+        raise NoAnswer(text, timed_out=late and time.monotonic() - began_s > SYNC_S / 2) from None

@@ -30,6 +30,7 @@ from lucos.actors.ports import (
     Perform,
     Performed,
     Ping,
+    Pinged,
     Ran,
     Reboot,
     RunCommand,
@@ -58,6 +59,7 @@ from lucos.hypervisors.guest_agent import GuestAgents
 from lucos.hypervisors.guest_channel import ask_guest, open_console
 from lucos.hypervisors.migration import Migrations
 from lucos.hypervisors.pace import MigrationProgress
+from lucos.hypervisors.pings import ping
 from lucos.hypervisors.saving import Savings
 from lucos.hypervisors.screens import open_screen
 from lucos.hypervisors.settings import HypervisorSettings
@@ -225,8 +227,8 @@ class LibvirtHypervisor:
                 self._spawn(self._migrations.abort(vm))
             case Sample(call_id=call_id):
                 self._spawn(self._sample(call_id, sender))
-            case Ping(call_id=call_id, vm=vm):
-                self._spawn(self._ping(call_id, vm, sender))
+            case Ping():
+                self._spawn(self._ping(message, sender))
             case Guard(call_id=call_id) | Curb(call_id=call_id):
                 heed(self._config.guard, message)
                 if call_id:
@@ -387,10 +389,15 @@ class LibvirtHypervisor:
         path = guest_socket(await self._call(vm, lambda d: d.xml(vm)))
         return await ask_guest(self._config.seen_from_here(path), vm, command, timeout_s)
 
-    async def _ping(self, call_id: int, vm: str, sender: str) -> None:
+    async def _ping(self, request: Ping, sender: str) -> None:
+        def excused() -> bool:
+            return request.vm in self._busy or bool(self._checkpoints.holder(request.vm))
+
+        answer = Pinged(request.call_id, True)
         with suppress(LucError):
-            alive = vm in self._checkpoints.stopped or bool(await self._ask(vm, "ping"))
-            self._deliver(sender, Performed(call_id, alive))
+            heard = answer if excused() else await ping(request, self._agents, self._config)
+            answer = answer if excused() else heard
+        self._deliver(sender, answer)
 
     async def console(self, vm: str) -> int:
         """An open file descriptor of the guest's serial line, raw, both ways; the caller closes it."""

@@ -13,6 +13,7 @@ from lucos.actors.keeping import Discard, Forget, Revert
 from lucos.actors.message import actor_of
 from lucos.actors.ports import (
     HYPERVISOR,
+    MINI_PORT,
     AbortMigration,
     Checkpoint,
     Curb,
@@ -24,6 +25,7 @@ from lucos.actors.ports import (
     Perform,
     Performed,
     Ping,
+    Pinged,
     Ran,
     Reboot,
     RunCommand,
@@ -123,8 +125,9 @@ class SimulatedHypervisor(Actor):
             case GiveBack(call_id=call_id, vm=vm):
                 self._attempt(call_id, sender, lambda: self._fleet.give_back(self.world.node, vm))
             case Ping(call_id=call_id, vm=vm):
-                if self._fleet.answers(self.world.node, vm):
-                    self.world.send(sender, Performed(call_id, True))
+                self.world.send(
+                    sender, Pinged(call_id, self._fleet.answers(self.world.node, vm), port=MINI_PORT)
+                )
             case Curb(call_id=call_id, until_s=until_s):
                 host = self._host
                 self._fleet.guard(host.name, min(until_s, host.guard_until_s), tuple(host.guarded))
