@@ -15,6 +15,8 @@ checks and forwards them. The tag is the name that older agents know.
 
 from __future__ import annotations
 
+from typing import Annotated, Literal
+
 import msgspec
 
 from lucos.actors.message import Message, Reminder
@@ -123,10 +125,23 @@ class Reboot(Message, frozen=True, tag="RebootVm"):
     hard: bool = False
 
 
+class FilePiece(msgspec.Struct, frozen=True):
+    """Read `count_bytes` of a file in a guest from `offset_bytes` on. Without them, append to the file."""
+
+    path: str
+    offset_bytes: Annotated[int, msgspec.Meta(ge=0)] = 0
+    count_bytes: Annotated[int, msgspec.Meta(ge=0, le=2**20)] = 0
+
+
+Shell = Literal["sh", "powershell", "any"]
+"""What a line is written for. `any` is PowerShell on Windows, and sh elsewhere."""
+
+
 class RunCommand(Message, frozen=True, tag="RunInVm"):
     """Run a shell line in a guest with `data` as input, or wait for the earlier command with that `pid`.
 
-    Answered by `Performed` with `ran` when the command ends, or after `for_s` at the latest.
+    Answered by `Performed` with `ran` when the command ends, or after `for_s` at the latest. With a
+    `piece` no line runs: `data` is appended to that file, or the output is what was read.
     """
 
     call_id: int
@@ -135,6 +150,8 @@ class RunCommand(Message, frozen=True, tag="RunInVm"):
     pid: int = 0
     for_s: float = 5.0
     data: bytes = b""
+    shell: Shell = "sh"
+    piece: FilePiece | None = None
 
 
 class SetSpec(Message, frozen=True, tag="Redescribe", omit_defaults=True):
