@@ -7,8 +7,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from lucos.agent.media import warn_of_firmware
+from lucos.agent.media import warn_of_firmware, with_memory
 from lucos.cli.render import working
+from lucos.environments.vefile import parse_ve
 from lucos.images.booting import BOTH
 from lucos.model import Event, Hardware, VmSpec
 
@@ -45,3 +46,24 @@ def test_one_warning_for_a_group(
     lines = capsys.readouterr().err.splitlines()
     assert len(lines) == bool(only)
     assert all(line.startswith("warning: shop.web1") and f"only by {only}" in line for line in lines)
+
+
+@pytest.mark.parametrize(
+    ("lines", "memory_mib"),
+    [
+        ('image = "debian"', 1024),
+        ('image = "debian"\nmemory_mib = 96', 96),
+        ('image = "debian"\nmemory_max_mib = 512', 512),
+        ('image = "debian"\nos = "windows"', 4096),
+        ('image = "windows"', 4096),
+        ('cdrom = "windows"\ndisk_gib = 64', 4096),
+        ('image = "mini"', 96),
+    ],
+)
+def test_the_image_decides_the_memory_that_a_file_leaves_open(lines: str, memory_mib: int) -> None:
+    async def check_image(name: str) -> dict[str, str]:
+        return {"mini": {"memory_min_mib": "80"}, "windows": {"clock": "local"}}.get(name, {})
+
+    vms = parse_ve(f'[ve]\nname = "shop"\n[[vm]]\nname = "a"\n{lines}').vms
+    (vm,) = asyncio.run(with_memory(SimpleNamespace(check_image=check_image), vms))
+    assert vm.memory_mib == memory_mib

@@ -6,10 +6,14 @@ import msgspec
 import pytest
 from ve_stories import Story, environment
 
+from lucos.environments.messages import ENVIRONMENTS, CheckpointVe, DeployFleet, RestoreVe
 from lucos.model import Constraint, Platform, Restart, VirtualEnvironment, VmSpec
+from lucos.model.fleet import Fleet, Rollout
+from lucos.resources.messages import HOST, SetDraining
 
 NEW = Platform(("EPYC", "EPYC-Rome", "Westmere"), "EPYC-Rome a1", "pc-i440fx-10.0", "kvm")
-OLD = Platform(("Haswell-noTSX-IBRS", "Westmere"), "Haswell b2", "pc-i440fx-9.2", "kvm")
+OLD = Platform(("EPYC", "Westmere"), "EPYC b2", "pc-i440fx-9.2", "kvm")
+XEON = Platform(("Haswell-noTSX-IBRS", "Westmere"), "Haswell c3", "pc-i440fx-10.0", "kvm")
 
 
 def show(story: Story, node: str, platform: Platform) -> None:
@@ -42,11 +46,11 @@ def shown(story: Story, vm: str) -> VmSpec:
 
 def test_a_vm_can_run_on_hosts_that_are_away_when_it_begins(mixed: Story) -> None:
     mixed.started("shop", "web")
-    assert (shown(mixed, "shop.web").cpu_model, shown(mixed, "shop.web").machine) == ("Westmere", OLD.machine)
+    assert (shown(mixed, "shop.web").cpu_model, shown(mixed, "shop.web").machine) == ("EPYC", OLD.machine)
     mixed.luc.simulation.nodes["h3"].crash()
     mixed.pass_time(60.0)
     mixed.started("late", "web")
-    assert shown(mixed, "late.web").cpu_model == "Westmere"
+    assert shown(mixed, "late.web").cpu_model == "EPYC"
     mixed.luc.simulation.nodes["h3"].start()
     mixed.pass_time(60.0)
     assert mixed.move("late.web", "h3").outcomes[0].ok
@@ -89,3 +93,83 @@ def test_a_vm_wakes_where_its_machine_is(story: Story) -> None:
     story.pass_time(30.0)
     assert not story.switch("resume", "shop", at=busy).error
     assert story.where("shop.web") == busy
+
+
+@pytest.fixture
+def vendors(story: Story) -> Story:
+    """h1 is from AMD, the others are from Intel."""
+    for node in story.luc.names:
+        show(story, node, NEW if node == "h1" else XEON)
+    story.pass_time(30.0)
+    return story
+
+
+def start_on_amd(story: Story, cpu_model: str = "", **what: object) -> None:
+    ve = environment("shop", "web", **what)
+    vms = tuple(msgspec.structs.replace(vm, cpu_model=cpu_model) for vm in ve.vms)
+    for draining in (True, False):
+        for node in ("h2", "h3"):
+            story.client.ask(node, HOST, lambda c, draining=draining: SetDraining(c, draining))
+        if draining:
+            assert not story.run(msgspec.structs.replace(ve, vms=vms)).error
+    assert story.where("shop.web") == "h1"
+
+
+def checkpoint(story: Story, *, memory: bool) -> None:
+    assert not story.client.ask("h2", ENVIRONMENTS, lambda c: CheckpointVe(c, "shop", memory=memory)).error
+
+
+def test_a_vm_never_moves_to_the_other_vendor(vendors: Story) -> None:
+    start_on_amd(vendors, "Westmere")  # which both have
+    refused = vendors.move("shop.web", "h2")
+    assert refused.error == "shop.web cannot move to h2, which lacks a processor from AMD"
+    vendors.client.ask("h1", HOST, lambda c: SetDraining(c, True))
+    vendors.pass_time(120.0)
+    assert vendors.where("shop.web") == "h1"
+    assert not [kind for kind in vendors.kinds("shop.web") if kind.startswith("migration")]
+
+
+def test_a_suspended_vm_waits_for_its_vendor_and_boots_anywhere(vendors: Story) -> None:
+    start_on_amd(vendors, restart=Restart.ON_FAILURE)
+    assert shown(vendors, "shop.web").cpu_model == "EPYC-Rome"
+    assert not vendors.switch("suspend", "shop").error
+    vendors.luc.crash_host("h1")
+    vendors.pass_time(30.0)
+    assert "h2 lacks a processor from AMD" in vendors.switch("resume", "shop", at="h2").hint
+    assert not vendors.manage("kill", "shop", at="h2").error
+    assert not vendors.switch("start", "shop", at="h2").error
+    assert shown(vendors, "shop.web").cpu_model == "Haswell-noTSX-IBRS"
+
+
+@pytest.mark.parametrize("cpu_model", ["", "Westmere"])
+def test_a_lost_vm_boots_when_no_host_suits_its_memory(vendors: Story, cpu_model: str) -> None:
+    start_on_amd(vendors, cpu_model, restart=Restart.ON_FAILURE)
+    checkpoint(vendors, memory=True)
+    vendors.luc.crash_host("h1")
+    vendors.until(lambda: vendors.where("shop.web") in ("h2", "h3"))
+    (lost,) = (event for event in vendors.luc.simulation.events if event.kind == "vm.lost")
+    assert "starts again from" in lost.text
+    assert shown(vendors, "shop.web").cpu_model == (cpu_model or "Haswell-noTSX-IBRS")
+
+
+@pytest.mark.parametrize("memory", [False, True])
+def test_only_a_checkpoint_with_memory_needs_its_vendor(vendors: Story, memory: bool) -> None:
+    start_on_amd(vendors)
+    checkpoint(vendors, memory=memory)
+    assert not vendors.manage("kill", "shop").error
+    vendors.luc.crash_host("h1")
+    vendors.pass_time(30.0)
+    answer = vendors.wait(vendors.client.tell("h2", ENVIRONMENTS, lambda c: RestoreVe(c, "shop", 1)))
+    assert ("lacks a processor from AMD" in answer.hint, bool(vendors.where("shop.web"))) == (
+        memory,
+        not memory,
+    )
+
+
+def test_clones_have_a_template_for_each_vendor(vendors: Story) -> None:
+    fleet = Fleet(environment("many", *"abcdef"), Rollout(start="clone"))
+    answer = vendors.wait(vendors.client.tell("h1", ENVIRONMENTS, lambda c: DeployFleet(c, fleet)))
+    assert [(outcome.ok, outcome.note) for outcome in answer.outcomes] == [(True, "")] * 6
+    booted = [vm.id for vm in fleet.ve.vms if shown(vendors, vm.id).cpu_model]  # simulated clones name none
+    assert sorted(vendors.where(vm) == "h1" for vm in booted) == [False, True]
+    assert len({shown(vendors, vm.id).uuid for vm in fleet.ve.vms}) == 6

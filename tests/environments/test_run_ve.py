@@ -3,14 +3,19 @@
 from __future__ import annotations
 
 import pytest
+from msgspec.structs import replace
 from ve_stories import Story, environment
 
 from lucos.actors import node_of
 from lucos.actors.ports import Record
 from lucos.environments.messages import ENVIRONMENTS, ManageVms
 from lucos.errors import InputError
-from lucos.model import Constraint, Kill, Migrate, Resources, VeState
+from lucos.model import Constraint, Kill, Migrate, Resources, VeState, VmSpec
 from lucos.resources.messages import HOST, Execute, Reserve, SetDraining
+
+
+def as_asked(vms: tuple[VmSpec, ...]) -> tuple[VmSpec, ...]:
+    return tuple(replace(vm, uuid="") for vm in vms)
 
 
 def test_a_ve_runs_where_its_rules_want_it_and_is_recorded(story: Story) -> None:
@@ -26,7 +31,7 @@ def test_a_ve_runs_where_its_rules_want_it_and_is_recorded(story: Story) -> None
     assert story.where("shop.db") == "h3"
     assert story.where("shop.web1") != story.where("shop.web2")
     (record,) = story.records.values()
-    assert (record.name, record.state, record.vms) == ("shop", VeState.RUNNING, ve.vms)
+    assert (record.name, record.state, as_asked(record.vms)) == ("shop", VeState.RUNNING, ve.vms)
     assert story.kinds("shop") == ["ve.submitted", "ve.running"]
 
 
@@ -57,7 +62,7 @@ def test_of_two_that_want_a_name_at_the_same_instant_one_gets_it(seed: int) -> N
     assert sorted(answer.kind for answer in answers) == ["", "AlreadyExists"]
     winner = one if not answers[0].error else two
     assert sorted(story.luc.fleet.running()) == [vm.id for vm in winner.vms]
-    assert story.records["ve/shop"].vms == winner.vms
+    assert as_asked(story.records["ve/shop"].vms) == winner.vms
     story.check()
 
 

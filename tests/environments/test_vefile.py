@@ -44,8 +44,8 @@ def test_fields_and_defaults() -> None:
     spread = Constraint("spread", ("shop.web1", "shop.web2", "shop.db"), continuous=False)
     assert ve.constraints == (ban, spread)
     assert ve.vms == (
-        VmSpec("shop.web1", "shop", "mini", constraints=(ban, spread)),
-        VmSpec("shop.web2", "shop", "mini", constraints=(spread,)),
+        VmSpec("shop.web1", "shop", "mini", constraints=(ban, spread), unset=("memory_mib",)),
+        VmSpec("shop.web2", "shop", "mini", constraints=(spread,), unset=("memory_mib",)),
         VmSpec("shop.db", "shop", "big", 2, 128, "tick+cpu:5", (spread,), disk_gib=40),
     )
 

@@ -56,4 +56,4 @@ class SimulatedAgent(agent.SimulatedAgent):
             self.luc.fleet.checkpoints.check(name)
         elif name not in ("mini", "iso"):
             raise UnknownObject(f"there is no image {name}")
-        return {"cd": "yes"} if name == "iso" else {}
+        return {"cd": "yes"} if name == "iso" else {"memory_min_mib": "80"}

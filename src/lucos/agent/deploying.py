@@ -19,8 +19,7 @@ DEPLOY_S = 7 * 86_400.0
 
 class FleetOperations(Operations):
     async def deploy(self, request: requests.Deploy, emit: Emit) -> list[Outcome]:
-        ve = with_host_seed(request.fleet.ve)
-        await self._check(ve, emit)
+        ve = await self._checked(with_host_seed(request.fleet.ve), emit)
         question = partial(DeployFleet, fleet=Fleet(ve, request.fleet.rollout))
         try:
             return await self._managed(emit, question, DEPLOY_S, {ve.name})

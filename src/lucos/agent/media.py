@@ -1,4 +1,4 @@
-"""Checks that VMs' images exist, are of the right kind (disk or CD), and can boot."""
+"""Checks that VMs' images exist, are of the right kind (disk or CD), and can boot. Sizes VMs by them."""
 
 from __future__ import annotations
 
@@ -6,12 +6,34 @@ import shlex
 import time
 from collections.abc import Sequence
 
+from msgspec.structs import replace
+
 from lucos.agent.asking import Emit
 from lucos.agent.parts import Parts
 from lucos.agent.protocol import WARNING
 from lucos.errors import InputError, UnknownObject
 from lucos.images.booting import CD, lacks_loader
 from lucos.model import Event, VmSpec
+from lucos.model.vmfields import SMALL_MIB
+
+USUAL_MIB, WINDOWS_MIB = 1024, 4096
+
+
+async def with_memory(agent: Parts, vms: Sequence[VmSpec]) -> tuple[VmSpec, ...]:
+    """Give each VM whose file names no memory as much as suits its image, or its CD if it has none."""
+    # A program may have changed the size since it read the file.
+    vms = [vm if vm.memory_mib == SMALL_MIB else replace(vm, unset=()) for vm in vms]
+    media = {vm.id: vm.image or next(iter(vm.cdroms), "") for vm in vms if "memory_mib" in vm.unset}
+    about = {image: await agent.check_image(image) if image else {} for image in {*media.values()}}
+    return tuple(_sized(vm, about[media[vm.id]]) if vm.id in media else vm for vm in vms)
+
+
+def _sized(vm: VmSpec, about: dict[str, str]) -> VmSpec:
+    if "memory_min_mib" in about:  # the mini image, and those that were made of it
+        memory_mib = max(SMALL_MIB, int(about["memory_min_mib"]))
+    else:
+        memory_mib = WINDOWS_MIB if vm.hardware.settled(about).os == "windows" else USUAL_MIB
+    return replace(vm, memory_mib=min(memory_mib, vm.memory_max_mib or memory_mib))
 
 
 async def check_images(agent: Parts, vms: Sequence[VmSpec]) -> None:

@@ -10,6 +10,7 @@ from functools import partial
 from typing import Any
 
 import msgspec
+from msgspec.structs import replace
 
 import lucos
 from lucos.actors import address
@@ -19,7 +20,7 @@ from lucos.agent.asking import SURVEY_TIMEOUT_S, Emit, documents_of, explained, 
 from lucos.agent.description import AGENT, Describe, Description
 from lucos.agent.executing import run_in_guests
 from lucos.agent.history import tell_events
-from lucos.agent.media import check_images, warn_of_firmware
+from lucos.agent.media import check_images, warn_of_firmware, with_memory
 from lucos.agent.moving import MIGRATION_S, tell_progress
 from lucos.agent.parts import Parts
 from lucos.agent.protocol import Finding, GuestRan, Info, NodeRow, Outcome, VeRow, VmRow
@@ -188,16 +189,14 @@ class Operations:
         return list(answer.outcomes)
 
     async def run(self, request: requests.Run, emit: Emit) -> VeRow:
-        ve = with_host_seed(request.ve)
-        await self._check(ve, emit)
+        ve = await self._checked(with_host_seed(request.ve), emit)
         about = {ve.name, f"{ve.name}.*"}
         outcomes = await self._managed(emit, lambda c: RunVe(c, ve), request.timeout_s, about)
         nodes = tuple(sorted({o.node for o in outcomes}))
         return VeRow(ve.name, "running", len(ve.vms), len(outcomes), nodes)
 
     async def plan(self, request: requests.Plan, emit: Emit) -> Proposal:
-        await self._check(request.ve, emit)
-        question = partial(PlanVe, ve=request.ve)
+        question = partial(PlanVe, ve=request.ve and await self._checked(request.ve, emit))
         answer = await self._agent.runtime.ask(ENVIRONMENTS, question, SURVEY_TIMEOUT_S + SOLVE_TIMEOUT_S)
         assert isinstance(answer, Planned)
         if answer.proposal is None:
@@ -205,18 +204,17 @@ class Operations:
         return answer.proposal
 
     async def apply(self, request: requests.Apply, emit: Emit) -> list[Outcome]:
-        ve, plan = with_host_seed(request.ve), request.plan
-        await self._check(ve)
+        ve, plan = await self._checked(with_host_seed(request.ve)), request.plan
         about = {ve.name, f"{ve.name}.*", *(step.action.vm for step in plan.actions)}
         return await self._managed(emit, lambda c: ApplyVe(c, ve, plan), request.timeout_s, about)
 
-    async def _check(self, ve: VirtualEnvironment | None, emit: Emit | None = None) -> None:
-        """Raise if an image of the VE is missing, or a batch job has its name."""
-        if ve:
-            await check_images(self._agent, ve.vms)
-            await self._check_name(ve.name)
-            if emit:
-                await warn_of_firmware(self._agent, ve.vms, emit)
+    async def _checked(self, ve: VirtualEnvironment, emit: Emit | None = None) -> VirtualEnvironment:
+        """The VE with its VMs' memory. Raises if an image is missing, or a batch job has its name."""
+        await check_images(self._agent, ve.vms)
+        await self._check_name(ve.name)
+        if emit:
+            await warn_of_firmware(self._agent, ve.vms, emit)
+        return replace(ve, vms=await with_memory(self._agent, ve.vms))
 
     async def _check_name(self, ve: str) -> None:
         if vjob := spelled(ve, await vjobs_of(self._agent)):

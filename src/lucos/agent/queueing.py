@@ -6,8 +6,9 @@ import asyncio
 import io
 import secrets
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
+from itertools import islice
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
@@ -15,12 +16,13 @@ from msgspec.structs import replace
 from lucos.actors import Message
 from lucos.agent import requests
 from lucos.agent.asking import explained, survey_of
-from lucos.agent.media import check_images
+from lucos.agent.media import check_images, with_memory
 from lucos.environments.jobnetworks import AddressVjobs, VjobsAddressed
+from lucos.environments.machines import with_board
 from lucos.environments.messages import ENVIRONMENTS
 from lucos.environments.survey import check_placeable, find_ve, unknown
 from lucos.errors import AlreadyExists, Refused, UnknownObject
-from lucos.model import VirtualEnvironment, VjobRow
+from lucos.model import VirtualEnvironment, Vjob, VjobRow
 from lucos.model.vjob import INPUT_BYTES_MAX, PIECE_BYTES, VJOBS_MAX, meant_by
 from lucos.plain import counted
 from lucos.resources.messages import SCHEDULER
@@ -54,10 +56,7 @@ class QueueOperations:
             raise Refused(f"the queue has room for {VJOBS_MAX} vjobs", hint="luc queue ls lists the jobs")
         if not request.vjobs:
             return []
-        vjobs = tuple(
-            replace(vjob, time_s=time.time(), key=secrets.token_hex(8) if vjob.command else "")
-            for vjob in request.vjobs
-        )
+        vjobs = await self._completed(request.vjobs)
         arrays: set[str] = set()
         survey = await survey_of(self._agent)
         nodes = [snapshot.node for snapshot in survey.snapshots.values()]
@@ -70,7 +69,6 @@ class QueueOperations:
             arrays.add(vjob.array)
             rules = dict.fromkeys(rule for vm in vjob.vms for rule in vm.constraints)
             check_placeable(survey, VirtualEnvironment(vjob.name, vjob.vms, tuple(rules)))
-            await check_images(self._agent, vjob.vms)
             if never_fits(vjob, nodes):
                 memory_mib = sum(vm.memory_mib for vm in vjob.vms)
                 raise Refused(
@@ -87,6 +85,22 @@ class QueueOperations:
                 raise await explained(self._agent, answer.kind, answer.error, answer.hint)
             vjobs = answer.vjobs
         return await self._ask(partial(SubmitVjob, vjob=vjobs[0], more=vjobs[1:]))
+
+    async def _completed(self, vjobs: Sequence[Vjob]) -> tuple[Vjob, ...]:
+        """The jobs with what their files leave to the agent. Raises if an image is missing."""
+        asked = [vm for vjob in vjobs for vm in vjob.vms]
+        await check_images(self._agent, asked)
+        seed = secrets.randbits(64)
+        vms = (with_board(vm, seed) for vm in await with_memory(self._agent, asked))
+        return tuple(
+            replace(
+                vjob,
+                vms=tuple(islice(vms, len(vjob.vms))),
+                time_s=time.time(),
+                key=secrets.token_hex(8) if vjob.command else "",
+            )
+            for vjob in vjobs
+        )
 
     async def history(self, request: requests.History) -> list[VjobRow]:
         rows = await self._ask(partial(ListVjobs, ended=True))

@@ -24,14 +24,14 @@ _KEYS = ("id_ed25519.pub", "id_ecdsa.pub", "id_rsa.pub", "authorized_keys")
     epilog=examples(
         "luc launch debian web --cpu 2 --memory 2g --disk 20g --publish 443:8443",
         "luc launch debian files --lan office",
-        "luc launch mini try --memory 96m",
+        "luc launch mini try",
     )
 )
 def launch(
     image: Annotated[str, typer.Argument(help="The image: luc image ls lists them.")],
     name: Annotated[str, typer.Argument(help="The VM's name.")],
     cpu: Annotated[int, typer.Option(min=1, help="Virtual CPUs.")] = 1,
-    memory: Annotated[str, typer.Option(help="Such as 512m or 2g.")] = "1g",
+    memory: Annotated[str, typer.Option(help="Such as 512m or 2g. Default: as suits the image.")] = "",
     disk: Annotated[str, typer.Option(help="Such as 20g. Default: the size of the image.")] = "",
     publish: Annotated[
         list[str] | None,
@@ -49,7 +49,8 @@ def launch(
     """
     from lucos.environments.vefile import parse_ve
 
-    memory_mib, disk_mib = mib_of(memory, "--memory"), mib_of(disk, "--disk") if disk else 0
+    memory_mib = mib_of(memory, "--memory") if memory else None
+    disk_mib = mib_of(disk, "--disk") if disk else 0
     keys = _own_keys()
     disk_gib = -(-disk_mib // 1024)
     vm: Rows = {"cpu": cpu, "memory_mib": memory_mib, "disk_gib": disk_gib or None, "lan": lan or None}

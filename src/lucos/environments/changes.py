@@ -18,6 +18,7 @@ from lucos.environments.differences import Difference, difference
 from lucos.environments.diskclaims import has_disks, let_go
 from lucos.environments.disks import discard
 from lucos.environments.luc import Luc, check_answers, outcome_of
+from lucos.environments.machines import keep_memory, with_boards
 from lucos.environments.messages import ApplyVe, PlanVe, Surveyed
 from lucos.environments.placing import (
     Pose,
@@ -75,7 +76,7 @@ async def _propose(luc: Luc, request: PlanVe, survey: Surveyed) -> Proposal:
         rules = tuple(dict.fromkeys(rule for ve in survey.ves for rule in ve.constraints))
         pose, what = partial(_repair, rules), "the violations cannot be ended"
     else:
-        ve = keep_addresses(survey, with_rules(ve))
+        ve = keep_addresses(survey, keep_memory(survey, with_rules(ve)))
         change = _checked_difference(survey, ve)
         pose, what = partial(change_problem, ve=ve, removed=change.removed), f"{ve.name} cannot be placed"
     answer, problem = await ask_solver(luc.calls, survey, pose, ve)
@@ -113,14 +114,14 @@ async def apply(luc: Luc, request: ApplyVe) -> tuple[Outcome, ...]:
     # The plan has chosen its hosts. Others matter only for the rules of other VEs whose VMs it moves.
     foreign = any(ve_of(step.action.vm) != request.ve.name for step in request.plan.actions)
     survey = await luc.survey_for(request.ve, hosts, room=foreign)
-    ve = await give_addresses(luc, survey, with_rules(request.ve))
+    ve = await give_addresses(luc, survey, keep_memory(survey, with_rules(request.ve)))
     await check_range(luc, survey, ve)
     change = _checked_difference(survey, ve)
     _check_plan(request.plan, change_problem(survey, ve, change.removed))
     known = find_ve(survey, ve.name)
     life = known.life if known else luc.calls.number()
     restored, sleep = (known.restored, known.sleep) if known else (0, 0)
-    ve = replace(ve, life=life, restored=restored, sleep=sleep)
+    ve = with_boards(survey, replace(ve, life=life, restored=restored, sleep=sleep), luc.calls.number())
     # During the change the record lists both old and new VMs, so every running VM is on record.
     leaving = tuple(spec for vm, spec in change.before.items() if vm in change.removed)
     goal = replace(ve, vms=(*ve.vms, *leaving), state=_state(known), settled=False, leaving=change.removed)

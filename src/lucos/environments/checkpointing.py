@@ -16,8 +16,9 @@ from lucos.actors import Message, address
 from lucos.actors.ports import FREEZE_S, Checkpoint, Hold, LetGo
 from lucos.environments.checkpoints import choose, forget, next_number, read, surplus, write
 from lucos.environments.luc import Luc, check_answers
+from lucos.environments.machines import with_machines
 from lucos.environments.messages import CheckpointVe, RemoveCheckpoint
-from lucos.environments.survey import find_ve, locations, resolve_ve, with_machines
+from lucos.environments.survey import find_ve, locations, resolve_ve
 from lucos.errors import LucError, OperationFailed, Refused, from_wire
 from lucos.model import Outcome, VeCheckpoint, VeState, VirtualEnvironment
 from lucos.plain import counted

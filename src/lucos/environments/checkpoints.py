@@ -56,13 +56,15 @@ def next_number(found: tuple[VeCheckpoint, ...]) -> int:
 class Origins(NamedTuple):
     """The image from which each VM restarts. VMs in `memory` resume from saved memory.
 
-    Those in `asleep` were suspended and have not run since. `data` has the versions of the data disks.
+    Those in `asleep` were suspended and have not run since. `data` has the versions of the data disks, and
+    `saved` each VM as it ran then.
     """
 
     images: dict[str, str]
     memory: frozenset[str] = frozenset()
     asleep: frozenset[str] = frozenset()
     data: Mapping[str, str] = {}
+    saved: Mapping[str, VmSpec] = {}
 
 
 def last_with_each(found: Sequence[VeCheckpoint], ve: VirtualEnvironment) -> dict[str, VeCheckpoint]:
@@ -103,7 +105,8 @@ async def newest(calls: Calls, ve: VirtualEnvironment) -> Origins:
             asleep = frozenset(vm for vm, checkpoint in whole.items() if _of_sleep(checkpoint, ve))
             had = ((disk.kept, last[vm.id].disks) for vm in ve.vms if vm.id in last for disk in vm.disks)
             data = {image: versions[image] for image, versions in had if image in versions}
-            return Origins(images, memory | asleep, asleep, data)
+            saved = {vm.id: vm for each in found for vm in each.ve.vms if last.get(vm.id) is each}
+            return Origins(images, memory | asleep, asleep, data, saved)
     raise Unreachable(f"other checkpoints of {ve.name} keep getting in the way", hint="try again")
 
 

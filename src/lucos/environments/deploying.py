@@ -15,6 +15,7 @@ from lucos.environments.addressing import give_addresses
 from lucos.environments.diskclaims import claim
 from lucos.environments.disks import DISCARD_S
 from lucos.environments.luc import Luc
+from lucos.environments.machines import keep_memory, with_boards
 from lucos.environments.messages import DeployFleet, Surveyed
 from lucos.environments.placing import solution_of, start_problem, with_rules
 from lucos.environments.published import publish
@@ -57,6 +58,7 @@ async def _deploy(luc: Luc, fleet: Fleet) -> tuple[Outcome, ...]:
     if find_ve(survey, ve.name):
         hint = f"luc rm {ve.name} removes it, luc start {ve.name} starts its VMs that are off"
         raise AlreadyExists(f"a VE called {ve.name} exists already", hint=hint)
+    ve = with_boards(survey, keep_memory(survey, ve), ve.life)
     check_placeable(survey, ve)
     if not overbooking(ve.constraints):
         free = (s.node.capacity - s.reserved - holding(s.instances) for s in survey.snapshots.values())
@@ -101,7 +103,7 @@ async def _rounds(
     luc: Luc, survey: Surveyed, ve: VirtualEnvironment, rolling: Rolling, where: dict[str, str]
 ) -> None:
     for number in range(1, ROUNDS + 1):
-        await rolling.roll(where, {node: s.node.capacity.cpu_pct for node, s in survey.snapshots.items()})
+        await rolling.roll(where, {node: s.node for node, s in survey.snapshots.items()})
         survey = await luc.look()
         running = locations(survey)
         for vm, node in [(o.vm, o.node) for o in rolling.up.values()]:

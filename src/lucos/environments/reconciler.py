@@ -29,6 +29,7 @@ from lucos.actors.ports import (
     Subscribe,
     Warm,
 )
+from lucos.environments.machines import record_boards
 from lucos.environments.messages import (
     ENVIRONMENTS,
     CheckpointVe,
@@ -123,6 +124,8 @@ class Reconciler(Actor):
                 elif detail == SWITCHED_OFF and not (spec.fresh or spec.adopted):
                     off = partial(ManageVms, verb="shutdown", target=vm)
                     self._calls.ask(ENVIRONMENTS, off, SWITCH_TIMEOUT_S, lambda _answer: None)
+            case DomainChanged(change="arrived", spec=spec) if spec:
+                perform(record_boards(self._calls, [spec]))
             case VmEnded():
                 self._look_in(ATTEND_S, new=True)
             case HostLost(node=node):

@@ -15,6 +15,7 @@ from lucos.environments.addressing import check_range
 from lucos.environments.checkpoints import choose, has_all_disks, read
 from lucos.environments.diskclaims import DiskRecord, claim, has_disks, let_go, read_disks
 from lucos.environments.luc import Luc
+from lucos.environments.machines import cold, with_boards
 from lucos.environments.messages import RestoreVe
 from lucos.environments.placing import solution_of, start_problem
 from lucos.environments.published import publish
@@ -41,6 +42,9 @@ async def restore(luc: Luc, request: RestoreVe) -> tuple[Outcome, ...]:
         check_still(survey, name)
         disks = await read_disks(luc) if has_disks(checkpoint.ve) else {}
         ve = _as_it_was(checkpoint, disks, life=luc.calls.number())
+        woken = {vm.id for vm in ve.vms if checkpoint.memory and has_all_disks(checkpoint, vm)}
+        ve = replace(ve, vms=tuple(vm if vm.id in woken else cold(vm) for vm in ve.vms))
+        ve = with_boards(survey, ve, ve.life)
         await check_range(luc, survey, ve)
         posed = await luc.placer.place(without(survey, ending), partial(start_problem, ve=ve), ve)
         plan = solution_of(*posed, f"{name} cannot be placed").plan
@@ -74,9 +78,7 @@ async def restore(luc: Luc, request: RestoreVe) -> tuple[Outcome, ...]:
         luc.world.emit("ve.restoring", name, f"to checkpoint {checkpoint.number}")
         await end_vms(luc, ending, "its VE is restored")
         await overwrite(luc.calls, ve, GOES_ON)
-        starts = starts_of(
-            plan, {vm.id for vm in ve.vms if checkpoint.memory and has_all_disks(checkpoint, vm)}
-        )
+        starts = starts_of(plan, woken)
         lost = {vm.id for vm in missing}
         outcomes, _ = await bring_about(
             luc, ve, go_on_plan({}, starts), checkpoint.disks, whole=True, lost=lost

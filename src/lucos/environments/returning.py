@@ -9,9 +9,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 from functools import partial
 
-from lucos.actors import Calls
+from lucos.actors import Calls, perform
 from lucos.actors.ports import HYPERVISOR, Sample, Sampled
 from lucos.environments.luc import Luc, outcome_of
+from lucos.environments.machines import record_boards
 from lucos.environments.messages import ENVIRONMENTS, Managed, WakeVms
 from lucos.environments.survey import find_ve
 from lucos.errors import Refused
@@ -34,6 +35,7 @@ async def resume_own_vms(calls: Calls) -> None:
         reading: Sampled | None = await calls.reply(HYPERVISOR, Sample, TIMEOUT_S)
         if reading is None or reading.error:
             continue
+        perform(record_boards(calls, [sample.spec for sample in reading.vms]))
         by_ve: dict[str, list[str]] = {}
         for sample in reading.vms:
             if sample.state is VmState.SLEEPING:

@@ -28,7 +28,7 @@ from lucos.errors import (
     Unreachable,
     from_wire,
 )
-from lucos.model import Boot, Kill, Outcome, Resume, VmSpec, VmState
+from lucos.model import Boot, Kill, Node, Outcome, Resume, VmSpec, VmState
 from lucos.model.fleet import Fleet
 from lucos.resources import claims
 from lucos.resources.execution import AGAIN_S
@@ -70,6 +70,7 @@ class Rolling:
         self._specs = {vm.id: vm for vm in fleet.ve.vms}
         self._queues: dict[str, deque[str]] = {}
         self._where: dict[str, str] = {}
+        self._vendors: dict[str, str] = {}  # by host
         self._since_s: dict[str, dict[str, float]] = {}  # host -> starting VM -> start time
         self._took_s: dict[str, deque[float]] = {}  # host -> durations of recent starts
         self._slowest_s: dict[str, float] = {}  # by image
@@ -102,14 +103,15 @@ class Rolling:
             left_s = max(left_s, *ends_s)
         return left_s
 
-    async def roll(self, where: Mapping[str, str], cpu_pct: Mapping[str, float]) -> None:
-        """Try to start each VM once, on its host in `where`. `cpu_pct` is each host's CPU."""
+    async def roll(self, where: Mapping[str, str], nodes: Mapping[str, Node]) -> None:
+        """Try to start each VM once, on its host in `where`."""
         self._where = dict(where)
+        self._vendors = {name: node.platform.vendor for name, node in nodes.items()}
         left = dict(where)
         if self._rollout.start == "clone":
             kinds: dict[VmSpec, list[str]] = {}
             for vm in where:
-                kinds.setdefault(_kind(self._specs[vm]), []).append(vm)
+                kinds.setdefault(self._kind(vm), []).append(vm)
             for kind, vms in kinds.items():
                 if kind not in self.templates and len(vms) > 1:
                     await self._try(vms[0], template=True)
@@ -118,7 +120,10 @@ class Rolling:
         self._queues = {}
         for vm, node in left.items():
             self._queues.setdefault(node, deque()).append(vm)
-        slots = {node: self._rollout.at_once or ceil(cpu_pct[node] / 100) or 1 for node in self._queues}
+        slots = {
+            node: self._rollout.at_once or ceil(nodes[node].capacity.cpu_pct / 100) or 1
+            for node in self._queues
+        }
         await _together([self._work(node) for node, count in slots.items() for _ in range(count)])
 
     async def _work(self, node: str) -> None:
@@ -131,7 +136,7 @@ class Rolling:
     async def _try(self, vm: str, *, template: bool = False) -> None:
         node, spec = self._where[vm], self._specs[vm]
         began_s = self._since_s.setdefault(node, {})[vm] = self._now_s()
-        image = self.templates.get(_kind(spec), "") if self.templates else ""
+        image = self.templates.get(self._kind(vm), "") if self.templates else ""
         action = Resume(vm, node) if image else Boot(vm, node)
         order = partial(Execute, action=action, cause=CAUSE, spec=spec, image=image)
         exists = False
@@ -223,7 +228,7 @@ class Rolling:
         await self._ask(vm, partial(Hold, vm=vm, hold=hold, for_s=READY_S, freeze=False))
         await self._ask(vm, partial(Hold, vm=vm, hold=hold, for_s=READY_S, still=True))
         kept = await self._ask(vm, partial(Checkpoint, vm=vm, hold=hold, memory=True))
-        self.templates[_kind(spec)] = f"{vm}@{kept.version}"
+        self.templates[self._kind(vm)] = f"{vm}@{kept.version}"
 
     async def _end(self, vm: str) -> None:
         """Kill a failed VM. It stays `unsure` until its host confirms, so a retry never runs it twice."""
@@ -246,10 +251,10 @@ class Rolling:
             del self.unsure[vm]
             return
 
-
-def _kind(spec: VmSpec) -> VmSpec:
-    """The part of a spec that must match for VMs to share a memory template."""
-    return msgspec.structs.replace(spec, id="", interface=None, constraints=())
+    def _kind(self, vm: str) -> VmSpec:
+        """The part of a spec that must match for VMs to share a memory template."""
+        spec, vendor = self._specs[vm], self._vendors.get(self._where[vm], "")
+        return msgspec.structs.replace(spec, id="", interface=None, constraints=(), uuid="", vendor=vendor)
 
 
 async def _together(conversations: Sequence[Coroutine[Any, Any, None]]) -> None:

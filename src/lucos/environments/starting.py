@@ -12,6 +12,7 @@ from lucos.environments.addressing import check_range, give_addresses
 from lucos.environments.differences import check_disks
 from lucos.environments.diskclaims import claim, has_disks, let_go
 from lucos.environments.luc import Luc
+from lucos.environments.machines import keep_memory, with_boards
 from lucos.environments.messages import RunVe, Surveyed, SwitchVe
 from lucos.environments.placing import solution_of, start_problem, with_rules
 from lucos.environments.published import publish, unpublish
@@ -32,6 +33,7 @@ PLACEMENTS_MAX = 3
 async def run(luc: Luc, request: RunVe) -> tuple[Outcome, ...]:
     survey = await _look_for(luc, request.ve)
     ve = replace(with_rules(request.ve), life=luc.calls.number())
+    ve = with_boards(survey, keep_memory(survey, ve), ve.life)
     if known := find_ve(survey, ve.name):
         if known.state is VeState.STOPPED:
             return await _start_again(luc, survey, known, ve)

@@ -69,15 +69,6 @@ def resolve_ve(survey: Surveyed, name: str) -> VirtualEnvironment:
     raise unknown("VE", name, (ve.name for ve in survey.ves))
 
 
-def with_machines(survey: Surveyed, ve: VirtualEnvironment) -> VirtualEnvironment:
-    """The VE with the CPU models and machine types that its VMs run with. Saved memory needs the same."""
-    running = {vm: instance.spec for vm, instance in instances_of(survey, ve.name).items()}
-    pairs = ((vm, running.get(vm.id, vm)) for vm in ve.vms)
-    return replace(
-        ve, vms=tuple(replace(vm, cpu_model=now.cpu_model, machine=now.machine) for vm, now in pairs)
-    )
-
-
 def known_vms(survey: Surveyed) -> list[str]:
     recorded = [vm.id for ve in survey.ves for vm in ve.vms]
     return list(dict.fromkeys([*recorded, *locations(survey)]))
@@ -183,9 +174,9 @@ def check_move(survey: Surveyed, vm: str, node: str) -> None:
         raise unknown("node", node, survey.snapshots)
     here, there = survey.snapshots[host_of(survey, vm)], survey.snapshots[node].node
     spec = next(instance.spec for instance in here.instances if instance.spec.id == vm)
-    processor = here.node.platform.processor
-    if why := there.platform.lacks(spec.cpu_model, spec.machine, processor, spec.lan_names):
-        hint = "a VM keeps its machine and its LAN until it is stopped"
+    own = here.node.platform
+    if why := there.platform.lacks(spec.cpu_model, spec.machine, own.processor, spec.lan_names, own.vendor):
+        hint = f"a VM keeps its processor, machine and LAN until it is stopped: luc stop {vm}"
         raise Refused(f"{vm} cannot move to {node}, which lacks {why}", hint=hint)
 
 

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from lucos.actors.ports import LAST, LEFT
 from lucos.environments.checkpointing import make_checkpoint
 from lucos.environments.luc import Luc
+from lucos.environments.machines import with_machines
 from lucos.environments.messages import CheckpointVe, Surveyed, SwitchVe
 from lucos.environments.records import amend, overwrite
 from lucos.environments.survey import (
@@ -20,7 +21,6 @@ from lucos.environments.survey import (
     check_still,
     instances_of,
     resolve_ve,
-    with_machines,
 )
 from lucos.environments.waking import Waking
 from lucos.errors import LucError, OperationFailed, Refused
@@ -72,6 +72,7 @@ async def switch(luc: Luc, request: SwitchVe) -> tuple[Outcome, ...]:
         if _WANTED[ve.state] is VmState.RUNNING:
             waking = Waking(luc, ve, survey, here, request)
             plan = await waking.plan(lost)
+            ve = waking.as_placed()
             images, whole = waking.images | waking.data, whole and waking.whole
             if LEFT in images.values():
                 # Start a new life: earlier checkpoints are older than the disks that the VMs boot from.

@@ -47,7 +47,7 @@ from lucos.model.fleet import Fleet, Rollout
 from lucos.model.hardware import CD_DRIVES
 from lucos.model.limits import Limits
 from lucos.model.names import NAME_MAX, VE_NAME_RULE, VeName, VmName, host_name, is_ve_name
-from lucos.model.vmfields import VmTable
+from lucos.model.vmfields import SMALL_MIB, VmTable
 from lucos.model.workload import check_workload
 from lucos.plasma import Source, compile_script, format_script
 from lucos.texts import parse_toml, read_text
@@ -239,6 +239,7 @@ def _described(content: _File, places: Places, text: str, file: str, reading: Re
                 cards=tuple(cards.further.get(full, ())),
                 limits=Limits(*msgspec.structs.astuple(group.limits)),
                 uuid=group.uuid.lower(),
+                unset=() if group.memory_mib else ("memory_mib",),
                 **group.spec_fields(),
             )
         )
@@ -391,7 +392,8 @@ def _vm_names(groups: list[_Group], places: Places) -> dict[str, int]:
         except InputError as error:
             raise places.error(error.message, "vm", number, "workload", hint=error.hint) from None
         for field, maximum in (("cpu", "cpu_max"), ("memory_mib", "memory_max_mib")):
-            if (amount := getattr(group, field)) > (most := getattr(group, maximum) or amount):
+            amount = getattr(group, field) or SMALL_MIB
+            if amount > (most := getattr(group, maximum) or amount):
                 raise places.error(f"{field} {amount} is more than {maximum} {most}", "vm", number, field)
         if group.uuid and (group.count or 1) > 1:
             raise places.error(f"{group.count} VMs cannot share a UUID", "vm", number, "uuid")

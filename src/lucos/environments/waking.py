@@ -11,6 +11,7 @@ from lucos.actors.ports import LAST, LEFT
 from lucos.environments.checkpoints import Origins, newest
 from lucos.environments.disks import said
 from lucos.environments.luc import Luc, check_answers
+from lucos.environments.machines import cold, with_board, with_machine_of
 from lucos.environments.messages import Surveyed, SwitchVe
 from lucos.environments.placing import Posed, solution_of, wake_problem
 from lucos.environments.survey import without
@@ -27,6 +28,7 @@ from lucos.model import (
     Unpause,
     VeState,
     VirtualEnvironment,
+    VmSpec,
     VmState,
 )
 from lucos.model.durability import HOST, REPLICATED
@@ -61,6 +63,8 @@ class Waking:
         self._request = request
         self._suspended = _those(here, VmState.SLEEPING)
         self._with_memory: frozenset[str] = frozenset()  # VMs of `images` that resume saved memory
+        self._saved: dict[str, VmSpec] = {}
+        self._seed = luc.calls.number()
         self._leaving: dict[str, str] | None = None  # VMs that resume elsewhere -> present host
 
     async def plan(self, lost: Sequence[str]) -> Plan:
@@ -87,6 +91,29 @@ class Waking:
         await end_vms(self._luc, leaving, "it goes on elsewhere")
         return go_on_plan(paused, starts)
 
+    def as_placed(self) -> VirtualEnvironment:
+        """The VE with the machines that its VMs need for the way in which they start."""
+
+        def fitted(vm: VmSpec) -> VmSpec:
+            if vm.id not in self.images:
+                return vm
+            if vm.id in self._with_memory:
+                return with_machine_of(self._saved[vm.id], vm)
+            return with_board(cold(vm), self._seed)
+
+        return replace(self._ve, vms=tuple(map(fitted, self._ve.vms)))
+
+    async def _stranded(self, vms: frozenset[str]) -> set[str]:
+        """The VMs whose saved memory no host can resume."""
+
+        def without_host(vm: str) -> bool:
+            spec, hosts = self._saved[vm], (each.node.platform for each in self._survey.snapshots.values())
+            return all(host.lacks(spec.cpu_model, spec.machine, vendor=spec.vendor) for host in hosts)
+
+        if self._survey.partial and any(map(without_host, vms)):
+            self._survey = await self._luc.survey()
+        return set(filter(without_host, vms))
+
     async def _choose_images(self, lost: Sequence[str]) -> None:
         ve, gone = self._ve, {*self._request.lost}
         # A VE that has not started yet uses the checkpoint that it was restored to.
@@ -94,12 +121,15 @@ class Waking:
         asked = lost and (begins or ve.sleep or (gone and not self._from_image))
         origins = await newest(self._luc.calls, ve) if asked else Origins({})
         self.data |= origins.data
+        self._saved |= origins.saved
         # The store's newest copy of a disk can be the memory checkpoint only if nothing is stored in between.
         plain = {spec.id for spec in ve.vms if spec.durability == HOST and not spec.disks}
         whole = origins.asleep | (frozenset() if self._from_image else origins.memory & gone & plain)
         if self._request.event != "resume":
             # Replicated VMs may have resumed and flushed writes before they were lost.
             whole -= {spec.id for spec in ve.vms if spec.durability == REPLICATED}
+        # These were running, so their disks will do. A suspended VM waits for a host that suits its memory.
+        whole -= await self._stranded(whole - origins.asleep)
         images = {vm: image for vm, image in origins.images.items() if begins or vm in whole}
         self._with_memory = origins.memory & images.keys()
         self.images = {vm: images.get(vm) or self._own(vm) for vm in lost}
@@ -143,6 +173,7 @@ class Waking:
         self._with_memory |= self._leaving.keys()
         self.images |= {vm: origins.images[vm] for vm in self._leaving}
         self.data |= origins.data
+        self._saved |= origins.saved
 
     async def _place_some(self) -> Posed:
         """Place as many VMs as possible. The reconciler retries the others.
@@ -172,7 +203,7 @@ class Waking:
 
     async def _place(self) -> Posed:
         asleep = [vm for vm in self._suspended if vm not in self.images]
-        part = tuple(vm for vm in self._ve.vms if vm.id in self._here or vm.id in self.images)
+        part = tuple(vm for vm in self.as_placed().vms if vm.id in self._here or vm.id in self.images)
         ve = replace(self._ve, vms=part)
         pose = partial(wake_problem, ve=ve, asleep=asleep)
         return await self._luc.placer.place(without(self._survey, self._leaving or ()), pose, ve)

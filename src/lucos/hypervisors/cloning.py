@@ -18,6 +18,7 @@ import msgspec
 from lucos.actors.ports import RunCommand
 from lucos.environments.identity import identity_script
 from lucos.errors import LucError, OperationFailed, Refused
+from lucos.hypervisors.board import with_board
 from lucos.hypervisors.cloudinit import seed_files
 from lucos.hypervisors.commands import Commands
 from lucos.hypervisors.disks import Disks
@@ -103,7 +104,8 @@ def _resume(spec: VmSpec, image: str, settings: HypervisorSettings, disks: Disks
         if template.hardware.tpm:
             raise Refused(f"the image {spec.image} asks for a TPM, which a clone cannot have")
         _, spec = disks.equip(disk, spec, image, seed_files(spec))
-        spec = msgspec.structs.replace(spec, cpu_model=template.cpu_model, machine=template.machine)
+        machine = {field: getattr(template, field) for field in ("cpu_model", "machine", "hardware")}
+        spec = msgspec.structs.replace(spec, **machine)
         try:
             redescribe(memory, clone_xml(xml, spec, disk, settings.console_dir / f"{spec.id}.log"))
             domains.restore(memory)
@@ -126,7 +128,7 @@ def clone_xml(saved: str, spec: VmSpec, uuid: str, console_log: Path) -> str:
             old.text, old.attrib, old[:] = new.text, new.attrib, new
     for log in domain.iterfind("devices/console/log"):
         log.set("file", str(console_log))
-    return ElementTree.tostring(domain, encoding="unicode")
+    return with_board(ElementTree.tostring(domain, encoding="unicode"), spec.uuid)
 
 
 def mini_identity(spec: VmSpec) -> dict[str, bytes] | None:

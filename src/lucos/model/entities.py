@@ -106,6 +106,8 @@ class VmSpec(msgspec.Struct, frozen=True):
     `adopted`: the VM keeps its libvirt definition, with disks and networks.
     `fresh`: the disk is deleted when the VM ends. `disks`: data disks.
     `lan_allow`: firewall rules on LANs; None allows all. `cdroms`: the image in each drive, or "".
+    `vendor`: who made the processor that its memory comes from. Empty for a VM that boots.
+    `unset`: the fields that its file leaves open, so that their values here are not the user's.
     """
 
     id: VmId
@@ -136,6 +138,8 @@ class VmSpec(msgspec.Struct, frozen=True):
     limits: Limits = NO_LIMITS
     lan_allow: tuple[Allow, ...] | None = None
     uuid: Uuid = ""
+    vendor: str = ""
+    unset: tuple[str, ...] = ()
 
     @property
     def links(self) -> tuple[LanLink, ...]:

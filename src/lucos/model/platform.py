@@ -16,6 +16,8 @@ _RANKED = (
     *("Skylake-Server-noTSX-IBRS", "Broadwell-noTSX-IBRS", "Haswell-noTSX-IBRS"),
     *("IvyBridge-IBRS", "SandyBridge-IBRS", "Westmere-IBRS", "Nehalem-IBRS", "Westmere", "Nehalem"),
 )
+# libvirt names a host's processor by a model of its own vendor. The models of Intel have no common beginning.
+_VENDORS = {"AMD": ("EPYC", "Opteron", "athlon", "phenom"), "Hygon": ("Dhyana",)}
 
 
 class Platform(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -31,16 +33,26 @@ class Platform(msgspec.Struct, frozen=True, omit_defaults=True):
     accel: str = ""
     lans: tuple[str, ...] = ()
 
-    def lacks(self, cpu_model: str, machine: str, processor: str = "", lans: Iterable[str] = ()) -> str:
+    @property
+    def vendor(self) -> str:
+        """Who made the processor that guests see, whatever their model; "" under emulation, or if unknown."""
+        return _vendor(self.processor) if self.accel == "kvm" else ""
+
+    def lacks(
+        self, cpu_model: str, machine: str, processor: str = "", lans: Iterable[str] = (), vendor: str = ""
+    ) -> str:
         """What the guest needs and this host cannot offer; "" if nothing.
 
         `processor` is the CPU of the guest's present host. It matters only for the CPU model "host".
+        `vendor` is that of the host that its memory comes from: a kernel chooses its code for one at boot.
         """
         for lan in lans:
             if lan not in self.lans:
                 return f"the LAN {lan}"
         if not self.machine:
             return ""
+        if vendor and self.vendor not in ("", vendor):
+            return f"a processor from {vendor}"
         if cpu_model == HOST_CPU and processor not in ("", self.processor):
             return f"the processor {processor}"
         if cpu_model not in ("", HOST_CPU, *self.cpu_models):
@@ -53,12 +65,19 @@ class Platform(msgspec.Struct, frozen=True, omit_defaults=True):
 def shared(here: Platform, others: Iterable[Platform]) -> tuple[str, str]:
     """The best CPU model and the newest machine type that this host shares with the others.
 
-    Guests of one kind of acceleration cannot move to hosts of the other.
+    Guests of one kind of acceleration cannot move to hosts of the other. Nor do they move to another
+    vendor, so only the hosts of this one's count for the model.
     """
     platforms = [here, *(other for other in others if other.accel == here.accel)]
-    models = set.intersection(*(set(platform.cpu_models) for platform in platforms))
+    models = set.intersection(*(set(each.cpu_models) for each in platforms if each.vendor == here.vendor))
     best = next((model for model in _RANKED if model in models), "")
     return best, min((platform.machine for platform in platforms), key=_version)
+
+
+def _vendor(processor: str) -> str:
+    return next(
+        (name for name, models in _VENDORS.items() if processor.startswith(models)), processor and "Intel"
+    )
 
 
 def _version(machine: str) -> tuple[int, ...]:

@@ -15,6 +15,8 @@ from lucos.model.names import VmName
 Cpu = Annotated[int, msgspec.Meta(ge=1, le=255)]
 MemoryMib = Annotated[int, msgspec.Meta(ge=1, le=16 * 1024 * 1024)]
 _DEFAULT = VmSpec("", "", "")
+SMALL_MIB = _DEFAULT.memory_mib
+"""The memory of a VM whose file names none, until an agent has looked at its image."""
 
 
 class VmTable(Hardware, frozen=True):
@@ -22,7 +24,7 @@ class VmTable(Hardware, frozen=True):
 
     name: VmName
     cpu: Cpu = _DEFAULT.cpu
-    memory_mib: MemoryMib = _DEFAULT.memory_mib
+    memory_mib: MemoryMib | None = None
     workload: str = _DEFAULT.workload
     disk_gib: DiskGib | None = None
     cpu_max: Cpu | None = None
@@ -72,4 +74,6 @@ VM_FIELDS = {
     "limits": Changes.LIVE,
     "lan_allow": Changes.ELSEWHERE,
     "uuid": Changes.RESTART,
+    "vendor": Changes.ELSEWHERE,
+    "unset": Changes.ELSEWHERE,
 }

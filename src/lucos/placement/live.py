@@ -131,11 +131,12 @@ def _unfit(configuration: Configuration) -> Iterator[Constraint]:
     nodes, instances = configuration.nodes, configuration.instances.values()
     if not any(node.platform.machine for node in nodes.values()) and not any(i.spec.links for i in instances):
         return
-    alike: dict[tuple[str, str, str, tuple[str, ...]], list[Instance]] = {}
+    alike: dict[tuple[str, str, str, tuple[str, ...], str], list[Instance]] = {}
     for instance in instances:
         spec, here = instance.spec, nodes.get(instance.node or "")
         own = here.platform.processor if here and spec.cpu_model == HOST_CPU else ""
-        alike.setdefault((spec.cpu_model, spec.machine, own, spec.lan_names), []).append(instance)
+        vendor = here.platform.vendor if here else spec.vendor
+        alike.setdefault((spec.cpu_model, spec.machine, own, spec.lan_names, vendor), []).append(instance)
     for machine, similar in alike.items():
         for name, node in nodes.items():
             why = node.platform.lacks(*machine)

@@ -289,7 +289,9 @@ class Inventory:
             return f"{node.name} is draining"
         if not node.online:
             return f"{node.name} is in standby"
-        if lacking := node.platform.lacks(spec.cpu_model, spec.machine, lans=spec.lan_names):
+        if lacking := node.platform.lacks(
+            spec.cpu_model, spec.machine, lans=spec.lan_names, vendor=spec.vendor
+        ):
             return f"{node.name} lacks {lacking} of {spec.id}"
         plain = not (self.ruled or spec.constraints) and self.outlook == 1.0
         if plain and (self.load(now_s) + self.reserved() + demand).fits(node.capacity):

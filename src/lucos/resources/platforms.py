@@ -1,4 +1,4 @@
-"""Chooses for new VMs a CPU model and a machine type that all hosts offer.
+"""Chooses for new VMs a CPU model that all hosts of a vendor offer, and a machine type that all offer.
 
 The registry keeps the platforms of absent hosts too, so new VMs can move there later.
 """
@@ -40,6 +40,18 @@ class Platforms:
 
         self._told = True
         amend(self._calls, self._key, Node, lambda _: self._mine, told)
+
+    def trace(self, spec: VmSpec, source: str, then: Callable[[VmSpec], None]) -> None:
+        """Fill in the vendor of a VM that wants to move here. A `source` of an earlier release names none."""
+        if spec.vendor or not self._here.vendor:
+            then(spec)
+            return
+
+        def answered(reply: RegistryReply | None) -> None:
+            vendors = (host.platform.vendor for host in decode(reply, Node)[0] if host.name == source)
+            then(msgspec.structs.replace(spec, vendor=next(vendors, "")))
+
+        read(self._calls, PREFIX + source, answered, TIMEOUT_S)
 
     def settle(self, spec: VmSpec, then: Callable[[VmSpec], None]) -> None:
         """Fill in the CPU model and machine type of a VM that starts here, if its spec has none."""

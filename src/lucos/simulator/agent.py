@@ -118,4 +118,4 @@ class SimulatedAgent:
         return self.luc.names
 
     async def check_image(self, _name: str) -> dict[str, str]:
-        return {}
+        return {"memory_min_mib": "1"}  # simulated guests are small, whatever their image

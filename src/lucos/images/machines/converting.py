@@ -47,8 +47,11 @@ def convert(machine: Machine, name: str, source: str, lans: Mapping[str, str]) -
     vm: Rows = {
         "name": name,
         "cpu": machine.cpu,
+        "sockets": machine.sockets if machine.sockets > 1 else None,
+        "threads": machine.threads if machine.threads > 1 else None,
         "cpu_model": HOST_CPU if machine.host_cpu else None,
         "memory_mib": machine.memory_mib,
+        "os": "windows" if machine.windows else None,
         "firmware": machine.firmware or None,
         "machine": chipset or None,
         "tpm": machine.tpm,

@@ -37,7 +37,14 @@ def read_domain(root: Element) -> Machine:
         firmware=_firmware(root),
         chipset="q35" if "q35" in _at(root, "os/type", "machine") else "pc",
         local_time="localtime" in (_at(root, "clock", "offset"), _at(root, "clock", "basis")),
+        windows=root.find("features/hyperv") is not None
+        or any("microsoft.com/win" in each.get("id", "") for each in root.iterfind("metadata//{*}os")),
     )
+    if (topology := root.find("cpu/topology")) is not None:
+        parts = {
+            name: number(topology.get(name, "1"), name) for name in ("dies", "clusters", "cores", "threads")
+        }
+        machine.arrange(parts["dies"] * parts["clusters"] * parts["cores"], parts["threads"])
     for path, what in (("os/kernel", "booting a kernel of the host"), ("cpu/model", "CPU model")):
         if text := root.findtext(path):
             machine.leave_out(what, text.strip())
@@ -63,7 +70,7 @@ def read_domain(root: Element) -> Machine:
             machine.leave_out(kind_of(device), kind, device.get("model", ""), _at(device, "source", "dir"))
     machine.unused += [kind_of(element) for element in root if element.tag not in _READ]
     for parent in ("os", "cpu", "clock", "features"):
-        read = ("type", "loader", "nvram", "firmware", "model", "kernel", "acpi", "apic")
+        read = ("type", "loader", "nvram", "firmware", "model", "kernel", "acpi", "apic", "topology")
         machine.unused += [f"{parent}.{e.tag}" for e in root.iterfind(f"{parent}/*") if e.tag not in read]
     return machine
 

@@ -39,7 +39,7 @@ def read_envelope(root: Element) -> Machine:
     ).lower()
     check_architecture("ARM" if re.search(r"\barm|arm64", guest) else "")
     machine = Machine(name=text(system, "Name") or attribute(system, "id"))
-    machine.local_time = bool(re.search(r"\bwin", guest))
+    machine.windows = machine.local_time = bool(re.search(r"\bwin", guest))
     items = _default_items(root, hardware[0], machine)
     for item in items.values():
         _add_item(machine, item)
@@ -83,10 +83,13 @@ def _add_item(machine: Machine, item: Element) -> None:
     kind, model = text(item, "ResourceType"), text(item, "ResourceSubType").lower()
     quantity = text(item, "VirtualQuantity")
     if kind == _CPU and text(item, "num_of_sockets"):
-        for part in ("num_of_sockets", "cpu_per_socket", "threads_per_cpu"):
-            machine.cpu *= number(text(item, part) or "1", part)
+        parts = ("num_of_sockets", "cpu_per_socket", "threads_per_cpu")
+        sockets, cores, threads = (number(text(item, part) or "1", part) for part in parts)
+        machine.cpu = sockets * cores * threads
+        machine.arrange(cores, threads)
     elif kind == _CPU:
         machine.cpu = number(quantity, "the number of CPUs")
+        machine.arrange(number(text(item, "CoresPerSocket") or "0", "CoresPerSocket"))
     elif kind == _MEMORY:
         machine.memory_mib = -(
             -number(quantity, "memory") * _bytes(text(item, "AllocationUnits") or "MB") // MIB
@@ -105,9 +108,7 @@ def _add_item(machine: Machine, item: Element) -> None:
     elif kind not in (DISK_DRIVE, _IDE, _SCSI, _OTHER_STORAGE, _VIDEO):
         name = text(item, "ElementName") or text(item, "Caption") or text(item, "Type")
         machine.leave_out(name or f"a device of type {kind}", model)
-    machine.unused += [
-        name for name in ("Reservation", "Limit", "Weight", "CoresPerSocket") if text(item, name)
-    ]
+    machine.unused += [name for name in ("Reservation", "Limit", "Weight") if text(item, name)]
     machine.unused += [key for part in item if (key := attribute(part, "key"))]
 
 

@@ -45,11 +45,14 @@ class Machine:
 
     name: str = ""
     cpu: int = 1
+    sockets: int = 1
+    threads: int = 1
     host_cpu: bool = False
     memory_mib: int = 0
     firmware: str = ""
     chipset: str = ""
     tpm: bool = False
+    windows: bool = False
     local_time: bool = False
     uuid: str = ""
     limits: dict[str, int] = field(default_factory=dict)
@@ -58,6 +61,17 @@ class Machine:
     changed: list[str] = field(default_factory=list)
     left_out: list[str] = field(default_factory=list)
     unused: list[str] = field(default_factory=list)
+
+    def arrange(self, cores: int, threads: int = 1) -> None:
+        """Put its CPUs into sockets of so many cores. Sockets for CPUs that were never added are left out."""
+        if not cores * threads:
+            return
+        if self.cpu % (cores * threads) == 0:
+            self.sockets, self.threads = self.cpu // (cores * threads), threads
+        elif self.cpu > cores * threads or threads > 1:
+            self.changed.append(
+                f"its {self.cpu} CPUs did not fill their sockets, and are now the cores of one"
+            )
 
     def leave_out(self, what: str, *details: str) -> None:
         detail = " ".join(filter(None, details))

@@ -47,7 +47,7 @@ def read_proxmox(text: str) -> Machine:
         return options.pop(option, "") or options.pop("", "") or default
 
     windows = take("ostype").lower().startswith("w")
-    cores = number(take("cores", default="1"), "cores") * number(take("sockets", default="1"), "sockets")
+    cores, sockets = (number(take(key, default="1"), key) for key in ("cores", "sockets"))
     keys = is_on(parts.pop("efidisk0", {}).get("pre-enrolled-keys", ""), "pre-enrolled-keys")
     if (bios := take("bios", default="seabios").lower()) not in ("seabios", "ovmf"):
         raise InputError(f"bios must be seabios or ovmf, not {bios[:40]!r}")
@@ -55,14 +55,16 @@ def read_proxmox(text: str) -> Machine:
     machine = Machine(
         name=take("name"),
         uuid=uuid_of(take("smbios1", "uuid"), "smbios1"),
-        cpu=number(take("vcpus", default="0"), "vcpus") or cores,
+        cpu=number(take("vcpus", default="0"), "vcpus") or cores * sockets,
         host_cpu=model.lower() in ("host", "max"),
         memory_mib=number(take("memory", "current", "512"), "memory"),
         firmware=firmware(uefi=bios == "ovmf", secure=keys),
         chipset="q35" if "q35" in take("machine", "type").lower() else "pc",
         tpm=bool(take("tpmstate0", "file")),
         local_time=is_on(take("localtime", default=str(windows)), "localtime"),
+        windows=windows,
     )
+    machine.arrange(cores)
     if model and not machine.host_cpu:
         machine.leave_out("CPU model", model)
     if take("cpulimit"):  # its whole text, or 0,5 would count as 5

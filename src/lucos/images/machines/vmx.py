@@ -53,7 +53,9 @@ def read_vmx(text: str) -> Machine:
         ),
         tpm=vmx.on("vtpm.present"),
         local_time=windows,
+        windows=windows,
     )
+    machine.arrange(number(vmx.text("cpuid.corespersocket", "0"), "cpuid.coresPerSocket"))
     # uuid.bios has the bytes of the SMBIOS table. Windows reads its first three fields as little-endian.
     # Linux does from SMBIOS 2.6 on, and VMware gives older machines 2.4.
     recent = number(vmx.text("virtualhw.version", "0"), "virtualHW.version") >= 12

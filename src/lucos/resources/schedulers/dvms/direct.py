@@ -75,12 +75,14 @@ class _Host:
         return self.most_pct - self.load_pct + _ROUNDING_PCT
 
     def suits(self, vm: Instance, source: _Host) -> bool:
-        spec, processor = vm.spec, source.node.platform.processor
+        spec, there = vm.spec, source.node.platform
         fits = vm.demand.memory_mib <= self.free_mib
         fits = fits and all(
             meaning_of(rule).admits(rule, self.node.name, self.guests) for rule in spec.constraints
         )
-        return fits and not self.node.platform.lacks(spec.cpu_model, spec.machine, processor, spec.lan_names)
+        return fits and not self.node.platform.lacks(
+            spec.cpu_model, spec.machine, there.processor, spec.lan_names, there.vendor
+        )
 
 
 def free_pct(room: Room, policy: RepairPolicy) -> float:
