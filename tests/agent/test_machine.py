@@ -103,7 +103,9 @@ def test_units_that_no_package_brought_start_this_installation(
     program = Path(sys.executable).with_name("luc")
     assert f"ExecStart={program} agent --config" in (own / "luc-agent.service").read_text()
     assert f"ExecStart={sys.executable} -m lucos" in (own / "luc-disks.service").read_text()
+    for target in ("reboot", "poweroff"):
+        assert "JobTimeoutSec=infinity" in (own / f"{target}.target.d/luc-guests.conf").read_text()
     # The program may be in somebody's home.
-    assert not any("ProtectHome" in unit.read_text() for unit in own.iterdir())
-    assert not any("/opt/luc" in unit.read_text() for unit in own.iterdir())
+    assert not any("ProtectHome" in unit.read_text() for unit in own.glob("*.service"))
+    assert not any("/opt/luc" in unit.read_text() for unit in own.glob("*.service"))
     assert asked == [["systemctl", "daemon-reload"]]

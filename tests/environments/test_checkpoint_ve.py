@@ -14,7 +14,7 @@ from lucos.environments.checkpointing import STILL_S
 from lucos.environments.checkpoints import PREFIX, newest
 from lucos.environments.messages import ENVIRONMENTS, CheckpointVe, Managed
 from lucos.model import Constraint, VeCheckpoint, VirtualEnvironment, VmState, from_json
-from lucos.resources.orders import CHECKPOINT_S
+from lucos.resources.orders import SILENCE_S
 
 VMS = ("web", "db", "cart")
 
@@ -264,7 +264,7 @@ def test_whatever_dies_nothing_stands_still_for_good_and_no_checkpoint_is_half(s
         story.break_something(chance, 8.0)
         story.pass_time(chance.uniform(0.0, 12.0))
         story.mend()
-    story.pass_time(CHECKPOINT_S)
+    story.pass_time(SILENCE_S)
     assert set(states(story).values()) == {VmState.RUNNING}
     check_whole(story)
     counted = {tuple(sorted(each.disks.items())) for each in on_record(story)}

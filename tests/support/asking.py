@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from lucos.actors import Actor, Message, World
+from lucos.actors import Actor, Message, UnderWay, World
 from lucos.simulator import SimulatedLuc
 
 CLIENT = "client"
@@ -17,7 +17,8 @@ class _Ear(Actor):
         self._answers = answers
 
     def receive(self, message: Message, sender: str) -> None:
-        self._answers[message.call_id] = message  # type: ignore[attr-defined]
+        if not isinstance(message, UnderWay):
+            self._answers[message.call_id] = message  # type: ignore[attr-defined]
 
 
 class Client:

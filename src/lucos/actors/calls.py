@@ -23,9 +23,13 @@ class CallAgain(Reminder, frozen=True):
 
 
 class UnderWay(Message, frozen=True):
-    """The reply to a repeated question that is still being worked on. It restarts the caller's timeout."""
+    """A question is still being worked on. It restarts the caller's timeout, which so bounds only silence.
+
+    Who works for long sends it unasked, or replies with it to a repeated question. `progress` is for people.
+    """
 
     call_id: int
+    progress: str = ""
 
 
 Then = Callable[[Any], None]
@@ -44,6 +48,7 @@ class Calls:
         self._next = world.random.randrange(2**31) * 2**16
         self._open: dict[int, tuple[Timer, Then, float]] = {}
         self._again: dict[int, tuple[str, Message, float, Timer]] = {}
+        self._told: dict[int, Callable[[str], None]] = {}
 
     def number(self) -> int:
         """Allocate a call id, also for a question whose answer is not awaited here."""
@@ -57,18 +62,19 @@ class Calls:
         timeout_s: float,
         then: Then,
         again_s: float = 0.0,
+        told: Callable[[str], None] | None = None,
     ) -> int:
-        """Send `question(call_id)` to `to`; `then(answer
-
-         None)` follows.
+        """Send `question(call_id)` to `to`; `then(answer or None)` follows.
 
         With `again_s` the question is repeated at that interval, and the receiver must recognise repeats by
-        their `call_id`. Each `UnderWay` restarts the timeout.
+        their `call_id`. Each `UnderWay` restarts the timeout, and `told` gets its progress.
         """
         call_id = self.number()
         timer = self._world.after(timeout_s, CallTimeout(call_id))
         self._open[call_id] = (timer, then, timeout_s)
         asked = question(call_id)
+        if told:
+            self._told[call_id] = told
         if again_s:
             self._again[call_id] = to, asked, again_s, self._world.after(again_s, CallAgain(call_id))
         self._world.send(to, asked)
@@ -129,6 +135,7 @@ class Calls:
         """Drop an open call without calling its `then`; harmless if it is settled."""
         if again := self._again.pop(call_id, None):
             again[3].cancel()
+        self._told.pop(call_id, None)
         entry = self._open.pop(call_id, None)
         if entry is not None:
             entry[0].cancel()
@@ -150,6 +157,8 @@ class Calls:
             timer, then, timeout_s = self._open[call_id]
             timer.cancel()
             self._open[call_id] = self._world.after(timeout_s, CallTimeout(call_id)), then, timeout_s
+            if call_id in self._told:
+                self._told[call_id](message.progress)
             return True
         then = self._open[call_id][1]
         self.forget(call_id)

@@ -47,6 +47,10 @@ class Perform(Message, frozen=True):
     Resuming a VM that was suspended elsewhere needs `spec`, and its checkpoint as `image`. With the
     checkpoint of another VM, the action `clones` that VM.
 
+    Shutdown cuts the power after `timeout_s`, and says so in the answer's `note`. Other actions that save or
+    load a VM have no time limit: they fail when they stall. Until the answer to this or any other message,
+    the port reports its progress by `UnderWay`.
+
     Migrate needs `destination_address`; `bandwidth_mibps` 0 means no cap. By `timeout_s` the migration has
     finished, or was aborted with the VM still on the source. With `post_copy` a slow migration switches to
     the destination early, and then cannot be aborted. `force` overrides the refusal on QEMU < 8.
@@ -87,7 +91,7 @@ class Performed(Message, frozen=True):
 
     `downtime_ms` is the guest's freeze in a migration. `version` is the result of a `Checkpoint`. `time_s` is
     the host's time, for display. After a `Discard`, `images` has one image per VM, "" if it had no disk.
-    `note` is what the user should know about a success.
+    `note` is what the user should know about a success. With `unsure`, what failed may happen all the same.
     """
 
     call_id: int
@@ -101,6 +105,14 @@ class Performed(Message, frozen=True):
     images: tuple[str, ...] = ()
     ran: Ran | None = None
     note: str = ""
+    unsure: bool = False
+
+
+class CutPower(Message, frozen=True):
+    """Wait no longer for a VM that shuts down. Answered by `Performed`; `Refused` if it does not."""
+
+    call_id: int
+    vm: str
 
 
 class AbortMigration(Message, frozen=True):

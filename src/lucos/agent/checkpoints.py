@@ -7,16 +7,14 @@ from functools import partial
 from lucos.actors.ports import Checkpoint
 from lucos.agent import requests
 from lucos.agent.asking import Emit, documents_of
-from lucos.agent.operations import MARGIN_S, Operations
+from lucos.agent.operations import Operations
 from lucos.agent.protocol import CheckpointRow, Outcome
-from lucos.environments.checkpoints import FORGET_TIMEOUT_S, PREFIX, choose
-from lucos.environments.locks import PATIENCE_S
+from lucos.environments.checkpoints import PREFIX, choose
 from lucos.environments.messages import CheckpointVe, RemoveCheckpoint, RestoreVe
-from lucos.environments.reconciler import SWITCH_TIMEOUT_S
 from lucos.environments.survey import find_ve, locations, resolve_target, unknown, ve_of
 from lucos.errors import Refused, UnknownObject
 from lucos.model import VeCheckpoint
-from lucos.resources.orders import CHECKPOINT_S
+from lucos.resources.orders import SILENCE_S
 
 
 class CheckpointOperations(Operations):
@@ -28,11 +26,11 @@ class CheckpointOperations(Operations):
         vms = resolve_target(survey, target)
         if find_ve(survey, target) is not None:
             question = partial(CheckpointVe, ve=target, note=note, memory=memory)
-            return await self._managed(emit, question, CHECKPOINT_S + MARGIN_S, {target, *vms})
+            return await self._managed(emit, question, {target, *vms})
         if memory:
             raise Refused("--memory needs a VE, not a VM", hint=f"luc checkpoint {ve_of(target)} --memory")
 
-        return await self._each(emit, vms, where, partial(Checkpoint, note=note), CHECKPOINT_S + 5.0)
+        return await self._each(emit, vms, where, partial(Checkpoint, note=note), SILENCE_S)
 
     async def checkpoints(self, request: requests.Checkpoints) -> list[CheckpointRow]:
         return [
@@ -44,7 +42,7 @@ class CheckpointOperations(Operations):
         ve = request.ve
         await self._found(ve)
         question = partial(RemoveCheckpoint, ve=ve, number=request.checkpoint)
-        await self._managed(emit, question, PATIENCE_S + FORGET_TIMEOUT_S, {ve})
+        await self._managed(emit, question, {ve})
 
     async def restore(self, request: requests.Restore, emit: Emit) -> list[Outcome]:
         """End the VMs of a VE and start them from a checkpoint."""
@@ -58,7 +56,7 @@ class CheckpointOperations(Operations):
                 why = f"checkpoint {chosen.number} of {ve} is not whole any more: {error.message}"
                 raise Refused(why, hint=f"luc checkpoints {ve} shows the others") from None
         question = partial(RestoreVe, ve=ve, number=chosen.number)
-        return await self._managed(emit, question, SWITCH_TIMEOUT_S, {ve, *chosen.disks})
+        return await self._managed(emit, question, {ve, *chosen.disks})
 
     async def _found(self, ve: str) -> list[VeCheckpoint]:
         """The VE's checkpoints. Raises `UnknownObject` if it has none and does not exist."""

@@ -17,7 +17,6 @@ from lucos.environments.survey import locations, unknown
 from lucos.errors import UnknownObject
 from lucos.model import DataDisk, Detail
 from lucos.model.datadisk import OF_DISK
-from lucos.resources.orders import CHECKPOINT_S
 
 
 class DiskOperations(Operations):
@@ -48,7 +47,7 @@ class DiskOperations(Operations):
     async def cdrom(self, request: requests.Cdrom, emit: Emit) -> Outcome:
         await check_cd(self._agent, request.image)
         question = partial(ChangeCd, vm=request.vm, image=request.image, drive=request.drive)
-        return (await self._managed(emit, question, 90.0, {request.vm}))[0]
+        return (await self._managed(emit, question, {request.vm}))[0]
 
     async def info(self, request: requests.Info) -> Info:
         """Also describes data disks: by `NAME+disk`, or by a name that nothing else has."""
@@ -86,4 +85,4 @@ class DiskOperations(Operations):
             note=request.note,
             from_store=request.from_store,
         )
-        return (await self._managed(emit, question, CHECKPOINT_S + 30.0, {request.vm}))[0]
+        return (await self._managed(emit, question, {request.vm}))[0]

@@ -14,7 +14,6 @@ from lucos.model import Outcome
 from lucos.model.fleet import Fleet
 
 # Effectively unlimited: each step has its own timeout.
-DEPLOY_S = 7 * 86_400.0
 
 
 class FleetOperations(Operations):
@@ -22,7 +21,7 @@ class FleetOperations(Operations):
         ve = await self._checked(with_host_seed(request.fleet.ve), emit)
         question = partial(DeployFleet, fleet=Fleet(ve, request.fleet.rollout))
         try:
-            return await self._managed(emit, question, DEPLOY_S, {ve.name})
+            return await self._managed(emit, question, {ve.name})
         except (asyncio.CancelledError, ConnectionError):
             self._agent.runtime.deliver(ENVIRONMENTS, InterruptFleet(ve.name), "api")
             raise

@@ -11,6 +11,7 @@ import msgspec
 
 from lucos.actors import Message, address
 from lucos.model import Event
+from lucos.model.actions import PROGRESS_KINDS
 
 EVENTS = "events"
 EVENTS_KEPT = 5_000
@@ -72,8 +73,9 @@ class EventLog:
                         continue
 
     def record(self, event: Event) -> None:
-        self._events.append(event)
-        self._write(event)
+        if event.kind not in PROGRESS_KINDS:
+            self._events.append(event)
+            self._write(event)
         self._offer(event)
         now_s = self._now_s()
         self._followers = {to: until for to, until in self._followers.items() if until > now_s}

@@ -14,6 +14,7 @@ from lucos.agent.parts import Parts
 from lucos.agent.surroundings import Surroundings
 from lucos.errors import Unreachable
 from lucos.model import Event
+from lucos.model.actions import PROGRESS_KINDS
 
 # In a large LUC, the host first has to connect to hosts outside its view.
 EVENTS_S, MANY_EVENTS_S = 2.0, 10.0
@@ -37,7 +38,8 @@ async def tell_events(agent: Parts, request: requests.Events, emit: Emit) -> Non
         seen = {(e.time_s, e.node, e.kind, e.subject) for e in past}
         while request.follow:
             event = await queue.get()
-            if (event.time_s, event.node, event.kind, event.subject) not in seen:
+            told = (event.time_s, event.node, event.kind, event.subject) in seen
+            if not told and event.kind not in PROGRESS_KINDS:
                 await emit(event)
     finally:
         log.unfollow(queue)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from functools import partial
+from math import inf
 
 from lucos.actors.ports import HYPERVISOR, AbortMigration
 from lucos.agent import requests
@@ -14,7 +15,6 @@ from lucos.agent.disks import shares_images
 from lucos.agent.joining.door import VALID_S
 from lucos.agent.operations import Operations
 from lucos.agent.protocol import DrainReport, Invitation, Outcome
-from lucos.environments.evacuating import SUSPEND_TIMEOUT_S
 from lucos.environments.messages import Evacuate
 from lucos.environments.survey import locations, unknown
 from lucos.errors import Refused
@@ -26,6 +26,7 @@ from lucos.resources.messages import HOST, SetDraining, Snapshot, TakeSnapshot, 
 
 REMOVAL_TIMEOUT_S = 10.0
 EVACUATIONS_MAX = 3
+DRAIN_IDLE_S = 300.0
 
 
 class HostOperations(Operations):
@@ -100,13 +101,13 @@ class HostOperations(Operations):
             await warn_of_overloads(self._agent, (where[vm] for vm in report.moved if vm in where), emit)
         return report
 
-    async def _drained(self, node: str, before: set[str], wait: bool, timeout_s: float) -> DrainReport:
+    async def _drained(self, node: str, before: set[str], wait: bool, timeout_s: float | None) -> DrainReport:
         queue = self._agent.events.follow()
         why, nowhere = "has not moved yet", False
         told: dict[str, str] = {}
         try:
             await self._executed(node, lambda c: SetDraining(c, True), 5.0)
-            deadline_s = time.monotonic() + timeout_s
+            deadline_s = time.monotonic() + (DRAIN_IDLE_S if timeout_s is None else timeout_s)
             left = before
             while wait and left and time.monotonic() < deadline_s and not nowhere:
                 try:
@@ -120,6 +121,8 @@ class HostOperations(Operations):
                 if snapshot := (await self._survey()).snapshots.get(node):
                     told = {view.instance.spec.id: _why_here(view) for view in snapshot.vms}
                     left = set(told)
+                    if timeout_s is None and any(view.migrating_to for view in snapshot.vms):
+                        deadline_s = time.monotonic() + DRAIN_IDLE_S
         finally:
             self._agent.events.unfollow(queue)
         stuck = {vm: told.get(vm) or why for vm in sorted(left)} if wait else {}
@@ -130,7 +133,7 @@ class HostOperations(Operations):
         await self._executed(request.node, lambda c: SetDraining(c, False), 5.0)
 
     async def evacuate(self, request: requests.Evacuate, emit: Emit) -> list[Outcome]:
-        move_s = request.move_s
+        move_s = inf if request.move_s is None else request.move_s
         snapshot = await self._snapshot()
         about = {instance.spec.id for instance in snapshot.instances}
         limit = asyncio.create_task(self._end_migrations(move_s))
@@ -138,7 +141,7 @@ class HostOperations(Operations):
         try:
             for number in range(EVACUATIONS_MAX):
                 question = partial(Evacuate, move_s=0.0 if number else move_s)
-                outcomes = await self._managed(emit, question, move_s + SUSPEND_TIMEOUT_S, about)
+                outcomes = await self._managed(emit, question, about)
                 found |= {outcome.vm: outcome for outcome in outcomes}
                 if all(outcome.ok for outcome in outcomes):
                     break

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 from lucos.agent import requests
@@ -17,8 +18,12 @@ from lucos.agent.disks import guard_file
 from lucos.errors import LucError
 from lucos.hypervisors.watchdog import Watchdog
 from lucos.model import Event
+from lucos.model.actions import PROGRESS_KINDS
 
-MOVE_S = 25.0
+# The agent reports at least each minute while it works.
+SILENCE_S = 600.0
+# Between two lines on the progress of one VM.
+PROGRESS_S = 10.0
 
 
 def shuts_down() -> bool:
@@ -31,11 +36,17 @@ def shuts_down() -> bool:
 def evacuate(config: AgentConfig) -> None:
     """Ask the agent to empty this host, and print its events and the VMs that failed."""
 
+    due_s: dict[str, float] = {}
+
     def tell(event: Event) -> None:
+        if event.kind in PROGRESS_KINDS:
+            if time.monotonic() < due_s.get(event.subject, 0.0):
+                return
+            due_s[event.subject] = time.monotonic() + PROGRESS_S
         print(f"luc: {event.subject}: {event.text}", flush=True)
 
     client = Client(config.agent.socket)
-    for outcome in client.call(requests.Evacuate(MOVE_S), on_event=tell, answer_timeout_s=None):
+    for outcome in client.call(requests.Evacuate(), on_event=tell, answer_timeout_s=SILENCE_S):
         if not outcome.ok:
             print(f"luc: {outcome.vm} boots again when this host is back: {outcome.error}", flush=True)
 

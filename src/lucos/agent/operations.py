@@ -21,7 +21,6 @@ from lucos.agent.description import AGENT, Describe, Description
 from lucos.agent.executing import run_in_guests
 from lucos.agent.history import tell_events
 from lucos.agent.media import check_images, warn_of_firmware, with_memory
-from lucos.agent.moving import MIGRATION_S, tell_progress
 from lucos.agent.parts import Parts
 from lucos.agent.protocol import Finding, GuestRan, Info, NodeRow, Outcome, VeRow, VmRow
 from lucos.agent.queueing import vjobs_of
@@ -30,6 +29,7 @@ from lucos.agent.risk import tell_risk
 from lucos.agent.rows import node_rows, ve_rows, vm_rows, ways_to
 from lucos.environments.adopting import ve_name
 from lucos.environments.checkpoints import PREFIX
+from lucos.environments.luc import ACTION_TIMEOUT_S
 from lucos.environments.messages import (
     ENVIRONMENTS,
     AdoptVm,
@@ -45,7 +45,6 @@ from lucos.environments.messages import (
     SwitchVe,
 )
 from lucos.environments.placing import SOLVE_TIMEOUT_S
-from lucos.environments.reconciler import SWITCH_TIMEOUT_S
 from lucos.environments.survey import (
     find_ve,
     host_of,
@@ -64,11 +63,11 @@ from lucos.model.names import spelled
 from lucos.model.proposal import Proposal
 from lucos.model.workload import check_workload
 from lucos.resources.messages import HOST, Executed
-from lucos.resources.orders import REBOOT_S
+from lucos.resources.orders import SILENCE_S
 
 AGAIN_S = 0.5
-# Added to an action's own timeout, for the steps around it.
-MARGIN_S = 40.0
+# Clients give up on an agent that says nothing, so it is never quiet for longer than this.
+QUIET_S = 60.0
 
 
 class Operations:
@@ -160,17 +159,23 @@ class Operations:
         queue = log.follow()
         log.ask_peers(self._agent.present())
         task = asyncio.ensure_future(work)
+        said_s = task.get_loop().time()
         try:
             while not task.done() or not queue.empty():
                 getter = asyncio.ensure_future(queue.get())
-                await asyncio.wait({task, getter}, return_when=asyncio.FIRST_COMPLETED)
+                await asyncio.wait({task, getter}, timeout=QUIET_S, return_when=asyncio.FIRST_COMPLETED)
+                now_s = task.get_loop().time()
                 if getter.done():
                     event = getter.result()
                     ve, dot, name = event.subject.partition(".")
                     if event.subject in about or (dot and about & {f"{ve}.*", f"*.{name}"}):
+                        said_s = now_s
                         await emit(event)
                 else:
                     getter.cancel()
+                if now_s >= said_s + QUIET_S:
+                    said_s, subject = now_s, min(about, default="")
+                    await emit(Event(time.time(), self._agent.node, "vm.progress", subject, "under way"))
             return await task
         finally:
             task.cancel()
@@ -179,10 +184,16 @@ class Operations:
     # --- acting ------------------------------------------------------------------------------------------
 
     async def _managed(
-        self, emit: Emit, question: Callable[[int], Any], timeout_s: float, about: set[str]
+        self, emit: Emit, question: Callable[[int], Any], about: set[str], limit_s: float | None = None
     ) -> list[Outcome]:
-        asked = self._agent.runtime.ask(ENVIRONMENTS, question, timeout_s)
-        answer = await self._narrated(emit, asked, about)
+        """Wait for the environments tracker as long as it works, or as long as the client has said."""
+        try:
+            async with asyncio.timeout(limit_s):
+                asked = self._agent.runtime.ask(ENVIRONMENTS, question, ACTION_TIMEOUT_S)
+                answer = await self._narrated(emit, asked, about)
+        except TimeoutError:
+            hint = "the hosts go on; luc events --follow shows what they do"
+            raise Unreachable(f"{min(about)} is not done after {limit_s:g} s", hint=hint) from None
         assert isinstance(answer, Managed)
         if answer.error:
             raise await explained(self._agent, answer.kind, answer.error, answer.hint)
@@ -191,7 +202,7 @@ class Operations:
     async def run(self, request: requests.Run, emit: Emit) -> VeRow:
         ve = await self._checked(with_host_seed(request.ve), emit)
         about = {ve.name, f"{ve.name}.*"}
-        outcomes = await self._managed(emit, lambda c: RunVe(c, ve), request.timeout_s, about)
+        outcomes = await self._managed(emit, lambda c: RunVe(c, ve), about, request.timeout_s)
         nodes = tuple(sorted({o.node for o in outcomes}))
         return VeRow(ve.name, "running", len(ve.vms), len(outcomes), nodes)
 
@@ -206,7 +217,7 @@ class Operations:
     async def apply(self, request: requests.Apply, emit: Emit) -> list[Outcome]:
         ve, plan = await self._checked(with_host_seed(request.ve)), request.plan
         about = {ve.name, f"{ve.name}.*", *(step.action.vm for step in plan.actions)}
-        return await self._managed(emit, lambda c: ApplyVe(c, ve, plan), request.timeout_s, about)
+        return await self._managed(emit, lambda c: ApplyVe(c, ve, plan), about, request.timeout_s)
 
     async def _checked(self, ve: VirtualEnvironment, emit: Emit | None = None) -> VirtualEnvironment:
         """The VE with its VMs' memory. Raises if an image is missing, or a batch job has its name."""
@@ -221,9 +232,11 @@ class Operations:
             hint = f"luc info {vjob} shows it; choose another name"
             raise AlreadyExists(f"a vjob called {vjob} is in the queue", hint=hint)
 
-    async def _manage(self, emit: Emit, verb: str, target: str, *, keep: bool = False) -> list[Outcome]:
+    async def _manage(
+        self, emit: Emit, verb: str, target: str, *, keep: bool = False, shutdown_s: float = 0.0
+    ) -> list[Outcome]:
         about = {target, f"{target}.*", f"*.{target}"}
-        return await self._managed(emit, lambda c: ManageVms(c, verb, target, keep), 330.0, about)
+        return await self._managed(emit, lambda c: ManageVms(c, verb, target, keep, shutdown_s), about)
 
     async def pause(self, request: requests.Pause, emit: Emit) -> list[Outcome]:
         return await self._manage(emit, "pause", request.target)
@@ -240,10 +253,10 @@ class Operations:
         return await self._switch(emit, "suspend", request.ve)
 
     async def _switch(self, emit: Emit, event: str, ve: str) -> list[Outcome]:
-        return await self._managed(emit, lambda c: SwitchVe(c, ve, event), SWITCH_TIMEOUT_S, {ve, f"{ve}.*"})
+        return await self._managed(emit, lambda c: SwitchVe(c, ve, event), {ve, f"{ve}.*"})
 
     async def stop(self, request: requests.Stop, emit: Emit) -> list[Outcome]:
-        return await self._manage(emit, "shutdown", request.target)
+        return await self._manage(emit, "shutdown", request.target, shutdown_s=request.timeout_s)
 
     async def kill(self, request: requests.Kill, emit: Emit) -> list[Outcome]:
         return await self._manage(emit, "kill", request.target)
@@ -255,7 +268,7 @@ class Operations:
         ve = ve_of(vms[0])
         lost = tuple(vms) if request.from_store else ()
         question = partial(SwitchVe, ve=ve, event="start", restart=tuple(vms), lost=lost)
-        return await self._managed(emit, question, SWITCH_TIMEOUT_S, {ve, *vms})
+        return await self._managed(emit, question, {ve, *vms})
 
     async def delete(self, request: requests.Delete, emit: Emit) -> list[Outcome]:
         if request.keep_disks:
@@ -267,28 +280,23 @@ class Operations:
     async def adopt(self, request: requests.Adopt, emit: Emit) -> Outcome:
         vm, ve, node = request.vm, request.ve, request.node
         await self._check_name(ve_name(vm, ve))
-        return (await self._managed(emit, lambda c: AdoptVm(c, vm, ve, node), 330.0, {vm}))[0]
+        return (await self._managed(emit, lambda c: AdoptVm(c, vm, ve, node), {vm}))[0]
 
     async def release(self, request: requests.Release, emit: Emit) -> Outcome:
-        return (await self._managed(emit, lambda c: ReleaseVm(c, request.vm), 60.0, {request.vm}))[0]
+        return (await self._managed(emit, lambda c: ReleaseVm(c, request.vm), {request.vm}))[0]
 
     async def migrate(self, request: requests.Migrate, emit: Emit) -> Outcome:
         survey = await self._survey(request.vm.rpartition(".")[0])
         full = resolve_vm(survey, request.vm)
-        source = locations(survey).get(full, self._agent.node)
-        telling = asyncio.create_task(tell_progress(self._agent.runtime, full, source, emit))
-        try:
-            question = partial(MoveVm, vm=full, node=request.node, force=request.force)
-            return (await self._managed(emit, question, MIGRATION_S, {full}))[0]
-        finally:
-            telling.cancel()
+        question = partial(MoveVm, vm=full, node=request.node, force=request.force)
+        return (await self._managed(emit, question, {full}))[0]
 
     async def reboot(self, request: requests.Reboot, emit: Emit) -> list[Outcome]:
         survey = await self._survey(ve_of(request.target))
         where, vms = locations(survey), resolve_target(survey, request.target)
         on = [vm for vm in vms if vm in where] or vms
         question = partial(Reboot, hard=request.hard)
-        outcomes = await self._each(emit, on, where, question, REBOOT_S + MARGIN_S)
+        outcomes = await self._each(emit, on, where, question, SILENCE_S)
         return [msgspec.structs.replace(o, state=VmState.RUNNING if o.ok else "") for o in outcomes]
 
     async def exec(self, request: requests.Exec) -> list[GuestRan]:

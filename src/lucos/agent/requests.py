@@ -28,6 +28,7 @@ from lucos.model.datadisk import DiskName
 from lucos.model.fleet import Fleet
 from lucos.model.hardware import CD_DRIVES
 from lucos.model.network import TcpPort
+from lucos.model.vmfields import SHUTDOWN_MAX_S
 
 R = TypeVar("R", covariant=True)
 
@@ -119,8 +120,10 @@ class Events(Request[None], frozen=True):
 
 
 class Run(Request[VeRow], frozen=True):
+    """Start a VE. After `timeout_s`, if it is given, the agent stops waiting for the hosts."""
+
     ve: VirtualEnvironment
-    timeout_s: float = 300.0
+    timeout_s: float | None = None
 
 
 class Deploy(Request[list[Outcome]], frozen=True):
@@ -140,7 +143,7 @@ class Apply(Request[list[Outcome]], frozen=True):
 
     ve: VirtualEnvironment
     plan: PlanToApply
-    timeout_s: float = 900.0
+    timeout_s: float | None = None
 
 
 class Pause(Request[list[Outcome]], frozen=True):
@@ -154,7 +157,10 @@ class Resume(Request[list[Outcome]], frozen=True):
 
 
 class Stop(Request[list[Outcome]], frozen=True):
+    """Shut VMs down. Their power is cut after `timeout_s`; 0 means each VM's `shutdown_timeout_s`."""
+
     target: str
+    timeout_s: Annotated[float, msgspec.Meta(ge=0, le=SHUTDOWN_MAX_S)] = 0.0
 
 
 class Kill(Request[list[Outcome]], frozen=True):
@@ -276,9 +282,11 @@ class Login(Request[protocol.Login], frozen=True):
 
 
 class Drain(Request[protocol.DrainReport], frozen=True):
+    """Without `timeout_s` it waits until no VM has been on its way for five minutes."""
+
     node: str
     wait: bool = True
-    timeout_s: float = 300.0
+    timeout_s: float | None = None
 
 
 class Undrain(Request[None], frozen=True):
@@ -286,9 +294,9 @@ class Undrain(Request[None], frozen=True):
 
 
 class Evacuate(Request[list[Outcome]], frozen=True):
-    """Empty the asked host, which shuts down. After `move_s` the VMs that are left are suspended."""
+    """Empty the asked host, which shuts down. VMs that cannot move, or not within `move_s`, are suspended."""
 
-    move_s: float = 30.0
+    move_s: float | None = None
 
 
 class Invite(Request[protocol.Invitation], frozen=True):

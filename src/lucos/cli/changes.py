@@ -12,8 +12,8 @@ import typer
 from lucos.agent import requests
 from lucos.agent.client import Client
 from lucos.agent.protocol import Proposal
-from lucos.cli.control import GRACE_S, act, report
-from lucos.cli.options import ForAll, Format, Output, Socket, TimeoutS, Watch, Yes, confirm, examples
+from lucos.cli.control import act, report
+from lucos.cli.options import ForAll, Format, Output, Socket, WaitS, Watch, Yes, confirm, examples
 from lucos.cli.render import Column, colours_on, rows_for_people, say, show, width_of, working
 from lucos.cli.rows import seconds
 from lucos.cli.vefiles import Described, described_by, warn_of_cpus
@@ -51,7 +51,7 @@ def apply(
     file: Annotated[Path, typer.Argument(help="The VE file (.luc).")],
     yes: Yes = False,
     watch: Watch = False,
-    timeout_s: TimeoutS = 900.0,
+    timeout_s: WaitS = None,
     svg: Svg = None,
     for_all: ForAll = False,
     output: Output = Format.TABLE,
@@ -69,7 +69,7 @@ def apply(
         confirm(f"do this to {ve.name}?", yes)
         try:
             request = requests.Apply(ve, proposal.plan, timeout_s)
-            outcomes = act(request, f"changing {ve.name}", watch, client.path, timeout_s + GRACE_S)
+            outcomes = act(request, f"changing {ve.name}", watch, client.path)
         except Refused as refusal:
             if attempt + 1 == PLANS_MAX:
                 raise

@@ -8,7 +8,7 @@ import typer
 
 from lucos.agent import requests
 from lucos.agent.client import Client
-from lucos.cli.control import SWITCH_TIMEOUT_S, act, report
+from lucos.cli.control import act, report
 from lucos.cli.options import Format, Output, Socket, Watch, Yes, confirm, examples
 from lucos.cli.render import say, show_rows
 from lucos.cli.rows import CHECKPOINT_COLUMNS
@@ -64,4 +64,4 @@ def restore(
     to = f"checkpoint {checkpoint}" if checkpoint else "its newest checkpoint"
     confirm(f"take {ve} back to {to}? what its VMs did since is lost, on data disks too", yes)
     request = requests.Restore(ve, checkpoint or 0)
-    report(act(request, f"restoring {ve}", watch, socket, SWITCH_TIMEOUT_S), output)
+    report(act(request, f"restoring {ve}", watch, socket), output)

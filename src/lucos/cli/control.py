@@ -11,21 +11,21 @@ from lucos.agent import requests
 from lucos.agent.client import Client
 from lucos.agent.protocol import Outcome
 from lucos.agent.requests import Request
-from lucos.cli.options import ForAll, Format, Output, Socket, TimeoutS, Watch, Yes, confirm, examples
+from lucos.cli.options import ForAll, Format, Output, Socket, TimeoutS, WaitS, Watch, Yes, confirm, examples
 from lucos.cli.render import say, show_rows, working
 from lucos.cli.rows import OUTCOME_COLUMNS, VE_COLUMNS, VM_COLUMNS
 from lucos.cli.vefiles import described_by, warn_of_cpus
 from lucos.cli.view import fact
 from lucos.errors import OperationFailed
 from lucos.model import VirtualEnvironment
+from lucos.model.vmfields import SHUTDOWN_MAX_S
 from lucos.plain import one_line
 
 app = typer.Typer()
 
-# Longer than the agent's own limits on one action, so that its answer, which says more, comes first.
-ACTION_TIMEOUT_S = 345.0
+# How long the agent may say nothing. One of an earlier release says nothing during an action.
+ACTION_TIMEOUT_S = 915.0
 GRACE_S = 15.0
-SWITCH_TIMEOUT_S = 915.0
 
 T = TypeVar("T")
 Target = Annotated[str, typer.Argument(help="A VM, or a VE for all its VMs.")]
@@ -36,7 +36,7 @@ Vm = Annotated[str, typer.Argument(help="The VM: VE.NAME, or NAME when only one 
 def run(
     file: Annotated[Path, typer.Argument(help="The VE file (.luc).")],
     watch: Watch = False,
-    timeout_s: TimeoutS = 300.0,
+    timeout_s: WaitS = None,
     for_all: ForAll = False,
     output: Output = Format.TABLE,
     socket: Socket = "",
@@ -51,11 +51,11 @@ def run(
     begin(ve, watch, timeout_s, output, socket)
 
 
-def begin(ve: VirtualEnvironment, watch: bool, timeout_s: float, output: Format, socket: str) -> None:
+def begin(ve: VirtualEnvironment, watch: bool, timeout_s: float | None, output: Format, socket: str) -> None:
     """Start it, and show how to reach it."""
     client = Client(socket)
     warn_of_cpus(client, ve)
-    row = act(requests.Run(ve, timeout_s), f"starting {ve.name}", watch, client.path, timeout_s + GRACE_S)
+    row = act(requests.Run(ve, timeout_s), f"starting {ve.name}", watch, client.path)
     if output is Format.TABLE:
         show_rows(client.call(requests.Ps(row.name)), VM_COLUMNS, output)
         if ve.network:
@@ -79,19 +79,33 @@ def suspend(
     socket: Socket = "",
 ) -> None:
     """Save the memory of a whole VE and free its hosts, until luc resume."""
-    report(act(requests.Suspend(ve), f"suspending {ve}", watch, socket, SWITCH_TIMEOUT_S), output)
+    report(act(requests.Suspend(ve), f"suspending {ve}", watch, socket), output)
 
 
 @app.command(epilog=examples("luc resume shop", "luc resume shop.web1"))
 def resume(target: Target, watch: Watch = False, output: Output = Format.TABLE, socket: Socket = "") -> None:
     """Resume a suspended VE, or paused VMs."""
-    report(act(requests.Resume(target), f"resuming {target}", watch, socket, SWITCH_TIMEOUT_S), output)
+    report(act(requests.Resume(target), f"resuming {target}", watch, socket), output)
 
 
-@app.command(epilog=examples("luc stop shop", "luc stop shop.db2", "luc stop shop --keep"))
+@app.command(
+    epilog=examples(
+        "luc stop shop", "luc stop shop.db2", "luc stop shop --keep", "luc stop shop --timeout 3600"
+    )
+)
 def stop(
     target: Target,
     keep: Annotated[bool, typer.Option("--keep", help="Make a checkpoint first, for luc restore.")] = False,
+    timeout_s: Annotated[
+        float | None,
+        typer.Option(
+            "--timeout",
+            min=1,
+            max=SHUTDOWN_MAX_S,
+            help="Cut the power of guests that still run after this many seconds.",
+            show_default="shutdown_timeout_s of the VE file, or 600",
+        ),
+    ] = None,
     watch: Watch = False,
     output: Output = Format.TABLE,
     socket: Socket = "",
@@ -104,7 +118,7 @@ def stop(
         kept = act(requests.Checkpoint(target), f"keeping {target}", watch, socket)
         if not all(outcome.ok for outcome in kept):
             report(kept, output)
-    report(act(requests.Stop(target), f"stopping {target}", watch, socket), output)
+    report(act(requests.Stop(target, timeout_s or 0.0), f"stopping {target}", watch, socket), output)
 
 
 @app.command(epilog=examples("luc start shop", "luc start shop.db2"))
@@ -119,7 +133,7 @@ def start(
     socket: Socket = "",
 ) -> None:
     """Start stopped or failed VMs with their disks, on any host."""
-    outcomes = act(requests.Start(target, from_store), f"starting {target}", watch, socket, SWITCH_TIMEOUT_S)
+    outcomes = act(requests.Start(target, from_store), f"starting {target}", watch, socket)
     report(outcomes, output, empty=f"{target} is started already; luc ps shows its state")
 
 
@@ -139,7 +153,7 @@ def rm(
     what = "and make images of its disks" if keep_disks else "with its disks"
     confirm_known(target, socket, f"delete {target} {what}? its checkpoints go, too", yes)
     request = requests.Delete(target, keep_disks)
-    report(act(request, f"deleting {target}", watch, socket, SWITCH_TIMEOUT_S), output)
+    report(act(request, f"deleting {target}", watch, socket), output)
 
 
 @app.command(epilog=examples("luc reboot shop.web1", "luc reboot shop"))

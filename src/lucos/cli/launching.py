@@ -9,7 +9,7 @@ from typing import Annotated
 import typer
 
 from lucos.cli.control import begin
-from lucos.cli.options import Format, Output, Socket, TimeoutS, Watch, examples, mib_of
+from lucos.cli.options import Format, Output, Socket, WaitS, Watch, examples, mib_of
 from lucos.cli.render import say
 from lucos.cli.vefiles import read_as_typed
 from lucos.environments.writing import Rows, Table, toml_of
@@ -39,7 +39,7 @@ def launch(
     ] = None,
     lan: Annotated[str, typer.Option(help="Put it on this LAN of the hosts.")] = "",
     watch: Watch = False,
-    timeout_s: TimeoutS = 300.0,
+    timeout_s: WaitS = None,
     output: Output = Format.TABLE,
     socket: Socket = "",
 ) -> None:

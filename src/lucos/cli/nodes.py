@@ -9,8 +9,8 @@ import typer
 from lucos.agent import requests
 from lucos.agent.client import Client
 from lucos.agent.protocol import DrainReport
-from lucos.cli.control import GRACE_S, act
-from lucos.cli.options import Format, Output, Socket, TimeoutS, Watch, Yes, confirm, examples, group
+from lucos.cli.control import act
+from lucos.cli.options import Format, Output, Socket, WaitS, Watch, Yes, confirm, examples, group
 from lucos.cli.render import show, show_rows, warn
 from lucos.cli.rows import NODE_COLUMNS, VE_COLUMNS
 from lucos.errors import OperationFailed
@@ -43,14 +43,14 @@ def ve_ls(output: Output = Format.TABLE, socket: Socket = "") -> None:
 def drain(
     name: Node,
     wait: Annotated[bool, typer.Option(help="Wait until the host is empty.")] = True,
-    timeout_s: TimeoutS = 300.0,
+    timeout_s: WaitS = None,
     watch: Watch = False,
     output: Output = Format.TABLE,
     socket: Socket = "",
 ) -> None:
     """Move all VMs off a host, and keep new VMs away."""
     request = requests.Drain(name, wait, timeout_s)
-    report = act(request, f"draining {name}", watch, socket, timeout_s + GRACE_S)
+    report = act(request, f"draining {name}", watch, socket)
     show(report, output, lambda: _drain_lines(report))
     if report.stuck:
         raise OperationFailed(

@@ -34,6 +34,10 @@ Watch = Annotated[bool, typer.Option("--watch", "-w", help="Print every event wh
 ForAll = Annotated[
     bool, typer.Option("--rules-for-all", help="Make the file's rules bind the VMs of all VEs.")
 ]
+WaitS = Annotated[
+    float | None,
+    typer.Option("--timeout", min=1, help="Stop waiting after this many seconds; the hosts go on."),
+]
 TimeoutS = Annotated[float, typer.Option("--timeout", min=1, help="Give up after this many seconds.")]
 
 

@@ -23,7 +23,7 @@ from lucos.errors import LucError, OperationFailed, Refused, from_wire
 from lucos.model import Outcome, VeCheckpoint, VeState, VirtualEnvironment
 from lucos.plain import counted
 from lucos.resources.messages import HOST, Executed
-from lucos.resources.orders import CHECKPOINT_S
+from lucos.resources.orders import SILENCE_S
 
 # Time for all disks to be prepared.
 READY_S = 15.0
@@ -76,7 +76,7 @@ async def _keep(
         stood = await ask(partial(Hold, hold=hold, for_s=STILL_S, still=True), STILL_S)
         # All VMs are paused now. A host whose hold has expired refuses to save the disk.
         take = partial(Checkpoint, note=request.note, hold=hold, memory=request.memory)
-        kept = await ask(take, CHECKPOINT_S + STILL_S)
+        kept = await ask(take, SILENCE_S)
     except OperationFailed:
         for vm in ve.vms:
             luc.world.send(address(where[vm.id], HOST), LetGo(vm.id, hold))

@@ -41,7 +41,7 @@ from lucos.model import DataDisk, Outcome, VirtualEnvironment, VmSpec
 from lucos.model.datadisk import DISKS_MAX
 from lucos.resources import claims
 from lucos.resources.messages import HOST, Executed
-from lucos.resources.orders import CHECKPOINT_S
+from lucos.resources.orders import SILENCE_S
 from lucos.resources.records import amended
 
 TELLING_S = 40.0
@@ -148,7 +148,7 @@ async def _snapshot(luc: Luc, request: ManageDisk, record: DiskRecord) -> Outcom
             raise Refused(f"no snapshot of the disk {disk.name}, which {vm} has: {why}", hint=hint)
     if node:
         keep = partial(Checkpoint, vm=vm, note=request.note, disk=disk.name)
-        answer = await luc.calls.reply(address(node, HOST), keep, CHECKPOINT_S)
+        answer = await luc.calls.reply(address(node, HOST), keep, SILENCE_S)
         if answer is None or not answer.ok:
             why = answer.error if answer else f"{node} did not answer in time"
             raise OperationFailed(f"no snapshot of the disk {disk.name}: {why}")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from functools import partial
 
-from lucos.environments.luc import Luc, outcome_of
+from lucos.environments.luc import ACTION_TIMEOUT_S, Luc, outcome_of
 from lucos.environments.messages import Evacuate, Surveyed
 from lucos.model import Migrate, Outcome, Plan, PlannedAction, Suspend, VirtualEnvironment, VmState
 from lucos.placement.problem import Problem
@@ -12,22 +12,29 @@ from lucos.resources.execution import AGAIN_S
 from lucos.resources.messages import HOST, Execute, SetDraining
 from lucos.resources.repair import drain_problem
 
-SUSPEND_TIMEOUT_S = 600.0
+LOOK_S = 2.0
+# Each occupies one of the 20 workers of libvirtd, and all share a disk.
+SUSPENDS_AT_ONCE = 8
 _AWAKE = (VmState.RUNNING, VmState.PAUSED)
 
 
 async def evacuate(luc: Luc, request: Evacuate) -> tuple[Outcome, ...]:
     here = luc.world.node
     until_s = luc.world.now_s() + request.move_s
-    await luc.calls.reply(HOST, partial(SetDraining, draining=True, closing=True), SUSPEND_TIMEOUT_S)
+    await luc.calls.reply(HOST, partial(SetDraining, draining=True, closing=True), ACTION_TIMEOUT_S)
     outcomes: dict[str, Outcome] = {}
     stuck: set[str] = set()  # VMs that cannot migrate, or failed to
     while True:
         survey = await luc.look()
         awake = _awake(survey, here)
         movable = awake - stuck
+        busy = _busy(survey, here)
+        movable -= busy
         if not movable or len(survey.snapshots) < 2 or luc.world.now_s() >= until_s:
-            break
+            if not busy:
+                break
+            await luc.calls.pause(LOOK_S)  # each action ends, or fails when it stalls
+            continue
         moves = await _moves(luc, survey, movable)
         # Give up on VMs that have no room elsewhere, or must wait for other moves: that takes too long.
         stuck |= movable - {move.vm for move in moves}
@@ -40,10 +47,21 @@ async def evacuate(luc: Luc, request: Evacuate) -> tuple[Outcome, ...]:
             elif number in answers:
                 stuck.add(move.vm)
     cause = f"{here} shuts down; it goes on when {here} is back"
-    orders = {vm: partial(Execute, action=Suspend(vm, here), cause=cause, rest=True) for vm in sorted(awake)}
-    asleep = await luc.ask_hosts(orders, dict.fromkeys(awake, here), SUSPEND_TIMEOUT_S, AGAIN_S)
-    outcomes |= {vm: outcome_of(vm, here, answer, VmState.SLEEPING) for vm, answer in asleep.items()}
+    order, left = partial(Execute, cause=cause, rest=True), sorted(awake)
+    for first in range(0, len(left), SUSPENDS_AT_ONCE):
+        orders = {
+            vm: partial(order, action=Suspend(vm, here)) for vm in left[first : first + SUSPENDS_AT_ONCE]
+        }
+        asleep = await luc.ask_hosts(orders, dict.fromkeys(orders, here), ACTION_TIMEOUT_S, AGAIN_S)
+        outcomes |= {vm: outcome_of(vm, here, answer, VmState.SLEEPING) for vm, answer in asleep.items()}
     return tuple(outcomes.values())
+
+
+def _busy(survey: Surveyed, here: str) -> set[str]:
+    """The VMs that are on their way to this host, or in the middle of an action there."""
+    if (snapshot := survey.snapshots.get(here)) is None:
+        return set()
+    return {*snapshot.incoming, *(view.instance.spec.id for view in snapshot.vms if view.doing)}
 
 
 def _awake(survey: Surveyed, here: str) -> set[str]:

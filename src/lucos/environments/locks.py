@@ -40,7 +40,8 @@ class Locks:
         until_s = self._world.now_s() + PATIENCE_S
         while (holder := await self._holder(ve)) is not None:
             if self._world.now_s() >= until_s:
-                raise Refused(f"{ve} is being changed by {holder}", hint="try again in a moment")
+                hint = "try again when that has ended; luc kill ends VMs that take long to shut down"
+                raise Refused(f"{ve} is being changed by {holder}", hint=hint)
             await Reply(self._wait)
 
     def release(self, ve: str) -> None:

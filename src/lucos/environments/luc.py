@@ -27,6 +27,7 @@ from lucos.resources.records import read_each, record_of
 # Leaves part of membership's `attended_max` to this host's scheduler.
 ATTENDED_MAX = 32
 ACTION_TIMEOUT_S = 300.0
+"""How long a host or a tracker may say nothing of an action. The action itself may take any time."""
 LOST = "lost"
 
 
@@ -170,8 +171,9 @@ class Luc:
         force: bool = False,
         specs: Mapping[str, VmSpec] | None = None,
         overbook: bool = False,
+        shutdown_s: float = 0.0,
     ) -> dict[str, Executed | None]:
-        """Send each VM's host an action. The answer is None if the host dies or times out."""
+        """Send each VM's host an action. The answer is None if the host dies or falls silent."""
         orders = {
             vm: partial(
                 Execute,
@@ -180,6 +182,7 @@ class Luc:
                 spec=(specs or {}).get(vm),
                 force=force,
                 overbook=overbook,
+                shutdown_s=shutdown_s,
             )
             for vm, action in actions.items()
         }
@@ -192,7 +195,7 @@ class Luc:
         timeout_s: float,
         again_s: float = 0.0,
     ) -> dict[str, Executed | None]:
-        """Send each VM's host an order. The answer is None if the host dies or times out."""
+        """Send each VM's host an order. The answer is None if the host dies or falls silent."""
         questions = {vm: (address(where[vm], HOST), order) for vm, order in orders.items()}
         asked: dict[str, int] = {}
 
@@ -278,4 +281,4 @@ def outcome_of(vm: str, node: str, answer: Executed | None, state: str, hidden: 
     if answer is None:
         return Outcome(vm, False, "", node, f"{node} did not answer in time")
     done = (answer.error, answer.duration_s, answer.downtime_ms)
-    return Outcome(vm, answer.ok, state if answer.ok else "", node, *done)
+    return Outcome(vm, answer.ok, state if answer.ok else "", node, *done, note=answer.note)

@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from functools import partial
 
 from msgspec.structs import replace
 
+from lucos.actors.ports import CutPower
 from lucos.environments.checkpoints import forget, read
 from lucos.environments.diskclaims import has_disks, let_go
 from lucos.environments.disks import discard
-from lucos.environments.luc import LOST, Luc, outcome_of
-from lucos.environments.messages import ManageVms, MoveVm
+from lucos.environments.luc import ACTION_TIMEOUT_S, LOST, Luc, outcome_of
+from lucos.environments.messages import ManageVms, MoveVm, Surveyed
 from lucos.environments.published import unpublish
 from lucos.environments.records import Gone, amend
 from lucos.environments.starting import only
@@ -20,6 +21,7 @@ from lucos.environments.survey import (
     check_move,
     find_ve,
     hidden,
+    instances_of,
     locations,
     resolve_target,
     resolve_vm,
@@ -48,6 +50,7 @@ _VERBS: dict[str, tuple[Callable[[str, str], AnyAction], str, str]] = {
     "pause": (Pause, "pause", VmState.PAUSED),
     "unpause": (Unpause, "unpause", VmState.RUNNING),
     "shutdown": (Shutdown, "stop", VmState.READY),
+    "finish": (Shutdown, "stop", VmState.READY),
     "kill": (Kill, "stop", VmState.KILLED),
     "remove": (Kill, "remove", VmState.KILLED),
 }
@@ -58,13 +61,21 @@ async def manage(luc: Luc, request: ManageVms) -> tuple[Outcome, ...]:
     if verb not in _VERBS:
         raise InputError(f"no such action: {verb}", hint=f"there are: {', '.join(_VERBS)}")
     make, event, state = _VERBS[verb]
-    vms = resolve_target(await luc.survey(ve_of(target)), target)
+    survey = await luc.survey(ve_of(target))
+    vms = resolve_target(survey, target)
     name = ve_of(vms[0]) if vms else target
+    if make is Kill and (cut := await _cut_short(luc, survey, vms)):
+        left = locations(survey).keys() & set(vms) - {outcome.vm for outcome in cut}
+        if verb == "kill" and not left:
+            return cut  # who stops them has the lock, and records their end
     async with luc.lock(name):
         # Survey again: the lock's previous holder may have moved VMs.
         survey = await luc.survey(name)
         where = locations(survey)
         here = {vm: make(vm, where[vm]) for vm in vms if vm in where}
+        if verb == "finish":
+            states = {vm: instance.state for vm, instance in instances_of(survey, name).items()}
+            here |= {vm: Kill(vm, where[vm]) for vm in here if states[vm] is not VmState.RUNNING}
         ve, record = find_ve(survey, target), find_ve(survey, name)
         off = record.off if record else ()
         adopted = record is not None and any(vm.adopted for vm in record.vms)
@@ -86,7 +97,7 @@ async def manage(luc: Luc, request: ManageVms) -> tuple[Outcome, ...]:
             await amend(luc.calls, name, goal, f"{target}: ")
         if event == "remove" and not (request.keep or adopted):
             await discard(luc, vms, keep=False)
-        answers = await luc.act(here, where, f"asked to {verb}")
+        answers = await luc.act(here, where, f"asked to {verb}", shutdown_s=request.shutdown_s)
         outcomes = tuple(
             Outcome(vm, True, VmState.READY, image=images.get(vm, ""))
             if vm not in where and vm in off
@@ -96,7 +107,10 @@ async def manage(luc: Luc, request: ManageVms) -> tuple[Outcome, ...]:
         if event == "stop" and record:
             fresh = {vm.id for vm in record.vms if vm.fresh}
             note = 'its disk is deleted, as its file says disk = "fresh"'
-            outcomes = tuple(replace(o, note=note) if o.ok and o.vm in fresh else o for o in outcomes)
+            outcomes = tuple(
+                replace(o, note=f"{o.note}; {note}".removeprefix("; ")) if o.ok and o.vm in fresh else o
+                for o in outcomes
+            )
         elif event == "remove" and record:
             outcomes = tuple(_with_disks(record, o) if o.ok else o for o in outcomes)
         done = {o.vm for o in outcomes if o.ok or o.state == LOST}
@@ -124,6 +138,15 @@ async def manage(luc: Luc, request: ManageVms) -> tuple[Outcome, ...]:
         if event == "remove" and record and has_disks(record):
             await let_go(luc, name, (vm for vm in record.vms if vm.id not in done))
     return outcomes
+
+
+async def _cut_short(luc: Luc, survey: Surveyed, vms: Collection[str]) -> tuple[Outcome, ...]:
+    """Cut the power of those VMs that shut down. It needs no lock, and frees that of their VE."""
+    views = (view for snapshot in survey.snapshots.values() for view in snapshot.vms)
+    ending = [view.instance.spec.id for view in views if view.doing == "shutdown"]
+    orders, where = {vm: partial(CutPower, vm=vm) for vm in ending if vm in vms}, locations(survey)
+    answers = await luc.ask_hosts(orders, where, ACTION_TIMEOUT_S) if orders else {}
+    return tuple(Outcome(vm, True, VmState.KILLED, where[vm]) for vm, a in answers.items() if a and a.ok)
 
 
 def _with_disks(record: VirtualEnvironment, outcome: Outcome) -> Outcome:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from math import inf
+
 import msgspec
 
 from lucos.actors import Message
@@ -38,13 +40,15 @@ class ManageVms(Message, frozen=True):
     """pause, unpause, shutdown, kill or remove a VM or all VMs of a VE; answered by `Managed`.
 
     VMs that are shut down or killed stay on record, with their disks. Removing deletes record and disks. With
-    `keep` the disks become images; all VMs must then be off already.
+    `keep` the disks become images; all VMs must then be off already. `shutdown_s` replaces the VMs' own times
+    to shut down. The verb finish completes a stop: it shuts down the VMs that run, and kills the others.
     """
 
     call_id: int
     verb: str
     target: str
     keep: bool = False
+    shutdown_s: float = 0.0
 
 
 class MoveVm(Message, frozen=True):
@@ -126,7 +130,7 @@ class Evacuate(Message, frozen=True):
     """
 
     call_id: int
-    move_s: float
+    move_s: float = inf
 
 
 class WakeVms(Message, frozen=True):

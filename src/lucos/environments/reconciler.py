@@ -29,6 +29,7 @@ from lucos.actors.ports import (
     Subscribe,
     Warm,
 )
+from lucos.environments.luc import ACTION_TIMEOUT_S
 from lucos.environments.machines import record_boards
 from lucos.environments.messages import (
     ENVIRONMENTS,
@@ -61,7 +62,6 @@ _DEPARTED = {Status.DEAD, Status.LEFT}
 SOON_S = 0.5
 # Time for a host to record that its VM has ended.
 ATTEND_S = 0.3
-SWITCH_TIMEOUT_S = 900.0
 # A request to another host's tracker may get lost. After this time, the VE's lock shows whether it arrived.
 ELSEWHERE_TIMEOUT_S = 30.0
 WAIT_FIRST_S = 1.0
@@ -123,7 +123,7 @@ class Reconciler(Actor):
                     perform(self._tell(ve_of(vm), VmEnded()))
                 elif detail == SWITCHED_OFF and not (spec.fresh or spec.adopted):
                     off = partial(ManageVms, verb="shutdown", target=vm)
-                    self._calls.ask(ENVIRONMENTS, off, SWITCH_TIMEOUT_S, lambda _answer: None)
+                    self._calls.ask(ENVIRONMENTS, off, ACTION_TIMEOUT_S, lambda _answer: None)
             case DomainChanged(change="arrived", spec=spec) if spec:
                 perform(record_boards(self._calls, [spec]))
             case VmEnded():
@@ -300,7 +300,7 @@ class Reconciler(Actor):
             return
         if ve.state is VeState.STOPPED:
             if not ve.settled:
-                self._request(ve, partial(ManageVms, verb="kill", target=ve.name))
+                self._request(ve, partial(ManageVms, verb="finish", target=ve.name))
             return
         if ve.state is VeState.RESTORING:
             self._request(ve, partial(RestoreVe, ve=ve.name, number=ve.restored))
@@ -391,7 +391,7 @@ class Reconciler(Actor):
                 then()
 
         self._ve_tries.note(ve.name, now_s)
-        timeout_s = SWITCH_TIMEOUT_S if node == here else ELSEWHERE_TIMEOUT_S
+        timeout_s = ACTION_TIMEOUT_S if node == here else ELSEWHERE_TIMEOUT_S
         self._busy[ve.name] = node, self._calls.ask(address(node, ENVIRONMENTS), question, timeout_s, done)
 
 

@@ -11,7 +11,7 @@ from functools import partial
 
 from lucos.actors import Calls, perform
 from lucos.actors.ports import HYPERVISOR, Sample, Sampled
-from lucos.environments.luc import Luc, outcome_of
+from lucos.environments.luc import ACTION_TIMEOUT_S, Luc, outcome_of
 from lucos.environments.machines import record_boards
 from lucos.environments.messages import ENVIRONMENTS, Managed, WakeVms
 from lucos.environments.survey import find_ve
@@ -22,7 +22,6 @@ from lucos.resources.messages import Execute
 from lucos.resources.records import TIMEOUT_S, find_record
 from lucos.resources.schedulers.queue.records import VJOBS
 
-WAKE_TIMEOUT_S = 300.0
 WAIT_FIRST_S, WAIT_MAX_S = 0.5, 20.0
 
 
@@ -41,7 +40,7 @@ async def resume_own_vms(calls: Calls) -> None:
             if sample.state is VmState.SLEEPING:
                 by_ve.setdefault(sample.spec.ve, []).append(sample.spec.id)
         wakes = {ve: (ENVIRONMENTS, partial(WakeVms, ve=ve, vms=tuple(vms))) for ve, vms in by_ve.items()}
-        answers: dict[str, Managed | None] = await calls.replies(wakes, WAKE_TIMEOUT_S)
+        answers: dict[str, Managed | None] = await calls.replies(wakes, ACTION_TIMEOUT_S)
         if all(a and not a.error and all(o.ok for o in a.outcomes) for a in answers.values()):
             return
 
@@ -103,5 +102,5 @@ async def _order(
         vm: partial(Execute, action=action, cause=cause, returns=True)
         for vm, (action, cause) in actions.items()
     }
-    answers = await luc.ask_hosts(orders, dict.fromkeys(orders, here), WAKE_TIMEOUT_S, AGAIN_S)
+    answers = await luc.ask_hosts(orders, dict.fromkeys(orders, here), ACTION_TIMEOUT_S, AGAIN_S)
     return tuple(outcome_of(vm, here, answer, state) for vm, answer in answers.items())

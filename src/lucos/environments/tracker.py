@@ -11,7 +11,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from lucos.actors import Actor, Message, World, perform
+from lucos.actors import Actor, Message, Reminder, Timer, UnderWay, World, perform
 from lucos.environments.adopting import adopt, release
 from lucos.environments.cdroms import change_cd
 from lucos.environments.changes import apply, plan
@@ -73,12 +73,21 @@ _CONVERSATIONS: dict[type[Message], Conversation] = {
     SwitchVe: switch,
     WakeVms: wake,
 }
+UNDER_WAY_S = 10.0
+
+
+class _StillAtWork(Reminder, frozen=True):
+    """Timer: tell `asker` that its request with this call id is under way."""
+
+    asker: str
+    number: int
 
 
 class Environments(Actor):
     def __init__(self, world: World) -> None:
         super().__init__(world)
         self._luc = Luc(world)
+        self._at_work: dict[_StillAtWork, Timer] = {}
         world.send(MEMBERSHIP, Watch())
 
     def receive(self, message: Message, sender: str) -> None:
@@ -89,6 +98,9 @@ class Environments(Actor):
                 self._luc.members_changed(message)
             case LocksBeat():
                 self._luc.locks.beat()
+            case _StillAtWork() if message in self._at_work:
+                self.world.send(message.asker, UnderWay(message.number))
+                self._at_work[message] = self.world.after(UNDER_WAY_S, message)
             case InterruptFleet(ve=ve):
                 self._luc.deploying.discard(ve)
             case Survey():
@@ -111,8 +123,12 @@ class Environments(Actor):
 
     async def _answer(self, conversation: Conversation, request: Any, sender: str) -> None:
         answer = Planned if isinstance(request, PlanVe) else Managed
+        at_work = _StillAtWork(sender, request.call_id)
+        self._at_work[at_work] = self.world.after(UNDER_WAY_S, at_work)
         try:
             done = answer(request.call_id, await conversation(self._luc, request))
         except LucError as error:
             done = answer(request.call_id, error=error.message, kind=error.kind, hint=error.hint)
+        if timer := self._at_work.pop(at_work, None):
+            timer.cancel()
         self.world.send(sender, done)

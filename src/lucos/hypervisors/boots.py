@@ -193,6 +193,10 @@ class Boots:
 
         return reading._replace(vms=tuple(map(mark, reading.vms)))
 
+    def trouble(self, vm: str) -> str:
+        """Why the guest does not come up; "" if nothing says so."""
+        return self._watches[vm][0].trouble if vm in self._watches else ""
+
     def lacks_agent(self, vm: str) -> bool:
         """Whether the guest has finished its boot, and no agent has connected."""
         watched = self._watches.get(vm)

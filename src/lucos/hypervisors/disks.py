@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import TypeVar
@@ -13,6 +13,7 @@ import msgspec
 
 from lucos.actors.ports import LAST, LEFT
 from lucos.errors import LucError, Refused, Unreachable
+from lucos.hypervisors.pace import Step
 from lucos.images.serving import control
 from lucos.images.serving.tunnel import Way
 from lucos.model import DataDisk, VmSpec
@@ -153,6 +154,21 @@ class Disks:
         except LucError as error:
             log.warning("the disk %s of a VM that has ended: %s", disk, error)
             return True
+
+    def step(self, names: Collection[str]) -> Step | None:
+        """How far the transfer of these disks, or of the memory of this VM, is. None if there is none.
+
+        Transfers take turns, so one that has not begun makes progress as long as others do.
+        """
+        try:
+            found = self._ask("transfers", dict[str, tuple[str, int, int]])
+        except LucError:  # it restarts, or runs an older release
+            return None
+        for name, done_bytes, total_bytes in (found[name] for name in names if name in found):
+            return Step(name, done_bytes / 2**20, total_bytes / 2**20)
+        return (
+            Step("waiting for the store", sum(each[1] for each in found.values()) / 2**20) if found else None
+        )
 
     def discard(self, vms: tuple[str, ...], *, keep: bool = False, earlier: bool = True) -> list[str]:
         """Delete the disks of VMs. With `keep`, first copy them to new images and return their names.

@@ -28,7 +28,7 @@ from lucos.hypervisors.ledger import Ledger
 from lucos.hypervisors.others import OtherVms
 from lucos.hypervisors.processes import Processes
 from lucos.hypervisors.savefile import renew, snapshot_xml
-from lucos.hypervisors.settings import HypervisorSettings
+from lucos.hypervisors.settings import HypervisorSettings, uri_of_running
 from lucos.hypervisors.specs import Specs
 from lucos.hypervisors.statistics import kernel_mib, memory_used_mib, state_of
 from lucos.images.serving.tunnel import Way
@@ -243,7 +243,9 @@ class Domains:
         # The state on disk always continues as running, also when the VM was paused before.
         self._saving[vm] = spec
         try:
-            domain.saveFlags(str(partial), None, self._lv.VIR_DOMAIN_SAVE_RUNNING)
+            with self._apart() as apart:
+                saving = apart.lookupByUUIDString(domain.UUIDString())
+                saving.saveFlags(str(partial), None, self._lv.VIR_DOMAIN_SAVE_RUNNING)
             partial.rename(path)
             self.sleeping[vm] = spec
         finally:
@@ -256,7 +258,8 @@ class Domains:
         elif left:
             self.boot(left.spec, left.disk, 0, accel)
         else:
-            self._raw.restore(str(self._saved(vm)))
+            with self._apart() as apart:
+                apart.restore(str(self._saved(vm)))
         self._drop_saved(vm)
 
     def saved_memory(self, vm: str) -> Path | None:
@@ -267,7 +270,9 @@ class Domains:
         """Write a paused VM's memory to a file in the format of a suspend. The VM stays paused."""
         domain = self.find(vm)
         flags = self._lv.VIR_DOMAIN_SNAPSHOT_CREATE_NO_METADATA
-        domain.snapshotCreateXML(snapshot_xml(domain.XMLDesc(), path), flags)
+        with self._apart() as apart:
+            saving = apart.lookupByUUIDString(domain.UUIDString())
+            saving.snapshotCreateXML(snapshot_xml(domain.XMLDesc(), path), flags)
 
     def wake(self, request: Perform, disks: Disks) -> None:
         """Resume a VM on this host from a checkpoint with memory, which any host may have taken."""
@@ -291,7 +296,12 @@ class Domains:
             memory.unlink(missing_ok=True)
 
     def restore(self, memory: Path) -> None:
-        self._raw.restoreFlags(str(memory), None, self._lv.VIR_DOMAIN_SAVE_RUNNING)
+        with self._apart() as apart:
+            apart.restoreFlags(str(memory), None, self._lv.VIR_DOMAIN_SAVE_RUNNING)
+
+    def _apart(self) -> closing[Any]:
+        """A connection for a call that may take hours: libvirtd runs only five calls per client."""
+        return closing(self._lv.open(uri_of_running(self._settings.uri)))
 
     def set_spec(self, vm: str, spec: VmSpec) -> None:
         """Write another spec into the domain's metadata."""
@@ -331,8 +341,7 @@ class Domains:
         flags = lv.VIR_MIGRATE_LIVE | lv.VIR_MIGRATE_PEER2PEER | lv.VIR_MIGRATE_AUTO_CONVERGE
         if post_copy:
             flags |= lv.VIR_MIGRATE_POSTCOPY
-        # Use a new connection: libvirtd runs only five calls per client, and this one may take hours.
-        with closing(lv.open(self._settings.uri)) as apart:
+        with self._apart() as apart:
             leaving = apart.lookupByUUIDString(domain.UUIDString())
             leaving.migrateToURI3(f"qemu+unix:///system?socket={quote(way.libvirt)}", parameters, flags)
 

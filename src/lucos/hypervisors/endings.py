@@ -7,43 +7,71 @@ import time
 from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from dataclasses import dataclass, field
+from math import inf
 from typing import TypeVar
 
-from lucos.errors import InputError, LucError, OperationFailed, UnknownObject, Unreachable
+from lucos.errors import InputError, LucError, OperationFailed, Refused, UnknownObject, Unreachable
 from lucos.hypervisors.connection import libvirt
 from lucos.hypervisors.disks import Disks, names_of
 from lucos.hypervisors.domains import Domains
 from lucos.hypervisors.migration import Call
-from lucos.model import Kill, Shutdown
+from lucos.hypervisors.pace import Step, power_cut, shutting_down
+from lucos.model import Kill, Shutdown, VmSpec
 
 T = TypeVar("T")
 
 _ENDS = ("stopped", "crashed", "left", "suspended", "migration-failed", "rebooted")
 
 _THREADS = 256
-# Time for a VM's writes to reach the store, on top of the guest's time to shut down.
-_KEEPING_S = 20.0
+# How long the upload of an ended VM's disks may stand still before nobody waits for it any more.
+_KEEPING_S = 60.0
 _WAIT_S = 1.0
-_REBOOT_S = 120.0
 _SECOND_RESET_S = 3.0
 _GUEST_S = 5.0  # for a guest to accept `poweroff`, before its ACPI button is pressed
+# A guest misses its button until a program listens to it. So one that started less than BOOT_S ago gets a
+# press every PRESS_S. A system that shuts down ignores further presses.
+BOOT_S, PRESS_S = 600.0, 10.0
+_NOT_STORED = "its disk is not in the store yet; its host goes on trying"
+
+
+@dataclass
+class _Wait:
+    """The wait for a guest to shut down, and what happens `then`, at `until_s`."""
+
+    until_s: float
+    then: str
+    over: asyncio.Event = field(default_factory=asyncio.Event)
+    cut: bool = False
 
 
 class Endings:
-    """Ends and reboots the VMs of one host. `ask` sends a command to a guest."""
+    """Ends and reboots the VMs of one host.
 
-    def __init__(self, call: Call, ask: Callable[[str, str, float], Awaitable[str]], disks: Disks) -> None:
+    `ask` sends a command to a guest. `trouble` says why a guest has not come up, if that is known.
+    """
+
+    def __init__(
+        self,
+        call: Call,
+        ask: Callable[[str, str, float], Awaitable[str]],
+        disks: Disks,
+        trouble: Callable[[str], str],
+    ) -> None:
         self._call = call
         self._ask = ask
         self._disks = disks
+        self._trouble = trouble
         self._threads = ThreadPoolExecutor(_THREADS, "hypervisor-ending")
-        self._waiting: dict[str, asyncio.Event] = {}
+        self._waiting: dict[str, _Wait] = {}
+        self._storing: dict[str, Step] = {}
+        self._started_s: dict[str, float] = {}
         self._resetting: set[str] = set()
         self._closing = False
 
     def is_second_reset(self, vm: str) -> bool:
         """Call it for each reset. SeaBIOS resets the machine once more, which is not another reboot."""
-        asked = vm in self._waiting and not self._waiting[vm].is_set()
+        asked = vm in self._waiting and not self._waiting[vm].over.is_set()
         if vm in self._resetting and not asked:
             return True
         self._resetting.add(vm)
@@ -52,82 +80,132 @@ class Endings:
 
     def changed(self, vm: str, change: str) -> None:
         """Wake the caller that waits for this VM to end or reboot. `change` is from `DomainChanged`."""
-        if vm in self._waiting and change in _ENDS:
-            self._waiting[vm].set()
+        if change in _ENDS:
+            self._started_s.pop(vm, None)
+            if vm in self._waiting:
+                self._waiting[vm].over.set()
+        if change in ("started", "rebooted"):
+            self._started_s[vm] = time.monotonic()
+
+    def step(self, vm: str) -> Step | None:
+        """How far the end or the reboot of the VM is."""
+        if wait := self._waiting.get(vm):
+            return shutting_down(wait.until_s - time.monotonic(), wait.then)
+        return self._storing.get(vm)
+
+    def cut(self, vm: str) -> None:
+        """End the wait for a VM that shuts down, which cuts its power."""
+        if (wait := self._waiting.get(vm)) is None:
+            raise Refused(f"{vm} does not shut down")
+        wait.cut = True
+        wait.over.set()
 
     async def in_thread(self, wait: Callable[[], T]) -> T:
-        """Run a blocking wait for the disk service in a thread where it delays no other call."""
+        """Run a call that may block for long in a thread where it delays no other call."""
         return await asyncio.get_running_loop().run_in_executor(self._threads, wait)
 
-    async def run(self, action: Shutdown | Kill, timeout_s: float) -> None:
-        """End a VM, and wait a limited time for its disks to reach the store. The upload continues."""
-        vm, until_s = action.vm, time.monotonic() + timeout_s + _KEEPING_S
+    async def run(self, action: Shutdown | Kill, timeout_s: float) -> str:
+        """End a VM, and wait while its disks go to the store. Returns a note if not all went as asked."""
+        vm, notes = action.vm, []
         spec = await self._call(vm, lambda d: d.spec_of(vm))
         disk = "" if spec.adopted else await self._call(vm, lambda d: d.uuid(vm))
-        names = [*names_of(disk, spec)]
         if isinstance(action, Shutdown):
-            await self._shut_down(vm, timeout_s)
+            notes.append(await self._shut_down(spec, timeout_s))
         else:
             if action.discard:
                 with suppress(LucError):
                     await self.in_thread(lambda: self._disks.discard((vm,), earlier=False))
             await self._call(vm, lambda d: d.kill(vm))
+        notes.append(await self.in_thread(lambda: self._store(disk, spec)))
+        return "; ".join(filter(None, notes))
 
-        def settle() -> None:
-            self._disks.follow(disk, "stopped", spec)
+    def _store(self, disk: str, spec: VmSpec) -> str:
+        self._disks.follow(disk, "stopped", spec)
+        names, last, moved_s = [*names_of(disk, spec)], None, time.monotonic()
+        try:
             # Wait in short steps, so that a stopping agent is not held up.
-            while names and not self._closing and (left_s := until_s - time.monotonic()) > 0:
-                if self._disks.settled(names[-1], min(left_s, _WAIT_S)):
+            while names and not self._closing and time.monotonic() < moved_s + _KEEPING_S:
+                if self._disks.settled(names[-1], _WAIT_S):
                     names.pop()
-
-        await self.in_thread(settle)
+                elif (step := self._disks.step(names)) and step != last:
+                    self._storing[spec.id], last, moved_s = step, step, time.monotonic()
+        finally:
+            self._storing.pop(spec.id, None)
+        return _NOT_STORED if names else ""
 
     async def reboot(self, vm: str, *, hard: bool) -> None:
         """Reboot the guest, and return at its reset. Without `hard`, the guest shuts down first."""
 
-        def begin(domains: Domains) -> None:
+        def press(domains: Domains) -> None:
             domain = domains.running(vm, "only a running guest can boot again")
             if hard:
                 domain.reset()
             else:
                 domain.reboot(libvirt().VIR_DOMAIN_REBOOT_ACPI_POWER_BTN)
 
-        booted = self._waiting[vm] = asyncio.Event()
-        try:
-            async with asyncio.timeout(_REBOOT_S):
-                await self._call(vm, begin)
-                await booted.wait()
-        except TimeoutError:
-            hint = f"luc reset {vm} restarts it without a shutdown"
-            raise OperationFailed(f"{vm} has not shut down within {_REBOOT_S:g} s", hint=hint) from None
-        finally:
-            del self._waiting[vm]
+        timeout_s = (await self._call(vm, lambda d: d.spec_of(vm))).shutdown_timeout_s
+        hint = f"luc reset {vm} restarts it without a shutdown"
+        if not hard and (trouble := self._trouble(vm)):
+            raise OperationFailed(f"{vm} cannot shut down, as it has not come up: {trouble}", hint=hint)
+        if not await self._press(vm, press, _Wait(time.monotonic() + timeout_s, "giving up"), once=hard):
+            raise OperationFailed(f"{vm} has not shut down within {timeout_s:g} s", hint=hint)
         await self._call(vm, lambda d: d.state(vm))  # it may have ended instead
 
     def close(self) -> None:
         self._closing = True
         self._threads.shutdown(wait=False, cancel_futures=True)
 
-    async def _shut_down(self, vm: str, timeout_s: float) -> None:
-        """Send `poweroff` to the guest, or else press its power button. Destroy the VM after `timeout_s`.
+    async def _shut_down(self, spec: VmSpec, timeout_s: float) -> str:
+        """Ask the guest to shut down, and cut its power after `timeout_s`. Returns a note in that case.
 
-        An adopted VM is never destroyed, as its disks have no other copy.
+        Only a user cuts the power of an adopted VM, as its disks have no other copy.
         """
-        ended = self._waiting[vm] = asyncio.Event()
+        vm = spec.id
+        wait = _Wait(time.monotonic() + timeout_s, "giving up" if spec.adopted else "its power is cut")
+        with suppress(UnknownObject):  # it ended at the last moment
+            if trouble := self._trouble(vm):
+                note = f"its power was cut, as it had not come up: {trouble}"
+            elif await self._press(vm, lambda d: d.press_power_button(vm), wait, poweroff=True):
+                if not wait.cut:
+                    return ""
+                note = power_cut(None)
+            elif spec.adopted:
+                hint = f"luc kill {vm} cuts its power"
+                raise OperationFailed(f"{vm} has not shut down within {timeout_s:g} s", hint=hint)
+            else:
+                note = power_cut(timeout_s)
+            await self._call(vm, lambda d: d.kill(vm))
+            return note
+        return ""
+
+    async def _press(
+        self,
+        vm: str,
+        press: Callable[[Domains], None],
+        wait: _Wait,
+        *,
+        once: bool = False,
+        poweroff: bool = False,
+    ) -> bool:
+        """Press a button, and return whether the wait was over in time. `poweroff` asks the guest instead."""
+        wait = self._waiting.setdefault(vm, wait)  # a reset joins the reboot that it ends
+        young_until_s = self._started_s.get(vm, -inf) + BOOT_S
         try:
-            async with asyncio.timeout(timeout_s):
-                try:
-                    await self._ask(vm, "poweroff", _GUEST_S)
-                except (Unreachable, InputError):
-                    with suppress(UnknownObject):  # it was off before it answered
-                        await self._call(vm, lambda d: d.press_power_button(vm))
-                await ended.wait()
-        except TimeoutError:
-            with suppress(UnknownObject):  # it ended at the last moment
-                if (await self._call(vm, lambda d: d.spec_of(vm))).adopted:
-                    raise OperationFailed(
-                        f"{vm} has not shut down within {timeout_s:g} s", hint=f"luc kill {vm} cuts its power"
-                    ) from None
-                await self._call(vm, lambda d: d.kill(vm))
+            if not (poweroff and await self._accepts_poweroff(vm)):
+                await self._call(vm, press)
+            while (left_s := wait.until_s - time.monotonic()) > 0:
+                with suppress(TimeoutError):
+                    return await asyncio.wait_for(wait.over.wait(), min(left_s, PRESS_S))
+                if not once and left_s > PRESS_S and time.monotonic() < young_until_s:
+                    with suppress(LucError):  # the first press may do
+                        await self._call(vm, press)
+            return wait.over.is_set()
         finally:
-            del self._waiting[vm]
+            self._waiting.pop(vm, None)
+
+    async def _accepts_poweroff(self, vm: str) -> bool:
+        try:
+            await self._ask(vm, "poweroff", _GUEST_S)
+        except (Unreachable, InputError):
+            return False
+        return True

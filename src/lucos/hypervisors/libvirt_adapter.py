@@ -16,12 +16,13 @@ from functools import partial
 from typing import Any, NamedTuple, TypeVar
 from uuid import uuid4
 
-from lucos.actors import Message
+from lucos.actors import Message, UnderWay
 from lucos.actors.keeping import Discard, Forget, Revert
 from lucos.actors.ports import (
     AbortMigration,
     Checkpoint,
     Curb,
+    CutPower,
     DomainChanged,
     GiveBack,
     Guard,
@@ -60,6 +61,7 @@ from lucos.hypervisors.guest_channel import ask_guest, open_console
 from lucos.hypervisors.migration import Migrations
 from lucos.hypervisors.pace import MigrationProgress
 from lucos.hypervisors.pings import ping
+from lucos.hypervisors.progress import Gauges
 from lucos.hypervisors.saving import Savings
 from lucos.hypervisors.screens import open_screen
 from lucos.hypervisors.settings import HypervisorSettings
@@ -82,6 +84,7 @@ class _Done(NamedTuple):
     version: int = 0
     images: tuple[str, ...] = ()
     ran: Ran | None = None
+    unsure: bool = False
     note: str = ""
 
 
@@ -92,6 +95,8 @@ class LibvirtHypervisor:
         self._config = config
         self._deliver = deliver
         self._actions = ThreadPoolExecutor(_ACTION_THREADS, "hypervisor-action")
+        # Saving or loading memory may take an hour, and must not keep other actions waiting.
+        self._savers = ThreadPoolExecutor(_TASKS_MAX, "hypervisor-memory")
         self._quick = ThreadPoolExecutor(2, "hypervisor-quick")
         # One thread, so that events keep their order while their specs are looked up.
         self._event_thread = ThreadPoolExecutor(1, "hypervisor-events")
@@ -104,8 +109,9 @@ class LibvirtHypervisor:
         self._checkpoints = Checkpoints(config.saved_dir, self._call, self.disks, self._quick, self._agents)
         self.savings = Savings(self._call, self.disks)
         self.unsaved = self.savings.unsaved
-        self._endings = Endings(self._call, self._ask, self.disks)
         self._boots = Boots(config, self._call, self._publish, self._busy)
+        self._endings = Endings(self._call, self._ask, self.disks, self._boots.trouble)
+        self._gauges = Gauges(config, self._call, self.disks, self._endings, self._migrations)
         self._commands = Commands(self._agents, self._boots.lacks_agent)
         parts = self.disks, self._checkpoints, config.disks_socket, self._commands
         self._changing = Changing(self._call, self._ask, *parts)
@@ -154,7 +160,8 @@ class LibvirtHypervisor:
             await self._in(self._event_thread, self._connection.close)
         for part in (self._migrations, self.savings, self._boots, self._endings, self._agents):
             part.close()
-        for pool in (self._actions, self._quick, self._event_thread):
+        self._gauges.close()
+        for pool in (self._actions, self._savers, self._quick, self._event_thread):
             pool.shutdown(wait=False, cancel_futures=True)
 
     def describe(self) -> dict[str, str]:
@@ -235,7 +242,13 @@ class LibvirtHypervisor:
                     self._deliver(sender, Performed(call_id, True))
             case Perform():
                 vm, what = message.action.vm, type(message.action).__name__.lower()
-                self._answer(message.call_id, sender, vm, what, lambda: self._perform(message))
+                work, memory_mib = (
+                    partial(self._perform, message),
+                    message.spec.memory_mib if message.spec else 0,
+                )
+                self._answer(message.call_id, sender, vm, what, work, memory_mib=memory_mib)
+            case CutPower(call_id=call_id, vm=vm):
+                self._answer(call_id, sender, vm, "kill", lambda: self._cut_power(vm))
             case SetSpec(call_id=call_id, spec=spec):
                 self._answer(call_id, sender, spec.id, "describe", lambda: self._changing.describe(message))
             case GiveBack(call_id=call_id, vm=vm):
@@ -243,7 +256,8 @@ class LibvirtHypervisor:
                     call_id, sender, vm, "release", lambda: self._call(vm, lambda d: d.give_back(vm))
                 )
             case Reboot(call_id=call_id, vm=vm, hard=hard):
-                self._answer(call_id, sender, vm, "reboot", lambda: self._endings.reboot(vm, hard=hard))
+                what = "reset" if hard and self._busy.get(vm) == "reboot" else "reboot"
+                self._answer(call_id, sender, vm, what, lambda: self._endings.reboot(vm, hard=hard))
             case RunCommand(call_id=call_id, vm=vm):
                 about = f"command {call_id} in {vm}"  # not the VM's name, so the VM is not marked busy
                 self._answer(call_id, sender, about, "run", lambda: self._run_command(message))
@@ -276,8 +290,13 @@ class LibvirtHypervisor:
         what: str,
         work: Callable[[], Coroutine[Any, Any, _Done | None]],
         hold: int = 0,
+        memory_mib: int = 0,
     ) -> None:
-        """Run `work` and send its outcome. Refuse if the VM is busy or under a hold other than `hold`."""
+        """Run `work`, and send its progress and its outcome.
+
+        Refuse if the VM is busy or under a hold other than `hold`.
+        """
+        interrupts = what in ("kill", "reset")
         started_s = time.monotonic()
 
         def reply(error: LucError | None, done: _Done = _Done()) -> None:  # noqa: B008 - immutable
@@ -286,21 +305,34 @@ class LibvirtHypervisor:
             ok, time_s = error is None, time.time()
             self._deliver(sender, Performed(call_id, ok, *why, took_s, **done._asdict(), time_s=time_s))
 
+        def tell(progress: str) -> None:
+            self._deliver(sender, UnderWay(call_id, progress))
+
         async def run() -> None:
+            working = asyncio.create_task(work())
             try:
-                reply(None, await work() or _Done())
+                if stall := await self._gauges.attend(working, vm, what, memory_mib, tell):
+                    reply(stall, _Done(unsure=not working.done()))
+                    # What could not be aborted keeps the VM busy.
+                    await asyncio.gather(working, return_exceptions=True)
+                else:
+                    reply(None, working.result() or _Done())
+            except asyncio.CancelledError:
+                working.cancel()
+                await asyncio.gather(working, return_exceptions=True)
+                raise
             except LucError as error:
                 reply(error)
             except Exception as error:  # the caller must get an answer in any case
                 reply(OperationFailed(f"{what} of {vm}: {error}"))
                 raise
             finally:
-                if what != "kill":
+                if not interrupts:
                     del self._busy[vm]
 
         if len(self._tasks) >= _TASKS_MAX:
             reply(Refused("too many calls are under way on this hypervisor", hint="try again later"))
-        elif what == "kill":
+        elif interrupts:
             self._spawn(run())
         elif vm in self._busy or self._checkpoints.holder(vm) not in (0, hold):
             reply(Refused(f"{vm} is busy: {self._busy.get(vm, 'checkpoint')}", hint="wait for it to end"))
@@ -332,25 +364,30 @@ class LibvirtHypervisor:
             case Boot():
                 await self._boot(request)
             case Shutdown() | Kill():
-                await self._endings.run(action, request.timeout_s)
+                return _Done(note=await self._endings.run(action, request.timeout_s))
             case Pause():
                 await self._call(vm, lambda d: d.pause(vm))
             case Unpause():
                 await self._call(vm, lambda d: d.unpause(vm))
             case Suspend():
-                await self._call(vm, lambda d: d.suspend(vm))
+                await self._call(vm, lambda d: d.suspend(vm), self._savers)
             case Resume() if request.clones and request.spec:
                 await clone(request.spec, request.image, self._config, self._call, self.disks, self._commands)
             case Resume() if request.image:
-                await self._call(vm, lambda d: d.wake(request, self.disks))
+                await self._call(vm, lambda d: d.wake(request, self.disks), self._savers)
                 await self._checkpoints.freezes.restored(vm)
             case Resume():
-                await self._call(vm, lambda d: d.resume(vm, self._verdict.accel))
+                await self._call(vm, lambda d: d.resume(vm, self._verdict.accel), self._savers)
             case Migrate():
                 return _Done(downtime_ms=await self._migrations.run(vm, request))
             case _:
                 pass
         return _Done()
+
+    async def _cut_power(self, vm: str) -> None:
+        if self._busy.get(vm) != "shutdown":
+            raise Refused(f"{vm} does not shut down")
+        self._endings.cut(vm)
 
     async def _boot(self, request: Perform) -> None:
         spec = request.spec

@@ -55,12 +55,13 @@ class Migrations:
         """Migrate `vm` and return its downtime in ms. An error says where the VM is now."""
         address = request.destination_address
         cap_mibps = request.bandwidth_mibps or self._config.bandwidth_mibps
-        pace = Pace(_now_s(), min(request.timeout_s, self._config.migration_timeout_s or request.timeout_s))
         disk, spec = await self._call(vm, lambda d: (d.uuid(vm), d.spec_of(vm)))
         try:
             way = await self._call(vm, lambda _: self._disks.leave(disk, address, spec))
         except LucError as error:
             raise type(error)(f"migration of {vm} to {address}: {error.message}", hint=error.hint) from None
+        # It begins only now: large disks may have taken long to reach the store.
+        pace = Pace(_now_s(), min(request.timeout_s, self._config.migration_timeout_s or request.timeout_s))
         downtime = self._downtimes[vm] = asyncio.get_running_loop().create_future()
         copying = asyncio.ensure_future(
             self._call(

@@ -1,4 +1,4 @@
-"""Decides whether a live migration makes progress. Pure: the caller passes in all data, even the time."""
+"""Decides whether a migration or another long action makes progress. Pure: the caller passes in the time."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from math import inf
 import msgspec
 
 from lucos.errors import OperationFailed
-from lucos.model.moving import COPIES_MAX
+from lucos.model.moving import COPIES_MAX, SLOWEST_MIBPS
 
 STALLED_S = 30.0
 """A migration that sends nothing for this long has failed."""
@@ -16,6 +16,71 @@ BEGINNING_S = 120.0
 ROUNDS_MIN = 3
 HOPE_S = 10.0
 """After `ROUNDS_MIN` rounds a guest switches to post-copy, unless the end is within `HOPE_S`."""
+STANDSTILL_S = 300.0
+"""Any other action has stalled when nothing has moved for this long. Guests wait as long for their disks."""
+
+
+def report_pause_s(elapsed_s: float) -> float:
+    """The time until the next report on an action. It stays far below every timeout of callers."""
+    return min(max(elapsed_s / 20, 1.0), 5.0)
+
+
+class Step(msgspec.Struct, frozen=True):
+    """What an action does now, in words. `done_mib` is None if nothing counts it; `total_mib` may be 0."""
+
+    name: str
+    done_mib: float | None = None
+    total_mib: float = 0.0
+
+    @property
+    def counted(self) -> bool:
+        """After the last byte, nothing shows how far the disk is with writing it all."""
+        return self.done_mib is not None and not 0 < self.total_mib <= self.done_mib
+
+
+class Headway:
+    """Follows the steps of one action on a VM that has `memory_mib`.
+
+    A step that nothing counts gets the time that the slowest disk needs for that memory.
+    """
+
+    def __init__(self, now_s: float, memory_mib: float) -> None:
+        self._blind_s = STANDSTILL_S + memory_mib / SLOWEST_MIBPS
+        self._last = self._first = Step("")
+        self._moved_s = self._first_s = now_s
+
+    def look(self, now_s: float, step: Step) -> str:
+        """The progress in words. Raises `OperationFailed` if the action has stalled."""
+        if (step.name, step.total_mib) != (self._first.name, self._first.total_mib):
+            self._first, self._first_s = step, now_s
+        if step != self._last:
+            self._last, self._moved_s = step, now_s
+        text, limit_s = step.name, STANDSTILL_S if step.counted else self._blind_s
+        if step.counted and step.total_mib and step.done_mib is not None:
+            size = (
+                f"{step.total_mib / 1024:.1f} GiB" if step.total_mib >= 1024 else f"{step.total_mib:.0f} MiB"
+            )
+            text += f": {int(100 * step.done_mib / step.total_mib)} % of {size}"
+            if (gained_mib := step.done_mib - (self._first.done_mib or 0.0)) > 0 and self._moved_s == now_s:
+                rate_mibps = gained_mib / (now_s - self._first_s)
+                text += (
+                    f", {rate_mibps:.0f} MiB/s, {(step.total_mib - step.done_mib) / rate_mibps:.0f} s left"
+                )
+        if now_s - self._moved_s > limit_s:
+            hint = "luc doctor checks this host's disks and the store"
+            raise OperationFailed(f"no progress for {limit_s:.0f} s ({text})", hint=hint)
+        return text
+
+
+def shutting_down(left_s: float, then: str) -> Step:
+    """The step of a guest that has `left_s` to shut down."""
+    return Step(f"shutting down; {then} in {max(left_s, 0.0):.0f} s")
+
+
+def power_cut(after_s: float | None) -> str:
+    """The note on a VM that has not shut down in its time. None: somebody would not wait."""
+    why = "luc kill did not wait for it" if after_s is None else f"it had not shut down after {after_s:g} s"
+    return f"its power was cut: {why}"
 
 
 class MigrationProgress(msgspec.Struct, frozen=True):
@@ -31,6 +96,12 @@ class MigrationProgress(msgspec.Struct, frozen=True):
     rounds: int
     sent_mib: float = 0.0
     dirty_mibps: float = 0.0
+
+    def __str__(self) -> str:
+        end = "slowing the guest down, which writes too fast"
+        if self.left_s is not None:
+            end = f"{self.left_s:.0f} s left"
+        return f"{self.done_pct:.0f} %, {self.rate_mibps:.0f} MiB/s, {end}"
 
     @property
     def done_pct(self) -> float:

@@ -8,7 +8,7 @@ from math import ceil
 
 import msgspec
 
-from lucos.actors import Actor, Message, Reminder, World, address
+from lucos.actors import Actor, Message, Reminder, UnderWay, World, address
 from lucos.actors.keeping import Discard, Forget, Revert
 from lucos.actors.message import actor_of
 from lucos.actors.ports import (
@@ -17,6 +17,7 @@ from lucos.actors.ports import (
     AbortMigration,
     Checkpoint,
     Curb,
+    CutPower,
     DomainChanged,
     GiveBack,
     Guard,
@@ -107,7 +108,12 @@ class SimulatedHypervisor(Actor):
                 if call_id:
                     self._answer(call_id, sender)
             case Perform():
-                self._fleet.perform(self.world.node, message, lambda done: self.world.send(sender, done))
+                tell = partial(self._under_way, message.call_id, sender)
+                self._fleet.perform(
+                    self.world.node, message, lambda done: self.world.send(sender, done), tell
+                )
+            case CutPower(call_id=call_id, vm=vm):
+                self._attempt(call_id, sender, lambda: self._fleet.cut_power(self.world.node, vm))
             case AbortMigration(vm=vm):
                 self._fleet.abort_migration(self.world.node, vm)
             case SetWorkload(call_id=call_id, vm=vm, workload=workload):
@@ -155,6 +161,9 @@ class SimulatedHypervisor(Actor):
             case _:
                 pass
 
+    def _under_way(self, call_id: int, sender: str, progress: str) -> None:
+        self.world.send(sender, UnderWay(call_id, progress))
+
     def _attempt(self, call_id: int, sender: str, call: Callable[[], None]) -> None:
         try:
             call()
@@ -185,8 +194,11 @@ class SimulatedHypervisor(Actor):
                     sender, Performed(request.call_id, True, version=version, time_s=now_s, images=images)
                 )
 
+        tell = partial(self._under_way, request.call_id, sender)
         try:
-            self._fleet.checkpoints.keep(self._host, request.vm, request.hold, kept, memory=request.memory)
+            self._fleet.checkpoints.keep(
+                self._host, request.vm, request.hold, kept, memory=request.memory, tell=tell
+            )
         except LucError as error:
             self._answer(request.call_id, sender, error)
 

@@ -12,6 +12,7 @@ from lucos.actors.ports import LAST, LEFT
 from lucos.errors import LucError, OperationFailed, Refused, UnknownObject
 from lucos.hypervisors.simulated_guests import Guests
 from lucos.hypervisors.simulated_host import Disk, Domain, Host
+from lucos.hypervisors.simulated_progress import LongActions, Tell
 from lucos.model import VmSpec, VmState
 from lucos.model.durability import REPLICATED, every_s
 
@@ -28,6 +29,7 @@ class Instant(msgspec.Struct, frozen=True):
 class _Hold(msgspec.Struct):
     number: int
     since_s: float = -1.0
+    saving: bool = False
 
 
 class Checkpoints:
@@ -36,7 +38,8 @@ class Checkpoints:
     `versions` are the published ones, by VM and number. `memories` are by image, and `disks` by VM.
     """
 
-    def __init__(self, guests: Guests, upload_s: float) -> None:
+    def __init__(self, guests: Guests, upload_s: float, long: LongActions) -> None:
+        self._long = long
         self._guests = guests
         self._simulation = guests.simulation
         self._upload_s = upload_s
@@ -105,6 +108,8 @@ class Checkpoints:
         """Release the VM if its hold has this number."""
         domain = host.domains.get(vm)
         if domain is not None and domain in self._holds and self._holds[domain].number == number:
+            if self._holds[domain].saving:  # its checkpoint releases it
+                return
             self._release(domain)
 
     def let_all_go(self, host: Host) -> None:
@@ -121,6 +126,7 @@ class Checkpoints:
         done: Callable[[int, tuple[str, ...], LucError | None], None],
         *,
         memory: bool = False,
+        tell: Tell = lambda _: None,
     ) -> None:
         """Publish the disks as they are now. `done` gets the fields of `Performed`. Raises like `hold`."""
         now_s = self._simulation.now_s
@@ -132,9 +138,25 @@ class Checkpoints:
                 raise Refused(f"{vm} resumed before its disk was saved", hint="try again")
             instant = Instant(held.since_s, now_s)
         saved = domain.saved(host) if memory or domain.state is VmState.SLEEPING else None
+        copies = memory and domain.state is not VmState.SLEEPING
         if number:
-            self._release(domain)
-        domain.busy = "checkpoint"
+            self._holds[domain].saving = True
+
+        def copied(stall: LucError | None) -> None:
+            if domain in self._holds and host.domains.get(vm) is domain:
+                self._release(domain)
+            domain.busy = "checkpoint"
+            if stall:
+                stored(stall)
+            else:
+                self._long.transfer(domain, ("storing",) if saved else (), tell, stored)
+
+        def stored(stall: LucError | None) -> None:
+            if stall:
+                domain.busy = ""
+                done(0, (), stall)
+            else:
+                self._simulation.schedule(self._upload_s, published)
 
         def published() -> None:
             if host.domains.get(vm) is not domain:
@@ -148,7 +170,7 @@ class Checkpoints:
                 self.memories[f"{vm}@{version}"] = saved
             done(version, data, None)
 
-        self._simulation.schedule(self._upload_s, published)
+        self._long.transfer(domain, ("saving",) if copies else (), tell, copied)
 
     def _publish(self, image: str, instant: Instant) -> int:
         self._published[image] += 1

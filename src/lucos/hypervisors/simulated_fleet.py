@@ -21,6 +21,7 @@ from lucos.hypervisors.simulated_checkpoints import HELD, Checkpoints
 from lucos.hypervisors.simulated_guests import Guests
 from lucos.hypervisors.simulated_host import Domain, FleetSettings, Host, Listener
 from lucos.hypervisors.simulated_migration import Finish, Migrations
+from lucos.hypervisors.simulated_progress import LongActions, Tell
 from lucos.hypervisors.simulated_work import Boots, SharedWork, cores_each
 from lucos.model import (
     AnyAction,
@@ -54,7 +55,8 @@ class SimulatedFleet:
         self._boots = Boots(self._guests, self.settings, cpu)
         self._hosts = self._guests.hosts
         self._hung: set[Domain] = set()
-        self.checkpoints = Checkpoints(self._guests, self.settings.checkpoint_s)
+        self.long = LongActions(simulation, self.settings)
+        self.checkpoints = Checkpoints(self._guests, self.settings.checkpoint_s, self.long)
 
     # --- For scenarios and laws ---------------------------------------------------------------------
 
@@ -283,15 +285,23 @@ class SimulatedFleet:
     def abort_migration(self, host: str, vm: str) -> None:
         self._migrations.abort(self._hosts[host], vm)
 
-    def perform(self, host: str, request: Perform, done: Callable[[Performed], None]) -> None:
-        """Carry out the action; `done` is called once, unless the host crashes first."""
+    def cut_power(self, host: str, vm: str) -> None:
+        domain = self._hosts[host].domain(vm)
+        if domain.busy != "shutdown":
+            raise Refused(f"{vm} does not shut down")
+        self.long.cut.add(domain)
+
+    def perform(
+        self, host: str, request: Perform, done: Callable[[Performed], None], tell: Tell = lambda _: None
+    ) -> None:
+        """Carry out the action, and `tell` its progress. `done` is called once, unless the host crashes."""
         started_s, here = self.simulation.now_s, self._hosts[host]
 
-        def finish(error: LucError | None, downtime_ms: float) -> None:
+        def finish(error: LucError | None, downtime_ms: float, note: str = "") -> None:
             why = (error.message, error.kind) if error else ("", "")
             took_s = self.simulation.now_s - started_s
             if here.up:
-                done(Performed(request.call_id, error is None, *why, took_s, downtime_ms))
+                done(Performed(request.call_id, error is None, *why, took_s, downtime_ms, note=note))
 
         try:
             match request.action:
@@ -300,14 +310,14 @@ class SimulatedFleet:
                 case BootNode() | ShutdownNode():
                     self._turn(here, request.action, finish)
                 case _:
-                    self._change(here, request, finish)
+                    self._change(here, request, finish, tell)
         except LucError as error:
             refusal = error
             self.simulation.schedule(self.settings.call_s, lambda: finish(refusal, 0.0))
 
     # --- Changes of state ---------------------------------------------------------------------------
 
-    def _change(self, host: Host, request: Perform, finish: Finish) -> None:
+    def _change(self, host: Host, request: Perform, finish: Callable[..., None], tell: Tell) -> None:
         action, vm = request.action, request.action.vm
         if isinstance(action, Boot):
             if request.spec is None or request.spec.id != vm:
@@ -340,7 +350,7 @@ class SimulatedFleet:
         lasts_s, change = self._course(Boot(vm, host.name) if again else action)
         domain.busy = event
 
-        def complete() -> None:
+        def complete(note: str) -> None:
             if host.domains.get(vm) is not domain:
                 finish(OperationFailed(f"{vm} died on {host.name} during its {event}"), 0.0)
                 return
@@ -356,9 +366,30 @@ class SimulatedFleet:
             else:
                 self._guests.enter(domain, goal)
                 host.notify(domain, change)
-            finish(None, 0.0)
+            finish(None, 0.0, note)
 
-        self.simulation.schedule(lasts_s, complete)
+        def end(note: str) -> None:
+            self.simulation.schedule(lasts_s, lambda: complete(note))
+
+        def transferred(stall: LucError | None) -> None:
+            if stall is None:
+                end("")
+                return
+            domain.busy = ""
+            if request.image:
+                self._guests.remove(domain)
+            finish(stall, 0.0)
+
+        if isinstance(action, Shutdown):
+            self.long.shut_down(domain, request.timeout_s, tell, end)
+        elif isinstance(action, Suspend):
+            self.long.transfer(domain, ("saving",), tell, transferred)
+        elif isinstance(action, Resume) and not again:
+            self.long.transfer(
+                domain, ("fetching", "loading") if request.image else ("loading",), tell, transferred
+            )
+        else:
+            end("")
 
     def _adopt(self, host: Host, spec: VmSpec, name: str) -> None:
         """Adopt one of the host's unmanaged VMs. It keeps running with the same demand."""

@@ -36,6 +36,9 @@ class FleetSettings(msgspec.Struct, frozen=True):
     `disks_stay` VMs that a power cut ended can be resumed afterwards, which boots them from their disks;
     without, they are gone.
 
+    Saving or loading a VM's memory takes its size over `save_mibps` more, and the way to or from the store
+    its size over `store_mibps`; 0 means no time.
+
     The terms from `setup_s` on change nothing by default. docs/simulator.md explains them.
     """
 
@@ -66,6 +69,8 @@ class FleetSettings(msgspec.Struct, frozen=True):
     boot_cpu_s: _Amount = 0.0
     boot_read_mib: _Amount = 0.0
     disk_mibps: Annotated[float, msgspec.Meta(gt=0, le=1e9)] = 200.0
+    save_mibps: _Amount = 0.0
+    store_mibps: _Amount = 0.0
 
 
 class Disk(msgspec.Struct):

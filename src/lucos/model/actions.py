@@ -143,6 +143,10 @@ class Outcome(msgspec.Struct, frozen=True):
     note: str = ""
 
 
+PROGRESS_KINDS = ("vm.progress", "migration.progress")
+"""Events that say how far an action is. Only who waits for it gets them, and no log keeps them."""
+
+
 class Event(msgspec.Struct, frozen=True):
     """Something that happened on a host.
 

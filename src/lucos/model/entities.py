@@ -140,6 +140,7 @@ class VmSpec(msgspec.Struct, frozen=True):
     uuid: Uuid = ""
     vendor: str = ""
     unset: tuple[str, ...] = ()
+    shutdown_timeout_s: Annotated[float, msgspec.Meta(gt=0)] = 600.0
 
     @property
     def links(self) -> tuple[LanLink, ...]:

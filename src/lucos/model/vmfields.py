@@ -14,6 +14,8 @@ from lucos.model.names import VmName
 
 Cpu = Annotated[int, msgspec.Meta(ge=1, le=255)]
 MemoryMib = Annotated[int, msgspec.Meta(ge=1, le=16 * 1024 * 1024)]
+SHUTDOWN_MAX_S = 7 * 86_400
+ShutdownTimeoutS = Annotated[float, msgspec.Meta(ge=1, le=SHUTDOWN_MAX_S)]
 _DEFAULT = VmSpec("", "", "")
 SMALL_MIB = _DEFAULT.memory_mib
 """The memory of a VM whose file names none, until an agent has looked at its image."""
@@ -29,6 +31,7 @@ class VmTable(Hardware, frozen=True):
     disk_gib: DiskGib | None = None
     cpu_max: Cpu | None = None
     memory_max_mib: MemoryMib | None = None
+    shutdown_timeout_s: ShutdownTimeoutS = _DEFAULT.shutdown_timeout_s
 
     def spec_fields(self) -> dict[str, Any]:
         keys = set(VmTable.__struct_fields__) - {"name", *FIELDS}
@@ -73,6 +76,7 @@ VM_FIELDS = {
     "memory_max_mib": Changes.RESTART,
     "limits": Changes.LIVE,
     "lan_allow": Changes.ELSEWHERE,
+    "shutdown_timeout_s": Changes.LIVE,
     "uuid": Changes.RESTART,
     "vendor": Changes.ELSEWHERE,
     "unset": Changes.ELSEWHERE,

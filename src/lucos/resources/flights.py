@@ -23,11 +23,19 @@ class Flight(msgspec.Struct, frozen=True):
 
 
 class Flights(dict[str, Flight]):
-    """At most one action per VM. `answers` keeps recent answers, since senders repeat unanswered orders."""
+    """At most one action per VM. `answers` keeps recent answers, since senders repeat unanswered orders.
+
+    `orders` has the reboots and checkpoints under way, by VM. They leave it where and as it is.
+    """
 
     def __init__(self) -> None:
         super().__init__()
         self.answers: dict[Order, Executed] = {}
+        self.orders: dict[str, Flight] = {}
+
+    def doing(self, vm: str) -> str:
+        flight = self.get(vm) or self.orders.get(vm)
+        return flight.what if flight else ""
 
     def keep(self, order: Order, answer: Executed) -> None:
         self.answers[order] = answer

@@ -6,6 +6,7 @@ agent finds the VMs again.
 
 from __future__ import annotations
 
+from collections import ChainMap
 from collections.abc import Callable
 
 import msgspec
@@ -28,6 +29,7 @@ from lucos.model import (
     Migrate,
     Node,
     Resume,
+    Shutdown,
     ShutdownNode,
     Suspend,
     VmSpec,
@@ -50,6 +52,7 @@ from lucos.resources.messages import (
     Executed,
     Granted,
     InFlight,
+    Prolong,
     RemindMe,
     Reserve,
     Reserved,
@@ -84,8 +87,10 @@ class Host(Actor):
         self._platforms = Platforms(self._calls, node)
         self._monitor = Monitor(world, self._inventory, settings.monitor)
         self._custody = Custody(world, self._calls, self._inventory, self._flights, settings.lease)
-        self._orders = Orders(world, self._calls, self._inventory, self._custody)
-        self._heartbeats = Heartbeats(world, self._calls, self._inventory, self._flights)
+        self._orders = Orders(world, self._calls, self._inventory, self._custody, self._flights)
+        # A guest that reboots, or is saved, may be silent for long.
+        busy = ChainMap(self._flights, self._flights.orders)
+        self._heartbeats = Heartbeats(world, self._calls, self._inventory, busy)
         self._admission = Admission(world, self._calls, self._inventory, self._flights, self._custody)
         self._snapshots = Snapshots(self._inventory, self._flights, self._monitor, self._custody)
         self._asked = Sample(0)
@@ -136,6 +141,9 @@ class Host(Actor):
                 self._execute(message, sender)
             case Reserve():
                 self._reserve(message, sender)
+            case Prolong(vm=vm, lease_s=lease_s) if vm in self._inventory.reservations:
+                kept = self._inventory.reservations
+                kept[vm] = msgspec.structs.replace(kept[vm], expires_s=self.world.now_s() + lease_s)
             case Unreserve(vm=vm):
                 if self._inventory.reservations.pop(vm, None):
                     self._custody.ended(vm)
@@ -237,7 +245,7 @@ class Host(Actor):
         if isinstance(order.action, Migrate):
             self._migrate(order, order.action, sender)
         else:
-            waking = isinstance(order.action, BootNode) or (order.brings and isinstance(order.action, Resume))
+            waking = isinstance(order.action, BootNode)
             timeout_s = self._settings.wake_timeout_s if waking else self._settings.action_timeout_s
 
             def claim(spec: VmSpec | None) -> None:
@@ -312,6 +320,16 @@ class Host(Actor):
     ) -> None:
         if order.brings and order.spec is not None:
             self._inventory.demands.booted(order.spec, self.world.now_s())
+        vm, limit_s = order.action.vm, timeout_s
+        if isinstance(order.action, Shutdown) and (sample := self._inventory.get(vm)):
+            limit_s = order.shutdown_s or sample.spec.shutdown_timeout_s
+
+        def told(progress: str) -> None:
+            self.world.emit("migration.progress" if destination else "vm.progress", vm, progress)
+            if destination and destination.prolongs and isinstance(order.action, Migrate):
+                # Large disks take long to reach the store, before any memory is sent.
+                self.world.send(address(order.action.destination, HOST), Prolong(vm, RESERVATION_S))
+
         self._calls.ask(
             HYPERVISOR,
             lambda call_id: Perform(
@@ -320,17 +338,18 @@ class Host(Actor):
                 order.spec,
                 destination.migration_address if destination else "",
                 self._settings.bandwidth_mibps,
-                timeout_s if destination else self._settings.action_timeout_s,
+                limit_s,
                 order.force,
                 order.image,
                 destination is not None and destination.post_copy and self._settings.post_copy,
             ),
             timeout_s + MARGIN_S,
             lambda answer: self._finish(order, sender, answer),
+            told=told,
         )
 
     def _finish(self, order: Execute, sender: str, answer: Performed | None) -> None:
-        vm, action, unsure = order.action.vm, order.action, answer is None
+        vm, action, unsure = order.action.vm, order.action, answer is None or answer.unsure
         self._flights.pop(vm, None)
         if answer is None:
             answer = Performed(
@@ -383,10 +402,13 @@ class Host(Actor):
             if answer.ok and isinstance(action, Boot | Resume) and (order.overbook or order.returns):
                 self._admission.tell_overload(vm)
             text = f"{order.cause}{'' if answer.ok else ': ' + answer.error}"
+            if answer.note:
+                text += f": {answer.note}"
             if vm:
                 self.world.emit(f"vm.{what}" if answer.ok else f"vm.{what}-failed", vm, text)
         times = answer.duration_s, answer.downtime_ms
-        executed = Executed(order.call_id, answer.ok, answer.error, answer.kind, *times, unsure=unsure)
+        why = answer.error, answer.kind
+        executed = Executed(order.call_id, answer.ok, *why, *times, unsure=unsure, note=answer.note)
         self._flights.keep((sender, order.call_id), executed)
         self.world.send(sender, executed)
         self._tell_flights()
@@ -399,7 +421,14 @@ class Host(Actor):
             settings = self._settings
             self.world.send(
                 sender,
-                Reserved(request.call_id, not error, error, settings.migration_address, settings.post_copy),
+                Reserved(
+                    request.call_id,
+                    not error,
+                    error,
+                    settings.migration_address,
+                    settings.post_copy,
+                    prolongs=True,
+                ),
             )
 
         self._admission.reserve(request, admitted)

@@ -12,7 +12,8 @@ from lucos.resources.monitor import MonitorSettings
 class HostSettings(msgspec.Struct, frozen=True):
     """VMs may use at most `capacity`. They share `room` with work outside the LUC (None: `capacity`).
 
-    With `notices`, the hypervisor port reports changes by itself, and the host does not poll.
+    With `notices`, the hypervisor port reports changes by itself, and the host does not poll. The port may
+    be silent about an action for `action_timeout_s`, and about a host that wakes for `wake_timeout_s`.
     """
 
     capacity: Resources

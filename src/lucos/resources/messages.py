@@ -22,7 +22,8 @@ class Execute(Message, frozen=True):
     `cause` appears in events. `partition` is the asking ISP, "" for users and the environments tracker. A VM
     suspended with `rest` stays suspended until it is resumed; without, a long suspension is a violation.
     `image` is as in `Perform`. `overbook` admits a VM although CPU is short, unless a rule forbids
-    that. `returns` marks a VM that continues on its host after that host was down.
+    that. `returns` marks a VM that continues on its host after that host was down. `shutdown_s`
+    replaces the VM's own time to shut down.
     """
 
     call_id: int
@@ -35,6 +36,7 @@ class Execute(Message, frozen=True):
     image: str = ""
     overbook: bool = False
     returns: bool = False
+    shutdown_s: float = 0.0
 
     @property
     def brings(self) -> bool:
@@ -44,8 +46,6 @@ class Execute(Message, frozen=True):
 
 class Executed(Performed, frozen=True):
     """The host actor's answer to `Execute`, and to the port's messages that it forwards (`orders.Order`)."""
-
-    unsure: bool = False  # the action failed without an answer, and may happen all the same
 
     @property
     def gone(self) -> bool:
@@ -74,6 +74,14 @@ class Reserved(Message, frozen=True):
     error: str = ""
     migration_address: str = ""
     post_copy: bool = False
+    prolongs: bool = False  # the host knows `Prolong`
+
+
+class Prolong(Message, frozen=True):
+    """The source still prepares the migration: keep the reservation for `lease_s` more."""
+
+    vm: str
+    lease_s: float
 
 
 class Unreserve(Message, frozen=True):
@@ -98,7 +106,7 @@ class VmView(msgspec.Struct, frozen=True):
     """A VM as listings show it. `VmSample` describes `trouble`.
 
     `parked`: a plan suspended the VM, and this plan or the next must resume it. `frozen`: the host may not
-    run the VM now, since another host may have taken it over.
+    run the VM now, since another host may have taken it over. `doing`: the action under way, if any.
     """
 
     instance: Instance
@@ -108,6 +116,7 @@ class VmView(msgspec.Struct, frozen=True):
     parked: bool = False
     frozen: bool = False
     trouble: str = ""
+    doing: str = ""
 
 
 class Snapshot(Message, frozen=True):

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from msgspec.structs import astuple, replace
 
-from lucos.actors import Calls, World
+from lucos.actors import Calls, UnderWay, World
+from lucos.actors.message import actor_of
 from lucos.actors.ports import (
     HYPERVISOR,
     Checkpoint,
+    CutPower,
     GiveBack,
     Hold,
     Performed,
@@ -19,24 +21,29 @@ from lucos.actors.ports import (
 from lucos.model.datadisk import OF_DISK
 from lucos.networks.messages import NETWORKS, Described
 from lucos.resources.custody import Custody
+from lucos.resources.flights import Flight, Flights
 from lucos.resources.inventory import Inventory
 from lucos.resources.messages import Executed
 
-# Time for all writes since the last checkpoint to reach the store.
-CHECKPOINT_S = 300.0
+SILENCE_S = 330.0
+"""How long a host may say nothing of an order. Those of earlier releases are silent until they answer."""
 # Time for the guest agent to answer.
 COMMAND_MARGIN_S = 30.0
-# Time for a guest to shut down before it boots again.
-REBOOT_S = 120.0
-_TIMEOUTS_S = {SetWorkload: 20, Checkpoint: CHECKPOINT_S, Reboot: REBOOT_S + 5, GiveBack: 10, SetSpec: 30}
+# How long the hypervisor may say nothing of an order.
+_TIMEOUTS_S = {SetWorkload: 20, Checkpoint: 90, Reboot: 90, GiveBack: 10, SetSpec: 30, CutPower: 10}
+# The API of earlier releases asks from such an address, and would take `UnderWay` for the answer.
+_IMPATIENT = "ask-"
 
-Order = SetSpec | SetWorkload | Hold | Checkpoint | GiveBack | Reboot | RunCommand
+Order = SetSpec | SetWorkload | Hold | Checkpoint | GiveBack | Reboot | RunCommand | CutPower
 
 
 class Orders:
-    """Answers each order with one `Executed`."""
+    """Answers each order with one `Executed`, and passes its progress on until then."""
 
-    def __init__(self, world: World, calls: Calls, inventory: Inventory, custody: Custody) -> None:
+    def __init__(
+        self, world: World, calls: Calls, inventory: Inventory, custody: Custody, flights: Flights
+    ) -> None:
+        self._under_way = flights.orders
         self._world = world
         self._calls = calls
         self._inventory = inventory
@@ -55,7 +62,19 @@ class Orders:
             self._world.send(sender, Executed(order.call_id, False, error, "Refused"))
             return
 
+        flight = Flight(type(order).__name__.lower(), "")
+        if isinstance(order, Reboot | Checkpoint):
+            self._under_way.setdefault(vm, flight)
+
+        def told(progress: str) -> None:
+            if vm in self._under_way or isinstance(order, SetSpec):
+                self._world.emit("vm.progress", vm, progress)
+            if not actor_of(sender).startswith(_IMPATIENT):
+                self._world.send(sender, UnderWay(order.call_id))
+
         def done(answer: Performed | None) -> None:
+            if self._under_way.get(vm) is flight:
+                del self._under_way[vm]
             if answer is None:
                 error = f"{vm}: no answer within {timeout_s:g} s"
                 answer = Performed(order.call_id, False, error, "OperationFailed")
@@ -68,7 +87,7 @@ class Orders:
             if why:
                 self._world.send(sender, Executed(order.call_id, False, why, "Refused"))
             else:
-                self._calls.ask(HYPERVISOR, lambda call_id: replace(order, call_id=call_id), timeout_s, done)
+                self._calls.ask(HYPERVISOR, lambda c: replace(order, call_id=c), timeout_s, done, told=told)
 
         timeout_s = _timeout_s(order)
         spec = order.spec if isinstance(order, SetSpec) else sample.spec

@@ -52,6 +52,7 @@ class Snapshots:
                     spec.id in parked,
                     spec.leased and not self._custody.holds(spec.id),
                     sample.trouble,
+                    flights.doing(spec.id) if flights or flights.orders else "",
                 )
                 views.append(view)
         return Snapshot(

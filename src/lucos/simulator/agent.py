@@ -9,7 +9,7 @@ from itertools import count
 from types import SimpleNamespace
 from typing import Any, TypeVar
 
-from lucos.actors import Actor, Message, World
+from lucos.actors import Actor, Message, UnderWay, World
 from lucos.actors.simulated import Simulation
 from lucos.agent.api import AllOperations
 from lucos.agent.config import AgentConfig, Host, Identity
@@ -71,6 +71,7 @@ class SimulatedAgent:
         self._selector = _Selector(luc.simulation)
         self._calls = count(1)
         self._waiting: dict[int, asyncio.Future[Message]] = {}
+        self._heard_s: dict[int, float] = {}
         self._actor = f"api-{luc.simulation.events_processed}"
         luc.simulation.nodes[node].spawn(self._actor, lambda world: _Receiver(world, self._received))
 
@@ -87,8 +88,12 @@ class SimulatedAgent:
         return await self._operations.answer(request, emit)
 
     def _received(self, message: Message) -> None:
-        answer = self._waiting.get(getattr(message, "call_id", 0))
-        if answer is not None and not answer.done():
+        call = getattr(message, "call_id", 0)
+        if (answer := self._waiting.get(call)) is None or answer.done():
+            return
+        if isinstance(message, UnderWay):
+            self._heard_s[call] = self.luc.simulation.now_s
+        else:
             answer.set_result(message)
             self._selector.answered = True
 
@@ -97,19 +102,18 @@ class SimulatedAgent:
     async def ask(self, to: str, question: Callable[[int], Message], timeout_s: float) -> Message:
         call = next(self._calls)
         self._waiting[call] = asyncio.get_running_loop().create_future()
-        self.luc.simulation.transmit(self.node, self._actor, to, question(call))
+        simulation = self.luc.simulation
+        self._heard_s[call] = simulation.now_s
+        simulation.transmit(self.node, self._actor, to, question(call))
         try:
-            async with asyncio.timeout(timeout_s):
-                while not (await asyncio.wait([self._waiting[call]], timeout=_SLICE_S))[0]:
-                    if (failures := self.luc.simulation.failures) or not self.luc.simulation.nodes[
-                        self.node
-                    ].up:
-                        raise Unreachable(f"the simulated agent has ended: {failures or self.node}")
-                return self._waiting[call].result()
-        except TimeoutError:
-            raise Unreachable(f"{to} did not answer within {timeout_s:g} s") from None
+            while (left_s := self._heard_s[call] + timeout_s - simulation.now_s) > 1e-6:
+                if (await asyncio.wait([self._waiting[call]], timeout=min(_SLICE_S, left_s)))[0]:
+                    return self._waiting[call].result()
+                if (failures := simulation.failures) or not simulation.nodes[self.node].up:
+                    raise Unreachable(f"the simulated agent has ended: {failures or self.node}")
+            raise Unreachable(f"{to} did not answer within {timeout_s:g} s")
         finally:
-            del self._waiting[call]
+            del self._waiting[call], self._heard_s[call]
 
     def members(self) -> list[Member]:
         return [Member(h.name, h.name, 7410, MEMBERSHIP_PORT, h.site) for h in self.luc.platform.hosts]

@@ -12,6 +12,7 @@ from logging import Logger
 from pathlib import Path
 from typing import Protocol
 
+from lucos.actors.calls import UnderWay
 from lucos.actors.message import Datagram, Message, actor_of, address, node_of
 from lucos.actors.real.store import ActorStore
 from lucos.actors.supervision import Decision, Supervisor
@@ -198,20 +199,25 @@ class RealRuntime:
         self.route(to, address(self.node, sender), message)
 
     async def ask(self, to: str, question: Callable[[int], Message], timeout_s: float) -> Message:
-        """The answer to `question(call_id)`; raises `Unreachable` after `timeout_s`."""
+        """The answer to `question(call_id)`; raises `Unreachable` after `timeout_s` without an `UnderWay`."""
         self._last_call_id += 1
         call_id = self._last_call_id
         answer: asyncio.Future[Message] = self.loop.create_future()
 
         def settle(message: Message, _: str) -> None:
-            if getattr(message, "call_id", None) == call_id and not answer.done():
+            if getattr(message, "call_id", None) != call_id or answer.done():
+                return
+            if not isinstance(message, UnderWay):
                 answer.set_result(message)
+            elif not silence.expired():
+                silence.reschedule(self.loop.time() + timeout_s)
 
-        cell = self._add(_Cell(f"ask-{call_id}"))
+        cell = self._add(_Cell(f"call-{call_id}"))
         cell.handle = settle
         try:
-            self.deliver(to, question(call_id), cell.name)
-            return await asyncio.wait_for(answer, timeout_s)
+            async with asyncio.timeout(timeout_s) as silence:
+                self.deliver(to, question(call_id), cell.name)
+                return await answer
         except TimeoutError:
             raise Unreachable(
                 f"{to} did not answer within {timeout_s:g} s", hint="luc node ls shows which hosts are alive"

@@ -16,6 +16,7 @@ from lucos.agent.joining.apparmor import let_guests_in
 from lucos.errors import EnvironmentMissing, OperationFailed, Unreachable
 
 AGENT = "luc-agent.service"
+_DROP_IN = "luc-guests.conf"
 START_S = 60.0
 _BOOTED = Path("/run/systemd/system")
 _PACKAGED = (Path("/usr/lib/systemd/system"), Path("/lib/systemd/system"))
@@ -43,6 +44,10 @@ def install() -> None:
             # This installation may be in a home folder.
             text = text.replace("ProtectHome=yes\n", "")
             (_OWN / name).write_text(text)
+    for name in (f"{target}.target.d/{_DROP_IN}" for target in ("reboot", "poweroff")):
+        if not any((folder / name).exists() for folder in _PACKAGED):
+            (_OWN / name).parent.mkdir(exist_ok=True)
+            (_OWN / name).write_text((files("lucos.agent") / "units" / _DROP_IN).read_text())
     _systemctl("daemon-reload")
 
 

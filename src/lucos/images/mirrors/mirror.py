@@ -64,6 +64,7 @@ class Mirror(LazyDisk):
         self._source = source
         self._peers = peers
         self._changing = Lock()
+        self.upload: tuple[int, int] | None = None  # of the commit under way: bytes sent, and in all
         self._watch: learning.Watch | None = None
         state = self._base.state
         super().__init__(LocalCopy(folder, state.size_bytes, state.chunk_bytes))
@@ -302,6 +303,7 @@ class Mirror(LazyDisk):
                 self._masks.replace({DIRTY: FROZEN})
             if marked is not None:
                 marked()
+            self.upload = 0, sum(1 for _ in self._masks.having(FROZEN)) * self._local.chunk_bytes
             version = self._blobs.commit(
                 state.blob,
                 self._while_sound(self._instant.chunks(), failures),
@@ -319,6 +321,7 @@ class Mirror(LazyDisk):
                 raise OperationFailed(why, hint="luc doctor shows whether it is full") from error
             raise
         finally:
+            self.upload = None
             self._instant.close()
         with self._gate.closed():
             self._masks.replace({TAKEN: CLEAN})
@@ -337,6 +340,8 @@ class Mirror(LazyDisk):
             if self._closing.is_set():
                 raise OperationFailed("the disk service ends", hint="try again when it has started")
             yield self._base.whole(*chunk)
+            sent_bytes, all_bytes = self.upload or (0, 0)
+            self.upload = sent_bytes + self._local.chunk_bytes, all_bytes
         self._unflushed.require_whole(failures)
 
     def _original(self, chunk: int, into: memoryview) -> bool:

@@ -211,6 +211,14 @@ class GuestDisks:
         self._nvram.keep(nvram, commit.result())
         return commit.result().number
 
+    def transfers(self) -> dict[str, tuple[str, int, int]]:
+        """What is on its way to or from the store, by disk or VM: the step, the bytes done, and in all."""
+        mirrors = {name: mirror_of(disk) for name, disk in [*self._disks.items()]}
+        uploads = {name: upload for name, mirror in mirrors.items() if mirror and (upload := mirror.upload)}
+        return {
+            name: ("storing its disk", *upload) for name, upload in uploads.items()
+        } | self.images.transfers
+
     def names(self) -> list[str]:
         """The disks whose VMs are here, as far as is known here."""
         with self._lock:

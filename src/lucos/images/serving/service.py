@@ -188,7 +188,7 @@ def serve(settings: ServiceSettings, ended: Event) -> None:
             name: getattr(disks, name)
             for name in (
                 *("describe", "attach", "end", "ended", "names", "send", "keep", "take"),
-                *("prepare", "mark", "kept", "resize", "save_nvram"),
+                *("prepare", "mark", "kept", "resize", "save_nvram", "transfers"),
             )
         }
         operations |= {

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from itertools import count
 from pathlib import Path
 
@@ -29,6 +29,7 @@ class VmImages:
         self._catalogue = Catalogue(blobs)
         self._lives = lives
         self.nvram = Nvram(blobs)
+        self.transfers: dict[str, tuple[str, int, int]] = {}  # by VM: step, bytes done, and in all
 
     def of(self, vm: str) -> str:
         """The image that has what the store knows of a VM's disk, named after the VM; "" for none."""
@@ -125,8 +126,8 @@ class VmImages:
     def remember(self, image: str, path: str) -> None:
         """Keep a file, the memory of a VM, beside the version (`NAME@NUMBER`) that its disk was then."""
         memory = DiskFile(Path(path), "raw", Path(path).stat().st_size)
-        with self._blobs.keeping():
-            chunks = memory.chunks(CHUNK_BYTES, lambda *_: None)
+        with self._blobs.keeping(), self._transfer(image, "storing its memory") as progress:
+            chunks = memory.chunks(CHUNK_BYTES, progress)
             blob = self._blobs.create(memory.size_bytes, chunks=chunks, note=f"as {image} slept")
             self._forget_memory(image)  # of another image that had this name
             self._catalogue.add(memory_of(image), blob, about={"of": "memory"})
@@ -134,7 +135,16 @@ class VmImages:
     def recall(self, image: str, path: str) -> None:
         """Write that memory to a file."""
         memory = self._blobs.open(self._catalogue.get(memory_of(image)).blob)
-        export_disk(memory, Path(path), "raw", force=True, progress=lambda *_: None)
+        with self._transfer(image, "fetching its memory") as progress:
+            export_disk(memory, Path(path), "raw", force=True, progress=progress)
+
+    @contextmanager
+    def _transfer(self, image: str, step: str) -> Iterator[Callable[[str, int, int], None]]:
+        vm = image.partition("@")[0]
+        try:
+            yield lambda _, done, total: self.transfers.update({vm: (step, done, total)})
+        finally:
+            self.transfers.pop(vm, None)
 
     def forget(self, images: list[str]) -> None:
         """Drop versions (`NAME@NUMBER`) that checkpoints made, unless they are in use.

@@ -40,7 +40,7 @@ class RoundSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     `snapshot_timeout_s`: wait for the hosts' loads.
     `solve_s_max`: the most that the solver may take.
     `nodes_per_solve_s`: it may take a second for so many hosts.
-    `action_timeout_s`: wait for a migration or another action.
+    `action_timeout_s`: how long a host may say nothing of an action, which itself may take any time.
     `repair`: how much CPU stays free.
     """
 

@@ -29,7 +29,7 @@ class DvmsSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     `backoff_s`: pause after a failure; it doubles each time.
     `backoff_member_s`: that pause is at least so long for each host that the partition asked.
     `backoff_max_s`: the longest such pause.
-    `action_timeout_s`: wait for a migration or another action.
+    `action_timeout_s`: how long a host may say nothing of an action, which itself may take any time.
     `replans_max`: new plans after failed actions.
     `replan_s`: pause before a new plan; it grows with each.
     `waits_max`: how often a leader waits for other partitions before it gives up.
