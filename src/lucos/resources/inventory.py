@@ -150,7 +150,7 @@ class Inventory:
                 fresh[vm] = self._samples[vm]
             else:
                 fresh.pop(vm, None)
-        self._samples = fresh
+        seen, self._samples = self._samples, fresh
         measured = []
         for vm, sample in fresh.items():
             if sample.wanted_pct >= 0.0:
@@ -161,7 +161,8 @@ class Inventory:
         self.reservations = {
             vm: r
             for vm, r in self.reservations.items()
-            if (vm in fresh and fresh[vm].incoming) or (vm not in fresh and r.expires_s >= now_s)
+            # An arrival that began and is gone has failed. Its source may not live to say so.
+            if (fresh[vm].incoming if vm in fresh else vm not in seen and r.expires_s >= now_s)
         }
 
     def _resize(self) -> None:
@@ -198,7 +199,8 @@ class Inventory:
             self._sum = Resources(self._sum.cpu_pct + more_pct, self._sum.memory_mib)
         for vm in reading.gone:
             self._sum = self._traits = None
-            self._samples.pop(vm, None)
+            if self._samples.pop(vm, None):
+                self.reservations.pop(vm, None)
             self.demands.forget(vm)
 
     def awaited(self) -> list[str]:
