@@ -13,12 +13,11 @@ import signal
 from pathlib import Path
 
 from lucos.errors import EnvironmentMissing
-from lucos.lab.processes import wait_until
+from lucos.lab.processes import PATIENCE_S, wait_until
 
 # Short, so that the guests of a saturated host wait often and briefly, as for a busy core, and their waits
 # measure what they want. In the default 100 ms period a guest with 5 % of a core to do may wait 50 ms.
 PERIOD_US = 20_000
-EMPTY_TIMEOUT_S = 15.0
 
 
 @functools.cache
@@ -71,6 +70,14 @@ def limit_cpu(group: Path, cpus: float) -> None:
         (group / "cpu.cfs_quota_us").write_text(str(quota_us))
 
 
+def weigh(group: Path, processes: int) -> None:
+    """Give `group` the share of a busy machine that so many processes beside it would get."""
+    if (group / "cpu.weight").exists():
+        (group / "cpu.weight").write_text(str(min(100 * processes, 10_000)))
+    else:
+        (group / "cpu.shares").write_text(str(1024 * processes))
+
+
 def pids(group: Path) -> list[int]:
     """The processes of a leaf, none if it does not exist."""
     try:
@@ -117,7 +124,7 @@ def kill_all(group: Path) -> None:
             signal_process(group, pid, signal.SIGKILL)
         return not alive
 
-    wait_until(empty, EMPTY_TIMEOUT_S, f"ending the processes of {group}")
+    wait_until(empty, PATIENCE_S, f"ending the processes of {group}")
 
 
 def destroy(lab: str) -> None:
@@ -138,4 +145,4 @@ def destroy(lab: str) -> None:
                 return False
         return True
 
-    wait_until(gone, EMPTY_TIMEOUT_S, f"removing {parent}")
+    wait_until(gone, PATIENCE_S, f"removing {parent}")

@@ -11,22 +11,28 @@ import time
 from collections.abc import Callable
 from contextlib import closing, suppress
 from pathlib import Path
+from typing import TypeVar
 
 import msgspec
 
 from lucos.agent import requests
 from lucos.agent.client import Client
+from lucos.agent.requests import Request
 from lucos.errors import EnvironmentMissing, OperationFailed, Unreachable
 from lucos.images.library import Library
 from lucos.images.mini import install_mini
-from lucos.lab.account import Account, Report, Say
+from lucos.lab.account import Account, Report, Say, ViolationEntry
 from lucos.lab.host import STORE
 from lucos.lab.lab import LabState, lab_down, lab_kill, lab_together, lab_up
-from lucos.lab.shop import BUSY_PCT, CPUS, HOSTS, NEAR_FULL_PCT, RTT_MS, SITES, demo_ve
+from lucos.lab.loads import calibrate, give_workload, wait_booted
+from lucos.lab.processes import PATIENCE_S, wait_until
+from lucos.lab.shop import BUSY_PCT, CPUS, HOSTS, RTT_MS, SITES, busy_hosts, demo_ve
 from lucos.model import VirtualEnvironment
-from lucos.overlay import successor_order
 
 LAB = "demo"
+_ATTEMPTS, _ATTEMPT_S = 5, 60.0
+
+Answer = TypeVar("Answer")
 
 
 def run_demo(*, simulated: bool = False, report: Path | None = None, say: Say = print) -> Report:
@@ -95,17 +101,20 @@ class _Demo:
                 answer_timeout_s=None,
             )
 
-    def _wait(self, what: str, done: Callable[[], bool], timeout_s: float) -> None:
-        deadline_s = time.monotonic() + timeout_s
+    def _ask(self, request: Request[Answer]) -> Answer:
+        return self._client.call(request, answer_timeout_s=2 * PATIENCE_S)
+
+    def _comes(self, done: Callable[[], object], timeout_s: float) -> bool:
         with self._news:
-            while not done():
-                if not self._news.wait(deadline_s - time.monotonic()):
-                    raise OperationFailed(
-                        f"{what}: not within {timeout_s:g} s", hint="is the machine busy with other work?"
-                    )
+            return bool(self._news.wait_for(done, timeout_s))
+
+    def _wait(self, what: str, done: Callable[[], object]) -> None:
+        if not self._comes(done, PATIENCE_S):
+            hint = "luc demo --simulated shows the same without real guests"
+            raise OperationFailed(f"{what}: not within {PATIENCE_S:g} s", hint=hint)
 
     def _places(self) -> dict[str, str]:
-        rows = self._client.call(requests.Ps())
+        rows = self._ask(requests.Ps())
         where = {row.id: row.node for row in rows if row.node}
         self._account.check_rules(self._ve.constraints, where)
         for row in rows:
@@ -115,79 +124,88 @@ class _Demo:
 
     def _run_ve(self) -> None:
         with self._account.phase("run", f"luc run: {len(self._ve.vms)} VMs in three tiers, with rules"):
-            described = self._client.call(requests.Info(self._lab.hosts[0].name))
+            described = self._ask(requests.Info(self._lab.hosts[0].name))
             facts = described.facts
             self._account.report.hypervisor = {k: facts.get(k) for k in ("kind", "accel", "qemu", "libvirt")}
             for rule in self._ve.constraints:
                 self._say(f"  {rule}")
-            self._client.call(requests.Run(self._ve), answer_timeout_s=120.0)
+            self._ask(requests.Run(self._ve))
             for vm, node in sorted(self._places().items()):
                 self._say(f"  {vm} on {node}")
         with self._account.phase("boot", "The guests boot"):
-            for spec in self._ve.vms:
-                self._load(spec.id, spec.workload)
+            wait_booted(LAB, [spec.id for spec in self._ve.vms])
+            self._rest()
 
-    def _load(self, vm: str, workload: str, timeout_s: float = 120.0) -> None:
-        """Give the guest a workload; one that is still booting is asked again."""
-        deadline_s = time.monotonic() + timeout_s
-        while True:
-            try:
-                self._client.call(requests.Load(vm, workload, wait_s=0.0), answer_timeout_s=60.0)
-            except Unreachable:
-                if time.monotonic() > deadline_s:
-                    raise
-            else:
-                return
+    def _rest(self) -> None:
+        """Make all guests idle, and wait until no host needs help or gives it."""
+        for spec in self._ve.vms:
+            give_workload(self._client, spec.id, "idle")
+        self._settle()
+
+    def _settle(self) -> None:
+        def settled() -> bool:
+            return not any(row.violation or row.partition for row in self._ask(requests.Nodes()))
+
+        wait_until(settled, PATIENCE_S, "the end of all violations and partitions", poll_s=0.5)
 
     def _overload(self) -> None:
-        self._wait("calm", lambda: not self._account.open_violations(), 120.0)
-        where = self._places()
-        names = [host.name for host in self._lab.hosts]
-        busiest = max(names, key=lambda n: (sum(h == n for h in where.values()), n))
-        neighbour = successor_order(names, busiest)[0]
-        text = f"{busiest}'s VMs get busy; {neighbour}, its neighbour on the ring, has no room"
-        with self._account.phase("overload", text):
-            violations = self._account.report.violations
-            before = len(violations)
-            full = next(vm for vm, node in sorted(where.items()) if node == neighbour)
-            self._load(full, f"tick+cpu:{NEAR_FULL_PCT}")
-            busy = sorted(vm for vm, node in where.items() if node == busiest)
-            for vm in busy:
-                self._load(vm, f"tick+cpu:{BUSY_PCT // len(busy)}")
-            self._wait("an overload", lambda: len(violations) > before, 60.0)
-            self._wait("relief", lambda: not self._account.open_violations(), 120.0)
-            self._places()
+        with self._account.phase("overload", "A host gets more work than it has CPU"):
+            for _ in range(_ATTEMPTS):
+                if self._relieved():
+                    self._places()
+                    return
+                self._say("The guests do not want what was measured: the machine's other work has changed.")
+                self._rest()
+            raise OperationFailed(
+                f"no overload was relieved in {_ATTEMPTS} attempts",
+                hint="try again when the machine has less other work, or luc demo --simulated",
+            )
+
+    def _relieved(self) -> bool:
+        """Overload one host. False unless that shows, and ends after one of its VMs has moved."""
+        hosts, report, where = self._lab.hosts, self._account.report, self._places()
+        on = {host.name: sorted(vm for vm, node in where.items() if node == host.name) for host in hosts}
+        busiest, neighbour = busy_hosts({host.name: host.site for host in hosts}, where)
+        workload, demand_pct = calibrate(self._client, on[neighbour][0], BUSY_PCT)
+        self._say(
+            f"On this machine the workload {workload} wants {demand_pct:.0f} % of a core. "
+            f"A host has {100 * CPUS:.0f} %.\n"
+            f"Two VMs of {busiest} get so busy. {neighbour}, its neighbour, has one such and no room."
+        )
+        violations, migrations = len(report.violations), len(report.migrations)
+        for vm in on[busiest][:2]:
+            give_workload(self._client, vm, workload)
+
+        def overloads() -> list[ViolationEntry]:
+            return [entry for entry in report.violations[violations:] if entry.node == busiest]
+
+        def moved() -> bool:
+            return any(entry.source == busiest for entry in report.migrations[migrations:])
+
+        return (
+            self._comes(overloads, _ATTEMPT_S)
+            and self._comes(moved, _ATTEMPT_S)
+            and self._comes(lambda: overloads()[-1].end_s, _ATTEMPT_S)
+        )
 
     def _drain_and_kill(self) -> None:
-        where = self._places()
-        for vm in sorted(where):
-            self._load(vm, "tick")
-        self._wait("calm", lambda: not self._account.open_violations(), 120.0)
+        self._rest()
         victim = self._lab.hosts[-1].name
         with self._account.phase("drain", f"luc node drain {victim}: its VMs move away"):
-            report = self._client.call(requests.Drain(victim, timeout_s=120.0), answer_timeout_s=150.0)
+            report = self._ask(requests.Drain(victim, timeout_s=PATIENCE_S))
             if report.stuck:
                 raise OperationFailed(f"{victim} could not be drained: {report.stuck}")
-            self._wait("the drain's end", lambda: not self._account.open_violations(), 30.0)
-            self._until_no_partition()
+            self._settle()
         with self._account.phase("kill", f"{victim} is killed: agent, libvirtd and all"):
             self._account.killed(victim, time.time())
             lab_kill(LAB, victim)
-            survivors = len(self._lab.hosts) - 1
-            self._wait("detection", lambda: len(self._account.report.detections) == survivors, 30.0)
-
-    def _until_no_partition(self, timeout_s: float = 30.0) -> None:
-        deadline_s = time.monotonic() + timeout_s
-        while any(row.partition for row in self._client.call(requests.Nodes())):
-            with self._news:
-                self._news.wait(0.5)
-            if time.monotonic() > deadline_s:
-                raise OperationFailed(f"a partition did not end within {timeout_s:g} s")
+            survivors, detections = len(self._lab.hosts) - 1, self._account.report.detections
+            self._wait("detection", lambda: len({entry.by for entry in detections}) == survivors)
 
     def _finish(self) -> None:
         with self._account.phase("check", "The VMs, once more"):
             where = self._places()
-            for row in self._client.call(requests.Nodes()):
+            for row in self._ask(requests.Nodes()):
                 vms = sorted(vm for vm, node in where.items() if node == row.name)
                 self._say(f"  {row.name} ({row.site}, {row.status}): {', '.join(vms) or 'no VMs'}")
             missing = [vm.id for vm in self._ve.vms if vm.id not in where]

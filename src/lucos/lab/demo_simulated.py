@@ -10,9 +10,8 @@ from lucos.actors.simulated import Link, Network
 from lucos.environments.messages import ENVIRONMENTS, RunVe
 from lucos.errors import OperationFailed
 from lucos.lab.account import Account, Report, Say
-from lucos.lab.shop import BUSY_PCT, CPUS, HOSTS, NEAR_FULL_PCT, RTT_MS, SITES, demo_ve
+from lucos.lab.shop import BUSY_PCT, CPUS, HOSTS, RTT_MS, SITES, busy_hosts, demo_ve
 from lucos.model import Resources
-from lucos.overlay import successor_order
 from lucos.resources.messages import HOST
 from lucos.simulator import SimulatedLuc
 
@@ -64,19 +63,17 @@ def run_simulated(say: Say) -> Account:
         for vm, node in where().items():
             say(f"  {vm} on {node}")
     places = where()
-    busiest = max(luc.names, key=lambda n: (sum(h == n for h in places.values()), n))
-    neighbour = successor_order(luc.names, busiest)[0]
-    text = f"{busiest}'s VMs get busy; {neighbour}, its neighbour on the ring, has no room"
+    busiest, neighbour = busy_hosts({host.name: host.site for host in luc.platform.hosts}, places)
+    text = f"{busiest}'s VMs get busy; {neighbour}, its neighbour, has no room"
     with account.phase("overload", text, clock):
         full = next(vm for vm, node in places.items() if node == neighbour)
-        load(full, neighbour, f"tick+cpu:{NEAR_FULL_PCT}")
-        busy = [vm for vm, node in places.items() if node == busiest]
-        for vm in busy:
-            load(vm, busiest, f"tick+cpu:{BUSY_PCT // len(busy)}")
+        load(full, neighbour, f"cpu:{BUSY_PCT}")
+        for vm in [vm for vm, node in places.items() if node == busiest][:2]:
+            load(vm, busiest, f"cpu:{BUSY_PCT}")
         wait("an overload", lambda: bool(account.report.violations), 60.0)
         wait("relief", lambda: not account.open_violations(), 120.0)
     for vm, node in where().items():
-        load(vm, node, "tick")
+        load(vm, node, "idle")
     simulation.run(simulation.now_s + 10.0)
     victim = luc.names[-1]
     with account.phase("drain", f"{victim} is drained: its VMs move away", clock):

@@ -34,16 +34,13 @@ from lucos.images.serving import control
 from lucos.lab import cgroups
 from lucos.lab.etcd import HEALTH_PORT, client_url, member_command
 from lucos.lab.network import connect_host, holder_pid
-from lucos.lab.processes import JOIN, run, start, wait_until
+from lucos.lab.processes import JOIN, PATIENCE_S, run, start, wait_until
 from lucos.lab.record import Host, LabRecord, data_dir
 
 STORE = Path("/var/lib/luc/store")
 # libvirt takes 8 s to probe QEMU's capabilities, so the result is cached for later hosts and labs.
 CAPABILITIES = Path("/var/cache/luc-lab/capabilities")
-LIBVIRTD_TIMEOUT_S = 60.0
-AGENT_TIMEOUT_S = 90.0
-ETCD_TIMEOUT_S = 30.0
-STOP_TIMEOUT_S = 15.0
+STOP_TIMEOUT_S = 90.0  # as systemd's
 
 _ASK_HEALTH = r"""
 exec 3<>"/dev/tcp/$0/$1" && printf 'GET /health HTTP/1.0\r\n\r\n' >&3 && grep -q '"true"' <&3
@@ -157,7 +154,7 @@ def start_libvirtd(record: LabRecord, host: Host) -> None:
         command = ["libvirtd", "-f", "/etc/libvirt/libvirtd.conf", "-p", "/run/libvirtd.pid"]
         start(group, inside(host, *command), log=host.libvirtd_log)
         what = f"libvirtd of {host.name}"
-        _wait_for_socket(host.libvirt_socket, group, LIBVIRTD_TIMEOUT_S, what, host.libvirtd_log)
+        _wait_for_socket(host.libvirt_socket, group, what, host.libvirtd_log)
         # This returns only after libvirtd has probed QEMU, so the first guest need not wait for that.
         run(["virsh", "-q", "-c", libvirt_uri(host), "capabilities"])
     cgroups.limit_cpu(group, record.cpus)
@@ -188,7 +185,7 @@ def kill_libvirtd(host: Host) -> None:
     if pid is not None:
         group = guests_group(host)
         cgroups.signal_process(group, pid, signal.SIGKILL)
-        wait_until(lambda: pid not in cgroups.pids(group), STOP_TIMEOUT_S, f"killing {pid}")
+        wait_until(lambda: pid not in cgroups.pids(group), PATIENCE_S, f"killing {pid}")
 
 
 def start_etcd(record: LabRecord, host: Host) -> None:
@@ -208,7 +205,7 @@ def wait_for_etcd(host: Host) -> None:
             raise OperationFailed(f"etcd of {host.name} ended; it said:\n{_last_lines(host.etcd_log)}")
         return subprocess.run(probe, capture_output=True, check=False).returncode == 0
 
-    wait_until(healthy, ETCD_TIMEOUT_S, f"etcd of {host.name} answering", poll_s=0.1)
+    wait_until(healthy, PATIENCE_S, f"etcd of {host.name} answering", poll_s=0.1)
 
 
 def kill_etcd(host: Host) -> None:
@@ -224,7 +221,7 @@ def start_disks(host: Host) -> None:
         # Go through the host's root, as the disks may be on a file system that only the host has mounted.
         root = Path(f"/proc/{holder_pid(host.lab, host.name)}/root")
         answers = root / "var/lib/luc/guests" / control.NAME
-        _wait_for_socket(answers, group, AGENT_TIMEOUT_S, f"the disk service of {host.name}", host.disks_log)
+        _wait_for_socket(answers, group, f"the disk service of {host.name}", host.disks_log)
 
 
 def start_agent(record: LabRecord, host: Host) -> None:
@@ -238,7 +235,7 @@ def start_agent(record: LabRecord, host: Host) -> None:
     command = inside(host, *record.luc, "agent", "--config", "/etc/luc/agent.toml")
     start(agent_group(host), command, log=host.agent_log)
     what = f"the agent of {host.name}"
-    _wait_for_socket(host.agent_socket, agent_group(host), AGENT_TIMEOUT_S, what, host.agent_log)
+    _wait_for_socket(host.agent_socket, agent_group(host), what, host.agent_log)
 
 
 def stop_agent(host: Host) -> None:
@@ -341,14 +338,14 @@ def _command(pid: int) -> str:
         return ""
 
 
-def _wait_for_socket(path: Path, group: Path, timeout_s: float, what: str, log: Path) -> None:
+def _wait_for_socket(path: Path, group: Path, what: str, log: Path) -> None:
     def accepts() -> bool:
         if not cgroups.pids(group):
             raise OperationFailed(f"{what} ended before it answered; it said:\n{_last_lines(log)}")
         with socket.socket(socket.AF_UNIX) as client:
             return client.connect_ex(str(path)) == 0
 
-    wait_until(accepts, timeout_s, f"{what} accepting connections")
+    wait_until(accepts, PATIENCE_S, f"{what} accepting connections")
 
 
 def _last_lines(log: Path) -> str:

@@ -19,6 +19,7 @@ from lucos.agent.client import Client
 from lucos.agent.security import create_authority, create_keyring
 from lucos.errors import AlreadyExists, LucError, OperationFailed, UnknownObject
 from lucos.lab import cgroups, host, network
+from lucos.lab.processes import PATIENCE_S
 from lucos.lab.record import (
     DATA_ROOT,
     RUNTIME_ROOT,
@@ -38,6 +39,8 @@ from lucos.resources.schedulers.queue import Assumptions, PolicySettings, QueueS
 from lucos.resources.schedulers.strategies import SchedulerSettings
 
 Say = Callable[[str], None]
+
+_PROCESSES_PER_HOST = 4  # agent, disk service, libvirtd, a guest
 
 QUICK_QUEUE = QueueSettings(
     PolicySettings(run_s_min=30.0, sleep_s_min=20.0, patience_s=15.0),
@@ -127,12 +130,12 @@ def lab_up(
     return lab_state(name)
 
 
-def lab_together(state: LabState, timeout_s: float = 20.0) -> None:
+def lab_together(state: LabState, timeout_s: float = PATIENCE_S) -> None:
     """Wait until every agent sees all hosts as alive. Raises `OperationFailed` on timeout."""
     deadline_s = time.monotonic() + timeout_s
     for one in state.hosts:
-        client = Client(one.socket)
-        while sum(row.status == "alive" for row in client.call(requests.Nodes())) < len(state.hosts):
+        nodes = functools.partial(Client(one.socket).call, requests.Nodes(), answer_timeout_s=timeout_s)
+        while sum(row.status == "alive" for row in nodes()) < len(state.hosts):
             if time.monotonic() > deadline_s:
                 raise OperationFailed(
                     f"{one.name} does not see all hosts of lab {state.name} after {timeout_s:g} s",
@@ -150,6 +153,8 @@ def _build(record: LabRecord, say: Say) -> None:
     create_authority(pki)
     create_keyring(pki / "keyring")
     network.create_switch(record)
+    # A cgroup counts as one process, so other work would starve a whole lab until its hosts seem dead.
+    cgroups.weigh(cgroups.tree(record.name), _PROCESSES_PER_HOST * record.nodes)
     first, *rest = record.hosts
     with ThreadPoolExecutor(max_workers=2 * (os.cpu_count() or 1)) as pool:
 
@@ -290,7 +295,7 @@ def lab_revive(name: str, host_name: str) -> None:
     host.revive_host(*_find(name, host_name))
 
 
-def lab_seen(name: str, host_name: str, timeout_s: float = 20.0) -> bool:
+def lab_seen(name: str, host_name: str, timeout_s: float = 60.0) -> bool:
     """Wait until another host sees this host as alive again. False if none does in time."""
     others = [one for one in lab_state(name).hosts if one.name != host_name and "agent" in one.pids]
     deadline_s = time.monotonic() + timeout_s

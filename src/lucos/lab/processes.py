@@ -11,7 +11,8 @@ from pathlib import Path
 import lucos
 from lucos.errors import OperationFailed
 
-COMMAND_TIMEOUT_S = 60.0
+PATIENCE_S = 300.0
+"""The bound of a wait for what should come in seconds. It ends a hang, and is no measure of speed."""
 
 # The shell joins the cgroup before it executes the program, so that no process is ever outside it.
 JOIN = 'echo $$ >"$0/cgroup.procs" && exec "$@"'
@@ -39,7 +40,7 @@ def environment() -> dict[str, str]:
 def run(argv: Sequence[str], text: str = "") -> str:
     """Run a command with `text` as its input until all its output is closed.
 
-    Returns what it wrote; raises `OperationFailed` with that when it failed or took over a minute.
+    Returns what it wrote; raises `OperationFailed` with that when it failed or hung.
     """
     try:
         done = subprocess.run(
@@ -50,11 +51,11 @@ def run(argv: Sequence[str], text: str = "") -> str:
             text=True,
             errors="replace",
             check=False,
-            timeout=COMMAND_TIMEOUT_S,
+            timeout=PATIENCE_S,
             env=environment(),
         )
     except subprocess.TimeoutExpired:
-        raise OperationFailed(f"{' '.join(argv)}: no end within {COMMAND_TIMEOUT_S:g} s") from None
+        raise OperationFailed(f"{' '.join(argv)}: no end within {PATIENCE_S:g} s") from None
     if done.returncode:
         raise OperationFailed(f"{' '.join(argv)}: {done.stdout.strip()}")
     return done.stdout

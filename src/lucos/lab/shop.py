@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections import Counter
+from collections.abc import Mapping
 from importlib.resources import files
 from pathlib import Path
 
@@ -9,10 +11,17 @@ from lucos.environments.vefile import load_ve
 from lucos.model import VirtualEnvironment
 
 HOSTS, SITES, RTT_MS, CPUS = 4, 2, 20.0, 0.5
-# CPU demand in percent of a core: of all VMs on the busy host together, and of one VM on the full host.
-BUSY_PCT, NEAR_FULL_PCT = 54, 28
+BUSY_PCT = 30
+"""The CPU demand of a busy VM, in percent of a core. A host has room for one, and not for two."""
 
 
 def demo_ve() -> VirtualEnvironment:
     """The shop of the demo, as its .luc file says."""
     return load_ve(Path(str(files("lucos.lab") / "demo.luc")))
+
+
+def busy_hosts(sites: Mapping[str, str], where: Mapping[str, str]) -> tuple[str, str]:
+    """The host to overload, and the one to fill: the nearest with a VM, which it asks for help first."""
+    vms = Counter(where.values())
+    busiest = max(vms, key=lambda host: (vms[host], host))
+    return busiest, min(vms.keys() - {busiest}, key=lambda host: (sites[host] != sites[busiest], host))
