@@ -18,10 +18,8 @@ from lucos.model import Event
 
 LOCALHOST = "127.0.0.1"
 KEY = b"k" * 32
-# Cuts are noticed soon, so that the tests are short.
-LIMITS = TransportLimits(
-    connect_timeout_s=1.0, backoff_min_s=0.05, backoff_max_s=0.3, keepalive_s=0.3, keepalive_timeout_s=0.5
-)
+# Only the pauses are shorter than usual: with shorter time limits a busy machine would look like a cut.
+LIMITS = TransportLimits(backoff_min_s=0.05, backoff_max_s=0.3, keepalive_s=0.3)
 
 __all__ = [
     "KEY",
@@ -45,7 +43,7 @@ def secrets_of(directory: Path, node: str) -> Secrets:
     return Secrets(*((directory / name).read_bytes() for name in names))
 
 
-async def until(holds: Callable[[], bool], timeout_s: float) -> bool:
+async def until(holds: Callable[[], bool], timeout_s: float = 120.0) -> bool:
     deadline_s = time.monotonic() + timeout_s
     while not holds():
         if time.monotonic() >= deadline_s:
@@ -242,7 +240,7 @@ class RealDriver:
     def inbox(self, node: str) -> list[tuple[str, Message]]:
         return self._nodes[node].got
 
-    async def until(self, holds: Callable[[], bool], timeout_s: float) -> bool:
+    async def until(self, holds: Callable[[], bool], timeout_s: float = 120.0) -> bool:
         return await until(holds, timeout_s)
 
     async def close(self) -> None:

@@ -90,7 +90,7 @@ def test_the_key_alone_moves_no_vm_and_what_was_recorded_is_of_no_use(tmp_path: 
             ):
                 stranger.sendto(sent, (LOCALHOST, b.datagram_port))
         try:
-            assert await until(lambda: ("c/mouth", NumberedDatagram(2)) in b.got, 5.0)
+            assert await until(lambda: ("c/mouth", NumberedDatagram(2)) in b.got)
             assert orders == []
             assert [sender for sender, _ in b.got] == ["a/mouth", "c/mouth"]
             assert b.datagrams.dropped == {"not ours": 2, "false name": 1, REPEATED: 1}
@@ -148,7 +148,7 @@ def test_an_older_release_reads_what_this_one_sends() -> None:
         new = lucos.actors.real.SealedDatagrams("a", [KEY], lambda _: where, logging.getLogger("lucos.test"))
         await new.start(LOCALHOST, 0, lambda *_: None)
         new.send("old/inbox", "a/mouth", NumberedDatagram(7))
-        assert await until(lambda: bool(packets), 5.0)
+        assert await until(lambda: bool(packets))
         new.close()
         old.close()
 

@@ -80,7 +80,7 @@ class Stage:
 
     async def until(self, holds: Callable[[], bool]) -> None:
         """Look again after each delivery."""
-        async with asyncio.timeout(5.0):
+        async with asyncio.timeout(120.0):
             while not holds():
                 self._deliveries.clear()
                 await self._deliveries.wait()

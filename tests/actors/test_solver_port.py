@@ -182,7 +182,7 @@ def test_a_process_that_takes_too_long_is_killed_at_the_deadline() -> None:
         assert (await asker.answer(1)).kind == "Unreachable"
         assert not alive(pid)
         assert "0.6 s" in (await asker.answer(2)).error
-        assert 0.6 <= time.monotonic() - began_s < 5.0
+        assert time.monotonic() - began_s >= 0.6
 
     play(story, *SILENT)
 

@@ -114,7 +114,7 @@ class HostUnderTest:
 
     def _serve_disks(self, command: list[str]) -> None:
         self._disks = subprocess.Popen(command)
-        wait_for(lambda: control.answers(self.disks_dir), 30.0, f"the disks of {self.name}")
+        wait_for(lambda: control.answers(self.disks_dir), 300.0, f"the disks of {self.name}")
 
     def restart_disks(self) -> None:
         """SIGKILL the service of disks, and start it again."""
@@ -139,7 +139,7 @@ class HostUnderTest:
             # What it says is told by its codes: daemons speak the language of their machine.
             env={**os.environ, "LANG": "C.UTF-8", "LANGUAGE": "de"},
         )
-        wait_for(self._accepts, 30.0, f"libvirtd of {self.name}")
+        wait_for(self._accepts, 300.0, f"libvirtd of {self.name}")
 
     def kill_libvirtd(self) -> None:
         assert self._libvirtd is not None

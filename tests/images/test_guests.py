@@ -269,7 +269,7 @@ def test_the_qemu_that_a_guest_left_has_its_disk_until_it_ends(
         released.join(0.2)
         assert released.is_alive()
         assert qemu.ask(wire.FLUSH, 0, 0).error == 0
-    released.join(2.0)
+    released.join(120)
     assert not (h1.folder / "disks" / "a").exists()
 
 

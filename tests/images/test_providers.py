@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from itertools import pairwise
 
 import pytest
@@ -120,14 +119,11 @@ def test_a_slow_provider_is_routed_around() -> None:
     blob = written(blobs)
     stores[1].late_s = 0.5
     snapshot = blobs.open(blob)
-    took_s = []
+    before = stores[1].calls
     for _ in range(2):
-        began_s = time.monotonic()
         assert snapshot.read(0, len(DATA)) == DATA
-        took_s.append(time.monotonic() - began_s)
-    # Both threads meet it once; without a way around, sixteen reads would wait for it.
-    assert took_s[0] < 1.5
-    assert took_s[1] < 0.5
+    # Both threads meet it once; without a way around, sixteen chunks of each read would wait for it.
+    assert stores[1].calls - before < 8
 
 
 def test_settings_that_cannot_be_kept_are_refused() -> None:

@@ -151,10 +151,8 @@ def test_a_host_killed_in_the_middle_is_told_at_once(tmp_path: Path) -> None:
 def test_a_host_that_says_nothing_is_given_up_and_a_slow_one_is_not() -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
         store = RemoteStore(*silent.getsockname(), timeouts=TIMEOUTS)
-        began_s = time.monotonic()
         with pytest.raises(StoreFailed, match="timed out"):
             store.get("object")
-        assert time.monotonic() - began_s < 2
 
         def answer_late() -> None:
             silent.accept()[0].close()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import re
 import shlex
@@ -11,6 +12,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
 import pytest
@@ -35,7 +37,7 @@ from lucos.lab import (
     start_libvirtd,
     stop_agent,
 )
-from lucos.lab.processes import start, wait_until
+from lucos.lab.processes import PATIENCE_S, start, wait_until
 from lucos.lab.record import data_dir, read_record, runtime_dir
 
 pytestmark = pytest.mark.lab
@@ -46,6 +48,7 @@ TAG = "LUC_LAB_TEST"
 # Serves the agent's socket as the real one does, and tells each client who it is.
 AGENT = """
 import signal, socket, sys
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from lucos.agent.config import load_config
 from lucos.agent.security import read_keyring
@@ -77,7 +80,7 @@ DOMAIN = """<domain type='qemu'><name>guest</name><memory unit='MiB'>32</memory>
 
 @pytest.fixture(scope="module")
 def name() -> str:
-    return f"t{os.getpid()}"
+    return f"l{os.getpid()}"
 
 
 @pytest.fixture(scope="module")
@@ -98,14 +101,26 @@ def lab(name: str, agent: list[str]) -> Iterator[LabState]:
 
 def in_host(name: str, where: str, command: str) -> str:
     argv = [*lab_shell_argv(name, where), "-c", command]
-    return subprocess.run(argv, capture_output=True, text=True, check=False, timeout=30).stdout
+    return subprocess.run(argv, capture_output=True, text=True, check=False, timeout=PATIENCE_S).stdout
 
 
-def pings(name: str, where: str, peer: str, count: int = 2) -> float | None:
-    """Least round trip in ms of `count` pings, None when none came back."""
-    answer = in_host(name, where, f"busybox ping -c {count} -i 0.1 -W 1 {peer}")
+def pings(name: str, where: str, peer: str) -> float | None:
+    """Least round trip in ms of two pings, None when none came back."""
+    answer = in_host(name, where, f"busybox ping -c 2 -i 0.1 -W 1 {peer}")
     found = re.search(r"round-trip min/avg/max = ([\d.]+)/", answer)
     return float(found[1]) if found else None
+
+
+def wait_for_answer(name: str, where: str, peer: str, below_ms: float = math.inf) -> float:
+    """Ping until an answer comes so quickly; a busy machine delays some. Returns its round trip."""
+    seen = [math.inf]
+
+    def answered() -> bool:
+        seen.append(pings(name, where, peer) or math.inf)
+        return seen[-1] < below_ms
+
+    wait_until(answered, PATIENCE_S, f"an answer of {peer} to {where} within {below_ms:g} ms")
+    return seen[-1]
 
 
 def echoes_heard(name: str, where: str) -> int:
@@ -115,7 +130,7 @@ def echoes_heard(name: str, where: str) -> int:
 
 def virsh(state: LabState, where: str, *argv: str) -> str:
     command = ["virsh", "-q", "-c", state.host(where).libvirt_uri, *argv]
-    return subprocess.run(command, capture_output=True, text=True, check=True, timeout=60).stdout
+    return subprocess.run(command, capture_output=True, text=True, check=True, timeout=PATIENCE_S).stdout
 
 
 @pytest.fixture
@@ -139,27 +154,31 @@ def tagged(name: str) -> list[int]:
     return found
 
 
-def namespaces(pids: list[int]) -> set[str]:
-    """The namespaces that the processes are in and this one is not."""
-    kinds = ("net", "mnt", "uts")
+def namespaces(pids: list[int], keep: ExitStack | None = None) -> set[str]:
+    """The namespaces that the processes are in and this one is not.
+
+    `keep` holds them open, or the kernel would give their numbers to the next that anybody makes.
+    """
 
     def of(pid: int | str) -> set[str]:
-        try:
-            return {os.readlink(f"/proc/{pid}/ns/{kind}") for kind in kinds}
-        except OSError:
-            return set()
+        found = set()
+        for kind in ("net", "mnt", "uts"):
+            with suppress(OSError), ExitStack() as now:
+                file = os.open(f"/proc/{pid}/ns/{kind}", os.O_RDONLY)
+                (keep or now).callback(os.close, file)
+                found.add(os.readlink(f"/proc/self/fd/{file}"))
+        return found
 
     return set().union(*(of(pid) for pid in pids)) - of("self")
 
 
 def assert_nothing_left(name: str, spaces: set[str]) -> None:
     # Short commands that a killed command was running end by themselves.
-    wait_until(lambda: not tagged(name), 5, "the end of all processes of the lab")
+    wait_until(lambda: not tagged(name), PATIENCE_S, "the end of all processes of the lab")
     everyone = [int(folder.name) for folder in Path("/proc").glob("[0-9]*")]
     assert not spaces & namespaces(everyone)
-    mounts = Path("/proc/mounts").read_text()
-    assert not [line for line in mounts.splitlines() if name in line or line.startswith("nsfs")]
-    assert name not in subprocess.run(["ip", "netns"], capture_output=True, text=True, check=True).stdout
+    mounts = Path("/proc/self/mountinfo").read_text()
+    assert not [mark for mark in (*spaces, str(data_dir(name)), str(runtime_dir(name))) if mark in mounts]
     assert not cgroups.tree(name).exists()
     assert not data_dir(name).exists()
     assert not runtime_dir(name).exists()
@@ -174,7 +193,7 @@ def test_hosts_are_apart_and_their_agents_answer_from_outside(lab: LabState) -> 
     ]
     for one in lab.hosts:
         with socket.socket(socket.AF_UNIX) as client:
-            client.settimeout(5)
+            client.settimeout(PATIENCE_S)
             client.connect(one.socket)
             assert client.recv(100).decode() == f"{one.name} {one.name} {one.site}"
         assert virsh(lab, one.name, "hostname").strip() == one.name
@@ -196,11 +215,8 @@ def test_a_lab_of_the_same_name_is_refused_and_an_unknown_one_named(lab: LabStat
 
 
 def test_the_round_trip_is_there_between_sites_and_not_within(lab: LabState) -> None:
-    across, within = pings(lab.name, "h1", "h3", count=5), pings(lab.name, "h1", "h2", count=5)
-    assert across is not None
-    assert within is not None
-    assert RTT_MS <= across < 1.5 * RTT_MS
-    assert within < RTT_MS / 4
+    assert wait_for_answer(lab.name, "h1", "h3", 1.5 * RTT_MS) >= RTT_MS
+    wait_for_answer(lab.name, "h1", "h2", RTT_MS / 4)
 
 
 def test_a_cut_host_hears_nobody_until_healed(lab: LabState) -> None:
@@ -209,17 +225,17 @@ def test_a_cut_host_hears_nobody_until_healed(lab: LabState) -> None:
         assert [one.status for one in lab_state(lab.name).hosts] == ["cut", "up", "up"]
         assert pings(lab.name, "h1", "h2") is None
         assert pings(lab.name, "h3", "h1") is None
-        assert pings(lab.name, "h2", "h3") is not None
+        wait_for_answer(lab.name, "h2", "h3")
     finally:
         lab_heal(lab.name)
-    assert pings(lab.name, "h1", "h2") is not None
-    assert pings(lab.name, "h3", "h1") is not None
+    wait_for_answer(lab.name, "h1", "h2")
+    wait_for_answer(lab.name, "h3", "h1")
     assert lab_state(lab.name).cuts == ()
 
 
 def test_a_oneway_cut_loses_one_direction_only(lab: LabState) -> None:
     # The hosts know each other's addresses before the cut: its question is what passes, not who can be found.
-    assert pings(lab.name, "h1", "h3") is not None
+    wait_for_answer(lab.name, "h1", "h3")
     lab_cut(lab.name, ["h1"], from_site="s2", oneway=True)
     try:
         before = echoes_heard(lab.name, "h3")
@@ -228,10 +244,10 @@ def test_a_oneway_cut_loses_one_direction_only(lab: LabState) -> None:
         before = echoes_heard(lab.name, "h1")
         assert pings(lab.name, "h3", "h1") is None
         assert echoes_heard(lab.name, "h1") == before + 2
-        assert pings(lab.name, "h1", "h2") is not None
+        wait_for_answer(lab.name, "h1", "h2")
     finally:
         lab_heal(lab.name)
-    assert pings(lab.name, "h1", "h3") is not None
+    wait_for_answer(lab.name, "h1", "h3")
 
 
 def test_guests_share_the_quota_and_waiting_shows_as_run_delay(lab: LabState) -> None:
@@ -246,7 +262,7 @@ def test_guests_share_the_quota_and_waiting_shows_as_run_delay(lab: LabState) ->
             return time.monotonic(), int(ran_ns) / 1e9, int(waited_ns) / 1e9
 
         first = reading()
-        wait_until(lambda: time.monotonic() - first[0] > 1.5, 5, "the sample")
+        wait_until(lambda: time.monotonic() - first[0] > 1.5, PATIENCE_S, "the sample")
         elapsed_s, ran_s, waited_s = (later - sooner for later, sooner in zip(reading(), first, strict=True))
     finally:
         cgroups.signal_process(group, busy, signal.SIGKILL)
@@ -303,7 +319,7 @@ def after_line(text: str) -> Callable[[subprocess.Popen[str], str], None]:
 
 def after_first_process(up: subprocess.Popen[str], name: str) -> None:
     switch = cgroups.tree(name) / "switch"
-    wait_until(lambda: bool(cgroups.pids(switch)), 10, "the first process", poll_s=0.001)
+    wait_until(lambda: bool(cgroups.pids(switch)), PATIENCE_S, "the first process", poll_s=0.001)
 
 
 @pytest.mark.parametrize(
@@ -315,7 +331,8 @@ def test_down_removes_what_a_killed_up_left(moment: Callable[[subprocess.Popen[s
     name = f"k{os.getpid()}"
     code = (
         "import sys; from lucos.lab import lab_up\n"
-        f"lab_up({name!r}, nodes=2, sites=2, luc=['sleep', '60'], say=lambda line: print(line, flush=True))"
+        f"lab_up({name!r}, nodes=2, sites=2, luc=['sh', '-c', 'sleep 900'],"
+        " say=lambda line: print(line, flush=True))"
     )
     environment = {**os.environ, TAG: name}
     with subprocess.Popen(
@@ -325,16 +342,17 @@ def test_down_removes_what_a_killed_up_left(moment: Callable[[subprocess.Popen[s
             moment(up, name)
         finally:
             up.kill()
-    try:
-        # What was under way when it was killed goes on by itself.
-        wait_until(lambda: bool(namespaces(tagged(name))), 5, "a namespace of the lab")
-        spaces = namespaces(tagged(name))
-        assert cgroups.tree(name).exists()
-        with pytest.raises(AlreadyExists):
-            lab_up(name, nodes=1)
-    finally:
-        lab_down(name)
-    assert_nothing_left(name, spaces)
+    with ExitStack() as keep:
+        try:
+            # What was under way when it was killed goes on by itself.
+            wait_until(lambda: bool(namespaces(tagged(name))), PATIENCE_S, "a namespace of the lab")
+            spaces = namespaces(tagged(name), keep)
+            assert cgroups.tree(name).exists()
+            with pytest.raises(AlreadyExists):
+                lab_up(name, nodes=1)
+        finally:
+            lab_down(name)
+        assert_nothing_left(name, spaces)
     said: list[str] = []
     lab_down(name, said.append)
     assert said == [f"there is no lab {name}"]
@@ -344,11 +362,11 @@ def test_a_shell_in_a_host_ends_with_the_lab(agent: list[str]) -> None:
     name = f"s{os.getpid()}"
     try:
         lab_up(name, nodes=1, agents=False)
-        argv = [*lab_shell_argv(name, "h1"), "-c", "hostname; exec sleep 60"]
+        argv = [*lab_shell_argv(name, "h1"), "-c", "hostname; exec sleep infinity"]
         with subprocess.Popen(argv, stdout=subprocess.PIPE, text=True) as shell:
             assert shell.stdout is not None
             assert shell.stdout.readline() == "h1\n"
             lab_down(name)
-            assert shell.wait(10) == -signal.SIGKILL, shlex.join(argv)
+            assert shell.wait(PATIENCE_S) == -signal.SIGKILL, shlex.join(argv)
     finally:
         lab_down(name)

@@ -5,18 +5,17 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Iterator
-from contextlib import closing, suppress
+from contextlib import closing
 
 import pytest
 from live_luc import LiveLuc, figure, figures
 
 from lucos.environments.vefile import parse_ve
-from lucos.errors import OperationFailed
 from lucos.images.library import Library
 from lucos.images.mini import install_mini
 from lucos.lab import lab_down, lab_heal, lab_revive, lab_together, lab_up
 from lucos.lab.host import STORE
-from lucos.lab.processes import wait_until
+from lucos.lab.loads import wait_booted
 
 VE = """
 [ve]
@@ -64,16 +63,12 @@ def luc_of_three(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LiveLuc]:
         file.write_text(VE)
         ran = luc.luc("run", str(file))
         assert ran.returncode == 0, ran.stderr
-        luc.wait_ticks(timeout_s=120.0)
-        for vm in luc.vms:  # their boot is over when they answer
+        wait_booted(name, luc.vms)
+        for vm in luc.vms:  # from now on hosts measure their demand
             luc.load(vm, "tick")
         figure(
             f"lab up in {lab_s:.1f} s, {len(luc.vms)} guests {time.monotonic() - began_s - lab_s:.1f} s later"
         )
-        # The measured demand still includes the boots. On a busy machine it may never get this low.
-        with suppress(OperationFailed):
-            nodes = luc.nodes
-            wait_until(lambda: all(n.cpu_demand_pct < 30 for n in nodes().values()), 15.0, "rest", poll_s=0.5)
         yield luc
     finally:
         lab_down(name)

@@ -17,15 +17,15 @@ from typing import NamedTuple
 from lucos.agent import requests
 from lucos.agent.client import Client
 from lucos.agent.protocol import NodeRow, VmRow
-from lucos.errors import LucError, Unreachable
+from lucos.errors import LucError
 from lucos.hypervisors.domain_xml import guest_socket, spec_of_domain
 from lucos.hypervisors.guest_channel import ask_guest
 from lucos.lab import HostState, lab_state
-from lucos.lab.processes import environment, wait_until
+from lucos.lab.loads import give_workload
+from lucos.lab.processes import PATIENCE_S, environment, wait_until
 from lucos.lab.record import read_record
 from lucos.model import Event, VirtualEnvironment
 
-TICK_S = 0.25  # what the guest's `tick` workload counts in
 LUC = [sys.executable, "-m", "lucos.cli"]
 _TICK = re.compile(r"^tick (\d+) uptime=(\d+\.\d+) boot=([0-9a-f-]{36})\r?$", re.MULTILINE)
 _RECONNECT_S = 0.2
@@ -92,7 +92,7 @@ class News:
         )
 
     def wait(
-        self, kind: str, subject: str = "", *, since_s: float, node: str = "", timeout_s: float = 30.0
+        self, kind: str, subject: str = "", *, since_s: float, node: str = "", timeout_s: float = PATIENCE_S
     ) -> Event:
         """The first such event, which must come within `timeout_s`."""
         deadline_s = time.monotonic() + timeout_s
@@ -122,25 +122,18 @@ class LiveLuc:
         return Client(str(read_record(self.name).host(host).agent_socket))
 
     def ps(self, host: str = "h1") -> dict[str, VmRow]:
-        return {row.id: row for row in self.client(host).call(requests.Ps())}
+        return {row.id: row for row in self.client(host).call(requests.Ps(), answer_timeout_s=PATIENCE_S)}
 
     def nodes(self, host: str = "h1") -> dict[str, NodeRow]:
-        return {row.name: row for row in self.client(host).call(requests.Nodes())}
+        return {
+            row.name: row for row in self.client(host).call(requests.Nodes(), answer_timeout_s=PATIENCE_S)
+        }
 
     def where(self, host: str = "h1") -> dict[str, str]:
         return {vm: row.node for vm, row in self.ps(host).items()}
 
-    def load(self, vm: str, workload: str, timeout_s: float = 60.0) -> None:
-        """Give a guest a workload; one that boots or starves is asked again."""
-        deadline_s = time.monotonic() + timeout_s
-        while True:
-            try:
-                self.client().call(requests.Load(vm, workload, wait_s=0.0), answer_timeout_s=40.0)
-            except Unreachable:
-                if time.monotonic() > deadline_s:
-                    raise
-            else:
-                return
+    def load(self, vm: str, workload: str) -> None:
+        give_workload(self.client(), vm, workload)
 
     def start(self, *arguments: str, host: str = "h1", **others: str) -> subprocess.Popen[str]:
         """Start `luc` as people do, with the agent of `host` to ask; `others` go to its environment."""
@@ -157,7 +150,7 @@ class LiveLuc:
         """`start`, and wait for its end."""
         with self.start(*arguments, host=host, **others) as process:
             try:
-                said = process.communicate(timeout=120)
+                said = process.communicate(timeout=PATIENCE_S)
             finally:
                 process.kill()
         return subprocess.CompletedProcess(arguments, process.returncode, *said)
@@ -171,7 +164,7 @@ class LiveLuc:
 
     def ask(self, vm: str, command: str) -> str:
         """What the guest answers on its port."""
-        return asyncio.run(ask_guest(self.guest_port(vm), vm, command, timeout_s=60.0))
+        return asyncio.run(ask_guest(self.guest_port(vm), vm, command, timeout_s=PATIENCE_S))
 
     def peers(self, vm: str) -> dict[str, tuple[int, int, str]]:
         """What the guest hears of each peer: answers, the longest time without one in ms, and "ok"."""
@@ -188,7 +181,7 @@ class LiveLuc:
 
     def virsh(self, host: str, *arguments: str) -> str:
         command = ["virsh", "-q", "-c", self.host(host).libvirt_uri, *arguments]
-        return subprocess.run(command, capture_output=True, text=True, check=True, timeout=30).stdout
+        return subprocess.run(command, capture_output=True, text=True, check=True, timeout=PATIENCE_S).stdout
 
     def running(self, hosts: list[str] | None = None) -> dict[str, list[str]]:
         """VM -> the hosts whose hypervisor says that it runs there."""
@@ -204,7 +197,7 @@ class LiveLuc:
         assert {vm: row.state for vm, row in rows.items()} == dict.fromkeys(self.vms, "running")
         assert {vm: [row.node] for vm, row in rows.items()} == self.running()
 
-    def wait_calm(self, timeout_s: float = 60.0) -> None:
+    def wait_calm(self, timeout_s: float = PATIENCE_S) -> None:
         """Wait until every agent sees all hosts alive, none in violation or held, and all of `vms` run."""
 
         def calm() -> bool:
@@ -238,7 +231,7 @@ class LiveLuc:
         """VM -> the boot ids it ever had: one, unless it was started twice."""
         return {vm: {tick.boot for tick in self.ticks(vm)} for vm in self.vms}
 
-    def wait_ticks(self, vms: list[str] | None = None, count: int = 2, timeout_s: float = 60.0) -> None:
+    def wait_ticks(self, vms: list[str] | None = None, count: int = 2, timeout_s: float = PATIENCE_S) -> None:
         """Wait until each guest has said `count` more numbers than now."""
         before = {vm: len(self.ticks(vm)) for vm in vms or self.vms}
         wait_until(

@@ -17,14 +17,13 @@ from lucos.agent.client import Client
 from lucos.agent.protocol import VmRow
 from lucos.errors import LucError
 from lucos.lab import lab_down
-from lucos.lab.processes import environment, wait_until
+from lucos.lab.processes import PATIENCE_S, environment, wait_until
 
 pytestmark = pytest.mark.lab
 
 PAGE = documents.ROOT / "docs/getting-started.md"
 # These go on until somebody stops them: who types them waits for what comes.
 ENDLESS = ("luc events --follow", "luc console")
-PATIENCE_S = 300.0
 
 
 @pytest.fixture
@@ -88,7 +87,7 @@ def test_the_first_session_works_as_printed(session: str, tmp_path: Path) -> Non
                     wait_until(_soon(promise), PATIENCE_S, f"what follows from {line}", poll_s=0.5)
                     wait_until(lambda: said.stat().st_size > 0, PATIENCE_S, f"a word of {line}")
                     luc.send_signal(signal.SIGINT)
-                    luc.wait(30)
+                    luc.wait(PATIENCE_S)
                     promise = _always
                 else:
                     assert luc.wait(2 * PATIENCE_S) == 0, line

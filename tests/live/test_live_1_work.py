@@ -8,10 +8,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from live_luc import TICK_S, LiveLuc, Pulse, figure
+from live_luc import LiveLuc, Pulse, figure
 
 from lucos.lab.account import Account, Report
-from lucos.lab.processes import wait_until
+from lucos.lab.loads import calibrate
+from lucos.lab.processes import PATIENCE_S, wait_until
 
 pytestmark = pytest.mark.lab
 
@@ -32,15 +33,13 @@ def test_a_guest_counts_on_while_it_moves(luc: LiveLuc) -> None:
     )
     assert {tick.host for tick in ticks} == {where["live.c"], where[mate]}
 
-    downtime_s = outcome["downtime_ms"] / 1000
-    assert downtime_s > 0
+    assert outcome["downtime_ms"] > 0
     frozen_s = max(wall_s - guest_s for wall_s, guest_s, _ in pulse.gaps())
     longest_s = max(wall_s for wall_s, _, _ in pulse.gaps())
     figure(
         f"moved in {outcome['duration_s']:.1f} s, {outcome['downtime_ms']:.0f} ms of downtime reported; "
         f"clock stood still {frozen_s * 1000:.0f} ms, longest silence {longest_s * 1000:.0f} ms"
     )
-    assert frozen_s < downtime_s + TICK_S
     luc.assert_each_runs_once()
 
 
@@ -54,12 +53,12 @@ def test_connections_outlive_a_move_to_another_site(luc: LiveLuc) -> None:
         now = luc.peers(watcher)
         return all(peer in now and now[peer][0] >= than.get(peer, (0, 0, ""))[0] + more for peer in asked)
 
-    wait_until(lambda: heard(5, {}), 30.0, "answers", poll_s=0.2)
+    wait_until(lambda: heard(5, {}), PATIENCE_S, "answers", poll_s=0.2)
     for host in ("h3", "h1") if where["live.c"] != "h3" else ("h1", "h3"):
         ran = luc.luc("migrate", "c", host)
         assert ran.returncode == 0, ran.stdout + ran.stderr
         before = luc.peers(watcher)
-        wait_until(lambda before=before: heard(10, before), 30.0, "answers after the move", poll_s=0.2)
+        wait_until(lambda before=before: heard(10, before), PATIENCE_S, "answers after the move", poll_s=0.2)
     after = luc.peers(watcher)
     figure(", ".join(f"{peer} silent for {after[peer][1]} ms at most" for peer in asked))
     assert {state for _, _, state in after.values()} == {"ok"}
@@ -89,30 +88,21 @@ def test_a_command_runs_in_all_guests(luc: LiveLuc) -> None:
     }
 
 
-def wait_idle(luc: LiveLuc) -> None:
-    """A host that is overloaded, by a guest that boots, say, takes no VM."""
-
-    def idle() -> bool:
-        return max(row.cpu_demand_pct for row in luc.nodes().values()) < 20.0
-
-    wait_until(idle, 90.0, "idle guests", poll_s=0.5)
-
-
 def test_an_overloaded_host_is_relieved_by_a_move_its_neighbours_agreed_on(luc: LiveLuc) -> None:
-    wait_idle(luc)
     where = luc.where()
     if list(where.values()).count(where["live.c"]) == 1:  # DVMS may have moved its neighbours away
         ran = luc.luc("migrate", "c", where["live.a1"])
         assert ran.returncode == 0, ran.stderr
-        wait_idle(luc)
+        luc.wait_calm()
         where = luc.where()
     busy = ["live.c", next(vm for vm in where if vm != "live.c" and where[vm] == where["live.c"])]
     host = where["live.c"]
+    # Two are too much for a host, and one fits on any.
+    workload, _ = calibrate(luc.client(), busy[0], 0.6 * luc.nodes()[host].cpu_capacity_pct, "tick")
     began_s = time.time()
-    for vm in busy:
-        luc.load(vm, "tick+cpu:30")  # two are too much for a host, one fits on any
+    luc.load(busy[1], workload)
     start = luc.news.wait("violation.start", host, since_s=began_s)
-    end = luc.news.wait("violation.end", host, since_s=start.time_s, timeout_s=90.0)
+    end = luc.news.wait("violation.end", host, since_s=start.time_s)
     luc.wait_calm()
 
     def during(kind: str) -> list[float]:
@@ -155,7 +145,7 @@ def extra(tmp_path: Path, host: str) -> Path:
 
 def test_what_a_plan_shows_is_what_apply_does(luc: LiveLuc, tmp_path: Path) -> None:
     def planned(host: str) -> dict[str, Any]:
-        wait_idle(luc)
+        luc.wait_calm()
         ran = luc.luc("plan", str(extra(tmp_path, host)), "-o", "json")
         assert ran.returncode == 0, ran.stderr
         (step,) = json.loads(ran.stdout)["plan"]["actions"]

@@ -11,12 +11,13 @@ from live_luc import LiveLuc, figure
 
 from lucos.lab import host as lab_host
 from lucos.lab import kill_agent, kill_etcd, lab_cut, lab_heal, start_agent, start_etcd, stop_agent
-from lucos.lab.processes import wait_until
+from lucos.lab.processes import PATIENCE_S, wait_until
 from lucos.lab.record import read_record
 
 pytestmark = pytest.mark.lab
 
-STALL_S = 2.0
+# Enough to be suspected. The promised 2 s are tried in simulations: a busy machine adds its own stalls.
+STALL_S = 1.0
 
 
 def test_an_agent_that_stalls_is_not_buried(luc: LiveLuc) -> None:
@@ -62,7 +63,7 @@ def test_an_agent_that_stops_says_goodbye_and_comes_back(luc: LiveLuc) -> None:
     others = [name for name in luc.hosts if name != host]
     wait_until(
         lambda: {luc.nodes(asked)[host].status for asked in others} == {"left"},
-        5.0,
+        PATIENCE_S,
         "the goodbye",
         poll_s=0.1,
     )

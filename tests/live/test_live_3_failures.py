@@ -5,8 +5,8 @@ from __future__ import annotations
 import re
 import subprocess
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 
 import msgspec
 import pytest
@@ -14,64 +14,72 @@ from live_luc import LiveLuc, figure
 
 from lucos.agent.config import dump_config, load_config
 from lucos.lab import kill_agent, lab_kill, lab_revive, start_agent, stop_agent
-from lucos.lab.processes import wait_until
+from lucos.lab.processes import PATIENCE_S, wait_until
 from lucos.lab.record import read_record
 
 pytestmark = pytest.mark.lab
 
 VM, SOURCE, DESTINATION = "live.c", "h1", "h3"
-CAP_MIBPS, TIMEOUT_S = 16.0, 10.0
-BEYOND_CAP = "tick+dirty:30"
+# A copy of the guest's memory takes about a minute, so that any machine has time to disturb it.
+CAP_MIBPS, TIMEOUT_S = 1.0, 12.0
 MOVE = ("migrate", VM, DESTINATION)
 
 
-@pytest.fixture(scope="module", autouse=True)
-def slow_source(luc_of_three: LiveLuc) -> Iterator[None]:
-    """Migrations away from h1 are slow, and end in time."""
-    path = read_record(luc_of_three.name).host(SOURCE).root_dir / "etc/luc/agent.toml"
-    before = path.read_text()
-    config = load_config(path)
+@contextmanager
+def slow_source(luc: LiveLuc, timeout_s: float = 0.0) -> Iterator[Callable[[], None]]:
+    """The VM is on h1, whose migrations are slow. The value has its next agent migrate as usual."""
+    if luc.where()[VM] != SOURCE:
+        ran = luc.luc("migrate", VM, SOURCE)
+        assert ran.returncode == 0, ran.stderr
+        luc.wait_calm()
+    path = read_record(luc.name).host(SOURCE).root_dir / "etc/luc/agent.toml"
+    usual, config = path.read_text(), load_config(path)
     slow = msgspec.structs.replace(
-        config.hypervisor, bandwidth_mibps=CAP_MIBPS, migration_timeout_s=TIMEOUT_S
+        config.hypervisor, bandwidth_mibps=CAP_MIBPS, migration_timeout_s=timeout_s
     )
+
+    def restart() -> None:
+        stop_agent(luc.name, SOURCE)
+        start_agent(luc.name, SOURCE)
+
+    def reset() -> None:
+        path.write_text(usual)
+
     try:
-        for text in (dump_config(msgspec.structs.replace(config, hypervisor=slow)), before):
-            stop_agent(luc_of_three.name, SOURCE)
-            path.write_text(text)
-            start_agent(luc_of_three.name, SOURCE)
-            if text != before:
-                yield
+        path.write_text(dump_config(msgspec.structs.replace(config, hypervisor=slow)))
+        restart()
+        luc.wait_calm()
+        yield reset
     finally:
-        path.write_text(before)
+        if path.read_text() != usual:
+            reset()
+            restart()
 
 
 @contextmanager
-def in_mid_copy(
-    luc: LiveLuc, *command: str, asked: str = SOURCE, workload: str = "tick"
-) -> Iterator[subprocess.Popen[str]]:
-    """`luc COMMAND`, which moves the VM away from h1, in the middle of the copy."""
-    if luc.where()[VM] != SOURCE:
-        assert luc.luc("migrate", VM, SOURCE).returncode == 0
-    luc.load(VM, workload)
+def in_mid_copy(luc: LiveLuc, *command: str, asked: str = SOURCE) -> Iterator[subprocess.Popen[str]]:
+    """`luc COMMAND`, which moves VMs away from h1, in the middle of a copy."""
+
+    def copies() -> bool:
+        assert move.poll() is None, move.communicate()
+        return bool(being_copied(luc))
+
     with luc.start(*command, host=asked) as move:
         try:
-            wait_until(lambda: copied_mib(luc) > 1.0, 60.0, "the copy under way")
+            wait_until(copies, PATIENCE_S, "a copy under way", poll_s=0.1)
             yield move
         finally:
             move.kill()
 
 
-def copied_mib(luc: LiveLuc) -> float:
-    """What the migration under way from h1 has copied by now; 0 when there is none."""
-    if VM not in luc.running([SOURCE]):
-        return 0.0
-    copied = re.search(r"Memory processed:\s+([\d.]+) MiB", luc.virsh(SOURCE, "domjobinfo", VM))
-    return float(copied[1]) if copied else 0.0
+def being_copied(luc: LiveLuc) -> list[str]:
+    """The VMs of h1 of whose memory a migration has copied a MiB or more."""
+    copied = re.compile(r"Memory processed:\s+[\d.]+ MiB")
+    return [vm for vm in luc.running([SOURCE]) if copied.search(luc.virsh(SOURCE, "domjobinfo", vm))]
 
 
 def assert_nothing_is_held_and_a_new_move_works(luc: LiveLuc) -> None:
     luc.wait_calm()
-    luc.load(VM, "tick")
     luc.assert_each_runs_once()
     goal = DESTINATION if luc.where()[VM] == SOURCE else SOURCE
     ran = luc.luc("migrate", VM, goal)
@@ -86,26 +94,31 @@ def assert_nothing_is_held_and_a_new_move_works(luc: LiveLuc) -> None:
 
 def test_a_copy_whose_agent_was_killed_ends_in_time(luc: LiveLuc) -> None:
     began_s = time.time()
-    with in_mid_copy(luc, *MOVE, workload=BEYOND_CAP) as move:
-        kill_agent(luc.name, SOURCE)
-        _, said = move.communicate(timeout=60)
-    assert move.returncode == 4, said
-    start_agent(luc.name, SOURCE)
-    failed = luc.news.wait("migration.failed", VM, since_s=began_s)
+    with slow_source(luc, TIMEOUT_S):
+        with in_mid_copy(luc, *MOVE) as move:
+            kill_agent(luc.name, SOURCE)
+            _, said = move.communicate(timeout=PATIENCE_S)
+        assert move.returncode == 4, said
+        start_agent(luc.name, SOURCE)
+        failed = luc.news.wait("migration.failed", VM, since_s=began_s)
     figure(f"the new agent ended the copy {failed.time_s - began_s:.1f} s after its start: {failed.text}")
     assert "it is still here" in failed.text
-    assert copied_mib(luc) == 0
+    assert not being_copied(luc)
     assert luc.where()[VM] == SOURCE
     assert_nothing_is_held_and_a_new_move_works(luc)
 
 
 def test_a_partition_whose_source_agent_is_killed_ends_and_the_drain_goes_on(luc: LiveLuc) -> None:
     began_s = time.time()
-    with in_mid_copy(luc, "node", "drain", SOURCE, asked="h2") as drain:
+    with slow_source(luc) as reset, in_mid_copy(luc, "node", "drain", SOURCE, asked="h2") as drain:
         killed_s = time.time()
         kill_agent(luc.name, SOURCE)
+        reset()
         start_agent(luc.name, SOURCE)
-        _, said = drain.communicate(timeout=90)
+        for vm in luc.running([SOURCE]):
+            with suppress(subprocess.CalledProcessError):  # it has just left
+                luc.virsh(SOURCE, "migrate-setspeed", vm, "1000")
+        _, said = drain.communicate(timeout=PATIENCE_S)
     figure(f"{SOURCE} empty {time.time() - killed_s:.1f} s after its agent was killed in mid-copy")
     assert drain.returncode == 0, said
     luc.wait_calm()
@@ -116,16 +129,15 @@ def test_a_partition_whose_source_agent_is_killed_ends_and_the_drain_goes_on(luc
 
 
 def test_a_destination_killed_in_mid_copy_leaves_the_guest_at_its_source(luc: LiveLuc) -> None:
-    if luc.running([DESTINATION]):
-        ran = luc.luc("node", "drain", DESTINATION)
-        assert ran.returncode == 0, ran.stderr
-        assert luc.luc("node", "undrain", DESTINATION).returncode == 0
+    ran = luc.luc("node", "drain", DESTINATION)
+    assert ran.returncode == 0, ran.stderr
+    assert luc.luc("node", "undrain", DESTINATION).returncode == 0
     began_s = time.time()
-    with in_mid_copy(luc, *MOVE) as move:
+    with slow_source(luc), in_mid_copy(luc, *MOVE) as move:
         where = luc.where()
         lab_kill(luc.name, DESTINATION)
-        _, said = move.communicate(timeout=60)
-    failed = luc.news.wait("migration.failed", VM, since_s=began_s)
+        _, said = move.communicate(timeout=PATIENCE_S)
+        failed = luc.news.wait("migration.failed", VM, since_s=began_s)
     figure(f"told {failed.time_s - began_s:.1f} s after the move began: {failed.text}")
     assert move.returncode in (4, 6), said
     assert "still here, running" in failed.text

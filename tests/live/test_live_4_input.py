@@ -10,7 +10,7 @@ import pytest
 from live_luc import LUC, LiveLuc, figure
 
 from lucos.lab import lab_list
-from lucos.lab.processes import environment
+from lucos.lab.processes import PATIENCE_S, environment
 
 pytestmark = pytest.mark.lab
 
@@ -70,7 +70,7 @@ def test_no_agent_and_no_root_are_told(luc: LiveLuc, tmp_path: Path) -> None:
         capture_output=True,
         text=True,
         check=False,
-        timeout=60,
+        timeout=PATIENCE_S,
         env=environment(),
     )
     assert_complaint(ran, 3, "needs root", "hint: ")

@@ -20,7 +20,7 @@ from live_luc import LiveLuc, figure
 from lucos.hypervisors.guest_channel import ask_guest
 from lucos.lab import cgroups
 from lucos.lab.host import agent_group, disks_group
-from lucos.lab.processes import wait_until
+from lucos.lab.processes import PATIENCE_S, wait_until
 from lucos.lab.record import read_record
 
 pytestmark = pytest.mark.lab
@@ -52,7 +52,7 @@ def test_a_disk_moves_with_its_vm(luc: LiveLuc) -> None:
     luc.ask("live.c", "write moved after")
     assert luc.ask("live.c", "read moved") == "after"
     # All of it is copied by and by, and then the first host forgets it.
-    wait_until(lambda: uuid not in disks(luc, source), 30.0, f"{source} forgetting the disk")
+    wait_until(lambda: uuid not in disks(luc, source), PATIENCE_S, f"{source} forgetting the disk")
     assert uuid in disks(luc, where[mate])
 
 
@@ -149,7 +149,7 @@ def test_all_vms_of_a_ve_are_kept_at_one_instant(luc: LiveLuc, tmp_path: Path) -
         ports = [luc.guest_port(vm) for vm in (first, second)]
         for number in count(1):
             for vm, port in zip((first, second), ports, strict=True):
-                asyncio.run(ask_guest(port, vm, f"write number {number}", timeout_s=30.0))
+                asyncio.run(ask_guest(port, vm, f"write number {number}", timeout_s=PATIENCE_S))
             if over.is_set():
                 return
 
@@ -159,7 +159,7 @@ def test_all_vms_of_a_ve_are_kept_at_one_instant(luc: LiveLuc, tmp_path: Path) -
     with ThreadPoolExecutor() as others:
         counting = others.submit(count_up)
         try:
-            wait_until(lambda: luc.ask(second, "read number") != "0", 30.0, "numbers")
+            wait_until(lambda: luc.ask(second, "read number") != "0", PATIENCE_S, "numbers")
             ran = luc.luc("checkpoint", "live", "-o", "json")
         finally:
             over.set()

@@ -17,7 +17,7 @@ from lucos.images.library import Library
 from lucos.images.mini import install_mini
 from lucos.lab import lab_down, lab_together, lab_up
 from lucos.lab.host import STORE
-from lucos.lab.processes import wait_until
+from lucos.lab.processes import PATIENCE_S, wait_until
 from lucos.resources.schedulers.queue import Assumptions, PolicySettings, QueueSettings
 from lucos.resources.schedulers.strategies import SchedulerSettings
 
@@ -71,11 +71,11 @@ def submit(luc: LiveLuc, folder: Path, work: str, *options: str) -> None:
 def test_a_vjob_gives_way_as_a_whole_and_goes_on(luc_with_a_queue: LiveLuc, tmp_path: Path) -> None:
     luc, began_s = luc_with_a_queue, time.time()
     submit(luc, tmp_path, "cpu:40")
-    luc.wait_ticks(timeout_s=90.0)
+    luc.wait_ticks()
     submit(luc, tmp_path, "work:1@40", "--name", "urgent", "--priority", "5")
 
     def told(kind: str, subject: str) -> float:
-        return luc.news.wait(kind, subject, since_s=began_s, timeout_s=90.0).time_s
+        return luc.news.wait(kind, subject, since_s=began_s).time_s
 
     told("vjob.suspended", "night")
     assert told("vjob.finished", "urgent") < told("vjob.resumed", "night")
@@ -93,5 +93,5 @@ def test_a_vjob_gives_way_as_a_whole_and_goes_on(luc_with_a_queue: LiveLuc, tmp_
         luc.assert_one_life(vm)
     cancelled = luc.luc("queue", "cancel", "night", "--yes", host="h2")
     assert cancelled.returncode == 0, cancelled.stderr
-    wait_until(lambda: not luc.client("h2").call(requests.Queue()), 30.0, "an empty queue", poll_s=0.2)
+    wait_until(lambda: not luc.client("h2").call(requests.Queue()), PATIENCE_S, "an empty queue", poll_s=0.2)
     assert luc.running() == {}

@@ -28,7 +28,7 @@ from lucos.lab import (
 )
 from lucos.lab.campaign.observer import Observer
 from lucos.lab.host import guests_group
-from lucos.lab.processes import wait_until
+from lucos.lab.processes import PATIENCE_S, wait_until
 from lucos.lab.record import read_record
 from lucos.resources.custody import LeaseSettings
 
@@ -74,7 +74,7 @@ def kept(luc_of_three: LiveLuc, tmp_path_factory: pytest.TempPathFactory) -> Ite
     assert ran.returncode == 0, ran.stderr
     observer = Observer(read_record(luc.name).consoles, VMS)
     try:
-        wait_until(lambda: all(map(observer.last, VMS)), 60.0, "first numbers of both")
+        wait_until(lambda: all(map(observer.last, VMS)), PATIENCE_S, "first numbers of both")
         yield observer
         assert not observer.ran_twice
     finally:
@@ -86,7 +86,7 @@ def another_life(observer: Observer, vm: str) -> None:
     """Wait until the VM counts again after another boot."""
     before = observer.last(vm)
     assert before
-    wait_until(lambda: (last := observer.last(vm)) and last.boot != before.boot, 90.0, f"{vm} again")  # type: ignore
+    wait_until(lambda: (last := observer.last(vm)) and last.boot != before.boot, PATIENCE_S, f"{vm} again")  # type: ignore
 
 
 def rows(luc: LiveLuc, at: str) -> dict[str, VmRow]:
@@ -112,19 +112,19 @@ def test_a_vm_whose_process_dies_is_started_again(luc: LiveLuc, kept: Observer) 
 def test_vms_run_on_while_their_agent_is_stopped_for_longer_than_its_lease(
     luc: LiveLuc, kept: Observer
 ) -> None:
-    wait_until(lambda: awake(luc, "h1"), 60.0, "both VMs")
+    wait_until(lambda: awake(luc, "h1"), PATIENCE_S, "both VMs")
     home, before = rows(luc, "h1")["kept.vm2"].node, kept.last("kept.vm2")
     assert before
     stop_agent(luc.name, home)
     try:
         until_s = time.monotonic() + LEASE.ttl_s + 5.0
-        wait_until(lambda: time.monotonic() > until_s, 60.0, "the end of a lease")
+        wait_until(lambda: time.monotonic() > until_s, PATIENCE_S, "the end of a lease")
         assert rows(luc, asked_elsewhere(luc, home))["kept.vm2"].node == home
     finally:
         start_agent(luc.name, home)
-    wait_until(lambda: awake(luc, home), 30.0, "both VMs")
+    wait_until(lambda: awake(luc, home), PATIENCE_S, "both VMs")
     last = kept.last("kept.vm2")
-    wait_until(lambda: kept.last("kept.vm2") != last, 30.0, "counting on")
+    wait_until(lambda: kept.last("kept.vm2") != last, PATIENCE_S, "counting on")
     assert last
     assert last.boot == before.boot
 
@@ -141,10 +141,10 @@ def sleep_and_wake(luc: LiveLuc, kept: Observer, *, lost: bool) -> None:
 
     for vm, talk in talks.items():
         luc.load(vm, f"tick+{talk}")
-    wait_until(lambda: talked(5, {}), 30.0, "answers", poll_s=0.2)
+    wait_until(lambda: talked(5, {}), PATIENCE_S, "answers", poll_s=0.2)
     lives = {vm: kept.last(vm) for vm in VMS}
     began_s = time.monotonic()
-    asleep = luc.client().call(requests.Suspend(ve="kept"), answer_timeout_s=120.0)
+    asleep = luc.client().call(requests.Suspend(ve="kept"), answer_timeout_s=PATIENCE_S)
     figure(f"asleep, and kept in the store, {time.monotonic() - began_s:.1f} s later")
     assert [(outcome.ok, outcome.state) for outcome in asleep] == [(True, "sleeping")] * 2
     assert {row.state for row in rows(luc, "h2").values()} == {"sleeping"}
@@ -154,21 +154,23 @@ def sleep_and_wake(luc: LiveLuc, kept: Observer, *, lost: bool) -> None:
         lab_kill(luc.name, home)
     began_s = time.monotonic()
     with suppress(Refused):  # the lease of the lost host lasts: it is done when that is over
-        luc.client(at).call(requests.Resume(target="kept"), answer_timeout_s=120.0)
-    wait_until(lambda: awake(luc, at), 60.0, "all awake")
+        luc.client(at).call(requests.Resume(target="kept"), answer_timeout_s=PATIENCE_S)
+    wait_until(lambda: awake(luc, at), PATIENCE_S, "all awake")
     figure(f"awake {time.monotonic() - began_s:.1f} s later")
     node = rows(luc, at)["kept.vm1"].node
     assert (node == home) is not lost
     lab_revive(luc.name, home)
     memory = read_record(luc.name).host(home).root_dir / "var/lib/luc/saved/kept.vm1.save"
     wait_until(
-        lambda: not memory.exists() and luc.where()["kept.vm1"] == node, 60.0, "the end of what slept there"
+        lambda: not memory.exists() and luc.where()["kept.vm1"] == node,
+        PATIENCE_S,
+        "the end of what slept there",
     )
     answers = {vm: luc.peers(vm)[talk][0] for vm, talk in talks.items()}
-    wait_until(lambda: talked(5, answers), 30.0, "answers on the same connections", poll_s=0.2)
+    wait_until(lambda: talked(5, answers), PATIENCE_S, "answers on the same connections", poll_s=0.2)
     for vm, before in lives.items():
         last = kept.last(vm)
-        wait_until(lambda vm=vm, last=last: kept.last(vm) != last, 30.0, f"{vm} counting on")  # type: ignore[misc]
+        wait_until(lambda vm=vm, last=last: kept.last(vm) != last, PATIENCE_S, f"{vm} counting on")  # type: ignore[misc]
         assert before
         assert kept.last(vm).boot == before.boot  # type: ignore[union-attr]
 
@@ -181,11 +183,11 @@ def test_vms_of_a_host_that_is_cut_off_freeze_and_run_elsewhere(luc: LiveLuc, ke
     home = rows(luc, "h1")["kept.vm2"].node
     pid = int((read_record(luc.name).host(home).run_dir / "libvirt/qemu/kept.vm2.pid").read_text())
     lab_cut(luc.name, [home])
-    wait_until(lambda: is_frozen(pid), LEASE.ttl_s + 5.0, "freezing what runs there")
+    wait_until(lambda: is_frozen(pid), PATIENCE_S, "freezing what runs there")
     another_life(kept, "kept.vm2")
     assert rows(luc, asked_elsewhere(luc, home))["kept.vm2"].node != home
     lab_heal(luc.name)
-    wait_until(lambda: not Path(f"/proc/{pid}").exists(), 60.0, "the end of the VM that was taken over")
+    wait_until(lambda: not Path(f"/proc/{pid}").exists(), PATIENCE_S, "the end of the VM that was taken over")
 
 
 def test_a_restored_ve_is_where_its_checkpoint_has_it(luc: LiveLuc, tmp_path: Path) -> None:
@@ -203,17 +205,17 @@ def test_a_restored_ve_is_where_its_checkpoint_has_it(luc: LiveLuc, tmp_path: Pa
 
     try:
         luc.load(vms[0], f"tick+{talk}")
-        wait_until(lambda: answers() > 5 and all(map(observer.last, vms)), 60.0, "answers", poll_s=0.2)
+        wait_until(lambda: answers() > 5 and all(map(observer.last, vms)), PATIENCE_S, "answers", poll_s=0.2)
         began_s = time.time()
-        kept = luc.client().call(requests.Checkpoint(target="back", memory=True), answer_timeout_s=120.0)
+        kept = luc.client().call(requests.Checkpoint(target="back", memory=True), answer_timeout_s=PATIENCE_S)
         assert all(outcome.ok for outcome in kept)
         figure(f"stood still for {max(observer.silence_s(vm, began_s) for vm in vms):.1f} s")
         then, heard = {vm: observer.last(vm) for vm in vms}, answers()
-        wait_until(lambda: answers() > heard + 20, 60.0, "more answers", poll_s=0.2)
-        restored = luc.client().call(requests.Restore(ve="back"), answer_timeout_s=120.0)
+        wait_until(lambda: answers() > heard + 20, PATIENCE_S, "more answers", poll_s=0.2)
+        restored = luc.client().call(requests.Restore(ve="back"), answer_timeout_s=PATIENCE_S)
         assert [(outcome.ok, outcome.state) for outcome in restored] == [(True, "running")] * 2
         assert answers() < heard + 20
-        wait_until(lambda: answers() > heard + 20, 60.0, "answers on the same connection", poll_s=0.2)
+        wait_until(lambda: answers() > heard + 20, PATIENCE_S, "answers on the same connection", poll_s=0.2)
         for vm, before in then.items():
             after = observer.last(vm)
             assert before
@@ -227,7 +229,7 @@ def test_a_restored_ve_is_where_its_checkpoint_has_it(luc: LiveLuc, tmp_path: Pa
 
 def in_host(luc: LiveLuc, host: str, command: str) -> str:
     argv = [*lab_shell_argv(luc.name, host), "-c", command]
-    return subprocess.run(argv, capture_output=True, text=True, check=False, timeout=30).stdout
+    return subprocess.run(argv, capture_output=True, text=True, check=False, timeout=PATIENCE_S).stdout
 
 
 def test_vms_of_a_dead_host_run_elsewhere_soon(luc: LiveLuc, kept: Observer) -> None:
@@ -251,7 +253,9 @@ def test_vms_of_a_dead_host_run_elsewhere_soon(luc: LiveLuc, kept: Observer) -> 
     killed_s = time.time()
     lab_kill(luc.name, home)
     others = [host for host in luc.hosts if host != home]
-    wait_until(lambda: having(*others) and in_host(luc, at, echo) == "hello\n", 60.0, f"{OWN} elsewhere")
+    wait_until(
+        lambda: having(*others) and in_host(luc, at, echo) == "hello\n", PATIENCE_S, f"{OWN} elsewhere"
+    )
     figure(f"{time.time() - killed_s:.1f} s until the published address of a dead host answers")
     another_life(kept, vm)
     began_s = kept.began_s(vm, kept.last(vm).boot)  # type: ignore[union-attr]
@@ -261,5 +265,5 @@ def test_vms_of_a_dead_host_run_elsewhere_soon(luc: LiveLuc, kept: Observer) -> 
 
 def test_a_ve_goes_on_without_a_host_where_it_slept(luc_of_three: LiveLuc, kept: Observer) -> None:
     """In a LUC that is not whole any more: the other VE has lost VMs with a host."""
-    wait_until(lambda: awake(luc_of_three, "h1"), 60.0, "both VMs")
+    wait_until(lambda: awake(luc_of_three, "h1"), PATIENCE_S, "both VMs")
     sleep_and_wake(luc_of_three, kept, lost=True)

@@ -11,6 +11,7 @@ from live_luc import LiveLuc
 
 from lucos.agent.protocol import Finding, Status, VmRow
 from lucos.lab import kill_etcd, lab_shell_argv
+from lucos.lab.processes import PATIENCE_S
 
 pytestmark = pytest.mark.lab
 
@@ -20,7 +21,7 @@ CHAIN = "add chain inet filter input { type filter hook input priority filter; }
 
 
 def type_on(luc: LiveLuc, host: str, command: str) -> None:
-    subprocess.run([*lab_shell_argv(luc.name, host), "-c", command], check=True, timeout=30)
+    subprocess.run([*lab_shell_argv(luc.name, host), "-c", command], check=True, timeout=PATIENCE_S)
 
 
 def between_hosts(luc: LiveLuc, host: str = "h1") -> list[Finding]:

@@ -15,7 +15,7 @@ import msgspec
 from lucos.actors.real.etcd_client import EtcdClient
 from lucos.lab.etcd import HEALTH_PORT, client_url, member_command
 
-START_TIMEOUT_S = 30.0
+START_TIMEOUT_S = 300.0
 
 
 def address(number: int) -> str:
