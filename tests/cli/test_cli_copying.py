@@ -59,3 +59,16 @@ def test_an_archive_of_a_guest_stays_in_its_place() -> None:
         archive.addfile(tarfile.TarInfo("copy/../beside"))
     with tarfile.open("a.tar") as archive, pytest.raises(ValueError, match="outside"):
         unpack(archive, Path("place"))
+
+
+def test_windows_gets_the_archive_as_pieces_of_a_file(luc: Luc, monkeypatch: pytest.MonkeyPatch) -> None:
+    asked: list[Exec] = []
+    monkeypatch.setattr(Client, "call", lambda _, request, **__: asked.append(request) or [GuestRan("pc", 0)])
+    Path("Bob's").write_bytes(data := random.Random(1).randbytes(100_000))
+    assert luc("cp", "Bob's", "pc:C:\\Users").out == "copied to pc\n"
+    assert {request.shell for request in asked} == {"powershell"}
+    Path("archive").write_bytes(b"".join(request.data for request in asked if request.piece))
+    with tarfile.open("archive") as archive:
+        assert archive.extractfile("files/Bob's").read() == data
+    assert asked[-2].line.endswith("-LiteralPath 'files/Bob''s' -Destination 'C:\\Users'")
+    assert "below /" in luc("cp", "pc:C:\\", ".").err

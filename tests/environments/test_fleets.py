@@ -8,9 +8,12 @@ from collections.abc import Callable
 import pytest
 from ve_stories import Story
 
+from lucos.actors import Message
+from lucos.actors.ports import Performed, RunCommand
 from lucos.environments.messages import ENVIRONMENTS, InterruptFleet
 from lucos.environments.vefile import parse_fleet
 from lucos.errors import InputError, OperationFailed, Refused, Unreachable
+from lucos.hypervisors.simulated import SimulatedHypervisor
 from lucos.model import Event, Outcome
 from lucos.simulator.fleets import deploy_simulated
 
@@ -95,6 +98,20 @@ def test_an_image_without_the_agent_is_named_after_the_first_guests(start: str) 
     assert len(events(story, "vm.boot")) <= 4
     assert story.nothing_remains()
     assert all(each.ok for each in deploy(story, "agent = false", count=3))
+
+
+def test_an_agent_that_may_run_no_commands_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+    receive = SimulatedHypervisor.receive
+
+    def refuse(self: SimulatedHypervisor, message: Message, sender: str) -> None:
+        if isinstance(message, RunCommand):
+            self.world.send(sender, Performed(message.call_id, False, "exec is off", "EnvironmentMissing"))
+        else:
+            receive(self, message, sender)
+
+    monkeypatch.setattr(SimulatedHypervisor, "receive", refuse)
+    with pytest.raises(OperationFailed, match="started: exec is off"):
+        deploy(Story(), "timeout_s = 5")
 
 
 def test_half_of_the_hosts_are_full() -> None:

@@ -15,12 +15,11 @@ checks and forwards them. The tag is the name that older agents know.
 
 from __future__ import annotations
 
-from typing import Annotated, Literal
-
 import msgspec
 
 from lucos.actors.message import Message, Reminder
 from lucos.model import AnyAction, Resume, VmSpec, VmState
+from lucos.model.commands import FilePiece, Shell
 from lucos.placement.problem import Budget, Problem, Solution
 from lucos.plain import one_line
 
@@ -135,18 +134,6 @@ class Reboot(Message, frozen=True, tag="RebootVm"):
     call_id: int
     vm: str
     hard: bool = False
-
-
-class FilePiece(msgspec.Struct, frozen=True):
-    """Read `count_bytes` of a file in a guest from `offset_bytes` on. Without them, append to the file."""
-
-    path: str
-    offset_bytes: Annotated[int, msgspec.Meta(ge=0)] = 0
-    count_bytes: Annotated[int, msgspec.Meta(ge=0, le=2**20)] = 0
-
-
-Shell = Literal["sh", "powershell", "any"]
-"""What a line is written for. `any` is PowerShell on Windows, and sh elsewhere."""
 
 
 class RunCommand(Message, frozen=True, tag="RunInVm"):

@@ -1,9 +1,10 @@
-"""Copies files to and from guests, as pieces of a tar archive piped through commands. Calls block."""
+"""Copies files to and from guests, as pieces of a tar archive. Calls block."""
 
 from __future__ import annotations
 
 import hashlib
 import posixpath
+import re
 import secrets
 import shutil
 import tarfile
@@ -14,13 +15,15 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path, PurePosixPath
 from shlex import quote
-from typing import Self
+from typing import NamedTuple, Self
 
 import msgspec
 
 from lucos.agent import requests
 from lucos.agent.client import Client
 from lucos.errors import InputError, LucError
+from lucos.hypervisors import powershell
+from lucos.model.commands import FilePiece, Shell
 
 # Pieces grow while a transfer takes under `QUICK_S`, so that a slow guest agent does not time out.
 PIECE_MIN_BYTES, PIECE_MAX_BYTES = 64 * 1024, 1024 * 1024
@@ -34,6 +37,49 @@ _STAGED = " (two copies must fit into its /var/tmp, too; the target may be incom
 Progress = Callable[[str, int, int], None]
 
 
+class _Lines(NamedTuple):
+    """The steps of a copy in one shell. `unpack` and `pack` run after `enter`; `pack` prints a size."""
+
+    shell: Shell
+    quote: Callable[[str], str]
+    temporary: str
+    make: str
+    remove: str
+    enter: str
+    unpack: str
+    pack: str
+
+
+_SH = _Lines(
+    "sh",
+    quote,
+    "/var/tmp",
+    make="mkdir -p -m 700 {folder}",
+    remove="rm -rf {folder}",
+    enter="cd {folder} && ",
+    unpack="echo '{md5}  archive' | md5sum -c && tar -xzof archive && rm archive && cp -R {copy} {path}",
+    # cp also reads files of /proc, which have no size, and logs that grow meanwhile.
+    pack="cp -RH {path} copy && tar -cf archive copy && rm -r copy && wc -c <archive",
+)
+_POWERSHELL = _Lines(
+    "powershell",
+    powershell.quote,
+    "/Windows/Temp",  # on the system's drive, where the agent starts
+    make="$null = New-Item -ItemType Directory -ErrorAction Stop {folder}",
+    remove="Remove-Item -Recurse -Force {folder}",
+    enter="$ErrorActionPreference = 'Stop'; Set-Location {folder}; ",
+    unpack="if ((Get-FileHash -Algorithm MD5 archive).Hash -ne '{md5}') {{ throw 'damaged archive' }}; "
+    "tar -xzf archive; if ($LASTEXITCODE) {{ exit 1 }}; Remove-Item archive; "
+    "Copy-Item -Recurse -Force -LiteralPath {copy} -Destination {path}",
+    pack="Copy-Item -Recurse -Force -LiteralPath {path} -Destination copy; "
+    "tar --format pax -cf archive copy; if ($LASTEXITCODE) {{ exit 1 }}; (Get-Item archive).Length",
+)
+
+
+def is_windows(path: str) -> bool:
+    return bool(re.match(r"[A-Za-z]:[/\\]", path))
+
+
 class Copied(msgspec.Struct):
     """The VMs that are `done`, the error of each that `failed`, and the special files `left_out`."""
 
@@ -45,29 +91,42 @@ class Copied(msgspec.Struct):
 class _Guests:
     """The VMs of one copy, each with a temporary `folder`. A VM that has `failed` does not stop the rest."""
 
-    def __init__(self, client: Client, target: str, timeout_s: float) -> None:
+    def __init__(self, client: Client, target: str, path: str, timeout_s: float) -> None:
+        self.lines = _POWERSHELL if is_windows(path) else _SH
         self._client, self._target, self._timeout_s = client, target, timeout_s
-        self.folder = f"/var/tmp/luc-cp-{secrets.token_hex(8)}"
+        self.folder = f"{self.lines.temporary}/luc-cp-{secrets.token_hex(8)}"
         self.piece_bytes = PIECE_MIN_BYTES
         self.failed: dict[str, str] = {}
 
     def __enter__(self) -> Self:
-        self.vms = [*self._ask(f"mkdir -p -m 700 {self.folder}", [], b"", self.failed)]
+        self.vms = [*self._ask(self.lines.make.format(folder=self.folder), [], b"", self.failed)]
         return self
 
     def __exit__(self, *_: object) -> None:
         with suppress(LucError):
             if self.vms:
-                self._ask(f"rm -rf {self.folder}", self.vms, b"", {})
+                self._ask(self.lines.remove.format(folder=self.folder), self.vms, b"", {})
 
-    def run(self, line: str, data: bytes = b"", vms: list[str] | None = None) -> dict[str, bytes]:
+    def run(
+        self, line: str, data: bytes = b"", vms: list[str] | None = None, piece: FilePiece | None = None
+    ) -> dict[str, bytes]:
         """Run `line` in the folder of each VM that has not failed. Returns the output by VM."""
         vms = [vm for vm in vms or self.vms if vm not in self.failed]
-        return self._ask(f"cd {self.folder} && {line}", vms, data, self.failed) if vms else {}
+        line = self.lines.enter.format(folder=self.folder) + line
+        return self._ask(line, vms, data, self.failed, piece) if vms else {}
 
-    def pass_piece(self, line: str, data: bytes = b"", vms: list[str] | None = None) -> dict[str, bytes]:
+    def pass_piece(
+        self, data: bytes = b"", at: int = 0, count_bytes: int = 0, vms: list[str] | None = None
+    ) -> dict[str, bytes]:
+        """Append `data` to the archive, or read from it."""
         began_s = time.monotonic()
-        printed = self.run(line, data, vms)
+        if self.lines is _POWERSHELL:
+            printed = self.run("", data, vms, FilePiece(f"{self.folder}/archive", at, count_bytes))
+        else:  # the mini guest's agent reads no files
+            blocks = (
+                f"bs={PIECE_MIN_BYTES} skip={at // PIECE_MIN_BYTES} count={count_bytes // PIECE_MIN_BYTES}"
+            )
+            printed = self.run("cat >>archive" if data else f"dd if=archive {blocks}", data, vms)
         took_s = time.monotonic() - began_s
         if took_s < QUICK_S:
             self.piece_bytes = min(2 * self.piece_bytes, PIECE_MAX_BYTES)
@@ -75,8 +134,19 @@ class _Guests:
             self.piece_bytes = max(self.piece_bytes // 2, PIECE_MIN_BYTES)
         return printed
 
-    def _ask(self, line: str, vms: list[str], data: bytes, failed: dict[str, str]) -> dict[str, bytes]:
-        request = requests.Exec(self._target, line, self._timeout_s, data=data, binary=True, vms=tuple(vms))
+    def _ask(
+        self, line: str, vms: list[str], data: bytes, failed: dict[str, str], piece: FilePiece | None = None
+    ) -> dict[str, bytes]:
+        request = requests.Exec(
+            self._target,
+            line,
+            self._timeout_s,
+            data=data,
+            binary=True,
+            vms=tuple(vms),
+            shell=self.lines.shell,
+            piece=piece,
+        )
         results = self._client.call(request, answer_timeout_s=None)
         for ran in results:
             if ran.code != 0:
@@ -96,24 +166,24 @@ def copy_to(
 ) -> Copied:
     """As `cp -R source path` into each VM of `target`. Raises `OSError` for local files."""
     name = posixpath.basename(posixpath.abspath(source))
-    with tempfile.TemporaryFile() as file, _Guests(client, target, timeout_s) as guests:
+    with tempfile.TemporaryFile() as file, _Guests(client, target, path, timeout_s) as guests:
 
         def bounded(member: tarfile.TarInfo) -> tarfile.TarInfo:
             if file.tell() + member.size > ARCHIVE_BYTES_MAX:
                 raise InputError(_TOO_LARGE, file=str(source))
             return member
 
-        with tarfile.open(fileobj=file, mode="w:gz", compresslevel=1, format=tarfile.GNU_FORMAT) as archive:
+        # Only pax tells Windows that names are in UTF-8.
+        lines, form = guests.lines, tarfile.PAX_FORMAT if is_windows(path) else tarfile.GNU_FORMAT
+        with tarfile.open(fileobj=file, mode="w:gz", compresslevel=1, format=form) as archive:
             archive.add(source.resolve(), f"files/{name}", filter=bounded)
         total, digest = file.tell(), hashlib.md5(usedforsecurity=False)
         file.seek(0)
-        while (piece := file.read(guests.piece_bytes)) and guests.pass_piece("cat >>archive", piece):
+        while (piece := file.read(guests.piece_bytes)) and guests.pass_piece(piece):
             digest.update(piece)
             progress("sending", file.tell(), total)
-        whole = f"echo '{digest.hexdigest()}  archive' | md5sum -c"
-        done = guests.run(
-            f"{whole} && tar -xzof archive && rm archive && cp -R files/{quote(name)} {quote(path)}"
-        )
+        copy = lines.quote(f"files/{name}")
+        done = guests.run(lines.unpack.format(md5=digest.hexdigest(), copy=copy, path=lines.quote(path)))
     return Copied([*done], guests.failed)
 
 
@@ -126,15 +196,12 @@ def copy_from(
     progress: Progress = lambda *_: None,
 ) -> Copied:
     """Copy `path` from the VMs of `target`. With several VMs, each gets a folder in `destination`."""
-    path = posixpath.normpath(path)
-    if not (name := posixpath.basename(path)):
+    path = posixpath.normpath(path.replace("\\", "/") if is_windows(path) else path)
+    if "/" not in path or not (name := posixpath.basename(path)):
         raise InputError("name a file or folder below /", hint="luc image export writes whole disks")
-    with tempfile.TemporaryDirectory() as folder, _Guests(client, target, timeout_s) as guests:
+    with tempfile.TemporaryDirectory() as folder, _Guests(client, target, path, timeout_s) as guests:
         several = len(guests.vms) + len(guests.failed) > 1
-        # cp also reads files of /proc, which have no size, and logs that grow meanwhile.
-        packed = guests.run(
-            f"cp -RH {quote(path)} copy && tar -cf archive copy && rm -r copy && wc -c <archive"
-        )
+        packed = guests.run(guests.lines.pack.format(path=guests.lines.quote(path)))
         sizes = {vm: int(size) for vm, size in packed.items() if size.strip().isdigit() and len(size) < 20}
         sizes = {vm: size for vm, size in sizes.items() if 0 < size <= ARCHIVE_BYTES_MAX}
         guests.failed |= {vm: _TOO_LARGE for vm in packed if vm not in sizes}
@@ -158,10 +225,9 @@ def _receive(guests: _Guests, sizes: dict[str, int], folder: Path, progress: Pro
     at = 0
     while vms := [vm for vm, size in sizes.items() if size > at and vm not in guests.failed]:
         piece_bytes = guests.piece_bytes
-        blocks = f"bs={PIECE_MIN_BYTES} skip={at // PIECE_MIN_BYTES} count={piece_bytes // PIECE_MIN_BYTES}"
         together = ANSWER_BYTES_MAX // piece_bytes
         for first in range(0, len(vms), together):
-            pieces = guests.pass_piece(f"dd if=archive {blocks}", vms=vms[first : first + together])
+            pieces = guests.pass_piece(at=at, count_bytes=piece_bytes, vms=vms[first : first + together])
             for vm, piece in pieces.items():
                 if len(piece) != min(piece_bytes, sizes[vm] - at):
                     guests.failed[vm] = "the guest sent incomplete data; run luc cp again"

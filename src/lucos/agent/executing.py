@@ -17,6 +17,7 @@ from lucos.agent.asking import survey_of
 from lucos.agent.protocol import GuestRan
 from lucos.environments.survey import known_vms, locations, resolve_target
 from lucos.errors import LucError, OperationFailed, ResultLost, UnknownObject, Unreachable, from_wire
+from lucos.model.commands import FilePiece, Shell
 from lucos.model.names import matches
 from lucos.resources.messages import HOST, Executed
 from lucos.resources.orders import COMMAND_MARGIN_S
@@ -64,7 +65,15 @@ async def run_in_guests(agent: Surroundings, request: Exec) -> list[GuestRan]:
         async with places:
             try:
                 ran = await run_in_guest(
-                    agent, vm, node, request.line, request.timeout_s, request.data, hosts[node]
+                    agent,
+                    vm,
+                    node,
+                    request.line,
+                    request.timeout_s,
+                    request.data,
+                    hosts[node],
+                    shell=request.shell,
+                    piece=request.piece,
                 )
             except LucError as error:
                 return GuestRan(vm, error=error.in_full)
@@ -86,6 +95,9 @@ async def run_in_guest(
     timeout_s: float,
     data: bytes = b"",
     turn: asyncio.Semaphore | None = None,
+    *,
+    shell: Shell = "sh",
+    piece: FilePiece | None = None,
 ) -> Ran:
     """Run a line with `data` as its input, and wait for its end. Each request holds the semaphore `turn`."""
     now_s, until_s, pid, asked = asyncio.get_running_loop().time, 0.0, 0, False
@@ -96,7 +108,9 @@ async def run_in_guest(
             until_s = until_s or now_s() + timeout_s
             part_s = PART_S if pid and not (turn and turn.locked()) else SHORT_PART_S
             for_s = min(part_s, max(until_s - now_s(), 0.0))
-            question = partial(RunCommand, vm=vm, line=line, pid=pid, for_s=for_s, data=data)
+            question = partial(
+                RunCommand, vm=vm, line=line, pid=pid, for_s=for_s, data=data, shell=shell, piece=piece
+            )
             answer = await agent.runtime.ask(address(node, HOST), question, for_s + 2 * COMMAND_MARGIN_S)
         assert isinstance(answer, Executed)
         if answer.ran is None:

@@ -141,13 +141,12 @@ class _Run:
                 silent_s = 0.0
             except _Silent as error:
                 absent = isinstance(error.__cause__, EnvironmentMissing)
-                self._note(
-                    f"waiting for the guest agent of {self.task.vm}" + ", which booted without one" * absent
-                )
+                cause = error.message.removeprefix(f"{self.task.vm}: ") if absent else ""
+                self._note(f"waiting for the guest agent of {self.task.vm}" + (cause and f": {cause}"))
                 silent_s = silent_s or time.monotonic()
                 if time.monotonic() > silent_s + SILENT_S or (self.task.stop and not self.state.started):
                     why = f"its guest hangs, has a full disk, or lacks qemu-guest-agent ({error.message})"
-                    self.state = TaskState(exit=Exit(error=why))
+                    self.state = TaskState(exit=Exit(error=cause or why))
             except (_Broken, UnknownObject) as error:
                 self.state = TaskState(exit=Exit(error=error.message))
             except (LucError, OSError) as error:

@@ -24,6 +24,7 @@ from lucos.agent.protocol import (
 from lucos.errors import InputError
 from lucos.model import Plan as PlanToApply
 from lucos.model import VirtualEnvironment, Vjob, VjobRow
+from lucos.model.commands import FilePiece, Shell
 from lucos.model.datadisk import DiskName
 from lucos.model.fleet import Fleet
 from lucos.model.hardware import CD_DRIVES
@@ -178,7 +179,8 @@ class Exec(Request[list[protocol.GuestRan]], frozen=True):
     """Run a `line` of the shell in guests. `target` may be a pattern, such as `shop.web*`.
 
     `parallel`: in so many at a time; 0: in all. `data`: its standard input. `binary`: `out` is in base64.
-    `vms`: exactly these, instead of `target`.
+    `vms`: exactly these, instead of `target`. `shell`: `sh`, `powershell`, or `any`: PowerShell on Windows
+    and sh elsewhere. `piece`: append `data` to a file, or read from it, instead of running `line`.
     """
 
     target: str
@@ -188,6 +190,8 @@ class Exec(Request[list[protocol.GuestRan]], frozen=True):
     data: Annotated[bytes, msgspec.Meta(max_length=2**20)] = b""
     binary: bool = False
     vms: tuple[str, ...] = ()
+    shell: Shell = "sh"
+    piece: FilePiece | None = None
 
 
 class Start(Request[list[Outcome]], frozen=True):

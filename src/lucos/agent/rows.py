@@ -48,6 +48,7 @@ def _present_row(view: VmView, node: str) -> VmRow:
         workload="" if spec.adopted else view.workload,
         migrating_to=view.migrating_to,
         trouble=trouble,
+        no_heartbeat=view.no_heartbeat,
     )
 
 

@@ -9,7 +9,7 @@ from typing import Annotated
 import typer
 
 from lucos.agent.client import Client
-from lucos.agent.copying import copy_from, copy_to
+from lucos.agent.copying import copy_from, copy_to, is_windows
 from lucos.cli.executing import named
 from lucos.cli.options import Socket, TimeoutS, examples
 from lucos.cli.render import byte_bar, say
@@ -37,8 +37,11 @@ def cp(
     if not there or (fetched and sent):
         raise InputError("exactly one side must be VM:PATH", hint="write ./a:b for a file here with a colon")
     target, path = there.groups()
-    if not path.startswith("/"):
-        raise InputError("a path in a guest begins with /", hint=f"such as {target}:/srv/{path}")
+    if not (path.startswith("/") or is_windows(path)):
+        raise InputError(
+            "a path in a guest begins with /, or on Windows with a drive",
+            hint=f"such as {target}:/srv/{path}",
+        )
     try:
         with byte_bar(source) as progress:
             if sent:

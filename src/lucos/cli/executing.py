@@ -59,7 +59,7 @@ def execute(
     """Run a command in the guests of VMs, and print what it says when it has ended.
 
     It needs no network, but qemu-guest-agent in the guest. Of one VM luc exits as the command did.
-    The command gets no standard input.
+    The command gets no standard input. The shell is sh, and PowerShell on Windows.
     """
     words = command[command[0] == "--" :]
     if not words or (command[0] != "--" and words[0].startswith("-")):
@@ -70,7 +70,7 @@ def execute(
         results = _by_ssh(Client(socket), target, line, timeout_s, parallel)
     else:
         # The time-out is that of each VM, and some wait for their turn.
-        request = requests.Exec(target, line, timeout_s, parallel)
+        request = requests.Exec(target, line, timeout_s, parallel, shell="any")
         try:
             results = Client(socket).call(request, answer_timeout_s=None)
         except KeyboardInterrupt:
@@ -82,7 +82,7 @@ def execute(
         show(results, output, lambda: _by_guest(results) if each else _folded(results))
     failed = [ran for ran in results if ran.code != 0]
     if len(results) == 1 and failed and failed[0].code is not None:
-        raise typer.Exit(failed[0].code)
+        raise typer.Exit(failed[0].code if 0 < failed[0].code < 256 else 255)  # Windows has larger ones
     if len(results) == 1 and failed:
         raise OperationFailed(f"failed for {failed[0].vm}: {_error(failed[0])}")
     if failed:

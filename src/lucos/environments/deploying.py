@@ -34,8 +34,8 @@ from lucos.resources.repair import holding
 ROUNDS = 3
 PROGRESS_S, QUIET_S = 2.0, 30.0
 NO_AGENT = (
-    "install qemu-guest-agent in the image, or write agent = false under [fleet] and use luc exec --ssh; "
-    "timeout_s there gives slow guests longer"
+    "install qemu-guest-agent in the image and allow it to run sh, or write agent = false under [fleet] and "
+    "use luc exec --ssh; timeout_s there gives slow guests longer"
 )
 
 
@@ -169,7 +169,8 @@ def _outcome(rolling: Rolling, spec: VmSpec) -> Outcome:
     if node := rolling.unsure.get(vm):
         return Outcome(vm, False, node=node, error=f"{tries}; it may run there, so no other host got it")
     if rolling.lacks_agent(spec.image):
-        return Outcome(vm, False, error=f"no guest of the image {spec.image} has an agent that answers")
+        text = f"no guest of the image {spec.image} has an agent that answers"
+        return Outcome(vm, False, error=rolling.obstacles.get(spec.image, text))
     if rolling.interrupted:
         return Outcome(vm, False, error=INTERRUPTED)
     return Outcome(

@@ -65,6 +65,7 @@ class Rolling:
         self.strikes: Counter[str] = Counter()
         self.over = False
         self._silent: Counter[str] = Counter()  # image -> guests that never answered
+        self.obstacles: dict[str, str] = {}  # image -> why its guests take no commands
         self._luc, self._name, self._rollout, self._began_s = luc, fleet.ve.name, fleet.rollout, began_s
         self._now_s = luc.world.now_s
         self._specs = {vm.id: vm for vm in fleet.ve.vms}
@@ -176,7 +177,7 @@ class Rolling:
         """Wait until the guest answers, give it its identity, and run the command `then`."""
         vm, began_s, pid, heard = spec.id, self._now_s(), 0, False
         line = f"set -e\n{AFTER_CLOUD_INIT if spec.cloud_init else ''}{identity_script(spec)}{then}"
-        last_s = inf
+        last_s, cause = inf, ""
         while (waited_s := self._now_s() - began_s) < min(self._patience_s(spec), last_s):
             await self._luc.calls.pause(max(POLL_S, waited_s / 10))
             if self.interrupted:
@@ -186,16 +187,17 @@ class Rolling:
             except UnknownObject:
                 await self._follow(vm)
             except EnvironmentMissing as error:
+                cause = self.obstacles[spec.image] = error.message.removeprefix(f"{vm}: ")
                 if last_s == inf and not heard and spec.image not in self._slowest_s:
                     last_s = self._now_s() - began_s + LATE_SHARE * self._rollout.timeout_s
                     self._luc.world.emit("fleet.agentless", self._name, error.message, vm=vm)
             except LucError:
-                pid, last_s = 0, inf  # cloud-init may have rebooted the guest
+                pid, last_s, cause = 0, inf, ""  # cloud-init may have rebooted the guest
                 if self._where[vm] in self._luc.gone:
                     raise
             else:
                 assert ran is not None
-                pid, heard, last_s = ran.pid, True, inf
+                pid, heard, last_s, cause = ran.pid, True, inf, ""
                 if ran.code:
                     raise OperationFailed(f"its identity cannot be set: {ran.err_tail}")
                 if ran.code == 0:
@@ -204,7 +206,7 @@ class Rolling:
                     return
         self._silent[spec.image] += STRIKES if waited_s >= last_s else not heard
         raise OperationFailed(
-            f"its guest did not {'finish its set-up' if heard else 'answer'} in {waited_s:.0f} s"
+            cause or f"its guest did not {'finish its set-up' if heard else 'answer'} in {waited_s:.0f} s"
         )
 
     def _patience_s(self, spec: VmSpec) -> float:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import secrets
-import struct
 import time
 from contextlib import suppress
 from functools import partial
@@ -22,9 +21,9 @@ from lucos.hypervisors.board import with_board
 from lucos.hypervisors.cloudinit import seed_files
 from lucos.hypervisors.commands import Commands
 from lucos.hypervisors.disks import Disks
-from lucos.hypervisors.domain_xml import domain_xml, guest_name, spec_of_domain, uuid_of_domain, words_of
+from lucos.hypervisors.domain_xml import domain_xml, spec_of_domain, uuid_of_domain, words_of
 from lucos.hypervisors.domains import Domains
-from lucos.hypervisors.guest_agent import thaw_restored
+from lucos.hypervisors.freezes import Freezes
 from lucos.hypervisors.hostkeys import host_key
 from lucos.hypervisors.migration import Call
 from lucos.hypervisors.savefile import description, redescribe
@@ -68,19 +67,22 @@ _HOOK = "set -- {}\n[ ! -e /etc/luc-cloned ] || . /etc/luc-cloned\n"
 
 
 async def clone(
-    spec: VmSpec, image: str, settings: HypervisorSettings, call: Call, disks: Disks, commands: Commands
+    spec: VmSpec,
+    image: str,
+    settings: HypervisorSettings,
+    call: Call,
+    disks: Disks,
+    commands: Commands,
+    freezes: Freezes,
 ) -> None:
     """Start `spec` from a checkpoint with memory. Kill the clone if it cannot get its own identity."""
-    vm, began_s = spec.id, time.monotonic()
+    vm = spec.id
     template = await call(vm, partial(_resume, spec, image, settings, disks))
     try:
         # This also waits for the guest's agent, which may miss the first request.
-        await call(vm, lambda d: thaw_restored(d.find(vm)))
-        if (identity := mini_identity(spec)) and await commands.identify(vm, identity):
-            return
-        # Setting the identity takes about as long as the steps so far. Polling sooner only slows it.
+        await freezes.restored(vm)
         order = RunCommand(0, vm, clone_script(template, spec), for_s=_IDENTITY_S)
-        ran = await commands.run(order, expected_s=time.monotonic() - began_s)
+        ran = await commands.run(order)
         if ran.code != 0:
             said = ran.err_tail or (f"exit code {ran.code}" if ran.code else "the script timed out")
             raise OperationFailed(f"{vm}: its identity cannot be set: {said}")
@@ -129,26 +131,6 @@ def clone_xml(saved: str, spec: VmSpec, uuid: str, console_log: Path) -> str:
     for log in domain.iterfind("devices/console/log"):
         log.set("file", str(console_log))
     return with_board(ElementTree.tostring(domain, encoding="unicode"), spec.uuid)
-
-
-def mini_identity(spec: VmSpec) -> dict[str, bytes] | None:
-    """What the mini guest's agent needs to do the work of `clone_script`. It cannot set IPv6 addresses."""
-    identity = {
-        "seed": secrets.token_bytes(32),
-        "boot-id": f"{uuid4()}\n".encode(),
-        "machine-id": f"{uuid4().hex}\n".encode(),
-        "time": struct.pack("<2q", *divmod(time.time_ns(), 10**9)),
-        "name": guest_name(spec).encode(),
-    }
-    if link := spec.interface:
-        if len(link.addresses) > 1:
-            return None
-        address = ip_interface(link.addresses[0])
-        identity["mac"] = bytes.fromhex(link.card_mac.replace(":", ""))
-        identity["address"], identity["netmask"] = address.packed, address.netmask.packed
-        identity["broadcast"] = bytes(4)  # none, as after a boot
-        identity["gateway"] = ip_interface(link.gateway).packed if link.gateway else b""
-    return identity
 
 
 def clone_script(template: VmSpec, spec: VmSpec) -> str:

@@ -6,7 +6,6 @@ import json
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
 from threading import local
 from typing import Any, TypeVar
 from xml.etree import ElementTree
@@ -88,15 +87,6 @@ def is_open(xml: str, port: str) -> bool:
 
 def has_agent(domain: Any) -> bool:
     return is_open(domain.XMLDesc(), AGENT_PORT)
-
-
-def thaw_restored(domain: Any) -> None:
-    """Thaw a clone, whose agent may miss the first requests."""
-    for _ in range(6):
-        with suppress(NoAnswer):
-            with suppress(NoAgent, Rejected):
-                _ask(domain, domain.name(), "guest-fsfreeze-thaw", {}, SYNC_S)
-            return
 
 
 def _ask(domain: Any, vm: str, command: str, arguments: dict[str, Any], timeout_s: int) -> Any:

@@ -372,7 +372,8 @@ class LibvirtHypervisor:
             case Suspend():
                 await self._call(vm, lambda d: d.suspend(vm), self._savers)
             case Resume() if request.clones and request.spec:
-                await clone(request.spec, request.image, self._config, self._call, self.disks, self._commands)
+                parts = self.disks, self._commands, self._checkpoints.freezes
+                await clone(request.spec, request.image, self._config, self._call, *parts)
             case Resume() if request.image:
                 await self._call(vm, lambda d: d.wake(request, self.disks), self._savers)
                 await self._checkpoints.freezes.restored(vm)

@@ -92,7 +92,9 @@ class Host(Actor):
         busy = ChainMap(self._flights, self._flights.orders)
         self._heartbeats = Heartbeats(world, self._calls, self._inventory, busy)
         self._admission = Admission(world, self._calls, self._inventory, self._flights, self._custody)
-        self._snapshots = Snapshots(self._inventory, self._flights, self._monitor, self._custody)
+        self._snapshots = Snapshots(
+            self._inventory, self._flights, self._monitor, self._custody, self._heartbeats
+        )
         self._asked = Sample(0)
         self._reading = False
         world.send(HYPERVISOR, Subscribe())

@@ -103,7 +103,7 @@ class TakeSnapshot(Message, frozen=True):
 
 
 class VmView(msgspec.Struct, frozen=True):
-    """A VM as listings show it. `VmSample` describes `trouble`.
+    """A VM as listings show it. `VmSample` describes `trouble`, and `VmRow` `no_heartbeat`.
 
     `parked`: a plan suspended the VM, and this plan or the next must resume it. `frozen`: the host may not
     run the VM now, since another host may have taken it over. `doing`: the action under way, if any.
@@ -117,6 +117,7 @@ class VmView(msgspec.Struct, frozen=True):
     frozen: bool = False
     trouble: str = ""
     doing: str = ""
+    no_heartbeat: str = ""
 
 
 class Snapshot(Message, frozen=True):

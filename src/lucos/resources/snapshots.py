@@ -5,6 +5,7 @@ from __future__ import annotations
 from lucos.actors import Message
 from lucos.resources.custody import Custody
 from lucos.resources.flights import Flights
+from lucos.resources.heartbeat import Heartbeats
 from lucos.resources.inventory import Inventory
 from lucos.resources.messages import Snapshot, VmView
 from lucos.resources.monitor import Monitor
@@ -27,11 +28,19 @@ class Room(Message, frozen=True):
 class Snapshots:
     """Part of the host actor."""
 
-    def __init__(self, inventory: Inventory, flights: Flights, monitor: Monitor, custody: Custody) -> None:
+    def __init__(
+        self,
+        inventory: Inventory,
+        flights: Flights,
+        monitor: Monitor,
+        custody: Custody,
+        heartbeats: Heartbeats,
+    ) -> None:
         self._inventory = inventory
         self._flights = flights
         self._monitor = monitor
         self._custody = custody
+        self._heartbeats = heartbeats
 
     def room(self, call_id: int, now_s: float) -> Room:
         inventory = self._inventory
@@ -53,6 +62,7 @@ class Snapshots:
                     spec.leased and not self._custody.holds(spec.id),
                     sample.trouble,
                     flights.doing(spec.id) if flights or flights.orders else "",
+                    no_heartbeat=self._heartbeats.note(spec.id),
                 )
                 views.append(view)
         return Snapshot(
