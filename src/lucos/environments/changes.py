@@ -45,12 +45,14 @@ from lucos.model import (
 )
 from lucos.model.proposal import Proposal
 from lucos.placement.judging.checker import check
+from lucos.placement.live import CPU
+from lucos.placement.overload import overloads
 from lucos.placement.problem import Problem
 from lucos.plain import counted
 from lucos.resources import claims
 from lucos.resources.execution import beyond_hosts, nodes_of
 from lucos.resources.messages import Executed
-from lucos.resources.repair import repair_problem
+from lucos.resources.repair import drain_problem, evacuees, repair_problem
 
 TELLING_TIMEOUT_S = 35.0
 _MAKE_ROOM = "make room with luc migrate or luc stop, then run luc plan again"
@@ -72,14 +74,17 @@ async def plan(luc: Luc, request: PlanVe) -> Proposal:
 async def _propose(luc: Luc, request: PlanVe, survey: Surveyed) -> Proposal:
     ve, change = request.ve, None
     pose: Pose
+    overload: Pose | None
     if ve is None:
         rules = tuple(dict.fromkeys(rule for ve in survey.ves for rule in ve.constraints))
         pose, what = partial(_repair, rules), "the violations cannot be ended"
+        overload = partial(_drain, rules) if evacuees(survey.snapshots) else None
     else:
         ve = keep_addresses(survey, keep_memory(survey, with_rules(ve)))
         change = _checked_difference(survey, ve)
         pose, what = partial(change_problem, ve=ve, removed=change.removed), f"{ve.name} cannot be placed"
-    answer, problem = await ask_solver(luc.calls, survey, pose, ve)
+        overload = partial(change_problem, ve=ve, removed=change.removed, overload=True)
+    answer, problem = await ask_solver(luc.calls, survey, pose, ve, overload=overload)
     solution = solution_of(answer, problem, what)
     if beyond := beyond_hosts(solution.plan):
         raise Refused(f"{what}: hosts cannot carry out the plan, in which {beyond}", hint=_MAKE_ROOM)
@@ -90,6 +95,7 @@ async def _propose(luc: Luc, request: PlanVe, survey: Surveyed) -> Proposal:
         tuple(map(str, problem.objective)),
         solution.values[-len(problem.objective) :],
         solution.bounds[-len(problem.objective) :],
+        overloads=overloads(problem, solution.plan, CPU),
     )
     if change is None:
         return proposal
@@ -108,6 +114,10 @@ def _repair(rules: tuple[Constraint, ...], survey: Surveyed) -> Problem:
     return repair_problem(survey.snapshots, rules)
 
 
+def _drain(rules: tuple[Constraint, ...], survey: Surveyed) -> Problem:
+    return drain_problem(survey.snapshots, rules)
+
+
 async def apply(luc: Luc, request: ApplyVe) -> tuple[Outcome, ...]:
     """Record the goal, lift the old rules, carry out the plan, then set the new rules."""
     hosts = (node for step in request.plan.actions for node in nodes_of(step))
@@ -117,7 +127,8 @@ async def apply(luc: Luc, request: ApplyVe) -> tuple[Outcome, ...]:
     ve = await give_addresses(luc, survey, keep_memory(survey, with_rules(request.ve)))
     await check_range(luc, survey, ve)
     change = _checked_difference(survey, ve)
-    _check_plan(request.plan, change_problem(survey, ve, change.removed))
+    # Loads change from moment to moment, and make no plan invalid.
+    _check_plan(request.plan, change_problem(survey, ve, change.removed, overload=True))
     known = find_ve(survey, ve.name)
     life = known.life if known else luc.calls.number()
     restored, sleep = (known.restored, known.sleep) if known else (0, 0)

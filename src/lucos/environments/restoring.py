@@ -7,7 +7,6 @@ restore, then, once no VM runs, that the VE waits to start. After a failure the 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from functools import partial
 
 from msgspec.structs import replace
 
@@ -17,7 +16,7 @@ from lucos.environments.diskclaims import DiskRecord, claim, has_disks, let_go, 
 from lucos.environments.luc import Luc
 from lucos.environments.machines import cold, with_boards
 from lucos.environments.messages import RestoreVe
-from lucos.environments.placing import solution_of, start_problem
+from lucos.environments.placing import solution_of
 from lucos.environments.published import publish
 from lucos.environments.records import amend, create, overwrite
 from lucos.environments.survey import check_seen, check_still, find_ve, locations, ve_of, without
@@ -46,7 +45,7 @@ async def restore(luc: Luc, request: RestoreVe) -> tuple[Outcome, ...]:
         ve = replace(ve, vms=tuple(vm if vm.id in woken else cold(vm) for vm in ve.vms))
         ve = with_boards(survey, ve, ve.life)
         await check_range(luc, survey, ve)
-        posed = await luc.placer.place(without(survey, ending), partial(start_problem, ve=ve), ve)
+        posed = await luc.placer.start(without(survey, ending), ve)
         plan = solution_of(*posed, f"{name} cannot be placed").plan
         try:
             await claim(luc, ve)

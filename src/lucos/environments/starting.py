@@ -14,7 +14,7 @@ from lucos.environments.diskclaims import claim, has_disks, let_go
 from lucos.environments.luc import Luc
 from lucos.environments.machines import keep_memory, with_boards
 from lucos.environments.messages import RunVe, Surveyed, SwitchVe
-from lucos.environments.placing import solution_of, start_problem, with_rules
+from lucos.environments.placing import solution_of, with_rules
 from lucos.environments.published import publish, unpublish
 from lucos.environments.records import amend, create, overwrite
 from lucos.environments.survey import check_placeable, find_ve, locations
@@ -118,10 +118,10 @@ async def _place_and_boot(luc: Luc, ve: VirtualEnvironment, survey: Surveyed, wh
         seen = locations(survey)
         if lost := [vm for vm in where if vm not in seen]:
             raise OperationFailed(f"{lost[0]} was lost on {where[lost[0]]}", hint="luc events says why")
-        posed = await luc.placer.place(survey, partial(start_problem, ve=ve), ve)
+        posed = await luc.placer.start(survey, ve)
         if survey.partial and why_not(posed.answer):
             survey = await luc.survey()
-            posed = await luc.placer.place(survey, partial(start_problem, ve=ve), ve)
+            posed = await luc.placer.start(survey, ve)
         solution = solution_of(*posed, f"{ve.name} cannot be placed")
         boots = [step.action for step in solution.plan.actions if isinstance(step.action, Boot)]
         steps = (PlannedAction(number, action, reason="asked to run") for number, action in enumerate(boots))

@@ -206,7 +206,9 @@ class Waking:
         part = tuple(vm for vm in self.as_placed().vms if vm.id in self._here or vm.id in self.images)
         ve = replace(self._ve, vms=part)
         pose = partial(wake_problem, ve=ve, asleep=asleep)
-        return await self._luc.placer.place(without(self._survey, self._leaving or ()), pose, ve)
+        # Suspended VMs rather go to other hosts than overload their own.
+        overload = None if self._suspended and self._leaving is None else partial(pose, overload=True)
+        return await self._luc.placer.place(without(self._survey, self._leaving or ()), pose, ve, overload)
 
     async def _free(self, vm: str) -> None:
         try:
