@@ -16,7 +16,7 @@ import pytest
 from conformance import BOARD, CREEPING_MIBPS, SCENARIOS, VM, Client, Scenario
 from hosts import DISKS_PORT, DISKS_SOCKET, HostUnderTest
 
-from lucos.actors import Message
+from lucos.actors import Message, UnderWay
 from lucos.actors.ports import DomainChanged, Subscribe
 from lucos.errors import EnvironmentMissing, Unreachable
 from lucos.hypervisors import HypervisorSettings, LibvirtHypervisor
@@ -63,7 +63,7 @@ class LibvirtDriver:
         def deliver(to: str, message: Message) -> None:
             if isinstance(message, DomainChanged):
                 self.changes[to].append(message)
-            else:
+            elif not isinstance(message, UnderWay):
                 self._answers[to, message.call_id] = message  # type: ignore[attr-defined]
             self._news.set()
 

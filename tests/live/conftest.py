@@ -56,7 +56,7 @@ def luc_of_three(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LiveLuc]:
     began_s = time.monotonic()
     luc = None
     try:
-        lab_together(lab_up(name, nodes=3, sites=2, rtt_ms=20.0, cpus=0.6, registry="etcd"))
+        lab_together(lab_up(name, nodes=3, sites=2, rtt_ms=20.0, cpus=1.0, registry="etcd"))
         lab_s = time.monotonic() - began_s
         luc = LiveLuc(name, parse_ve(VE))
         file = tmp_path_factory.mktemp("ve") / "live.luc"

@@ -29,7 +29,7 @@ HASTY = QueueSettings(
     period_s=2.0,
     lease_s=6.0,
 )
-# Two guests that want 40 % of a core each, on hosts of half a core.
+# A host has memory for one such guest, which is the same on every machine.
 JOB = """
 [ve]
 name = "night"
@@ -38,6 +38,7 @@ image = "mini"
 [[vm]]
 name = "w"
 count = 2
+memory_mib = 96
 workload = "tick+{work}"
 
 [constraints]
@@ -52,8 +53,9 @@ def luc_with_a_queue() -> Iterator[LiveLuc]:
         install_mini(images, progress=print)
     luc = None
     try:
-        lab_together(lab_up(name, nodes=2, scheduler=SchedulerSettings("queue", queue=HASTY)))
-        luc = LiveLuc(name, parse_ve(JOB.format(work="cpu:40")))
+        scheduler = SchedulerSettings("queue", queue=HASTY)
+        lab_together(lab_up(name, nodes=2, cpus=1.0, memory_mib=160, scheduler=scheduler))
+        luc = LiveLuc(name, parse_ve(JOB.format(work="idle")))
         yield luc
     finally:
         lab_down(name)
@@ -70,7 +72,7 @@ def submit(luc: LiveLuc, folder: Path, work: str, *options: str) -> None:
 
 def test_a_vjob_gives_way_as_a_whole_and_goes_on(luc_with_a_queue: LiveLuc, tmp_path: Path) -> None:
     luc, began_s = luc_with_a_queue, time.time()
-    submit(luc, tmp_path, "cpu:40")
+    submit(luc, tmp_path, "idle")
     luc.wait_ticks()
     submit(luc, tmp_path, "work:1@40", "--name", "urgent", "--priority", "5")
 
