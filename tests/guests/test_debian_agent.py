@@ -20,7 +20,7 @@ AGENT = "qemu-ga --path /dev/vport*p2"
 
 def instead_of_agent(lab: GuestLab, line: str) -> None:
     """End the guest's agent, and run the line."""
-    script = f"sleep 5; kill $(cat /run/qemu-ga.pid); sleep 2; {line}"
+    script = f"sleep 5; kill $(pidof qemu-ga); sleep 2; {line}"
     lab.sh(f"setsid sh -c '{script}' >/dev/null 2>&1 &")
 
 
