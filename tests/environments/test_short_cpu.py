@@ -8,7 +8,9 @@ import pytest
 from ve_stories import Story, environment
 
 from lucos.environments.messages import ENVIRONMENTS, CheckpointVe, Evacuate, RestoreVe, SwitchVe
+from lucos.environments.vefile import parse_fleet
 from lucos.model import Constraint, Restart
+from lucos.simulator.fleets import deploy_simulated
 
 SIX = "abcdef"
 
@@ -151,3 +153,11 @@ def test_a_ve_is_restored(full: Story) -> None:
     answer = full.wait(full.client.tell("h1", ENVIRONMENTS, lambda c: RestoreVe(c, "shop")))
     assert [outcome.ok for outcome in answer.outcomes] == [True] * 6
     assert counts(full) == {"h1": 4, "h2": 4, "h3": 4}
+
+
+@pytest.mark.parametrize("how", ["boot", "clone"])
+def test_a_fleet_starts(full: Story, how: str) -> None:
+    vms = '[[vm]]\nname = "w"\ncount = 12\nmemory_mib = 32\nworkload = "cpu:20"\n'
+    fleet = parse_fleet(f'[ve]\nname = "storm"\nimage = "mini"\n{vms}[fleet]\nstart = "{how}"\n')
+    assert all(outcome.ok for outcome in deploy_simulated(full.luc, fleet))
+    assert counts(full, "storm") == {"h1": 4, "h2": 4, "h3": 4}

@@ -56,7 +56,7 @@ class CheckpointOperations(Operations):
                 why = f"checkpoint {chosen.number} of {ve} is not whole any more: {error.message}"
                 raise Refused(why, hint=f"luc checkpoints {ve} shows the others") from None
         question = partial(RestoreVe, ve=ve, number=chosen.number)
-        return await self._managed(emit, question, {ve, *chosen.disks})
+        return await self._placed(emit, question, {ve, *chosen.disks})
 
     async def _found(self, ve: str) -> list[VeCheckpoint]:
         """The VE's checkpoints. Raises `UnknownObject` if it has none and does not exist."""

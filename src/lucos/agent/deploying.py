@@ -21,7 +21,7 @@ class FleetOperations(Operations):
         ve = await self._checked(with_host_seed(request.fleet.ve), emit)
         question = partial(DeployFleet, fleet=Fleet(ve, request.fleet.rollout))
         try:
-            return await self._managed(emit, question, {ve.name})
+            return await self._placed(emit, question, {ve.name})
         except (asyncio.CancelledError, ConnectionError):
             self._agent.runtime.deliver(ENVIRONMENTS, InterruptFleet(ve.name), "api")
             raise

@@ -16,7 +16,15 @@ import lucos
 from lucos.actors import address
 from lucos.actors.ports import Reboot, SetWorkload
 from lucos.agent import requests
-from lucos.agent.asking import SURVEY_TIMEOUT_S, Emit, documents_of, explained, glance_at, survey_of
+from lucos.agent.asking import (
+    SURVEY_TIMEOUT_S,
+    Emit,
+    documents_of,
+    explained,
+    glance_at,
+    survey_of,
+    warn_of_overloads,
+)
 from lucos.agent.description import AGENT, Describe, Description
 from lucos.agent.executing import run_in_guests
 from lucos.agent.history import tell_events
@@ -199,10 +207,19 @@ class Operations:
             raise await explained(self._agent, answer.kind, answer.error, answer.hint)
         return list(answer.outcomes)
 
+    async def _placed(
+        self, emit: Emit, question: Callable[[int], Any], about: set[str], limit_s: float | None = None
+    ) -> list[Outcome]:
+        """As `_managed`, for a request that gives VMs to hosts."""
+        outcomes = await self._managed(emit, question, about, limit_s)
+        nodes = (outcome.node for outcome in outcomes if outcome.ok and outcome.state == VmState.RUNNING)
+        await warn_of_overloads(self._agent, nodes, emit)
+        return outcomes
+
     async def run(self, request: requests.Run, emit: Emit) -> VeRow:
         ve = await self._checked(with_host_seed(request.ve), emit)
         about = {ve.name, f"{ve.name}.*"}
-        outcomes = await self._managed(emit, lambda c: RunVe(c, ve), about, request.timeout_s)
+        outcomes = await self._placed(emit, lambda c: RunVe(c, ve), about, request.timeout_s)
         nodes = tuple(sorted({o.node for o in outcomes}))
         return VeRow(ve.name, "running", len(ve.vms), len(outcomes), nodes)
 
@@ -217,7 +234,7 @@ class Operations:
     async def apply(self, request: requests.Apply, emit: Emit) -> list[Outcome]:
         ve, plan = await self._checked(with_host_seed(request.ve)), request.plan
         about = {ve.name, f"{ve.name}.*", *(step.action.vm for step in plan.actions)}
-        return await self._managed(emit, lambda c: ApplyVe(c, ve, plan), about, request.timeout_s)
+        return await self._placed(emit, lambda c: ApplyVe(c, ve, plan), about, request.timeout_s)
 
     async def _checked(self, ve: VirtualEnvironment, emit: Emit | None = None) -> VirtualEnvironment:
         """The VE with its VMs' memory. Raises if an image is missing, or a batch job has its name."""
@@ -253,7 +270,7 @@ class Operations:
         return await self._switch(emit, "suspend", request.ve)
 
     async def _switch(self, emit: Emit, event: str, ve: str) -> list[Outcome]:
-        return await self._managed(emit, lambda c: SwitchVe(c, ve, event), {ve, f"{ve}.*"})
+        return await self._placed(emit, lambda c: SwitchVe(c, ve, event), {ve, f"{ve}.*"})
 
     async def stop(self, request: requests.Stop, emit: Emit) -> list[Outcome]:
         return await self._manage(emit, "shutdown", request.target, shutdown_s=request.timeout_s)
@@ -268,7 +285,7 @@ class Operations:
         ve = ve_of(vms[0])
         lost = tuple(vms) if request.from_store else ()
         question = partial(SwitchVe, ve=ve, event="start", restart=tuple(vms), lost=lost)
-        return await self._managed(emit, question, {ve, *vms})
+        return await self._placed(emit, question, {ve, *vms})
 
     async def delete(self, request: requests.Delete, emit: Emit) -> list[Outcome]:
         if request.keep_disks:
@@ -289,7 +306,7 @@ class Operations:
         survey = await self._survey(request.vm.rpartition(".")[0])
         full = resolve_vm(survey, request.vm)
         question = partial(MoveVm, vm=full, node=request.node, force=request.force)
-        return (await self._managed(emit, question, {full}))[0]
+        return (await self._placed(emit, question, {full}))[0]
 
     async def reboot(self, request: requests.Reboot, emit: Emit) -> list[Outcome]:
         survey = await self._survey(ve_of(request.target))

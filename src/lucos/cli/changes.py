@@ -143,6 +143,7 @@ def _lines(proposal: Proposal) -> list[str]:
         gantt.text_of(proposal.plan, width=width_of(sys.stdout), colour=colours_on(sys.stdout)).rstrip(),
         "",
         f"{counted(len(steps), 'action')} in about {seconds(proposal.plan.makespan_s)}; {quality}",
+        *(f"warning: {overload}" for overload in proposal.overloads),
     ]
 
 

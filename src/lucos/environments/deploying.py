@@ -17,7 +17,7 @@ from lucos.environments.disks import DISCARD_S
 from lucos.environments.luc import Luc
 from lucos.environments.machines import keep_memory, with_boards
 from lucos.environments.messages import DeployFleet, Surveyed
-from lucos.environments.placing import solution_of, start_problem, with_rules
+from lucos.environments.placing import solution_of, with_rules
 from lucos.environments.published import publish
 from lucos.environments.records import amend, create
 from lucos.environments.rolling import INTERRUPTED, STRIKES, Rolling
@@ -93,7 +93,7 @@ async def _deploy(luc: Luc, fleet: Fleet) -> tuple[Outcome, ...]:
 
 async def _place(luc: Luc, survey: Surveyed, ve: VirtualEnvironment) -> dict[str, str]:
     """Hosts for those of its VMs that run nowhere, in the order of its file."""
-    posed = await luc.placer.place(survey, partial(start_problem, ve=ve), ve)
+    posed = await luc.placer.start(survey, ve)
     steps = solution_of(*posed, f"{ve.name} cannot be placed").plan.actions
     nodes = {step.action.vm: step.action.node for step in steps if isinstance(step.action, Boot)}
     return {vm.id: nodes[vm.id] for vm in ve.vms if vm.id in nodes}

@@ -139,7 +139,7 @@ class Rolling:
         began_s = self._since_s.setdefault(node, {})[vm] = self._now_s()
         image = self.templates.get(self._kind(vm), "") if self.templates else ""
         action = Resume(vm, node) if image else Boot(vm, node)
-        order = partial(Execute, action=action, cause=CAUSE, spec=spec, image=image)
+        order = partial(Execute, action=action, cause=CAUSE, spec=spec, image=image, overbook=True)
         exists = False
         try:
             await self._ask(vm, order, AGAIN_S)

@@ -37,6 +37,8 @@ def spread(search: Search) -> None:
             break
     if state.sound() and _shares(state.load, nominal) < _shares(load_of(arrays, place), nominal):
         search.offer(state.target(), sure=True)
+        if search.best is not None and best.beats(search.best):
+            search.best = best  # the objectives come first
 
 
 def _nominal(arrays: Arrays) -> Amounts:
