@@ -14,7 +14,7 @@ from lucos.actors import Message, UnderWay, address
 from lucos.actors.ports import Checkpoint
 from lucos.agent import requests
 from lucos.environments.luc import ACTION_TIMEOUT_S
-from lucos.environments.messages import ENVIRONMENTS, Evacuate, ManageVms
+from lucos.environments.messages import ENVIRONMENTS, Evacuate, ManageVms, SwitchVe
 from lucos.errors import Refused
 from lucos.hypervisors.pace import STANDSTILL_S
 from lucos.hypervisors.simulated_host import FleetSettings
@@ -106,6 +106,15 @@ def test_a_large_guest_that_cannot_move_sleeps_through_the_reboot() -> None:
     story.until(lambda: story.where(DB) == "h1", 2 * PASS_S)
     assert not story.said("vm.resume-failed")
     story.check()
+
+
+def test_nobody_gets_the_memory_of_a_guest_that_is_being_resumed() -> None:
+    story = Servers(nodes=1)
+    story.do(requests.Suspend("shop"))
+    story.client.tell("h1", ENVIRONMENTS, partial(SwitchVe, ve="shop", event="resume"))
+    story.pass_time(60.0)
+    assert story.run(environment("other", "db", memory_mib=LARGE_MIB + 1)).error
+    assert not story.run(environment("other", "db", memory_mib=LARGE_MIB)).error
 
 
 def test_a_suspend_that_stalls_fails_with_its_reason_and_the_guest_stays() -> None:

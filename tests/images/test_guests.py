@@ -4,16 +4,17 @@ from __future__ import annotations
 
 import socket
 import subprocess
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import closing, suppress
 from pathlib import Path
 from threading import Thread
+from typing import Any
 
 import pytest
 
 from lucos.errors import OperationFailed, Refused, UnknownObject
 from lucos.hypervisors.disks import Disks
-from lucos.images.blobs import Blobs, BlobSettings
+from lucos.images.blobs import CHUNK_BYTES, Blobs, BlobSettings
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.blobs.collect import collect
 from lucos.images.serving import control
@@ -399,6 +400,36 @@ def test_hosts_keep_images_for_each_other(tmp_path: Path) -> None:
         for process in processes:
             process.kill()
             process.wait(10)
+
+
+def test_transfers_say_how_far_they_are(
+    hosts: tuple[HostOfDisks, HostOfDisks], blobs: Blobs, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    h1, seen = hosts[0], []
+    h1.disks.attach("a", "base", "shop.db")
+    h1.qemu("a", f"write -P 5 0 {3 * CHUNK}")
+    h1.disks.prepare("a", "shop.db", "base")
+    saved = tmp_path / "saved"
+    saved.write_bytes(b"\7" * (2 * CHUNK_BYTES))
+
+    def watched(chunks: Iterable[Any]) -> Iterator[Any]:
+        for chunk in chunks:
+            yield chunk
+            seen.extend(h1.disks.transfers().items())
+
+    commit, create = blobs.commit, blobs.create
+    with monkeypatch.context() as patch:
+        patch.setattr(blobs, "commit", lambda blob, chunks, **how: commit(blob, watched(chunks), **how))
+        image = f"shop.db@{h1.checkpoint('a', 'shop.db')}"
+    assert seen == [("a", ("storing its disk", done * CHUNK, 3 * CHUNK)) for done in range(3)]
+    monkeypatch.setattr(
+        blobs, "create", lambda size, chunks, **how: create(size, chunks=watched(chunks), **how)
+    )
+    h1.disks.images.remember(image, str(saved))
+    name, (step, done_bytes, all_bytes) = seen[-1]
+    assert (name, step, all_bytes) == ("shop.db", "storing its memory", 2 * CHUNK_BYTES)
+    assert done_bytes
+    assert not h1.disks.transfers()
 
 
 @pytest.mark.parametrize("vm", ["shop.web1", f"{'V' * 63}.{'x' * 63}"], ids=["short", "longest"])

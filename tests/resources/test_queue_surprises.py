@@ -20,12 +20,14 @@ def refuse(story: QueueLuc, unwanted: Callable[[Perform], bool]) -> list[Perform
     """Hypervisors fail these actions; the list gets each."""
     perform, refused = story.luc.fleet.perform, list[Perform]()
 
-    def choosy(host: str, request: Perform, done: Callable[[Performed], None]) -> None:
+    def choosy(
+        host: str, request: Perform, done: Callable[[Performed], None], tell: Callable[[str], None]
+    ) -> None:
         if unwanted(request):
             refused.append(request)
             done(Performed(request.call_id, False, "not now", "OperationFailed"))
         else:
-            perform(host, request, done)
+            perform(host, request, done, tell)
 
     story.luc.fleet.perform = choosy  # type: ignore[method-assign]
     return refused

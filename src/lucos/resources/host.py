@@ -279,6 +279,8 @@ class Host(Actor):
             else:
                 self._custody.begin(vm, claimed)
 
+        if isinstance(order.action, Resume):
+            self._inventory.loading[vm] = spec
         connect(self._calls, spec, connected)
 
     def _migrate(self, order: Execute, action: Migrate, sender: str) -> None:
@@ -353,6 +355,7 @@ class Host(Actor):
     def _finish(self, order: Execute, sender: str, answer: Performed | None) -> None:
         vm, action, unsure = order.action.vm, order.action, answer is None or answer.unsure
         self._flights.pop(vm, None)
+        self._inventory.loading.pop(vm, None)
         if answer is None:
             answer = Performed(
                 order.call_id, False, "the hypervisor gave no answer in time", "OperationFailed"

@@ -6,6 +6,7 @@ Reading the hypervisor takes time. So an event, or the end of an action, overrid
 from __future__ import annotations
 
 from collections.abc import Iterable
+from math import inf
 
 import msgspec
 
@@ -45,6 +46,7 @@ class Inventory:
         # The forecast demand of the local VMs, as a multiple of their current demand.
         self.outlook = 1.0
         self.reservations: dict[str, Reservation] = {}
+        self.loading: dict[str, VmSpec] = {}  # VMs that resume: they look suspended until their memory is in
         self._samples: dict[str, VmSample] = {}
         self._learnt_s: dict[str, float] = {}
         # Cached result of `load`. Only exact demands are cached, not measured ones.
@@ -113,7 +115,15 @@ class Inventory:
         return self.traits.ruled or bool(coming and any(r.spec.constraints for r in coming.values()))
 
     def reserved(self) -> Resources:
-        return sum((r.demand for r in self.reservations.values()), Resources())
+        return sum((r.demand for r in self._coming().values()), Resources())
+
+    def _coming(self) -> dict[str, Reservation]:
+        """The reservations, and the memory of the VMs that are being resumed."""
+        coming = self.reservations
+        for vm, spec in self.loading.items():
+            if vm not in self._samples or self._samples[vm].state not in _HOLDING:
+                coming = {**coming, vm: Reservation(spec, Resources(0.0, spec.memory_mib), "", inf)}
+        return coming
 
     def capacity(self) -> Resources:
         """The node's capacity, with the overbooking that the rules of local and incoming VMs allow."""
@@ -129,7 +139,7 @@ class Inventory:
     def _promised(self, now_s: float) -> Configuration:
         """This node with the VMs that are here and those on their way in."""
         found = {s.spec.id: self.instance(s, now_s) for s in self.here()}
-        for vm, reservation in self.reservations.items():
+        for vm, reservation in self._coming().items():
             found[vm] = Instance(reservation.spec, self.node.name, VmState.RUNNING, reservation.demand)
         return Configuration({self.node.name: self.node}, found)
 

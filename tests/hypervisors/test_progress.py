@@ -1,0 +1,85 @@
+"""The watch over long actions, with a libvirt that is played, and in virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+import selectors
+from collections.abc import Callable, Coroutine
+from math import inf
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from lucos.errors import OperationFailed
+from lucos.hypervisors.pace import STANDSTILL_S, Headway, Step
+from lucos.hypervisors.progress import Gauges
+from lucos.model import VmSpec
+
+MEMORY_MIB, RATE_MIBPS = 512 * 1024, 200
+VM = VmSpec("shop.db", "shop", "debian", memory_mib=MEMORY_MIB)
+
+
+class Clock(selectors.SelectSelector):
+    """Jumps where a real loop would sleep."""
+
+    now_s = 0.0
+
+    def select(self, timeout: float | None = None) -> list[Any]:
+        self.now_s += timeout or 0.0
+        return []
+
+
+def in_virtual_time(work: Coroutine[Any, Any, Any]) -> tuple[Any, float]:
+    clock = Clock()
+    loop: Any = asyncio.SelectorEventLoop(clock)
+    loop.time = lambda: clock.now_s
+    with asyncio.Runner(loop_factory=lambda: loop) as runner:
+        return runner.run(work), clock.now_s
+
+
+async def suspend(stalls_s: float, told: list[str], *, aborts: bool = True) -> tuple[str, bool]:
+    """Why the watch gave up, and whether the save has ended."""
+    loop = asyncio.get_running_loop()
+    save: asyncio.Future[None] = loop.create_future()
+    if stalls_s == inf:
+        loop.call_later(MEMORY_MIB / RATE_MIBPS, save.set_result, None)
+
+    def job(_vm: str) -> dict[str, float]:
+        left_mib = MEMORY_MIB - RATE_MIBPS * min(loop.time(), stalls_s)
+        return {"memory_total": MEMORY_MIB * 2**20, "memory_remaining": left_mib * 2**20}
+
+    def abort(_vm: str) -> None:
+        if aborts:
+            save.set_exception(OperationFailed("canceled by client"))
+
+    async def call(_vm: str, what: Callable[[Any], Any], _pool: object = None) -> Any:
+        return what(SimpleNamespace(job=job, abort=abort, uuid=str, spec_of=lambda _: VM))
+
+    unused: Any = None
+    gauges = Gauges(unused, call, unused, unused, unused)
+    stall = await gauges.attend(save, VM.id, "suspend", 0, told.append)
+    return stall.message if stall else "", save.done()
+
+
+def test_a_save_may_take_as_long_as_it_moves() -> None:
+    told: list[str] = []
+    assert in_virtual_time(suspend(inf, told))[0] == ("", True)
+    assert any(text.startswith("saving its memory: 50 % of 512.0 GiB, 200 MiB/s, 13") for text in told)
+
+
+@pytest.mark.parametrize("aborts", [True, False])
+def test_a_save_that_stalls_is_aborted_and_says_where_it_stood(aborts: bool) -> None:
+    found, took_s = in_virtual_time(suspend(1320.0, [], aborts=aborts))
+    assert found == ("no progress for 300 s (saving its memory: 50 % of 512.0 GiB)", aborts)
+    assert 1320.0 + STANDSTILL_S < took_s < 1320.0 + STANDSTILL_S + 40.0
+
+
+@pytest.mark.parametrize("step", [Step("starting"), Step("saving its memory", 8.0, 8.0)])
+def test_the_time_for_what_nothing_counts_grows_with_the_guest(step: Step) -> None:
+    small, large = Headway(0.0, 1024), Headway(0.0, MEMORY_MIB)
+    for headway in (small, large):
+        headway.look(0.0, step)
+    assert large.look(3600.0, step) == step.name
+    with pytest.raises(OperationFailed, match="no progress for 402 s"):
+        small.look(3600.0, step)
