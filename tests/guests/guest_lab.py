@@ -57,6 +57,7 @@ class GuestLab:
         """Start a new VE. `fields` are those of its [[vm]], `more` has further tables."""
         self._runs += 1
         self.ve = f"{self.name}-{self._runs}"
+        fields = {"memory_mib": 96, **fields}  # a copy of the mini image does not say that it is small
         vm = "".join(f"{field} = {json.dumps(value)}\n" for field, value in fields.items())
         self.file.write_text(f'[ve]\nname = "{self.ve}"\n[[vm]]\nname = "web"\n{vm}{more}')
         self.luc("run", str(self.file))

@@ -23,6 +23,7 @@ IDENTITY = f"{LASTING}; cd /proc/sys/kernel/random; cat /etc/machine-id boot_id 
 def describe(lab: GuestLab, image: Path, vm: str, more: str, network: str = "") -> str:
     lab.ve = f"{lab.name}-storm"
     ve = f'[ve]\nname = "{lab.ve}"\nimage = "{lab.image(image)}"\n'
+    vm += "" if "memory_mib" in vm else "\nmemory_mib = 96"
     lab.file.write_text(f'{ve}[[vm]]\nname = "w"\n{vm}\n[network]\n{network}\n[fleet]\n{more}')
     return str(lab.file)
 

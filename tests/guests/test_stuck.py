@@ -111,7 +111,7 @@ def test_no_root_file_system(lab: GuestLab) -> None:
 
 def test_a_spinning_boot_loader_beside_a_busy_guest_that_looks_stuck(lab: GuestLab, mini: Path) -> None:
     line = 'DEFAULT vmlinuz initrd=initrd quiet rdinit=/bin/sh -- -c "echo Shell\\>; while :; do :; done"'
-    healthy = f'[[vm]]\nname = "busy"\nimage = "{edited(lab, mini, "syslinux.cfg", line)}"\n'
+    healthy = f'[[vm]]\nname = "busy"\nmemory_mib = 96\nimage = "{edited(lab, mini, "syslinux.cfg", line)}"\n'
     lab.run(healthy, image=boot_sector(lab, b"\xeb\xfe"))  # jmp $
     assert trouble(lab) == "boot loader hangs"
     with (screen := Screen(*Client(lab.environment["LUC_SOCKET"]).screen("busy"))).socket:
