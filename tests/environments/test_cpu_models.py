@@ -7,9 +7,9 @@ import pytest
 from ve_stories import Story, environment
 
 from lucos.environments.messages import ENVIRONMENTS, CheckpointVe, DeployFleet, RestoreVe
-from lucos.model import Constraint, Platform, Restart, VirtualEnvironment, VmSpec
+from lucos.model import Constraint, Platform, Resources, Restart, VirtualEnvironment, VmSpec
 from lucos.model.fleet import Fleet, Rollout
-from lucos.resources.messages import HOST, SetDraining
+from lucos.resources.messages import HOST, Reserve, SetDraining
 
 NEW = Platform(("EPYC", "EPYC-Rome", "Westmere"), "EPYC-Rome a1", "pc-i440fx-10.0", "kvm")
 OLD = Platform(("EPYC", "Westmere"), "EPYC b2", "pc-i440fx-9.2", "kvm")
@@ -127,6 +127,10 @@ def test_a_vm_never_moves_to_the_other_vendor(vendors: Story) -> None:
     vendors.pass_time(120.0)
     assert vendors.where("shop.web") == "h1"
     assert not [kind for kind in vendors.kinds("shop.web") if kind.startswith("migration")]
+    # A source of an earlier release asks all the same, and names no vendor.
+    spec = shown(vendors, "shop.web")
+    answer = vendors.client.ask("h2", HOST, lambda c: Reserve(c, spec, Resources(), "h1", "", 10.0))
+    assert answer.error == "h2 lacks a processor from AMD of shop.web"
 
 
 def test_a_suspended_vm_waits_for_its_vendor_and_boots_anywhere(vendors: Story) -> None:

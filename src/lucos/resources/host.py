@@ -310,10 +310,11 @@ class Host(Actor):
                 return
             self._finish(order, sender, Performed(order.call_id, False, refusal, "Refused"))
 
+        spec = msgspec.structs.replace(sample.spec, vendor=self._inventory.node.platform.vendor)
         self._calls.ask(
             address(action.destination, HOST),
             lambda call_id: Reserve(
-                call_id, sample.spec, demand, self.world.node, order.partition, RESERVATION_S, order.overbook
+                call_id, spec, demand, self.world.node, order.partition, RESERVATION_S, order.overbook
             ),
             self._settings.reserve_timeout_s,
             reserved,
@@ -436,7 +437,10 @@ class Host(Actor):
                 ),
             )
 
-        self._admission.reserve(request, admitted)
+        def traced(spec: VmSpec) -> None:
+            self._admission.reserve(msgspec.structs.replace(request, spec=spec), admitted)
+
+        self._platforms.trace(request.spec, request.source, traced)
 
     def _step_aside(self, call_id: int, sender: str) -> None:
         def done(lasts_s: float, error: str) -> None:
