@@ -1,4 +1,4 @@
-"""Real guests that take long to shut down, or never do."""
+"""Real guests that take long to shut down, or to be saved."""
 
 from __future__ import annotations
 
@@ -14,6 +14,8 @@ from guest_lab import BOOT_S, GuestLab
 from lucos.errors import Unreachable
 from lucos.hypervisors.domain_xml import guest_socket
 from lucos.hypervisors.guest_channel import ask_guest
+from lucos.lab.host import libvirt_uri
+from lucos.lab.processes import run, wait_until
 from lucos.lab.record import read_record
 
 pytestmark = [pytest.mark.lab, pytest.mark.usefixtures("mini")]
@@ -62,6 +64,25 @@ def test_a_user_need_not_wait(lab: GuestLab, waits: str, ends: str) -> None:
             assert waiting.wait(BOOT_S) == 0
         finally:
             waiting.kill()
+
+
+def test_a_suspend_and_a_resume_that_an_earlier_agent_began_are_finished(lab: GuestLab) -> None:
+    """Such an agent has asked libvirtd, and was gone before the answer."""
+
+    def state() -> str:
+        return json.loads(lab.luc("ps", lab.ve, "-o", "json"))[0]["state"]
+
+    lab.run(image="mini")
+    boot = lab.sh("cat /proc/sys/kernel/random/boot_id")
+    host = read_record(lab.name).host(lab.host)
+    saved = f"var/lib/luc/saved/{lab.ve}.web"
+    lab.virsh("save", f"/{saved}.saving")
+    wait_until((host.root_dir / f"{saved}.save").exists, BOOT_S, "the saved memory")
+    wait_until(lambda: state() == "sleeping", BOOT_S, "a suspended VM", poll_s=1.0)
+    run(["virsh", "-c", libvirt_uri(host), "restore", f"/{saved}.save"])
+    wait_until(lambda: not (host.root_dir / f"{saved}.save").exists(), BOOT_S, "the end of the old memory")
+    wait_until(lambda: state() == "running", BOOT_S, "a running VM", poll_s=1.0)
+    assert lab.sh("cat /proc/sys/kernel/random/boot_id") == boot
 
 
 def test_a_guest_that_still_boots_shuts_down_when_it_is_up(lab: GuestLab) -> None:

@@ -24,7 +24,7 @@ from lucos.hypervisors.cloudinit import seed_files
 from lucos.hypervisors.connection import Connection, libvirt
 from lucos.hypervisors.disks import Disks
 from lucos.hypervisors.domain_xml import BALLOON_PERIOD_S, domain_xml, spec_of_domain, uuid_of_domain
-from lucos.hypervisors.ledger import Ledger
+from lucos.hypervisors.ledger import Ledger, Left
 from lucos.hypervisors.others import OtherVms
 from lucos.hypervisors.processes import Processes
 from lucos.hypervisors.savefile import renew, snapshot_xml
@@ -46,6 +46,7 @@ from lucos.model import (
 
 # Pause reasons of a failed disk: 5, or 0 (unknown) if it fails again at once. Not a user (1) or a move (2).
 _PAUSED_BY_DISK = (0, 5)
+_SAVING = ".saving"
 
 
 class Reading(NamedTuple):
@@ -71,7 +72,10 @@ class Domains:
         self._balloon_due_s = 0.0
         self.outgoing: set[str] = set()  # migrations that a previous agent began
         self.sleeping = self._read_saved()
+        self._cold: dict[str, Left] = {}
         self._saving: dict[str, VmSpec] = {}  # VMs in the middle of a save or restore
+        for file in [*settings.saved_dir.glob(f"*{_SAVING}"), *settings.saved_dir.glob("*.save")]:
+            self._catch_up(file.stem)
         ours = [domain for domain in self._raw.listAllDomains() if self.specs.of(domain)]
         self.found = {domain.name() for domain in self._raw.listAllDomains() if domain.isActive()}
         self.outgoing.update(domain.name() for domain in ours if self._is_leaving(domain))
@@ -93,6 +97,8 @@ class Domains:
 
     def account(self, uuid: str, change: str, spec: VmSpec) -> None:
         """Record in the ledger which VMs run, for recovery after a power cut."""
+        if change in ("started", "resumed", "suspended"):
+            self._catch_up(spec.id)
         if change in ("started", "resumed", "arrived"):
             self.specs.hide(uuid)
             self._ledger.note(uuid, spec)
@@ -237,7 +243,7 @@ class Domains:
     def suspend(self, vm: str) -> None:
         """Save the VM's memory to disk. The file appears complete or not at all."""
         domain, path = self.find(vm), self._saved(vm)
-        partial = path.with_suffix(".partial")
+        partial = path.with_suffix(_SAVING)
         spec = self.specs.of(domain)
         assert spec is not None
         # The state on disk always continues as running, also when the VM was paused before.
@@ -258,8 +264,14 @@ class Domains:
         elif left:
             self.boot(left.spec, left.disk, 0, accel)
         else:
-            with self._apart() as apart:
-                apart.restore(str(self._saved(vm)))
+            self._saving[vm] = self.sleeping[vm]
+            try:
+                with self._apart() as apart:
+                    apart.restore(str(self._saved(vm)))
+                self._drop_saved(vm)
+            finally:
+                del self._saving[vm]
+            return
         self._drop_saved(vm)
 
     def saved_memory(self, vm: str) -> Path | None:
@@ -446,6 +458,21 @@ class Domains:
         else:
             self._saved(vm).unlink()
         del self.sleeping[vm]
+
+    def _catch_up(self, vm: str) -> None:
+        """Finish a suspend or resume that an earlier agent began. libvirtd went on with it alone."""
+        saving = self._saved(vm).with_suffix(_SAVING)
+        if vm in self._saving or vm in self._cold or not (vm in self.sleeping or saving.exists()):
+            return
+        with suppress(self._lv.libvirtError, InputError):  # the file is not whole, or the domain has ended
+            domain = next((d for d in self._raw.listAllDomains() if d.name() == vm and d.isActive()), None)
+            if domain is None and saving.exists() and (spec := spec_of_domain(self._saved_xml(saving))):
+                saving.rename(self._saved(vm))
+                self.sleeping[vm] = spec
+            elif domain is not None and vm in self.sleeping and self.specs.of(domain):
+                state, loading = state_of(*domain.state())
+                if state and not loading and domain.UUIDString() == self.uuid(vm):
+                    self._drop_saved(vm)
 
     def _read_saved(self) -> dict[str, VmSpec]:
         found: dict[str, VmSpec] = {}

@@ -10,9 +10,7 @@ from contextlib import suppress
 from typing import Any
 
 from lucos.errors import LucError, OperationFailed
-from lucos.hypervisors.connection import libvirt
 from lucos.hypervisors.disks import Disks, names_of
-from lucos.hypervisors.domains import Domains
 from lucos.hypervisors.endings import Endings
 from lucos.hypervisors.migration import Call, Migrations
 from lucos.hypervisors.pace import Headway, Step, report_pause_s
@@ -23,6 +21,8 @@ _THREADS = 4
 _READING_S = 4.0
 ABORT_S = 20.0
 _MIB = 2**20
+# These leave the guest as it was.
+_ABORTABLE = ("suspend", "checkpoint", "migrate")
 _NAMES = {
     "suspend": "saving its memory",
     "resume": "loading its memory",
@@ -62,8 +62,9 @@ class Gauges:
             watch.cancel()
         with suppress(TimeoutError):
             async with asyncio.timeout(ABORT_S):
-                with suppress(LucError):  # libvirt has no job for it
-                    await self._call(vm, lambda d: _abort(d, vm, what), self._threads)
+                if what in _ABORTABLE:
+                    with suppress(LucError):  # libvirt has no job for it
+                        await self._call(vm, lambda d: d.abort(vm), self._threads)
                 await asyncio.wait({work})
         return None if work.done() and work.exception() is None else stall
 
@@ -121,11 +122,3 @@ class Gauges:
                     done_bytes = pages * os.sysconf("SC_PAGE_SIZE")
                     return Step(_NAMES["resume"], done_bytes / _MIB, file.stat().st_size / _MIB)
         return None
-
-
-def _abort(domains: Domains, vm: str, what: str) -> None:
-    """A guest whose save is aborted stays as it was. A restore has no job to abort, and keeps its file."""
-    if what in ("suspend", "checkpoint", "migrate"):
-        domains.abort(vm)
-    elif what == "resume" and domains.find(vm).state()[0] == libvirt().VIR_DOMAIN_PAUSED:
-        domains.find(vm).destroy()
