@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-from pathlib import Path
-
 import pytest
 from debian_disk import quick_disks
 from guest_lab import BOOT_S, GuestLab
 
-from lucos.actors.ports import MINI_PORT
 from lucos.lab.processes import wait_until
 from lucos.resources.heartbeat import AGENT_SILENCE_MIN_S, NO_AGENT
 
@@ -43,15 +40,13 @@ def test_a_slow_freeze_and_requests_that_are_switched_off(lab: GuestLab) -> None
     assert "not frozen: its guest's agent says" in lab.luc("events")
 
 
-def test_a_guest_is_ended_when_it_hangs_and_not_when_its_agent_stops(lab: GuestLab, tmp_path: Path) -> None:
-    more = '[reliability]\nrestart = "on-failure"\nheartbeat_s = 1\n'
+def test_a_guest_is_ended_when_it_hangs_and_not_when_its_agent_stops(lab: GuestLab) -> None:
+    more = '[network]\n[reliability]\nrestart = "on-failure"\nheartbeat_s = 1\n'
     lab.run(more, image=lab.image(quick_disks() / "bios"), memory_mib=256)
     boot = lab.sh(BOOT_ID)
     # This disk has the mini guest's port open, which Debian has not.
-    port = tmp_path / "port.xml"
-    port.write_text(f"<channel type='unix'><target type='virtio' name='{MINI_PORT}'/></channel>")
-    lab.virsh("detach-device", str(port))
-    instead_of_agent(lab, f"sleep 180; {AGENT}")
+    lab.virsh("detach-device-alias", "channel0")
+    instead_of_agent(lab, f"sleep 160; {AGENT}")
     wait_until(lambda: NO_AGENT in lab.luc("ps"), BOOT_S, "the note", poll_s=10.0)
     print(lab.luc("ps"), info := lab.luc("info", f"{lab.ve}.web"))
     assert NO_AGENT in info

@@ -139,7 +139,7 @@ async def _resize(luc: Luc, request: ManageDisk, record: DiskRecord) -> Outcome:
 async def _snapshot(luc: Luc, request: ManageDisk, record: DiskRecord) -> Outcome:
     """Snapshot the disk on its VM's host, or in the store if no running VM has it."""
     disk, vm = record.disk, record.vm
-    node = ""
+    node = note = ""
     if vm:
         survey = await luc.survey(ve_of(vm))
         node, ve = locations(survey).get(vm, ""), find_ve(survey, ve_of(vm))
@@ -152,10 +152,10 @@ async def _snapshot(luc: Luc, request: ManageDisk, record: DiskRecord) -> Outcom
         if answer is None or not answer.ok:
             why = answer.error if answer else f"{node} did not answer in time"
             raise OperationFailed(f"no snapshot of the disk {disk.name}: {why}")
-        version = answer.version
+        version, note = answer.version, answer.note
     else:
         version = (await _in_store(luc, partial(Revert, image=disk.kept))).version
-    return Outcome(disk.name, True, node=node, image=f"{disk.name}@{version}")
+    return Outcome(disk.name, True, node=node, image=f"{disk.name}@{version}", note=note)
 
 
 async def look_up(luc: Luc, vm: str) -> tuple[Surveyed, VirtualEnvironment, VmSpec]:

@@ -15,6 +15,7 @@ from xml.sax.saxutils import escape, quoteattr
 
 import msgspec
 
+from lucos.actors.ports import MINI_PORT
 from lucos.errors import InputError
 from lucos.hypervisors.board import board_xml
 from lucos.hypervisors.devices import (
@@ -37,7 +38,7 @@ from lucos.model.names import NAME_MAX, host_name
 
 METADATA_URI = "urn:lucos:vm:1"
 METADATA_KEY = "lucos"
-GUEST_PORT = "org.lucos.guest.0"
+GUEST_PORT = MINI_PORT
 # The cache for one guest's translated code. QEMU's default under emulation is a gigabyte.
 _TB_CACHE = "<tcg><tb-cache unit='MiB'>32</tb-cache></tcg>"
 # From 2 MiB on, video memory takes a whole huge page of the host. A VM too small for a desktop gets less.

@@ -204,7 +204,7 @@ class Reliability(msgspec.Struct, frozen=True):
     """[reliability] of a VE file. A period of 0 turns its feature off.
 
     The VE gets a checkpoint every `checkpoint_every_s`, and the newest `checkpoints_kept` remain. A guest
-    that does not answer for three times `heartbeat_s` has failed.
+    is asked for a sign of life every `heartbeat_s`.
     """
 
     restart: Restart = Restart.NEVER
