@@ -56,7 +56,6 @@ def test_mini_guests(lab: GuestLab, mini: Path, start: str) -> None:
 def test_clones_get_routes_and_addresses_and_begin_their_workload_again(
     lab: GuestLab, mini: Path, network: str
 ) -> None:
-    """The mini guest's agent sets the identity, and with IPv6 the script that other guests get."""
     file = describe(lab, mini, 'count = 3\nworkload = "talk:w1"', 'start = "clone"', network)
     assert "failed" not in lab.luc("deploy", file)
     if "subnet6" in network:
@@ -83,8 +82,7 @@ def test_a_missing_agent_is_named_at_the_login_prompt(lab: GuestLab, mini: Path,
     disk, options = tmp_path / "bare.raw", 'console=ttyS0 rdinit=/bin/sh -- -c "echo w1 login:; read name"'
     run(["cp", "--sparse=always", str(mini), str(disk)])
     (tmp_path / "syslinux.cfg").write_text(f"DEFAULT vmlinuz initrd=initrd quiet {options}\n")
-    run(["mcopy", "-i", str(disk), f"{tmp_path}/syslinux.cfg", "::"])
-    run(["syslinux", "--install", str(disk)])
+    run(["mcopy", "-o", "-i", str(disk), f"{tmp_path}/syslinux.cfg", "::"])
     done = lab.attempt("deploy", "--watch", describe(lab, disk, "count = 2", 'start = "clone"'))
     print(said := done.stdout + done.stderr)
     assert said.count("has booted, and runs no qemu-guest-agent") == 1

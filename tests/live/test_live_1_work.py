@@ -89,16 +89,15 @@ def test_a_command_runs_in_all_guests(luc: LiveLuc) -> None:
 
 
 def test_an_overloaded_host_is_relieved_by_a_move_its_neighbours_agreed_on(luc: LiveLuc) -> None:
+    # Two such guests are too much for a host, and one fits on any.
+    workload, _ = calibrate(luc.client(), "live.c", 0.6 * luc.nodes()["h1"].cpu_capacity_pct, "tick")
+    luc.wait_calm()
     where = luc.where()
-    if list(where.values()).count(where["live.c"]) == 1:  # DVMS may have moved its neighbours away
-        ran = luc.luc("migrate", "c", where["live.a1"])
+    host = where.pop("live.c")
+    busy = ["live.c", min(where, key=lambda vm: where[vm] != host)]
+    if where[busy[1]] != host:
+        ran = luc.luc("migrate", busy[1], host)
         assert ran.returncode == 0, ran.stderr
-        luc.wait_calm()
-        where = luc.where()
-    busy = ["live.c", next(vm for vm in where if vm != "live.c" and where[vm] == where["live.c"])]
-    host = where["live.c"]
-    # Two are too much for a host, and one fits on any.
-    workload, _ = calibrate(luc.client(), busy[0], 0.6 * luc.nodes()[host].cpu_capacity_pct, "tick")
     began_s = time.time()
     luc.load(busy[1], workload)
     start = luc.news.wait("violation.start", host, since_s=began_s)

@@ -40,7 +40,7 @@ from lucos.resources.schedulers.strategies import SchedulerSettings
 
 Say = Callable[[str], None]
 
-_PROCESSES_PER_HOST = 4  # agent, disk service, libvirtd, a guest
+_PROCESSES_PER_HOST = 2  # its agent, and its guests
 
 QUICK_QUEUE = QueueSettings(
     PolicySettings(run_s_min=30.0, sleep_s_min=20.0, patience_s=15.0),
