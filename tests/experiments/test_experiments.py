@@ -303,16 +303,18 @@ def test_simulated_guests_rewrite_only_16_mib() -> None:
     assert "post_copy" in caught.value.hint
 
 
-@pytest.mark.parametrize(
-    ("workload", "size", "field"), [("cpu:40", 100, "overcommit or cpus"), ("idle", 600, "memory_mib")]
-)
-def test_a_full_host_names_the_setting_that_helps(workload: str, size: int, field: str) -> None:
-    text = MOVES.replace('"w"', f'"w"\nworkload = "{workload}"')
+def test_a_host_without_memory_names_the_setting_that_helps() -> None:
     with pytest.raises(OperationFailed, match="has no room") as caught:
-        Experiment(written(text), ONE | {"size": size}).run("out", simulated=True)
+        Experiment(written(MOVES), ONE | {"size": 600}).run("out", simulated=True)
     assert caught.value.hint.startswith(
-        f"raise {field} of [hosts]; changed settings need another folder (-o)"
+        "raise memory_mib of [hosts]; changed settings need another folder (-o)"
     )
+
+
+def test_a_host_without_cpu_takes_the_vms_that_move() -> None:
+    text = MOVES.replace('"w"', '"w"\nworkload = "cpu:40"')
+    (row,) = Experiment(written(text), ONE | {"size": 100}).run("out", simulated=True).rows()
+    assert row["move.traffic_mib"] > 0
 
 
 def test_the_fit_finds_known_terms_and_cannot_see_held_out_runs() -> None:

@@ -125,8 +125,8 @@ def _perform(run: Run, testbed: Testbed, index: SweepIndex[Run], say: Callable[[
 def _remedy(reason: str, testbed: Testbed) -> str:
     """The settings of the file that help against a failure; "" if none is known to."""
     full = re.search(r"has no room: \d+ of \d+ % CPU and (\d+) of (\d+) MiB", reason)
-    if full and testbed.described:
-        change = "raise " + ("memory_mib" if int(full[1]) > int(full[2]) else "overcommit or cpus")
+    if full and int(full[1]) > int(full[2]) and testbed.described:
+        change = "raise memory_mib"
     elif "dirtied too fast" in reason and testbed.simulated:
         change = (
             "simulated guests are not slowed down to let a migration end: set post_copy or raise link_mibps"
