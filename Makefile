@@ -3,7 +3,7 @@ SHELL := /bin/bash
 BIN := .venv/bin
 DEBIAN ?= 13
 
-.PHONY: help setup image demo deb test fuzz test-guests test-servers test-servers-debian test-servers-mixed test-kvm test-readme campaign campaign-servers lint docs explore bench-placement bench-sim bench-images clean
+.PHONY: help setup image demo deb check test fuzz test-guests test-servers test-servers-debian test-servers-mixed test-kvm test-readme campaign campaign-servers lint docs explore bench-placement bench-sim bench-images clean
 
 help:  ## this list
 	@sed -n 's/^\([a-z-]*\):.*## /  make \1\t/p' Makefile
@@ -17,6 +17,9 @@ image: setup  ## the mini guest image that demo and tests boot (as root); built 
 
 demo: image  ## the main job on a lab of real VMs, with a printed account and demo-report.json
 	@$(BIN)/luc demo --report demo-report.json
+
+check: lint  ## lint and the quick tests, for everyday work
+	@$(BIN)/pytest -q -n auto --maxprocesses 8 --dist worksteal @tests/quick.txt </dev/null
 
 test: image  ## every test this machine can run
 	@scripts/run-tests.sh

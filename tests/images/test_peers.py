@@ -51,7 +51,7 @@ def test_the_store_sends_each_chunk_about_once(site: Site) -> None:
 
 
 def test_one_chunk_wanted_by_all_at_once_is_read_once(site: Site) -> None:
-    site.start(12, settings=PeerSettings(uploads=1))
+    site.start(12, settings=PeerSettings(uploads=1, deadline_s=120.0))
     for copy in site.copies:  # everybody knows of everybody
         copy.fetch(0)
     with ThreadPoolExecutor(12) as threads:

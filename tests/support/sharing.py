@@ -80,7 +80,7 @@ class Site:
         self,
         hosts: int,
         odd: Mapping[str, Mapping[int, Handler]] | None = None,
-        settings: PeerSettings = PeerSettings(news_s=0.2),  # noqa: B008 - immutable
+        settings: PeerSettings = PeerSettings(deadline_s=120.0, news_s=0.2),  # noqa: B008 - immutable
         certificates: Certificates | None = None,
     ) -> None:
         """The distance of two hosts is that of their numbers, odd ones are nearest to all."""
