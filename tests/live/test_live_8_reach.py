@@ -24,7 +24,7 @@ def end(*_):
     global going
     going = False
 signal.signal(signal.SIGTERM, end)
-with socket.create_connection((sys.argv[1], int(sys.argv[2])), timeout=PATIENCE_S) as peer:
+with socket.create_connection((sys.argv[1], int(sys.argv[2])), timeout=300) as peer:
     lines, count, longest_s, heard_s = peer.makefile("rw"), 0, 0.0, time.monotonic()
     print("connected", flush=True)
     while going or count < 5:
