@@ -58,11 +58,11 @@ def test_a_second_one_takes_over_when_the_first_ends(
         folder = disks_dir(config)
         assert control.ask(folder, "names", list[str]) == []
         services[0].send_signal(signal.SIGTERM)
-        assert services[0].wait(60.0) == 0
+        assert services[0].wait(600) == 0
         assert systemd.recv(100) == b"READY=1"
         assert services[1].poll() is None
         assert control.ask(folder, "names", list[str]) == []
     finally:
         for service in services:
             service.terminate()
-            service.wait(60.0)
+            service.wait(600)

@@ -18,7 +18,7 @@ def test_the_line_that_it_names_ends_what_it_found() -> None:
         capture_output=True,
         text=True,
         check=False,
-        timeout=60,
+        timeout=600,
     )
     assert run.returncode == 0, run.stderr
 

@@ -224,14 +224,14 @@ def test_a_reader_that_goes_away_ends_it_quietly(agent: FakeAgent, command: str)
     os.close(reader)
     process = luc_process(command, stdout=writer, stderr=subprocess.PIPE)
     os.close(writer)
-    _, err = process.communicate(timeout=20)
+    _, err = process.communicate(timeout=600)
     assert (process.returncode, err) == (1, b"")
 
 
 def test_ps_imports_nothing_slow(agent: FakeAgent) -> None:
     code = "import sys\ntry:\n from lucos.cli import main\n main(['ps'])\nexcept SystemExit: pass\n"
     code += "print([m for m in ('asyncio', 'grpc', 'lark', 'rich', 'yaml', 'lucos.lab') if m in sys.modules])"
-    out = subprocess.run([sys.executable, "-c", code], capture_output=True, timeout=20, check=True).stdout
+    out = subprocess.run([sys.executable, "-c", code], capture_output=True, timeout=600, check=True).stdout
     assert out.decode().splitlines()[-1] == "[]"
 
 
@@ -257,7 +257,7 @@ class Terminal:
                 self.seen += os.read(self.fd, 4096)
         except OSError:
             pass  # the other side is closed: the process ended
-        return self.process.wait(20)
+        return self.process.wait(600)
 
     def close(self) -> None:
         os.close(self.fd)

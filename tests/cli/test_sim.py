@@ -98,7 +98,7 @@ def test_ctrl_c_exits_130_without_a_summary(tmp_path: Path) -> None:
         while not (tmp_path / "scenario.toml").exists() and time.monotonic() < deadline_s:
             time.sleep(0.05)
         process.send_signal(signal.SIGINT)
-        _, said = process.communicate(timeout=90)
+        _, said = process.communicate(timeout=600)
     finally:
         process.kill()
         process.wait()

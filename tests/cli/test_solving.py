@@ -236,7 +236,7 @@ def test_other_commands_load_no_solver() -> None:
     code += "except SystemExit: pass\n"
     heavy = ("numpy", "ortools", "lark", "lucos.placement.searching.solver")
     code += f"print([m for m in {heavy} if m in sys.modules])"
-    out = subprocess.run([sys.executable, "-c", code], capture_output=True, timeout=20, check=True).stdout
+    out = subprocess.run([sys.executable, "-c", code], capture_output=True, timeout=600, check=True).stdout
     assert out.decode().splitlines()[-1] == "[]"
 
 

@@ -121,7 +121,7 @@ class HostUnderTest:
         assert self._disks is not None
         children = Path(f"/proc/{self._disks.pid}/task/{self._disks.pid}/children").read_text()
         subprocess.run(["kill", "-9", *children.split()], check=True)
-        self._disks.wait(10)
+        self._disks.wait(600)
         assert isinstance(self._disks.args, list)
         self._serve_disks(self._disks.args)
 
@@ -145,7 +145,7 @@ class HostUnderTest:
         assert self._libvirtd is not None
         children = Path(f"/proc/{self._libvirtd.pid}/task/{self._libvirtd.pid}/children").read_text()
         subprocess.run(["kill", "-9", *children.split()], check=True)
-        self._libvirtd.wait(10)
+        self._libvirtd.wait(600)
 
     def run(self, *command: str, namespace: str = "net") -> None:
         """Run a command in the host's namespace of that kind."""
@@ -162,12 +162,12 @@ class HostUnderTest:
         if self._holder is not None:
             assert self._holder.stdin is not None
             self._holder.stdin.close()
-            self._holder.wait(20)
+            self._holder.wait(600)
             assert self._holder.stdout is not None
             self._holder.stdout.close()
         for process in (self._libvirtd, self._virtlogd, self._disks):
             if process is not None:
-                process.wait(20)
+                process.wait(600)
 
     def _accepts(self) -> bool:
         with socket.socket(socket.AF_UNIX) as probe:

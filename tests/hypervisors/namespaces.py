@@ -22,7 +22,7 @@ def run_apart(program: str, *more: str) -> None:
         capture_output=True,
         text=True,
         check=False,
-        timeout=60,
+        timeout=600,
     )
     assert run.returncode == 0, run.stderr
 

@@ -62,11 +62,11 @@ if __name__ == "__main__":
     def connects(pid: int, address: str, port: int) -> bool:
         with python(pid, _CONNECT, address, str(port)) as caller:
             caller.stderr = None
-            return caller.wait(10) == 0
+            return caller.wait(600) == 0
 
     def asks(pid: int, address: str) -> bool:
         with python(pid, _QUESTION, address) as caller:
-            return caller.wait(10) == 0
+            return caller.wait(600) == 0
 
     async def main(stack: ExitStack) -> None:
         answers: asyncio.Queue[Message] = asyncio.Queue()

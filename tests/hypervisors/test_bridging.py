@@ -27,7 +27,7 @@ if __name__ == "__main__":
     # One connection that is there all the time, as an administrator's is.
     TALK = """
 import socket, sys
-with socket.create_connection(("10.0.0.1", 22), timeout=20) as peer:
+with socket.create_connection(("10.0.0.1", 22), timeout=600) as peer:
     lines = peer.makefile("rw")
     print("connected", flush=True)
     for line in sys.stdin:

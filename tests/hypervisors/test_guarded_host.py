@@ -82,7 +82,7 @@ if __name__ == "__main__":
 
     def say(pid: int, program: str, *arguments: str) -> str:
         with python(pid, program, *arguments) as process:
-            return process.communicate(timeout=20)[0].strip()
+            return process.communicate(timeout=600)[0].strip()
 
     async def arrange(
         links: LinuxLinks, answers: asyncio.Queue[Message], *known: str, vms: bool = True

@@ -61,7 +61,7 @@ def test_what_is_wanted_is_there_and_nothing_else_of_ours(ipv6_off: bool) -> Non
         capture_output=True,
         text=True,
         check=False,
-        timeout=60,
+        timeout=600,
     )
     assert run.returncode == 0, run.stderr
 

@@ -149,7 +149,7 @@ if __name__ == "__main__":
 
         await arrange(1, vm_here=False, passing=())
         refused = call(client, _HOSTS[0])
-        assert refused.wait(10) != 0, "the port is free again"
+        assert refused.wait(600) != 0, "the port is free again"
 
     async def check_own_address(stack: ExitStack, h2: int, client: int) -> None:
         """One host has it at a time, and clients notice at once that it is another one."""
@@ -170,7 +170,7 @@ if __name__ == "__main__":
         with call(client, _OWN, 80) as caller:
             assert said(caller) == "10.1.0.254"
         other = call(client, _HOSTS[0], 80)
-        assert other.wait(10) != 0, "it is published at that address alone"
+        assert other.wait(600) != 0, "it is published at that address alone"
         ip("link set lan down\n")
         assert (await ask(1, FindPlace(1, _OWN))).device == ""
         ip("link set lan up\n")

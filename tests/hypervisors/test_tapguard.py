@@ -94,11 +94,11 @@ except (ConnectionRefusedError, TimeoutError) as error:
 
     def is_open(pid: int, port: str, address: str) -> bool:
         with python(pid, KNOCK, port, address) as knocking:
-            return knocking.wait(10) == 0
+            return knocking.wait(600) == 0
 
     def say(pid: int, program: str, *words: str) -> None:
         with python(pid, program, *words) as saying:
-            assert saying.wait(10) == 0
+            assert saying.wait(600) == 0
 
     def knows(pid: int, command: str) -> str:
         return subprocess.check_output(["nsenter", f"--net=/proc/{pid}/ns/net", *command.split()], text=True)

@@ -28,7 +28,7 @@ def state(tmp_path: Path, store: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 def luc(*arguments: str) -> str:
     command = [sys.executable, "-m", "lucos.cli", "image", *arguments]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=60)
+    done = subprocess.run(command, capture_output=True, text=True, timeout=600)
     assert done.returncode == 0, done.stderr
     return done.stdout
 

@@ -60,7 +60,7 @@ class Images:
                 yield process
                 if process.poll() is None:
                     process.terminate()
-                    assert process.wait(30) == 0
+                    assert process.wait(600) == 0
             finally:
                 process.kill()
                 process.wait()

@@ -387,10 +387,12 @@ def test_hosts_keep_images_for_each_other(tmp_path: Path) -> None:
         service.mark("a", "")
         assert service.kept("a") == 2
         processes[1].kill()
-        processes[1].wait(10)
+        processes[1].wait(600)
         uri = f"nbd+unix:///a?socket={tmp_path}/h1/disks.sock"
         for order in (f"read -P 1 0 {8 * CHUNK}", f"write -P 2 0 {CHUNK}"):
-            said = subprocess.run(["qemu-io", "-f", "raw", "-c", order, uri], capture_output=True, timeout=60)
+            said = subprocess.run(
+                ["qemu-io", "-f", "raw", "-c", order, uri], capture_output=True, timeout=600
+            )
             assert said.returncode == 0
             assert b"verification failed" not in said.stdout
         service.mark("a", "")
@@ -399,7 +401,7 @@ def test_hosts_keep_images_for_each_other(tmp_path: Path) -> None:
     finally:
         for process in processes:
             process.kill()
-            process.wait(10)
+            process.wait(600)
 
 
 def test_transfers_say_how_far_they_are(

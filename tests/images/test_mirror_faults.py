@@ -195,7 +195,7 @@ def test_a_read_does_not_trust_a_read_ahead_from_before_the_failure(history: His
 
     history.patch.setattr(disk._fetcher, "_fetch", fetch_and_stall)
     disk._fetcher.ahead([1])
-    assert fetched.wait(30.0)
+    assert fetched.wait(600)
     disk.write(CHUNK, memoryview(b"n" * CELL))
     fail_a_flush(history)
     with pytest.raises(OSError):

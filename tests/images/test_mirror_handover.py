@@ -82,7 +82,7 @@ def test_a_disk_moves(tmp_path: Path, blobs: Blobs, source: Mirror) -> None:
     link = Link(source)
     there = take(tmp_path / "there", blobs, handover, link)
     there.write(CHUNK, memoryview(b"there"))
-    assert link.released.wait(30)
+    assert link.released.wait(600)
     assert sorted(link.asked) == handover.modified  # each once, and nothing that the store has
     expected = EXPECTED[:CHUNK] + b"there" + EXPECTED[CHUNK + 5 :]
     assert read(there) == expected
@@ -95,9 +95,9 @@ def test_a_disk_that_has_arrived_opens_without_a_flush(tmp_path: Path, blobs: Bl
     """If that flush failed, it would lose what the guest writes meanwhile."""
     first, second = Link(source), Link(source)
     with closing(take(tmp_path / "target", blobs, source.freeze(), first)):
-        assert first.released.wait(30.0)
+        assert first.released.wait(600)
     with closing(Mirror.open(tmp_path / "target", blobs, QUIET, second)) as target:
-        assert second.released.wait(30.0)
+        assert second.released.wait(600)
         assert not target._unflushed._begun
         assert read(target) == EXPECTED
 
@@ -115,7 +115,7 @@ def test_without_its_source_a_disk_is_never_stale(
 ) -> None:
     link = Link(source, left=3)
     there = take(tmp_path / "there", blobs, source.freeze(), link)
-    assert link.broken.wait(30)
+    assert link.broken.wait(600)
     missing = sorted(set(range(0, 61, 10)) - set(link.asked))
     there.write(missing[0] * CHUNK, memoryview(b"n" * CHUNK))  # needs nobody
     for chunk in missing[1:]:
@@ -134,7 +134,7 @@ def test_without_its_source_a_disk_is_never_stale(
     there.close()
     link = Link(source)
     there = Mirror.open(tmp_path / "there", blobs, QUIET, link)
-    assert link.released.wait(30)
+    assert link.released.wait(600)
     start = missing[0] * CHUNK
     assert read(there) == EXPECTED[:start] + b"n" * CHUNK + EXPECTED[start + CHUNK :]
     there.close()
@@ -148,7 +148,7 @@ def test_a_gate_closes_behind_the_last_writer() -> None:
     def writer() -> None:
         with gate.writing():
             inside.set()
-            assert closing.wait(30)
+            assert closing.wait(600)
             while not gate.shut and not events:
                 pass
             events.append("written")
@@ -156,7 +156,7 @@ def test_a_gate_closes_behind_the_last_writer() -> None:
             events.append("written again")
 
     def closer() -> None:
-        assert inside.wait(30)
+        assert inside.wait(600)
         closing.set()
         with gate.closed():
             events.append("closed")

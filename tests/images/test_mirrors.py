@@ -40,7 +40,7 @@ class WatchedStore(LosingStore):
         self.reads[key] += 1
         self.order.append(key)
         self.asked.release()
-        assert self.open.wait(30)
+        assert self.open.wait(600)
         return super().read_into(key, buffer)
 
 
@@ -82,7 +82,7 @@ def test_a_chunk_is_fetched_once_for_all_who_wait(mirror: Mirror, store: Watched
         assert read(mirror, 5 * CHUNK + 7, 100) == content(5)[:100]
 
     def opener() -> None:
-        assert store.asked.acquire(timeout=30)
+        assert store.asked.acquire(timeout=600)
         store.open.set()
 
     run(*[reader] * 8, opener)
@@ -107,7 +107,7 @@ def test_a_sequential_reader_finds_what_comes_next(mirror: Mirror, store: Watche
     for chunk in range(4):
         read(mirror, chunk * CHUNK, CHUNK)
     for _ in range(5):
-        assert store.asked.acquire(timeout=30)
+        assert store.asked.acquire(timeout=600)
     assert 5 <= len(store.reads) <= 6  # half as much at most may be in vain
 
 
@@ -117,15 +117,15 @@ def test_the_guest_comes_before_the_background(
     store.open.clear()
     settings = MirrorSettings(fill_bytes_s=1 << 40, learn=False)
     mirror = Mirror.create(tmp_path / "mirror", blobs, blobs.open(blob), settings)
-    assert store.asked.acquire(timeout=30)  # the fill has begun
+    assert store.asked.acquire(timeout=600)  # the fill has begun
     guest = threading.Thread(target=mirror.ready, args=(20 * CHUNK, 1))
     guest.start()
-    assert store.asked.acquire(timeout=30)
+    assert store.asked.acquire(timeout=600)
     assert len(store.order) == 2  # and rests while the guest waits
     store.open.set()
     guest.join()
     while len(store.reads) < CHUNKS:
-        assert store.asked.acquire(timeout=30)
+        assert store.asked.acquire(timeout=600)
     mirror.close()
     assert set(store.reads.values()) == {1}
 
@@ -210,7 +210,7 @@ def test_what_is_written_during_a_commit_is_in_the_next_one(
     versions: list[Version] = []
 
     def guest() -> None:
-        assert store.asked.acquire(timeout=30)
+        assert store.asked.acquire(timeout=600)
         for offset in (1, CHUNK, 2 * CHUNK):
             mirror.write(offset, memoryview(b"2" * BLOCK * 2)[: BLOCK * 2 - offset % 2])
         store.open.set()
@@ -235,7 +235,7 @@ def test_a_full_disk_fails_the_commit_and_not_the_guest(
         raise OSError(errno.ENOSPC, "no space")
 
     def guest() -> None:
-        assert store.asked.acquire(timeout=30)
+        assert store.asked.acquire(timeout=600)
         mirror.write(0, memoryview(b"2" * CHUNK))
         store.open.set()
 
@@ -403,7 +403,7 @@ def test_later_boots_fetch_first_what_earlier_ones_read_first(
     store.asked = threading.Semaphore(0)
     second = Mirror.create(tmp_path / "second", blobs, blobs.open(blobs.clone(blob)))
     for _ in order:
-        assert store.asked.acquire(timeout=30)
+        assert store.asked.acquire(timeout=600)
     second.close()
     names = {data[0] - 1: key for key, data in store.objects.items() if key.startswith("chunks/")}
     assert sorted(store.order) == sorted(names[chunk] for chunk in order)

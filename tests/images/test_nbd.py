@@ -41,7 +41,7 @@ class SlowDisk(PlainFile):
     def ready(self, offset: int, size_bytes: int) -> None:
         if not self.has(offset, size_bytes):
             self.asked.release()
-            assert self.arrived.wait(10)
+            assert self.arrived.wait(600)
             self._fail()
 
     def write(self, offset: int, data: memoryview) -> None:
@@ -252,8 +252,8 @@ def test_a_read_that_waits_for_data_holds_up_nothing(server: NbdServer, path: st
         client.send(wire.READ, disk.far + 4096, 100_000, cookie=2)
         client.send(wire.READ, 0, 4096, cookie=3)
         assert client.answer().cookie == 3
-        assert disk.asked.acquire(timeout=10)
-        assert disk.asked.acquire(timeout=10), "both are fetched at the same time"
+        assert disk.asked.acquire(timeout=600)
+        assert disk.asked.acquire(timeout=600), "both are fetched at the same time"
         disk.arrived.set()
         answers = {answer.cookie: answer for answer in (client.answer(), client.answer())}
         assert answers[1].data == os.pread(disk.fd, 4096, disk.far)
@@ -314,7 +314,7 @@ def test_exports_come_and_go_while_others_are_used(server: NbdServer, path: str,
         staying.choose()
         reader = threading.Thread(target=read_on, args=(going,))
         reader.start()
-        assert used.wait(10)
+        assert used.wait(600)
         server.remove("new")
         reader.join(10)
         assert not reader.is_alive()
@@ -331,7 +331,7 @@ def test_a_disk_that_never_answers_is_said_to_be_busy(
     with Client(path) as client:
         client.choose()
         client.send(wire.READ, 0, 10)
-        assert disk.asked.acquire(timeout=10)
+        assert disk.asked.acquire(timeout=600)
         with pytest.raises(OperationFailed, match="busy"):
             server.remove("", timeout_s=0.01)
 

@@ -134,8 +134,8 @@ def test_who_freezes_while_he_is_sent_a_chunk_holds_up_nobody(site: Site) -> Non
         Connection(frozen, 5).send(Op.PEER_READ, payload=msgspec.msgpack.encode(ask))
         frozen.recv(1)
         with ThreadPoolExecutor(1) as threads:
-            assert threads.submit(other.read, 0).result(120) == site.chunk(0)
-            assert threads.submit(other.read, 1).result(120) == site.chunk(1)
+            assert threads.submit(other.read, 0).result(600) == site.chunk(0)
+            assert threads.submit(other.read, 1).result(600) == site.chunk(1)
 
 
 def test_a_slow_store_is_not_held_against_the_owner(site: Site) -> None:

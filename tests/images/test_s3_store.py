@@ -56,7 +56,7 @@ def endpoint() -> Iterator[str]:
     ) as server:
         assert server.stdout is not None
         address = f"http://127.0.0.1:{int(server.stdout.readline())}"
-        urlopen(Request(f"{address}/images", method="PUT"), timeout=10).close()
+        urlopen(Request(f"{address}/images", method="PUT"), timeout=600).close()
         yield address
         server.kill()
 

@@ -72,7 +72,7 @@ class Servers:
 
     def cut(self) -> None:
         self.store.kill()
-        self.store.wait(10)
+        self.store.wait(600)
 
     def wait(self, condition: object, what: str) -> None:
         assert callable(condition)

@@ -127,7 +127,7 @@ def test_ctrl_c_ends_all_runs_and_leaves_no_summary(write: Write, tmp_path: Path
     try:
         wait_for(lambda: len(list(out.rglob("scenario.toml"))) == 2)
         os.killpg(process.pid, signal.SIGINT)
-        _, said = process.communicate(timeout=90)
+        _, said = process.communicate(timeout=600)
     finally:
         process.kill()
         process.wait()

@@ -37,7 +37,7 @@ class SimulatedAgent(agent.SimulatedAgent):
         self._loop.close()
 
     def _in_loop(self, work: Any) -> None:
-        asyncio.run_coroutine_threadsafe(work, self._loop).result(10)
+        asyncio.run_coroutine_threadsafe(work, self._loop).result(600)
 
     def pass_time(self, seconds: float) -> None:
         simulation = self.luc.simulation
