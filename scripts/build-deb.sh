@@ -52,8 +52,8 @@ chmod 755 "$opt/bin/luc"
 ln -s /opt/luc/bin/luc "$root/usr/bin/luc"
 
 install -Dm644 -t "$root/usr/lib/systemd/system" packaging/*.service
-for target in reboot poweroff; do
-    install -Dm644 -t "$root/usr/lib/systemd/system/$target.target.d" src/lucos/agent/units/luc-guests.conf
+for way in reboot poweroff; do
+    install -Dm644 -t "$root/usr/lib/systemd/system/$way.target.d" src/lucos/agent/units/luc-guests.conf
 done
 if [ -d packaging/apparmor ]; then
     install -Dm644 -t "$root/etc/apparmor.d/abstractions/libvirt-qemu.d" packaging/apparmor/*
