@@ -61,7 +61,8 @@ def test_clones_get_routes_and_addresses_and_begin_their_workload_again(
     if "subnet6" in network:
         lab.luc("exec", lab.ve, "for n in 2 3 4; do ping -c 1 -W 5 fd00:1::$n || exit; done")
     before_s = time.time()
-    assert int(lab.luc("exec", "w3", "date +%s")) > before_s - 3
+    behind_s = before_s - int(lab.luc("exec", "w3", "date +%s"))
+    assert behind_s < 2 + (time.time() - before_s)  # the order that set the clock took a while, too
     check_all_differ(lab, f"{IDENTITY}; ip -o address show eth0 | grep global | tail -1", 3)
     if "uplink" in network:
         lab.luc("exec", lab.ve, "ip route | grep default")
