@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import selectors
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable
 from math import inf
 from types import SimpleNamespace
 from typing import Any
@@ -15,27 +14,10 @@ from lucos.errors import OperationFailed
 from lucos.hypervisors.pace import STANDSTILL_S, Headway, Step
 from lucos.hypervisors.progress import Gauges
 from lucos.model import VmSpec
+from support.virtual_time import in_virtual_time
 
 MEMORY_MIB, RATE_MIBPS = 512 * 1024, 200
 VM = VmSpec("shop.db", "shop", "debian", memory_mib=MEMORY_MIB)
-
-
-class Clock(selectors.SelectSelector):
-    """Jumps where a real loop would sleep."""
-
-    now_s = 0.0
-
-    def select(self, timeout: float | None = None) -> list[Any]:
-        self.now_s += timeout or 0.0
-        return []
-
-
-def in_virtual_time(work: Coroutine[Any, Any, Any]) -> tuple[Any, float]:
-    clock = Clock()
-    loop: Any = asyncio.SelectorEventLoop(clock)
-    loop.time = lambda: clock.now_s
-    with asyncio.Runner(loop_factory=lambda: loop) as runner:
-        return runner.run(work), clock.now_s
 
 
 async def suspend(stalls_s: float, told: list[str], *, aborts: bool = True) -> tuple[str, bool]:

@@ -8,7 +8,6 @@ from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, field
-from math import inf
 from typing import TypeVar
 
 from lucos.errors import InputError, LucError, OperationFailed, Refused, UnknownObject, Unreachable
@@ -21,7 +20,7 @@ from lucos.model import Kill, Shutdown, VmSpec
 
 T = TypeVar("T")
 
-_ENDS = ("stopped", "crashed", "left", "suspended", "migration-failed", "rebooted")
+_ENDS = ("stopped", "crashed", "left", "suspended", "migration-failed")
 
 _THREADS = 256
 # How long the upload of an ended VM's disks may stand still before nobody waits for it any more.
@@ -29,18 +28,21 @@ _KEEPING_S = 60.0
 _WAIT_S = 1.0
 _SECOND_RESET_S = 3.0
 _GUEST_S = 5.0  # for a guest to accept `poweroff`, before its ACPI button is pressed
-# A guest misses its button until a program listens to it. So one that started less than BOOT_S ago gets a
-# press every PRESS_S. A system that shuts down ignores further presses.
-BOOT_S, PRESS_S = 600.0, 10.0
+# A guest misses its button until a program listens to it. A system that shuts down ignores further presses.
+PRESS_S = 10.0
 _NOT_STORED = "its disk is not in the store yet; its host goes on trying"
 
 
 @dataclass
 class _Wait:
-    """The wait for a guest to shut down, and what happens `then`, at `until_s`."""
+    """The wait for a guest to shut down, and what happens `then`, at `until_s`.
+
+    Only the wait for a `reboot` ends at a reset. An update may restart a guest that was asked to switch off.
+    """
 
     until_s: float
     then: str
+    reboot: bool = False
     over: asyncio.Event = field(default_factory=asyncio.Event)
     cut: bool = False
 
@@ -48,7 +50,8 @@ class _Wait:
 class Endings:
     """Ends and reboots the VMs of one host.
 
-    `ask` sends a command to a guest. `trouble` says why a guest has not come up, if that is known.
+    `ask` sends a command to a guest. `trouble` says why a guest seems stuck. Its user may have repaired it
+    since, so that shortens no wait.
     """
 
     def __init__(
@@ -65,14 +68,13 @@ class Endings:
         self._threads = ThreadPoolExecutor(_THREADS, "hypervisor-ending")
         self._waiting: dict[str, _Wait] = {}
         self._storing: dict[str, Step] = {}
-        self._started_s: dict[str, float] = {}
         self._resetting: set[str] = set()
         self._closing = False
 
     def is_second_reset(self, vm: str) -> bool:
         """Call it for each reset. SeaBIOS resets the machine once more, which is not another reboot."""
-        asked = vm in self._waiting and not self._waiting[vm].over.is_set()
-        if vm in self._resetting and not asked:
+        wait = self._waiting.get(vm)
+        if vm in self._resetting and not (wait and wait.reboot and not wait.over.is_set()):
             return True
         self._resetting.add(vm)
         asyncio.get_running_loop().call_later(_SECOND_RESET_S, self._resetting.discard, vm)
@@ -80,17 +82,17 @@ class Endings:
 
     def changed(self, vm: str, change: str) -> None:
         """Wake the caller that waits for this VM to end or reboot. `change` is from `DomainChanged`."""
-        if change in _ENDS:
-            self._started_s.pop(vm, None)
-            if vm in self._waiting:
-                self._waiting[vm].over.set()
-        if change in ("started", "rebooted"):
-            self._started_s[vm] = time.monotonic()
+        if (wait := self._waiting.get(vm)) and (change in _ENDS or (change == "rebooted" and wait.reboot)):
+            wait.over.set()
 
     def step(self, vm: str) -> Step | None:
         """How far the end or the reboot of the VM is."""
         if wait := self._waiting.get(vm):
-            return shutting_down(wait.until_s - time.monotonic(), wait.then)
+            step = shutting_down(wait.until_s - _now_s(), wait.then)
+            if trouble := self._trouble(vm):
+                way_out = f"luc {'reset' if wait.reboot else 'kill'} {vm}"
+                return Step(f"{step.name}; it seems stuck ({trouble}), and {way_out} does not wait")
+            return step
         return self._storing.get(vm)
 
     def cut(self, vm: str) -> None:
@@ -144,10 +146,8 @@ class Endings:
                 domain.reboot(libvirt().VIR_DOMAIN_REBOOT_ACPI_POWER_BTN)
 
         timeout_s = (await self._call(vm, lambda d: d.spec_of(vm))).shutdown_timeout_s
-        hint = f"luc reset {vm} restarts it without a shutdown"
-        if not hard and (trouble := self._trouble(vm)):
-            raise OperationFailed(f"{vm} cannot shut down, as it has not come up: {trouble}", hint=hint)
-        if not await self._press(vm, press, _Wait(time.monotonic() + timeout_s, "giving up"), once=hard):
+        if not await self._press(vm, press, _Wait(_now_s() + timeout_s, "giving up", reboot=True), once=hard):
+            hint = f"luc reset {vm} restarts it without a shutdown"
             raise OperationFailed(f"{vm} has not shut down within {timeout_s:g} s", hint=hint)
         await self._call(vm, lambda d: d.state(vm))  # it may have ended instead
 
@@ -161,11 +161,9 @@ class Endings:
         Only a user cuts the power of an adopted VM, as its disks have no other copy.
         """
         vm = spec.id
-        wait = _Wait(time.monotonic() + timeout_s, "giving up" if spec.adopted else "its power is cut")
+        wait = _Wait(_now_s() + timeout_s, "giving up" if spec.adopted else "its power is cut")
         with suppress(UnknownObject):  # it ended at the last moment
-            if trouble := self._trouble(vm):
-                note = f"its power was cut, as it had not come up: {trouble}"
-            elif await self._press(vm, lambda d: d.press_power_button(vm), wait, poweroff=True):
+            if await self._press(vm, lambda d: d.press_power_button(vm), wait, poweroff=True):
                 if not wait.cut:
                     return ""
                 note = power_cut(None)
@@ -189,15 +187,15 @@ class Endings:
     ) -> bool:
         """Press a button, and return whether the wait was over in time. `poweroff` asks the guest instead."""
         wait = self._waiting.setdefault(vm, wait)  # a reset joins the reboot that it ends
-        young_until_s = self._started_s.get(vm, -inf) + BOOT_S
         try:
             if not (poweroff and await self._accepts_poweroff(vm)):
                 await self._call(vm, press)
-            while (left_s := wait.until_s - time.monotonic()) > 0:
+            while (left_s := wait.until_s - _now_s()) > 0:
                 with suppress(TimeoutError):
                     return await asyncio.wait_for(wait.over.wait(), min(left_s, PRESS_S))
-                if not once and left_s > PRESS_S and time.monotonic() < young_until_s:
-                    with suppress(LucError):  # the first press may do
+                if not once and left_s > PRESS_S:
+                    # An earlier press may do. `UnknownObject` passes: the event of its end may be lost.
+                    with suppress(OperationFailed, Refused, Unreachable):
                         await self._call(vm, press)
             return wait.over.is_set()
         finally:
@@ -209,3 +207,7 @@ class Endings:
         except (Unreachable, InputError):
             return False
         return True
+
+
+def _now_s() -> float:
+    return asyncio.get_running_loop().time()
