@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from math import inf
 from random import Random
 from typing import Any
 
@@ -10,11 +11,11 @@ import pytest
 from ve_stories import Story
 
 from lucos.actors import Actor, Calls, Message, World, perform
-from lucos.environments.checkpointing import STILL_S
+from lucos.environments.checkpointing import READY_S, STILL_S
 from lucos.environments.checkpoints import PREFIX, newest
-from lucos.environments.messages import ENVIRONMENTS, CheckpointVe, Managed
+from lucos.environments.messages import ENVIRONMENTS, CheckpointVe, Evacuate, Managed
 from lucos.model import Constraint, VeCheckpoint, VirtualEnvironment, VmState, from_json
-from lucos.resources.orders import SILENCE_S
+from lucos.resources.orders import FLUSH_MAX_S, SILENCE_S
 
 VMS = ("web", "db", "cart")
 
@@ -93,6 +94,45 @@ def test_the_leader_may_die_while_all_stand_still(story: Story) -> None:
     assert set(states(story).values()) == {VmState.RUNNING}
     assert on_record(story) == []
     assert not checkpoint(story, at="h2").error
+
+
+def test_the_leader_may_die_while_guests_freeze(story: Story) -> None:
+    story.started("shop", *VMS, rules=(Constraint("ban", tuple(f"shop.{vm}" for vm in VMS), ("h1",)),))
+    story.luc.fleet.long.flushes_s["shop.db"] = 60.0
+    begin(story, at="h1")
+    story.pass_time(30.0)
+    (web,) = (host.domains["shop.web"] for host in story.luc.fleet.hosts if "shop.web" in host.domains)
+    assert web.busy
+    story.luc.fleet.crash_host("h1")
+    story.pass_time(READY_S + 0.1)
+    assert not web.busy
+
+
+def test_all_wait_for_a_vm_that_is_slow_to_flush(story: Story) -> None:
+    story.started("shop", *VMS)
+    story.luc.fleet.long.flushes_s["shop.db"] = 120.0
+    assert not checkpoint(story).error
+    check_whole(story)
+    assert not held(story)
+
+
+def test_a_flush_that_never_ends_does_not_hold_the_others_for_good(story: Story) -> None:
+    story.started("shop", *VMS)
+    story.luc.fleet.long.flushes_s["shop.db"] = inf
+    assert f"shop.db: its disks have not taken its writes within {FLUSH_MAX_S:g} s" in checkpoint(story).error
+    story.pass_time(0.1)
+    assert not any(domain.busy for host in story.luc.fleet.hosts for domain in host.domains.values())
+
+
+def test_a_host_that_shuts_down_saves_a_vm_that_waits_for_others(story: Story) -> None:
+    rules = Constraint("fence", ("shop.web",), ("h2",)), Constraint("fence", ("shop.db",), ("h3",))
+    story.started("shop", "web", "db", rules=rules)
+    story.luc.fleet.long.flushes_s["shop.db"] = 60.0
+    call = begin(story, at="h1")
+    story.pass_time(10.0)
+    (saved,) = story.wait(story.client.tell("h2", ENVIRONMENTS, Evacuate)).outcomes
+    assert (saved.ok, saved.error) == (True, "")
+    assert "h2 shuts down" in story.wait(call).error
 
 
 def test_when_a_host_dies_the_others_go_on_at_once(story: Story) -> None:

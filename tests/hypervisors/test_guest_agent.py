@@ -7,16 +7,18 @@ import json
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import libvirt
 import pytest
 
 from lucos.actors.ports import Checkpoint, Hold
+from lucos.errors import OperationFailed
 from lucos.hypervisors import freezes
-from lucos.hypervisors.checkpoints import Checkpoints
-from lucos.hypervisors.guest_agent import GuestAgents
+from lucos.hypervisors.checkpoints import MARK, Checkpoints
+from lucos.hypervisors.guest_agent import GuestAgents, NoAgent
 from lucos.model import VmSpec, VmState
+from support.virtual_time import in_virtual_time
 
 VM = "ve.a"
 LATE = {"libvirt 9": libvirt.VIR_ERR_AGENT_UNRESPONSIVE, "libvirt 11": 112}
@@ -162,3 +164,79 @@ def test_the_next_agent_thaws_what_one_that_died_has_frozen(guest: Guest, play: 
         await until(lambda: not guest.frozen)
 
     play(story)
+
+
+# --- pauses ----------------------------------------------------------------------------------------------
+
+
+class Paused:
+    """A host whose VM has no agent and two disks. Its pause lasts `flush_s`."""
+
+    def __init__(self, folder: Path, flush_s: float = 0.0) -> None:
+        self.flush_s, self.state, self.copying = flush_s, VmState.RUNNING, False
+        self.domains = Mock(state=lambda _: self.state, pause=self.pause, unpause=self.unpause)
+        self.domains.saved_memory.return_value = None
+        self.domains.abort.side_effect = lambda _: setattr(self, "copying", False)
+        agents = Mock(ask=AsyncMock(side_effect=NoAgent("")))
+        self.checkpoints = Checkpoints(folder, self.call, Mock(), Mock(), agents)
+
+    async def call(self, _vm: str, work: Callable[[Any], Any], _pool: Any = None) -> Any:
+        before, result = self.state, work(self.domains)
+        await asyncio.sleep(self.flush_s if (before, self.state) == (VmState.RUNNING, VmState.PAUSED) else 0)
+        return result
+
+    def pause(self, _vm: str) -> None:
+        self.state = VmState.PAUSED
+
+    def unpause(self, _vm: str) -> None:
+        if self.copying:
+            raise OperationFailed("Timed out during operation: cannot acquire state change lock")
+        self.state = VmState.RUNNING
+
+
+@pytest.fixture
+def two_disks(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("lucos.hypervisors.checkpoints.names_of", lambda *_: dict.fromkeys("ab", (VM, "")))
+
+
+@pytest.mark.usefixtures("two_disks")
+def test_a_single_vm_may_be_slow_to_pause(tmp_path: Path) -> None:
+    host = Paused(tmp_path, flush_s=200.0)
+    assert in_virtual_time(host.checkpoints.take(Checkpoint(1, VM)))[0].images
+    assert host.state is VmState.RUNNING
+
+
+def test_a_hold_lasts_while_it_is_renewed(tmp_path: Path) -> None:
+    async def story() -> None:
+        host = Paused(tmp_path)
+        await host.checkpoints.take(Hold(1, VM, 7, 5.0, still=True))
+        for number, state in ((7, VmState.PAUSED), (7, VmState.PAUSED), (8, VmState.RUNNING)):
+            host.checkpoints.renew(VM, number)
+            await asyncio.sleep(4.0)
+            assert host.state is state
+
+    in_virtual_time(story())
+
+
+@pytest.mark.usefixtures("two_disks")
+def test_a_checkpoint_says_that_its_freeze_has_lapsed(tmp_path: Path) -> None:
+    async def story() -> str:
+        checkpoints = Paused(tmp_path).checkpoints
+        await checkpoints.take(Hold(1, VM, 7, 15.0))
+        await asyncio.sleep(20.0)
+        await checkpoints.take(Hold(2, VM, 7, 5.0, still=True))
+        return (await checkpoints.take(Checkpoint(3, VM, hold=7))).note
+
+    assert in_virtual_time(story())[0] == "not frozen: it was released while it waited for the other VMs"
+
+
+def test_the_next_agent_resumes_a_vm_whose_memory_is_still_being_copied(tmp_path: Path) -> None:
+    async def story() -> VmState:
+        host = Paused(tmp_path)
+        host.state, host.copying = VmState.PAUSED, True
+        (tmp_path / f"{VM}{MARK}").touch()
+        host.checkpoints.start()
+        await asyncio.sleep(60.0)
+        return host.state
+
+    assert in_virtual_time(story())[0] is VmState.RUNNING

@@ -222,7 +222,8 @@ class Hold(Message, frozen=True, tag="HoldVm"):
 
     The guest flushes its writes; with `still` it is paused. The sender chooses the number `hold`. A
     `Checkpoint` or `LetGo` with that number releases the VM. As the sender may fail, the VM is also released
-    after `for_s`, and when the port restarts. Without `freeze` the guest is not asked to flush.
+    after `for_s` without a `RenewHold`, and when the port restarts. Without `freeze` the guest is not asked
+    to flush.
     """
 
     call_id: int
@@ -231,6 +232,13 @@ class Hold(Message, frozen=True, tag="HoldVm"):
     for_s: float
     still: bool = False
     freeze: bool = True
+
+
+class RenewHold(Message, frozen=True):
+    """Begin the `for_s` of a VM's hold anew, if it is held under that number. Earlier releases ignore it."""
+
+    vm: str
+    hold: int
 
 
 class LetGo(Message, frozen=True, tag="LetVmGo"):

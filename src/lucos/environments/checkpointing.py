@@ -1,19 +1,20 @@
 """Takes a checkpoint of a whole VE: pauses all its VMs together, stores their disks, and releases them.
 
-Each host releases its VMs after a timeout, since the coordinator may die. A checkpoint is valid once it is in
-the registry, which happens after all hosts have stored their parts.
+Each host releases its VMs unless the coordinator, which may die, keeps renewing their holds. A checkpoint is
+valid once it is in the registry, which happens after all hosts have stored their parts.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from functools import partial
+from typing import TypeVar
 
 from msgspec.structs import replace
 
-from lucos.actors import Message, address
-from lucos.actors.ports import FREEZE_S, Checkpoint, Hold, LetGo
+from lucos.actors import Message, address, perform
+from lucos.actors.ports import Checkpoint, Hold, LetGo, RenewHold
 from lucos.environments.checkpoints import choose, forget, next_number, read, surplus, write
 from lucos.environments.luc import Luc, check_answers
 from lucos.environments.machines import with_machines
@@ -25,10 +26,13 @@ from lucos.plain import counted
 from lucos.resources.messages import HOST, Executed
 from lucos.resources.orders import SILENCE_S
 
-# Time for all disks to be prepared.
+# How long guests stay frozen without word from the coordinator, and how long it waits for word from a host.
 READY_S = 15.0
-# Time for all VMs to pause, and for their disks to be marked.
+# How long VMs stay paused without word from the coordinator.
 STILL_S = 5.0
+RENEW_S = 1.0
+
+T = TypeVar("T")
 
 
 async def make_checkpoint(luc: Luc, request: CheckpointVe) -> tuple[Outcome, ...]:
@@ -71,9 +75,12 @@ async def _keep(
         check_answers(answers, where, "{vm}: {why}; no checkpoint was made", "try again")
         return {vm: answer for vm, answer in answers.items() if answer}
 
+    async def stand_still() -> dict[str, Executed]:
+        await ask(partial(Hold, hold=hold, for_s=READY_S), READY_S)
+        return await ask(partial(Hold, hold=hold, for_s=STILL_S, still=True), READY_S)
+
     try:
-        await ask(partial(Hold, hold=hold, for_s=READY_S + FREEZE_S), READY_S + FREEZE_S)
-        stood = await ask(partial(Hold, hold=hold, for_s=STILL_S, still=True), STILL_S)
+        stood = await with_renewals(luc, {vm.id: where[vm.id] for vm in ve.vms}, hold, stand_still())
         # All VMs are paused now. A host whose hold has expired refuses to save the disk.
         take = partial(Checkpoint, note=request.note, hold=hold, memory=request.memory)
         kept = await ask(take, SILENCE_S)
@@ -85,6 +92,24 @@ async def _keep(
     data = {image.partition("@")[0]: image for answer in kept.values() for image in answer.images}
     disks = {vm: f"{vm}@{answer.version}" for vm, answer in kept.items()} | data
     return times_s, disks, {vm.id: kept[vm.id].note for vm in ve.vms}
+
+
+async def with_renewals(luc: Luc, where: Mapping[str, str], hold: int, work: Awaitable[T]) -> T:
+    """Await `work`, and renew the hold on these VMs meanwhile."""
+    working = True
+
+    async def renew() -> None:
+        await luc.calls.pause(RENEW_S)
+        while working:
+            for vm, node in where.items():
+                luc.world.send(address(node, HOST), RenewHold(vm, hold))
+            await luc.calls.pause(RENEW_S)
+
+    perform(renew())
+    try:
+        return await work
+    finally:
+        working = False
 
 
 async def _record(luc: Luc, checkpoint: VeCheckpoint) -> None:

@@ -15,7 +15,7 @@ import msgspec
 
 from lucos.actors import Message, Reply, perform
 from lucos.actors.ports import Checkpoint, Hold, RunCommand
-from lucos.environments.checkpointing import READY_S
+from lucos.environments.checkpointing import READY_S, with_renewals
 from lucos.environments.identity import AFTER_CLOUD_INIT, identity_script
 from lucos.environments.luc import ACTION_TIMEOUT_S, Luc
 from lucos.environments.survey import locations
@@ -227,8 +227,9 @@ class Rolling:
         """Checkpoint this VM with its memory, as the template for clones of the same kind."""
         vm, hold = spec.id, self._luc.calls.number()
         # A frozen disk would cost each clone a thaw, which writes to it.
-        await self._ask(vm, partial(Hold, vm=vm, hold=hold, for_s=READY_S, freeze=False))
-        await self._ask(vm, partial(Hold, vm=vm, hold=hold, for_s=READY_S, still=True))
+        for still in (False, True):
+            order = partial(Hold, vm=vm, hold=hold, for_s=READY_S, still=still, freeze=False)
+            await with_renewals(self._luc, {vm: self._where[vm]}, hold, self._ask(vm, order))
         kept = await self._ask(vm, partial(Checkpoint, vm=vm, hold=hold, memory=True))
         self.templates[self._kind(vm)] = f"{vm}@{kept.version}"
 

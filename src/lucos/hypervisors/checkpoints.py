@@ -9,13 +9,15 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Coroutine
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from math import inf
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import msgspec
 
 from lucos.actors.keeping import Forget
-from lucos.actors.ports import FREEZE_S, Checkpoint, Hold
+from lucos.actors.ports import Checkpoint, Hold
 from lucos.errors import LucError, Refused, UnknownObject, Unreachable
 from lucos.hypervisors.disks import Disks, names_of
 from lucos.hypervisors.domains import Domains
@@ -31,8 +33,8 @@ COPY = ".memory"
 """Suffix of the file that holds a VM's memory until the store has it."""
 _FROZEN = "frozen"
 """Content of the marker file when the guest's file systems must be thawed, too."""
-_ALONE = -1  # the hold number of a checkpoint of a single VM
-_ALONE_S = 30.0
+_ALONE = -1  # the hold number of a checkpoint of a single VM. It needs no timer: this host ends it
+_LAPSED = "it was released while it waited for the other VMs"
 _RETRY_S = 0.2
 _STEPS = 16  # VMs that are stopped or marked at once
 
@@ -53,6 +55,7 @@ class _Held(msgspec.Struct):
 
     number: int
     timer: asyncio.TimerHandle
+    for_s: float
     still: bool = False
     stopped: bool = False
     ending: bool = False
@@ -127,10 +130,12 @@ class Checkpoints:
         if vm in self._held and self._held[vm].ending:
             raise Refused(f"{vm} resumed before its disk was saved", hint="try again")
         timer = asyncio.get_running_loop().call_later(request.for_s, self._expire, vm, number)
-        held = self._held.setdefault(vm, _Held(number, timer))
+        held = self._held.setdefault(vm, _Held(number, timer, request.for_s))
         if held.timer is not timer:
             held.timer.cancel()
-            held.timer = timer
+            held.timer, held.for_s = timer, request.for_s
+        elif request.still and request.freeze:
+            held.unfrozen = _LAPSED
         try:
             if request.still and not held.still:
                 async with held.turn:
@@ -144,6 +149,12 @@ class Checkpoints:
         except BaseException:
             await self.let_go(vm, number)
             raise
+
+    def renew(self, vm: str, number: int) -> None:
+        held = self._held.get(vm)
+        if held is not None and held.number == number and not held.timer.cancelled():
+            held.timer.cancel()
+            held.timer = asyncio.get_running_loop().call_later(held.for_s, self._expire, vm, number)
 
     async def let_go(self, vm: str, number: int) -> None:
         """Release the VM if its hold has this number."""
@@ -159,7 +170,7 @@ class Checkpoints:
 
     async def halt(self, vm: str) -> None:
         """Pause a VM briefly, which makes QEMU flush its pending writes to the disks."""
-        await self._hold(Hold(0, vm, _ALONE, _ALONE_S, still=True))
+        await self._hold(Hold(0, vm, _ALONE, inf, still=True))
         await self.let_go(vm, _ALONE)
 
     async def _keep(self, request: Checkpoint) -> Kept:
@@ -167,9 +178,9 @@ class Checkpoints:
         vm, number = request.vm, request.hold or _ALONE
         disks = await self._call(vm, lambda d: _disks_of(d, vm, request.disk), self._quick)
         if not request.hold:
-            await self._hold(Hold(0, vm, number, _ALONE_S + FREEZE_S))
+            await self._hold(Hold(0, vm, number, inf))
             if len(disks) > 1:  # all at one instant
-                await self._hold(Hold(0, vm, number, _ALONE_S, still=True))
+                await self._hold(Hold(0, vm, number, inf, still=True))
         held = self._held.get(vm)
         if held is None or held.number != number or held.ending or not (held.still or number == _ALONE):
             raise Refused(f"{vm} resumed before its disk was saved", hint="try again")
@@ -249,8 +260,11 @@ class Checkpoints:
                 break
             except (Unreachable, Refused):  # libvirtd is down, or the host has no lease
                 pass
-            except LucError:  # the VM has ended
+            except UnknownObject:
                 break
+            except LucError:  # libvirt is busy, as with a copy of the memory that nobody waits for any more
+                with suppress(LucError):
+                    await self._call(vm, lambda d: d.abort(vm), self._quick)
             await asyncio.sleep(_RETRY_S)
         mark.unlink(missing_ok=True)
         return lapse

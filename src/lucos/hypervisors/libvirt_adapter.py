@@ -34,6 +34,7 @@ from lucos.actors.ports import (
     Pinged,
     Ran,
     Reboot,
+    RenewHold,
     RunCommand,
     Sample,
     Sampled,
@@ -263,6 +264,8 @@ class LibvirtHypervisor:
                 self._answer(call_id, sender, about, "run", lambda: self._run_command(message))
             case SetWorkload(call_id=call_id, vm=vm):
                 self._answer(call_id, sender, vm, "load", lambda: self._changing.load(message))
+            case RenewHold(vm=vm, hold=hold):
+                self._checkpoints.renew(vm, hold)
             case LetGo(vm=vm, hold=hold):
                 self._spawn(self._checkpoints.let_go(vm, hold))
             case Hold(call_id=call_id, vm=vm, hold=hold) | Checkpoint(call_id=call_id, vm=vm, hold=hold):

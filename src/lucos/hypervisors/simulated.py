@@ -29,6 +29,7 @@ from lucos.actors.ports import (
     Pinged,
     Ran,
     Reboot,
+    RenewHold,
     RunCommand,
     Sample,
     Sampled,
@@ -83,7 +84,7 @@ class SimulatedHypervisor(Actor):
         self._waiting: dict[str, _Waiting] = {}
         # What each sender had last: the version of that reading, and the VMs known from it.
         self._told: dict[str, _Told] = {}
-        self._holds: dict[str, Timer] = {}
+        self._holds: dict[str, tuple[Hold, Timer]] = {}
         self._host = fleet.attach(world.node, self._changed)
         self._node = fleet.simulation.nodes[world.node]
         self._address = address(world.node, HYPERVISOR)
@@ -139,7 +140,9 @@ class SimulatedHypervisor(Actor):
                 self._fleet.guard(host.name, min(until_s, host.guard_until_s), tuple(host.guarded))
                 self._answer(call_id, sender)
             case Hold():
-                self._attempt(message.call_id, sender, lambda: self._hold(message))
+                self._hold(message, sender)
+            case RenewHold(vm=vm, hold=hold) if vm in self._holds and self._holds[vm][0].hold == hold:
+                self._time(self._holds[vm][0])
             case LetGo(vm=vm, hold=hold) | SimulatedHoldOver(vm=vm, hold=hold):
                 self._fleet.checkpoints.let_go(self._host, vm, hold)
             case Forget(call_id=call_id, images=images):
@@ -177,12 +180,20 @@ class SimulatedHypervisor(Actor):
         done = Performed(call_id, error is None, *why, time_s=self.world.now_s())
         self.world.send(sender, done)
 
-    def _hold(self, request: Hold) -> None:
-        vm, hold = request.vm, request.hold
-        self._fleet.checkpoints.hold(self._host, vm, hold, request.still)
-        if vm in self._holds:
-            self._holds[vm].cancel()
-        self._holds[vm] = self.world.after(request.for_s, SimulatedHoldOver(vm, hold))
+    def _hold(self, request: Hold, sender: str) -> None:
+        try:
+            self._fleet.checkpoints.hold(self._host, request.vm, request.hold, request.still)
+        except LucError as error:
+            self._answer(request.call_id, sender, error)
+            return
+        self._time(request)
+        tell = partial(self._under_way, request.call_id, sender)
+        self._fleet.long.flush(request.vm, tell, partial(self._answer, request.call_id, sender))
+
+    def _time(self, hold: Hold) -> None:
+        if hold.vm in self._holds:
+            self._holds[hold.vm][1].cancel()
+        self._holds[hold.vm] = hold, self.world.after(hold.for_s, SimulatedHoldOver(hold.vm, hold.hold))
 
     def _checkpoint(self, request: Checkpoint, sender: str) -> None:
         def kept(version: int, images: tuple[str, ...], error: LucError | None) -> None:

@@ -14,7 +14,7 @@ Then = Callable[[LucError | None], None]
 
 
 class LongActions:
-    """No memory of the VMs in `stalled` moves. `shutdowns_s` has the guests that are slow to shut down."""
+    """No memory of the VMs in `stalled` moves. `shutdowns_s` and `flushes_s` have the slow guests."""
 
     def __init__(self, simulation: Simulation, settings: FleetSettings) -> None:
         self._simulation = simulation
@@ -26,6 +26,7 @@ class LongActions:
         }
         self.stalled: set[str] = set()
         self.shutdowns_s: dict[str, float] = {}
+        self.flushes_s: dict[str, float] = {}
         self.cut: set[Domain] = set()
 
     def transfer(self, domain: Domain, ways: tuple[str, ...], tell: Tell, then: Then) -> None:
@@ -51,6 +52,15 @@ class LongActions:
             simulation.schedule(pause_s, lambda: go_on(done_mib + rate_mibps * pause_s))
 
         go_on(0.0)
+
+    def flush(self, vm: str, tell: Tell, then: Callable[[], None], elapsed_s: float = 0.0) -> None:
+        """Wait for the writes of a VM that freezes or pauses."""
+        if elapsed_s >= self.flushes_s.get(vm, 0.0):
+            then()
+            return
+        tell("taking its checkpoint")
+        pause_s = report_pause_s(elapsed_s)
+        self._simulation.schedule(pause_s, lambda: self.flush(vm, tell, then, elapsed_s + pause_s))
 
     def shut_down(self, domain: Domain, timeout_s: float, tell: Tell, then: Callable[[str], None]) -> None:
         """Wait for a guest. `then` gets the note of `Performed`."""

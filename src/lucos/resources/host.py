@@ -18,6 +18,7 @@ from lucos.actors.ports import (
     LetGo,
     Perform,
     Performed,
+    RenewHold,
     Sample,
     Sampled,
     Subscribe,
@@ -156,7 +157,7 @@ class Host(Actor):
                 self._step_aside(call_id, sender)
             case _ if isinstance(message, Order):
                 self._orders.take(message, sender)
-            case LetGo():
+            case LetGo() | RenewHold():
                 self.world.send(HYPERVISOR, message)
             case _:
                 pass
@@ -452,6 +453,7 @@ class Host(Actor):
     def _set_draining(self, order: SetDraining, sender: str) -> None:
         if order.closing:
             self._monitor.close()
+            self._orders.close()
         elif order.draining != self._inventory.node.draining:
             self._monitor.drain(order.draining)
             kind = "node.draining" if order.draining else "node.undrained"

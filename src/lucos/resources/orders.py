@@ -12,6 +12,7 @@ from lucos.actors.ports import (
     CutPower,
     GiveBack,
     Hold,
+    LetGo,
     Performed,
     Reboot,
     RunCommand,
@@ -27,10 +28,12 @@ from lucos.resources.messages import Executed
 
 SILENCE_S = 330.0
 """How long a host may say nothing of an order. Those of earlier releases are silent until they answer."""
+FLUSH_MAX_S = 300.0
+"""A `Hold` fails after this long. Nothing measures a flush, and the VE's other VMs stand still meanwhile."""
 # Time for the guest agent to answer.
 COMMAND_MARGIN_S = 30.0
 # How long the hypervisor may say nothing of an order.
-_TIMEOUTS_S = {SetWorkload: 20, Checkpoint: 90, Reboot: 90, GiveBack: 10, SetSpec: 30, CutPower: 10}
+_TIMEOUTS_S = {SetWorkload: 20, Hold: 20, Checkpoint: 90, Reboot: 90, GiveBack: 10, SetSpec: 30, CutPower: 10}
 # The API of earlier releases asks from such an address, and would take `UnderWay` for the answer.
 _IMPATIENT = "ask-"
 
@@ -48,6 +51,15 @@ class Orders:
         self._calls = calls
         self._inventory = inventory
         self._custody = custody
+        self._holds: dict[str, int] = {}  # by VM, until its `Checkpoint`
+        self._closing = False
+
+    def close(self) -> None:
+        """The host shuts down. A VM that is held could neither move nor be suspended."""
+        self._closing = True
+        for vm, hold in self._holds.items():
+            self._world.send(HYPERVISOR, LetGo(vm, hold))
+        self._holds.clear()
 
     def take(self, order: Order, sender: str) -> None:
         vm = order.spec.id if isinstance(order, SetSpec) else order.vm
@@ -61,15 +73,29 @@ class Orders:
             error = f"{vm} {what}: it was adopted from libvirt, with a disk that is no image of the LUC"
             self._world.send(sender, Executed(order.call_id, False, error, "Refused"))
             return
+        if self._closing and isinstance(order, Hold):
+            error = f"{self._world.node} shuts down"
+            self._world.send(sender, Executed(order.call_id, False, error, "Refused"))
+            return
+        if isinstance(order, Hold):
+            self._holds = {each: hold for each, hold in self._holds.items() if self._inventory.get(each)}
+            self._holds[vm] = order.hold
+        elif isinstance(order, Checkpoint) and self._holds.get(vm) == order.hold:
+            del self._holds[vm]
 
-        flight = Flight(type(order).__name__.lower(), "")
-        if isinstance(order, Reboot | Checkpoint):
+        began_s = self._world.now_s()
+        flight = Flight("checkpoint" if isinstance(order, Hold) else type(order).__name__.lower(), "")
+        if isinstance(order, Reboot | Hold | Checkpoint):
             self._under_way.setdefault(vm, flight)
 
         def told(progress: str) -> None:
             if vm in self._under_way or isinstance(order, SetSpec):
                 self._world.emit("vm.progress", vm, progress)
-            if not actor_of(sender).startswith(_IMPATIENT):
+            if isinstance(order, Hold) and self._world.now_s() > began_s + FLUSH_MAX_S:
+                self._calls.forget(call_id)
+                error = f"its disks have not taken its writes within {FLUSH_MAX_S:g} s"
+                done(Performed(order.call_id, False, error, "OperationFailed"))
+            elif not actor_of(sender).startswith(_IMPATIENT):
                 self._world.send(sender, UnderWay(order.call_id))
 
         def done(answer: Performed | None) -> None:
@@ -84,12 +110,15 @@ class Orders:
             self._world.send(sender, executed)
 
         def claimed(why: str) -> None:
+            nonlocal call_id
             if why:
                 self._world.send(sender, Executed(order.call_id, False, why, "Refused"))
             else:
-                self._calls.ask(HYPERVISOR, lambda c: replace(order, call_id=c), timeout_s, done, told=told)
+                call_id = self._calls.ask(
+                    HYPERVISOR, lambda c: replace(order, call_id=c), timeout_s, done, told=told
+                )
 
-        timeout_s = _timeout_s(order)
+        call_id, timeout_s = 0, _timeout_s(order)
         spec = order.spec if isinstance(order, SetSpec) else sample.spec
         if spec.memory_mib > sample.spec.memory_mib and (why := self._inventory.no_memory(spec)):
             claimed(why)
@@ -122,6 +151,4 @@ class Orders:
 
 
 def _timeout_s(order: Order) -> float:
-    if isinstance(order, Hold):
-        return order.for_s
     return order.for_s + COMMAND_MARGIN_S if isinstance(order, RunCommand) else _TIMEOUTS_S[type(order)]
