@@ -108,6 +108,15 @@ def test_a_large_guest_that_cannot_move_sleeps_through_the_reboot() -> None:
     story.check()
 
 
+def test_a_guest_is_saved_when_the_registry_shuts_down_before_its_host() -> None:
+    story = Servers(nodes=1, memory_mib=64 * 1024)
+    call = story.client.tell("h1", ENVIRONMENTS, Evacuate)
+    story.pass_time(1.0)
+    story.luc.registry.unavailable = True
+    assert story.wait(call).outcomes[0].ok
+    assert not story.said("lease.lost")  # it would have frozen QEMU in the middle of the save
+
+
 def test_nobody_gets_the_memory_of_a_guest_that_is_being_resumed() -> None:
     story = Servers(nodes=1)
     story.do(requests.Suspend("shop"))

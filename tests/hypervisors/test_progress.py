@@ -57,6 +57,19 @@ def test_a_save_that_stalls_is_aborted_and_says_where_it_stood(aborts: bool) -> 
     assert 1320.0 + STANDSTILL_S < took_s < 1320.0 + STANDSTILL_S + 40.0
 
 
+def test_a_guest_stays_large_when_libvirtd_is_slow_to_say_so() -> None:
+    async def call(_vm: str, what: Callable[[Any], Any], _pool: object = None) -> Any:
+        await asyncio.sleep(10.0 - asyncio.get_running_loop().time())
+        return what(SimpleNamespace(job=lambda _: {}, abort=str, uuid=str, spec_of=lambda _: VM))
+
+    async def story() -> OperationFailed | None:
+        unused: Any = None
+        save = asyncio.create_task(asyncio.sleep(2 * STANDSTILL_S))
+        return await Gauges(unused, call, unused, unused, unused).attend(save, VM.id, "suspend", 0, [].append)
+
+    assert in_virtual_time(story())[0] is None
+
+
 @pytest.mark.parametrize("step", [Step("starting"), Step("saving its memory", 8.0, 8.0)])
 def test_the_time_for_what_nothing_counts_grows_with_the_guest(step: Step) -> None:
     small, large = Headway(0.0, 1024), Headway(0.0, MEMORY_MIB)

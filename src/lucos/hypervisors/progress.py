@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from typing import Any
 
-from lucos.errors import LucError, OperationFailed
+from lucos.errors import LucError, OperationFailed, UnknownObject
 from lucos.hypervisors.disks import Disks, names_of
 from lucos.hypervisors.endings import Endings
 from lucos.hypervisors.migration import Call, Migrations
@@ -74,15 +74,18 @@ class Gauges:
         now_s = asyncio.get_running_loop().time
         began_s, names = now_s(), [vm]
         await asyncio.sleep(report_pause_s(0.0))
-        with suppress(LucError, TimeoutError):  # it is not here yet
-            async with asyncio.timeout(_READING_S):
-                uuid, spec = await self._call(vm, lambda d: (d.uuid(vm), d.spec_of(vm)), self._threads)
-                memory_mib, names = spec.memory_mib, [vm, *names_of(uuid, spec)]
         plain = step = Step(_NAMES.get(what, "under way"))
-        headway = Headway(began_s, memory_mib)
+        headway, known = Headway(began_s, memory_mib), False
         while True:
             with suppress(LucError, TimeoutError):  # the last reading stands
                 async with asyncio.timeout(_READING_S):
+                    if not known:
+                        with suppress(UnknownObject):  # it is not here yet
+                            uuid, spec = await self._call(
+                                vm, lambda d: (d.uuid(vm), d.spec_of(vm)), self._threads
+                            )
+                            headway, names = Headway(began_s, spec.memory_mib), [vm, *names_of(uuid, spec)]
+                        known = True
                     step = await self._read(vm, what, names) or plain
             try:
                 tell(headway.look(now_s(), step))

@@ -169,6 +169,12 @@ class Custody:
             self._world.after(self._settings.ttl_s / 4, Beat())
             self._renew(lambda why: self._mend() if self._seen and not why else None)
 
+    def lengthen(self) -> None:
+        """Take the long lease now. The registry's hosts may shut down before the VMs here are saved."""
+        if self._held and self._ttl_s < self._settings.stopped_s:
+            self._ttl_s = self._settings.stopped_s
+            self._renew(lambda why: None if why else self._mend())
+
     def step_aside(self, then: Callable[[float, str], None]) -> None:
         """Take a long lease before the agent stops. `then` gets its duration and an error text."""
 

@@ -245,6 +245,8 @@ class Host(Actor):
         what = type(order.action).__name__.lower()
         self._flights[vm] = Flight(what, order.partition, destination, call)
         self._tell_flights()
+        if isinstance(order.action, Suspend) and self._orders.closing:
+            self._custody.lengthen()
         if isinstance(order.action, Migrate):
             self._migrate(order, order.action, sender)
         else:

@@ -52,11 +52,11 @@ class Orders:
         self._inventory = inventory
         self._custody = custody
         self._holds: dict[str, int] = {}  # by VM, until its `Checkpoint`
-        self._closing = False
+        self.closing = False
 
     def close(self) -> None:
         """The host shuts down. A VM that is held could neither move nor be suspended."""
-        self._closing = True
+        self.closing = True
         for vm, hold in self._holds.items():
             self._world.send(HYPERVISOR, LetGo(vm, hold))
         self._holds.clear()
@@ -73,7 +73,7 @@ class Orders:
             error = f"{vm} {what}: it was adopted from libvirt, with a disk that is no image of the LUC"
             self._world.send(sender, Executed(order.call_id, False, error, "Refused"))
             return
-        if self._closing and isinstance(order, Hold):
+        if self.closing and isinstance(order, Hold):
             error = f"{self._world.node} shuts down"
             self._world.send(sender, Executed(order.call_id, False, error, "Refused"))
             return
@@ -83,7 +83,7 @@ class Orders:
         elif isinstance(order, Checkpoint) and self._holds.get(vm) == order.hold:
             del self._holds[vm]
 
-        began_s = self._world.now_s()
+        call_id, began_s = 0, self._world.now_s()
         flight = Flight("checkpoint" if isinstance(order, Hold) else type(order).__name__.lower(), "")
         if isinstance(order, Reboot | Hold | Checkpoint):
             self._under_way.setdefault(vm, flight)
@@ -118,7 +118,7 @@ class Orders:
                     HYPERVISOR, lambda c: replace(order, call_id=c), timeout_s, done, told=told
                 )
 
-        call_id, timeout_s = 0, _timeout_s(order)
+        timeout_s = _timeout_s(order)
         spec = order.spec if isinstance(order, SetSpec) else sample.spec
         if spec.memory_mib > sample.spec.memory_mib and (why := self._inventory.no_memory(spec)):
             claimed(why)
