@@ -56,8 +56,6 @@ auth_unix_rw = "none"
 unix_sock_group = "root"
 host_uuid = "{uuid}"
 log_outputs = "3:stderr"
-keepalive_interval = 2
-keepalive_count = 4
 """
 _QEMU_CONF = """user = "root"
 group = "root"
