@@ -45,6 +45,7 @@ def published(luc: LiveLuc, tmp_path: Path) -> Iterator[LiveLuc]:
     applied = luc.luc("apply", str(file), "--yes")
     assert applied.returncode == 0, applied.stderr
     yield luc
+    luc.wait_calm()  # a VM that the hosts are moving takes no new description
     file.write_text(luc.ve.source)
     assert luc.luc("apply", str(file), "--yes").returncode == 0
 
