@@ -8,8 +8,9 @@ import pytest
 from central_stories import Story
 from msgspec.structs import replace
 
-from lucos.actors import address
-from lucos.actors.ports import SetSpec
+from lucos.actors import Message, address
+from lucos.actors.ports import SetSpec, Solve, Solved
+from lucos.actors.simulated.solver import SimulatedSolver, SimulatedThought
 from lucos.model import Constraint
 from lucos.resources.messages import HOST, SetDraining
 from lucos.resources.schedulers.entropy import EntropySettings
@@ -113,6 +114,38 @@ def test_a_drain_overloads_as_little_as_it_can_and_says_so(busy: Story) -> None:
     (event,) = busy.events("node.overbooked")
     assert counts(busy)[event.subject] == 6
     assert f"{event.subject} will be overloaded: its VMs want 240 % CPU, and it has 200 %" in event.text
+
+
+def starve_solvers(monkeypatch: pytest.MonkeyPatch, lasts_s: float) -> None:
+    """Each problem takes so long. As with the real process, one with an earlier deadline fails."""
+    usual = SimulatedSolver.receive
+
+    def receive(solver: SimulatedSolver, message: Message, sender: str) -> None:
+        if isinstance(message, Solve):
+            solver.world.after(min(lasts_s, message.deadline_s), SimulatedThought(message, sender))
+        elif isinstance(message, SimulatedThought) and message.request.deadline_s < lasts_s:
+            solver.world.send(message.sender, Solved(message.request.call_id, error="it did not answer"))
+        else:
+            usual(solver, message, sender)
+
+    monkeypatch.setattr(SimulatedSolver, "receive", receive)
+
+
+def test_a_drain_ends_although_the_solver_gets_little_cpu(
+    busy: Story, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    starve_solvers(monkeypatch, 35.0)
+    drain(busy, "h2")
+    assert busy.simulation.run(busy.simulation.now_s + 400.0, stop=lambda: "h2" not in counts(busy))
+
+
+def test_an_overload_ends_although_the_solver_must_start_first(
+    story: Story, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    starve_solvers(monkeypatch, 2.0)
+    story.load("h2", 90, 90, 90, 10)
+    story.pass_time(90.0)
+    story.check()
 
 
 def test_a_drain_fills_up_hosts_that_are_overloaded_already(busy: Story) -> None:

@@ -24,7 +24,8 @@ from lucos.plain import counted, one_line
 
 app = typer.Typer()
 
-PLANNING_TIMEOUT_S = 45.0
+# The agent gives up before that, and says why.
+PLANNING_TIMEOUT_S = 150.0
 PLANS_MAX = 3
 
 Svg = Annotated[Path | None, typer.Option("--svg", help="Draw the plan over time into this file.")]

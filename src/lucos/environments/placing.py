@@ -32,9 +32,9 @@ from lucos.placement.judging.instants import broken
 from lucos.placement.live import LACKS, NOT_LIVE, judged, moment_of, overbooked, problem_of
 from lucos.placement.problem import Budget, Objective, Problem, Solution
 from lucos.resources.demand import expected_cpu_pct
-from lucos.resources.repair import ANSWER_MARGIN_S, holding, why_not
+from lucos.resources.repair import ANSWER_MARGIN_S, STARVED_SOLVE_S, holding, why_not
 
-SOLVE_TIMEOUT_S = 20.0
+SOLVE_TIMEOUT_S = STARVED_SOLVE_S
 SOLVE_WORK = 1.0
 # How many hosts the first try considers, in addition to those that the VE already uses.
 HOSTS_MIN, HOSTS_PER_VM = 24, 2

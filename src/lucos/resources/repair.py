@@ -40,6 +40,9 @@ POLICY = RepairPolicy()
 PAIRS_MAX = 10_000
 # How long to wait for the solver's answer after its deadline.
 ANSWER_MARGIN_S = 0.5
+# The solver's deadline for a drain or a start. Its budget of work is small, but its process may have to start
+# first, behind the guests of a saturated host. A process that is late is killed, so short tries never add up.
+STARVED_SOLVE_S = 120.0
 
 
 def repair_problem(
@@ -82,6 +85,11 @@ def repair_problem(
 def evacuees(snapshots: Mapping[str, Snapshot]) -> bool:
     """Whether a draining node still has VMs that hold its resources."""
     return any(s.node.draining and any(i.state in HOLDING for i in s.instances) for s in snapshots.values())
+
+
+def solve_deadline_s(snapshots: Mapping[str, Snapshot], usual_s: float) -> float:
+    """How long to wait for the solver's plan for these nodes."""
+    return max(usual_s, STARVED_SOLVE_S) if evacuees(snapshots) else usual_s
 
 
 def drain_problem(

@@ -24,6 +24,7 @@ from lucos.resources.repair import (
     drain_problem,
     evacuees,
     short_of,
+    solve_deadline_s,
     tell_unresolved,
     why_not,
 )
@@ -38,8 +39,8 @@ class RoundSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """What schedulers that plan for many hosts at once have in common.
 
     `snapshot_timeout_s`: wait for the hosts' loads.
-    `solve_s_max`: the most that the solver may take.
-    `nodes_per_solve_s`: it may take a second for so many hosts.
+    `solve_s_max`: the most that the solver may take; in a drain two minutes at least.
+    `nodes_per_solve_s`: it may spend a second of one core for so many hosts.
     `action_timeout_s`: how long a host may say nothing of an action, which itself may take any time.
     `repair`: how much CPU stays free.
     """
@@ -171,11 +172,12 @@ class Round:
 
     def _solve(self, problem: Problem) -> None:
         settings = self._settings
-        limit_s = min(settings.solve_s_max, len(self._snapshots) / settings.nodes_per_solve_s)
-        limit_s = max(limit_s, SOLVE_S_MIN)
+        most_s = max(settings.solve_s_max, SOLVE_S_MIN)
+        work = min(most_s, max(len(self._snapshots) / settings.nodes_per_solve_s, SOLVE_S_MIN))
+        limit_s = solve_deadline_s(self._awake, most_s)
         self._calls.ask(
             SOLVER,
-            lambda call_id: Solve(call_id, problem, Budget(work=limit_s), limit_s),
+            lambda call_id: Solve(call_id, problem, Budget(work=work), limit_s),
             limit_s + ANSWER_MARGIN_S,
             self._solved,
         )

@@ -17,7 +17,7 @@ from lucos.model import Plan
 from lucos.plain import counted
 from lucos.resources.execution import Execution, beyond_hosts, nodes_of
 from lucos.resources.messages import SCHEDULER, Snapshot
-from lucos.resources.repair import ANSWER_MARGIN_S, overloaded, short_of, why_not
+from lucos.resources.repair import ANSWER_MARGIN_S, overloaded, short_of, solve_deadline_s, why_not
 from lucos.resources.schedulers.dvms.attempts import FEW, Attempts
 from lucos.resources.schedulers.dvms.direct import direct_moves
 from lucos.resources.schedulers.dvms.messages import (
@@ -265,7 +265,7 @@ class Leading:
         self.disarm()
         self._tracker.warm_ahead(1)
         problem, budget = self._tried.question(self.isp.initiator if self.purpose is Purpose.EMPTY else "")
-        turn, limit_s = self._turn, self._settings.solve_timeout_s
+        turn, limit_s = self._turn, solve_deadline_s(self._tried.snapshots, self._settings.solve_timeout_s)
         self._tracker.calls.ask(
             SOLVER,
             lambda call_id: Solve(call_id, problem, budget, limit_s),

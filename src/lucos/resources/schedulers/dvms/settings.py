@@ -33,7 +33,7 @@ class DvmsSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     `replans_max`: new plans after failed actions.
     `replan_s`: pause before a new plan; it grows with each.
     `waits_max`: how often a leader waits for other partitions before it gives up.
-    `solve_timeout_s`: wait for the solver.
+    `solve_timeout_s`: wait for the solver; in a drain two minutes at least.
     `solve_work`: what the solver may spend before a partition gives up, in seconds of one core.
     """
 

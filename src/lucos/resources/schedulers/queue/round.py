@@ -16,7 +16,7 @@ from lucos.placement.problem import Budget, Problem
 from lucos.plain import counted
 from lucos.resources.execution import Execution, beyond_hosts
 from lucos.resources.records import amended
-from lucos.resources.repair import ANSWER_MARGIN_S, tell_unresolved, why_not
+from lucos.resources.repair import ANSWER_MARGIN_S, solve_deadline_s, tell_unresolved, why_not
 from lucos.resources.schedulers.queue.packing import Need, Packing
 from lucos.resources.schedulers.queue.policy import Candidate, Decision, decide
 from lucos.resources.schedulers.queue.records import VJOBS, Conflict, QueueRecords, read
@@ -154,7 +154,8 @@ class Round:
 
     async def _solve(self, problem: Problem) -> tuple[Plan, str]:
         """A plan, or why there is none."""
-        limit_s, budget = self._settings.solve_timeout_s, Budget(work=self._settings.solve_work)
+        limit_s = solve_deadline_s(self._survey.snapshots, self._settings.solve_timeout_s)
+        budget = Budget(work=self._settings.solve_work)
         ask = partial(Solve, problem=problem, budget=budget, deadline_s=limit_s)
         answer = await self._calls.reply(SOLVER, ask, limit_s + ANSWER_MARGIN_S)
         plan = answer.solution.plan if answer and answer.solution else Plan()

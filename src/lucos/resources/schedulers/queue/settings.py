@@ -16,7 +16,7 @@ class QueueSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     `period_s`: how often the leader decides when no job comes or ends.
     `lease_s`: another host leads when the leader is silent for so long.
     `action_timeout_s`: how long a host may say nothing of an action, which itself may take any time.
-    `solve_timeout_s`: wait for the solver.
+    `solve_timeout_s`: wait for the solver; in a drain two minutes at least.
     `solve_work`: what the solver may spend on one switch, in seconds of one core.
     `lost_s`: a job with a command starts again elsewhere when its host is silent for so long.
     """
