@@ -199,3 +199,16 @@ def test_nodes_stay_awake_unless_told_otherwise() -> None:
 def test_an_unknown_engine_is_told() -> None:
     with pytest.raises(InputError, match=r"engine.*'annealing'"):
         SnoozeSettings(engine="annealing")  # type: ignore[arg-type]
+
+
+@pytest.mark.parametrize("group", range(2))
+def test_a_draining_node_tries_the_groups_until_one_takes_its_vms(group: int) -> None:
+    story = story_of(6, 3)
+    own, *others = groups(story).values()
+    node, room = own[0], others[group][0]
+    story.boot({node: 1})
+    for other in set(story.luc.names) - {room}:
+        story.luc.drain(other)
+    story.pass_time(150.0)
+    assert story.luc.fleet.running() == {f"ve.{node}a": [room]}
+    story.check()

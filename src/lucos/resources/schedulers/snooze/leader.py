@@ -49,7 +49,7 @@ class Leader:
         self._claim = election.claim
         self._appointments = 0
         self._ready = False
-        self._waiting: dict[str, str] = {}
+        self._waiting: dict[str, AskManager] = {}
         self._failed: dict[str, None] = {}
         self.managers: dict[str, _Manager] = {}
         world.after(settings.beat_s, LeaderTick(self._claim.epoch))
@@ -60,7 +60,7 @@ class Leader:
         match message:
             case AskManager(silent=silent):
                 self._failed.pop(node, None)
-                self._waiting[node] = silent
+                self._waiting[node] = message
                 self._doubt(silent)
                 self._assign()
             case ManagerBeat(charge=charge):
@@ -133,11 +133,12 @@ class Leader:
         return self._settings.managers or max(1, nodes // self._settings.nodes_per_manager)
 
     def _assign(self) -> None:
-        """Assign the waiting nodes to the least loaded managers."""
-        for node, silent in list(self._waiting.items()) if self._ready else ():
-            candidates = [m for m in self.managers if m != silent]
+        """Assign the waiting nodes to the least loaded managers. One that drains tries each in turn."""
+        for node, asked in list(self._waiting.items()) if self._ready else ():
+            candidates = [m for m in self.managers if m != asked.silent]
             if candidates:
-                chosen = min(candidates, key=self._charge)
+                untried = [m for m in candidates if m not in asked.tried]
+                chosen = min(untried, key=self._charge) if untried else min(candidates, key=asked.tried.index)
                 self.managers[chosen].sent += 1
                 del self._waiting[node]
                 self._send(node, Assigned(chosen))

@@ -73,9 +73,13 @@ class NoManager(Message, frozen=True):
 
 
 class AskManager(Message, frozen=True):
-    """LC to GL: which group should I join? `silent` is a GM that did not answer."""
+    """LC to GL: which group should I join? `silent` is a GM that did not answer.
+
+    `tried` are the GMs that could not empty this draining node, the latest last.
+    """
 
     silent: str = ""
+    tried: tuple[str, ...] = ()
 
 
 class Assigned(Message, frozen=True):

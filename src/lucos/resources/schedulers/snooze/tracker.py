@@ -47,6 +47,9 @@ from lucos.resources.schedulers.snooze.messages import (
 from lucos.resources.schedulers.snooze.settings import SnoozeSettings
 
 ANSWER_S = 2.0
+# A draining node from which no VM has moved for so many periods tries another group.
+STUCK_PERIODS = 3
+TRIED_MAX = 64
 
 
 class _Check(Reminder, frozen=True):
@@ -67,6 +70,9 @@ class Snooze(Actor):
         self._turn = 0
         self._heard_s = 0.0
         self._helped_s = float("-inf")
+        self._stuck_s: float | None = None  # since when this node drains, and its group moves nothing
+        self._moving = False
+        self._tried: tuple[str, ...] = ()
         self._leader_heard_s = 0.0
         self._heirs: tuple[str, ...] = ()
         self.manager = ""
@@ -89,17 +95,22 @@ class Snooze(Actor):
                 self._group_beat(partition, node)
             case Violation(reason=reason):
                 self._in_violation(reason)
+                self._watch_drain(message.draining)
             case InFlight(counts=counts):
+                self._moving, self._stuck_s = any(counts.values()), None
                 self._measured_s = float("-inf")
                 self._allegiance.in_flight(counts)
             case Relief():
+                self._stuck_s, self._tried = None, ()
                 self._measured_s = self._helped_s = float("-inf")
             case Underload():
                 self._measured_s = float("-inf")
             case _Check(turn=turn) if turn == self._turn:
                 self._check()
-            case Assigned(manager=manager) if not self.manager:
-                self._asking = manager
+            case Assigned(manager=manager) if not self.manager or (self._tried and manager != self.manager):
+                if self.manager:
+                    self._send(self.manager, Elsewhere())
+                self.manager, self._asking = "", manager
                 self._send(manager, Join(self._charge))
                 self._arm(ANSWER_S)
             case Welcome(partition=partition):
@@ -229,6 +240,18 @@ class Snooze(Actor):
         if self.manager and now_s - self._helped_s >= self._settings.period_s:
             self._helped_s = now_s
             self._send(self.manager, Help(reason))
+
+    def _watch_drain(self, draining: bool) -> None:
+        """Ask for another group if this one does not empty this node: it may lack the memory."""
+        now_s, claim = self.world.now_s(), self.election.claim
+        if not draining or self._moving or not self.manager or claim is None:
+            self._stuck_s = None
+        elif self._stuck_s is None:
+            self._stuck_s = now_s
+        elif now_s - self._stuck_s >= STUCK_PERIODS * self._settings.period_s:
+            self._stuck_s = None
+            self._tried = (*(m for m in self._tried if m != self.manager), self.manager)[-TRIED_MAX:]
+            self._send(claim.leader, AskManager(tried=self._tried))
 
     def _send(self, node: str, message: Message) -> None:
         self.world.send(address(node, SCHEDULER), message)
