@@ -12,8 +12,9 @@ from lucos.actors import Message, address
 from lucos.actors.ports import SetSpec, Solve, Solved
 from lucos.actors.simulated.solver import SimulatedSolver, SimulatedThought
 from lucos.model import Constraint
-from lucos.resources.messages import HOST, SetDraining
+from lucos.resources.messages import HOST, SCHEDULER, SetDraining
 from lucos.resources.schedulers.entropy import EntropySettings
+from lucos.resources.schedulers.none import Nobody
 from lucos.resources.schedulers.queue import QueueSettings
 from lucos.resources.schedulers.snooze import SnoozeSettings
 from lucos.resources.schedulers.strategies import STRATEGIES, SchedulerSettings
@@ -202,3 +203,14 @@ def test_a_vm_that_a_plan_left_asleep_is_resumed(story: Story) -> None:
     story.suspend("ve.h2a", "h2")
     until_calm(story)
     assert "ve.h2a" in story.luc.fleet.running()
+
+
+def test_a_vm_that_a_plan_left_asleep_does_not_wait_for_cpu(busy: Story) -> None:
+    for node in busy.luc.names:
+        busy.load(node, 60, 60, 60, 60)
+    busy.pass_time(20.0)
+    busy.suspend("ve.h2a", "h2")
+    resumed = busy.simulation.run(
+        busy.simulation.now_s + PATIENCE_S, stop=lambda: not busy.luc.fleet.asleep()
+    )
+    assert resumed != isinstance(busy.simulation.nodes["h2"].actor(SCHEDULER), Nobody)

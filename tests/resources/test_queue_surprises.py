@@ -129,13 +129,39 @@ def test_a_revived_host_serves_the_highest_priority_first() -> None:
 @pytest.mark.parametrize("policy", ["consolidation", "fcfs"])
 def test_a_drain_suspends_no_vjob_and_says_at_once_who_stays(policy: str) -> None:
     story = QueueLuc(2, replace(QUICK, policy=replace(QUICK.policy, policy=policy)))
-    story.submit("urgent", *[((100.0, 90.0),)] * 4, priority=100)
+    story.submit("urgent", *[((100.0, 90.0),)] * 4, priority=100, memory_mib=1900)
     story.until_running("urgent.a")
     story.luc.drain("h2")
     story.pass_time(15.0)
     told = [e for e in story.simulation.events if e.kind == "violation.unresolved" and e.data.get("nowhere")]
     story.until_event("vjob.finished", "urgent", 120.0)
     assert (told[0].subject, told[0].text[:24]) == ("h2", "vjob urgent cannot leave")
+
+
+@pytest.mark.parametrize("policy", ["consolidation", "fcfs"])
+def test_a_vjob_leaves_a_drained_host_although_cpu_is_short_and_runs_on(policy: str) -> None:
+    story = QueueLuc(2, replace(QUICK, policy=replace(QUICK.policy, policy=policy)))
+    story.submit("job", *[((100.0, 120.0),)] * 4)
+    story.until_running("job.a", "job.d")
+    story.luc.drain("h2")
+    story.until(lambda: [*story.luc.fleet.running().values()] == [["h1"]] * 4, 60.0)
+    story.until_event("vjob.finished", "job", 400.0)
+    assert story.kinds("job") == ["vjob.submitted", "vjob.started", "vjob.finished"]
+    assert not [event for event in story.simulation.events if event.data.get("nowhere")]
+    story.check()
+
+
+@pytest.mark.parametrize("policy", ["consolidation", "fcfs"])
+def test_vjobs_that_a_drain_has_put_on_one_host_all_finish(policy: str) -> None:
+    story = QueueLuc(2, replace(QUICK, policy=replace(QUICK.policy, policy=policy)))
+    for name in ("one", "two"):
+        story.submit(name, *[((100.0, 120.0),)] * 2)
+    story.until_running("one.a", "two.b")
+    story.luc.drain("h2")
+    story.until(lambda: [*story.luc.fleet.running().values()] == [["h1"]] * 4, 60.0)
+    story.until(lambda: not story.rows(), 600.0)
+    assert [story.kinds(name)[-1] for name in ("one", "two")] == ["vjob.finished"] * 2
+    story.check()
 
 
 def test_a_vjob_whose_vm_was_killed_has_failed() -> None:

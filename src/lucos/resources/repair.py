@@ -87,6 +87,17 @@ def evacuees(snapshots: Mapping[str, Snapshot]) -> bool:
     return any(s.node.draining and any(i.state in HOLDING for i in s.instances) for s in snapshots.values())
 
 
+def parked(snapshots: Mapping[str, Snapshot]) -> list[str]:
+    """The VMs that a plan has left suspended on nodes that can resume them."""
+    views = (view for _, s in sorted(snapshots.items()) if not s.node.draining for view in s.vms)
+    return [v.instance.spec.id for v in views if v.parked and v.instance.state is VmState.SLEEPING]
+
+
+def may_overload(snapshots: Mapping[str, Snapshot]) -> bool:
+    """Whether something is to be done that must not wait for CPU. `drain_problem` poses it."""
+    return evacuees(snapshots) or bool(parked(snapshots))
+
+
 def solve_deadline_s(snapshots: Mapping[str, Snapshot], usual_s: float) -> float:
     """How long to wait for the solver's plan for these nodes."""
     return max(usual_s, STARVED_SOLVE_S) if evacuees(snapshots) else usual_s
@@ -98,13 +109,14 @@ def drain_problem(
     """The problem of emptying draining nodes, with `partly` as far as can be, however short CPU is.
 
     It is for when `repair_problem` has no plan. It keeps memory and rules, and relieves no overloaded node.
-    Its plan needs `overbook`.
+    Its plan needs `overbook`. Once draining nodes are empty, it resumes the VMs that plans left suspended.
     """
     ordered = sorted(snapshots.items())
     nodes = {n: msgspec.structs.replace(s.node, capacity=s.node.capacity - s.reserved) for n, s in ordered}
     instances = {instance.spec.id: instance for _, s in ordered for instance in s.instances}
     known = (*rules, *(rule for instance in instances.values() for rule in instance.spec.constraints))
-    return problem_of(Configuration(nodes, instances), known, partly=partly, overload=True)
+    resumed = () if evacuees(snapshots) else parked(snapshots)
+    return problem_of(Configuration(nodes, instances), known, resumed=resumed, partly=partly, overload=True)
 
 
 def room_of(snapshot: Snapshot, policy: RepairPolicy) -> Resources:

@@ -3,6 +3,7 @@
 The round asks all nodes for a snapshot. It plans for those that obey its partition and have nothing in
 flight. Every step has a timeout, so a round always ends. Where the scheduler's own decision leaves VMs on
 draining nodes, the round moves them although CPU is short: all of them, or else as many as can leave.
+In the same way it resumes VMs that an earlier plan left suspended.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from lucos.resources.repair import (
     ANSWER_MARGIN_S,
     RepairPolicy,
     drain_problem,
-    evacuees,
+    may_overload,
     short_of,
     solve_deadline_s,
     tell_unresolved,
@@ -198,7 +199,7 @@ class Round:
         """`why` is empty if the plan has no actions."""
         if self._drains == 1:
             self._stuck = why
-        if self._drains < 2 and evacuees(self._awake):
+        if self._drains < 2 and may_overload(self._awake):
             self._drains += 1
             self._solve(drain_problem(self._awake, partly=self._drains == 2))
         else:

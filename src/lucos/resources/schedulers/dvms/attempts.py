@@ -11,8 +11,8 @@ from lucos.placement.problem import Budget, Problem
 from lucos.resources.messages import Snapshot
 from lucos.resources.repair import (
     drain_problem,
-    evacuees,
     lack_pct,
+    may_overload,
     repair_problem,
     ruled,
     searchable,
@@ -89,7 +89,7 @@ class Attempts(msgspec.Struct):
     def concede(self, why: str) -> bool:
         """Go on to the next concession, as the last try failed for `why`. False if there is none."""
         self.stuck = self.stuck or why
-        if self.concession is Concession.BOTH or not evacuees(self.snapshots):
+        if self.concession is Concession.BOTH or not may_overload(self.snapshots):
             return False
         self.concession = Concession(self.concession + 1)
         return True

@@ -29,6 +29,7 @@ from lucos.resources.schedulers.queue.switch import (
     begun_switch,
     counts_of,
     ended_switch,
+    eviction_problem,
     goal_of,
     overfull,
     relief_problems,
@@ -46,6 +47,7 @@ POSTPONED_MAX = 4
 # How long plans avoid moving a VM whose migration failed.
 UNMOVED_S = 300.0
 _RUNS_ON = "it runs on until it ends, or until other hosts can take it"
+_SLOWED = "it runs slowly, as a drain has left too little CPU"
 
 
 class Round:
@@ -70,6 +72,7 @@ class Round:
         self._candidates: dict[str, Candidate] = {}
         self._why: dict[str, str] = {}
         self._staying: dict[str, str] = {}  # why, by draining node
+        self._evicted: dict[str, str] = {}  # VM -> its vjob, which lacks room off its draining node
         self._execution: Execution | None = None
         self.over = False
         self._steps = self._run(tuple(alive))
@@ -131,6 +134,9 @@ class Round:
         planned = await self._plan()
         await settling.write_head(self._why | self._kept.failures)
         self._kept.failures = {}
+        if not self._leaving() and (eviction := await self._eviction()):
+            survey.hold({job.record.vjob.name for job in survey.jobs}, "other jobs leave a draining host")
+            return min(await self._switch(eviction, self._evicted.values(), {}), SOON_S)
         for node, why in self._staying.items() if not self._leaving() else ():
             self._world.emit("violation.unresolved", node, why, nowhere=True)
         return min(settling.again_s, await self._switch(*planned)) if planned else settling.again_s
@@ -151,6 +157,13 @@ class Round:
                 if self._survey.snapshots[node].node.draining:
                     self._world.emit("violation.unresolved", node, "no other host can take it", nowhere=True)
         return False
+
+    async def _eviction(self) -> Plan | None:
+        """Moves off draining nodes for the running vjobs for which other nodes have no CPU."""
+        if not (vms := self._evicted.keys() - self._kept.unmoved_s.keys()):
+            return None
+        plan, why = await self._solve(eviction_problem(self._survey, vms))
+        return plan if plan.actions and not why else None
 
     async def _solve(self, problem: Problem) -> tuple[Plan, str]:
         """A plan, or why there is none."""
@@ -201,7 +214,7 @@ class Round:
         return {s.record.vjob.name: s for s in self._survey.jobs if not s.held and self._survey.draining(s)}
 
     def _let_stay(self, names: Iterable[str]) -> None:
-        """Keep these vjobs on their draining nodes. Suspended, they could not resume there."""
+        """Leave these vjobs to `_eviction`. Suspended on their draining nodes, they could not resume."""
         leaving = self._leaving()
         for name in names:
             nodes = self._survey.draining(leaving[name])
@@ -209,7 +222,27 @@ class Round:
             why = asleep if leaving[name].asleep else _RUNS_ON
             self._survey.hold([name], f"{nodes[0]} is draining; {why}")
             self._staying |= dict.fromkeys(nodes, f"vjob {name} cannot leave: {why}")
+            if leaving[name].record.state is VeState.RUNNING and not leaving[name].asleep:
+                drained = {node for node in nodes if self._survey.snapshots[node].node.draining}
+                self._evicted |= {vm: name for vm, i in leaving[name].present.items() if i.node in drained}
         self._gather()
+
+    def _slowed(self) -> list[str]:
+        """The running vjobs that a drain has left short of CPU, and that the policy must leave alone.
+
+        Consolidation would suspend and resume for ever a vjob that does not even fit alone. The other
+        policies would find no plan while a node has more than it can reserve.
+        """
+        survey, leaving = self._survey, self._leaving()
+        if not any(snapshot.node.draining for snapshot in survey.snapshots.values()):
+            return []
+        running = [v for v in self._candidates.values() if v.state is VeState.RUNNING]
+        running = [v for v in running if v.name not in leaving]
+        if self._settings.policy.policy == "consolidation":
+            empty = Packing(survey.room())
+            return [v.name for v in running if empty.trial().put(v.needs, v.rules) is None]
+        full = overfull(survey, (need for v in running for need in v.declared))
+        return [v.name for v in running if any(need.node in full for need in v.declared)]
 
     def _immovable(self) -> list[str]:
         """The vjobs on draining nodes that do not fit in the free room of the others."""
@@ -248,6 +281,9 @@ class Round:
     async def _plan(self) -> tuple[Plan, list[str], dict[str, Need]] | None:
         """The switch, the vjobs that run after it, and what their VMs need."""
         self._gather()
+        if slowed := self._slowed():
+            self._survey.hold(slowed, _SLOWED)
+            self._gather()
         if self._leaving():
             self._let_stay(self._immovable())
         decision, kept = self._decide(), self._kept

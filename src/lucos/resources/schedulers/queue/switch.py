@@ -29,7 +29,7 @@ from lucos.placement.live import problem_of, together
 from lucos.placement.problem import UNNAMED, Objective, Problem
 from lucos.resources.execution import Execution
 from lucos.resources.messages import Executed
-from lucos.resources.repair import drain_problem, holding, repair_problem
+from lucos.resources.repair import drain_problem, holding, parked, repair_problem
 from lucos.resources.schedulers.queue.packing import Need
 from lucos.resources.schedulers.queue.survey import Survey, VjobView, rules_of
 from lucos.resources.schedulers.queue.vjob import VjobRecord
@@ -112,8 +112,19 @@ def relief_problems(survey: Survey) -> Iterator[Problem]:
         return
     stay = (Constraint("root", tuple(sorted(vjobs)), label=UNNAMED),) if vjobs else ()
     yield repair_problem(awake, stay, partly=True)
-    if any(awake[name].node.draining and vms for name, vms in theirs.items()):
+    if parked(awake) or any(awake[name].node.draining and vms for name, vms in theirs.items()):
         yield drain_problem(awake, stay, partly=True)
+
+
+def eviction_problem(survey: Survey, vms: Collection[str]) -> Problem:
+    """The problem of moving as many of these VMs off draining nodes as can be, however short CPU is."""
+    awake = {
+        name: msgspec.structs.replace(snapshot, node=survey.nodes[name])
+        for name, snapshot in survey.snapshots.items()
+        if snapshot.node.online
+    }
+    others = tuple(sorted({i.spec.id for snapshot in awake.values() for i in snapshot.instances} - {*vms}))
+    return drain_problem(awake, (Constraint("root", others, label=UNNAMED),) if others else (), partly=True)
 
 
 def _instances(job: VjobView, target: Target, runs: bool) -> dict[str, Instance]:
@@ -208,11 +219,11 @@ def counts_of(plan: Plan) -> dict[str, int]:
     return {name: sum(isinstance(s.action, kind) for s in plan.actions) for name, kind in kinds.items()}
 
 
-def overfull(survey: Survey, needs: Iterable[Need]) -> bool:
-    """Whether the vjobs' VMs need more of some node than the room it has for them."""
+def overfull(survey: Survey, needs: Iterable[Need]) -> set[str]:
+    """The nodes of which the vjobs' VMs need more than the room there is for them."""
     room = survey.room()
     load: dict[str, Resources] = {}
     for need in needs:
         if need.node and not need.bound:
             load[need.node] = load.get(need.node, Resources()) + Resources(need.cpu_pct, need.memory_mib)
-    return any(not load[node].fits(room.get(node, Resources())) for node in load)
+    return {node for node in load if not load[node].fits(room.get(node, Resources()))}
