@@ -85,6 +85,15 @@ async def record_boards(calls: Calls, here: Iterable[VmSpec]) -> None:
         await calls.pause(wait_s)
 
 
+async def keep_boards(calls: Calls, survey: Surveyed, ve: VirtualEnvironment) -> None:
+    """Record the UUIDs of VMs that are about to stop. `luc apply` on an earlier release drops them."""
+    running = _running(survey, ve)
+    boards = {vm.id: running[vm.id].uuid for vm in ve.vms if vm.id in running and not vm.uuid}
+    if any(boards.values()):
+        with suppress(RegistryFailed):  # that is no reason to let them run
+            await _record(calls, ve.name, boards)
+
+
 async def _record(calls: Calls, name: str, boards: dict[str, str]) -> None:
     """This needs no lock: its holder takes the same UUIDs from a survey."""
 

@@ -13,6 +13,7 @@ from lucos.environments.checkpoints import forget, read
 from lucos.environments.diskclaims import has_disks, let_go
 from lucos.environments.disks import discard
 from lucos.environments.luc import ACTION_TIMEOUT_S, LOST, Luc, outcome_of
+from lucos.environments.machines import keep_boards
 from lucos.environments.messages import ManageVms, MoveVm, Surveyed
 from lucos.environments.published import unpublish
 from lucos.environments.records import Gone, amend
@@ -84,6 +85,8 @@ async def manage(luc: Luc, request: ManageVms) -> tuple[Outcome, ...]:
             raise Refused(f"{target} was adopted from libvirt, which has its disks", hint=hint)
         if event == "stop" and (record is None or adopted):
             event = "remove"  # the VM is adopted, or left over from a removed VE
+        if event == "stop" and record:
+            await keep_boards(luc.calls, survey, record)
         images: dict[str, str] = {}
         if event not in _GOALS and ve is not None:
             vms = [vm for vm in vms if vm not in off]
