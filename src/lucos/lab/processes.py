@@ -31,7 +31,8 @@ def environment() -> dict[str, str]:
     """This process's environment, such that system programs and this very package are found from anywhere."""
     package = [str(Path(lucos.__file__).parents[1]), os.environ.get("PYTHONPATH", "")]
     return {
-        **os.environ,
+        # The lab's services must not report to the systemd that started this process.
+        **{name: value for name, value in os.environ.items() if name != "NOTIFY_SOCKET"},
         "PATH": f"{os.environ.get('PATH', os.defpath)}:/usr/sbin:/sbin",
         "PYTHONPATH": os.pathsep.join(filter(None, package)),
     }
