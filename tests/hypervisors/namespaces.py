@@ -14,10 +14,10 @@ from lucos.lab.processes import wait_until
 def run_apart(program: str, *more: str) -> None:
     """Run a test's file as a program in a network namespace of its own; what it says is the failure.
 
-    `more` are options of `unshare`.
+    All its processes end with it. `more` are options of `unshare`.
     """
     run = subprocess.run(
-        ["unshare", "--net", *more, sys.executable, program],
+        ["unshare", "--net", "--pid", "--kill-child", "--mount-proc", *more, sys.executable, program],
         env={**os.environ, "PYTHONPATH": str(Path(__file__).parents[2] / "src")},
         capture_output=True,
         text=True,

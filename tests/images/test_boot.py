@@ -60,6 +60,14 @@ class Guest:
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
         )
+        try:
+            self._wait_booted(port)
+        except BaseException:
+            with self._qemu:
+                self._qemu.kill()
+            raise
+
+    def _wait_booted(self, port: Path) -> None:
         assert self._qemu.stdout is not None
         said = b""
         while READY.encode() not in said:
