@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -11,6 +12,7 @@ import pytest
 
 from lucos.actors import Message
 from lucos.environments.messages import Surveyed
+from lucos.model import Event
 from lucos.resources.schedulers.strategies import SchedulerSettings
 from support.simulated_agent import SimulatedAgent
 
@@ -29,10 +31,16 @@ class Agent(SimulatedAgent):
 
 
 @pytest.fixture
-def file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[File]:
-    """Writes a VE of so many VMs that want 90 % CPU each, for two hosts of 200 %."""
+def agent(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Agent]:
     monkeypatch.setenv("LUC_SOCKET", str(tmp_path / "agent.sock"))
     agent = Agent(tmp_path / "agent.sock", SchedulerSettings())
+    yield agent
+    agent.close()
+
+
+@pytest.fixture
+def file(tmp_path: Path, agent: Agent) -> File:
+    """Writes a VE of so many VMs that want 90 % CPU each, for two hosts of 200 %."""
 
     def write(name: str, count: int) -> Path:
         path = tmp_path / f"{name}.luc"
@@ -40,8 +48,7 @@ def file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[File]:
         path.write_text(f'[ve]\nname = "{name}"\nimage = "mini"\n{vms}')
         return path
 
-    yield write
-    agent.close()
+    return write
 
 
 def warnings(ran: Any) -> list[str]:
@@ -81,3 +88,20 @@ def test_a_move_by_hand_is_done_with_a_warning(file: File, luc: Luc) -> None:
 def test_drain_names_the_hosts_that_bear_it(file: File, luc: Luc) -> None:
     luc("run", file("shop", 4))
     assert warnings(luc("node", "drain", "h2")) == [warning("h1", 360)]
+
+
+def test_a_drain_is_not_ended_by_the_verdict_on_an_earlier_overload(
+    agent: Agent, file: File, luc: Luc
+) -> None:
+    luc("run", file("shop", 6))
+    agent.pass_time(120.0)
+    *_, verdict = (event for event in agent.luc.simulation.events if event.data.get("nowhere"))
+
+    def follow() -> asyncio.Queue[Event]:
+        events: asyncio.Queue[Event] = asyncio.Queue()
+        events.put_nowait(verdict)
+        return events
+
+    agent.events.follow = follow
+    ran = luc("node", "drain", verdict.subject)
+    assert warnings(ran)[-1] == warning("h1" if verdict.subject == "h2" else "h2", 540)

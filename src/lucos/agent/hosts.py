@@ -113,6 +113,8 @@ class HostOperations(Operations):
                 try:
                     event = await asyncio.wait_for(queue.get(), 1.0)
                     if event.kind == "violation.unresolved" and event.subject == node:
+                        if event.data.get("no_drain"):  # the end of a search that began before the drain
+                            continue
                         why, nowhere = event.text, bool(event.data.get("nowhere"))
                     elif event.kind not in ("migration.end", "vm.left"):
                         continue

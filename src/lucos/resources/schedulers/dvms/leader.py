@@ -405,8 +405,11 @@ class Leading:
         self._tell(self.members, Renew(self.isp, self.version))
 
     def dissolve(self, solved: bool, outcome: str, *, full: bool = False) -> None:
+        initiator = self._tried.snapshots.get(self.isp.initiator)
         message = Dissolve(
-            self.isp, self.version, solved, outcome, self.purpose, self._nowhere, full, asked=self._asked
+            *(self.isp, self.version, solved, outcome, self.purpose, self._nowhere, full),
+            asked=self._asked,
+            no_drain=self._nowhere and initiator is not None and not initiator.node.draining,
         )
         self._tell(self.members + (self._route.full if self._nowhere else ()), message)
         self._tracker.ended(self, message)

@@ -134,7 +134,7 @@ class Dissolve(Message, frozen=True):
 
     `nowhere`: no host that can be reached would help. `full`: the members have no room for the overloaded
     hosts' VMs. `spared`: it ends only for the receiver, which the plan does not need. `asked`: how many hosts
-    were searched for room, members or not.
+    were searched for room, members or not. `no_drain`: the initiator was not draining when it was seen last.
     """
 
     isp: Isp
@@ -146,6 +146,7 @@ class Dissolve(Message, frozen=True):
     full: bool = False
     spared: bool = False
     asked: int = 0
+    no_drain: bool = False
 
 
 class Blocked(Message, frozen=True):

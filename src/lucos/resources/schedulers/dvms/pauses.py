@@ -44,7 +44,7 @@ class Pauses:
         self._failures += 1
         wait_s = max(settings.backoff_s * 2.0 ** (self._failures - 1), self._least_s(members))
         wait_s = min(wait_s, settings.backoff_max_s) * (0.5 + self._world.random.random())
-        data = {"next_attempt_s": wait_s, "nowhere": how.nowhere}
+        data = {"next_attempt_s": wait_s, "nowhere": how.nowhere, "no_drain": how.no_drain}
         self._world.emit("violation.unresolved", self._world.node, how.outcome, **data)
         self._not_before_s = now_s + wait_s
 
