@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from machines import Bed
 
-from lucos.lab.processes import wait_until
+from lucos.lab.processes import PATIENCE_S, wait_until
 from servers import Servers
 from support.stock_debian import newest_package, with_package
 
@@ -35,7 +35,7 @@ def test_debian_12_is_refused_by_a_luc_of_one_with_13_and_the_way_out_works(mixe
     join = init(mixed, "h1")
     for name in ("h3", "h2"):
         mixed.luc(name, *join)
-    wait_until(lambda: mixed.troubles("h3") <= {"kvm", "clock"}, 180.0, "a registry on three hosts")
+    wait_until(lambda: mixed.troubles("h3") <= {"kvm", "clock"}, PATIENCE_S, "a registry on three hosts")
 
 
 def test_a_vm_moves_between_the_releases(mixed: Servers) -> None:
@@ -44,7 +44,7 @@ def test_a_vm_moves_between_the_releases(mixed: Servers) -> None:
     for name in ("h3", "h1", "h3"):
         if mixed.where()["one.one"] != name:
             mixed.luc("h1", "migrate", "one.one", name)
-        wait_until(lambda: mixed.echoes(mixed.machines["h2"].address, 7), 120.0, f"an echo from {name}")
+        wait_until(lambda: mixed.echoes(mixed.machines["h2"].address, 7), PATIENCE_S, f"an echo from {name}")
 
 
 def test_two_boards_with_one_uuid_are_found_and_repaired(mixed: Servers) -> None:
@@ -63,4 +63,4 @@ def test_the_registry_survives_the_loss_of_its_first_host(mixed: Servers) -> Non
     def changes() -> bool:
         return "done" in mixed.machines["h3"].sh("luc stop one >/dev/null 2>&1 && echo done || true", 700.0)
 
-    wait_until(changes, 120.0, "a change of a VE")
+    wait_until(changes, PATIENCE_S, "a change of a VE")

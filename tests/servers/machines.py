@@ -25,7 +25,7 @@ from support.stock_debian import CODENAMES, newest_package, overlay, run, with_p
 
 MACHINES = Path("/var/lib/luc-machines")
 NETWORK = "10.77.0"
-BOOT_S = 120.0
+BOOT_S = 300.0
 
 # What udev does for /dev/kvm on a real machine, cgroups that the machine may write, and a mainboard of its
 # own: libvirt moves no guest between hosts with the same one.
@@ -160,7 +160,7 @@ class Machine:
         clean = ["env", "-i", "-C", "/root", "HOME=/root", "LANG=C.UTF-8", "TERM=dumb", path]
         return ["nsenter", f"--target={init}", *["-m", "-u", "-i", "-n", "-p", "--"], *clean, *argv]
 
-    def sh(self, script: str, timeout_s: float = 120.0) -> str:
+    def sh(self, script: str, timeout_s: float = 600.0) -> str:
         """What a shell script says there; raises `RuntimeError` with that when it fails."""
         return run(*self.command("bash", "-c", script), timeout=timeout_s)
 

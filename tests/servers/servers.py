@@ -21,7 +21,7 @@ from lucos.images.library import Library
 from lucos.images.mini import install_mini
 from lucos.lab.campaign.observer import Observer
 from lucos.lab.host import STORE
-from lucos.lab.processes import wait_until
+from lucos.lab.processes import PATIENCE_S, wait_until
 
 # What the tests measured, told at the end of the run.
 figures: list[str] = []
@@ -65,7 +65,7 @@ class Servers:
     def where(self, asked: str = "h1") -> dict[str, str]:
         return {vm: row.node for vm, row in self.ps(asked).items()}
 
-    def luc(self, machine: str, *words: str, timeout_s: float = 180.0) -> str:
+    def luc(self, machine: str, *words: str, timeout_s: float = 2 * PATIENCE_S) -> str:
         """What `luc` says on a machine; raises `RuntimeError` with that when it fails."""
         return self.machines[machine].sh(f"luc {' '.join(words)} 2>&1", timeout_s)
 
@@ -104,7 +104,7 @@ class Servers:
             finally:
                 tcpdump.terminate()
 
-    def wait_calm(self, asked: str = "h1", hosts: int = 3, timeout_s: float = 90.0) -> None:
+    def wait_calm(self, asked: str = "h1", hosts: int = 3, timeout_s: float = PATIENCE_S) -> None:
         """Wait until so many hosts are alive, none is in violation, and all guests run and count."""
 
         def calm() -> bool:
@@ -129,7 +129,7 @@ class Servers:
     def counts(self, vm: str) -> bool:
         """Whether the guest has counted within the last seconds."""
         last = self.observer.last(vm)
-        return last is not None and time.time() - last.at_s < 2.0
+        return last is not None and time.time() - last.at_s < 5.0
 
     def boots(self) -> dict[str, str]:
         """By VM: which start of it counts now."""

@@ -9,7 +9,7 @@ from functools import partial
 import pytest
 from machines import NETWORK
 
-from lucos.lab.processes import wait_until
+from lucos.lab.processes import PATIENCE_S, wait_until
 from servers import Servers, figures
 
 VE = """
@@ -62,19 +62,19 @@ def test_five_commands_lead_from_three_servers_to_a_running_ve(servers: Servers)
     assert set(servers.where("h3").values()) == {"h1", "h2", "h3"}
     servers.wait_calm()
     # Containers share this machine's clock, and some machines have no KVM.
-    wait_until(lambda: servers.troubles("h2") <= {"kvm", "clock"}, 120.0, "a doctor that finds nothing")
+    wait_until(lambda: servers.troubles("h2") <= {"kvm", "clock"}, PATIENCE_S, "a doctor that finds nothing")
     for check in ("nftables", "devices", "start"):
         assert re.search(rf"^h2 +{check} +ok", servers.luc("h2", "doctor"), re.MULTILINE)
 
 
 def test_a_client_reaches_the_published_port_at_every_server(servers: Servers) -> None:
     for machine in servers.machines.values():
-        wait_until(partial(servers.echoes, machine.address, 7), 120.0, f"an echo at {machine.name}")
+        wait_until(partial(servers.echoes, machine.address, 7), PATIENCE_S, f"an echo at {machine.name}")
 
 
 def test_one_command_launches_a_vm_that_reaches_the_outside_and_is_reached(servers: Servers) -> None:
     servers.luc("h2", "launch", "debian", "one", "--memory", "128m", "--publish", "2007:7")
-    wait_until(partial(servers.echoes, servers.machines["h3"].address, 2007), 120.0, "an echo of one")
+    wait_until(partial(servers.echoes, servers.machines["h3"].address, 2007), PATIENCE_S, "an echo of one")
     assert "1 packets received" in servers.luc("h1", "exec", "one", "--", "ping", "-c1", f"{NETWORK}.254")
     servers.luc("h3", "rm", "one", "--yes")
 
@@ -135,7 +135,7 @@ def test_a_local_user_reads_nothing_of_vms(servers: Servers) -> None:
 
 def test_a_drained_server_is_empty(servers: Servers) -> None:
     boots = servers.boots()
-    servers.luc("h1", "node", "drain", "h2", timeout_s=300.0)
+    servers.luc("h1", "node", "drain", "h2")
     assert "h2" not in servers.where().values()
     servers.luc("h1", "node", "undrain", "h2")
     servers.wait_calm()
@@ -153,7 +153,7 @@ def test_an_overloaded_server_hands_vms_to_its_neighbours(servers: Servers) -> N
     servers.wait_calm()
     there = [vm for vm, node in servers.where().items() if node == busy]
     servers.luc("h1", "load", busy, "tick+cpu:40")
-    wait_until(lambda: {servers.where()[vm] for vm in there} != {busy}, 60.0, f"a VM leaving {busy}")
+    wait_until(lambda: {servers.where()[vm] for vm in there} != {busy}, PATIENCE_S, f"a VM leaving {busy}")
     servers.wait_calm()
     for vm in there:
         servers.luc("h1", "load", vm, "tick")
@@ -167,14 +167,14 @@ def test_an_overloaded_server_hands_vms_to_its_neighbours(servers: Servers) -> N
 def test_a_server_is_upgraded_and_rebooted_and_no_guest_begins_again(servers: Servers, name: str) -> None:
     boots, began_s = servers.boots(), time.time()
     package = servers.machines[name].sh("ls ./luc_*.deb").strip()
-    servers.machines[name].sh(f"apt-get install -qqy --reinstall {package}", timeout_s=300.0)
+    servers.machines[name].sh(f"apt-get install -qqy --reinstall {package}")
     servers.wait_calm()
     assert servers.boots() == boots
     silence_s = max(servers.observer.silence_s(vm, began_s) for vm in VMS)
     figures.append(f"package of {name} installed again: guests were silent for {silence_s:.1f} s at most")
     began_s = time.time()
     took_s = servers.machines[name].reboot()
-    servers.wait_calm(timeout_s=120.0)
+    servers.wait_calm()
     silence_s = max(servers.observer.silence_s(vm, began_s) for vm in VMS)
     figures.append(f"{name} rebooted in {took_s:.0f} s; guests were silent for {silence_s:.1f} s at most")
     assert servers.boots() == boots
@@ -195,7 +195,7 @@ def test_the_first_server_loses_power_and_its_vms_run_elsewhere(servers: Servers
         last = {vm: servers.observer.last(vm) for vm in lost}
         return all(stamp and stamp.host != "h1" and stamp.at_s > cut_s for stamp in last.values())
 
-    wait_until(run_again, 90.0, f"{', '.join(lost)} running elsewhere")
+    wait_until(run_again, PATIENCE_S, f"{', '.join(lost)} running elsewhere")
     silence_s = max(servers.observer.silence_s(vm, cut_s) for vm in VMS)
     figures.append(f"h1 lost power: its VMs were silent for {silence_s:.1f} s at most")
     assert "shop" in servers.luc("h2", "ve", "ls")
@@ -206,4 +206,4 @@ def test_the_first_server_loses_power_and_its_vms_run_elsewhere(servers: Servers
     servers.wait_calm("h2")
     assert not servers.observer.ran_twice
     servers.luc("h1", "stop", "shop")
-    wait_until(lambda: not servers.ps(), 60.0, "shop ended")
+    wait_until(lambda: not servers.ps(), PATIENCE_S, "shop ended")

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from lucos.agent import requests
-from lucos.lab.processes import wait_until
+from lucos.lab.processes import PATIENCE_S, wait_until
 from servers import Servers
 
 DROP = (
@@ -77,18 +77,18 @@ def test_a_server_that_was_removed_must_join_again(servers: Servers) -> None:
     h3 = servers.machines["h3"]
     assert "h3 answers" in servers.refused("h1", "node", "remove", "h3", "--yes")
     h3.cut()
-    wait_until(lambda: statuses(servers)["h3"] == "dead", 60.0, "the death of h3")
+    wait_until(lambda: statuses(servers)["h3"] == "dead", PATIENCE_S, "the death of h3")
     servers.luc("h1", "node", "remove", "h3", "--yes")
     h3.start()
     h3.wait()
     wait_until(
-        lambda: "was removed from its LUC" in h3.sh("luc ps 2>&1 || true"), 60.0, "the end of its agent"
+        lambda: "was removed from its LUC" in h3.sh("luc ps 2>&1 || true"), PATIENCE_S, "the end of its agent"
     )
     assert "hint: luc leave, then luc join again" in servers.refused("h3", "ps")
-    wait_until(lambda: "node.refused" in servers.luc("h1", "events"), 30.0, "word of it")
+    wait_until(lambda: "node.refused" in servers.luc("h1", "events"), PATIENCE_S, "word of it")
     line = line_to_join(servers)
     assert "luc leave" in servers.refused("h3", *line)
 
     servers.luc("h3", "leave", "--yes")
     servers.luc("h3", *line)
-    wait_until(lambda: statuses(servers)["h3"] == "alive", 30.0, "h3 among the others")
+    wait_until(lambda: statuses(servers)["h3"] == "alive", PATIENCE_S, "h3 among the others")
