@@ -13,8 +13,9 @@ import pytest
 from lucos.environments.vefile import parse_ve
 from lucos.errors import InputError
 from lucos.hypervisors.board import board_of, with_board
+from lucos.hypervisors.capabilities import offers_cores
 from lucos.hypervisors.domain_xml import domain_xml
-from lucos.model import Hardware
+from lucos.model import Hardware, VmSpec
 
 SCHEMA = "/usr/share/libvirt/schemas/domain.rng"
 DOMAIN, BOARD = "8c6bdc1e-0c1f-4d1c-9c43-0d6b1d7c2f11", "11111111-2222-3333-4444-555555555555"
@@ -117,3 +118,13 @@ def test_the_board_that_a_guest_sees() -> None:
     assert (board_of(xml_of()), board_of(xml_of(EVERYTHING))) == (DOMAIN, BOARD)
     assert board_of(with_board(xml_of(), BOARD)) == BOARD
     assert board_of(with_board(xml_of(EVERYTHING), "")) == DOMAIN
+
+
+def test_cpus_are_sockets_on_an_amd_host_that_cannot_offer_cores() -> None:
+    cpuinfo = "processor : 0\nvendor_id : {}\nflags : fpu lahf_lm {} svm\n\nprocessor : 1\n"
+    assert offers_cores(cpuinfo.format("GenuineIntel", ""))
+    assert offers_cores(cpuinfo.format("AuthenticAMD", "cmp_legacy"))
+    assert not offers_cores(cpuinfo.format("AuthenticAMD", ""))
+    spec = VmSpec("shop.db", "shop", "debian", cpu=2, cpu_max=4)
+    xml = domain_xml(spec, DOMAIN, "kvm", Path("/log"), Path("/socket"), cores=False)
+    assert "<topology sockets='4' cores='1' threads='1'/>" in xml

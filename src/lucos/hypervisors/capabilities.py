@@ -1,4 +1,4 @@
-"""Parses libvirt's capabilities XML of a host."""
+"""What a host offers to guests, from libvirt's capabilities XML and the processor's flags."""
 
 from __future__ import annotations
 
@@ -21,6 +21,16 @@ def qemu_user(capabilities: str) -> QemuUser:
         "libvirt does not say as which user it runs QEMU",
         hint="[hypervisor] uri has to name the system's libvirt",
     )
+
+
+def offers_cores(cpuinfo: str) -> bool:
+    """Whether guests of KVM can have sockets with several cores, by the text of /proc/cpuinfo.
+
+    On AMD, QEMU 10 asks for the flag cmp_legacy for them. A host that is itself a VM with one core a socket
+    lacks it. Its guests would boot, and libvirt would refuse to move or resume them.
+    """
+    words = cpuinfo.partition("\n\n")[0].split()
+    return "AuthenticAMD" not in words or "cmp_legacy" in words
 
 
 def platform(domain_capabilities: str, accel: str) -> Platform:

@@ -117,9 +117,16 @@ _UNPLUGGED = """\
 """
 
 
-def domain_xml(spec: VmSpec, uuid: str, accel: str, console_log: Path, disks_socket: Path) -> str:
-    """The XML of a domain that boots `spec`. `uuid` names both domain and disk. `accel` is kvm or tcg."""
+def domain_xml(
+    spec: VmSpec, uuid: str, accel: str, console_log: Path, disks_socket: Path, *, cores: bool = True
+) -> str:
+    """The XML of a domain that boots `spec`. `uuid` names both domain and disk. `accel` is kvm or tcg.
+
+    Without `cores`, each CPU is a socket.
+    """
     kvm, hardware, cpus = accel == "kvm", spec.hardware.settled(), max(spec.cpu, spec.cpu_max)
+    if not cores:
+        hardware = msgspec.structs.replace(hardware, sockets=cpus, threads=1)
     disks = [_disk_xml(uuid, FIRST_DISK, hardware.disk_bus, disks_socket, "<boot order='1'/>")]
     machine = machine_type(hardware, spec.machine)
     spec = msgspec.structs.replace(spec, machine=spec.machine and machine, leases=())  # DHCP will run again

@@ -19,7 +19,7 @@ import msgspec
 from lucos.actors.ports import Perform, VmSample
 from lucos.errors import AlreadyExists, InputError, Refused, UnknownObject
 from lucos.hypervisors.board import board_of
-from lucos.hypervisors.capabilities import platform
+from lucos.hypervisors.capabilities import offers_cores, platform
 from lucos.hypervisors.cloudinit import seed_files
 from lucos.hypervisors.connection import Connection, libvirt
 from lucos.hypervisors.disks import Disks
@@ -188,8 +188,9 @@ class Domains:
                 hint="free some, or boot it elsewhere",
             )
         log = self._settings.console_dir / f"{spec.id}.log"
+        cores = accel != "kvm" or offers_cores(Path("/proc/cpuinfo").read_text())
         try:
-            self._raw.createXML(domain_xml(spec, uuid, accel, log, self._settings.disks_socket))
+            self._raw.createXML(domain_xml(spec, uuid, accel, log, self._settings.disks_socket, cores=cores))
         except self._lv.libvirtError:
             self.check_new(spec.id)  # another caller may have created it first
             raise
