@@ -2,6 +2,8 @@
 SHELL := /bin/bash
 BIN := .venv/bin
 DEBIAN ?= 13
+# On Debian 13, /tmp is memory, and the tests write gigabytes.
+export TMPDIR ?= /var/tmp
 
 .PHONY: help setup image demo deb check test fuzz test-guests test-servers test-servers-debian test-servers-mixed test-kvm test-readme campaign campaign-servers lint docs explore bench-placement bench-sim bench-images clean
 

@@ -122,6 +122,9 @@ def main(arguments: list[str] | None = None) -> None:
     arguments = sys.argv[1:] if arguments is None else arguments
     if isinstance(sys.stdout, io.TextIOWrapper) and sys.stdout.encoding.lower() != "utf-8":
         sys.stdout.reconfigure(errors="backslashreplace")
+    # On Debian 13, /tmp is memory, and our temporary files can be as large as disks.
+    if os.access("/var/tmp", os.W_OK):
+        os.environ.setdefault("TMPDIR", "/var/tmp")
     try:
         code = get_command(app)(arguments, prog_name="luc", standalone_mode=False)
         sys.stdout.flush()
