@@ -21,7 +21,7 @@ PACKAGES=(
     python3-venv python3-dev gcc libc6-dev pkg-config make
     busybox-static cpio kmod xz-utils syslinux mtools tcc nftables iproute2 util-linux procps
     fuse3 libnbd-bin fio etcd-server
-    debootstrap mmdebstrap fdisk xorriso systemd-container tcpdump openssh-client e2fsprogs
+    debootstrap mmdebstrap fdisk xorriso systemd-container tcpdump openssh-client e2fsprogs libfaketime
 )
 
 say() { printf 'setup: %s\n' "$*"; }

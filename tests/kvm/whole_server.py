@@ -1,0 +1,145 @@
+"""Whole servers on a machine without KVM: Debian 13 with its own kernel, in QEMU.
+
+QEMU emulates an AMD processor with virtualisation. So a server has what containers lack: /dev/kvm, vhost,
+AppArmor, control groups of version 2, and a page cache that a power cut loses.
+
+Programs run some twenty times slower there. So libfaketime slows QEMU's clock, and the product's default
+times hold. QEMU's own -icount would do that too, but then it gives guests of KVM some interrupts twice, and
+they hang. Servers reach only each other, and a client on their switch.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import time
+from collections.abc import Iterable
+from pathlib import Path
+
+from support.stock_debian import inside, mounted, newest_package, run, with_package
+
+NETWORK = "10.78.0"
+PACKAGES = ("linux-image-amd64", "udev", "apparmor", "openssh-server", "e2fsprogs")
+PATIENCE_S = 3600.0
+"""In real time, for any one step."""
+
+_SLOW_CLOCK = ("env", "LD_PRELOAD=/usr/$LIB/faketime/libfaketimeMT.so.1", "FAKETIME=+0 x0.125")
+_CABLE = """[Match]
+MACAddress={mac}
+[Network]
+Address={address}/24
+Gateway={network}.254
+"""
+
+
+class Server:
+    def __init__(self, rack: Rack, number: int) -> None:
+        self.rack, self.number, self.name = rack, number, f"h{number}"
+        self.address, self.mac = f"{NETWORK}.{number}", f"52:54:00:78:00:{number:02x}"
+        self._files = rack.folder / self.name
+        self.console = self._files.with_suffix(".console")
+        self._qemu: subprocess.Popen[bytes] | None = None
+        self._login: subprocess.Popen[bytes] | None = None
+
+    def boot(self) -> None:
+        """Switch it on with its disk as it was, and wait until its services have started."""
+        folder, disk = self.rack.folder, self._files.with_suffix(".qcow2")
+        if not disk.exists():
+            run("qemu-img", "create", "-qf", "qcow2", "-F", "raw", "-b", "base.raw", disk)
+            run("ip", "-n", self.rack.network, "tuntap", "add", self.name, "mode", "tap")
+            run("ip", "-n", self.rack.network, "link", "set", self.name, "master", "br0", "up")
+        options = {
+            "machine": "q35",
+            "accel": "tcg,tb-size=1024",
+            "cpu": "EPYC,+svm,+npt,+cmp-legacy",
+            "m": "4096",
+            "uuid": f"00000000-0000-4000-8000-{self.number:012}",
+            "kernel": folder / "vmlinuz",
+            "initrd": folder / "initrd.img",
+            "append": f"root=/dev/vda console=ttyS0 mitigations=off systemd.hostname={self.name}",
+            # This machine's page cache stands for the drive: it outlasts the end of QEMU.
+            "drive": f"file={disk},if=virtio,cache=unsafe",
+            "netdev": f"tap,id=cable,ifname={self.name},script=no,downscript=no",
+            "device": f"virtio-net-pci,netdev=cable,mac={self.mac}",
+            "display": "none",
+            "serial": f"file:{self.console}",
+        }
+        words = [word for option, value in options.items() for word in (f"-{option}", str(value))]
+        command = self.rack.outside(*_SLOW_CLOCK, "qemu-system-x86_64", *words, "-device", "virtio-rng-pci")
+        with self._files.with_suffix(".log").open("ab") as log:
+            self._qemu = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+        self._log_in(self._qemu)
+        self.sh("systemctl is-system-running --wait || true")
+
+    def _log_in(self, qemu: subprocess.Popen[bytes]) -> None:
+        """Open the one ssh connection that all commands share."""
+        socket, until_s = self._files.with_suffix(".ssh"), time.monotonic() + PATIENCE_S
+        socket.unlink(missing_ok=True)
+        while not socket.exists():
+            assert qemu.poll() is None, self._files.with_suffix(".log").read_text()
+            assert time.monotonic() < until_s, self.console.read_text()[-3000:]
+            if self._login is None or self._login.poll() is not None:
+                self._login = subprocess.Popen(self._ssh("-MN"), stdin=subprocess.DEVNULL)
+            time.sleep(1.0)
+
+    def _ssh(self, *options: str) -> list[str]:
+        settings = ("StrictHostKeyChecking=no", "UserKnownHostsFile=/dev/null", "ConnectTimeout=60")
+        known = ("-F", "none", "-qi", str(self.rack.folder / "key"), "-S", f"{self._files}.ssh")
+        return self.rack.outside(
+            "ssh", *known, *(f"-o{each}" for each in settings), *options, f"root@{self.address}"
+        )
+
+    def sh(self, script: str) -> str:
+        """What a shell script says there; raises `RuntimeError` with that when it fails."""
+        began_s = time.monotonic()
+        said = run(*self._ssh(), f"set -e; {script}", timeout=PATIENCE_S, stdin=subprocess.DEVNULL)
+        print(f"{self.name}# {script}   [{time.monotonic() - began_s:.0f} s]\n{said}", end="", flush=True)
+        return said.strip()
+
+    def cut(self) -> None:
+        """Power cut."""
+        for process in filter(None, (self._qemu, self._login)):
+            process.kill()
+            process.wait()
+
+
+class Rack:
+    """Two servers on a switch. `build` makes the disk that both begin with."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder, self.network = folder, f"luc-kvm{os.getpid()}"
+        self.servers = [Server(self, number) for number in (1, 2)]
+
+    def build(self, files: Iterable[Path]) -> None:
+        """Debian 13 with the package installed, and `files` in root's home."""
+        run("ssh-keygen", "-qt", "ed25519", "-N", "", "-f", self.folder / "key")
+        with mounted(with_package(newest_package(), 13, PACKAGES), self.folder / "own") as root:
+            home = root / "root"
+            run("cp", "--sparse=always", *files, home)
+            run("install", "-Dm600", self.folder / "key.pub", home / ".ssh/authorized_keys")
+            for server in self.servers:
+                cable = _CABLE.format(mac=server.mac, address=server.address, network=NETWORK)
+                (root / f"etc/systemd/network/10-{server.name}.network").write_text(cable)
+            (root / "etc/fstab").write_text("/dev/vda / ext4 defaults 0 1\n")
+            (root / "etc/hosts").write_text("127.0.0.1 localhost\n")
+            inside(root, "rm -f /etc/hostname; ssh-keygen -qt ed25519 -N '' -f ~/.ssh/id_ed25519")
+            (root / "etc/machine-id").write_text("")
+            (root / "etc/resolv.conf").write_text("")
+            for name in ("vmlinuz", "initrd.img"):
+                shutil.copy(root / name, self.folder)
+            run("mke2fs", "-qF", "-t", "ext4", "-d", root, self.folder / "base.raw", "30G")
+        run("ip", "netns", "add", self.network)
+        run("ip", "-n", self.network, "link", "add", "br0", "up", "type", "bridge")
+        run("ip", "-n", self.network, "address", "add", f"{NETWORK}.254/24", "dev", "br0")
+
+    def outside(self, *argv: str) -> list[str]:
+        """What runs `argv` on the switch, as a client that is none of the servers."""
+        return ["nsenter", f"--net=/run/netns/{self.network}", *argv]
+
+    def close(self) -> None:
+        for server in self.servers:
+            server.cut()
+        if Path(f"/run/netns/{self.network}").exists():
+            run("ip", "netns", "del", self.network)
+        shutil.rmtree(self.folder)
