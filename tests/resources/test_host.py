@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import pytest
 from host_stories import Story
+from msgspec.structs import replace
 
-from lucos.actors import address
-from lucos.actors.ports import SetWorkload
+from lucos.actors import Message, address
+from lucos.actors.ports import SetSpec, SetWorkload
+from lucos.hypervisors.simulated import SimulatedHypervisor
 from lucos.model import Boot, Kill, Migrate, Pause, Resources, Resume, Shutdown, Suspend, Unpause, VmState
 from lucos.resources.messages import HOST, Reserve, SetDraining, Unreserve
 
@@ -22,12 +26,36 @@ def test_a_vm_is_booted_paused_unpaused_suspended_resumed_and_shut_down(story: S
     ):
         assert story.order("h1", action(vm, "h1")).ok
         assert story.where(vm) == (["h1"] if state is VmState.RUNNING else [])
-        story.pass_time(1.5)
-        assert [i.state for i in story.snapshot("h1").instances] == [state]
+        for _ in range(2):  # at once, and after the next reading
+            assert [i.state for i in story.snapshot("h1").instances] == [state]
+            story.pass_time(1.5)
     assert story.order("h1", Shutdown(vm, "h1")).ok
     assert story.where(vm) == story.vms_of("h1") == []
     verbs = ["boot", "pause", "unpause", "suspend", "resume", "shutdown"]
     assert story.kinds(vm) == [f"vm.{verb}" for verb in verbs]
+
+
+def test_a_vm_that_gets_a_lease_is_never_frozen_however_long_that_takes(
+    story: Story, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    vm = story.boot("a", "h1")
+    story.pass_time(2.0)
+    receive, late = SimulatedHypervisor.receive, []
+
+    def slowly(port: SimulatedHypervisor, message: Message, sender: str) -> None:
+        if isinstance(message, SetSpec):
+            late.append(partial(receive, port, message, sender))
+        else:
+            receive(port, message, sender)
+
+    monkeypatch.setattr(SimulatedHypervisor, "receive", slowly)
+    (domain,) = story.luc.fleet.lives(vm)
+    call = story.client.tell("h1", HOST, lambda c: SetSpec(c, replace(domain.spec, leased=True)))
+    story.pass_time(9.0)  # three renewals of the lease
+    late.pop()()
+    assert story.client.wait(call).ok
+    assert [(view.instance.spec.leased, view.frozen) for view in story.snapshot("h1").vms] == [(True, False)]
+    assert story.where(vm) == ["h1"]
 
 
 def test_a_vm_killed_is_gone_at_once(story: Story) -> None:

@@ -102,6 +102,7 @@ class Custody:
         self._missed: set[str] = set()  # held, but not here at the last beat
         self._fenced: set[str] = set()  # VMs taken over by others, until the local copy has ended
         self._leaving: dict[str, str] = {}  # VM -> how it ended, until its record is released
+        self.newly_leased: set[str] = set()  # VMs that stay held while the hypervisor makes them leased
 
     @property
     def lasts(self) -> bool:
@@ -326,14 +327,14 @@ class Custody:
             if self._inventory.get(vm) is None:
                 self._unfence(vm)
         for sample in self._inventory.present():
-            if not sample.spec.leased:
+            if not sample.spec.leased and sample.spec.id not in self.newly_leased:
                 self.ended(sample.spec.id)  # its VE turned restarts off
         present = {s.spec.id: s for s in self._inventory.present() if s.spec.leased and not s.incoming}
         for vm, sample in sorted(present.items()):
             alone = vm not in self._flights and not sample.migrating
             if vm not in self._held or (alone and vm in self._shared):
                 self._keep(vm, alone)
-        elsewhere = self._held - present.keys() - self._inventory.reservations.keys()
+        elsewhere = self._held - present.keys() - self._inventory.reservations.keys() - self.newly_leased
         missing = {vm for vm in elsewhere if vm not in self._flights}
         for vm in sorted(missing & self._missed):
             self.ended(vm, "lost")

@@ -29,10 +29,12 @@ from lucos.model import (
     Kill,
     Migrate,
     Node,
+    Pause,
     Resume,
     Shutdown,
     ShutdownNode,
     Suspend,
+    Unpause,
     VmSpec,
     VmState,
 )
@@ -394,6 +396,11 @@ class Host(Actor):
                 self._custody.ended(vm)
             elif answer.ok and order.brings and order.spec is not None:
                 self._inventory.booted(order.spec, self.world.now_s())
+                if isinstance(action, Resume):  # it was read as suspended while its memory came in
+                    self._inventory.turned(vm, VmState.RUNNING, self.world.now_s())
+            elif answer.ok and isinstance(action, Pause | Unpause):
+                state = VmState.PAUSED if isinstance(action, Pause) else VmState.RUNNING
+                self._inventory.turned(vm, state, self.world.now_s())
             elif answer.ok and isinstance(action, Suspend | Resume):
                 asleep = isinstance(action, Suspend)
                 self._inventory.turned(

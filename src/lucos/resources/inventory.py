@@ -247,16 +247,17 @@ class Inventory:
         self.gone(vm, now_s)
 
     def turned(self, vm: str, state: VmState, now_s: float) -> None:
-        """Record that the VM was suspended or resumed."""
+        """Record that the VM was paused, unpaused, suspended or resumed."""
         self._sum = self._traits = None
         if vm in self._samples:
             self._samples[vm] = msgspec.structs.replace(self._samples[vm], state=state)
             self._learnt_s[vm] = now_s
 
-    def redescribed(self, spec: VmSpec) -> None:
+    def redescribed(self, spec: VmSpec, now_s: float) -> None:
         self._sum = self._traits = None
         if spec.id in self._samples:
             self._samples[spec.id] = msgspec.structs.replace(self._samples[spec.id], spec=spec)
+            self._learnt_s[spec.id] = now_s
 
     def loaded(self, vm: str, workload: str) -> None:
         if sample := self._samples.get(vm):

@@ -106,12 +106,16 @@ class Orders:
                 answer = Performed(order.call_id, False, error, "OperationFailed")
             elif answer.ok:
                 self._note(order, answer)
+            if gets_lease:
+                self._custody.newly_leased.discard(vm)
             executed = replace(Executed(*astuple(answer)), call_id=order.call_id, duration_s=0.0)
             self._world.send(sender, executed)
 
         def claimed(why: str) -> None:
             nonlocal call_id
             if why:
+                if gets_lease:
+                    self._custody.newly_leased.discard(vm)
                 self._world.send(sender, Executed(order.call_id, False, why, "Refused"))
             else:
                 call_id = self._calls.ask(
@@ -120,10 +124,12 @@ class Orders:
 
         timeout_s = _timeout_s(order)
         spec = order.spec if isinstance(order, SetSpec) else sample.spec
+        gets_lease = spec.leased and not sample.spec.leased
         if spec.memory_mib > sample.spec.memory_mib and (why := self._inventory.no_memory(spec)):
             claimed(why)
-        elif spec.leased and not sample.spec.leased:
+        elif gets_lease:
             # Without an ownership record the VM would be frozen.
+            self._custody.newly_leased.add(vm)
             self._custody.begin(vm, claimed)
         else:
             claimed("")
@@ -140,7 +146,7 @@ class Orders:
                 text = f"version {answer.version} of image {image}" + (answer.note and f", {answer.note}")
                 self._world.emit("vm.checkpoint", vm, text, version=answer.version)
             case SetSpec(spec=spec):
-                self._inventory.redescribed(spec)
+                self._inventory.redescribed(spec, self._world.now_s())
                 if spec.interface or spec.links:
                     self._world.send(NETWORKS, Described(spec))
             case GiveBack(vm=vm):
