@@ -218,7 +218,8 @@ class Document:
         shown = "" if isinstance(value, dict | list) else f", not {written}"
         items = _items(field_info(shape, steps))
         tables = items is not None and any(_structs(items))
-        hint = f"[[{key}]] begins each" if tables else unit_hint(key.rpartition(".")[2], value)
+        quantity = value if isinstance(value, str) else None  # a hint must not repeat a wrong number
+        hint = f"[[{key}]] begins each" if tables else unit_hint(key.rpartition(".")[2], quantity)
         return self.error(path, f"{key}: must be {rule}{shown}", hint)
 
 

@@ -18,11 +18,11 @@ from typer.main import get_command
 from lucos.agent import requests
 from lucos.agent.protocol import DrainReport, GuestRan, Info, Outcome
 from lucos.cli.main import app
-from lucos.cli.render import table
+from lucos.cli.render import event_printer, table
 from lucos.cli.rows import VM_COLUMNS
 from lucos.environments.vefile import parse_ve
 from lucos.errors import Refused, UnknownObject
-from lucos.model import VmSpec
+from lucos.model import Event, VmSpec
 
 Luc = Callable[..., Any]
 
@@ -79,6 +79,22 @@ def test_ps_shows_states_units_and_migrations(agent: FakeAgent, luc: Luc) -> Non
         "shop.db    paused           h2       2       0 %     0 %   96 MiB  mini   idle",
     ]
     assert agent.asked(requests.Ps) == [requests.Ps("shop")]
+
+
+def test_ps_and_info_show_a_shutdown(agent: FakeAgent, luc: Luc) -> None:
+    agent.answers["ps"] = [msgspec.structs.replace(WEB1, doing="shutdown")]
+    assert "shop.web1  shutting down" in luc("ps").out
+    assert '"state": "running"' in luc("ps", "-o", "json").out
+    assert "may take 600 s (shutdown_timeout_s)" in luc("info", "shop.web1").out
+
+
+def test_watch_thins_out_progress_that_only_counts(capsys: pytest.CaptureFixture[str]) -> None:
+    tell = event_printer()
+    for at_s in range(60):
+        tell(Event(at_s, "h1", "vm.progress", "shop.db", f"its power is cut in {60 - at_s} s"))
+    tell(Event(60, "h1", "vm.progress", "shop.db", "being switched off"))
+    told = [line.split()[-2] for line in capsys.readouterr().err.splitlines()]
+    assert told == ["60", "30", "switched"]
 
 
 def test_ps_shows_the_addresses_that_vms_have(agent: FakeAgent, luc: Luc) -> None:

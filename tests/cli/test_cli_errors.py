@@ -69,6 +69,7 @@ def test_version(luc: Luc) -> None:
         (["migrate", "web1"], "luc migrate --help"),
         (["node", "lss"], "luc node --help"),
         (["events", "--since", "soon"], "30s, 10m, 2h or 1d"),
+        (["stop", "shop", "--timeout", "5m"], "'5m' is not a number of seconds"),
         (["image", "build", "big"], "luc image build mini"),
         (["run", "/nonexistent.luc"], "/nonexistent.luc: cannot read: No such file"),
     ],

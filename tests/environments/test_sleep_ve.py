@@ -48,6 +48,10 @@ def test_vms_of_a_dead_host_go_on_where_they_were_on_another(asleep: Story) -> N
     asleep.check()
 
 
+def test_the_time_of_a_resume_includes_the_loading_of_memory(asleep: Story) -> None:
+    assert min(outcome.duration_s for outcome in asleep.switch("resume", "shop").outcomes) > 0.5
+
+
 def test_vms_of_a_drained_host_wake_on_another(asleep: Story) -> None:
     home, work_s = asleep.luc.fleet.where("shop.web"), asleep.left_s("shop.web")
     assert asleep.client.ask(home, HOST, lambda c: SetDraining(c, True))

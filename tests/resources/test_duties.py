@@ -149,6 +149,17 @@ def test_an_overload_ends_although_the_solver_must_start_first(
     story.check()
 
 
+def test_a_solver_that_does_not_answer_proves_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+    story = under("dvms")
+    story.boot({"h2": 4, "h3": 2, "h4": 1})
+    starve_solvers(monkeypatch, 1e6)
+    bind(story, "ve.h2a", Constraint("ban", ("ve.h2a",), ("h2",)))
+    story.pass_time(90.0)
+    texts = {event.text for event in story.events("partition.failed")}
+    assert any(text.startswith("no solution found: the solver") for text in texts), texts
+    assert not any("anywhere" in text for text in texts)
+
+
 def test_a_drain_fills_up_hosts_that_are_overloaded_already(busy: Story) -> None:
     for node, cpu_pct in {"h1": 90, "h2": 55, "h3": 55, "h4": 55}.items():
         busy.load(node, *[cpu_pct] * 4)

@@ -43,7 +43,8 @@ def evacuate(config: AgentConfig) -> None:
             if time.monotonic() < due_s.get(event.subject, 0.0):
                 return
             due_s[event.subject] = time.monotonic() + PROGRESS_S
-        print(f"luc: {event.subject}: {event.text}", flush=True)
+        about = "" if event.text.startswith(f"{event.subject} ") else f"{event.subject}: "
+        print(f"luc: {about}{event.text}", flush=True)
 
     client = Client(config.agent.socket)
     for outcome in client.call(requests.Evacuate(), on_event=tell, answer_timeout_s=SILENCE_S):

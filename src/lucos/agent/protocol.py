@@ -45,6 +45,7 @@ class VmRow(msgspec.Struct, frozen=True, tag="vm"):
     `address`: its IPv4 address in the network of its VE.
     `trouble`: why a `stuck` guest does not come up.
     `no_heartbeat`: why a VM with `heartbeat_s` has no heartbeat.
+    `doing`: the action under way, such as `shutdown`, `reboot` or `suspend`.
     """
 
     id: str
@@ -61,6 +62,7 @@ class VmRow(msgspec.Struct, frozen=True, tag="vm"):
     address: str = ""
     trouble: str = ""
     no_heartbeat: str = ""
+    doing: str = ""
 
 
 @ready

@@ -49,6 +49,7 @@ def _present_row(view: VmView, node: str) -> VmRow:
         migrating_to=view.migrating_to,
         trouble=trouble,
         no_heartbeat=view.no_heartbeat,
+        doing=view.doing,
     )
 
 

@@ -146,7 +146,10 @@ def main(arguments: list[str] | None = None) -> None:
             raise
         context = getattr(error, "ctx", None)
         path = context.command_path if context else "luc"
-        code = _complain(format_message(), f"{path} --help shows how it is used", 2)
+        message = format_message()
+        if "--timeout" in message:
+            message = message.replace("valid float range", "number of seconds")
+        code = _complain(message, f"{path} --help shows how it is used", 2)
     sys.exit(code if isinstance(code, int) else 0)
 
 

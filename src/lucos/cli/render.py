@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import sys
 import time
@@ -17,6 +18,7 @@ from lucos.model import Event
 from lucos.plain import one_line
 
 WIDTH_MAX = 100
+PROGRESS_S = 30.0
 _GAP = "  "
 _NARROWEST = 6
 _CODES = {"red": "31", "green": "32", "yellow": "33", "blue": "34", "cyan": "36", "dim": "2", "bold": "1"}
@@ -146,7 +148,7 @@ def warn(event: Event) -> None:
 def working(what: str, *, watch: bool = False, goes_on: bool = False) -> Iterator[Callable[[Event], None]]:
     """Show that something long runs; the function that it yields takes the events.
 
-    With `watch` each event is a line of its own; else a terminal shows the last one beside a spinner.
+    With `watch` events are lines of their own; else a terminal shows the last one beside a spinner.
     Work that `goes_on` does not end with this process.
     """
     from lucos.agent.protocol import WARNING
@@ -164,10 +166,28 @@ def working(what: str, *, watch: bool = False, goes_on: bool = False) -> Iterato
         raise
 
 
+def event_printer() -> Callable[[Event], None]:
+    """Prints events as lines. Progress that differs only in its figures gets one each `PROGRESS_S`."""
+    from lucos.model.actions import PROGRESS_KINDS
+
+    last: dict[str, tuple[str, float]] = {}
+
+    def tell(event: Event) -> None:
+        if event.kind in PROGRESS_KINDS:
+            words = re.sub(r"[\d.]+", "", event.text)
+            said, said_s = last.get(event.subject, ("", 0.0))
+            if words == said and 0.0 <= event.time_s - said_s < PROGRESS_S:
+                return
+            last[event.subject] = words, event.time_s
+        say(event_line(event, sys.stderr))
+
+    return tell
+
+
 @contextmanager
 def _shown(what: str, watch: bool) -> Iterator[Callable[[Event], None]]:
     if watch or not sys.stderr.isatty():
-        yield (lambda event: say(event_line(event, sys.stderr))) if watch else (lambda _event: None)
+        yield event_printer() if watch else (lambda _event: None)
         return
     from rich.console import Console
     from rich.markup import escape

@@ -77,12 +77,18 @@ def _notes(row: NodeRow) -> list[str]:
     return [note for note in (draining, row.violation, partition, others) if note]
 
 
+def _transition(row: VmRow) -> str:
+    if row.migrating_to:
+        return f"migrating to {row.migrating_to}"
+    return {"shutdown": "shutting down", "reboot": "rebooting"}.get(row.doing, "")
+
+
 VM_COLUMNS = (
     Column("VM", lambda r: r.id, keep=True),
     Column(
         "STATE",
-        lambda r: f"migrating to {r.migrating_to}" if r.migrating_to else state_word(r.state),
-        lambda r: "cyan" if r.migrating_to else state_style(r.state),
+        lambda r: _transition(r) or state_word(r.state),
+        lambda r: "cyan" if _transition(r) else state_style(r.state),
         keep=True,
     ),
     Column("NODE", lambda r: r.node or "-"),

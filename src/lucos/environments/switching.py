@@ -159,7 +159,7 @@ async def bring_about(
     were on a dead host.
     """
     wanted = _WANTED[ve.state]
-    plan = _explained(plan, f"{ve.name} is to be {ve.state}")
+    plan = _explained(plan, f"{ve.name} is to be {wanted}")
     specs = {vm.id: _with_origins(vm, images, lost=vm.id in lost) for vm in ve.vms}
     answers = await luc.carry_out(plan, specs, images=images, rest=True)
     outcomes = _outcomes(plan, answers, images, wanted)
@@ -191,7 +191,7 @@ def _with_origins(vm: VmSpec, images: Mapping[str, str], *, lost: bool) -> VmSpe
 def _outcomes(
     plan: Plan, answers: Mapping[int, Executed | None], images: Mapping[str, str], wanted: VmState
 ) -> tuple[Outcome, ...]:
-    """Each VM's outcome: that of its first failed action, else of its last action."""
+    """Each VM's outcome: that of its first failed action, else of its last one, with the time of all."""
     outcomes: dict[str, Outcome] = {}
     for step in plan.actions:
         vm, node, answer = step.action.vm, nodes_of(step)[-1], answers.get(step.number)
@@ -203,7 +203,8 @@ def _outcomes(
         else:
             state, image = (wanted, images.get(vm, "")) if answer.ok else ("", "")
             image = "" if image in (LEFT, LAST) else image
-            outcomes[vm] = Outcome(vm, answer.ok, state, node, answer.error, answer.duration_s, image=image)
+            took_s = answer.duration_s + (outcomes[vm].duration_s if vm in outcomes else 0.0)
+            outcomes[vm] = Outcome(vm, answer.ok, state, node, answer.error, took_s, image=image)
     return tuple(outcomes.values())
 
 

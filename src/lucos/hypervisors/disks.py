@@ -43,7 +43,8 @@ class Disks:
     `folder` holds the local service's sockets. The services of other hosts listen at `port`.
     """
 
-    def __init__(self, folder: Path, port: int) -> None:
+    def __init__(self, folder: Path, port: int, node: str = "this host") -> None:
+        self._node = node
         self._folder = folder
         self._port = port
 
@@ -280,13 +281,13 @@ class Disks:
             return control.ask(self._folder, op, result, **args)
         except Unreachable:
             raise Unreachable(
-                "this host's disk service does not answer",
+                f"{self._node}'s disk service does not answer",
                 hint="it starts again by itself; if not: systemctl status luc-disks",
             ) from None
         except LucError as error:
             if f"KeyError: '{op}'" not in error.message and "unexpected keyword" not in error.message:
                 raise
             raise Refused(
-                "this host's disk service runs an older release than its agent",
+                f"{self._node}'s disk service runs an older release than its agent",
                 hint="systemctl restart luc-disks; guests wait for it",
             ) from None

@@ -104,7 +104,7 @@ class LibvirtHypervisor:
         self._tasks: set[asyncio.Task[None]] = set()
         self._subscribers: list[str] = []
         self._busy: dict[str, str] = {}
-        self.disks = Disks(config.disks_dir, config.disks_port)
+        self.disks = Disks(config.disks_dir, config.disks_port, config.node)
         self._migrations = Migrations(config, self._call, self._publish, self._quick, self.disks)
         self._agents = GuestAgents(config.uri, self._call)
         self._checkpoints = Checkpoints(config.saved_dir, self._call, self.disks, self._quick, self._agents)

@@ -29,6 +29,9 @@ _NAMES = {
     "checkpoint": "taking its checkpoint",
     "migrate": "being prepared",
     "boot": "starting",
+    "shutdown": "being switched off",
+    "kill": "being switched off",
+    "reboot": "rebooting",
 }
 
 

@@ -194,10 +194,14 @@ def tell_unresolved(world: World, snapshots: Mapping[str, Snapshot], why: str) -
             world.emit("violation.unresolved", name, why)
 
 
+NO_ANSWER = "the solver: "
+"""Begins the reasons that do not show that there is no plan."""
+
+
 def why_not(answer: Solved | None) -> str:
     """Why there is no plan, in words; empty when there is one."""
     if answer is None or answer.solution is None:
-        return f"the solver: {answer.error if answer else 'no answer'}"
+        return f"{NO_ANSWER}{answer.error if answer else 'no answer'}"
     solution = answer.solution
     if solution.solved:
         return ""

@@ -17,7 +17,7 @@ from lucos.model import Plan
 from lucos.plain import counted
 from lucos.resources.execution import Execution, beyond_hosts, nodes_of
 from lucos.resources.messages import SCHEDULER, Snapshot
-from lucos.resources.repair import ANSWER_MARGIN_S, overloaded, short_of, solve_deadline_s, why_not
+from lucos.resources.repair import ANSWER_MARGIN_S, NO_ANSWER, overloaded, short_of, solve_deadline_s, why_not
 from lucos.resources.schedulers.dvms.attempts import FEW, Attempts
 from lucos.resources.schedulers.dvms.direct import direct_moves
 from lucos.resources.schedulers.dvms.messages import (
@@ -129,7 +129,8 @@ class Leading:
             self._route.holders.pop(member, None)
         if not self._route.holders:
             self._nowhere = True
-            self._give_up(f"no solution anywhere: {reasons}")
+            verdict = "no solution found" if reasons.startswith(NO_ANSWER) else "no solution anywhere"
+            self._give_up(f"{verdict}: {reasons}")
             return
         in_the_way = {h.isp: h.leader for h in self._route.holders.values() if h.isp is not None}
         if not in_the_way and self._tried.search():
