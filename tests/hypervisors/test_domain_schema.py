@@ -127,4 +127,5 @@ def test_cpus_are_sockets_on_an_amd_host_that_cannot_offer_cores() -> None:
     assert not offers_cores(cpuinfo.format("AuthenticAMD", ""))
     spec = VmSpec("shop.db", "shop", "debian", cpu=2, cpu_max=4)
     xml = domain_xml(spec, DOMAIN, "kvm", Path("/log"), Path("/socket"), cores=False)
-    assert "<topology sockets='4' cores='1' threads='1'/>" in xml
+    topology = ElementTree.fromstring(xml).find("cpu/topology")
+    assert topology.attrib == {"sockets": "4", "cores": "1", "threads": "1"}
