@@ -38,7 +38,7 @@ async def machine_of(client: Client) -> bytes:
 
 
 def test_an_earlier_domain_keeps_its_machine(play: Play, monkeypatch: pytest.MonkeyPatch) -> None:
-    def earlier(_: VmSpec, uuid: str, _accel: str, console_log: Path, disks_socket: Path) -> str:
+    def earlier(_: VmSpec, uuid: str, _accel: str, console_log: Path, disks_socket: Path, cores: bool) -> str:
         template = Template(Path(__file__).with_name("earlier_domain.xml").read_text())
         return template.substitute(uuid=uuid, console_log=console_log, disks_socket=disks_socket)
 

@@ -193,7 +193,7 @@ class Changing:
     async def _unplug(self, vm: str, disk: DataDisk) -> None:
         """Detach a data disk, wait until the guest releases it, and upload its writes to the store."""
         until_s = time.monotonic() + _LETS_GO_S
-        if device := (await self._devices(vm)).get(disk.name):
+        if (device := (await self._devices(vm)).get(disk.name)) is not None:
             xml = ElementTree.tostring(device, "unicode")
             live = libvirt().VIR_DOMAIN_AFFECT_LIVE
             await self._call(vm, lambda d: d.find(vm).detachDeviceFlags(xml, live))
