@@ -176,6 +176,11 @@ def test_a_power_cut_loses_nothing_that_the_guest_has_flushed(h1: Server) -> Non
     assert guest(h1, "db", question) == answer
 
 
+def test_apparmor_denied_nothing(h1: Server) -> None:
+    assert h1.sh("journalctl -q --grep 'apparmor=.STATUS.*libvirt-' | wc -l") != "0", "it logs elsewhere"
+    assert denials(h1) == ""
+
+
 def test_a_guest_moves_to_a_second_server(h1: Server) -> None:
     h2 = h1.rack.servers[1]
     h2.boot()
@@ -186,9 +191,4 @@ def test_a_guest_moves_to_a_second_server(h1: Server) -> None:
     h1.sh("luc migrate vault.db h2")
     assert h2.sh("virsh dumpxml vault.db").startswith("<domain type='kvm'")
     assert guest(h2, "db", question) == answer
-    assert denials(h2) == ""
-
-
-def test_apparmor_denied_nothing(h1: Server) -> None:
-    assert h1.sh("journalctl -q --grep 'apparmor=.STATUS.*libvirt-' | wc -l") != "0", "it logs elsewhere"
-    assert denials(h1) == ""
+    assert denials(h1) == denials(h2) == ""
