@@ -59,6 +59,20 @@ def test_three_hosts_keep_the_registry_and_one_may_be_lost(tmp_path: Path) -> No
     tell(tmp_path, story)
 
 
+def test_the_second_host_may_type_luc_join_again(tmp_path: Path) -> None:
+    """Its member has no vote, and refuses the write by which others show that they work."""
+
+    async def story(luc: Hosts) -> None:
+        h1, h2 = luc.add("h1"), luc.add("h2")
+        await h1.begin()
+        h2.join(h1)
+        await until(lambda: h2.keeps, "a copy on h2")
+        await asyncio.to_thread(registry.begin, h2.config)
+        assert (await h2.put("ve/web", b"1")).ok
+
+    tell(tmp_path, story)
+
+
 def test_who_leaves_gets_no_seat_back_while_it_still_runs(tmp_path: Path) -> None:
     async def story(luc: Hosts) -> None:
         h1, h2, h3 = (luc.add(name) for name in ("h1", "h2", "h3"))

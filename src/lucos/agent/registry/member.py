@@ -61,7 +61,8 @@ def begin(config: AgentConfig) -> None:
     """
     if keeps(config) and state_file(config).exists():
         service(config).start()
-        wait(config, known(config).id)
+        if config.agent.node in known(config).members:  # a learner takes no writes
+            wait(config, known(config).id)
         return
     if state_file(config).exists():
         registry = known(config)
