@@ -117,6 +117,10 @@ class Machine:
             for name in ("cpuset.cpus", "cpuset.mems"):
                 if (group / name).exists():
                     (group / name).write_text((group.parent / name).read_text())
+            # A group counts as one process, so other work would starve a machine with all its guests.
+            for name, weight in (("cpu.shares", 4096), ("cpu.weight", 400)):
+                if (group / name).exists():
+                    (group / name).write_text(str(weight))
         join = "; ".join(f'echo $$ >"{group}/cgroup.procs"' for group in self._groups())
         binds = [f"--bind={device}" for device in ("/dev/fuse", "/dev/net/tun")]
         if source := self.bed.source:

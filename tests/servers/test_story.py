@@ -154,7 +154,6 @@ def test_an_overloaded_server_hands_vms_to_its_neighbours(servers: Servers) -> N
     there = [vm for vm, node in servers.where().items() if node == busy]
     servers.luc("h1", "load", busy, "tick+cpu:40")
     wait_until(lambda: {servers.where()[vm] for vm in there} != {busy}, PATIENCE_S, f"a VM leaving {busy}")
-    servers.wait_calm()
     for vm in there:
         servers.luc("h1", "load", vm, "tick")
     servers.machines[busy].sh("mv agent.toml /etc/luc; systemctl restart luc-agent")
