@@ -35,6 +35,7 @@ def main() -> None:
     layers = bare(asked.debian)
     with tempfile.TemporaryDirectory(dir=CACHE) as folder, mounted(layers, Path(folder, "readme")) as root:
         run("git", "clone", "-q", "--no-hardlinks", ROOT, root / "srv/luc")
+        (root / "etc/hosts").write_text("127.0.0.1 localhost\n::1 localhost\n")  # as Debian's installer does
         for path in filter(os.path.exists, _SETTINGS):
             run("cp", "-a", "--parents", path, root)
         options = [f"--bind={device}" for device in ("/dev/fuse", "/dev/net/tun")]
