@@ -17,7 +17,7 @@ NO_LAN_RULES = "table bridge luc_lan_allow\ndelete table bridge luc_lan_allow\n"
 
 # Linux takes a frame with the VLAN tag 0 as one without a tag.
 _PASSING = """    ether type != { ip, ip6, 8021q, 8021ad } accept
-    meta l4proto { icmp, ipv6-icmp } accept
+    meta l4proto { icmp, icmpv6 } accept
     ip frag-off & 0x1fff != 0 accept
     tcp flags & (syn | ack) != syn accept
 """
