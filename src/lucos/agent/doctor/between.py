@@ -196,6 +196,7 @@ def _processors(me: CheckedHost, everybody: dict[str, About]) -> list[Finding]:
 def _boards(everybody: dict[str, About]) -> Iterable[Finding]:
     """Cheap boards and cloned machines share a UUID, and libvirt takes them for one host."""
     fix = (
+        "sed -i '/^host_uuid *=/d' /etc/libvirt/libvirtd.conf && "
         'echo "host_uuid = \\"$(cat /proc/sys/kernel/random/uuid)\\"" >>/etc/libvirt/libvirtd.conf && '
         "systemctl restart libvirtd"
     )
