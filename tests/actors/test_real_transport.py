@@ -390,8 +390,13 @@ def test_a_peer_with_a_certificate_that_does_not_count_is_told_why(
             return "a was removed"
 
         async with Pair(tmp_path, objection=object_to) as pair:
-            pair.a.send("b/inbox", Numbered(1))
-            assert await until(lambda: "a was removed" in caplog.text)
+
+            def told() -> bool:
+                # gRPC loses the reason if a write meets the refusal. The next message brings it.
+                pair.a.send("b/inbox", Numbered(1))
+                return "a was removed" in caplog.text
+
+            assert await until(told)
             assert "a was removed" in pair.a.objections
             assert pair.b.got == []
         assert shown[0] == secrets_of(tmp_path / "pki", "a").certificate

@@ -91,7 +91,8 @@ def test_what_was_dropped_leaves_no_record(hosts: Hosts) -> None:
 def earlier(tmp_path: Path) -> Iterator[FileStore]:
     """A store that the release 0.1.0 wrote."""
     with tarfile.open(Path(__file__).with_name("golden") / "store.tar.xz") as packed:
-        packed.extractall(tmp_path, filter="data")
+        packed.extraction_filter = getattr(tarfile, "data_filter", None)  # Debian 12 has none
+        packed.extractall(tmp_path)
     with closing(FileStore(tmp_path)) as store:
         yield store
 
