@@ -42,7 +42,7 @@ test-servers: deb  ## the package on three stock Debian servers, as an administr
 test-servers-mixed: deb  ## stock servers with Debian 12 and 13 in one LUC (as root)
 	@$(BIN)/pytest -q tests/servers/both_releases.py </dev/null
 
-test-kvm: deb  ## the package on whole servers with KVM and AppArmor, in QEMU (as root, an hour)
+test-kvm: deb  ## the package on whole servers with KVM and AppArmor, in QEMU (as root, 40 minutes)
 	@$(BIN)/pytest -x -s tests/kvm </dev/null
 
 test-readme:  ## make demo and make test on a fresh Debian that has only make (as root); DEBIAN=12: not 13

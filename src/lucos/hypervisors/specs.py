@@ -19,6 +19,7 @@ class Specs:
         self._lv = libvirt()
         self._raw = raw
         self._known: dict[str, VmSpec | None] = {}  # by UUID; None: not ours
+        self._boardless: set[str] = set()  # by UUID: those whose XML has not been read yet
         self._names: dict[str, str] = {}  # what libvirt calls the VMs that were adopted
 
     def of(self, domain: Any) -> VmSpec | None:
@@ -33,8 +34,8 @@ class Specs:
                     return None  # do not cache: it may be ours once it starts
                 element = domain.metadata(self._lv.VIR_DOMAIN_METADATA_ELEMENT, METADATA_URI)
                 spec = spec_of_metadata(element)
-                if not spec.adopted:  # earlier releases named no UUID
-                    spec = replace(spec, uuid=board_of(domain.XMLDesc()))
+                if not spec.adopted:
+                    self._boardless.add(uuid)
             except self._lv.libvirtError as error:
                 if error.get_error_code() != self._lv.VIR_ERR_NO_DOMAIN_METADATA:
                     return None
@@ -45,17 +46,35 @@ class Specs:
             # Another thread may have adopted it meanwhile.
             spec = self._known.setdefault(uuid, spec)
             self._name(spec)
+        if spec and uuid in self._boardless:
+            spec = self._with_board(domain, spec)
         # An adopted domain outlives its VM, and libvirt reports that end a moment later.
         return None if spec and spec.adopted and domain.ID() < 0 else spec
 
+    def _with_board(self, domain: Any, spec: VmSpec) -> VmSpec:
+        """The spec with the mainboard UUID that the guest sees, which earlier releases did not name.
+
+        Some releases of libvirt give no XML while a domain's memory comes in, so this waits for a later call.
+        """
+        lv, uuid = self._lv, domain.UUIDString()
+        loading = (lv.VIR_DOMAIN_PAUSED_MIGRATION, lv.VIR_DOMAIN_PAUSED_STARTING_UP)
+        with suppress(lv.libvirtError):
+            state, reason = domain.state()
+            if state != lv.VIR_DOMAIN_PAUSED or reason not in loading:
+                board = board_of(domain.XMLDesc())
+                self._boardless.discard(uuid)
+                if known := self._known.get(uuid):
+                    spec = self._known[uuid] = replace(known, uuid=board)
+        return spec
+
     def by_uuid(self, uuid: str) -> VmSpec | None:
         """Like `of`, for a domain's UUID. The domain may have ended since."""
-        if uuid in self._known:
+        if uuid in self._known and uuid not in self._boardless:
             return self._known[uuid]
         try:
             return self.of(self._raw.lookupByUUIDString(uuid))
         except self._lv.libvirtError:
-            return None
+            return self._known.get(uuid)
 
     def id_of(self, uuid: str, name: str) -> str:
         """Our id of the domain that libvirt calls `name`."""
@@ -86,3 +105,4 @@ class Specs:
 
     def forget(self, uuid: str) -> None:
         self._known.pop(uuid, None)
+        self._boardless.discard(uuid)
