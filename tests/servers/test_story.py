@@ -145,17 +145,30 @@ def test_a_drained_server_is_empty(servers: Servers) -> None:
 def test_an_overloaded_server_hands_vms_to_its_neighbours(servers: Servers) -> None:
     boots, nodes = servers.boots(), list(servers.where().values())
     busy = max(nodes, key=nodes.count)
+    there = [vm for vm, node in servers.where().items() if node == busy]
+
+    def takes(vm: str, workload: str) -> bool:
+        return servers.machines["h1"].sh(f"luc load {vm} {workload} >/dev/null 2>&1; echo $?") == "0\n"
+
+    def load(workload: str) -> None:
+        """A VM takes none while it moves, which on a busy machine it may do at any time."""
+        for vm in there:
+            wait_until(partial(takes, vm, workload), PATIENCE_S, f"{workload} in {vm}", poll_s=0.5)
+
     # The machines share their cores, and all offer them.
     servers.machines[busy].sh(
         "cp -p /etc/luc/agent.toml /root; printf '[host]\\ncpus = 0.5\\n' >>/etc/luc/agent.toml; "
         "systemctl restart luc-agent"
     )
     servers.wait_calm()
-    there = [vm for vm, node in servers.where().items() if node == busy]
-    servers.luc("h1", "load", busy, "tick+cpu:40")
-    wait_until(lambda: {servers.where()[vm] for vm in there} != {busy}, PATIENCE_S, f"a VM leaving {busy}")
-    for vm in there:
-        servers.luc("h1", "load", vm, "tick")
+    load("tick+cpu:40")
+
+    def one_left() -> bool:
+        return any(node != busy for vm, node in servers.where().items() if vm in there)
+
+    wait_until(one_left, PATIENCE_S, f"a VM leaving {busy}")
+    load("tick")
+    servers.wait_calm()
     servers.machines[busy].sh("mv agent.toml /etc/luc; systemctl restart luc-agent")
     servers.wait_calm()
     assert "partition.solved" in servers.luc(busy, "events")
