@@ -143,6 +143,9 @@ class _Domain:
     def XMLDesc(self) -> str:  # noqa: N802
         return f"<domain><uuid>{UUID}</uuid></domain>"
 
+    def state(self) -> tuple[int, int]:
+        return 1, 1  # running, booted
+
     def isActive(self) -> bool:  # noqa: N802
         return True
 
