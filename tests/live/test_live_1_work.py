@@ -144,11 +144,19 @@ def extra(tmp_path: Path, host: str) -> Path:
 
 def test_what_a_plan_shows_is_what_apply_does(luc: LiveLuc, tmp_path: Path) -> None:
     def planned(host: str) -> dict[str, Any]:
-        luc.wait_calm()
-        ran = luc.luc("plan", str(extra(tmp_path, host)), "-o", "json")
-        assert ran.returncode == 0, ran.stderr
-        (step,) = json.loads(ran.stdout)["plan"]["actions"]
-        return dict(step["action"])
+        """The plan once the guests are idle. While they are busy, it also moves others to make room."""
+        actions: list[dict[str, Any]] = []
+
+        def needs_no_room() -> bool:
+            luc.wait_calm()
+            ran = luc.luc("plan", str(extra(tmp_path, host)), "-o", "json")
+            assert ran.returncode == 0, ran.stderr
+            actions[:] = (step["action"] for step in json.loads(ran.stdout)["plan"]["actions"])
+            return len(actions) <= 1
+
+        wait_until(needs_no_room, PATIENCE_S, "a plan that moves no other guest", poll_s=0.5)
+        (action,) = actions
+        return action
 
     def applied(host: str) -> None:
         ran = luc.luc("apply", str(extra(tmp_path, host)), "--yes")
