@@ -9,7 +9,8 @@
 | Transport  | (World.send) | gRPC and sealed UDP             | simulated network                |
 | Clock      | (World.now_s, World.after) | asyncio           | virtual                          |
 
-`actors.links` has the messages of Links. Other hosts send the messages with a `tag` to the host actor, which
+`actors.links` has the messages of Links, `actors.keeping` those about disks and images.
+Other hosts send the messages with a `tag` to the host actor, which
 checks and forwards them. The tag is the name that older agents know.
 """
 
@@ -17,6 +18,7 @@ from __future__ import annotations
 
 import msgspec
 
+from lucos.actors.keeping import Attachment
 from lucos.actors.message import Message, Reminder
 from lucos.model import AnyAction, Resume, VmSpec, VmState
 from lucos.model.commands import FilePiece, Shell
@@ -40,8 +42,8 @@ class Perform(Message, frozen=True):
     """Do `action` on this node's hypervisor. The sender always gets exactly one `Performed`.
 
     Boot needs `spec`. `image` overrides the spec's image, and may be `LEFT` or `LAST`. Booting an `adopted`
-    VM takes it over, and starts it if it is off. The store keeps the disk of an ended VM unless it is
-    `fresh`.
+    VM takes it over, and starts it if it is off. `volumes` says by name how the VM gets its volumes; the port
+    names the disks of others itself. The disks of an ended VM stay on the host, unless they are `fresh`.
 
     Resuming a VM that was suspended elsewhere needs `spec`, and its checkpoint as `image`. With the
     checkpoint of another VM, the action `clones` that VM.
@@ -64,6 +66,7 @@ class Perform(Message, frozen=True):
     force: bool = False
     image: str = ""
     post_copy: bool = False
+    volumes: dict[str, Attachment] = {}
 
     @property
     def clones(self) -> bool:
@@ -157,11 +160,13 @@ class SetSpec(Message, frozen=True, tag="Redescribe", omit_defaults=True):
     """Replace the stored description of a VM, or `only` some fields; answered by `Performed`.
 
     Choices that the hypervisor made at boot stay. It first attaches, detaches and enlarges disks to match.
+    `volumes` is as in `Perform`; the host actor sets it.
     """
 
     call_id: int
     spec: VmSpec
     only: tuple[str, ...] = ()
+    volumes: dict[str, Attachment] = {}
 
 
 class GiveBack(Message, frozen=True, tag="GiveVmBack"):

@@ -1,0 +1,49 @@
+"""Names of disks and images of volumes, on which agents and disk services must agree."""
+
+from __future__ import annotations
+
+import re
+from typing import NamedTuple
+
+OF_ASIDE = "+aside"
+"""Ends the name of the image of a volume that is set aside. It begins with the volume's id."""
+NAMELESS = "lost+found"
+"""The volume name of a disk whose VM nobody knows."""
+
+_TOKEN = re.compile(r"([0-9a-f]{8})-[0-9a-f]{4}-8[0-9a-f]{3}-8[0-9a-f]{3}-([0-9a-f]{12})")
+
+
+class Token(NamedTuple):
+    """What a disk's name says: it is the `epoch`th in the lineage `seed`.
+
+    So the store can refuse a former writer without asking the registry. To libvirt, and to earlier releases,
+    the name is a UUID like any other. Those that earlier releases made say nothing.
+    """
+
+    seed: str
+    epoch: int
+
+    def name(self, salt: int) -> str:
+        digits = f"{salt % 16**10:010x}"
+        return f"{self.epoch:08x}-{digits[:4]}-8{digits[4:7]}-8{digits[7:]}-{self.seed}"
+
+
+def token_of(disk: str) -> Token | None:
+    found = _TOKEN.fullmatch(disk)
+    return Token(found[2], int(found[1], 16)) if found else None
+
+
+def is_later(disk: str, than: str) -> bool:
+    """Whether the names prove that `disk` began after the other."""
+    one, other = token_of(disk), token_of(than)
+    return bool(one and other and one.seed == other.seed and one.epoch > other.epoch)
+
+
+def may_commit(disk: str, writer: str, *, untold: bool) -> bool:
+    """Whether a disk may commit to its volume's image, whose `writer` the store names ("": none).
+
+    An `untold` disk began while the store was away, so the store may still name the one before it.
+    """
+    if writer in ("", disk) or is_later(disk, writer):
+        return True
+    return untold and not is_later(writer, disk) and (bool(token_of(disk)) or not token_of(writer))
