@@ -9,7 +9,21 @@ from math import ceil
 import msgspec
 
 from lucos.actors import Actor, Message, Reminder, UnderWay, World, address
-from lucos.actors.keeping import Discard, Forget, Revert
+from lucos.actors.keeping import (
+    ChangeImage,
+    CloseDisk,
+    DisksListed,
+    DiskStored,
+    DropDisk,
+    Forget,
+    ImagesFound,
+    ImageTask,
+    ListDisks,
+    LookUpImages,
+    Revert,
+    StoreDisk,
+    Verb,
+)
 from lucos.actors.message import actor_of
 from lucos.actors.ports import (
     HYPERVISOR,
@@ -39,6 +53,7 @@ from lucos.actors.ports import (
 )
 from lucos.actors.world import Timer
 from lucos.errors import LucError, Refused
+from lucos.hypervisors.simulated_disks import Superseded
 from lucos.hypervisors.simulated_fleet import SimulatedFleet
 
 __all__ = ["SimulatedFleet", "SimulatedHypervisor", "SimulatedSampleDue"]
@@ -127,8 +142,10 @@ class SimulatedHypervisor(Actor):
                 self.world.send(sender, Performed(call_id, True, ran=Ran(1, 0)))  # nothing is run
             case RunCommand(call_id=call_id, vm=vm):
                 self._answer(call_id, sender, Refused(f"{vm}: its guest has no agent that answers"))
-            case SetSpec(call_id=call_id, spec=spec, only=only):
-                self._attempt(call_id, sender, lambda: self._fleet.set_spec(self.world.node, spec, only))
+            case SetSpec(call_id=call_id, spec=spec, only=only, volumes=volumes):
+                self._attempt(
+                    call_id, sender, lambda: self._fleet.set_spec(self.world.node, spec, only, volumes)
+                )
             case GiveBack(call_id=call_id, vm=vm):
                 self._attempt(call_id, sender, lambda: self._fleet.give_back(self.world.node, vm))
             case Ping(call_id=call_id, vm=vm):
@@ -145,13 +162,6 @@ class SimulatedHypervisor(Actor):
                 self._time(self._holds[vm][0])
             case LetGo(vm=vm, hold=hold) | SimulatedHoldOver(vm=vm, hold=hold):
                 self._fleet.checkpoints.let_go(self._host, vm, hold)
-            case Forget(call_id=call_id, images=images):
-                self._attempt(call_id, sender, lambda: self._fleet.checkpoints.forget(images))
-            case Discard(call_id=call_id, vms=vms, keep=keep):
-                images = self._fleet.checkpoints.discard(vms, keep=keep)
-                self.world.send(sender, Performed(call_id, True, images=images))
-            case Revert(call_id=call_id):
-                self._answer(call_id, sender)
             case Checkpoint():
                 self._checkpoint(message, sender)
             case Subscribe():
@@ -162,7 +172,60 @@ class SimulatedHypervisor(Actor):
                 if sender not in self._subscribers:
                     self._subscribers.append(sender)
             case _:
+                self._keep(message, sender)
+
+    def _keep(self, message: Message, sender: str) -> None:
+        """Answer the messages of `actors.keeping`."""
+        host, disks, store = self._host, self._fleet.disks, self._fleet.store
+        match message:
+            case ListDisks(call_id=call_id):
+                self.world.send(sender, DisksListed(call_id, disks.report(host), host.name in disks.full))
+            case StoreDisk():
+                self._store_disk(message, sender)
+            case CloseDisk(call_id=call_id, disk=disk):
+                self._attempt(call_id, sender, lambda: disks.close(host, disk))
+            case DropDisk(call_id=call_id, disk=disk, left=left):
+                self._attempt(call_id, sender, lambda: disks.drop(host, disk, left=left))
+            case LookUpImages(call_id=call_id, names=names) if store.answers(host):
+                images = {name: store.look_up(name) for name in names}
+                self.world.send(sender, ImagesFound(call_id, images, store.full))
+            case LookUpImages(call_id=call_id):
+                self.world.send(sender, ImagesFound(call_id, error="the image store does not answer"))
+            case ChangeImage(call_id=call_id, task=task):
+                self._change_image(call_id, task, sender)
+            case Revert(call_id=call_id, image=image):
+                name, _, number = image.partition("@")
+                verb = Verb.REVERT if number else Verb.SNAPSHOT
+                self._change_image(call_id, ImageTask(verb, name, image, store.writer(name)), sender)
+            case Forget(call_id=call_id, images=versions):
+                self._attempt(call_id, sender, lambda: self._forget(versions))
+            case _:
                 pass
+
+    def _forget(self, versions: tuple[str, ...]) -> None:
+        self._fleet.store.require(self._host)
+        self._fleet.store.forget(versions)
+
+    def _change_image(self, call_id: int, task: ImageTask, sender: str) -> None:
+        try:
+            version, images = self._fleet.store.change(self._host, task)
+        except LucError as error:
+            self._answer(call_id, sender, error)
+        else:
+            now_s = self.world.now_s()
+            self.world.send(sender, Performed(call_id, True, version=version, time_s=now_s, images=images))
+
+    def _store_disk(self, request: StoreDisk, sender: str) -> None:
+        def stored(version: int, error: LucError | None) -> None:
+            superseded = isinstance(error, Superseded)
+            why = error.message if error and not superseded else ""
+            self.world.send(sender, DiskStored(request.call_id, version, superseded, why))
+
+        tell = partial(self._under_way, request.call_id, sender)
+        try:
+            self._fleet.disks.save(self._host, request.disk, request.image, tell, stored)
+        except LucError as error:
+            stored(0, error)
 
     def _under_way(self, call_id: int, sender: str, progress: str) -> None:
         self.world.send(sender, UnderWay(call_id, progress))
@@ -208,7 +271,13 @@ class SimulatedHypervisor(Actor):
         tell = partial(self._under_way, request.call_id, sender)
         try:
             self._fleet.checkpoints.keep(
-                self._host, request.vm, request.hold, kept, memory=request.memory, tell=tell
+                self._host,
+                request.vm,
+                request.hold,
+                kept,
+                memory=request.memory,
+                only=request.disk,
+                tell=tell,
             )
         except LucError as error:
             self._answer(request.call_id, sender, error)

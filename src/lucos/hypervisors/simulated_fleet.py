@@ -7,21 +7,24 @@ nothing, whatever its size.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 
 import msgspec
 
+from lucos.actors.keeping import Attachment
 from lucos.actors.ports import Perform, Performed, VmSample
 from lucos.actors.simulated import Simulation
 from lucos.errors import InputError, LucError, OperationFailed, Refused, UnknownObject
 from lucos.hypervisors.power import Meter, Power
 from lucos.hypervisors.program import Program
 from lucos.hypervisors.simulated_checkpoints import HELD, Checkpoints
+from lucos.hypervisors.simulated_disks import Disks
 from lucos.hypervisors.simulated_guests import Guests
 from lucos.hypervisors.simulated_host import Domain, FleetSettings, Host, Listener
 from lucos.hypervisors.simulated_migration import Finish, Migrations
 from lucos.hypervisors.simulated_progress import LongActions, Tell
+from lucos.hypervisors.simulated_store import Store
 from lucos.hypervisors.simulated_work import Boots, SharedWork, cores_each
 from lucos.model import (
     AnyAction,
@@ -51,12 +54,16 @@ class SimulatedFleet:
         self.settings = settings or FleetSettings()
         self._guests = Guests(simulation)
         cpu = SharedWork(self._guests, partial(cores_each, self.settings))
-        self._migrations = Migrations(self._guests, self.settings, cpu)
+        self.store = Store(simulation)
+        self.disks = Disks(self._guests, self.store, self.settings)
+        self._migrations = Migrations(self._guests, self.settings, cpu, self.disks)
         self._boots = Boots(self._guests, self.settings, cpu)
         self._hosts = self._guests.hosts
         self._hung: set[Domain] = set()
         self.long = LongActions(simulation, self.settings)
-        self.checkpoints = Checkpoints(self._guests, self.settings.checkpoint_s, self.long)
+        self.checkpoints = Checkpoints(
+            self._guests, self.store, self.disks, self.settings.checkpoint_s, self.long
+        )
 
     # --- For scenarios and laws ---------------------------------------------------------------------
 
@@ -208,6 +215,7 @@ class SimulatedFleet:
         """Power off: the agent and all that was in memory is gone; suspended VMs are on disk."""
         self._guests.set_power(self._hosts[name], Power.OFF, disks_stay=self.settings.disks_stay)
         self._migrations.look()
+        self.disks.look()
         if name in self.simulation.nodes:
             self.simulation.nodes[name].crash()
 
@@ -216,6 +224,7 @@ class SimulatedFleet:
         if not self._hosts[name].up:
             self._guests.set_power(self._hosts[name], Power.ON)
             self._migrations.look()
+            self.disks.look()
         if name in self.simulation.nodes:
             self.simulation.nodes[name].start()
 
@@ -264,11 +273,18 @@ class SimulatedFleet:
         self._guests.begin(domain)
         domain.host.notify(domain, "rebooted")
 
-    def set_spec(self, host: str, spec: VmSpec, only: tuple[str, ...] = ()) -> None:
+    def set_spec(
+        self,
+        host: str,
+        spec: VmSpec,
+        only: tuple[str, ...] = (),
+        volumes: Mapping[str, Attachment] | None = None,
+    ) -> None:
         """Raises `UnknownObject` or `Refused` when no such VM is here and idle."""
         domain = self._hosts[host].idle_domain(spec.id)
         part = {field: getattr(spec, field) for field in only}
-        domain.spec = msgspec.structs.replace(domain.spec, **part) if only else spec
+        spec = msgspec.structs.replace(domain.spec, **part) if only else spec
+        domain.spec = self.disks.change(domain, spec, volumes or {})
         domain.host.changed(domain)
 
     def answers(self, host: str, vm: str) -> bool:
@@ -327,21 +343,15 @@ class SimulatedFleet:
                 self.simulation.schedule(self.settings.call_s, lambda: finish(None, 0.0))
                 return
             domain = Domain(host, request.spec, request.spec.workload)
-            self.checkpoints.equip(domain, request.image)
-            self._guests.admit(domain)
-            self.checkpoints.begin(domain)
+            self.disks.begin(domain, request.spec, request.image, request.volumes)
         elif isinstance(action, Resume) and request.image:
             domain = self.checkpoints.wake(request.image, host)
             if request.clones and request.spec:
                 domain.spec = request.spec
-            domain.image = request.image
-            self._guests.admit(domain)
-            self.checkpoints.begin(domain)
+            self.disks.begin(domain, request.spec or domain.spec, request.image, request.volumes)
         else:
             # A VM can be killed whatever else is under way.
             domain = host.domain(vm) if isinstance(action, Kill) else host.idle_domain(vm)
-            if isinstance(action, Kill) and action.discard:
-                self.checkpoints.discard((vm,), keep=False)
         if domain.frozen and not isinstance(action, Kill):
             raise Refused(f"{vm} is frozen: {host.name} has no lease")
         event = type(action).__name__.lower()

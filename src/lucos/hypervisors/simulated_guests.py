@@ -19,7 +19,7 @@ class Guests:
     """`broken` records whenever a VM runs twice. `on_load` hooks get hosts whose load or power changed.
 
     `on_run` hooks get each VM that starts or stops running. `on_end` hooks get the name of each VM that was
-    stopped or has finished. `ended` gets those VMs too, and the ones that crashed.
+    stopped or has finished. `ended` gets each VM that is no longer on its host, for whatever reason.
     """
 
     def __init__(self, simulation: Simulation) -> None:
@@ -96,8 +96,8 @@ class Guests:
             if awake and domain.frozen is host.allows(domain, now_s):
                 self.enter(domain, RUNNING)
 
-    def remove(self, domain: Domain, change: str = "", detail: str = "") -> None:
-        """Take a VM off its host, in any state, and report `change` to the host's agent."""
+    def remove(self, domain: Domain, change: str = "", detail: str = "", *, stays: bool = False) -> None:
+        """Take a VM off its host, in any state, and report `change`. If it `stays`, it keeps its disks."""
         vm, host = domain.spec.id, domain.host
         self.enter(domain, VmState.KILLED)
         del host.domains[vm]
@@ -106,7 +106,7 @@ class Guests:
             del self._lives[vm]
         if domain.run is not None:
             domain.run.cancel()
-        if change in ("stopped", "crashed"):
+        if not stays:
             self.ended(domain)
         for hook in self.on_end if change == "stopped" else ():
             hook(vm)
@@ -128,7 +128,7 @@ class Guests:
             else:
                 left = Domain(host, domain.spec, domain.workload, VmState.SLEEPING)
                 left.image, left.disk, left.cold = domain.image, domain.disk, True
-            self.remove(domain)
+            self.remove(domain, stays=True)
             host.domains[left.spec.id] = left
             self._lives[left.spec.id] = (*self.lives(left.spec.id), left)
         self._loaded(host)

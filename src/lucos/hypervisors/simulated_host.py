@@ -37,7 +37,8 @@ class FleetSettings(msgspec.Struct, frozen=True):
     without, they are gone.
 
     Saving or loading a VM's memory takes its size over `save_mibps` more, and the way to or from the store
-    its size over `store_mibps`; 0 means no time.
+    its size over `store_mibps`; 0 means no time. What a guest wrote to its disks goes to the store at
+    `upload_mibps`, and follows a move at `disk_copy_mibps`, likewise.
 
     The terms from `setup_s` on change nothing by default. docs/simulator.md explains them.
     """
@@ -71,13 +72,19 @@ class FleetSettings(msgspec.Struct, frozen=True):
     disk_mibps: Annotated[float, msgspec.Meta(gt=0, le=1e9)] = 200.0
     save_mibps: _Amount = 0.0
     store_mibps: _Amount = 0.0
+    upload_mibps: _Amount = 0.0
+    disk_copy_mibps: _Amount = 0.0
 
 
 class Disk(msgspec.Struct):
-    """A simulated disk. `written` counts the guest's writes, in any unit, since it was `image`."""
+    """The data of a disk that began as `image`: so many MiB were `written`, and these `writes` flushed."""
 
     image: str
     written: int = 0
+    writes: frozenset[int] = frozenset()
+
+    def same(self, other: Disk) -> bool:
+        return (self.written, self.writes) == (other.written, other.writes)
 
 
 class Domain:

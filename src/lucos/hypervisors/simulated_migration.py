@@ -15,6 +15,7 @@ from lucos.errors import LucError, OperationFailed, Unreachable
 from lucos.hypervisors.flows import Flow, Flows, Link
 from lucos.hypervisors.pace import MigrationProgress
 from lucos.hypervisors.precopy_rounds import PreCopy
+from lucos.hypervisors.simulated_disks import Disks
 from lucos.hypervisors.simulated_guests import Guests
 from lucos.hypervisors.simulated_host import Domain, FleetSettings, Host
 from lucos.hypervisors.simulated_work import SharedWork, cores_each
@@ -102,7 +103,7 @@ def _progress(m: _Migration, round_s: float) -> MigrationProgress:
 class Migrations:
     """The migrations under way. `sent_mib` is all the memory that was sent since the beginning."""
 
-    def __init__(self, guests: Guests, settings: FleetSettings, cpu: SharedWork) -> None:
+    def __init__(self, guests: Guests, settings: FleetSettings, cpu: SharedWork, disks: Disks) -> None:
         self.sent_mib = 0.0
         self._guests = guests
         self._simulation = guests.simulation
@@ -113,6 +114,7 @@ class Migrations:
         self._under_way: dict[Domain, _Migration] = {}
         self._simulation.network.listeners.append(self.look)
         self._cpu = cpu
+        self._disks = disks
         # What a host's CPU can copy is shared like a link.
         self._copiers: dict[Host, Link] = {}
         if settings.copy_mibps:
@@ -145,7 +147,9 @@ class Migrations:
             raise Unreachable(f"{where} does not answer {host.name}", hint="luc node ls shows who is alive")
         arriving = Domain(destination, leaving.spec, leaving.workload)
         arriving.incoming = True
+        self._disks.check_move(leaving, destination)
         self._guests.admit(arriving)
+        self._disks.announce(leaving, destination)
         leaving.settle(self._simulation.now_s)
         m = _Migration(arriving, leaving, self._way(host, destination), request, finish)
         m.settled_s, m.connected = self._simulation.now_s, True
@@ -381,6 +385,7 @@ class Migrations:
         m.downtime_s = self._simulation.now_s - m.stopped_at_s
         leaving.hand_over(arriving)
         arriving.incoming = False
+        self._disks.take_over(leaving, arriving)
         if m.post_copy:
             m.stage, leaving.busy, arriving.busy = _Stage.FETCH, "post-copy", "post-copy"
             leaving.host.changed(leaving)

@@ -67,6 +67,7 @@ class SimulatedLuc:
         )
         self.fleet = SimulatedFleet(self.simulation, fleet)
         self.registry = SimulatedRegistryStore()
+        self.fleet.store.cut_off = self.registry.cut_off
         self.names = [plan.name for plan in platform.hosts]
         self.scheduler = scheduler or SchedulerSettings()
         self._host = host or HostSettings(Resources())
