@@ -67,7 +67,7 @@ def _notes(row: dict[str, Any]) -> list[str]:
     tags = [f"{tag}@{number}" for tag, number in row["tags"].items()]
     about = row["about"]
     needs = "memory_min_mib" in about and f"needs {about['memory_min_mib']} MiB of memory"
-    kinds = {"vm": "disk of a VM", "memory": "memory of a VM", "job": "file of a job"}
+    kinds = {"vm": "disk of a VM", "aside": "set aside", "memory": "memory of a VM", "job": "file of a job"}
     kept = kinds.get(about.get("of", ""), "")
     return [note for note in (row["serving"] and "served", kept, *_boots(about), needs, *tags) if note]
 
@@ -373,7 +373,7 @@ def rm(reference: Reference, yes: Yes = False) -> None:
             print(f"removed the tag {which}; {name}@{found.version.number} stays")
         elif at:
             confirm(f"remove version {which} of {name}?", yes)
-            images.catalogue.drop(reference)
+            images.drop(reference)
             print(f"removed {reference}")
         else:
             lost = ", and what was modified on its disk since" if images.has_disk(name) else ""

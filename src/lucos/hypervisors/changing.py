@@ -12,6 +12,7 @@ from xml.etree import ElementTree
 
 import msgspec
 
+from lucos.actors.keeping import Attachment
 from lucos.actors.ports import RunCommand, SetSpec, SetWorkload
 from lucos.errors import LucError, Refused
 from lucos.hypervisors import sizing
@@ -36,7 +37,6 @@ from lucos.model.workload import parse_workload
 
 _GUEST_S = 8.0
 _LETS_GO_S, _LOOK_S = 12.0, 0.2
-_KEEPING_S = 5.0
 # Debian leaves new CPUs and memory offline, and its kernel needs a moment to find them.
 _SWITCH_ON = """cd /sys/devices/system && for pause in 0 1 4 10; do
     sleep $pause; for switch in cpu/cpu*/online memory/memory*/online; do echo 1 >$switch; done
@@ -121,8 +121,9 @@ class Changing:
         for data in spec.disks:
             name = data.name
             if name not in disks:
-                disks[name] = await self._plug(vm, data, spec.durability)
-                await note()
+                with self._disks.promise(known, request.volumes, [data.kept]) as volumes:
+                    disks[name] = await self._plug(vm, data, volumes[data.kept], spec.durability)
+                    await note()
             elif data.size_gib > disks[name].size_gib:
                 device = device_of((await self._devices(vm))[name])
                 await self._grow(vm, disks[name].life, device, data.size_gib)
@@ -168,9 +169,9 @@ class Changing:
             raise
         return spec
 
-    async def _plug(self, vm: str, disk: DataDisk, durability: str) -> DataDisk:
+    async def _plug(self, vm: str, disk: DataDisk, how: Attachment, durability: str) -> DataDisk:
         """Attach a data disk, or raise without having done so."""
-        here = await self._call(vm, lambda _: self._disks.plug(disk, durability))
+        here = await self._call(vm, lambda _: self._disks.plug(disk, how, durability))
 
         def attach(domains: Domains) -> None:
             domain, live = domains.find(vm), libvirt().VIR_DOMAIN_AFFECT_LIVE
@@ -186,12 +187,12 @@ class Changing:
         try:
             await self._call(vm, attach)
         except BaseException:
-            await self._call(vm, lambda _: self._disks.unplug(here, 0.0))
+            await self._call(vm, lambda _: self._disks.unplug(here))
             raise
         return here
 
     async def _unplug(self, vm: str, disk: DataDisk) -> None:
-        """Detach a data disk, wait until the guest releases it, and upload its writes to the store."""
+        """Detach a data disk, wait until the guest releases it, and end it."""
         until_s = time.monotonic() + _LETS_GO_S
         if (device := (await self._devices(vm)).get(disk.name)) is not None:
             xml = ElementTree.tostring(device, "unicode")
@@ -202,7 +203,7 @@ class Changing:
                 hint = f"unmount it in the guest, or luc stop {vm}"
                 raise Refused(f"the guest of {vm} does not release the disk {disk.name}", hint=hint)
             await asyncio.sleep(_LOOK_S)
-        await self._call(vm, lambda _: self._disks.unplug(disk, _KEEPING_S))
+        await self._call(vm, lambda _: self._disks.unplug(disk))
 
     async def _grow(self, vm: str, disk: str, device: str, size_gib: int) -> None:
         await self._check_runs(vm, "a disk grows")

@@ -20,7 +20,7 @@ from lucos.errors import LucError, OperationFailed, Refused
 from lucos.hypervisors.board import with_board
 from lucos.hypervisors.cloudinit import seed_files
 from lucos.hypervisors.commands import Commands
-from lucos.hypervisors.disks import Disks
+from lucos.hypervisors.disks import Disks, Volumes
 from lucos.hypervisors.domain_xml import domain_xml, spec_of_domain, uuid_of_domain, words_of
 from lucos.hypervisors.domains import Domains
 from lucos.hypervisors.freezes import Freezes
@@ -69,6 +69,7 @@ _HOOK = "set -- {}\n[ ! -e /etc/luc-cloned ] || . /etc/luc-cloned\n"
 async def clone(
     spec: VmSpec,
     image: str,
+    volumes: Volumes,
     settings: HypervisorSettings,
     call: Call,
     disks: Disks,
@@ -77,7 +78,8 @@ async def clone(
 ) -> None:
     """Start `spec` from a checkpoint with memory. Kill the clone if it cannot get its own identity."""
     vm = spec.id
-    template = await call(vm, partial(_resume, spec, image, settings, disks))
+    with disks.promise(spec, volumes) as chosen:
+        template = await call(vm, partial(_resume, spec, image, chosen, settings, disks))
     try:
         # This also waits for the guest's agent, which may miss the first request.
         await freezes.restored(vm)
@@ -88,16 +90,16 @@ async def clone(
             raise OperationFailed(f"{vm}: its identity cannot be set: {said}")
     except BaseException:
         with suppress(LucError):
-            await call(vm, lambda _: disks.discard((vm,), earlier=False))
-        with suppress(LucError):
             await call(vm, lambda d: d.kill(vm))
         raise
 
 
-def _resume(spec: VmSpec, image: str, settings: HypervisorSettings, disks: Disks, domains: Domains) -> VmSpec:
+def _resume(
+    spec: VmSpec, image: str, volumes: Volumes, settings: HypervisorSettings, disks: Disks, domains: Domains
+) -> VmSpec:
     """Restore the checkpoint as the new VM. Return the spec of the VM that it was taken from."""
     domains.check_new(spec.id)
-    memory, disk = settings.saved_dir / f"{spec.id}.partial", str(uuid4())
+    memory, disk = settings.saved_dir / f"{spec.id}.partial", volumes[spec.id].disk
     try:
         disks.recall(image, memory, shared=True)
         xml = description(memory)
@@ -105,15 +107,13 @@ def _resume(spec: VmSpec, image: str, settings: HypervisorSettings, disks: Disks
         assert template is not None
         if template.hardware.tpm:
             raise Refused(f"the image {spec.image} asks for a TPM, which a clone cannot have")
-        _, spec = disks.equip(disk, spec, image, seed_files(spec))
+        _, spec = disks.equip(volumes, spec, image, seed_files(spec))
         machine = {field: getattr(template, field) for field in ("cpu_model", "machine", "hardware")}
         spec = msgspec.structs.replace(spec, **machine)
         try:
             redescribe(memory, clone_xml(xml, spec, disk, settings.console_dir / f"{spec.id}.log"))
             domains.restore(memory)
         except BaseException:
-            with suppress(LucError):
-                disks.discard((spec.id,), earlier=False)
             disks.follow(disk, "stopped", spec)
             raise
     finally:

@@ -3,23 +3,26 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Collection, Iterable, Mapping
-from contextlib import suppress
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TypeVar
 from uuid import uuid4
 
 import msgspec
 
+from lucos.actors.keeping import Attachment, ImageTask, LocalDisk, StoredImage
 from lucos.actors.ports import LAST, LEFT
 from lucos.errors import LucError, Refused, Unreachable
 from lucos.hypervisors.pace import Step
 from lucos.images.serving import control
+from lucos.images.serving.folders import Label
 from lucos.images.serving.tunnel import Way
 from lucos.model import DataDisk, VmSpec
 from lucos.model.durability import REPLICATED
 
 T = TypeVar("T")
+Volumes = Mapping[str, Attachment]
 
 log = logging.getLogger(__name__)
 
@@ -36,9 +39,14 @@ def lasting(disk: str, spec: VmSpec) -> dict[str, tuple[str, str]]:
     return {name: whose for name, whose in names_of(disk, spec).items() if name != disk or not spec.fresh}
 
 
+def labels_of(disk: str, spec: VmSpec) -> dict[str, Label]:
+    """Like `names_of`, as the disk service keeps it."""
+    return {name: Label(*whose, name == disk and spec.fresh) for name, whose in names_of(disk, spec).items()}
+
+
 class Disks:
     """A boot disk is named by the UUID of its VM's domain, which is never reused and moves with the VM. A
-    data disk gets a new UUID each time it is attached.
+    data disk gets a new name each time it is attached.
 
     `folder` holds the local service's sockets. The services of other hosts listen at `port`.
     """
@@ -47,6 +55,8 @@ class Disks:
         self._node = node
         self._folder = folder
         self._port = port
+        self.promised: dict[str, VmSpec] = {}
+        """The disks that VMs are about to get, of which libvirt may not know yet."""
 
     def describe(self, image: str) -> dict[str, str]:
         """An image's metadata. Raises `UnknownObject`, which lists the existing images."""
@@ -85,14 +95,27 @@ class Disks:
         """A text for users: which hosts have copies of the writes to these disks, or why none has."""
         return self._ask("replicas", str, disks=disks)
 
+    @contextmanager
+    def promise(self, spec: VmSpec, volumes: Volumes, names: Iterable[str] = ()) -> Iterator[Volumes]:
+        """How a VM gets these volumes, or all of its own. Meanwhile their disks count as that VM's."""
+        wanted = [*names] or [spec.id, *(data.kept for data in spec.disks)]
+        chosen = {name: volumes.get(name) or Attachment(str(uuid4())) for name in wanted}
+        self.promised |= {how.disk: spec for how in chosen.values()}
+        try:
+            yield chosen
+        finally:
+            for how in chosen.values():
+                self.promised.pop(how.disk, None)
+
     def equip(
-        self, disk: str, spec: VmSpec, image: str, seed: Mapping[str, str] | None
+        self, volumes: Volumes, spec: VmSpec, image: str, seed: Mapping[str, str] | None
     ) -> tuple[dict[str, str], VmSpec]:
         """Attach the boot disk and the data disks of a VM. `image` is as in `ports.Perform`.
 
         Return the image's metadata, and the spec with these disks, CD versions and the image's hardware.
         """
-        own = {LEFT: "left", LAST: "last"}.get(image, "")
+        own, how = image in (LEFT, LAST), volumes[spec.id]
+        disk = how.disk
         image = spec.image if own else image or spec.image
         if empty := not image:
             image = self._ask("empty_disk", str, cd=next(iter(spec.cdroms), ""))
@@ -100,9 +123,11 @@ class Disks:
         size = {"size_bytes": spec.disk_gib << 30} if spec.disk_gib else {}
         data: list[DataDisk] = []
         try:
-            data.extend(self.plug(each, spec.durability) for each in spec.disks)  # kept for the cleanup
+            # Each is kept at once, for the cleanup.
+            data.extend(self.plug(each, volumes[each.kept], spec.durability) for each in spec.disks)
+            again = _again(how) if own else {}
             about = self.attach(
-                disk, image, spec.id, seed, spec.durability, again=own, fresh=spec.fresh, **size
+                disk, image, spec.id, seed, spec.durability, fresh=spec.fresh, **again, **size
             )
             attached, hardware = disk, spec.hardware.settled(about)
             if hardware == spec.hardware.settled():  # the image adds nothing
@@ -110,7 +135,7 @@ class Disks:
             if empty and not spec.fresh:  # its own image keeps the hardware when the CD is gone
                 self.prepare(disk, spec.id, image)
             if hardware.has_nvram:
-                whence = {"image": image, "own": own and spec.id}
+                whence = {"image": image, "own": spec.id if own else ""}
                 self._ask("restore_nvram", object, disk=disk, firmware=hardware.firmware or "bios", **whence)
         except BaseException:
             self.follow(attached, "stopped", msgspec.structs.replace(spec, disks=tuple(data)))
@@ -129,32 +154,44 @@ class Disks:
         """Copy a VM's UEFI variables and TPM to the store if they have changed."""
         self._ask("save_nvram", object, disk=disk, vm=spec.id, origin=spec.image)
 
-    def plug(self, disk: DataDisk, durability: str = "") -> DataDisk:
+    def plug(self, disk: DataDisk, how: Attachment, durability: str = "") -> DataDisk:
         """Serve a data disk as it was last detached, or in the version that its `life` names."""
-        size, again = disk.size_gib << 30, "last" if disk.life == LAST else "left"
-        image = disk.kept
-        if disk.life.startswith(f"{image}@"):
-            image, again = disk.life, ""
-        self._ask("make", object, disk=disk.kept, size_bytes=size, image=disk.image)
-        life = str(uuid4())
-        self.attach(life, image, disk.kept, None, durability, again=again, size_bytes=size)
-        return msgspec.structs.replace(disk, life=life)
+        size, version = disk.size_gib << 30, disk.life if disk.life.find("@") > 0 else ""
+        if version or not how.former:
+            self._ask("make", object, disk=disk.kept, size_bytes=size, image=version or disk.image)
+        again = {} if version else _again(how)
+        self.attach(how.disk, version or disk.kept, disk.kept, None, durability, size_bytes=size, **again)
+        return msgspec.structs.replace(disk, life=how.disk)
 
     def resize(self, disk: str, size_bytes: int) -> None:
         """Set a disk's size from QEMU's next connection on. Raises `Refused` if it would shrink."""
         self._ask("resize", object, disk=disk, size_bytes=size_bytes)
 
     def end(self, disk: str, vm: str = "", image: str = "") -> None:
-        """Report that the disk's VM, booted from `image`, has ended. The store then keeps its writes."""
+        """Report that the disk's VM, booted from `image`, has ended. The disk stays unless it is fresh."""
         self._ask("end", object, disk=disk, vm=vm, image=image)
 
-    def settled(self, disk: str, timeout_s: float) -> bool:
-        """Wait until the store has an ended VM's disk. False on timeout; the upload continues."""
-        try:
-            return not disk or self._ask("ended", bool, disk=disk, timeout_s=timeout_s)
-        except LucError as error:
-            log.warning("the disk %s of a VM that has ended: %s", disk, error)
-            return True
+    def local(self, labels: Mapping[str, Label]) -> tuple[tuple[LocalDisk, ...], bool]:
+        """All disks here, and whether their drive is nearly full. `labels` are those of the VMs' disks."""
+        return self._ask("list", tuple[tuple[LocalDisk, ...], bool], machines=labels)
+
+    def store(self, disk: str, image: str) -> int:
+        """Upload a disk that is over; see `keeping.StoreDisk`. Returns its version, 0 if superseded."""
+        return self._ask("store", int, disk=disk, image=image)
+
+    def shut(self, disk: str) -> None:
+        self._ask("shut", object, disk=disk)
+
+    def drop(self, disk: str, *, left: bool = False) -> None:
+        self._ask("drop", object, disk=disk, left=left)
+
+    def look_up(self, names: Collection[str]) -> tuple[dict[str, StoredImage], bool]:
+        """What the store has of these volumes, and whether it is nearly full."""
+        return self._ask("look_up", tuple[dict[str, StoredImage], bool], names=names)
+
+    def change(self, task: ImageTask) -> tuple[int, tuple[str, ...]]:
+        """Returns the latest version of the task's image, and the images that it published."""
+        return self._ask("change", tuple[int, tuple[str, ...]], task=task)
 
     def step(self, names: Collection[str]) -> Step | None:
         """How far the transfer of these disks, or of the memory of this VM, is. None if there is none.
@@ -170,13 +207,6 @@ class Disks:
         return (
             Step("waiting for the store", sum(each[1] for each in found.values()) / 2**20) if found else None
         )
-
-    def discard(self, vms: tuple[str, ...], *, keep: bool = False, earlier: bool = True) -> list[str]:
-        """Delete the disks of VMs. With `keep`, first copy them to new images and return their names.
-
-        With `earlier=False`, what the store has from earlier runs of the VMs stays.
-        """
-        return self._ask("discard", list[str], vms=vms, keep=keep, earlier=earlier)
 
     def room(self, vms: list[str]) -> dict[str, int]:
         """How many bytes the disks of VMs take in the store."""
@@ -214,10 +244,6 @@ class Disks:
         """Revert the image of a stopped VM or data disk to an earlier version; see `keeping.Revert`."""
         return self._ask("revert", int, image=image)
 
-    def names(self) -> list[str]:
-        """The names of the disks whose VMs are on this host."""
-        return self._ask("names", list[str])
-
     def leave(self, disk: str, address: str, spec: VmSpec) -> Way:
         """Before a migration, make the target host serve the disks too. Return the sockets to use."""
         there, way = f"{address}:{self._port}", None
@@ -252,13 +278,12 @@ class Disks:
         try:
             if disk:
                 self.take(disk) if change == "arrived" else self.end(disk, vm, image)
-        except LucError as error:  # `tend` catches up when the agent next starts
+        except LucError as error:  # `tend` or `CloseDisk` catches up
             log.warning("the disk %s of a VM that has %s: %s", disk, change, error)
 
-    def unplug(self, disk: DataDisk, timeout_s: float) -> None:
-        """Release a detached data disk, and wait up to `timeout_s` until the store has it."""
+    def unplug(self, disk: DataDisk) -> None:
+        """End a detached data disk."""
         self._follow(disk.life, "stopped", disk.kept, disk.kept)
-        self.settled(disk.life, timeout_s)
 
     def save(self, disk: str, vm: str, image: str) -> None:
         """Upload the disk's current state while its guest runs on. `vm`, `image`: see `names_of`."""
@@ -269,12 +294,9 @@ class Disks:
         return self._ask("unsaved", tuple[int, float], disks=disks)
 
     def tend(self, machines: Iterable[tuple[str, VmSpec]]) -> None:
-        """Catch up on VMs that arrived or ended while no agent ran. `machines` are those here now."""
-        here = {name for disk, spec in machines for name in names_of(disk, spec)}
-        for disk in here:
-            self._follow(disk, "arrived")
-        for disk in {*self.names()} - here:
-            self._follow(disk, "stopped")
+        """Catch up on VMs that arrived while no agent ran. `machines` are those here now."""
+        for disk, spec in machines:
+            self.follow(disk, "arrived", spec)
 
     def _ask(self, op: str, result: type[T], **args: object) -> T:
         try:
@@ -291,3 +313,8 @@ class Disks:
                 f"{self._node}'s disk service runs an older release than its agent",
                 hint="systemctl restart luc-disks; guests wait for it",
             ) from None
+
+
+def _again(how: Attachment) -> dict[str, object]:
+    """The arguments of `attach` for a volume that goes on as it was."""
+    return {"again": True, "former": how.former, "force": how.force, "least": how.least}

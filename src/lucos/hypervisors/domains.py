@@ -12,7 +12,6 @@ from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 from urllib.parse import quote
-from uuid import uuid4
 
 import msgspec
 
@@ -57,6 +56,14 @@ class Reading(NamedTuple):
     set_aside_mib: float
 
 
+class Machine(NamedTuple):
+    """A VM of this host, and the UUID that names its disk. `asleep`: its memory is saved, or being saved."""
+
+    disk: str
+    spec: VmSpec
+    asleep: bool = False
+
+
 class Domains:
     """The domains of one connection, and the suspended VMs on disk."""
 
@@ -71,6 +78,7 @@ class Domains:
         self._others = OtherVms(self._processes)
         self._balloon_due_s = 0.0
         self.outgoing: set[str] = set()  # migrations that a previous agent began
+        self._saved_disks: dict[str, str] = {}  # UUIDs of VMs that are suspended, or about to be
         self.sleeping = self._read_saved()
         self._cold: dict[str, Left] = {}
         self._saving: dict[str, VmSpec] = {}  # VMs in the middle of a save or restore
@@ -125,13 +133,27 @@ class Domains:
         if vm in self._cold:
             return self._cold[vm].disk
         if vm in self.sleeping:
-            return uuid_of_domain(self._saved_xml(self._saved(vm)))
+            return self._saved_disks[vm]
         return str(self.find(vm).UUIDString())
 
     def machines(self, *, asleep: bool = True) -> list[tuple[str, VmSpec]]:
         """All our VMs on this host, each with the UUID that names its disk."""
         found = [(d.UUIDString(), s) for d in self._raw.listAllDomains() if (s := self.specs.of(d))]
         return found + [(self.uuid(vm), spec) for vm, spec in list(self.sleeping.items()) if asleep]
+
+    def holders(self) -> list[Machine]:
+        """All our VMs that have disks here, also those that are suspended or resumed during this call."""
+        before, awake = self._dormant(), self.machines(asleep=False)
+        for file in self._settings.saved_dir.glob(f"*{_SAVING}"):
+            self._catch_up(file.stem)
+        return [*before, *(Machine(*found) for found in awake), *self._dormant()]
+
+    def _dormant(self) -> list[Machine]:
+        found = [Machine(left.disk, left.spec) for left in [*self._cold.values()]]
+        for vm, spec in {**self._saving, **self.sleeping}.items():
+            if vm not in self._cold and (disk := self._saved_disks.get(vm)):
+                found.append(Machine(disk, spec, asleep=True))
+        return found
 
     def state(self, vm: str) -> VmState:
         """Raises libvirtError or `UnknownObject` when this host has no such VM."""
@@ -248,6 +270,7 @@ class Domains:
         spec = self.specs.of(domain)
         assert spec is not None
         # The state on disk always continues as running, also when the VM was paused before.
+        self._saved_disks[vm] = domain.UUIDString()
         self._saving[vm] = spec
         try:
             with self._apart() as apart:
@@ -257,6 +280,8 @@ class Domains:
             self.sleeping[vm] = spec
         finally:
             del self._saving[vm]
+            if vm not in self.sleeping:
+                del self._saved_disks[vm]
 
     def resume(self, vm: str, accel: str) -> None:
         """Resume a VM from its saved memory. If a power cut lost that, boot it from its disk."""
@@ -293,17 +318,18 @@ class Domains:
         if spec is None or spec.id != vm:
             raise InputError(f"resume of {vm} from {request.image} without its specification")
         self.check_new(vm)
-        memory, disk = self._saved(vm).with_suffix(".partial"), str(uuid4())
+        memory = self._saved(vm).with_suffix(".partial")
         self._saving[vm] = spec
         try:
             disks.recall(request.image, memory)
-            _, spec = disks.equip(disk, spec, request.image, seed_files(spec))
-            try:
-                renew(memory, disk, spec)
-                self.restore(memory)
-            except BaseException:
-                disks.follow(disk, "stopped", spec)
-                raise
+            with disks.promise(spec, request.volumes) as volumes:
+                _, spec = disks.equip(volumes, spec, request.image, seed_files(spec))
+                try:
+                    renew(memory, volumes[vm].disk, spec)
+                    self.restore(memory)
+                except BaseException:
+                    disks.follow(volumes[vm].disk, "stopped", spec)
+                    raise
         finally:
             del self._saving[vm]
             memory.unlink(missing_ok=True)
@@ -459,6 +485,7 @@ class Domains:
         else:
             self._saved(vm).unlink()
         del self.sleeping[vm]
+        self._saved_disks.pop(vm, None)
 
     def _catch_up(self, vm: str) -> None:
         """Finish a suspend or resume that an earlier agent began. libvirtd went on with it alone."""
@@ -467,8 +494,14 @@ class Domains:
             return
         with suppress(self._lv.libvirtError, InputError):  # the file is not whole, or the domain has ended
             domain = next((d for d in self._raw.listAllDomains() if d.name() == vm and d.isActive()), None)
-            if domain is None and saving.exists() and (spec := spec_of_domain(self._saved_xml(saving))):
-                saving.rename(self._saved(vm))
+            if (
+                domain is None
+                and saving.exists()
+                and (spec := spec_of_domain(xml := self._saved_xml(saving)))
+            ):
+                self._saved_disks[vm] = uuid_of_domain(xml)
+                with suppress(FileNotFoundError):  # another thread was quicker
+                    saving.rename(self._saved(vm))
                 self.sleeping[vm] = spec
             elif domain is not None and vm in self.sleeping and self.specs.of(domain):
                 state, loading = state_of(*domain.state())
@@ -482,4 +515,5 @@ class Domains:
             with suppress(self._lv.libvirtError, InputError):
                 if spec := spec_of_domain(xml := self._saved_xml(path)):
                     found[spec.id] = msgspec.structs.replace(spec, uuid=board_of(xml))
+                    self._saved_disks[spec.id] = uuid_of_domain(xml)
         return found

@@ -3,16 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import TypeVar
 
-from lucos.errors import InputError, LucError, OperationFailed, Refused, UnknownObject, Unreachable
+from lucos.errors import InputError, OperationFailed, Refused, UnknownObject, Unreachable
 from lucos.hypervisors.connection import libvirt
-from lucos.hypervisors.disks import Disks, names_of
+from lucos.hypervisors.disks import Disks
 from lucos.hypervisors.domains import Domains
 from lucos.hypervisors.migration import Call
 from lucos.hypervisors.pace import Step, power_cut, shutting_down
@@ -23,14 +22,10 @@ T = TypeVar("T")
 _ENDS = ("stopped", "crashed", "left", "suspended", "migration-failed")
 
 _THREADS = 256
-# How long the upload of an ended VM's disks may stand still before nobody waits for it any more.
-_KEEPING_S = 60.0
-_WAIT_S = 1.0
 _SECOND_RESET_S = 3.0
 _GUEST_S = 5.0  # for a guest to accept `poweroff`, before its ACPI button is pressed
 # A guest misses its button until a program listens to it. A system that shuts down ignores further presses.
 PRESS_S = 10.0
-_NOT_STORED = "its disk is not in the store yet; its host goes on trying"
 
 
 @dataclass
@@ -67,9 +62,7 @@ class Endings:
         self._trouble = trouble
         self._threads = ThreadPoolExecutor(_THREADS, "hypervisor-ending")
         self._waiting: dict[str, _Wait] = {}
-        self._storing: dict[str, Step] = {}
         self._resetting: set[str] = set()
-        self._closing = False
 
     def is_second_reset(self, vm: str) -> bool:
         """Call it for each reset. SeaBIOS resets the machine once more, which is not another reboot."""
@@ -93,7 +86,7 @@ class Endings:
                 way_out = f"luc {'reset' if wait.reboot else 'kill'} {vm}"
                 return Step(f"{step.name}; it seems stuck ({trouble}), and {way_out} does not wait")
             return step
-        return self._storing.get(vm)
+        return None
 
     def cut(self, vm: str) -> None:
         """End the wait for a VM that shuts down, which cuts its power."""
@@ -107,33 +100,16 @@ class Endings:
         return await asyncio.get_running_loop().run_in_executor(self._threads, wait)
 
     async def run(self, action: Shutdown | Kill, timeout_s: float) -> str:
-        """End a VM, and wait while its disks go to the store. Returns a note if not all went as asked."""
-        vm, notes = action.vm, []
+        """End a VM and its disks. Returns a note if not all went as asked."""
+        vm, note = action.vm, ""
         spec = await self._call(vm, lambda d: d.spec_of(vm))
         disk = "" if spec.adopted else await self._call(vm, lambda d: d.uuid(vm))
         if isinstance(action, Shutdown):
-            notes.append(await self._shut_down(spec, timeout_s))
+            note = await self._shut_down(spec, timeout_s)
         else:
-            if action.discard:
-                with suppress(LucError):
-                    await self.in_thread(lambda: self._disks.discard((vm,), earlier=False))
             await self._call(vm, lambda d: d.kill(vm))
-        notes.append(await self.in_thread(lambda: self._store(disk, spec)))
-        return "; ".join(filter(None, notes))
-
-    def _store(self, disk: str, spec: VmSpec) -> str:
-        self._disks.follow(disk, "stopped", spec)
-        names, last, moved_s = [*names_of(disk, spec)], None, time.monotonic()
-        try:
-            # Wait in short steps, so that a stopping agent is not held up.
-            while names and not self._closing and time.monotonic() < moved_s + _KEEPING_S:
-                if self._disks.settled(names[-1], _WAIT_S):
-                    names.pop()
-                elif (step := self._disks.step(names)) and step != last:
-                    self._storing[spec.id], last, moved_s = step, step, time.monotonic()
-        finally:
-            self._storing.pop(spec.id, None)
-        return _NOT_STORED if names else ""
+        await self.in_thread(lambda: self._disks.follow(disk, "stopped", spec))
+        return note
 
     async def reboot(self, vm: str, *, hard: bool) -> None:
         """Reboot the guest, and return at its reset. Without `hard`, the guest shuts down first."""
@@ -152,7 +128,6 @@ class Endings:
         await self._call(vm, lambda d: d.state(vm))  # it may have ended instead
 
     def close(self) -> None:
-        self._closing = True
         self._threads.shutdown(wait=False, cancel_futures=True)
 
     async def _shut_down(self, spec: VmSpec, timeout_s: float) -> str:

@@ -14,10 +14,18 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple, TypeVar
-from uuid import uuid4
 
 from lucos.actors import Message, UnderWay
-from lucos.actors.keeping import Discard, Forget, Revert
+from lucos.actors.keeping import (
+    ChangeImage,
+    CloseDisk,
+    DropDisk,
+    Forget,
+    ListDisks,
+    LookUpImages,
+    Revert,
+    StoreDisk,
+)
 from lucos.actors.ports import (
     AbortMigration,
     Checkpoint,
@@ -66,6 +74,7 @@ from lucos.hypervisors.progress import Gauges
 from lucos.hypervisors.saving import Savings
 from lucos.hypervisors.screens import open_screen
 from lucos.hypervisors.settings import HypervisorSettings
+from lucos.hypervisors.storage import Storage
 from lucos.images.serving.access import QemuUser, admit
 from lucos.model import Boot, Kill, Migrate, Pause, Platform, Resume, Shutdown, Suspend, Unpause
 from lucos.model.workload import parse_workload
@@ -116,6 +125,7 @@ class LibvirtHypervisor:
         self._commands = Commands(self._agents, self._boots.lacks_agent)
         parts = self.disks, self._checkpoints, config.disks_socket, self._commands
         self._changing = Changing(self._call, self._ask, *parts)
+        self._storage = Storage(self._call, self.disks, deliver)
         self._changes = Changes()
         self._verdict = accel.Verdict("undecided", "not connected")
         self.platform = Platform()
@@ -156,6 +166,7 @@ class LibvirtHypervisor:
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
+        await self._storage.close()
         await self._checkpoints.close()
         if self._connection is not None:
             await self._in(self._event_thread, self._connection.close)
@@ -274,9 +285,8 @@ class LibvirtHypervisor:
                 self._answer(call_id, sender, images[0], "forget", lambda: self._checkpoint(message))
             case Revert(call_id=call_id, image=image):
                 self._answer(call_id, sender, image, "revert", lambda: self._revert(image))
-            case Discard(call_id=call_id, vms=vms, keep=keep):
-                about = f"disks of {vms[0]}"
-                self._answer(call_id, sender, about, "discard", lambda: self._discard(vms, keep))
+            case ListDisks() | StoreDisk() | CloseDisk() | DropDisk() | LookUpImages() | ChangeImage():
+                self._storage.receive(message, sender)
             case _:
                 pass
 
@@ -376,7 +386,7 @@ class LibvirtHypervisor:
                 await self._call(vm, lambda d: d.suspend(vm), self._savers)
             case Resume() if request.clones and request.spec:
                 parts = self.disks, self._commands, self._checkpoints.freezes
-                await clone(request.spec, request.image, self._config, self._call, *parts)
+                await clone(request.spec, request.image, request.volumes, self._config, self._call, *parts)
             case Resume() if request.image:
                 await self._call(vm, lambda d: d.wake(request, self.disks), self._savers)
                 await self._checkpoints.freezes.restored(vm)
@@ -401,17 +411,20 @@ class LibvirtHypervisor:
         if adopted := spec.adopted:
             await self._call(adopted.name, lambda d: d.adopt(spec, adopted))
             return
-        vm, disk = spec.id, str(uuid4())
+        vm = spec.id
         await self._call(vm, lambda d: d.check_new(vm))
-        seed = seed_files(spec)
-        equip = partial(self.disks.equip, disk, spec, request.image, seed)
-        about, ready = await self._endings.in_thread(equip)
-        try:
-            memory_min_mib, kind = int(about.get("memory_min_mib", 0)), self._verdict.accel
-            await self._call(vm, lambda d: d.boot(ready, disk, memory_min_mib, kind))
-        except BaseException:
-            await self._in(self._actions, lambda: self.disks.follow(disk, "stopped", ready))
-            raise
+        with self.disks.promise(spec, request.volumes) as volumes:
+            equip, disk = (
+                partial(self.disks.equip, volumes, spec, request.image, seed_files(spec)),
+                volumes[vm].disk,
+            )
+            about, ready = await self._endings.in_thread(equip)
+            try:
+                memory_min_mib, kind = int(about.get("memory_min_mib", 0)), self._verdict.accel
+                await self._call(vm, lambda d: d.boot(ready, disk, memory_min_mib, kind))
+            except BaseException:
+                await self._in(self._actions, lambda: self.disks.follow(disk, "stopped", ready))
+                raise
 
     async def _checkpoint(self, request: Hold | Checkpoint | Forget) -> _Done:
         kept = await self._checkpoints.take(request)
@@ -422,9 +435,6 @@ class LibvirtHypervisor:
 
     async def _run_command(self, request: RunCommand) -> _Done:
         return _Done(ran=await self._commands.run(request))
-
-    async def _discard(self, vms: tuple[str, ...], keep: bool) -> _Done:
-        return _Done(images=tuple(await self._in(self._actions, lambda: self.disks.discard(vms, keep=keep))))
 
     async def _ask(self, vm: str, command: str, timeout_s: float = 8.0) -> str:
         path = guest_socket(await self._call(vm, lambda d: d.xml(vm)))
@@ -481,7 +491,7 @@ class LibvirtHypervisor:
         spec = await self._in(self._event_thread, lambda: domains.specs.by_uuid(uuid))
         vm = spec.id if spec else vm
         if spec is not None and not spec.adopted and change in ("stopped", "crashed", "arrived"):
-            await self._in(self._actions, partial(self.disks.follow, uuid, change, spec))
+            await self._endings.in_thread(partial(self.disks.follow, uuid, change, spec))
         if change in ("stopped", "crashed", "left", "suspended", "migration-failed"):
             domains.forget(uuid)
         if change == "rebooted" and self._endings.is_second_reset(vm):

@@ -30,6 +30,7 @@ from lucos.images.serving import control
 from lucos.images.serving.lives import Lives
 from lucos.images.stores.files import FileStore
 from lucos.model.datadisk import OF_DISK
+from lucos.model.volume import OF_ASIDE
 
 _FETCHED_AT_ONCE_BYTES = 16 * 1024 * 1024
 
@@ -72,6 +73,7 @@ class Library:
 
     def check_free(self, name: str) -> None:
         """Raise `AlreadyExists` when there is an image of that name, `InputError` when there can be none."""
+        _check_not_aside(name)
         with suppress(UnknownObject):
             self.catalogue.get(name)
             raise AlreadyExists(
@@ -155,6 +157,7 @@ class Library:
 
     def _check_no_vm_has(self, name: str) -> None:
         """A new version would part the VM from its disk: what it writes could not be kept."""
+        _check_not_aside(name)
         if Lives(self.blobs).is_open(name):
             hint = f"luc stop {name} first; luc restore goes back to a checkpoint"
             raise Refused(f"{name} is the disk of a VM, and its latest data is on that VM's host", hint=hint)
@@ -228,6 +231,7 @@ class Library:
         """Publish what was modified on an image's disk, served or not, as the image's next version."""
         image = self.catalogue.get(name)
         folder = self._disks_dir / image.name
+        self._check_no_vm_has(image.name)
         if not self.has_disk(image.name):
             raise Refused(
                 f"{name} was never served, so nothing of it was modified", hint=f"luc image serve {name}"
@@ -274,13 +278,7 @@ class Library:
 
     def remove(self, name: str) -> None:
         """Forget an image, and its disks with all that was not committed; `collect` gives the room back."""
-        self.catalogue.get(name)
-        if name.endswith(OF_DISK):
-            disk = name.removesuffix(OF_DISK)
-            raise Refused(f"{name} holds the data of the disk {disk}", hint=f"luc disk rm {disk}")
-        if Lives(self.blobs).has_ended(name):
-            hint = f"luc rm {name} deletes both, luc rm {name} --keep-disks makes an image of it"
-            raise Refused(f"{name} is the disk of a VM that is stopped", hint=hint)
+        self._check_unused(self.catalogue.get(name))
         disks = [disk for disk in self._disks() if disk.partition("@")[0] == name]
         for disk in disks:
             self._check_not_served(disk)
@@ -289,8 +287,34 @@ class Library:
             Mirror.delete(self._disks_dir / disk, self.blobs)
         self.catalogue.remove(name)
 
+    def drop(self, reference: str) -> None:
+        """Remove one version of an image."""
+        _check_not_aside(reference.partition("@")[0])
+        self.catalogue.drop(reference)
+
+    def _check_unused(self, image: Named) -> None:
+        """Raise `Refused` if the image belongs to a volume."""
+        name, lives = image.name, Lives(self.blobs)
+        if image.about.get("of") == "memory":
+            name = name.rpartition("+memory")[0]
+        _check_not_aside(name)
+        if name.endswith(OF_DISK):
+            disk = name.removesuffix(OF_DISK)
+            raise Refused(f"{name} holds the data of the disk {disk}", hint=f"luc disk rm {disk}")
+        if lives.is_taken(name):
+            what = "disk" if name == image.name else "saved memory"
+            state = "runs, or whose host still has writes" if lives.is_open(name) else "is stopped"
+            hint = f"luc rm {name} deletes both, luc rm {name} --keep-disks makes an image of its disk"
+            raise Refused(f"{image.name} is the {what} of a VM that {state}", hint=hint)
+
     def _disks(self) -> list[str]:
         return [path.parent.name for path in self._disks_dir.glob(f"*/{MIRROR_STATE}")]
+
+
+def _check_not_aside(name: str) -> None:
+    if name.endswith(OF_ASIDE):
+        hint = f"luc disk rm {name.removesuffix(OF_ASIDE)} deletes it; luc disk ls --set-aside lists them"
+        raise Refused(f"{name} is the name of a disk that is set aside", hint=hint)
 
 
 def _kind(about: dict[str, str]) -> str:

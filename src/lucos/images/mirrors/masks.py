@@ -87,6 +87,10 @@ class Masks:
             yield first
             first += 1
 
+    def count(self, state: int) -> int:
+        """How many chunks are in this state now."""
+        return self.states_map[:].count(state)
+
     def replace(self, table: dict[int, int]) -> None:
         """Change all chunks of some states to others, in memory; nobody may write meanwhile."""
         translation = bytes(table.get(state, state) for state in range(256))

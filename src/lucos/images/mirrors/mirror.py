@@ -7,9 +7,10 @@ import logging
 import shutil
 import uuid
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from contextlib import contextmanager, suppress
+from itertools import islice
 from pathlib import Path
-from threading import Lock, Thread
+from threading import Event, Lock, Thread
 
 import msgspec
 
@@ -29,6 +30,8 @@ from lucos.images.stores.base import Data
 
 PULLED = 8
 """Chunks taken from a handover's source at once."""
+GATHERED = 256
+"""The same while somebody waits for all of them."""
 
 _RESTORE = "luc restore goes back to a checkpoint of its VE"
 
@@ -64,6 +67,7 @@ class Mirror(LazyDisk):
         self._source = source
         self._peers = peers
         self._changing = Lock()
+        self._abort = Event()
         self.upload: tuple[int, int] | None = None  # of the commit under way: bytes sent, and in all
         self._watch: learning.Watch | None = None
         state = self._base.state
@@ -167,12 +171,15 @@ class Mirror(LazyDisk):
     @property
     def modified_bytes(self) -> int:
         """How much was modified since the last commit, in whole chunks."""
-        return sum(1 for _ in self._masks.having(DIRTY)) * self._local.chunk_bytes
+        return self._masks.count(DIRTY) * self._local.chunk_bytes
 
     def gather(self) -> None:
         """Wait for what was modified on the host this disk came from: a commit needs it all."""
         with self._changing:
             self._bring_modified()
+            if not self.whole:
+                with suppress(OSError):  # `_pull` tries again
+                    self._note_whole()
 
     def commit(
         self, note: str = "", epoch: int | None = None, marked: Callable[[], object] | None = None
@@ -195,6 +202,15 @@ class Mirror(LazyDisk):
             with self._blobs.keeping():
                 return self._publish(note, self.epoch if epoch is None else epoch, marked)
 
+    @contextmanager
+    def abortable(self, abort: Event) -> Iterator[None]:
+        """Meanwhile `gather` and `commit` fail once the event is set."""
+        self._abort = abort
+        try:
+            yield
+        finally:
+            self._abort = Event()
+
     def clone(self) -> str:
         """Base the mirror on a clone of its blob, with all that was modified here; the clone's id."""
         with self._changing:
@@ -210,6 +226,16 @@ class Mirror(LazyDisk):
     def own(self) -> bool:
         """Whether it has a blob of its own."""
         return self._base.state.own
+
+    @property
+    def whole(self) -> bool:
+        """Whether all that was modified on the host it came from is on the medium here."""
+        return not self._base.state.elsewhere
+
+    @property
+    def unsaved_bytes(self) -> int:
+        """How much the store lacks, here or on the host it came from, also while a commit runs."""
+        return min((self._local.chunks - self._masks.count(CLEAN)) * self._local.chunk_bytes, self.size_bytes)
 
     @property
     def waited_for(self) -> bool:
@@ -337,12 +363,23 @@ class Mirror(LazyDisk):
 
     def _while_sound(self, chunks: Iterator[tuple[int, Data]], failures: int) -> Iterator[tuple[int, Data]]:
         for chunk in chunks:
-            if self._closing.is_set():
-                raise OperationFailed("the disk service ends", hint="try again when it has started")
+            self._check_wanted()
             yield self._base.whole(*chunk)
             sent_bytes, all_bytes = self.upload or (0, 0)
             self.upload = sent_bytes + self._local.chunk_bytes, all_bytes
         self._unflushed.require_whole(failures)
+
+    def _check_wanted(self) -> None:
+        if self._closing.is_set():
+            raise OperationFailed("the disk service ends", hint="try again when it has started")
+        if self._abort.is_set():
+            raise OperationFailed("the upload of the disk was aborted")
+
+    def _note_whole(self) -> None:
+        self.flush()
+        after = msgspec.structs.replace(self._base.state, elsewhere=[])
+        write_state(self._folder, after)
+        self._base.state = after
 
     def _original(self, chunk: int, into: memoryview) -> bool:
         if self._states[chunk] == ELSEWHERE:
@@ -420,9 +457,11 @@ class Mirror(LazyDisk):
 
     def _bring_modified(self) -> None:
         """Wait for what was modified on the host this disk came from."""
-        if left := list(self._masks.having(ELSEWHERE)):
+        left = self._masks.having(ELSEWHERE)
+        while batch := list(islice(left, GATHERED)):
+            self._check_wanted()
             try:
-                self._fetcher.demand(left)
+                self._fetcher.demand(batch)
             except OSError as error:
                 hint = "try again when that host answers"
                 raise OperationFailed("a part of the disk is still on its former host", hint=hint) from error
@@ -439,8 +478,7 @@ class Mirror(LazyDisk):
                 if self._base.state.elsewhere:
                     self.flush()
                     with self._changing:
-                        self._base.state.elsewhere = []
-                        self._base.save()
+                        self._note_whole()
                 source.release()
                 return
             except (OSError, LucError) as error:

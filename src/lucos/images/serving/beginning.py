@@ -6,30 +6,36 @@ yet, and the store has not heard that this life of the VM began: it does before 
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import suppress
-from pathlib import Path
 
-from lucos.errors import AlreadyExists, InputError, Refused, UnknownObject
+from lucos.errors import AlreadyExists, InputError, LucError, Refused
 from lucos.images.blobs import Blobs, Version
 from lucos.images.blobs.catalogue import Catalogue, Reference
 from lucos.images.mirrors import Mirror, Source
 from lucos.images.peers import Peers
-from lucos.images.serving.lives import Lives
+from lucos.images.serving.folders import BEGUN, FRESH, DiskFolder, Label
+from lucos.images.serving.lives import Lives, said
 from lucos.images.serving.moving import Frozen
+from lucos.images.serving.vmimages import about_for
 from lucos.images.stores import StoreAway
+from lucos.model.volume import OF_ASIDE
 
-BEGUN = ".begun"
-"""Ends the name of the file beside a disk that names its VM until the store knows that this life began."""
-_FRESH = " fresh"
-"""After the name there, of a VM whose disk is not to be kept."""
+Made = tuple[dict[str, str], Mirror]
+"""What a new disk's image says of itself, and the disk."""
 
 
 class Beginnings:
-    def __init__(self, blobs: Blobs, lives: Lives, peers: Peers | None) -> None:
+    """`recover(vm, fence)` commits a journal."""
+
+    def __init__(
+        self, blobs: Blobs, lives: Lives, peers: Peers | None, recover: Callable[[str, str], None]
+    ) -> None:
         self._blobs = blobs
         self._catalogue = Catalogue(blobs)
         self._lives = lives
         self._peers = peers
+        self._recover = recover
 
     def find(self, image: str) -> Reference:
         """An image, as it is or was when it was copied."""
@@ -38,35 +44,60 @@ class Beginnings:
         except StoreAway as away:
             raise _no_copy(image, away) from None
 
-    def make(
-        self,
-        folder: Path,
-        image: str,
-        vm: str,
-        *,
-        fresh: bool = False,
-        size_bytes: int = 0,
-        alone: bool = True,
-    ) -> tuple[dict[str, str], Mirror]:
-        """The disk of `vm` in a new folder, of that size at least, and what `image` says of itself.
+    def about(self, *images: str) -> dict[str, str]:
+        """What the first of these images that is known says of itself."""
+        away = None
+        for image in filter(None, images):
+            try:
+                return self.find(image).image.about
+            except StoreAway as error:
+                away = error
+            except InputError:  # removed since
+                pass
+        if away:
+            raise away
+        return {}
+
+    def make(self, folder: DiskFolder, label: Label, size_bytes: int, *, alone: bool) -> Made:
+        """A new disk that begins as its origin, of that size at least.
 
         With `alone` it may begin from copies while the store is away.
         """
         try:
-            return self._make(folder, image, vm, fresh, size_bytes)
+            return self._make(folder, label, label.origin, size_bytes)
         except StoreAway as away:
             if not alone:
                 raise
-            return self._make_alone(folder, image, vm, fresh, size_bytes, away)
+            return self._make_alone(folder, label, self.find(label.origin), size_bytes, away)
 
-    def go_on(self, folder: Path, vm: str) -> None:
-        """Another life of `vm` has the disk in that folder."""
+    def make_again(
+        self, folder: DiskFolder, label: Label, size_bytes: int, *, alone: bool, force: bool, least: int
+    ) -> Made:
+        """Like `make`, but it begins as its volume's image if there is one; see `keeping.Attachment`."""
+        vm = label.volume
         try:
-            self._lives.begin(vm, folder.name, same=True)
-        except StoreAway:
-            folder.with_suffix(BEGUN).write_text(vm)
+            if not force and self._lives.is_open(vm) and not self._lives.is_fresh(vm):
+                self._lives.check(vm, folder.name)
+                if not self._lives.has_journal(vm):
+                    raise Refused(
+                        f"the host that had {said(vm)} last still has what was written",
+                        hint="try again when that host is back; luc start --from-store goes on without it",
+                    )
+                self._recover(vm, folder.name)
+            with self._blobs.records.surely():
+                image = vm if self._blobs.records.home.has([f"names/{vm}"]) else label.origin
+            return self._make(folder, label, image, size_bytes)
+        except StoreAway as away:
+            if not alone or not (least or force):
+                raise
+            found = None
+            with suppress(StoreAway, InputError):
+                found = self.find(vm)
+            if least and (found is None or found.version.number < least):
+                raise _no_copy(f"{vm}@{least}", away) from None
+            return self._make_alone(folder, label, found or self.find(label.origin), size_bytes, away)
 
-    def take_over(self, folder: Path, frozen: Frozen, source: Source) -> Mirror:
+    def take_over(self, folder: DiskFolder, frozen: Frozen, source: Source) -> Mirror:
         """The disk that another host has just frozen."""
         epoch, base, own = frozen.epoch + 1, frozen.base, frozen.own
         if own:
@@ -78,9 +109,9 @@ class Beginnings:
                     raise
         assert base is not None
         if frozen.begun:
-            folder.with_suffix(BEGUN).write_text(frozen.begun)
+            folder.write(BEGUN, frozen.begun)
         return Mirror.create(
-            folder,
+            folder.path,
             self._blobs,
             self._blobs.snapshot(base),
             epoch=epoch,
@@ -95,30 +126,35 @@ class Beginnings:
         if base and self._blobs.records.lacks(base.root):
             raise Refused("the image store is away, and this host has no copy of what the VM's disk needs")
 
-    def record(self, folder: Path, mirror: Mirror) -> None:
-        """Tell the store what it has not heard of a disk. Its VM runs here: it is asked for a checkpoint."""
-        mirror.settle()
-        begun = folder.with_suffix(BEGUN)
-        if begun.exists():
-            said = begun.read_text()
-            self._lives.begin(said.removesuffix(_FRESH), folder.name, fresh=said.endswith(_FRESH))
-            begun.unlink()
+    def claim(self, folder: DiskFolder, vm: str) -> None:
+        """Return when the store names the disk as the writer of `vm`. Raises `Superseded` if it may not."""
+        fresh = folder.fresh or folder.read(BEGUN).endswith(FRESH)
+        self._lives.claim(vm, folder.name, untold=folder.untold, fresh=fresh)
+        folder.unmark(BEGUN)
 
-    def prepare(self, folder: Path, mirror: Mirror, vm: str, origin: str) -> None:
+    def prepare(self, folder: DiskFolder, mirror: Mirror, vm: str, origin: str) -> None:
         """Make the image named after the VM the one that the disk is committed to."""
+        self._rebase(mirror, vm, (origin,), lambda: self.claim(folder, vm))
 
+    def set_aside(self, mirror: Mirror, image: str, label: Label) -> None:
+        """Make an image that has no writer the one that the disk is committed to."""
+        self._rebase(mirror, image, (label.origin, label.volume), lambda: None)
+
+    def _rebase(
+        self, mirror: Mirror, image: str, origins: tuple[str, ...], check: Callable[[], None]
+    ) -> None:
         def in_image(base: Version) -> Version:
-            if not self._catalogue.has(vm):
-                self._lives.check(vm, folder.name)
-                about = {}
-                with suppress(UnknownObject, InputError):  # removed since, or not known
-                    about = self._catalogue.resolve(origin).image.about
+            if not self._catalogue.has(image):
+                check()
+                # A clone: the base's blob may be another image's by now.
+                blob = self._blobs.clone(base.blob, base.number, base.note)
                 with suppress(AlreadyExists):
-                    self._catalogue.add(vm, base.blob, about={**about, "of": "vm"})
+                    self._catalogue.add(image, blob, about=about_for(image, self.about(*origins)))
+                    base = self._blobs.versions.get(blob, 1)
             with self._blobs.records.surely():
-                latest = self._blobs.latest(self._catalogue.get(vm).blob)
+                latest = self._blobs.latest(self._catalogue.get(image).blob)
                 # In this order: a life that begins after the check publishes a version after `latest`.
-                self._lives.check(vm, folder.name)
+                check()
             # The mirror may not have heard that its last commit succeeded.
             if (latest.blob, latest.number) == (base.blob, base.number) or mirror.wrote(latest):
                 return base
@@ -126,47 +162,55 @@ class Beginnings:
             return self._blobs.succeed(latest.blob, base, after=latest.number)
 
         mirror.gather()
-        self.record(folder, mirror)
+        mirror.settle()
         with self._blobs.keeping():
             mirror.rebase(in_image)
 
-    def _make(
-        self, folder: Path, image: str, vm: str, fresh: bool, size_bytes: int
-    ) -> tuple[dict[str, str], Mirror]:
+    def _make(self, folder: DiskFolder, label: Label, image: str, size_bytes: int) -> Made:
+        vm = label.volume
         with self._blobs.keeping():
-            found = self._catalogue.resolve(image)
-            if 0 < size_bytes < found.version.size_bytes and found.image.name != vm:
+            with self._blobs.records.surely():
+                found = self._catalogue.resolve(image)
+            grown = found.image.name == vm or found.image.name.endswith(OF_ASIDE)
+            if 0 < size_bytes < found.version.size_bytes and not grown:
                 wanted, least = (f"{size / 2**30:.3g} GiB" for size in (size_bytes, found.version.size_bytes))
                 raise Refused(
                     f"{vm} is to have a disk of {wanted}, and its image {image} has {least}",
                     hint="raise disk_gib, or leave it out",
                 )
-            note = f"from {found.image.name}@{found.version.number}"
-            self._lives.begin(vm, folder.name, fresh=fresh)
-            if self._catalogue.has(vm):
-                version = self._blobs.succeed(self._catalogue.get(vm).blob, found.version, note)
-            else:
-                blob = self._blobs.clone(found.version.blob, found.version.number, note)
-                version = self._blobs.latest(blob)
-            if size_bytes > version.size_bytes:
-                version = self._blobs.enlarge(version, size_bytes)
-            snapshot = self._blobs.snapshot(version)
-            mirror = Mirror.create(folder, self._blobs, snapshot, epoch=version.epoch, peers=self._peers)
-            return found.image.about, mirror
+            self._lives.begin(vm, folder.name, fresh=label.fresh)
+            try:
+                return found.image.about, self._branch(folder, vm, found, size_bytes)
+            except StoreAway:
+                raise
+            except (LucError, OSError):
+                with suppress(LucError):  # no host has newer writes
+                    self._lives.end(vm, folder.name)
+                raise
+
+    def _branch(self, folder: DiskFolder, vm: str, found: Reference, size_bytes: int) -> Mirror:
+        note = f"from {found.image.name}@{found.version.number}"
+        if self._catalogue.has(vm):
+            version = self._blobs.succeed(self._catalogue.get(vm).blob, found.version, note)
+        else:
+            version = self._blobs.latest(self._blobs.clone(found.version.blob, found.version.number, note))
+        if size_bytes > version.size_bytes:
+            version = self._blobs.enlarge(version, size_bytes)
+        snapshot = self._blobs.snapshot(version)
+        return Mirror.create(folder.path, self._blobs, snapshot, epoch=version.epoch, peers=self._peers)
 
     def _make_alone(
-        self, folder: Path, image: str, vm: str, fresh: bool, size_bytes: int, away: StoreAway
-    ) -> tuple[dict[str, str], Mirror]:
-        found = self.find(image)
+        self, folder: DiskFolder, label: Label, found: Reference, size_bytes: int, away: StoreAway
+    ) -> Made:
         if size_bytes > found.version.size_bytes:
-            raise StoreAway(
-                f"{vm} needs a larger disk than its image has, and {away.message}", hint=away.hint
-            )
+            why = f"{label.volume} needs a larger disk than its image has, and {away.message}"
+            raise StoreAway(why, hint=away.hint)
         if self._blobs.records.lacks(found.version.root):
-            raise _no_copy(image, away)
-        folder.with_suffix(BEGUN).write_text(f"{vm}{_FRESH if fresh else ''}")
+            raise _no_copy(found.image.name, away)
+        folder.mark_untold(label)
         snapshot = self._blobs.snapshot(found.version)
-        return found.image.about, Mirror.create(folder, self._blobs, snapshot, peers=self._peers, own=False)
+        mirror = Mirror.create(folder.path, self._blobs, snapshot, peers=self._peers, own=False)
+        return found.image.about, mirror
 
 
 def _no_copy(image: str, away: StoreAway) -> StoreAway:

@@ -9,39 +9,33 @@ import logging
 import shutil
 from collections.abc import Callable, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import nullcontext, suppress
+from contextlib import closing, suppress
 from functools import partial
 from pathlib import Path
-from threading import Event, RLock
+from threading import Event, Lock
 
 from lucos.actors.durable import write_durably
-from lucos.errors import LucError, OperationFailed, Refused, UnknownObject
+from lucos.errors import AlreadyExists, LucError, OperationFailed, Refused, UnknownObject
 from lucos.images.blobs import Blobs, Version
 from lucos.images.mirrors import Mirror
-from lucos.images.mirrors.base import FILE as MIRROR_STATE
 from lucos.images.mirrors.base import Base
 from lucos.images.peers import Peers
 from lucos.images.serving.arriving import ArrivingDisk, mirror_of
-from lucos.images.serving.beginning import BEGUN, Beginnings
-from lucos.images.serving.ending import ENDED, Endings
+from lucos.images.serving.beginning import Beginnings
 from lucos.images.serving.exports import REPLICATED, Exports
+from lucos.images.serving.folders import BEGUN, ENDED, LEFT, MARKS, SOURCE, DiskFolder, Label
 from lucos.images.serving.lives import Lives
+from lucos.images.serving.locks import DiskLocks
 from lucos.images.serving.moving import Expected, Frozen, Hosts, RemoteDisk
 from lucos.images.serving.nbd import NbdServer
 from lucos.images.serving.nvram import Files
 from lucos.images.serving.replication import Holder, Replication
 from lucos.images.serving.saving import Saving
 from lucos.images.serving.seeds import SEED, seed_disk
-from lucos.images.serving.vmimages import AS_LEFT, VmImages
+from lucos.images.serving.vmimages import VmImages
 from lucos.images.stores import StoreAway
 from lucos.images.stores.wire import Dialler
 
-LEFT = "left"
-"""A file in the folder of a disk that another host took over: it takes no writes, and goes once copied."""
-COMMITTED = b"committed"
-"""What that file says when the store had all of the disk by then."""
-SOURCE = ".source"
-"""Ends the name of the file beside a disk that came from another host; it says where the rest of it is."""
 LEAVING_S = 4.0
 """For the QEMU of a guest that has moved to end."""
 COMMITS_MAX = 1024
@@ -69,41 +63,42 @@ class GuestDisks:
         With `peers`, hosts read images from each other.
         """
         folder.mkdir(parents=True, exist_ok=True)
-        self._folder = folder
+        self._root = folder
         self._blobs = blobs
         self._lives = Lives(blobs)
         self._hosts = Hosts(dial)
         self.reach = self._hosts.reach
         self.replication = Replication(folder, blobs, self._hosts, address, peers)
-        self.images = VmImages(blobs, self._lives, self.replication.recover)
+        self.images = VmImages(blobs, self._lives)
         self._nvram = self.images.nvram
         self._saving = Saving(self.images, blobs)
-        self._beginnings = Beginnings(blobs, self._lives, peers)
+        self.beginnings = Beginnings(blobs, self._lives, peers, self.replication.recover)
         self.exports = Exports(folder, server, self._holder)
         self._address = address
         self._peers = peers
-        self._lock = RLock()
+        self.locks = DiskLocks()
+        self.renaming = Lock()
+        """Whoever has it finds each disk under one name."""
         self._disks: dict[str, Mirror | ArrivingDisk] = {}
-        self._unread: list[Path] = []
+        self._unread: set[str] = set()
         """Disks that cannot be served before the store is back."""
         self._commits = ThreadPoolExecutor(COMMITS_MAX, "commit")
         self._marked: dict[str, tuple[Future[Version], Files]] = {}
-        self._endings = Endings(folder, self._lives, self._keep, self._finish)
-        for state in folder.glob(f"*/{MIRROR_STATE}"):
-            self._reopen(state.parent)
-        for path in folder.iterdir():
-            if path.is_dir() and path.name not in self._disks and not (path / MIRROR_STATE).exists():
-                shutil.rmtree(path)  # it never came
-                self._nvram.delete(path.name)
-        for beside in folder.iterdir():
-            if beside.suffix in (SEED, ENDED, REPLICATED) and not beside.with_suffix("").exists():
-                beside.unlink()
+        self._spent: set[str] = set()
+        """Fresh disks that have ended, and of which the store has yet to hear."""
+        self._marking = Lock()
+        self._sweep: Future[None] | None = None
+        for name in {
+            path.name if path.is_dir() else path.stem for path in folder.iterdir() if _is_ours(path)
+        }:
+            self._take_stock(self.folder(name))
+        self.sweep_soon()
 
     # --- This host's agent ------------------------------------------------------------------------------
 
     def describe(self, image: str) -> dict[str, str]:
         """What an image says of itself. Raises `UnknownObject` with those there are."""
-        return self._beginnings.find(image).image.about
+        return self.beginnings.find(image).image.about
 
     def attach(
         self,
@@ -111,40 +106,42 @@ class GuestDisks:
         image: str,
         vm: str,
         seed: Mapping[str, str] | None = None,
-        again: str = "",
+        again: bool = False,
         fresh: bool = False,
         size_bytes: int = 0,
         replicated: bool = False,
+        former: str = "",
+        force: bool = False,
+        least: int = 0,
     ) -> dict[str, str]:
         """Make and serve the disk of `vm`, which boots from `image`; what that image says of itself.
 
-        What is kept of the VM's earlier lives stays, and no more of them will be. One that begins `again` has
-        the disk that it had, if there is one: as it was `left`, or, should that be lost, as the store had it
-        `last`. Of a `fresh` one nothing is kept when the VM ends. The files of a `seed` are served beside it
-        on a small disk of their own, read-only. The disk has `size_bytes` at least.
+        Earlier disks of the VM can commit nothing from then on. One that begins `again` goes on as it was:
+        see `keeping.Attachment`. A `fresh` one is deleted when the VM ends. The files of a `seed` are
+        served beside it on a small disk of their own, read-only. The disk has `size_bytes` at least.
         """
-        cidata = seed_disk(seed, self._folder) if seed else b""
-        owner = f"{vm}\n{image}" if replicated else ""
-        left = self._endings.left_by(vm) if again == "left" else ""
-        if again:
-            # A replicated disk never goes on from older copies while the store is away.
-            with self._blobs.records.surely() if replicated else nullcontext():
-                if not left:
-                    self.replication.recover(vm, surely=replicated)
-                image = self.images.of(vm) or image
-        with self._lock:
-            if left and (self._folder / left / MIRROR_STATE).exists():
-                self._revive(left, disk)
-                self._beginnings.go_on(self._folder / disk, vm)
-                self._serve(disk, self._open(self._folder / disk), cidata, owner)
-                if self.exports.owner(disk) and not replicated:
-                    self.exports.retire(disk)
-                    self.exports.replace(disk, self.mirror(disk), "")
-                self.resize(disk, max(size_bytes, self.mirror(disk).size_bytes))
-                return self.describe(image)
-            about, mirror = self._beginnings.make(
-                self._folder / disk, image, vm, fresh=fresh, size_bytes=size_bytes, alone=not replicated
-            )
+        cidata = seed_disk(seed, self._root) if seed else b""
+        folder, label = self.folder(disk), Label(vm, image, fresh)
+        owner, alone = f"{vm}\n{image}" if replicated else "", not replicated
+        self._check_new(folder)
+        with self.locks.held(disk):
+            self._check_new(folder)
+            try:
+                if again and former:
+                    about = self.beginnings.about(vm, image)
+                    mirror = self._revive(self.folder(former), folder, label, size_bytes, alone=alone)
+                else:
+                    folder.write_label(label)
+                    make = partial(self.beginnings.make_again, force=force, least=least)
+                    about, mirror = (make if again else self.beginnings.make)(
+                        folder, label, size_bytes, alone=alone
+                    )
+            except BaseException:
+                if folder.exists:  # no VM gets it
+                    self.end(disk, vm, image)
+                else:
+                    self._forget(folder)
+                raise
             self._serve(disk, mirror, cidata, owner)
             return about
 
@@ -158,41 +155,76 @@ class GuestDisks:
         mirror.settle()
         with suppress(OSError):  # most of what has to be done before it is closed, while its guest goes on
             mirror.flush()
-        with self._lock:
+        with self.locks.held(disk):
             try:
                 self._stop(disk)
             except OperationFailed:  # a request of the guest does not end
                 self._serve(disk, mirror)
                 raise
             try:
-                Base(self._folder / disk, self._blobs).grow(size_bytes)
+                Base(self._root / disk, self._blobs).grow(size_bytes)
             finally:
-                self._serve(disk, self._open(self._folder / disk))
+                self._serve(disk, self._open(self.folder(disk)))
 
     def end(self, disk: str, vm: str = "", image: str = "") -> None:
-        """The VM has ended, which began with `image`: its disk goes to the store, unless it was `fresh`."""
-        if disk in self._disks or (self._folder / disk).exists():
-            self._endings.begin(disk, vm, image)
+        """The VM has ended, which began with `image`. Its disk stays, unless it is `fresh`."""
+        folder = self.folder(disk)
+        self.cancel(disk)  # if it never came
+        if not folder.exists:
+            return
+        if not folder.ended:
+            with self._marking:
+                folder.write(ENDED, f"{vm}\n{image}")
+        self._spend(folder)
 
-    def ended(self, disk: str, timeout_s: float) -> bool:
-        """Wait until that is done; whether it is."""
-        return self._endings.wait(disk, timeout_s)
+    def shut(self, disk: str) -> None:
+        """End a disk and its upload, and stop serving it unless a copy between hosts goes on."""
+        folder = self.folder(disk)
+        with self.locks.held(disk):
+            if folder.exists:
+                self.end(disk)
+            mirror = mirror_of(self._disks.get(disk))
+            if mirror and mirror.whole and not folder.left:
+                self._stop(disk)
+                self._release_source(folder)
 
-    def prepare(self, disk: str, vm: str, origin: str) -> None:
+    def drop(self, disk: str, left: bool = False) -> None:
+        """Delete a disk that is ended, left or arriving; with `left`, only one that is left."""
+        folder = self.folder(disk)
+        if left and not folder.left:
+            return
+        with self.locks.held(disk):
+            if not left:
+                self.cancel(disk)
+            if folder.exists and (folder.left or not left):
+                self.check_over(folder)
+                self._delete(folder)
+
+    def label(self, disk: str, label: Label) -> None:
+        """Say whose a disk of an earlier release is."""
+        folder = self.folder(disk)
+        with self._marking:
+            folder.write_label(label)
+        if label.fresh and folder.ended and not folder.left:
+            self._spent.add(disk)
+
+    def prepare(self, disk: str, vm: str, origin: str, mirror: Mirror | None = None) -> None:
         """Have checkpoints of the disk be versions of the image named after the VM.
 
         `origin` is the image that the VM booted from, which tells how to boot its checkpoints. Raises
         `Refused` when the VM was started again since.
         """
-        self._beginnings.prepare(self._folder / disk, self.mirror(disk), vm, origin)
+        if self.folder(disk).left:  # it would take the image from the new host
+            raise UnknownObject(f"the disk {disk} has left this host")
+        self.beginnings.prepare(self.folder(disk), mirror or self.mirror(disk), vm, origin)
 
     def save(self, disk: str, vm: str, origin: str, mirror: Mirror) -> None:
         """Prepare and commit a disk whose guest runs on."""
-        self._beginnings.prepare(self._folder / disk, mirror, vm, origin)
+        self.prepare(disk, vm, origin, mirror)
         self._saving.save(mirror, vm)
 
     def save_nvram(self, disk: str, vm: str, origin: str) -> None:
-        if not (self._folder / disk / LEFT).exists():
+        if not self.folder(disk).left:
             self._nvram.save(disk, vm, partial(self.prepare, disk, vm, origin))
 
     def mark(self, disk: str, note: str = "") -> None:
@@ -221,10 +253,8 @@ class GuestDisks:
 
     def names(self) -> list[str]:
         """The disks whose VMs are here, as far as is known here."""
-        with self._lock:
-            here = [name for name, disk in self._disks.items() if mirror_of(disk)]
-        gone = (name for name in here if (self._folder / name / LEFT).exists() or self._endings.has(name))
-        return sorted({*here} - {*gone})
+        here = (self.folder(name) for name, disk in [*self._disks.items()] if mirror_of(disk))
+        return sorted(folder.name for folder in here if not folder.left and not folder.ended)
 
     def send(self, disk: str, address: str, meeting: str = "") -> None:
         """Have the host at `address` (host:port) serve the disk too, for a VM that will move there.
@@ -235,8 +265,8 @@ class GuestDisks:
         seed, owner = self.exports.seed(disk), self.exports.owner(disk)
         if owner:  # `freeze` commits it: that is short if most is done now
             self._holder(disk, *owner.split("\n")).commit(mirror)
-        nvram = self._nvram.read(disk)
-        expected = Expected(self._address, mirror.size_bytes, seed, mirror.known_base, meeting, owner, nvram)
+        nvram, label, base = self._nvram.read(disk), self.folder(disk).label, mirror.known_base
+        expected = Expected(self._address, mirror.size_bytes, seed, base, meeting, owner, nvram, label)
         RemoteDisk(self.reach(address), disk).expect(expected)
 
     def keep(self, disk: str, address: str, meeting: str = "") -> None:
@@ -250,12 +280,11 @@ class GuestDisks:
             arriving.take()
 
     def close(self) -> None:
+        self.locks.close()
         self._commits.shutdown()
-        self._endings.interrupt()
-        with self._lock:
-            for disk in list(self._disks):
+        for disk in [*self._disks]:
+            with self.locks.held(disk):
                 self._stop(disk)
-        self._endings.close()
         self.replication.close()
         self._hosts.close()
 
@@ -267,11 +296,17 @@ class GuestDisks:
                     mirror.settle()
                 except UnknownObject as error:  # what others wait for is not held up by this
                     log.error("a disk cannot be kept: its image was removed: %s", error)
-        with self._lock:
-            waiting, self._unread = self._unread, []
-            for folder in waiting:
-                if (folder / MIRROR_STATE).exists():
-                    self._reopen(folder)
+        for name in [*self._unread]:
+            self._unread.discard(name)
+            if name not in self._disks:
+                with self.locks.held(name):
+                    self._reopen(self.folder(name))
+        self._delete_spent()
+
+    def sweep_soon(self) -> None:
+        """Try again, in the background, to delete the fresh disks that have ended."""
+        if self._spent and (self._sweep is None or self._sweep.done()):
+            self._sweep = self._commits.submit(self._delete_spent)
 
     def bases(self) -> list[Version]:
         """The versions that disks here are based on."""
@@ -285,19 +320,25 @@ class GuestDisks:
     # --- Other hosts ------------------------------------------------------------------------------------
 
     def expect(self, disk: str, expected: Expected) -> None:
-        self._beginnings.check(expected.base)
-        with self._lock:
+        self.beginnings.check(expected.base)
+        folder = self.folder(disk)
+        if folder.exists:
+            raise Refused("its disk is still being copied from there", hint="try again in a moment")
+        with self.locks.held(disk):
             self.cancel(disk)  # an earlier try of which nothing more was heard
-            if disk in self._disks:
-                raise Refused("its disk is still being copied from there", hint="try again in a moment")
+            self._check_new(folder)
             there = RemoteDisk(self.reach(expected.source), disk)
-            folder = self._folder / disk
 
             def take_over() -> Mirror:
-                return self._take_over(folder, there, expected.source)
+                frozen = there.freeze()
+                folder.write(SOURCE, expected.source)
+                return self.beginnings.take_over(folder, frozen, there)
 
+            folder.unmark(*MARKS)
+            if expected.label:
+                folder.write_label(expected.label)
             self._nvram.write(disk, expected.nvram)
-            arriving = ArrivingDisk(folder, expected.size_bytes, there.read, take_over, expected.meeting)
+            arriving = ArrivingDisk(folder.path, expected.size_bytes, there.read, take_over, expected.meeting)
             self._serve(disk, arriving, expected.seed, expected.owner)
 
     def meeting(self, disk: str) -> str:
@@ -309,18 +350,21 @@ class GuestDisks:
 
     def cancel(self, disk: str, meeting: str = "") -> None:
         """It does not come; one that was taken over already stays, and one that has another `meeting`."""
-        with self._lock:
-            arriving = self._disks.get(disk)
-            if isinstance(arriving, ArrivingDisk) and meeting not in ("", arriving.meeting):
-                return  # word of an earlier try that was long on its way
-            if arriving and not mirror_of(arriving):
-                self._stop(disk)
-                self.exports.forget(disk)
-                self._nvram.delete(disk)
-                shutil.rmtree(self._folder / disk)
+
+        def is_meant() -> bool:
+            found = self._disks.get(disk)
+            # Word of an earlier try may have been long on its way.
+            return isinstance(found, ArrivingDisk) and not found.mirror and meeting in ("", found.meeting)
+
+        if is_meant():
+            with self.locks.held(disk):
+                if is_meant():
+                    self._stop(disk)
+                    shutil.rmtree(self._root / disk)
+                    self._forget(self.folder(disk))
 
     def read(self, disk: str, offset: int, size_bytes: int) -> bytes:
-        mirror = self.mirror(disk)
+        mirror = self._opened(disk)
         try:
             return mirror.read_surely(offset, size_bytes)
         except OSError as error:
@@ -328,128 +372,214 @@ class GuestDisks:
 
     def freeze(self, disk: str) -> Frozen:
         """Another host takes the disk over; from now on it alone writes to it."""
-        mirror = self.mirror(disk)
-        begun = (self._folder / disk).with_suffix(BEGUN)
-        if disk in self.exports.replicated:  # nothing of it may depend on this host afterwards
-            mirror.freeze()
-            self.exports.retire(disk)
-        handover, vm = mirror.freeze(), begun.read_text() if begun.exists() else ""
-        write_durably(self._folder / disk / LEFT, b"" if handover.modified else COMMITTED)
-        return Frozen(handover, mirror.epoch, mirror.known_base, own=mirror.own, begun=vm)
+        folder = self.folder(disk)
+        with self.locks.held(disk):
+            mirror = self._opened(disk)
+            if disk in self.exports.replicated:  # nothing of it may depend on this host afterwards
+                mirror.freeze()
+                self.exports.retire(disk)
+            handover = mirror.freeze()
+            write_durably(folder.path / LEFT, b"")
+            return Frozen(handover, mirror.epoch, mirror.known_base, own=mirror.own, begun=folder.read(BEGUN))
 
     def release(self, disk: str) -> None:
         """The other host has all of it. The QEMU that the guest left must end first: it flushes its disk, and
         would long try to reach one that is gone, with libvirt and all who ask it waiting.
         """
-        if (self._folder / disk / LEFT).exists():
-            left = self._disks.get(disk)
+        if self.folder(disk).left:
             self.exports.wait_left(disk, LEAVING_S)
-            with self._lock:
-                if self._disks.get(disk) is left:
-                    self._delete(disk)
+            self.drop(disk, left=True)
+
+    # --- The rest of the service ------------------------------------------------------------------------
+
+    def folder(self, disk: str) -> DiskFolder:
+        return DiskFolder(self._root, disk)
+
+    def served(self, disk: str) -> Mirror | ArrivingDisk | None:
+        return self._disks.get(disk)
+
+    def check_over(self, folder: DiskFolder) -> None:
+        """Raise unless the disk is here, and takes no more writes."""
+        if not folder.exists:
+            raise UnknownObject(f"no disk {folder.name} is on this host")
+        if not folder.ended and not folder.left:
+            raise Refused(f"the disk {folder.name} is in use", hint="luc disk ls shows which VM has it")
+
+    def at_rest(self, disk: str) -> Mirror:
+        """A disk that is over, open, and without a replica that would commit it. Its journal stays."""
+        with self.locks.held(disk):
+            mirror = self._opened(disk)
+            if disk in self.exports.replicated:
+                self.exports.replace(disk, mirror, "")
+            return mirror
 
     # --- Within -----------------------------------------------------------------------------------------
 
-    def _keep(self, disk: str, vm: str, image: str) -> None:
-        """Have all of a disk be in the image named after its VM, unless that has another disk by now."""
-        if disk not in self._disks and (self._folder / disk / MIRROR_STATE).exists():
-            self._serve(disk, self._open(self._folder / disk))  # the store was away
-        mirror = mirror_of(self._disks.get(disk))
-        left = self._folder / disk / LEFT
-        if mirror is None or (left.exists() and left.read_bytes() == COMMITTED):  # it never came, or moved on
-            return
-        if (self._folder / disk).with_suffix(BEGUN).exists():
-            self._beginnings.record(self._folder / disk, mirror)
-        if self._lives.keeps(vm, disk):
-            mirror.gather()
-            self._nvram.save(disk, vm, partial(self.prepare, disk, vm, image))
-            if mirror.modified_bytes or self.images.of(vm):
-                self.prepare(disk, vm, image)
-                mirror.commit(AS_LEFT)
-            self.exports.retire(disk)
+    def _check_new(self, folder: DiskFolder) -> None:
+        if folder.exists or folder.name in self._disks:
+            raise AlreadyExists(f"there is a disk {folder.name} on this host already")
 
-    def _finish(self, disk: str, vm: str) -> None:
-        """Forget a disk here, and on the host that it came from."""
-        source = (self._folder / disk).with_suffix(SOURCE)
-        came_from = source.read_text() if source.exists() else ""
-        with self._lock:
-            if vm:
-                self._lives.end(vm, disk)
-            self.cancel(disk)  # if it never came
-            self._delete(disk)
-        if came_from:
-            with suppress(LucError):  # it may be waiting to be copied still, or not be there any more
-                RemoteDisk(self.reach(came_from), disk).release()
+    def _take_stock(self, folder: DiskFolder) -> None:
+        """Go on with a disk as the last process left it."""
+        if folder.label is None and (owner := self.exports.owner(folder.name)):
+            vm, _, origin = owner.partition("\n")
+            with suppress(OSError):
+                folder.write_label(Label(vm, origin))
+        if folder.ended and folder.fresh and not folder.left:
+            self._spent.add(folder.name)
+        elif not folder.exists:  # it never came, or is gone
+            self._forget(folder)
+        elif not folder.ended or folder.left or not self._is_whole(folder):
+            self._reopen(folder)
 
-    def _revive(self, left: str, disk: str) -> None:
-        """Rename the disk that a VM left here to `disk`."""
-        if mirror := mirror_of(self._disks.get(left)):
-            mirror.gather()  # the host that it came from knows only its old name
-        self._endings.undo(left)
-        self._stop(left)
-        for name in (SOURCE, BEGUN, REPLICATED):
-            if (beside := (self._folder / left).with_suffix(name)).exists():
-                beside.rename((self._folder / disk).with_suffix(name))
-        self.exports.forget(left)
-        self._nvram.rename(left, disk)
-        (self._folder / left).rename(self._folder / disk)
+    def _is_whole(self, folder: DiskFolder) -> bool:
+        try:
+            return not Base(folder.path, self._blobs).state.elsewhere
+        except (LucError, OSError):
+            return False
 
-    def _take_over(self, folder: Path, there: RemoteDisk, source: str) -> Mirror:
-        frozen = there.freeze()
-        write_durably(folder.with_suffix(SOURCE), source.encode())
-        return self._beginnings.take_over(folder, frozen, there)
+    def _revive(
+        self, former: DiskFolder, folder: DiskFolder, label: Label, size_bytes: int, *, alone: bool
+    ) -> Mirror:
+        """Rename an ended disk, and open it. After a failure it is there under one of both names."""
+        vm, stored = label.volume, True
+        try:
+            self._lives.check(vm, folder.name)
+        except StoreAway:
+            if not alone:
+                raise
+            stored = False
+        self.check_over(former)
+        with self.locks.held(former.name):
+            self.check_over(former)
+            if former.left:
+                raise Refused(f"another host has taken over the disk {former.name} of {vm}")
+            if not self._is_whole(former):
+                self._opened(former.name).gather()  # the host that it came from knows only its old name
+            if former.read(SOURCE) and not self._is_whole(former):
+                why = f"the disk of {vm} cannot be written on this host"
+                raise OperationFailed(why, hint="luc doctor shows whether its drive is full")
+            self._stop(former.name)
+            self._release_source(former)
+            folder.write_label(label)
+            self._nvram.write(folder.name, self._nvram.read(former.name))
+            folder.mark_untold(label)
+            with self.renaming:
+                former.path.rename(folder.path)
+            folder.write_label(label)  # brings the new name to the medium
+            self._forget(former)
+        try:
+            if stored:
+                # A replicated disk replaces the journals when it has a new one.
+                self._lives.begin(vm, folder.name, fresh=label.fresh, same=not alone)
+                folder.unmark(BEGUN)
+        except StoreAway:
+            if not alone:
+                raise
+        if size_bytes > Base(folder.path, self._blobs).state.size_bytes:
+            with closing(self._open(folder)) as mirror:
+                self.beginnings.prepare(folder, mirror, vm, label.origin)
+            Base(folder.path, self._blobs).grow(size_bytes)
+        return self._open(folder)
+
+    def _spend(self, folder: DiskFolder) -> None:
+        """Delete a fresh disk that has ended, now or when the store is back."""
+        if folder.fresh and folder.ended and not folder.left:
+            try:
+                with self.locks.held(folder.name):
+                    self._delete(folder)
+            except (LucError, OSError) as error:
+                log.warning("the fresh disk %s is deleted later: %s", folder.name, error)
+                self._spent.add(folder.name)
+
+    def _delete_spent(self) -> None:
+        for name in [*self._spent]:
+            self._spent.discard(name)
+            self._spend(self.folder(name))
+
+    def _delete(self, folder: DiskFolder) -> None:
+        label, left = folder.label, folder.left
+        self._stop(folder.name)
+        if folder.exists:
+            # The former host may have the disk again, and still be needed by the next one.
+            if not left and (folder.fresh or self._is_whole(folder)):
+                self._release_source(folder)
+            Mirror.delete(folder.path, self._blobs)
+        if label and label.fresh and not left:
+            self._lives.end(label.volume, folder.name)
+        self._forget(folder)
+
+    def _forget(self, folder: DiskFolder) -> None:
+        """Remove what is left of a disk that has no mirror."""
+        shutil.rmtree(folder.path, ignore_errors=True)
+        self.exports.forget(folder.name)
+        self._nvram.delete(folder.name)
+        folder.unmark(*MARKS)
+
+    def _release_source(self, folder: DiskFolder) -> None:
+        """Tell the host that a closed disk came from that nothing more is needed of it."""
+        if source := folder.read(SOURCE):
+
+            def release() -> None:
+                with suppress(LucError):  # its own agent finds out, too
+                    RemoteDisk(self.reach(source), folder.name).release()
+
+            self._commits.submit(release)
 
     def _holder(self, disk: str, vm: str, origin: str) -> Holder:
         return Holder(self.replication, vm, disk, partial(self.save, disk, vm, origin))
 
-    def _open(self, folder: Path) -> Mirror:
-        source, there = folder.with_suffix(SOURCE), None
-        if source.exists():
-            chunk_bytes = Base(folder, self._blobs).state.chunk_bytes
-            there = RemoteDisk(self.reach(source.read_text()), folder.name, chunk_bytes)
-        return Mirror.open(folder, self._blobs, source=there, peers=self._peers)
+    def _open(self, folder: DiskFolder) -> Mirror:
+        there = None
+        if source := folder.read(SOURCE):
+            chunk_bytes = Base(folder.path, self._blobs).state.chunk_bytes
+            there = RemoteDisk(self.reach(source), folder.name, chunk_bytes)
+        return Mirror.open(folder.path, self._blobs, source=there, peers=self._peers)
 
-    def _reopen(self, folder: Path) -> None:
+    def _opened(self, disk: str) -> Mirror:
+        """The mirror of a disk, which is served from here on if it was closed."""
+        folder = self.folder(disk)
+        if disk not in self._disks and folder.exists:
+            with self.locks.held(disk):
+                if disk not in self._disks and folder.exists:
+                    mirror = self._open(folder)
+                    if folder.left:
+                        mirror.freeze()
+                    if folder.left or folder.ended:
+                        folder.unmark(REPLICATED)
+                    self._serve(disk, mirror)
+        return self.mirror(disk)
+
+    def _reopen(self, folder: DiskFolder) -> None:
         try:
-            mirror = self._open(folder)
+            self._opened(folder.name)
         except (LucError, OSError) as error:
             log.error("the disk %s cannot be served: %s", folder.name, error)
             if isinstance(error, StoreAway):
-                self._unread.append(folder)
-            return
-        if (folder / LEFT).exists():
-            mirror.freeze()
-            folder.with_suffix(REPLICATED).unlink(missing_ok=True)
-        self._serve(folder.name, mirror)
-        if self._endings.has(folder.name):
-            self._endings.begin(folder.name)
+                self._unread.add(folder.name)
 
     def _serve(self, name: str, disk: Mirror | ArrivingDisk, seed: bytes = b"", owner: str = "") -> None:
         self._disks[name] = disk
         self.exports.add(name, disk, seed, owner)
 
-    def _delete(self, name: str) -> None:
-        if self._stop(name) or (self._folder / name / MIRROR_STATE).exists():
-            self.exports.forget(name)
-            self._nvram.delete(name)
-            Mirror.delete(self._folder / name, self._blobs)
-            for beside in (SOURCE, BEGUN):
-                (self._folder / name).with_suffix(beside).unlink(missing_ok=True)
-
-    def _stop(self, name: str) -> bool:
-        """End serving a disk; whether it was served."""
+    def _stop(self, name: str) -> None:
+        """End serving a disk, whose lock the caller has."""
         disk = self._disks.pop(name, None)
         if disk is None:
-            return False
+            return
         self.exports.remove(name)
         try:
             disk.close()
         except OSError as error:  # its guest got an error, and other disks are not held up
             log.error("not all of the disk %s could be kept: %s", name, error.strerror)
-        return True
 
     def mirror(self, name: str) -> Mirror:
         mirror = mirror_of(self._disks.get(name))
         if mirror is None:
             raise UnknownObject(f"no disk {name} is on this host")
         return mirror
+
+
+def _is_ours(path: Path) -> bool:
+    """Whether it is the folder of a disk, or a file beside one."""
+    return path.is_dir() or path.suffix in (*MARKS, SEED, REPLICATED)

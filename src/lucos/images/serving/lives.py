@@ -1,9 +1,8 @@
-"""Which disk a VM has. One that was started again may still have a former one, on a host that is cut off:
-nothing more is kept of that. A data disk counts as a VM here: it, too, has one life at a time.
+"""The store's fence against former writers of a volume, which hosts of earlier releases heed and set, too.
 
-`lives/VM` in the store names the disk of the life that began last, followed by `fresh` if nothing of it is to
-be kept. `ended/DISK` is there once that life is over and the VM's own image has all it wrote.
-`journals/VM/NAME` says which host keeps a journal of a replicated disk.
+`lives/VM` names the disk that began last, followed by `fresh` if nothing of it is to be kept. `ended/DISK` is
+there once the volume's image has all of it. `journals/VM/NAME` says which host keeps a journal of a
+replicated disk. A data disk counts as a VM here.
 """
 
 from __future__ import annotations
@@ -14,11 +13,18 @@ from typing import NamedTuple
 
 from lucos.errors import Refused
 from lucos.images.blobs import Blobs
+from lucos.images.serving.folders import FRESH, Label
 from lucos.images.stores.base import NoObject
 from lucos.model.datadisk import OF_DISK
+from lucos.model.volume import is_later, may_commit
 
 _LIVES, _ENDED, _JOURNALS = "lives/", "ended/", "journals/"
-_FRESH = " fresh"
+_VACANT = b"vacant"
+"""In `ended/`, of a writer that only fences a name which no volume has any more."""
+
+
+class Superseded(Refused):
+    """The volume has a later writer."""
 
 
 def said(owner: str) -> str:
@@ -40,19 +46,48 @@ class Journal(NamedTuple):
 
 
 class Lives:
-    """The last begun life of each VM, on record in the store."""
+    """The writer of each volume. Calls raise `StoreFailed` rather than read copies, which may be old."""
 
     def __init__(self, blobs: Blobs) -> None:
         self._records = blobs.records
 
+    def writer(self, vm: str) -> str:
+        """The disk that began last; "" for none."""
+        return self._record(vm).removesuffix(FRESH)
+
+    def writers(self) -> dict[str, Label]:
+        """Whose each of these disks is."""
+        vms = [entry.key.removeprefix(_LIVES) for entry in self._records.home.list(_LIVES)]
+        records = {vm: self._record(vm) for vm in vms}
+        return {it.removesuffix(FRESH): Label(vm, fresh=it.endswith(FRESH)) for vm, it in records.items()}
+
+    def check(self, vm: str, disk: str) -> str:
+        """The writer. Raises `Superseded` if that began after `disk`."""
+        if is_later(writer := self.writer(vm), disk):
+            raise _superseded(vm)
+        return writer
+
     def begin(self, vm: str, disk: str, *, fresh: bool = False, same: bool = False) -> None:
-        """Unless the new life goes on with the `same` data, the journals of the last one are dropped."""
-        before = self._disk(vm)
-        self._records.put(_LIVES + vm, f"{disk}{_FRESH if fresh else ''}".encode())
+        """Make a disk the writer. Unless it goes on with the `same` data, the journals are dropped."""
+        before = self.check(vm, disk)
+        self._records.put(_LIVES + vm, f"{disk}{FRESH if fresh else ''}".encode())
         if before:
             self._records.delete([_ENDED + before])
         if before and not same:
-            self.drop(self.journals(vm))
+            self.drop_journals(vm, disk)
+
+    def fence(self, vm: str, name: str) -> None:
+        """Make a name that no disk has the writer, unless it is that. Journals stay."""
+        if self.check(vm, name) != name:
+            self.begin(vm, name, same=True)
+
+    def claim(self, vm: str, disk: str, *, untold: bool, fresh: bool) -> None:
+        """Return when a disk is the writer. Raises `Superseded` if it may not commit."""
+        writer = self.writer(vm)
+        if not may_commit(disk, writer, untold=untold):
+            raise _superseded(vm)
+        if writer != disk:
+            self.begin(vm, disk, fresh=fresh)
 
     def journals(self, vm: str = "") -> list[Journal]:
         """Those of a VM, or all. Copies of the records do not count, as they may be old."""
@@ -69,57 +104,59 @@ class Lives:
         if keys := [journal.key for journal in journals]:
             self._records.delete(keys)
 
+    def drop_journals(self, vm: str, writer: str) -> None:
+        """Drop those that there are while `writer` is the writer: later ones are its successor's."""
+        if (journals := self.journals(vm)) and self.writer(vm) == writer:
+            self.drop(journals)
+
     def require(self, vm: str, disk: str) -> None:
         """Raise `Refused` unless the disk is the VM's now, and to be kept."""
-        with suppress(NoObject):
-            if self._records.home.get(_LIVES + vm).decode() == disk:
-                return
-        raise Refused(f"{said(vm)} began again elsewhere, or was deleted")
+        if self._record(vm) != disk:
+            raise Refused(f"{said(vm)} began again elsewhere, or was deleted")
 
-    def check(self, vm: str, disk: str) -> None:
-        """Raise `Refused` when the VM has begun another life since it had this disk."""
-        if self._disk(vm) not in ("", disk):
-            raise Refused(f"{said(vm)} began again elsewhere: this is what it was before")
-
-    def keeps(self, vm: str, disk: str) -> bool:
-        """Whether the disk is the VM's, and to be kept when that ends."""
-        return self._record(vm) == disk
-
-    def end(self, vm: str, disk: str) -> None:
-        """The VM has ended, and what is to be kept of its disk is in the store."""
-        if self.keeps(vm, disk):
-            self._records.put(_ENDED + disk, b"")
-        elif self._disk(vm) == disk:
+    def end(self, vm: str, disk: str, *, vacant: bool = False) -> None:
+        """The store has what is to be kept of a disk. With `vacant`, the volume has given up its name."""
+        record = self._record(vm)
+        if record == disk:
+            self._records.put(_ENDED + disk, _VACANT if vacant else b"")
+        elif record == disk + FRESH:
             self.forget(vm)
 
     def forget(self, vm: str) -> None:
-        """Nothing is kept any more of the disk that the VM has."""
-        if disk := self._disk(vm):
+        """The volume has no writer any more."""
+        if disk := self.writer(vm):
             self.drop(self.journals(vm))
             self._records.delete([_LIVES + vm, _ENDED + disk])
 
+    def state(self, vm: str) -> tuple[str, bool]:
+        """The writer, and whether a host still has what that wrote."""
+        disk = self.writer(vm)
+        return disk, bool(disk) and (self._get(_ENDED + disk) is None or self.has_journal(vm))
+
     def is_open(self, vm: str) -> bool:
-        """Whether a host still has what the VM wrote."""
-        disk = self._disk(vm)
-        return bool(disk) and (not self._records.has([_ENDED + disk]) or self.has_journal(vm))
+        return self.state(vm)[1]
+
+    def is_fresh(self, vm: str) -> bool:
+        return self._record(vm).endswith(FRESH)
+
+    def is_taken(self, vm: str) -> bool:
+        """Whether a volume has that name, in use or not."""
+        disk = self.writer(vm)
+        return bool(disk) and self._get(_ENDED + disk) != _VACANT
 
     def has_journal(self, vm: str) -> bool:
-        return bool(self._records.list(f"{_JOURNALS}{vm}/"))
-
-    def has_ended(self, vm: str) -> bool:
-        """Whether the VM is off, and the store has its disk."""
-        return bool(self._disk(vm)) and not self.is_open(vm)
-
-    def vm_of(self, disk: str) -> str:
-        """The VM that has a disk; "" for none."""
-        vms = (entry.key.removeprefix(_LIVES) for entry in self._records.list(_LIVES))
-        return next((vm for vm in vms if self._disk(vm) == disk), "")
-
-    def _disk(self, vm: str) -> str:
-        return self._record(vm).removesuffix(_FRESH)
+        return bool([*self._records.home.list(f"{_JOURNALS}{vm}/")])
 
     def _record(self, vm: str) -> str:
-        try:
-            return self._records.get(_LIVES + vm).decode()
-        except NoObject:
-            return ""
+        return (self._get(_LIVES + vm) or b"").decode()
+
+    def _get(self, key: str) -> bytes | None:
+        with self._records.surely():
+            try:
+                return self._records.home.get(key)
+            except NoObject:
+                return None
+
+
+def _superseded(vm: str) -> Superseded:
+    return Superseded(f"{said(vm)} began again elsewhere: this is what it was before")

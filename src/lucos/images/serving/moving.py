@@ -11,6 +11,7 @@ import msgspec
 from lucos.images.blobs import Version
 from lucos.images.mirrors.handover import Handover
 from lucos.images.serving.chunkserver import Handler, handler
+from lucos.images.serving.folders import Label
 from lucos.images.stores.base import StoreFailed
 from lucos.images.stores.wire import Dialler, Frame, Op
 from lucos.model.ready import ready
@@ -26,6 +27,7 @@ class Expected(msgspec.Struct, frozen=True):
     `seed` comes with it: the disk that the guest's cloud-init reads. `base` is the version it is based on.
     `meeting` names the socket at which QEMU will wait for the guest's memory. A replicated disk has an
     `owner`: see `exports.REPLICATED`. `nvram` comes ahead, so libvirt makes no new TPM or UEFI variables.
+    Hosts of earlier releases send no `label`.
     """
 
     source: _Address
@@ -35,6 +37,7 @@ class Expected(msgspec.Struct, frozen=True):
     meeting: _FileName = ""
     owner: Annotated[str, msgspec.Meta(max_length=1024)] = ""
     nvram: dict[str, bytes] = {}
+    label: Label | None = None
 
 
 @ready

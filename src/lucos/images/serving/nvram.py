@@ -69,18 +69,13 @@ class Nvram:
             with suppress(OSError):
                 shutil.rmtree(path.parents[1]) if name == _TPM else path.unlink()
 
-    def rename(self, disk: str, to: str) -> None:
-        self.write(to, self.read(disk))
-        self.delete(disk)
-
     # --- In the store -----------------------------------------------------------------------------------
 
     def restore(self, disk: str, image: str, firmware: str, own: str = "") -> None:
         """Write the files of a VM that boots from its `own` image if there is one, else from `image`."""
         if not (files := self.read(disk)):  # else it goes on with the disk that it left here
             image = own if own and self._catalogue.has(own) else image
-            version = self._catalogue.resolve(image).version
-            files = ("@" in image and self._get(version.blob, version.number)) or self._get(version.blob)
+            files = self.of(image, self._catalogue.resolve(image).version)
         if firmware in FIRMWARE_FILES and firmware not in files:
             files[firmware] = zlib.compress(first_variables(firmware), 1)
         self.write(disk, files)
@@ -97,8 +92,14 @@ class Nvram:
     def keep(self, files: Files, checkpoint: Version) -> None:
         self._put(files, checkpoint.blob, checkpoint.number)
 
-    def copy(self, blob: str, clone: str) -> None:
-        self._put(self._get(blob), clone)
+    def adopt(self, files: Files, latest: Version) -> None:
+        """Make these the files of an image's latest version, and of its next start."""
+        self.keep(files, latest)
+        self._put(files, latest.blob) if files else self.forget(latest.blob, 0)
+
+    def of(self, image: str, version: Version) -> Files:
+        """The files that go with `NAME` or `NAME@N`, which is that version."""
+        return ("@" in image and self._get(version.blob, version.number)) or self._get(version.blob)
 
     def forget(self, blob: str, number: int) -> None:
         self._records.delete([_key(blob, number)])

@@ -7,24 +7,26 @@ takes it, then reads the records. So either the writer fails, or its journal is 
 from __future__ import annotations
 
 import logging
+import shutil
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, closing, nullcontext, suppress
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 from threading import Event, Thread
 from uuid import uuid4
 
-from lucos.errors import LucError, OperationFailed, Refused, Unreachable
-from lucos.images.blobs import Blobs
+from lucos.errors import LucError, OperationFailed, Refused, UnknownObject, Unreachable
+from lucos.images.blobs import Blobs, Version
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.mirrors import Mirror, MirrorSettings
 from lucos.images.peers import Peers
 from lucos.images.serving.journals import Journals, JournalWriter, read_journal, replay
 from lucos.images.serving.lives import Journal, Lives, said
 from lucos.images.serving.moving import Hosts
-from lucos.images.stores import StoreAway
 
 JOURNALS = "journals"
 """The folder, beside that of the disks, for the journals of other hosts' disks."""
+REPLAYS = "replays"
+"""The folder, beside that of the disks, in which journals are applied."""
 SWEEP_S = 60.0
 HOSTS_TRIED = 4
 
@@ -37,7 +39,8 @@ class Replication:
     def __init__(self, folder: Path, blobs: Blobs, hosts: Hosts, address: str, peers: Peers | None) -> None:
         self.journals = Journals(folder.with_name(JOURNALS))
         self.lives = Lives(blobs)
-        self._folder = folder
+        self._replays = folder.with_name(REPLAYS)
+        self._abandoned = [*self._replays.glob("*")]
         self._blobs = blobs
         self._hosts = hosts
         self._peers = peers
@@ -53,10 +56,10 @@ class Replication:
 
     def sweep(self) -> None:
         self.journals.sweep(lambda: {journal.name for journal in self.lives.journals()})
-
-    def forget_host(self, node: str) -> None:
-        """Give up the journals on a host that is gone for good."""
-        self.lives.drop(journal for journal in self.lives.journals() if journal.node == node)
+        while self._abandoned:  # by a process that was killed
+            with suppress(UnknownObject):
+                Mirror.delete(self._abandoned[-1], self._blobs)
+            shutil.rmtree(self._abandoned.pop(), ignore_errors=True)
 
     def create(self, vm: str, before: list[Journal], failed: str) -> tuple[Journal, JournalWriter]:
         """A new journal on the nearest host that answers; the one that has `failed` is asked last."""
@@ -73,40 +76,54 @@ class Replication:
         hint = 'luc node ls shows which hosts are alive; durability = "host" needs no other'
         raise Unreachable(f"no other host keeps a copy of the writes to {said(vm)}: {why}", hint=hint)
 
-    def recover(self, vm: str, *, surely: bool = True) -> None:
+    def recover(self, vm: str, fence: str) -> None:
         """Commit what the VM flushed on a lost host, which can flush and commit nothing from then on.
 
-        Unless `surely`, a store that is away counts as having no record of a journal.
+        `fence` is the writer afterwards, and has ended. Raises `Superseded` if the writer is later.
         """
-        journals = []
-        with nullcontext() if surely else suppress(StoreAway):
-            journals = self.lives.journals(vm)
-        if not journals:
-            return
+        self.lives.check(vm, fence)
         # Before the disk is taken from its host: without the journal that one has the only copy.
-        for journal in journals:
+        for journal in self.lives.journals(vm):
             next(self._read(journal), None)
-        folder = self._folder / str(uuid4())
-        self.lives.begin(vm, folder.name, same=True)
-        blob = Catalogue(self._blobs).get(vm).blob
-        version = self._blobs.fence(blob, self._blobs.latest(blob).epoch + 1)
-        snapshot, settings = self._blobs.snapshot(version), MirrorSettings(learn=False)
+        self.lives.fence(vm, fence)
+        if self.lives.has_journal(vm):
+            latest = Catalogue(self._blobs).resolve(vm).version
+            self.lives.check(vm, fence)
+            version = self._blobs.fence(latest.blob, latest.epoch + 1)
+            journals = self.lives.journals(vm)
+            self.lives.check(vm, fence)  # so these are not the journals of a later disk
+            self.replay(version, journals)
+            self.lives.drop(journals)
+        self.lives.end(vm, fence)
+
+    def sealed(self, vm: str) -> list[Journal]:
+        """The VM's journals, which take no more writes from here on; none if one cannot be read."""
         journals = self.lives.journals(vm)
         try:
+            for journal in journals:
+                next(self._read(journal), None)
+        except Refused as error:
+            log.warning("%s", error.message)
+            return []
+        return journals
+
+    def replay(self, latest: Version, journals: list[Journal]) -> Version:
+        """Commit journals on top of the latest version of a blob."""
+        folder, snapshot = self._replays / uuid4().hex, self._blobs.snapshot(latest)
+        try:
             with ExitStack() as stack:
-                mirror = Mirror.create(folder, self._blobs, snapshot, settings, epoch=version.epoch)
+                settings = MirrorSettings(learn=False)
+                mirror = Mirror.create(folder, self._blobs, snapshot, settings, epoch=latest.epoch)
                 stack.callback(Mirror.delete, folder, self._blobs)
                 stack.enter_context(closing(mirror))
                 # In any order: a journal gets batches only when it is the only one on record.
                 for journal in journals:
                     for changes in self._read(journal):
                         replay(changes, mirror)
-                mirror.commit("as the VM flushed it on a lost host")
+                return mirror.commit("as the VM flushed it on a lost host")
         except OSError as error:
-            why = f"the journal of {said(vm)} cannot be applied on this host: {error.strerror}"
+            why = f"the journal of {said(journals[0].vm)} cannot be applied on this host: {error.strerror}"
             raise OperationFailed(why, hint="luc doctor shows whether its disk is full") from error
-        self.lives.end(vm, folder.name)
-        self.lives.drop(journals)
 
     def _read(self, journal: Journal) -> Iterator[memoryview]:
         node = journal.node
@@ -116,7 +133,7 @@ class Replication:
         except (OSError, LucError) as error:
             raise Refused(
                 f"the last writes to {said(journal.vm)} cannot be read from {node}: {error}",
-                hint=f"bring back {node} or the host that had the disk; luc node remove {node} gives them up",
+                hint=f"bring back {node} or the host that had the disk; luc start --from-store gives them up",
             ) from error
 
     def _others(self) -> dict[str, str]:

@@ -28,6 +28,8 @@ from lucos.images.serving.cds import Cds
 from lucos.images.serving.chunkserver import ChunkServer, Handler, store_handlers, taking_handlers
 from lucos.images.serving.durability import Durability
 from lucos.images.serving.guests import GuestDisks
+from lucos.images.serving.imagetasks import ImageTasks
+from lucos.images.serving.inventory import Inventory
 from lucos.images.serving.keepers import Keepers
 from lucos.images.serving.memories import Memories
 from lucos.images.serving.mending import Mending
@@ -35,6 +37,7 @@ from lucos.images.serving.moving import disk_handlers
 from lucos.images.serving.nbd import NbdServer
 from lucos.images.serving.tunnel import Tunnel
 from lucos.images.serving.upkeep import SharedUpkeep, Upkeep
+from lucos.images.serving.uploads import Uploads
 from lucos.images.serving.voided import Voided
 from lucos.images.stores import ChunkStore, StoreAway
 from lucos.images.stores.files import FileStore
@@ -187,19 +190,22 @@ def serve(settings: ServiceSettings, ended: Event) -> None:
         operations = {
             name: getattr(disks, name)
             for name in (
-                *("describe", "attach", "end", "ended", "names", "send", "keep", "take"),
+                *("describe", "attach", "end", "shut", "drop", "names", "send", "keep", "take"),
                 *("prepare", "mark", "kept", "resize", "save_nvram", "transfers"),
             )
         }
         operations |= {
             name: getattr(disks.images, name)
-            for name in ("remember", "recall", "forget", "discard", "room", "sizes", "make", "revert")
+            for name in ("remember", "recall", "forget", "room", "sizes", "make", "revert")
         }
         durability = Durability(disks, blobs)
         operations |= {
             name: getattr(durability, name) for name in ("save", "unsaved", "replicate", "replicas")
         }
-        operations["forget_journals"] = disks.replication.forget_host
+        tasks = ImageTasks(blobs, disks.replication)
+        operations |= {"look_up": tasks.look_up, "change": tasks.change}
+        operations["store"] = Uploads(disks, blobs).store
+        operations["list"] = Inventory(settings.folder, disks, blobs).list
         operations |= {"cd": cds.version, "empty_disk": cds.empty_disk}
         memories = Memories(settings.folder.with_name("memories"), blobs, peers)
         operations["recall_shared"] = stack.enter_context(closing(memories)).copy

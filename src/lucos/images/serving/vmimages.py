@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from itertools import count
 from pathlib import Path
 
 from lucos.errors import AlreadyExists, Refused, UnknownObject
@@ -14,28 +13,19 @@ from lucos.images.formats.exporting import export_disk
 from lucos.images.formats.importing import DiskFile
 from lucos.images.serving.lives import Lives, said
 from lucos.images.serving.nvram import Nvram
-from lucos.images.stores import StoreAway
+from lucos.model.volume import OF_ASIDE
 
 AS_LEFT, SNAPSHOT = "as the VM left it", "snapshot"
 """Notes of versions that stay until somebody removes them."""
 
 
 class VmImages:
-    """`recover(vm)` commits what the journal of a VM's disk has, if there is one."""
-
-    def __init__(self, blobs: Blobs, lives: Lives, recover: Callable[[str], None]) -> None:
-        self._recover = recover
+    def __init__(self, blobs: Blobs, lives: Lives) -> None:
         self._blobs = blobs
         self._catalogue = Catalogue(blobs)
         self._lives = lives
         self.nvram = Nvram(blobs)
         self.transfers: dict[str, tuple[str, int, int]] = {}  # by VM: step, bytes done, and in all
-
-    def of(self, vm: str) -> str:
-        """The image that has what the store knows of a VM's disk, named after the VM; "" for none."""
-        with suppress(StoreAway):
-            return vm if self._catalogue.has(vm) else ""
-        return ""
 
     def make(self, disk: str, size_bytes: int, image: str = "") -> None:
         """Create the image of a data disk unless it exists. It begins as `image`, or empty."""
@@ -76,34 +66,6 @@ class VmImages:
                 latest.blob, (), base=latest.number, epoch=latest.epoch, note=SNAPSHOT
             )
         return latest.number
-
-    def discard(self, vms: list[str], *, keep: bool = False, earlier: bool = True) -> list[str]:
-        """Delete the disks of VMs. One that still runs loses its disk when it ends.
-
-        Unless `earlier`, what is kept of their former lives stays.
-        With `keep` they stay as images of other names, which are returned: `ve-vm`, "" for one that has none.
-        """
-        kept = [self._copy(vm) if self.of(vm) else "" for vm in vms] if keep else []
-        for vm in vms:
-            self._lives.forget(vm)
-            if earlier and self.of(vm) and self._catalogue.get(vm).about.get("of") == "vm":
-                for version in self._blobs.log(self._catalogue.get(vm).blob):
-                    self._forget_memory(f"{vm}@{version.number}")
-                self._catalogue.remove(vm)
-        return kept
-
-    def _copy(self, vm: str) -> str:
-        self._recover(vm)
-        image = self._catalogue.get(vm)
-        about = {key: value for key, value in image.about.items() if key != "of"}
-        with self._blobs.keeping():
-            blob = self._blobs.clone(image.blob, note=f"the disk of {vm}")
-            self.nvram.copy(image.blob, blob)
-            for number in count(1):
-                name = vm.replace(".", "-") + (f"-{number}" if number > 1 else "")
-                with suppress(AlreadyExists):
-                    return self._catalogue.add(name, blob, about=about).name
-        raise AssertionError
 
     def room(self, vms: list[str]) -> dict[str, int]:
         """How many bytes the disks of VMs take in the store, besides what they share with their images."""
@@ -164,6 +126,11 @@ class VmImages:
     def _forget_memory(self, image: str) -> None:
         with suppress(UnknownObject):
             self._catalogue.remove(memory_of(image))
+
+
+def about_for(image: str, about: dict[str, str]) -> dict[str, str]:
+    """What the image of a volume says of itself, if its origin says `about`."""
+    return {**about, "of": "aside" if image.endswith(OF_ASIDE) else "vm"}
 
 
 def memory_of(image: str) -> str:

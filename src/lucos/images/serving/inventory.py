@@ -1,0 +1,178 @@
+"""Lists the disks of this host, open or closed, and finds out whose those of earlier releases are."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from array import array
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from functools import cache
+from pathlib import Path
+from threading import Lock
+from typing import NamedTuple
+
+import msgspec
+
+from lucos.actors.boot import boot_id
+from lucos.actors.keeping import LocalDisk
+from lucos.errors import OperationFailed, UnknownObject
+from lucos.images.blobs import Blobs
+from lucos.images.mirrors.base import FILE as MIRROR_STATE
+from lucos.images.mirrors.base import Base
+from lucos.images.mirrors.local import DISK
+from lucos.images.mirrors.masks import CLEAN
+from lucos.images.serving.arriving import mirror_of
+from lucos.images.serving.exports import REPLICATED
+from lucos.images.serving.folders import BEGUN, ENDED, FRESH, DiskFolder, Label
+from lucos.images.serving.guests import GuestDisks
+from lucos.images.serving.lives import Lives
+from lucos.images.stores import StoreFailed
+from lucos.model.volume import NAMELESS
+
+FULL_SHARE, FULL_BYTES = 0.05, 50 << 30
+"""A drive is nearly full when less than both is free."""
+
+Writers = Callable[[], Mapping[str, Label] | StoreFailed]
+
+
+class _Content(NamedTuple):
+    size_bytes: int
+    unsaved_bytes: int
+    whole: bool = True
+
+
+class Inventory:
+    def __init__(self, root: Path, disks: GuestDisks, blobs: Blobs) -> None:
+        self._root = root
+        self._disks = disks
+        self._blobs = blobs
+        self._lock = Lock()
+        self._labels: dict[str, Label] = {}
+        self._closed: dict[str, tuple[tuple[int, int], _Content]] = {}
+
+    def list(self, machines: Mapping[str, object] | None = None) -> tuple[tuple[LocalDisk, ...], bool]:
+        """All disks, and whether their drive is nearly full. `machines` has the labels of VMs' disks.
+
+        Raises `StoreFailed` if only the store can say whose a disk is, and does not.
+        """
+        told, writers = msgspec.convert(machines or {}, dict[str, Label]), cache(self._writers)
+        with self._lock:
+            for name in self._names()[0]:  # may wait for the store, so no rename waits for this
+                self._label(name, told.get(name), writers)
+            with self._disks.renaming:
+                names, files = self._names()
+                uploads, found = self._disks.locks.uploads(), []
+                for name in names:
+                    with suppress(FileNotFoundError, UnknownObject):  # it is being made or deleted
+                        label = self._label(name, told.get(name), writers)
+                        found.append(self._describe(name, label, files, uploads.get(name)))
+            self._labels = {name: self._labels[name] for name in names if name in self._labels}
+            self._closed = {name: self._closed[name] for name in names if name in self._closed}
+        self._disks.sweep_soon()
+        room = shutil.disk_usage(self._root)
+        return tuple(found), room.free < min(FULL_SHARE * room.total, FULL_BYTES)
+
+    def _names(self) -> tuple[tuple[str, ...], set[str]]:
+        """Those of the folders, and those of all else."""
+        with os.scandir(self._root) as found:
+            entries = {entry.name: entry.is_dir() for entry in found}
+        folders = sorted(name for name, is_folder in entries.items() if is_folder)
+        return tuple(folders), entries.keys() - folders
+
+    def _label(self, name: str, told: Label | None, writers: Writers) -> Label:
+        folder = self._disks.folder(name)
+        known = self._labels.get(name)
+        if known is None or known.volume == NAMELESS:
+            known = folder.label or known
+        if known is None or (told and known.volume == NAMELESS):
+            if not (folder.exists or self._disks.served(name)):
+                return Label(NAMELESS)
+            known = told or _guess(folder, writers)
+            with suppress(OSError):  # a full drive must be listed, too
+                self._disks.label(name, known)
+        self._labels[name] = known
+        return known
+
+    def _writers(self) -> Mapping[str, Label] | StoreFailed:
+        try:
+            return Lives(self._blobs).writers()
+        except StoreFailed as error:
+            return error
+
+    def _describe(self, name: str, label: Label, files: set[str], uploading: bool | None) -> LocalDisk:
+        folder, served = self._disks.folder(name), self._disks.served(name)
+        mirror, content = mirror_of(served), None
+        if mirror:
+            with suppress(ValueError):  # it has just been closed
+                content = _Content(mirror.size_bytes, mirror.unsaved_bytes, mirror.whole)
+        elif served:
+            content = _Content(served.size_bytes, 0, whole=False)
+        content = content or self._closed_content(folder)
+        replicated = self._disks.exports.replicated.get(name)
+        journal = replicated.journal if replicated else None
+        return LocalDisk(
+            name,
+            label.volume,
+            fresh=label.fresh,
+            ended=name + ENDED in files,
+            served=served is not None,
+            arriving=served is not None and mirror is None,
+            left=folder.left,
+            untold=name + BEGUN in files,
+            replicated=name + REPLICATED in files,
+            replica=journal.node if journal else "",
+            progress=_progress(uploading, mirror.upload if mirror else None, whole=content.whole),
+            **content._asdict(),
+        )
+
+    def _closed_content(self, folder: DiskFolder) -> _Content:
+        found = (folder.path / MIRROR_STATE).stat()
+        stamp = found.st_ino, found.st_mtime_ns  # whoever opens or closes a mirror replaces that file
+        if folder.name not in self._closed or self._closed[folder.name][0] != stamp:
+            self._closed[folder.name] = stamp, self._measure(folder.path)
+        return self._closed[folder.name][1]
+
+    def _measure(self, path: Path) -> _Content:
+        try:
+            state = Base(path, self._blobs).state
+            chunks = -(-state.size_bytes // state.chunk_bytes)
+            if state.boot in ("", boot_id()):
+                clean = (path / "states").read_bytes().count(CLEAN)
+            else:  # after a crash all that was flushed counts as modified
+                clean = array("Q", (path / "flushed").read_bytes()).count(0)
+        except (OperationFailed, OSError, ValueError):  # damaged: nobody knows what the store has of it
+            size_bytes = (path / DISK).stat().st_size
+            return _Content(size_bytes, size_bytes)
+        unsaved_bytes = max(chunks - clean, len(state.elsewhere)) * state.chunk_bytes
+        return _Content(state.size_bytes, min(unsaved_bytes, state.size_bytes), not state.elsewhere)
+
+
+def _guess(folder: DiskFolder, writers: Writers) -> Label:
+    """The label of a disk of an earlier release that no VM has."""
+    vm, _, origin = folder.read(ENDED).partition("\n")
+    if begun := folder.read(BEGUN):
+        return Label(begun.removesuffix(FRESH), origin, begun.endswith(FRESH))
+    if owner := folder.read(REPLICATED):
+        vm, _, origin = owner.partition("\n")
+        return Label(vm, origin)
+    found = writers()
+    if not isinstance(found, StoreFailed):
+        stored = found.get(folder.name, Label(NAMELESS))
+        return Label(vm or stored.volume, origin, stored.fresh)
+    if vm:
+        return Label(vm, origin)
+    raise type(found)(
+        f"only the store knows whose the disk {folder.name} is: {found.message}", hint=found.hint
+    )
+
+
+def _progress(uploading: bool | None, upload: tuple[int, int] | None, *, whole: bool) -> str:
+    if uploading is None:
+        return ""
+    if not uploading:
+        return "waiting for other disks"
+    if upload and upload[1]:
+        size = f"{upload[1] / 2**30:.1f} GiB" if upload[1] >= 2**30 else f"{upload[1] / 2**20:.0f} MiB"
+        return f"storing its disk: {100 * upload[0] // upload[1]} % of {size}"
+    return "storing its disk" if whole else "fetching the rest from its former host"

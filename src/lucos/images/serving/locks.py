@@ -1,0 +1,89 @@
+"""A lock for each disk of a host, so that nothing waits while another disk is flushed or uploaded."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import contextmanager
+from threading import Condition, Event, get_ident
+
+from lucos.errors import OperationFailed
+
+UPLOADS_MAX = 4
+"""At once; the others wait."""
+
+
+class DiskLocks:
+    """Whoever opens, closes, renames, uploads or deletes a disk has its lock."""
+
+    def __init__(self) -> None:
+        self._changed = Condition()
+        self._holders: dict[str, int] = {}
+        self._wanted: Counter[str] = Counter()
+        self._aborts: dict[Event, str] = {}
+        self._uploading: set[str] = set()
+        self._closed = False
+
+    @contextmanager
+    def held(self, disk: str) -> Iterator[None]:
+        """Take the lock, which this thread may have already. That aborts the disk's uploads."""
+        if self._holders.get(disk) == get_ident():
+            yield
+            return
+        with self._changed:
+            self._wanted[disk] += 1
+            for abort, whose in self._aborts.items():
+                if whose == disk:
+                    abort.set()
+            self._changed.notify_all()
+            self._changed.wait_for(lambda: disk not in self._holders)
+            self._wanted -= Counter([disk])
+            self._holders[disk] = get_ident()
+        try:
+            yield
+        finally:
+            self._release(disk)
+
+    @contextmanager
+    def upload(self, disk: str) -> Iterator[Event]:
+        """Take the lock when it is this upload's turn. The event says that it has to give up."""
+        abort = Event()
+
+        def may_begin() -> bool:
+            free = disk not in self._holders and disk not in self._wanted
+            return free and len(self._uploading) < UPLOADS_MAX
+
+        with self._changed:
+            self._aborts[abort] = disk
+            self._changed.wait_for(lambda: self._closed or abort.is_set() or may_begin())
+            if self._closed or abort.is_set():
+                del self._aborts[abort]
+                raise OperationFailed(f"the upload of the disk {disk} was aborted")
+            self._holders[disk] = get_ident()
+            self._uploading.add(disk)
+        try:
+            yield abort
+        finally:
+            with self._changed:
+                del self._aborts[abort]
+                self._uploading.remove(disk)
+                self._release(disk)
+
+    def uploads(self) -> dict[str, bool]:
+        """The disks that are to be uploaded, and whether that has begun."""
+        with self._changed:
+            return {disk: disk in self._uploading for disk in self._aborts.values()}
+
+    def close(self) -> None:
+        """Abort all uploads, and return when none is left."""
+        with self._changed:
+            self._closed = True
+            for abort in self._aborts:
+                abort.set()
+            self._changed.notify_all()
+            self._changed.wait_for(lambda: not self._uploading)
+
+    def _release(self, disk: str) -> None:
+        with self._changed:
+            del self._holders[disk]
+            self._changed.notify_all()
