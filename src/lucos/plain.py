@@ -31,3 +31,19 @@ def listed(items: Iterable[object], shown_max: int = 8) -> str:
     known = list(items)
     rest = len(known) - shown_max
     return ", ".join(map(str, known[:shown_max])) + (f" and {rest} more" if rest > 0 else "")
+
+
+def amount(size_bytes: float) -> str:
+    """12.5 MiB, 1.8 TiB."""
+    size, unit = size_bytes / 2**20, 0
+    while size >= 1024 and unit < 2:
+        size, unit = size / 1024, unit + 1
+    return f"{size:.1f} {('MiB', 'GiB', 'TiB')[unit]}"
+
+
+def lasted(time_s: float) -> str:
+    """40 s, 5 min, 3 h, 14 days."""
+    for unit, unit_s, below in (("s", 1, 90), ("min", 60, 90), ("h", 3600, 48)):
+        if time_s < below * unit_s:
+            return f"{max(time_s, 0.0) / unit_s:.0f} {unit}"
+    return f"{time_s / 86_400:.0f} days"

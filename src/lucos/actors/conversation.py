@@ -5,7 +5,7 @@ There is no event loop. The `receive` that gets an answer advances the coroutine
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine, Generator
+from collections.abc import Callable, Coroutine, Generator, Sequence
 from typing import Any, Generic, TypeVar
 
 from lucos.errors import LucError
@@ -41,3 +41,27 @@ def perform(conversation: Coroutine[Reply[Any], Any, None]) -> None:
         reply.begin(go_on)
 
     go_on(None)
+
+
+async def together(work: Sequence[Callable[[], Coroutine[Reply[Any], Any, T]]], at_once: int) -> list[T]:
+    """The results of coroutines that run side by side. The first `LucError` is raised when all have ended."""
+    results: dict[int, T] = {}
+    errors: list[LucError] = []
+    waiting, running = iter(enumerate(work)), min(at_once, len(work))
+
+    async def worker(then: Callable[[None], None]) -> None:
+        nonlocal running
+        for number, job in waiting:
+            try:
+                results[number] = await job()
+            except LucError as error:
+                errors.append(error)
+        running -= 1
+        if not running:
+            then(None)
+
+    if work:
+        await Reply(lambda then: [perform(worker(then)) for _ in range(running)])
+    if errors:
+        raise errors[0]
+    return [results[number] for number in range(len(work))]

@@ -16,7 +16,6 @@ from lucos.actors.ports import LEFT, SetSpec, SetWorkload
 from lucos.environments.addressing import check_range, give_addresses, keep_addresses
 from lucos.environments.differences import Difference, difference
 from lucos.environments.diskclaims import has_disks, let_go
-from lucos.environments.disks import discard
 from lucos.environments.luc import Luc, check_answers, outcome_of
 from lucos.environments.machines import keep_memory, with_boards
 from lucos.environments.messages import ApplyVe, PlanVe, Surveyed
@@ -27,8 +26,10 @@ from lucos.environments.placing import (
     solution_of,
     with_rules,
 )
+from lucos.environments.protection import with_durability
 from lucos.environments.records import amend, create, overwrite
-from lucos.environments.starting import boot, reserve, running, undo
+from lucos.environments.removal import finish_endings
+from lucos.environments.starting import boot, check_not_ending, new_volumes, reserve, running, undo
 from lucos.environments.survey import check_durability, check_placeable, find_ve, locations, ve_of
 from lucos.errors import AlreadyExists, LucError, Refused
 from lucos.model import (
@@ -49,7 +50,6 @@ from lucos.placement.live import CPU
 from lucos.placement.overload import overloads
 from lucos.placement.problem import Problem
 from lucos.plain import counted
-from lucos.resources import claims
 from lucos.resources.execution import beyond_hosts, nodes_of
 from lucos.resources.messages import Executed
 from lucos.resources.repair import drain_problem, evacuees, repair_problem
@@ -80,7 +80,7 @@ async def _propose(luc: Luc, request: PlanVe, survey: Surveyed) -> Proposal:
         pose, what = partial(_repair, rules), "the violations cannot be ended"
         overload = partial(_drain, rules) if evacuees(survey.snapshots) else None
     else:
-        ve = keep_addresses(survey, keep_memory(survey, with_rules(ve)))
+        ve = keep_addresses(survey, with_durability(survey, keep_memory(survey, with_rules(ve))))
         change = _checked_difference(survey, ve)
         pose, what = partial(change_problem, ve=ve, removed=change.removed), f"{ve.name} cannot be placed"
         overload = partial(change_problem, ve=ve, removed=change.removed, overload=True)
@@ -124,7 +124,9 @@ async def apply(luc: Luc, request: ApplyVe) -> tuple[Outcome, ...]:
     # The plan has chosen its hosts. Others matter only for the rules of other VEs whose VMs it moves.
     foreign = any(ve_of(step.action.vm) != request.ve.name for step in request.plan.actions)
     survey = await luc.survey_for(request.ve, hosts, room=foreign)
-    ve = await give_addresses(luc, survey, keep_memory(survey, with_rules(request.ve)))
+    ve = await give_addresses(
+        luc, survey, with_durability(survey, keep_memory(survey, with_rules(request.ve)))
+    )
     await check_range(luc, survey, ve)
     change = _checked_difference(survey, ve)
     # Loads change from moment to moment, and make no plan invalid.
@@ -134,8 +136,12 @@ async def apply(luc: Luc, request: ApplyVe) -> tuple[Outcome, ...]:
     restored, sleep = (known.restored, known.sleep) if known else (0, 0)
     ve = with_boards(survey, replace(ve, life=life, restored=restored, sleep=sleep), luc.calls.number())
     # During the change the record lists both old and new VMs, so every running VM is on record.
-    leaving = tuple(spec for vm, spec in change.before.items() if vm in change.removed)
-    goal = replace(ve, vms=(*ve.vms, *leaving), state=_state(known), settled=False, leaving=change.removed)
+    wanted = {vm.id for vm in ve.vms}
+    had = ({vm.id: vm for vm in known.vms} if known else {}) | change.before
+    leaving = {vm: spec for vm, spec in had.items() if vm not in wanted}
+    off = tuple(vm for vm in known.off if vm in leaving) if known else ()
+    both = replace(ve, vms=(*ve.vms, *leaving.values()), leaving=tuple(leaving), off=off)
+    goal = replace(both, state=_state(known), settled=False)
     submitted = counted(len(request.plan.actions), "action")
     if known is None:
         luc.world.emit("ve.submitted", ve.name, submitted)
@@ -152,8 +158,6 @@ async def apply(luc: Luc, request: ApplyVe) -> tuple[Outcome, ...]:
             raise
         if known is not None:
             luc.world.emit("ve.submitted", ve.name, submitted)
-            unseen = {vm.id for vm in known.vms} - {vm.id for vm in goal.vms}
-            await claims.fence(luc.world, luc.calls, sorted(unseen))
             await overwrite(luc.calls, goal)
         own = {vm.id: LEFT for vm in known.vms if not vm.fresh} if known else {}
         if known or change.before:
@@ -161,12 +165,20 @@ async def apply(luc: Luc, request: ApplyVe) -> tuple[Outcome, ...]:
         else:
             outcomes = await _start(luc, ve, request.plan)
         if all(outcome.ok for outcome in outcomes):
-            await amend(luc.calls, ve.name, partial(_done, ve), f"{ve.name} is as described, but ", _AGAIN)
+            await amend(luc.calls, ve.name, partial(_done, both), f"{ve.name} is as described, but ", _AGAIN)
             luc.world.emit("ve.running", ve.name, f"{counted(len(ve.vms), 'VM')} as described")
-            await discard(luc, sorted(own.keys() - {vm.id for vm in ve.vms}), keep=True)
             if has_disks(known):
-                await let_go(luc, ve.name, ve.vms)
+                await let_go(luc, ve.name, both.vms)
+            if leaving:
+                outcomes = _with_removals(outcomes, await finish_endings(luc, ve.name))
         return outcomes
+
+
+def _with_removals(outcomes: tuple[Outcome, ...], removals: tuple[Outcome, ...]) -> tuple[Outcome, ...]:
+    """The plan's outcomes with the images that VMs left, and the VMs that could not be removed yet."""
+    images = {removal.vm: removal.image for removal in removals}
+    done = (replace(outcome, image=images.get(outcome.vm, outcome.image)) for outcome in outcomes)
+    return (*done, *(removal for removal in removals if not removal.ok))
 
 
 def _check_plan(plan: Plan, problem: Problem) -> None:
@@ -186,10 +198,11 @@ def _state(known: VirtualEnvironment | None) -> VeState:
 
 async def _start(luc: Luc, ve: VirtualEnvironment, plan: Plan) -> tuple[Outcome, ...]:
     where: dict[str, str] = {}
+    new = await new_volumes(luc, ve)
     answers = await boot(luc, ve, plan, where)
     outcomes = tuple(_outcome(step, answers) for step in plan.actions)
     if failed := [outcome for outcome in outcomes if not outcome.ok]:
-        await undo(luc, ve.name, where, failed[0].error)
+        await undo(luc, ve.name, where, failed[0].error, new)
     return outcomes
 
 
@@ -250,6 +263,8 @@ UNSURE = "unsure"
 
 
 def _checked_difference(survey: Surveyed, ve: VirtualEnvironment) -> Difference:
+    if known := find_ve(survey, ve.name):
+        check_not_ending(known)
     check_durability(survey, ve)
     change = difference(survey, ve)
     added = tuple(vm for vm in ve.vms if vm.id in change.added)

@@ -6,7 +6,7 @@ valid once it is in the registry, which happens after all hosts have stored thei
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import TypeVar
@@ -14,23 +14,29 @@ from typing import TypeVar
 from msgspec.structs import replace
 
 from lucos.actors import Message, address, perform
+from lucos.actors.keeping import ImageTask, Verb
 from lucos.actors.ports import Checkpoint, Hold, LetGo, RenewHold
-from lucos.environments.checkpoints import choose, forget, next_number, read, surplus, write
+from lucos.environments.checkpoints import choose, forget, next_number, read, surplus, with_ids, write
 from lucos.environments.luc import Luc, check_answers
 from lucos.environments.machines import with_machines
 from lucos.environments.messages import CheckpointVe, RemoveCheckpoint
+from lucos.environments.protection import volumes_of
 from lucos.environments.survey import find_ve, locations, resolve_ve
 from lucos.errors import LucError, OperationFailed, Refused, from_wire
-from lucos.model import Outcome, VeCheckpoint, VeState, VirtualEnvironment
+from lucos.model import Outcome, VeCheckpoint, VeState, VirtualEnvironment, VmSpec
+from lucos.model.lifecycle import VolumeState
 from lucos.plain import counted
 from lucos.resources.messages import HOST, Executed
 from lucos.resources.orders import SILENCE_S
+from lucos.volumes.records import change_image, finish_tasks, read_named
+from lucos.volumes.transfers import check
 
 # How long guests stay frozen without word from the coordinator, and how long it waits for word from a host.
 READY_S = 15.0
 # How long VMs stay paused without word from the coordinator.
 STILL_S = 5.0
 RENEW_S = 1.0
+_NOT_KEPT = "stopped, and its disk is not in the store: luc restore leaves it as it is"
 
 T = TypeVar("T")
 
@@ -43,25 +49,56 @@ async def make_checkpoint(luc: Luc, request: CheckpointVe) -> tuple[Outcome, ...
         number, hold = next_number(found), luc.calls.number()
         survey = await luc.survey(name)
         ve = resolve_ve(survey, name)
-        if ve.off:
-            # The disks of stopped VMs are in the store already.
-            ve = replace(ve, vms=tuple(vm for vm in ve.vms if vm.id not in ve.off), off=())
-        if not ve.vms:
+        if not ve.on:
             raise Refused(f"{name} has no VMs that run", hint=f"luc start {name}")
         ve, where = with_machines(survey, ve), locations(survey)
-        for vm in ve.vms:
+        off = tuple(vm for vm in ve.vms if vm.id in (*ve.off, *ve.stopping))
+        running = replace(ve, vms=ve.on, leaving=(), stopping=(), deleting=(), off=())
+        for vm in running.vms:
             if vm.id not in where:
                 hint = "luc node ls shows which hosts are alive"
                 raise OperationFailed(f"{vm.id} is on no host that answers", hint=hint)
-        times_s, disks, notes = await _keep(luc, ve, where, hold, request)
+        times_s, disks, notes = await _keep(luc, running, where, hold, request)
+        disks |= await _keep_stopped(luc, off)
+        ve = replace(
+            running,
+            vms=tuple(vm for vm in ve.vms if vm.id in notes or vm in off),
+            off=tuple(vm.id for vm in off),
+        )
         checkpoint = VeCheckpoint(number, ve, max(times_s), request.note, disks, memory=request.memory)
+        checkpoint = await with_ids(luc.calls, checkpoint)
         await _record(luc, checkpoint)
+        if ve.state is VeState.SLEEPING:  # its hosts note that the store has all of its disks
+            await check(luc.calls, (await read_named(luc.calls, disks)).values(), luc.gone)
         skew_ms = 1000.0 * (max(times_s) - min(times_s))
-        text = f"checkpoint {number}: {counted(len(ve.vms), 'VM')}, stopped within {skew_ms:.0f} ms"
+        text = f"checkpoint {number}: {counted(len(running.vms), 'VM')}, stopped within {skew_ms:.0f} ms"
         luc.world.emit("ve.checkpoint", name, text, number=number, skew_ms=skew_ms)
         with suppress(LucError):  # the next checkpoint deletes what remains
             await forget(luc.calls, surplus((*found, checkpoint), ve))
-    return tuple(Outcome(vm, True, node=where[vm], image=disks[vm], note=note) for vm, note in notes.items())
+    kept = (Outcome(vm, True, node=where[vm], image=disks[vm], note=note) for vm, note in notes.items())
+    stopped = (
+        Outcome(
+            vm.id,
+            True,
+            image=disks.get(vm.id, ""),
+            note="stopped" if vm.id in disks or vm.fresh else _NOT_KEPT,
+        )
+        for vm in off
+    )
+    return (*kept, *stopped)
+
+
+async def _keep_stopped(luc: Luc, vms: Sequence[VmSpec]) -> dict[str, str]:
+    """Versions of those volumes of stopped VMs that are in the store."""
+    names = [name for vm in vms for name in volumes_of([vm]) if name != vm.id or not vm.fresh]
+    lineages, versions = await read_named(luc.calls, names), {}
+    for name in names:
+        lineage = await finish_tasks(luc.calls, lineages[name]) if name in lineages else None
+        volume = lineage.current if lineage else None
+        if not (volume and (volume.hosts or volume.state is VolumeState.LOST)):
+            with suppress(Refused):  # a host of an earlier release has it still
+                versions[name] = (await change_image(luc.calls, ImageTask(Verb.SNAPSHOT, name))).version
+    return {name: f"{name}@{version}" for name, version in versions.items() if version}
 
 
 async def _keep(

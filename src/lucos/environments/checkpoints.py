@@ -14,8 +14,11 @@ from lucos.actors.keeping import Forget
 from lucos.actors.ports import HYPERVISOR
 from lucos.errors import LucError, OperationFailed, UnknownObject, Unreachable
 from lucos.model import VeCheckpoint, VeState, VirtualEnvironment, VmSpec
+from lucos.model.lifecycle import VolumeState
 from lucos.resources import records
 from lucos.resources.records import TRIES_MAX
+from lucos.volumes.lineage import Lineage
+from lucos.volumes.records import finish_tasks, read_named
 
 PREFIX = "checkpoint/"
 FORGET_TIMEOUT_S = 60.0
@@ -51,6 +54,56 @@ def choose(found: Sequence[VeCheckpoint], ve: str, number: int = 0) -> VeCheckpo
 
 def next_number(found: tuple[VeCheckpoint, ...]) -> int:
     return found[-1].number + 1 if found else 1
+
+
+def locate(checkpoint: VeCheckpoint, lineages: Mapping[str, Lineage]) -> dict[str, str]:
+    """The checkpoint's `disks` as the store names them now. Those of deleted volumes are left out."""
+    found = {}
+    for name, version in checkpoint.disks.items():
+        if name not in checkpoint.volumes:
+            found[name] = version
+        elif (
+            volume := lineages[name].find(checkpoint.volumes[name]) if name in lineages else None
+        ) and volume.state is not VolumeState.DELETED:
+            found[name] = f"{lineages[name].image_of(volume)}@{version.partition('@')[2]}"
+    return found
+
+
+async def located(calls: Calls, checkpoint: VeCheckpoint) -> dict[str, str]:
+    """As `locate`, once the store has done what the volumes' records ask."""
+    lineages = await read_named(calls, checkpoint.volumes)
+    return locate(checkpoint, {name: await finish_tasks(calls, each) for name, each in lineages.items()})
+
+
+async def with_ids(calls: Calls, checkpoint: VeCheckpoint) -> VeCheckpoint:
+    """The checkpoint with the ids of the volumes that have its names now, where it has none."""
+    lineages = await read_named(calls, checkpoint.disks.keys() - checkpoint.volumes.keys())
+    return _with_ids({name: it.current.id for name, it in lineages.items() if it.current}, checkpoint)
+
+
+def _with_ids(ids: Mapping[str, str], checkpoint: VeCheckpoint) -> VeCheckpoint:
+    return replace(checkpoint, volumes={n: ids[n] for n in checkpoint.disks if n in ids} | checkpoint.volumes)
+
+
+async def identify(calls: Calls, ve: str, ids: Mapping[str, str]) -> None:
+    """Before volumes give up their names: write their ids into the checkpoints of earlier releases."""
+    for each in await read(calls, ve):
+        if _with_ids(ids, each) != each:
+            await records.amended(
+                calls, key_of(ve, each.number), VeCheckpoint, lambda c: c and _with_ids(ids, c)
+            )
+
+
+async def needed_volumes(calls: Calls) -> dict[str, VeCheckpoint]:
+    """The ids of the volumes that checkpoints name, each with the last of these."""
+    found = (records.value_of(record, VeCheckpoint) for record in await records.records(calls, PREFIX))
+    return {
+        each.volumes[name]: each
+        for each in found
+        if not each.void
+        for name in each.disks
+        if name in each.volumes
+    }
 
 
 class Origins(NamedTuple):
@@ -99,21 +152,30 @@ async def newest(calls: Calls, ve: VirtualEnvironment) -> Origins:
         if await write(calls, VeCheckpoint(next_number(found), ve, void=True)):
             perform(_drop(calls, [each for each in found if each.void]))
             last = last_with_each(found, ve)
+            lineages = await read_named(calls, {name for each in last.values() for name in each.volumes})
+            now = {
+                each.number: locate(each, lineages) for each in {c.number: c for c in last.values()}.values()
+            }
+            # A VM that was removed and added again has another volume.
+            last = {vm: each for vm, each in last.items() if now[each.number].get(vm) == each.disks[vm]}
             images = {vm: checkpoint.disks[vm] for vm, checkpoint in last.items()}
-            whole = {vm.id: last[vm.id] for vm in ve.vms if vm.id in last and has_all_disks(last[vm.id], vm)}
+            whole = {vm.id: last[vm.id] for vm in ve.vms if vm.id in last and can_resume(last[vm.id], vm)}
             memory = frozenset(vm for vm, checkpoint in whole.items() if checkpoint.memory)
             asleep = frozenset(vm for vm, checkpoint in whole.items() if _of_sleep(checkpoint, ve))
-            had = ((disk.kept, last[vm.id].disks) for vm in ve.vms if vm.id in last for disk in vm.disks)
+            had = (
+                (disk.kept, now[last[vm.id].number]) for vm in ve.vms if vm.id in last for disk in vm.disks
+            )
             data = {image: versions[image] for image, versions in had if image in versions}
             saved = {vm.id: vm for each in found for vm in each.ve.vms if last.get(vm.id) is each}
             return Origins(images, memory | asleep, asleep, data, saved)
     raise Unreachable(f"other checkpoints of {ve.name} keep getting in the way", hint="try again")
 
 
-def has_all_disks(checkpoint: VeCheckpoint, vm: VmSpec) -> bool:
-    """Whether the checkpoint has exactly the VM's current data disks. Resuming its memory needs that."""
+def can_resume(checkpoint: VeCheckpoint, vm: VmSpec) -> bool:
+    """Whether the VM was on at the checkpoint, with exactly its current data disks. Its memory needs that."""
     then = {disk.kept for each in checkpoint.ve.vms if each.id == vm.id for disk in each.disks}
-    return then == {disk.kept for disk in vm.disks} and then <= checkpoint.disks.keys()
+    same = then == {disk.kept for disk in vm.disks} and then <= checkpoint.disks.keys()
+    return same and vm.id not in checkpoint.ve.off
 
 
 async def leave_out(calls: Calls, image: str) -> None:
@@ -149,14 +211,16 @@ async def forget(calls: Calls, doomed: Iterable[VeCheckpoint]) -> None:
     Each is marked void first, so a later call can finish an interrupted deletion.
     """
     for each in doomed:
-        key = key_of(each.ve.name, each.number)
-        await records.amended(calls, key, VeCheckpoint, _void)
-        if each.disks:
-            images = tuple(each.disks.values())
-            answer = await calls.reply(HYPERVISOR, partial(Forget, images=images), FORGET_TIMEOUT_S)
-            if answer is None or not answer.ok:
-                raise OperationFailed(answer.error if answer else "its disks were not dropped in time")
-        await records.amended(calls, key, VeCheckpoint, lambda _: None)
+        await forget_at(calls, key_of(each.ve.name, each.number), each)
+
+
+async def forget_at(calls: Calls, key: str, checkpoint: VeCheckpoint) -> None:
+    checkpoint = await records.amended(calls, key, VeCheckpoint, _void) or replace(checkpoint, disks={})
+    if images := tuple((await located(calls, checkpoint)).values()):
+        answer = await calls.reply(HYPERVISOR, partial(Forget, images=images), FORGET_TIMEOUT_S)
+        if answer is None or not answer.ok:
+            raise OperationFailed(answer.error if answer else "its disks were not dropped in time")
+    await records.amended(calls, key, VeCheckpoint, lambda _: None)
 
 
 def _void(checkpoint: VeCheckpoint | None) -> VeCheckpoint | None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -19,15 +20,15 @@ from lucos.environments.diskclaims import (
     claim_one,
     create,
     let_go,
+    mark_busy,
     read_disks,
     undone,
 )
-from lucos.environments.disks import discard
 from lucos.environments.luc import Luc
 from lucos.environments.messages import ManageDisk, Surveyed
 from lucos.environments.records import amend
+from lucos.environments.removal import retire
 from lucos.environments.survey import (
-    check_seen,
     find_ve,
     hidden,
     instances_of,
@@ -36,13 +37,16 @@ from lucos.environments.survey import (
     unknown,
     ve_of,
 )
-from lucos.errors import AlreadyExists, InputError, OperationFailed, Refused, UnknownObject, from_wire
+from lucos.environments.termination import check_ended
+from lucos.errors import AlreadyExists, InputError, LucError, OperationFailed, Refused, from_wire
 from lucos.model import DataDisk, Outcome, VirtualEnvironment, VmSpec
 from lucos.model.datadisk import DISKS_MAX
-from lucos.resources import claims
 from lucos.resources.messages import HOST, Executed
 from lucos.resources.orders import SILENCE_S
 from lucos.resources.records import amended
+from lucos.volumes.lineage import Why
+from lucos.volumes.records import change, finish_tasks, look_up as look_up_images, read_named
+from lucos.volumes.transfers import wait_stored
 
 TELLING_S = 40.0
 STORE_S = 60.0
@@ -57,13 +61,26 @@ async def manage_disk(luc: Luc, request: ManageDisk) -> tuple[Outcome, ...]:
     if request.verb == "create":
         if not await create(luc, request.disk):
             raise AlreadyExists(f"there is a disk {name} already", hint="luc disk ls shows all")
-        return (Outcome(name, True),)
+        return (Outcome(name, True, note=await _left_over(luc, request.disk)),)
     if request.verb not in _VERBS:
         raise InputError(f"no such action: {request.verb}", hint=f"there are: create, {', '.join(_VERBS)}")
     record = (await read_disks(luc, name)).get(name)
     if record is None:
         raise unknown("disk", name, await read_disks(luc))
     return (await _VERBS[request.verb](luc, request, record),)
+
+
+async def _left_over(luc: Luc, disk: DataDisk) -> str:
+    """A note if a new disk is not empty."""
+    with suppress(LucError):
+        lineage = (await read_named(luc.calls, [disk.kept])).get(disk.kept)
+        if (
+            lineage.current
+            if lineage
+            else (await look_up_images(luc.calls, [disk.kept])).images[disk.kept].version
+        ):
+            return f"it has the data that an earlier LUC left under this name; luc disk rm {disk.name} removes it"
+    return ""
 
 
 # --- Commands that involve a VM -------------------------------------------------------------------------
@@ -111,6 +128,11 @@ async def _detach(luc: Luc, request: ManageDisk, record: DiskRecord) -> Outcome:
         others = (each for each in (ve.vms if ve else ()) if each.id != vm)
         await let_go(luc, ve_of(vm), (*others, *([spec] if spec else [])))
     luc.world.emit("vm.disk", vm, f"gave up the disk {name}")
+    try:
+        await _check_stored(luc, record.disk)
+    except Refused as error:
+        hint = "its host stores it as soon as it can; luc disk ls shows where it is"
+        raise OperationFailed(f"{vm} gave the disk up, but {error.message}", hint=hint) from None
     return Outcome(name, True, node=node, note=f"{vm} gave it up")
 
 
@@ -154,6 +176,7 @@ async def _snapshot(luc: Luc, request: ManageDisk, record: DiskRecord) -> Outcom
             raise OperationFailed(f"no snapshot of the disk {disk.name}: {why}")
         version, note = answer.version, answer.note
     else:
+        await _check_stored(luc, disk)
         version = (await _in_store(luc, partial(Revert, image=disk.kept))).version
     return Outcome(disk.name, True, node=node, image=f"{disk.name}@{version}", note=note)
 
@@ -186,12 +209,7 @@ async def _set_disks(
     if vm not in where and vm in ve.off:
         return "", None
     if vm not in where:
-        if why := hidden(survey, vm):
-            raise Refused(f"{vm} cannot change its disks now: {why}")
-        if spec.leased:
-            await claims.free(luc.calls, vm)
-        else:
-            check_seen(survey.lost, [vm])
+        await check_ended(luc, survey, ve, [vm], "repeat this", ended="lost")
         return "", None
     now = replace(instances_of(survey)[vm].spec, disks=disks)
     return where[vm], await luc.ask_host(where[vm], partial(SetSpec, spec=now), TELLING_S)
@@ -203,8 +221,9 @@ async def _set_disks(
 async def _revert(luc: Luc, request: ManageDisk, record: DiskRecord) -> Outcome:
     disk = record.disk
     image = f"{disk.kept}@{request.version}"
-    await _mark_busy(luc, record, "revert")
+    await mark_busy(luc, disk.name, "revert")
     try:
+        await _check_stored(luc, disk)
         await _in_store(luc, partial(Revert, image=image))
     finally:
         await amended(luc.calls, DISKS + disk.name, DiskRecord, undone)
@@ -213,29 +232,22 @@ async def _revert(luc: Luc, request: ManageDisk, record: DiskRecord) -> Outcome:
 
 async def _remove(luc: Luc, request: ManageDisk, record: DiskRecord) -> Outcome:  # noqa: ARG001
     disk = record.disk
-    await _mark_busy(luc, record, "rm")
+    await mark_busy(luc, disk.name, "rm")
     await leave_out(luc.calls, disk.kept)
-    await discard(luc, (disk.kept,), keep=False)
+    await retire(luc, [disk.kept], Why.RM)
     await amended(luc.calls, DISKS + disk.name, DiskRecord, lambda _: None)
     return Outcome(disk.name, True)
 
 
-async def _mark_busy(luc: Luc, record: DiskRecord, doing: str) -> None:
-    """Mark the disk busy, so that no VM can attach it. Raises `Refused` if it is attached or busy."""
+async def _check_stored(luc: Luc, disk: DataDisk) -> None:
+    """Wait until the store has a disk that no VM runs with. Raises `Refused` if it cannot get it."""
 
-    def begun(before: DiskRecord | None) -> DiskRecord:
-        name = record.disk.name
-        if before is None:
-            raise UnknownObject(f"the disk {name} was removed meanwhile", hint="luc disk ls shows all")
-        if before.vm:
-            raise Refused(f"{before.vm} has the disk {name}", hint=f"luc disk detach {name}")
-        if before.done not in ("", "create", doing):
-            raise Refused(
-                f"luc disk {before.done} has the disk {name}", hint="if it was interrupted, repeat it"
-            )
-        return replace(before, done=doing)
+    def tell(_name: str, progress: str) -> None:
+        luc.world.emit("vm.progress", disk.name, progress)
 
-    await amended(luc.calls, DISKS + record.disk.name, DiskRecord, begun)
+    for obstacle in (await wait_stored(luc.calls, [disk.kept], tell, luc.gone)).values():
+        raise Refused(obstacle.text, hint="try again when luc doctor finds nothing wrong with that host")
+    await finish_tasks(luc.calls, await change(luc.calls, disk.kept, lambda unchanged: unchanged))
 
 
 async def _in_store(luc: Luc, question: Callable[[int], Any]) -> Performed:

@@ -12,16 +12,18 @@ from lucos.actors import perform
 from lucos.actors.keeping import Forget
 from lucos.actors.ports import HYPERVISOR
 from lucos.environments.addressing import give_addresses
+from lucos.environments.checkpoints import FORGET_TIMEOUT_S
 from lucos.environments.diskclaims import claim
-from lucos.environments.disks import DISCARD_S
 from lucos.environments.luc import Luc
 from lucos.environments.machines import keep_memory, with_boards
 from lucos.environments.messages import DeployFleet, Surveyed
 from lucos.environments.placing import solution_of, with_rules
+from lucos.environments.protection import with_durability
 from lucos.environments.published import publish
 from lucos.environments.records import amend, create
+from lucos.environments.removal import retire
 from lucos.environments.rolling import INTERRUPTED, STRIKES, Rolling
-from lucos.environments.starting import undo
+from lucos.environments.starting import new_volumes, undo
 from lucos.environments.survey import check_placeable, find_ve, locations
 from lucos.errors import AlreadyExists, InputError, LucError, OperationFailed
 from lucos.model import Boot, Constraint, Outcome, VeState, VirtualEnvironment, VmSpec
@@ -30,6 +32,7 @@ from lucos.placement.constraints.overbook import overbooking
 from lucos.plain import counted
 from lucos.resources import claims
 from lucos.resources.repair import holding
+from lucos.volumes.lineage import Why
 
 ROUNDS = 3
 PROGRESS_S, QUIET_S = 2.0, 30.0
@@ -58,7 +61,7 @@ async def _deploy(luc: Luc, fleet: Fleet) -> tuple[Outcome, ...]:
     if find_ve(survey, ve.name):
         hint = f"luc rm {ve.name} removes it, luc start {ve.name} starts its VMs that are off"
         raise AlreadyExists(f"a VE called {ve.name} exists already", hint=hint)
-    ve = with_boards(survey, keep_memory(survey, ve), ve.life)
+    ve = with_boards(survey, with_durability(survey, keep_memory(survey, ve)), ve.life)
     check_placeable(survey, ve)
     if not overbooking(ve.constraints):
         free = (s.node.capacity - s.reserved - holding(s.instances) for s in survey.snapshots.values())
@@ -70,7 +73,9 @@ async def _deploy(luc: Luc, fleet: Fleet) -> tuple[Outcome, ...]:
     luc.world.emit("ve.submitted", ve.name, f"{counted(len(ve.vms), 'VM')} for {hosts}")
     rolling = Rolling(luc, Fleet(ve, fleet.rollout), began_s)
     async with luc.lock(ve.name):
+        new: list[str] = []
         try:
+            new = await new_volumes(luc, ve)
             await publish(luc, ve)
             await claim(luc, ve)
             perform(_report(luc, ve, rolling))
@@ -80,11 +85,13 @@ async def _deploy(luc: Luc, fleet: Fleet) -> tuple[Outcome, ...]:
                 hint = NO_AGENT if rolling.lacks_agent(ve.vms[0].image) else "luc events says more"
                 raise OperationFailed(f"no VM of {ve.name} started: {outcomes[0].error}", hint=hint)
         except LucError as error:
-            await undo(luc, ve.name, rolling.unsure, error.message)
+            await undo(luc, ve.name, rolling.unsure, error.message, new)
             raise
         finally:
             rolling.over = True
         off = tuple(o.vm for o in outcomes if not o.ok and o.vm not in rolling.unsure)
+        with suppress(LucError):  # so that luc start begins with their image, not with half a boot
+            await retire(luc, [vm for vm in new if vm in off], Why.RM)
         runs = partial(msgspec.structs.replace, state=VeState.RUNNING, off=off)
         await amend(luc.calls, ve.name, runs, f"{ve.name} was started, but ")
         luc.world.emit("ve.running", ve.name, f"{len(rolling.up)} of {counted(len(ve.vms), 'VM')} running")
@@ -119,7 +126,7 @@ async def _rounds(
         if not (where := await _elsewhere(luc, survey, ve, rolling, left)):
             break
     if images := tuple(rolling.templates.values()):
-        await luc.calls.reply(HYPERVISOR, partial(Forget, images=images), DISCARD_S)
+        await luc.calls.reply(HYPERVISOR, partial(Forget, images=images), FORGET_TIMEOUT_S)
 
 
 async def _take_over(luc: Luc, ve: VirtualEnvironment, rolling: Rolling) -> bool:

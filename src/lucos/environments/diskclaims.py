@@ -11,11 +11,10 @@ from functools import partial
 import msgspec
 from msgspec.structs import replace
 
-from lucos.environments.disks import discard
 from lucos.environments.luc import Luc
 from lucos.environments.records import PREFIX
 from lucos.environments.survey import ve_of
-from lucos.errors import LucError, Refused, UnknownObject
+from lucos.errors import Refused, UnknownObject
 from lucos.model import DataDisk, VirtualEnvironment, VmSpec
 from lucos.resources.records import amended, find_record, put, records, value_of
 
@@ -52,18 +51,29 @@ async def claim(luc: Luc, ve: VirtualEnvironment) -> None:
             await claim_one(luc, disk, vm.id)
 
 
-async def create(luc: Luc, disk: DataDisk) -> bool:
-    """Record a new disk and delete stale data of its name. Returns False if the name is taken."""
-    key = DISKS + disk.name
-    if not await put(luc.calls, key, DiskRecord(replace(disk, life=""), done="create")):
-        return False
-    try:
-        await discard(luc, (disk.kept,), keep=False)
-    except LucError:
-        await amended(luc.calls, key, DiskRecord, lambda _: None)
-        raise
-    await amended(luc.calls, key, DiskRecord, undone)
-    return True
+async def create(luc: Luc, disk: DataDisk, doing: str = "") -> bool:
+    """Record a new disk. Returns False if the name is taken.
+
+    Data of that name which an earlier LUC has left is the disk's: only `luc disk rm` takes data away.
+    """
+    return await put(luc.calls, DISKS + disk.name, DiskRecord(replace(disk, life=""), done=doing))
+
+
+async def mark_busy(luc: Luc, name: str, doing: str) -> None:
+    """Mark the disk busy, so that no VM can attach it. Raises `Refused` if it is attached or busy."""
+
+    def begun(before: DiskRecord | None) -> DiskRecord:
+        if before is None:
+            raise UnknownObject(f"the disk {name} was removed meanwhile", hint="luc disk ls shows all")
+        if before.vm:
+            raise Refused(f"{before.vm} has the disk {name}", hint=f"luc disk detach {name}")
+        if before.done not in ("", "create", doing) and doing != "rm":
+            raise Refused(
+                f"luc disk {before.done} has the disk {name}", hint="if it was interrupted, repeat it"
+            )
+        return replace(before, done=doing)
+
+    await amended(luc.calls, DISKS + name, DiskRecord, begun)
 
 
 def undone(before: DiskRecord | None) -> DiskRecord | None:

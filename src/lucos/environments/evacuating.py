@@ -1,16 +1,20 @@
-"""Empties a host that shuts down. VMs that cannot migrate are suspended until the host returns."""
+"""Hosts that go: empties one that shuts down, and takes one that was removed out of the records."""
 
 from __future__ import annotations
 
 from functools import partial
 
 from lucos.environments.luc import ACTION_TIMEOUT_S, Luc, outcome_of
-from lucos.environments.messages import Evacuate, Surveyed
+from lucos.environments.messages import Evacuate, ForgetHost, Surveyed
 from lucos.model import Migrate, Outcome, Plan, PlannedAction, Suspend, VirtualEnvironment, VmState
 from lucos.placement.problem import Problem
+from lucos.resources import claims
 from lucos.resources.execution import AGAIN_S
 from lucos.resources.messages import HOST, Execute, SetDraining
 from lucos.resources.repair import drain_problem
+from lucos.volumes.lineage import Lineage
+from lucos.volumes.records import change, read_lineages
+from lucos.volumes.transfers import notify
 
 LOOK_S = 2.0
 # Each occupies one of the 20 workers of libvirtd, and all share a disk.
@@ -18,7 +22,16 @@ SUSPENDS_AT_ONCE = 8
 _AWAKE = (VmState.RUNNING, VmState.PAUSED)
 
 
+async def forget_host(luc: Luc, request: ForgetHost) -> tuple[Outcome, ...]:
+    for name, lineage in (await read_lineages(luc.calls)).items():
+        if any(request.node in volume.hosts for volume in lineage.volumes):
+            notify(luc.world, await change(luc.calls, name, partial(Lineage.without_host, node=request.node)))
+    await claims.forget_host(luc.calls, request.node)
+    return ()
+
+
 async def evacuate(luc: Luc, request: Evacuate) -> tuple[Outcome, ...]:
+    """Move the VMs of this host away. Those that cannot migrate are suspended until the host returns."""
     here = luc.world.node
     until_s = luc.world.now_s() + request.move_s
     await luc.calls.reply(HOST, partial(SetDraining, draining=True, closing=True), ACTION_TIMEOUT_S)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Container, Iterable, Mapping
 from functools import partial
 
 from msgspec.structs import replace
@@ -29,6 +29,14 @@ ATTENDED_MAX = 32
 ACTION_TIMEOUT_S = 300.0
 """How long a host or a tracker may say nothing of an action. The action itself may take any time."""
 LOST = "lost"
+
+
+class _Others(Container[str]):
+    def __init__(self, hosts: Container[str]) -> None:
+        self._hosts = hosts
+
+    def __contains__(self, host: object) -> bool:
+        return host not in self._hosts
 
 
 class Luc:
@@ -64,6 +72,12 @@ class Luc:
         self._give_up_on_the_dead()
         for execution in list(self._executions):
             execution.nodes_died(execution.nodes & self.gone)
+
+    def absent(self, survey: Surveyed) -> Container[str]:
+        """The hosts that are known not to answer."""
+        if survey.partial:
+            return {*self.gone, *survey.silent, *survey.lost} - survey.snapshots.keys()
+        return _Others(survey.snapshots)
 
     def lock(self, ve: str) -> Lock:
         """The VE's lock, for `async with`. Entering raises `Refused` if it stays taken for too long."""

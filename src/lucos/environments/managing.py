@@ -1,36 +1,41 @@
-"""Pauses, unpauses, shuts down, kills and migrates VMs."""
+"""Pauses, unpauses, stops, removes and migrates VMs."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Collection
 from contextlib import suppress
 from functools import partial
 
 from msgspec.structs import replace
 
 from lucos.actors.ports import CutPower
-from lucos.environments.checkpoints import forget, read
-from lucos.environments.diskclaims import has_disks, let_go
-from lucos.environments.disks import discard
 from lucos.environments.luc import ACTION_TIMEOUT_S, LOST, Luc, outcome_of
 from lucos.environments.machines import keep_boards
 from lucos.environments.messages import ManageVms, MoveVm, Surveyed
-from lucos.environments.published import unpublish
 from lucos.environments.records import Gone, amend
-from lucos.environments.starting import only
+from lucos.environments.removal import gather_disks, make_images, remove_vms, take_off_record
 from lucos.environments.survey import (
     check_move,
     find_ve,
     hidden,
-    instances_of,
     locations,
     resolve_target,
     resolve_vm,
     ve_of,
 )
+from lucos.environments.termination import (
+    AGAIN,
+    UNCONFIRMED,
+    Make,
+    check_ended,
+    end_vms,
+    has_ended,
+    stop_vms,
+    unstored,
+)
+from lucos.environments.undolog import Undo, drop_undo, note_undo
 from lucos.errors import InputError, LucError, Refused
 from lucos.model import (
-    AnyAction,
     Kill,
     Migrate,
     Outcome,
@@ -42,18 +47,17 @@ from lucos.model import (
     VmState,
     after_ve_event,
 )
-from lucos.resources import claims
+from lucos.volumes.lineage import Why
 
 # Time for a returning host to drop VMs that other hosts have taken over.
 DROPPING_S, AGAIN_S = 15.0, 0.5
-_VERBS: dict[str, tuple[Callable[[str, str], AnyAction], str, str]] = {
-    # verb: action, event of the VE's life, state of the VM afterwards
-    "pause": (Pause, "pause", VmState.PAUSED),
-    "unpause": (Unpause, "unpause", VmState.RUNNING),
-    "shutdown": (Shutdown, "stop", VmState.READY),
-    "finish": (Shutdown, "stop", VmState.READY),
-    "kill": (Kill, "stop", VmState.KILLED),
-    "remove": (Kill, "remove", VmState.KILLED),
+_VERBS: dict[str, Make | None] = {
+    "pause": Pause,
+    "unpause": Unpause,
+    "shutdown": Shutdown,
+    "finish": None,
+    "kill": Kill,
+    "remove": Kill,
 }
 
 
@@ -61,85 +65,137 @@ async def manage(luc: Luc, request: ManageVms) -> tuple[Outcome, ...]:
     verb, target = request.verb, request.target
     if verb not in _VERBS:
         raise InputError(f"no such action: {verb}", hint=f"there are: {', '.join(_VERBS)}")
-    make, event, state = _VERBS[verb]
     survey = await luc.survey(ve_of(target))
     vms = resolve_target(survey, target)
     name = ve_of(vms[0]) if vms else target
-    if make is Kill and (cut := await _cut_short(luc, survey, vms)):
+    if _VERBS[verb] is Kill and (cut := await _cut_short(luc, survey, vms)):
         left = locations(survey).keys() & set(vms) - {outcome.vm for outcome in cut}
         if verb == "kill" and not left:
             return cut  # who stops them has the lock, and records their end
     async with luc.lock(name):
         # Survey again: the lock's previous holder may have moved VMs.
         survey = await luc.survey(name)
-        where = locations(survey)
-        here = {vm: make(vm, where[vm]) for vm in vms if vm in where}
-        if verb == "finish":
-            states = {vm: instance.state for vm, instance in instances_of(survey, name).items()}
-            here |= {vm: Kill(vm, where[vm]) for vm in here if states[vm] is not VmState.RUNNING}
-        ve, record = find_ve(survey, target), find_ve(survey, name)
-        off = record.off if record else ()
-        adopted = record is not None and any(vm.adopted for vm in record.vms)
-        if verb == "remove" and adopted:
-            hint = f"luc release {target} leaves it to libvirt"
-            raise Refused(f"{target} was adopted from libvirt, which has its disks", hint=hint)
-        if event == "stop" and (record is None or adopted):
-            event = "remove"  # the VM is adopted, or left over from a removed VE
-        if event == "stop" and record:
-            await keep_boards(luc.calls, survey, record)
-        images: dict[str, str] = {}
-        if event not in _GOALS and ve is not None:
-            vms = [vm for vm in vms if vm not in off]
-        elif request.keep:
-            if here:
-                raise Refused(f"{min(here)} is not stopped", hint=f"luc stop {target}")
-            images = await discard(luc, vms, keep=True)
-        if ve is not None and event in _GOALS:
-            # Record the goal first, so the reconciler can finish if this host fails.
-            goal = partial(replace, state=_GOALS[event], settled=False)
-            await amend(luc.calls, name, goal, f"{target}: ")
-        if event == "remove" and not (request.keep or adopted):
-            await discard(luc, vms, keep=False)
-        answers = await luc.act(here, where, f"asked to {verb}", shutdown_s=request.shutdown_s)
-        outcomes = tuple(
-            Outcome(vm, True, VmState.READY, image=images.get(vm, ""))
-            if vm not in where and vm in off
-            else outcome_of(vm, where.get(vm, ""), answers.get(vm), state, hidden(survey, vm))
-            for vm in vms
-        )
-        if event == "stop" and record:
-            fresh = {vm.id for vm in record.vms if vm.fresh}
-            note = 'its disk is deleted, as its file says disk = "fresh"'
-            outcomes = tuple(
-                replace(o, note=f"{o.note}; {note}".removeprefix("; ")) if o.ok and o.vm in fresh else o
-                for o in outcomes
-            )
-        elif event == "remove" and record:
-            outcomes = tuple(_with_disks(record, o) if o.ok else o for o in outcomes)
-        done = {o.vm for o in outcomes if o.ok or o.state == LOST}
-        if event in _GOALS:
-            await claims.fence(luc.world, luc.calls, [o.vm for o in outcomes if o.state == LOST])
-        change: Callable[[VirtualEnvironment], VirtualEnvironment | None]
-        if ve is not None and len(done) == len(vms):
-            change = partial(_after, luc, event)
-        elif event == "remove" and done:
-            change = partial(_without, luc, done)
-        elif event == "stop" and done:
-            change = partial(_off, luc, done)
-        elif event in _GOALS and ve is not None:
-            change = partial(replace, state=ve.state, settled=ve.settled)
-        else:
-            return outcomes
-        if verb == "remove" and ve is not None and len(done) == len(vms):
-            # Delete the checkpoints too: their disks are gone.
-            await forget(luc.calls, await read(luc.calls, name))
-        hint = "repeat the command when the registry answers"
+        ve = find_ve(survey, name)
+        vms = [vm.id for vm in ve.vms] if ve and target == name else vms
+        if verb in ("pause", "unpause"):
+            return await _hold(luc, survey, ve, vms, request)
+        if ve and any(vm.adopted for vm in ve.vms):
+            return await _end_adopted(luc, survey, ve, request)
+        if verb == "remove":
+            return await _remove(luc, survey, name, vms, request)
+        if ve is None:  # the VM is left over from a removed VE
+            return await end_vms(luc, survey, name, vms, _VERBS[verb], f"asked to {verb}", request.shutdown_s)
+        outcomes = await _stop(luc, survey, ve, vms, request)
+    if verb == "finish":
+        return outcomes
+    # Without the lock: the disks may take hours, and their VMs may start again meanwhile.
+    ended = {outcome.vm for outcome in outcomes if has_ended(outcome)}
+    unsafe = await unstored(luc, [vm for vm in ve.vms if vm.id in ended])
+    return tuple(
+        replace(o, ok=False, error=f"it is off, but {unsafe[o.vm]}") if o.vm in unsafe else o
+        for o in outcomes
+    )
+
+
+async def _hold(
+    luc: Luc, survey: Surveyed, ve: VirtualEnvironment | None, vms: list[str], request: ManageVms
+) -> tuple[Outcome, ...]:
+    """Pause or unpause VMs."""
+    verb, where, off = request.verb, locations(survey), ve.off if ve else ()
+    whole = ve is not None and request.target == ve.name
+    vms = [vm for vm in vms if not (whole and vm in off)]
+    make, state = (Pause, VmState.PAUSED) if verb == "pause" else (Unpause, VmState.RUNNING)
+    answers = await luc.act({vm: make(vm, where[vm]) for vm in vms if vm in where}, where, f"asked to {verb}")
+    outcomes = tuple(
+        Outcome(vm, True, VmState.READY)
+        if vm not in where and vm in off
+        else outcome_of(vm, where.get(vm, ""), answers.get(vm), state, hidden(survey, vm))
+        for vm in vms
+    )
+
+    def after(record: VirtualEnvironment) -> VirtualEnvironment:
+        with suppress(LucError):
+            record = replace(record, state=after_ve_event(record.state, verb))
+        luc.world.emit(f"ve.{record.state}", record.name, f"after {verb}")
+        return record
+
+    if ve and whole and all(outcome.ok or outcome.state == LOST for outcome in outcomes):
         with suppress(Gone):
-            await amend(luc.calls, name, change, f"{target}: done on its hosts, but ", hint)
-        if event == "remove" and record and record.publish and len(done) == len(record.vms):
-            await unpublish(luc, name)
-        if event == "remove" and record and has_disks(record):
-            await let_go(luc, name, (vm for vm in record.vms if vm.id not in done))
+            await amend(luc.calls, ve.name, after, f"{ve.name}: done on its hosts, but ", AGAIN)
+    return outcomes
+
+
+async def _record_goal(luc: Luc, ve: VirtualEnvironment, vms: list[str], state: VeState, field: str) -> None:
+    """Record the `state` of the VE, or that some of its VMs are ending. The reconciler finishes the work."""
+
+    def goal(record: VirtualEnvironment) -> VirtualEnvironment:
+        if record.state is VeState.TERMINATED:
+            return record
+        if {*vms} >= {vm.id for vm in record.vms}:
+            return replace(record, state=state, settled=False)
+        mine = (vm.id for vm in record.vms if vm.id in vms or vm.id in getattr(record, field))
+        return replace(record, **{field: tuple(mine)})
+
+    await amend(luc.calls, ve.name, goal, f"{ve.name}: ")
+
+
+async def _give_up_goal(luc: Luc, ve: VirtualEnvironment, outcomes: tuple[Outcome, ...]) -> bool:
+    """If the hosts have refused all that was asked, record the goal that the VE had before."""
+    if any(has_ended(outcome) or outcome.state == UNCONFIRMED for outcome in outcomes):
+        return False
+    before = {field: getattr(ve, field) for field in ("state", "settled", "stopping", "deleting")}
+    await amend(luc.calls, ve.name, partial(replace, **before), f"{ve.name}: ", AGAIN)
+    return True
+
+
+async def _stop(
+    luc: Luc, survey: Surveyed, ve: VirtualEnvironment, vms: list[str], request: ManageVms
+) -> tuple[Outcome, ...]:
+    await keep_boards(luc.calls, survey, ve)
+    await _record_goal(luc, ve, vms, VeState.STOPPED, "stopping")
+    make, cause = _VERBS[request.verb], f"asked to {request.verb}"
+    outcomes = await stop_vms(luc, survey, ve, vms, make, cause, request.shutdown_s)
+    await _give_up_goal(luc, ve, outcomes)
+    return outcomes
+
+
+async def _remove(
+    luc: Luc, survey: Surveyed, name: str, vms: list[str], request: ManageVms
+) -> tuple[Outcome, ...]:
+    ve, key, images = find_ve(survey, name), "", {}
+    if request.keep:
+        if running := locations(survey).keys() & {*vms}:
+            raise Refused(f"{min(running)} is not stopped", hint=f"luc stop {request.target}")
+        kept = [vm.id for vm in ve.vms if vm.id in vms and not vm.fresh] if ve else vms
+        if ve:
+            await check_ended(luc, survey, ve, vms, "repeat this")
+        for vm, why in (await gather_disks(luc, kept)).items():
+            raise Refused(why, hint=f"wait for that host; luc start {vm} --from-store gives its data up")
+        images = await make_images(luc, kept)
+    if ve:
+        if ve.state is not VeState.TERMINATED and (new := [vm for vm in vms if vm not in ve.deleting]):
+            key = await note_undo(luc.calls, Undo(Why.RM, ve, tuple(new)))
+        await _record_goal(luc, ve, vms, VeState.TERMINATED, "deleting")
+    outcomes = await remove_vms(luc, survey, name, vms, "asked to remove")
+    if ve and await _give_up_goal(luc, ve, outcomes) and key:
+        await drop_undo(luc.calls, key)
+    return tuple(replace(outcome, image=images.get(outcome.vm, "")) for outcome in outcomes)
+
+
+async def _end_adopted(
+    luc: Luc, survey: Surveyed, ve: VirtualEnvironment, request: ManageVms
+) -> tuple[Outcome, ...]:
+    """An adopted VM that ends leaves the LUC. libvirt has its disks."""
+    if request.verb == "remove":
+        hint = f"luc release {request.target} leaves it to libvirt"
+        raise Refused(f"{request.target} was adopted from libvirt, which has its disks", hint=hint)
+    vms, cause = [vm.id for vm in ve.vms], f"asked to {request.verb}"
+    await _record_goal(luc, ve, vms, VeState.TERMINATED, "deleting")
+    outcomes = await end_vms(luc, survey, ve.name, vms, _VERBS[request.verb], cause, request.shutdown_s)
+    if all(map(has_ended, outcomes)):
+        await take_off_record(luc, ve, vms)
+    else:
+        await _give_up_goal(luc, ve, tuple(replace(outcome, state="") for outcome in outcomes))
     return outcomes
 
 
@@ -150,48 +206,6 @@ async def _cut_short(luc: Luc, survey: Surveyed, vms: Collection[str]) -> tuple[
     orders, where = {vm: partial(CutPower, vm=vm) for vm in ending if vm in vms}, locations(survey)
     answers = await luc.ask_hosts(orders, where, ACTION_TIMEOUT_S) if orders else {}
     return tuple(Outcome(vm, True, VmState.KILLED, where[vm]) for vm, a in answers.items() if a and a.ok)
-
-
-def _with_disks(record: VirtualEnvironment, outcome: Outcome) -> Outcome:
-    """Say which data disks a VM leaves behind."""
-    names = [disk.name for vm in record.vms if vm.id == outcome.vm for disk in vm.disks]
-    note = f"data disks stay: {', '.join(names)}" if names else ""
-    return replace(outcome, note=note) if note else outcome
-
-
-_GOALS = {"stop": VeState.STOPPED, "remove": VeState.TERMINATED}
-
-
-def _after(luc: Luc, event: str, ve: VirtualEnvironment) -> VirtualEnvironment | None:
-    """The VE's record after `event`. None for a removed VE, which frees its name."""
-    state = ve.state
-    with suppress(LucError):
-        state = after_ve_event(ve.state, event)
-    luc.world.emit(f"ve.{state}", ve.name, f"after {event}")
-    if state is VeState.TERMINATED:
-        return None
-    if state is VeState.STOPPED:
-        off = tuple(vm.id for vm in ve.vms)
-        return replace(ve, state=state, settled=True, off=off, sleep=0)
-    return replace(ve, state=state)
-
-
-def _off(luc: Luc, gone: set[str], ve: VirtualEnvironment) -> VirtualEnvironment:
-    """Mark VMs as off in the record. When the last one is off, the VE is stopped."""
-    off = tuple(vm.id for vm in ve.vms if vm.id in gone or vm.id in ve.off)
-    ve = replace(ve, off=off)
-    if len(off) < len(ve.vms) or (ve.state is VeState.STOPPED and ve.settled):
-        return ve
-    luc.world.emit("ve.stopped", ve.name, "its last VM was stopped")
-    return replace(ve, state=VeState.STOPPED, settled=True)
-
-
-def _without(luc: Luc, gone: set[str], ve: VirtualEnvironment) -> VirtualEnvironment | None:
-    """Remove VMs from the record. Removing the last one ends the VE."""
-    left = only(ve, {vm.id for vm in ve.vms} - gone)
-    if left is None:
-        luc.world.emit("ve.terminated", ve.name, "its last VM ended")
-    return left
 
 
 async def move(luc: Luc, request: MoveVm) -> tuple[Outcome]:

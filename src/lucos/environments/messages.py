@@ -11,9 +11,8 @@ from lucos.model import DataDisk, Outcome, Plan, VirtualEnvironment
 from lucos.model.fleet import Fleet
 from lucos.model.proposal import Proposal
 from lucos.overlay.members import Member
+from lucos.resources.messages import ENVIRONMENTS as ENVIRONMENTS
 from lucos.resources.messages import Snapshot
-
-ENVIRONMENTS = "environments"
 
 
 class RunVe(Message, frozen=True):
@@ -39,7 +38,7 @@ class InterruptFleet(Message, frozen=True):
 class ManageVms(Message, frozen=True):
     """pause, unpause, shutdown, kill or remove a VM or all VMs of a VE; answered by `Managed`.
 
-    VMs that are shut down or killed stay on record, with their disks. Removing deletes record and disks. With
+    VMs that are shut down or killed stay on record, with their disks. Removing sets the disks aside. With
     `keep` the disks become images; all VMs must then be off already. `shutdown_s` replaces the VMs' own times
     to shut down. The verb finish completes a stop: it shuts down the VMs that run, and kills the others.
     """
@@ -82,8 +81,8 @@ class ReleaseVm(Message, frozen=True):
 class SwitchVe(Message, frozen=True):
     """Suspend, resume or start a VE (`event`). Without an event, bring it to the goal in its record.
 
-    VMs in `restart` are booted if they run nowhere. VMs in `gone` may be absent. VMs in `lost` had their
-    disks on a dead host, and restart from the store's copy. Answered by `Managed`.
+    VMs in `restart` are booted if they run nowhere. VMs in `gone` may be absent. VMs in `lost` ran on a
+    dead host. With the event start, they may go on from the store's copy. Answered by `Managed`.
     """
 
     call_id: int
@@ -167,6 +166,32 @@ class ManageDisk(Message, frozen=True):
     version: int = 0
     note: str = ""
     from_store: bool = False
+
+
+class ManageAside(Message, frozen=True):
+    """recover or rm the volume `id`, or purge all that are set aside; answered by `Managed`.
+
+    It is recovered as the new data `disk`, or without one under its former name.
+    """
+
+    call_id: int
+    verb: str
+    id: str = ""
+    disk: str = ""
+
+
+class UndoVe(Message, frozen=True):
+    """Take back the last removal or restore of a VE or of its VMs; answered by `Managed`."""
+
+    call_id: int
+    ve: str
+
+
+class ForgetHost(Message, frozen=True):
+    """Take a host that was removed out of the records of volumes and VMs; answered by `Managed`."""
+
+    call_id: int
+    node: str
 
 
 class PlanVe(Message, frozen=True):

@@ -29,6 +29,7 @@ from lucos.actors.ports import (
     Subscribe,
     Warm,
 )
+from lucos.environments.expiry import TEND_S
 from lucos.environments.luc import ACTION_TIMEOUT_S
 from lucos.environments.machines import record_boards
 from lucos.environments.messages import (
@@ -42,12 +43,16 @@ from lucos.environments.messages import (
 from lucos.environments.records import PREFIX, decode
 from lucos.environments.returning import resume_own_vms
 from lucos.environments.survey import ve_of
+from lucos.environments.termination import UNCONFIRMED
+from lucos.environments.waking import WAITING
 from lucos.model import Restart, VeState, VirtualEnvironment
 from lucos.overlay.members import Status
 from lucos.overlay.messages import MEMBERSHIP, LookedUp, Lookup, MembersChanged, Watch
 from lucos.overlay.ring import POSITIONS, Ring, ring_distance, ring_position
 from lucos.resources.claims import HOSTS, VMS, Claim, naming
 from lucos.resources.records import TIMEOUT_S, failure, read_each, read_keys, value_of
+from lucos.volumes.messages import TendVolumes
+from lucos.volumes.records import VOLUMES
 
 RECONCILER = "guardian"  # the address that earlier releases use
 LOOK_S = 2.0
@@ -98,6 +103,7 @@ class Reconciler(Actor):
         self._said: dict[str, str] = {}  # VE -> last reported reason for waiting
         self._checkpoint_due_s: dict[str, float] = {}
         self._leases_due_s = 0.0
+        self._tend_due_s = world.now_s() + TEND_S
         self._mine: list[str] = []
         self._list_due_s = 0.0
         self._watched: tuple[str, ...] = ()
@@ -192,6 +198,10 @@ class Reconciler(Actor):
 
     async def _look(self, at_s: float) -> None:
         """Read the records of this node's VEs, and reconcile each."""
+        if self.world.now_s() >= self._tend_due_s:
+            self._tend_due_s = self.world.now_s() + TEND_S
+            if self._reconciler_of(VOLUMES) == self.world.node:
+                self.world.send(ENVIRONMENTS, TendVolumes())
         if (self._whole or self.world.now_s() >= self._list_due_s) and not await self._list():
             self._look_in(LOOK_S)
             return
@@ -301,12 +311,14 @@ class Reconciler(Actor):
         if ve.state is VeState.STOPPED:
             if not ve.settled:
                 self._request(ve, partial(ManageVms, verb="finish", target=ve.name))
+            elif ve.ending:
+                self._request(ve, partial(SwitchVe, ve=ve.name))
             return
         if ve.state is VeState.RESTORING:
             self._request(ve, partial(RestoreVe, ve=ve.name, number=ve.restored))
             return
         begun = ve.state is VeState.WAITING or not ve.settled
-        on = [vm for vm in ve.vms if vm.id not in ve.off]
+        on = ve.on
         restart = [vm.id for vm in on if begun and not vm.leased]
         ended, gone, resting = [], [], []
         lost_with: set[str] = set()
@@ -328,7 +340,7 @@ class Reconciler(Actor):
                 ended.append(vm)
             else:
                 self._look_in(LOOK_S)
-        if begun or restart or ended:
+        if begun or restart or ended or ve.ending:
             first = min(lost_with, default="")
             at = self._lost[first][0] if first in self._lost else self._reconciler_of(first) if first else ""
             switch = partial(
@@ -376,13 +388,15 @@ class Reconciler(Actor):
         def done(answer: Managed | None) -> None:
             del self._busy[ve.name]
             self._look_in(LOOK_S)
+            waits = (o for o in answer.outcomes if o.state in (WAITING, UNCONFIRMED)) if answer else ()
+            why = answer.error if answer else f"{node} did not answer"
+            if not (why := why or next((f"{o.vm}: {o.error}" for o in waits), "")):
+                self._said.pop(ve.name, None)
+            elif self._said.get(ve.name) != why:
+                self._said[ve.name] = why
+                self.world.emit("ve.waits", ve.name, why)
             if answer is None or answer.error:
-                why = answer.error if answer else f"{node} did not answer"
-                if self._said.get(ve.name) != why:
-                    self._said[ve.name] = why
-                    self.world.emit("ve.waits", ve.name, why)
                 return
-            self._said.pop(ve.name, None)
             for outcome in answer.outcomes:
                 if outcome.state and outcome.vm in ended:
                     self._vm_starts.note(outcome.vm, self.world.now_s())

@@ -7,11 +7,13 @@ restore, then, once no VM runs, that the VE waits to start. After a failure the 
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import partial
 
 from msgspec.structs import replace
 
+from lucos.actors.conversation import together
 from lucos.environments.addressing import check_range
-from lucos.environments.checkpoints import choose, has_all_disks, read
+from lucos.environments.checkpoints import can_resume, choose, located, read
 from lucos.environments.diskclaims import DiskRecord, claim, has_disks, let_go, read_disks
 from lucos.environments.luc import Luc
 from lucos.environments.machines import cold, with_boards
@@ -19,12 +21,18 @@ from lucos.environments.messages import RestoreVe
 from lucos.environments.placing import solution_of
 from lucos.environments.published import publish
 from lucos.environments.records import amend, create, overwrite
-from lucos.environments.survey import check_seen, check_still, find_ve, locations, ve_of, without
+from lucos.environments.removal import retire
+from lucos.environments.survey import check_still, find_ve, locations, ve_of, without
 from lucos.environments.switching import bring_about
-from lucos.environments.waking import GOES_ON, end_vms, go_on_plan, starts_of
-from lucos.errors import LucError
-from lucos.model import Outcome, VeCheckpoint, VeState, VirtualEnvironment, after_ve_event
-from lucos.resources import claims
+from lucos.environments.termination import check_ended
+from lucos.environments.undolog import Undo, note_undo, undo_key_of
+from lucos.environments.waking import GOES_ON, go_on_plan, kill_vms, starts_of
+from lucos.errors import LucError, Refused
+from lucos.model import Outcome, VeCheckpoint, VeState, VirtualEnvironment, VmState, after_ve_event
+from lucos.model.datadisk import OF_DISK
+from lucos.volumes.lineage import Lineage, Why, said
+from lucos.volumes.records import AT_ONCE, change, finish_tasks
+from lucos.volumes.transfers import notify
 
 
 async def restore(luc: Luc, request: RestoreVe) -> tuple[Outcome, ...]:
@@ -34,29 +42,30 @@ async def restore(luc: Luc, request: RestoreVe) -> tuple[Outcome, ...]:
         checkpoint = choose(await read(luc.calls, name), name, request.number)
         before = find_ve(survey, name)
         ending = {vm: node for vm, node in locations(survey).items() if ve_of(vm) == name}
-        missing = [vm for vm in before.vms if vm.id not in (*ending, *before.off)] if before else []
-        check_seen(survey.silent, (vm.id for vm in missing))
-        # A VM without a lease may still run on a host that was declared dead.
-        check_seen(survey.lost, (vm.id for vm in missing if not vm.leased))
         check_still(survey, name)
+        versions = await _versions(luc, checkpoint)
         disks = await read_disks(luc) if has_disks(checkpoint.ve) else {}
-        ve = _as_it_was(checkpoint, disks, life=luc.calls.number())
-        woken = {vm.id for vm in ve.vms if checkpoint.memory and has_all_disks(checkpoint, vm)}
+        ve = _as_it_was(checkpoint, versions, disks, life=luc.calls.number())
+        # Memory goes on only with the volume that it was saved with.
+        same = {vm for vm, version in versions.items() if version == checkpoint.disks[vm]}
+        woken = {vm.id for vm in ve.vms if checkpoint.memory and can_resume(checkpoint, vm)} & same
         ve = replace(ve, vms=tuple(vm if vm.id in woken else cold(vm) for vm in ve.vms))
         ve = with_boards(survey, ve, ve.life)
         await check_range(luc, survey, ve)
-        posed = await luc.placer.start(without(survey, ending), ve)
+        posed = await luc.placer.start(without(survey, ending), replace(ve, vms=ve.on))
         plan = solution_of(*posed, f"{name} cannot be placed").plan
         try:
             await claim(luc, ve)
             await publish(luc, ve)
-            for vm in missing:
-                if vm.leased:
-                    await claims.free(luc.calls, vm.id)
+            if before:
+                await check_ended(luc, survey, before, [vm.id for vm in before.vms], "try again", "lost")
         except LucError:
             if has_disks(ve):
                 await let_go(luc, name, before.vms if before else ())
             raise
+        mine = {*(vm.id for vm in ve.vms), *(disk.kept for vm in ve.vms for disk in vm.disks)}
+        versions = {volume: version for volume, version in versions.items() if volume in mine}
+        dropped = [vm.id for vm in before.vms if vm.id not in mine] if before else []
 
         # Once this goal is recorded, the reconciler finishes the restore after any failure.
         goal = replace(
@@ -64,8 +73,10 @@ async def restore(luc: Luc, request: RestoreVe) -> tuple[Outcome, ...]:
             state=after_ve_event(before.state if before else VeState.WAITING, "restore"),
             settled=False,
             restored=checkpoint.number,
-            off=(),
+            stopping=(),
         )
+        if before and before.state is not VeState.RESTORING:
+            await note_undo(luc.calls, Undo(Why.RESTORE, before, (*versions, *dropped)))
         if before is None:
             await create(luc.calls, goal)
             # A lock needs a record, so take it again now that one exists.
@@ -75,22 +86,54 @@ async def restore(luc: Luc, request: RestoreVe) -> tuple[Outcome, ...]:
         else:
             await amend(luc.calls, name, lambda _: goal)
         luc.world.emit("ve.restoring", name, f"to checkpoint {checkpoint.number}")
-        await end_vms(luc, ending, "its VE is restored")
+        await kill_vms(luc, ending, "its VE is restored")
+        undo = max((await undo_key_of(luc.calls, name, versions, Why.RESTORE)).values(), default="")
+        await together([partial(_revert, luc, *each, undo) for each in versions.items()], AT_ONCE)
+        # A checkpoint of an earlier release lacks the VMs that were stopped, so their disks do not expire.
+        await retire(luc, dropped, Why.ORPHAN, undo)
         await overwrite(luc.calls, ve, GOES_ON)
-        starts = starts_of(plan, woken)
-        lost = {vm.id for vm in missing}
-        outcomes, _ = await bring_about(
-            luc, ve, go_on_plan({}, starts), checkpoint.disks, whole=True, lost=lost
-        )
+        outcomes, _ = await bring_about(luc, ve, go_on_plan({}, starts_of(plan, woken)), versions, whole=True)
         if has_disks(before):
             await let_go(luc, name, ve.vms)
-    return outcomes
+    return (*outcomes, *(Outcome(vm, True, VmState.READY, image=versions.get(vm, "")) for vm in ve.off))
 
 
-def _as_it_was(checkpoint: VeCheckpoint, known: Mapping[str, DiskRecord], life: int) -> VirtualEnvironment:
+async def _versions(luc: Luc, checkpoint: VeCheckpoint) -> dict[str, str]:
+    """The checkpoint's versions in the store, without those of data disks that were deleted since."""
+    versions = await located(luc.calls, checkpoint)
+    for name in checkpoint.disks:
+        if name not in versions and not name.endswith(OF_DISK):
+            why = f"checkpoint {checkpoint.number} of {checkpoint.ve.name} is not whole: {said(name)} was deleted"
+            raise Refused(why, hint=f"luc checkpoints {checkpoint.ve.name} shows the others")
+    return {
+        n: version
+        for n, version in versions.items()
+        if version == checkpoint.disks[n] or not n.endswith(OF_DISK)
+    }
+
+
+async def _revert(luc: Luc, name: str, version: str, undo: str) -> None:
+    def step(lineage: Lineage) -> Lineage:
+        volume = lineage.current
+        if volume and volume.origin == version and not volume.begun:
+            return lineage  # an interrupted restore has done it
+        # Only what the volume held before the first try is what luc undo brings back.
+        first = not any(each.undo == undo for each in lineage.aside)
+        return lineage.revert(version, Why.RESTORE, undo if first else "")
+
+    lineage = await change(luc.calls, name, step)
+    notify(luc.world, lineage)
+    await finish_tasks(luc.calls, lineage)
+
+
+def _as_it_was(
+    checkpoint: VeCheckpoint, versions: Mapping[str, str], known: Mapping[str, DiskRecord], life: int
+) -> VirtualEnvironment:
     """The checkpoint's VE, with a new `life`. Data disks keep their current size."""
     was = checkpoint.ve
-    disks = {name: record.disk for name, record in known.items() if record.disk.kept in checkpoint.disks}
+    # A stopped VM keeps the data disks that were not in the store at the checkpoint, as they are now.
+    unkept = {d.kept for vm in was.vms if vm.id in was.off for d in vm.disks} - checkpoint.disks.keys()
+    disks = {name: each.disk for name, each in known.items() if each.disk.kept in (*versions, *unkept)}
     return replace(
         was,
         vms=tuple(
@@ -104,5 +147,4 @@ def _as_it_was(checkpoint: VeCheckpoint, known: Mapping[str, DiskRecord], life: 
         life=life,
         restored=checkpoint.number,
         sleep=0,
-        off=(),
     )

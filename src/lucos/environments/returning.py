@@ -72,7 +72,7 @@ async def wake(luc: Luc, request: WakeVms) -> tuple[Outcome, ...]:
         gone = {vm: f"it runs on {elsewhere[vm]}" for vm in suspended if vm in elsewhere}
         gone |= {vm: f"{name} does without it" for vm in suspended if vm not in known}
         # Ending a stopped VM sends its disk to the store.
-        off = known if ve.state is VeState.STOPPED else ve.off
+        off = known if ve.state in (VeState.STOPPED, VeState.TERMINATED) else {*ve.off, *ve.ending}
         gone |= {vm: f"it was stopped while {here} was away" for vm in suspended if vm in off}
         if gone:
             return await _end(luc, gone)
@@ -80,7 +80,7 @@ async def wake(luc: Luc, request: WakeVms) -> tuple[Outcome, ...]:
             return ()
         if any(view.frozen for view in suspended.values()):
             raise Refused(f"{here} has not renewed its ownership records yet")
-        wakes = {vm: (Resume(vm, here), f"{here} is back") for vm in suspended if vm not in ve.leaving}
+        wakes = {vm: (Resume(vm, here), f"{here} is back") for vm in suspended}
         woken = await _order(luc, wakes, VmState.RUNNING)
         pauses = {o.vm: (Pause(o.vm, here), "its VE is paused") for o in woken if o.ok}
         if pauses and ve.state is VeState.PAUSED:

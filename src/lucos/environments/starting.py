@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from contextlib import suppress
-from functools import partial
 
 from msgspec.structs import replace
 
@@ -15,17 +14,21 @@ from lucos.environments.luc import Luc
 from lucos.environments.machines import keep_memory, with_boards
 from lucos.environments.messages import RunVe, Surveyed, SwitchVe
 from lucos.environments.placing import solution_of, with_rules
+from lucos.environments.protection import with_durability
 from lucos.environments.published import publish, unpublish
 from lucos.environments.records import amend, create, overwrite
+from lucos.environments.removal import only, retire
 from lucos.environments.survey import check_placeable, find_ve, locations
 from lucos.environments.switching import switch
-from lucos.errors import AlreadyExists, LucError, OperationFailed, Refused, from_wire
+from lucos.errors import AlreadyExists, LucError, OperationFailed, Refused, Unreachable, from_wire
 from lucos.model import Boot, Kill, Outcome, Plan, PlannedAction, VeState, VirtualEnvironment, VmState
 from lucos.plain import counted
 from lucos.resources import claims
 from lucos.resources.messages import Executed
 from lucos.resources.records import records
 from lucos.resources.repair import why_not
+from lucos.volumes.lineage import Why
+from lucos.volumes.records import look_up, read_named
 
 PLACEMENTS_MAX = 3
 
@@ -33,8 +36,9 @@ PLACEMENTS_MAX = 3
 async def run(luc: Luc, request: RunVe) -> tuple[Outcome, ...]:
     survey = await _look_for(luc, request.ve)
     ve = replace(with_rules(request.ve), life=luc.calls.number())
-    ve = with_boards(survey, keep_memory(survey, ve), ve.life)
+    ve = with_boards(survey, with_durability(survey, keep_memory(survey, ve)), ve.life)
     if known := find_ve(survey, ve.name):
+        check_not_ending(known)
         if known.state is VeState.STOPPED:
             return await _start_again(luc, survey, known, ve)
         hint = "luc apply makes it what the file says; or choose another name"
@@ -45,15 +49,35 @@ async def run(luc: Luc, request: RunVe) -> tuple[Outcome, ...]:
     luc.world.emit("ve.submitted", ve.name, counted(len(ve.vms), "VM"))
     async with luc.lock(ve.name):
         where: dict[str, str] = {}
+        new: list[str] = []
         try:
             await reserve(luc, ve)
+            new = await new_volumes(luc, ve)
             await _place_and_boot(luc, ve, survey, where)
             await amend(luc.calls, ve.name, running, f"{ve.name} was started, but ")
         except LucError as error:
-            error.hint = await undo(luc, ve.name, where, error.message) or error.hint
+            error.hint = await undo(luc, ve.name, where, error.message, new) or error.hint
             raise
         luc.world.emit("ve.running", ve.name, f"{counted(len(ve.vms), 'VM')} running")
     return tuple(Outcome(vm, True, VmState.RUNNING, node) for vm, node in where.items())
+
+
+def check_not_ending(ve: VirtualEnvironment) -> None:
+    """Raise `Refused` while VMs of the VE wait to be deleted, or the whole VE to stop."""
+    if ve.state is VeState.TERMINATED or ve.deleting or (ve.state is VeState.STOPPED and not ve.settled):
+        what = "stopped" if ve.state is VeState.STOPPED and not ve.deleting else "deleted"
+        hint = "wait for that host; if it is off for good: luc node remove HOST"
+        name = min(ve.deleting, default=ve.name)
+        raise Refused(f"{name} is being {what}, and a host has yet to confirm that", hint=hint)
+
+
+async def new_volumes(luc: Luc, ve: VirtualEnvironment) -> list[str]:
+    """The VMs of a new VE for whose names nothing is left from before, as from an earlier LUC."""
+    lineages = await read_named(luc.calls, [vm.id for vm in ve.vms])
+    names = [vm.id for vm in ve.vms if not (vm.id in lineages and lineages[vm.id].current)]
+    with suppress(Unreachable):
+        return [name for name, image in (await look_up(luc.calls, names)).images.items() if not image.version]
+    return []
 
 
 async def _look_for(luc: Luc, ve: VirtualEnvironment) -> Surveyed:
@@ -151,31 +175,28 @@ async def boot(
     return answers
 
 
-async def undo(luc: Luc, name: str, where: Mapping[str, str], why: str) -> str:
-    """Roll back a failed start: kill the VMs that may have booted, and delete their disks and the record.
+async def undo(luc: Luc, name: str, where: Mapping[str, str], why: str, new: Collection[str] = ()) -> str:
+    """Roll back a failed start: kill the VMs that may have booted, and remove the record and the `new` volumes.
 
-    VMs that may still run stay on record: their kill failed, or their host is silent and has not died.
-    Returns the hint that removes these.
+    VMs that may still run stay on record, to be deleted: their kill failed, or their host does not answer.
+    Returns a hint that says so.
     """
     kills = {vm: Kill(vm, node, discard=True) for vm, node in where.items()}
     answers = await luc.act(kills, where, f"{name} failed to start")
-    silent = {where[vm] for vm, answer in answers.items() if answer is None} - (luc.gone - luc.left)
-    left = {vm for vm, answer in answers.items() if (not answer.gone if answer else where[vm] in silent)}
+    silent = {where[vm] for vm, answer in answers.items() if answer is None}
+    left = {vm for vm, answer in answers.items() if not (answer and answer.gone)}
     luc.world.emit("ve.refused", name, why)
     with suppress(LucError):
-        await claims.fence(luc.world, luc.calls, [vm for vm in where if not answers[vm] and vm not in left])
-        await amend(luc.calls, name, partial(only, kept=left))
+        with suppress(LucError):  # they then stay without a VM, and luc disk ls shows them
+            await retire(luc, [vm for vm in new if vm not in left], Why.RM)
+        await amend(
+            luc.calls, name, lambda ve: only(replace(ve, state=VeState.TERMINATED, settled=False), left)
+        )
         if not left:
             await unpublish(luc, name)
             await let_go(luc, name)
-    when = f" once {', '.join(sorted(silent))} answers" if silent else " ends the VMs that still run"
-    return f"luc rm {name}{when}" if left else ""
-
-
-def only(ve: VirtualEnvironment, kept: set[str]) -> VirtualEnvironment | None:
-    """The VE with only these VMs; None when none is left."""
-    left = tuple(vm for vm in ve.vms if vm.id in kept)
-    return replace(ve, vms=left) if left else None
+    when = f"once {', '.join(sorted(silent))} answers" if silent else "once its last VM has ended"
+    return f"{name} goes {when}; luc ve ls shows it until then" if left else ""
 
 
 def running(ve: VirtualEnvironment) -> VirtualEnvironment:

@@ -15,19 +15,21 @@ from lucos.environments.checkpointing import make_checkpoint
 from lucos.environments.luc import Luc
 from lucos.environments.machines import with_machines
 from lucos.environments.messages import CheckpointVe, Surveyed, SwitchVe
+from lucos.environments.protection import out_of_reach, volumes_of
 from lucos.environments.records import amend, overwrite
+from lucos.environments.removal import finish_endings
 from lucos.environments.survey import (
-    check_seen,
     check_still,
+    find_ve,
     instances_of,
     resolve_ve,
 )
+from lucos.environments.termination import check_ended
 from lucos.environments.waking import Waking
 from lucos.errors import LucError, OperationFailed, Refused
 from lucos.model import (
     AnyAction,
     Instance,
-    Kill,
     Outcome,
     Pause,
     Plan,
@@ -40,10 +42,10 @@ from lucos.model import (
     after_ve_event,
 )
 from lucos.plain import counted
-from lucos.resources import claims
 from lucos.resources.admission import NO_SLEEP
 from lucos.resources.execution import nodes_of
 from lucos.resources.messages import Executed
+from lucos.volumes.records import read_named
 
 _WANTED = {
     VeState.WAITING: VmState.RUNNING,
@@ -57,32 +59,40 @@ async def switch(luc: Luc, request: SwitchVe) -> tuple[Outcome, ...]:
     async with luc.lock(request.ve):
         # Resumed VMs may need other hosts.
         survey = await luc.survey(request.ve, room=request.event != "suspend")
-        ve = with_machines(survey, resolve_ve(survey, request.ve))
+        ve, endings = resolve_ve(survey, request.ve), tuple[Outcome, ...]()
+        if ve.ending and not request.event:
+            endings = await finish_endings(luc, ve.name)
+            survey = await luc.survey(request.ve, room=True)
+            left = find_ve(survey, ve.name)
+            if left is None or left.state not in _WANTED or (left.settled and not request.restart):
+                return endings
+            ve = left
+        ve = with_machines(survey, ve)
         here = instances_of(survey, ve.name)
         if request.event == "start":
             ve, request = await _start(luc, ve, here, survey, request)
         elif request.event:
             ve = await _record_goal(luc, ve, request.event, here, survey)
-        elif ve.state in _WANTED:
-            ve = await _end_leaving(luc, ve, here)
-        else:
+        elif ve.state not in _WANTED:
             raise Refused(f"{ve.name} is {ve.state}")
         lost, whole = _missing(survey, ve, here, request)
         images: Mapping[str, str] = {}
+        behind: Collection[str] = ()
         if _WANTED[ve.state] is VmState.RUNNING:
             waking = Waking(luc, ve, survey, here, request)
             plan = await waking.plan(lost)
             ve = waking.as_placed()
             images, whole = waking.images | waking.data, whole and waking.whole
+            behind, endings = waking.behind, (*endings, *waking.waiting)
             if LEFT in images.values():
                 # Start a new life: earlier checkpoints are older than the disks that the VMs boot from.
                 ve = replace(ve, life=luc.calls.number())
         else:
             plan = _stop_plan(ve, here)
-        outcomes, done = await bring_about(luc, ve, plan, images, whole=whole, lost=request.lost)
-    if done and ve.state is VeState.SLEEPING and all(vm.id in here for vm in _on(ve)):
+        outcomes, done = await bring_about(luc, ve, plan, images, whole=whole, lost=behind)
+    if done and ve.state is VeState.SLEEPING and all(vm.id in here for vm in ve.on):
         return await _keep(luc, ve.name, outcomes)
-    return outcomes
+    return (*outcomes, *endings)
 
 
 async def _start(
@@ -92,18 +102,24 @@ async def _start(
     wanted = set(request.restart) or {vm.id for vm in ve.vms}
     if ve.state not in (VeState.STOPPED, VeState.RUNNING):
         after_ve_event(ve.state, "start")
-    for vm in ve.vms:
-        if vm.id in wanted - set(here) and not (vm.leased or vm.id in ve.off):
-            check_seen((*survey.silent, *survey.lost), [vm.id], f"luc start {vm.id} --from-store")
+    if going := wanted & {*ve.deleting, *ve.leaving}:
+        raise Refused(f"{min(going)} is being deleted", hint="luc events says what that waits for")
+    missing = [vm for vm in ve.vms if vm.id in wanted and vm.id not in here]
+    unleased = [vm.id for vm in missing if not vm.leased]
+    await check_ended(luc, survey, ve, unleased, f"luc start {min(unleased, default='')} --from-store")
+    lineages = await read_named(luc.calls, volumes_of(missing))
+    for vm in missing:
+        if vm.id not in request.lost and (why := out_of_reach(vm, lineages, luc.absent(survey))):
+            raise Refused(
+                why, hint=f"luc start {vm.id} --from-store goes on with older data, and sets that aside"
+            )
+    # A stop of the whole VE that is not done yet still holds for the other VMs.
+    others = (vm.id for vm in ve.vms if vm.id not in ve.off) if ve.state is VeState.STOPPED else ve.stopping
+    stopping = tuple(vm for vm in others if vm not in wanted)
     off = tuple(vm.id for vm in ve.vms if vm.id in ve.off and vm.id not in wanted)
-    ve = replace(ve, state=VeState.RUNNING, settled=False, off=off)
+    ve = replace(ve, state=VeState.RUNNING, settled=False, off=off, stopping=stopping)
     await overwrite(luc.calls, ve)
     return ve, replace(request, restart=tuple(sorted(wanted)))
-
-
-def _on(ve: VirtualEnvironment) -> tuple[VmSpec, ...]:
-    """The VMs that are not marked as off."""
-    return tuple(vm for vm in ve.vms if vm.id not in ve.off)
 
 
 async def _record_goal(
@@ -117,17 +133,6 @@ async def _record_goal(
     return ve
 
 
-async def _end_leaving(luc: Luc, ve: VirtualEnvironment, here: dict[str, Instance]) -> VirtualEnvironment:
-    """Kill the VMs that an interrupted `luc apply` was removing."""
-    where = {vm: here.pop(vm).node or "" for vm in ve.leaving if vm in here}
-    kills = {vm: Kill(vm, node) for vm, node in where.items()}
-    answers = await luc.act(kills, where, f"{ve.name} does without it")
-    left = tuple(vm for vm, answer in answers.items() if answer is None or not answer.ok)
-    gone = set(ve.leaving) - set(left)
-    await claims.fence(luc.world, luc.calls, sorted(gone - where.keys()))
-    return replace(ve, vms=tuple(vm for vm in ve.vms if vm.id not in gone), leaving=left)
-
-
 def _missing(
     survey: Surveyed, ve: VirtualEnvironment, here: Collection[str], request: SwitchVe
 ) -> tuple[list[str], bool]:
@@ -135,13 +140,13 @@ def _missing(
     # A VM without a lease may still run on a silent or dead host.
     unsure = bool(survey.silent or survey.lost)
     started = request.event == "start"
-    able = {vm.id for vm in _on(ve) if vm.leased or started or not (unsure or vm.id in survey.away)}
+    able = {vm.id for vm in ve.on if vm.leased or started or not (unsure or vm.id in survey.away)}
     restart = able if request.event == "resume" else able & set(request.restart)
     lost = [vm.id for vm in ve.vms if vm.id in restart and vm.id not in here]
     accounted = {*here, *lost, *request.gone}
     # A VM on a silent, dead or stopped host may be in any state.
     unsure = unsure or any(vm.id in survey.away for vm in ve.vms)
-    return lost, all(vm.id in accounted or not (vm.leased or unsure) for vm in _on(ve))
+    return lost, all(vm.id in accounted or not (vm.leased or unsure) for vm in ve.on)
 
 
 async def bring_about(
@@ -155,8 +160,8 @@ async def bring_about(
 ) -> tuple[tuple[Outcome, ...], bool]:
     """Carry out a plan toward the VE's goal. If all goes well and the plan is `whole`, mark the VE settled.
 
-    `images` has the image that each VM boots from, and the versions of data disks. The disks of VMs in `lost`
-    were on a dead host.
+    `images` has the image that each VM boots from, and the versions of data disks. VMs in `lost` may go
+    on with older data.
     """
     wanted = _WANTED[ve.state]
     plan = _explained(plan, f"{ve.name} is to be {wanted}")
@@ -164,14 +169,11 @@ async def bring_about(
     answers = await luc.carry_out(plan, specs, images=images, rest=True)
     outcomes = _outcomes(plan, answers, images, wanted)
     done = whole and all(outcome.ok for outcome in outcomes)
-    settled = done and not ve.leaving
 
     def after(record: VirtualEnvironment) -> VirtualEnvironment:
-        state = VeState.RUNNING if record.state is VeState.WAITING and settled else record.state
-        sleep = 0 if settled and state is VeState.RUNNING else record.sleep
-        return replace(
-            record, vms=ve.vms, state=state, settled=settled, leaving=ve.leaving, sleep=sleep, life=ve.life
-        )
+        state = VeState.RUNNING if record.state is VeState.WAITING and done else record.state
+        sleep = 0 if done and state is VeState.RUNNING else record.sleep
+        return replace(record, vms=ve.vms, state=state, settled=done, sleep=sleep, life=ve.life)
 
     await amend(luc.calls, ve.name, after, f"{ve.name}: done on its hosts, but ")
     if done or outcomes:  # else it was a reconciler's retry that changed nothing
@@ -225,7 +227,7 @@ def _check_whole(ve: VirtualEnvironment, here: Collection[str], survey: Surveyed
     On resume, leased VMs may be missing: the reconciler restarts VMs that were lost while suspended.
     """
     check_still(survey, ve.name)
-    for vm in _on(ve):
+    for vm in ve.on:
         if vm.adopted and not waking:
             raise Refused(f"{vm.id} {NO_SLEEP}", hint=f"luc pause {ve.name} freezes it where it is")
         if vm.id not in here and not (waking and vm.leased):

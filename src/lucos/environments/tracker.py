@@ -13,12 +13,14 @@ from msgspec.structs import replace
 
 from lucos.actors import Actor, Message, Reminder, Timer, UnderWay, World, perform
 from lucos.environments.adopting import adopt, release
+from lucos.environments.aside import manage_aside
 from lucos.environments.cdroms import change_cd
 from lucos.environments.changes import apply, plan
 from lucos.environments.checkpointing import make_checkpoint, remove_checkpoint
 from lucos.environments.datadisks import manage_disk
 from lucos.environments.deploying import deploy
-from lucos.environments.evacuating import evacuate
+from lucos.environments.evacuating import evacuate, forget_host
+from lucos.environments.expiry import Expiry
 from lucos.environments.jobnetworks import AddressVjobs, address_vjobs
 from lucos.environments.locks import LocksBeat
 from lucos.environments.luc import Luc
@@ -30,7 +32,9 @@ from lucos.environments.messages import (
     CheckpointVe,
     DeployFleet,
     Evacuate,
+    ForgetHost,
     InterruptFleet,
+    ManageAside,
     Managed,
     ManageDisk,
     ManageVms,
@@ -44,14 +48,18 @@ from lucos.environments.messages import (
     Survey,
     SurveyPart,
     SwitchVe,
+    UndoVe,
     WakeVms,
 )
 from lucos.environments.restoring import restore
 from lucos.environments.returning import wake
 from lucos.environments.starting import run
 from lucos.environments.switching import switch
+from lucos.environments.undo import undo_command
 from lucos.errors import LucError
 from lucos.overlay.messages import MEMBERSHIP, MembersChanged, Watch
+from lucos.volumes.messages import TendVolumes
+from lucos.volumes.settings import VolumeSettings
 
 Conversation = Callable[[Luc, Any], Coroutine[Any, Any, Any]]
 # The handler of each request. Its result, or the `LucError` that it raises, becomes the answer.
@@ -62,6 +70,8 @@ _CONVERSATIONS: dict[type[Message], Conversation] = {
     CheckpointVe: make_checkpoint,
     DeployFleet: deploy,
     Evacuate: evacuate,
+    ForgetHost: forget_host,
+    ManageAside: manage_aside,
     ManageDisk: manage_disk,
     ManageVms: manage,
     MoveVm: move,
@@ -71,6 +81,7 @@ _CONVERSATIONS: dict[type[Message], Conversation] = {
     RestoreVe: restore,
     RunVe: run,
     SwitchVe: switch,
+    UndoVe: undo_command,
     WakeVms: wake,
 }
 UNDER_WAY_S = 10.0
@@ -84,9 +95,10 @@ class _StillAtWork(Reminder, frozen=True):
 
 
 class Environments(Actor):
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: World, volumes: VolumeSettings | None = None) -> None:
         super().__init__(world)
         self._luc = Luc(world)
+        self._expiry = Expiry(self._luc, volumes or VolumeSettings())
         self._at_work: dict[_StillAtWork, Timer] = {}
         world.send(MEMBERSHIP, Watch())
 
@@ -103,6 +115,8 @@ class Environments(Actor):
                 self._at_work[message] = self.world.after(UNDER_WAY_S, message)
             case InterruptFleet(ve=ve):
                 self._luc.deploying.discard(ve)
+            case TendVolumes(full=full):
+                perform(self._expiry.tend(full))
             case Survey():
                 perform(self._survey(message, sender))
             case AddressVjobs():

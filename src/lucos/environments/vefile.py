@@ -35,6 +35,7 @@ from lucos.model import (
     Hardware,
     Reliability,
     Restart,
+    RestartFrom,
     VirtualEnvironment,
     Vjob,
     VmSpec,
@@ -93,7 +94,7 @@ class _Ve(Hardware, frozen=True, forbid_unknown_fields=True):
     image: Image | None = None
     cpu_model: CpuModel | None = None
     disk: DiskLife = DiskLife.KEPT
-    durability: Durability = HOST
+    durability: Durability | None = None
 
 
 class _Limits(Limits, frozen=True, forbid_unknown_fields=True):
@@ -135,7 +136,7 @@ class _Constraints(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class _Reliability(Reliability, frozen=True, forbid_unknown_fields=True):
-    pass
+    restart_from: RestartFrom | None = None  # type: ignore[assignment]  # whether the file names it counts
 
 
 class _File(msgspec.Struct, forbid_unknown_fields=True):
@@ -218,6 +219,7 @@ def _described(content: _File, places: Places, text: str, file: str, reading: Re
     disks = _data_disks(content, ids, places)
     machines = [_machine(content, number, places) for number in range(len(content.vm))]
     specs = []
+    waits = content.reliability.restart is not Restart.NEVER and content.reliability.restart_from is None
     for full, number in ids.items():
         group, (hardware, cdroms) = content.vm[number], machines[number]
         specs.append(
@@ -233,7 +235,8 @@ def _described(content: _File, places: Places, text: str, file: str, reading: Re
                 fresh=(group.disk or content.ve.disk) is DiskLife.FRESH,
                 lan=cards.lan.get(full),
                 disks=tuple(disks.get(full, ())),
-                durability=group.durability or content.ve.durability,
+                durability=group.durability or content.ve.durability or HOST,
+                waits_for_host=waits and not (group.durability or content.ve.durability),
                 hardware=hardware,
                 cdroms=cdroms,
                 cards=tuple(cards.further.get(full, ())),
@@ -247,7 +250,9 @@ def _described(content: _File, places: Places, text: str, file: str, reading: Re
         index: group.address for index, group in enumerate(content.vm) if group.address and not group.lan
     }
     allow = {index: group.allow for index, group in enumerate(content.vm) if group.allow is not None}
-    reliability = Reliability(**msgspec.structs.asdict(content.reliability))
+    reliability = Reliability(
+        **{k: v for k, v in msgspec.structs.asdict(content.reliability).items() if v is not None}
+    )
     network = with_rules(read_network(table, ids, addresses, places), table, ids, allow, places)
     return VirtualEnvironment(
         content.ve.name,

@@ -9,17 +9,18 @@ from msgspec.structs import replace
 
 from lucos.actors.ports import LAST, LEFT
 from lucos.environments.checkpoints import Origins, newest
-from lucos.environments.disks import said
 from lucos.environments.luc import Luc, check_answers
 from lucos.environments.machines import cold, with_board, with_machine_of
 from lucos.environments.messages import Surveyed, SwitchVe
 from lucos.environments.placing import Posed, solution_of, wake_problem
+from lucos.environments.protection import may_go_back, out_of_reach, volumes_of
 from lucos.environments.survey import without
 from lucos.errors import LucError, Refused
 from lucos.model import (
     Boot,
     Instance,
     Kill,
+    Outcome,
     Pause,
     Plan,
     PlannedAction,
@@ -32,17 +33,24 @@ from lucos.model import (
     VmState,
 )
 from lucos.model.durability import HOST, REPLICATED
+from lucos.model.lifecycle import VolumeState
 from lucos.resources import claims
 from lucos.resources.execution import nodes_of
 from lucos.resources.repair import why_not
+from lucos.volumes.lineage import Lineage, Volume
+from lucos.volumes.records import read_named
 
+WAITING = "waiting"
+"""The state in the outcome of a VM that waits for the host with its newest data."""
 GOES_ON = "the reconciler tries again; luc ve ls shows when it runs"
+_ORIGINS = {LEFT: "its disk", LAST: "what the store has of its disk", "": "its image"}
 
 
 class Waking:
     """One try. `images` says from which image each VM boots ("": its own), `whole` whether all have room.
 
-    `data` has the versions of data disks for VMs that restart from a checkpoint.
+    `data` has the versions of data disks for VMs that restart from a checkpoint. VMs in `behind` may go on with
+    older data than they had flushed. Those that are `waiting` may not, and their newest data is out of reach.
     """
 
     def __init__(
@@ -56,6 +64,9 @@ class Waking:
         self.images: dict[str, str] = {}
         self.data: dict[str, str] = {}
         self.whole = True
+        self.behind: set[str] = set()
+        self.waiting: tuple[Outcome, ...] = ()
+        self._lineages: dict[str, Lineage] = {}
         self._luc = luc
         self._ve = ve
         self._survey = survey
@@ -73,6 +84,8 @@ class Waking:
         if not (lost or self._suspended):
             return go_on_plan(paused)
         await self._choose_images(lost)
+        if not (self.images or self._suspended):
+            return go_on_plan(paused)
         plan = await self._place_all()
         leaving = self._leaving or {}
         for spec in self._ve.vms:
@@ -87,8 +100,8 @@ class Waking:
             if vm in leaving or self._request.event == "start":
                 continue
             how = "goes on as it was in" if vm in self._with_memory else "starts again from"
-            self._luc.world.emit("vm.lost", vm, f"it was lost, and {how} {said(image)}")
-        await end_vms(self._luc, leaving, "it goes on elsewhere")
+            self._luc.world.emit("vm.lost", vm, f"it was lost, and {how} {_ORIGINS.get(image, image)}")
+        await kill_vms(self._luc, leaving, "it goes on elsewhere")
         return go_on_plan(paused, starts)
 
     def as_placed(self) -> VirtualEnvironment:
@@ -115,37 +128,73 @@ class Waking:
         return set(filter(without_host, vms))
 
     async def _choose_images(self, lost: Sequence[str]) -> None:
-        ve, gone = self._ve, {*self._request.lost}
+        ve = self._ve
+        specs = [vm for vm in ve.vms if vm.id in lost]
+        self._lineages = await read_named(self._luc.calls, volumes_of(specs))
         # A VE that has not started yet uses the checkpoint that it was restored to.
         begins = ve.state is VeState.WAITING
-        asked = lost and (begins or ve.sleep or (gone and not self._from_image))
+        unreached = self._sort_out(specs)
+        asked = lost and (begins or ve.sleep or (self.behind and not self._from_image))
         origins = await newest(self._luc.calls, ve) if asked else Origins({})
         self.data |= origins.data
         self._saved |= origins.saved
+        asleep = frozenset(vm for vm in origins.asleep if self._has_slept(vm))
         # The store's newest copy of a disk can be the memory checkpoint only if nothing is stored in between.
-        plain = {spec.id for spec in ve.vms if spec.durability == HOST and not spec.disks}
-        whole = origins.asleep | (frozenset() if self._from_image else origins.memory & gone & plain)
-        if self._request.event != "resume":
-            # Replicated VMs may have resumed and flushed writes before they were lost.
-            whole -= {spec.id for spec in ve.vms if spec.durability == REPLICATED}
+        plain = {spec.id for spec in specs if spec.durability == HOST and not spec.disks}
+        whole = asleep | (frozenset() if self._from_image else origins.memory & self.behind & plain)
         # These were running, so their disks will do. A suspended VM waits for a host that suits its memory.
-        whole -= await self._stranded(whole - origins.asleep)
-        images = {vm: image for vm, image in origins.images.items() if begins or vm in whole}
+        whole -= await self._stranded(whole - asleep)
+        new = {vm for vm, image in origins.images.items() if begins and not self._has_begun(vm, image)}
+        images = {vm: image for vm, image in origins.images.items() if vm in new or vm in whole}
         self._with_memory = origins.memory & images.keys()
-        self.images = {vm: images.get(vm) or self._own(vm) for vm in lost}
+        waiting = {vm: why for vm, why in unreached.items() if vm not in images}
+        self.images = {vm.id: images.get(vm.id) or self._own(vm) for vm in specs if vm.id not in waiting}
+        self.whole = not waiting
+        self.waiting = tuple(
+            Outcome(vm, False, WAITING, error=f"{why}; luc start {vm} --from-store goes on with older data")
+            for vm, why in waiting.items()
+        )
+
+    def _sort_out(self, specs: Sequence[VmSpec]) -> dict[str, str]:
+        """Fill `behind`. Returns the other VMs whose newest data is out of reach, with the reason."""
+        absent, unreached = self._luc.absent(self._survey), {}
+        started = self._request.event == "start"
+        for vm in specs:
+            why, gone = out_of_reach(vm, self._lineages, absent), vm.id in self._request.lost
+            if gone if started else (gone or why) and may_go_back(self._ve, vm):
+                self.behind.add(vm.id)
+            elif why:
+                unreached[vm.id] = why
+        return unreached
+
+    def _volume(self, vm: str) -> Volume | None:
+        volume = self._lineages[vm].current if vm in self._lineages else None
+        return None if volume and volume.state is VolumeState.UNTRACKED else volume
+
+    def _has_slept(self, vm: str) -> bool:
+        """Whether the VM has not run since its VE was suspended."""
+        if self._request.event == "resume":
+            return True
+        if volume := self._volume(vm):
+            return volume.asleep
+        return not any(spec.id == vm and spec.durability == REPLICATED for spec in self._ve.vms)
+
+    def _has_begun(self, vm: str, image: str) -> bool:
+        """Whether the VM has run since it went back to this version."""
+        volume = self._volume(vm)
+        return volume is not None and volume.begun and volume.origin == image
 
     @property
     def _from_image(self) -> bool:
         """Whether failed VMs restart from their images, not from their disks."""
         return self._ve.reliability.restart_from is RestartFrom.IMAGE and self._request.event != "start"
 
-    def _own(self, vm: str) -> str:
+    def _own(self, vm: VmSpec) -> str:
         """The marker for booting from the VM's own disk (`LEFT` or `LAST`); "" for its image."""
-        ve = self._ve
-        fresh = any(spec.id == vm and spec.fresh for spec in ve.vms)
-        if fresh or self._from_image or ve.state is VeState.WAITING:
+        begins = self._ve.state is VeState.WAITING
+        if vm.fresh or (begins and not self._volume(vm.id)) or (self._from_image and not begins):
             return ""
-        return LAST if vm in self._request.lost else LEFT
+        return LAST if vm.id in self.behind else LEFT
 
     async def _place_all(self) -> Plan:
         """Place all VMs, or as many as possible."""
@@ -228,7 +277,7 @@ def starts_of(plan: Plan, with_memory: Iterable[str]) -> list[Boot | Resume]:
     return [Resume(each.vm, each.node) if each.vm in with_memory else each for each in starts]
 
 
-async def end_vms(luc: Luc, where: Mapping[str, str], cause: str) -> None:
+async def kill_vms(luc: Luc, where: Mapping[str, str], cause: str) -> None:
     """Kill these VMs and clear their ownership records, so that other hosts may start them."""
     answers = await luc.act({vm: Kill(vm, node) for vm, node in where.items()}, where, cause)
     check_answers(answers, where, "{vm} did not end: {why}", GOES_ON)

@@ -35,7 +35,7 @@ class Shutdown(Action, frozen=True, tag="shutdown"):
 
 
 class Kill(Action, frozen=True, tag="kill"):
-    """`node` is empty for a VM without a host. `discard` drops all writes since the VM started."""
+    """`node` is empty for a VM without a host. Hosts of earlier releases `discard` what it wrote."""
 
     node: str
     discard: bool = False

@@ -108,6 +108,7 @@ class VmSpec(msgspec.Struct, frozen=True):
     `lan_allow`: firewall rules on LANs; None allows all. `cdroms`: the image in each drive, or "".
     `vendor`: who made the processor that its memory comes from. Empty for a VM that boots.
     `unset`: the fields that its file leaves open, so that their values here are not the user's.
+    `waits_for_host`: its file does not let it restart with older data, if its host is lost.
     """
 
     id: VmId
@@ -141,6 +142,7 @@ class VmSpec(msgspec.Struct, frozen=True):
     vendor: str = ""
     unset: tuple[str, ...] = ()
     shutdown_timeout_s: Annotated[float, msgspec.Meta(gt=0)] = 600.0
+    waits_for_host: bool = False
 
     @property
     def links(self) -> tuple[LanLink, ...]:
@@ -223,6 +225,7 @@ class VirtualEnvironment(msgspec.Struct, frozen=True):
     `restored`: the checkpoint from which this life started; 0 for the images.
     `sleep`: the number of a suspension from which some VMs may not have resumed yet; 0 for none.
     `off`: VMs that stay stopped until a user starts them.
+    `stopping`, `deleting`, `leaving`: VMs that `luc stop`, `luc rm` and `luc apply` have yet to end.
     """
 
     name: str
@@ -239,6 +242,18 @@ class VirtualEnvironment(msgspec.Struct, frozen=True):
     sleep: int = 0
     off: tuple[str, ...] = ()
     publish: tuple[Publish, ...] = ()
+    stopping: tuple[str, ...] = ()
+    deleting: tuple[str, ...] = ()
+
+    @property
+    def ending(self) -> tuple[str, ...]:
+        return (*self.stopping, *self.deleting, *self.leaving)
+
+    @property
+    def on(self) -> tuple[VmSpec, ...]:
+        """The VMs that are neither off nor about to end."""
+        others = {*self.off, *self.ending}
+        return tuple(vm for vm in self.vms if vm.id not in others)
 
 
 class VeCheckpoint(msgspec.Struct, frozen=True):
@@ -246,7 +261,8 @@ class VeCheckpoint(msgspec.Struct, frozen=True):
 
     `disks` maps each VM, and the image name of each data disk, to an image version (`NAME@N`). `time_s` is
     Unix time, for display. A `void` checkpoint only reserves its number. The memory of suspended VMs is
-    always stored; with `memory`, that of all VMs.
+    always stored; with `memory`, that of all VMs that ran. `volumes` has the ids of the volumes that
+    `disks` meant. Without one, it means the volume that has the name now.
     """
 
     number: int
@@ -256,3 +272,4 @@ class VeCheckpoint(msgspec.Struct, frozen=True):
     disks: dict[str, str] = {}
     void: bool = False
     memory: bool = False
+    volumes: dict[str, str] = {}

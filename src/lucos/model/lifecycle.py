@@ -36,6 +36,19 @@ class VeState(StrEnum):
     TERMINATED = "terminated"
 
 
+class VolumeState(StrEnum):
+    """Where the newest data of a volume is. docs/volumes.md describes each state."""
+
+    STORED = "stored"
+    OPEN = "open"
+    CLOSED = "closed"
+    LOST = "lost"
+    UNTRACKED = "untracked"
+    STRANDED = "stranded"
+    ASIDE = "aside"
+    DELETED = "deleted"
+
+
 class Restart(StrEnum):
     """When a VM restarts automatically: never, after a failure, or also after its guest powered off."""
 
@@ -95,6 +108,45 @@ VE_LIFE: dict[tuple[VeState, str], VeState] = {
     (VeState.RESTORING, "remove"): VeState.TERMINATED,
     (VeState.STOPPED, "remove"): VeState.TERMINATED,
 }
+
+VOLUME_LIFE: dict[tuple[VolumeState, str], VolumeState] = {
+    (VolumeState.STORED, "open"): VolumeState.OPEN,
+    (VolumeState.OPEN, "open"): VolumeState.OPEN,
+    (VolumeState.CLOSED, "open"): VolumeState.OPEN,
+    (VolumeState.LOST, "open"): VolumeState.OPEN,
+    (VolumeState.UNTRACKED, "open"): VolumeState.OPEN,
+    (VolumeState.OPEN, "close"): VolumeState.CLOSED,
+    (VolumeState.OPEN, "store"): VolumeState.STORED,
+    (VolumeState.CLOSED, "store"): VolumeState.STORED,
+    (VolumeState.OPEN, "lose"): VolumeState.LOST,
+    (VolumeState.CLOSED, "lose"): VolumeState.LOST,
+    (VolumeState.OPEN, "untrack"): VolumeState.UNTRACKED,
+    (VolumeState.CLOSED, "untrack"): VolumeState.UNTRACKED,
+    (VolumeState.STORED, "revert"): VolumeState.STORED,
+    (VolumeState.OPEN, "revert"): VolumeState.STORED,
+    (VolumeState.CLOSED, "revert"): VolumeState.STORED,
+    (VolumeState.LOST, "revert"): VolumeState.STORED,
+    (VolumeState.UNTRACKED, "revert"): VolumeState.STORED,
+    (VolumeState.OPEN, "set aside"): VolumeState.STRANDED,
+    (VolumeState.CLOSED, "set aside"): VolumeState.STRANDED,
+    (VolumeState.STORED, "set aside"): VolumeState.ASIDE,
+    (VolumeState.LOST, "set aside"): VolumeState.ASIDE,
+    (VolumeState.UNTRACKED, "set aside"): VolumeState.ASIDE,
+    (VolumeState.STRANDED, "close"): VolumeState.ASIDE,
+    (VolumeState.STRANDED, "store"): VolumeState.ASIDE,
+    (VolumeState.STRANDED, "lose"): VolumeState.ASIDE,
+    (VolumeState.ASIDE, "store"): VolumeState.ASIDE,
+    (VolumeState.ASIDE, "lose"): VolumeState.ASIDE,
+    (VolumeState.ASIDE, "recover"): VolumeState.STORED,
+    (VolumeState.STRANDED, "delete"): VolumeState.DELETED,
+    (VolumeState.ASIDE, "delete"): VolumeState.DELETED,
+    (VolumeState.DELETED, "delete"): VolumeState.DELETED,
+}
+
+
+def after_volume_event(state: VolumeState, event: str) -> VolumeState:
+    """The volume's next state; raises `Refused` naming the events its state allows."""
+    return _step(VOLUME_LIFE, state, event, "volume")
 
 
 def after_vm_event(state: VmState, event: str) -> VmState:

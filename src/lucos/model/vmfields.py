@@ -80,4 +80,5 @@ VM_FIELDS = {
     "uuid": Changes.RESTART,
     "vendor": Changes.ELSEWHERE,
     "unset": Changes.ELSEWHERE,
+    "waits_for_host": Changes.LIVE,
 }

@@ -15,7 +15,8 @@ from lucos.resources.custody import Custody
 from lucos.resources.demand import expected_cpu_pct
 from lucos.resources.flights import Flights
 from lucos.resources.inventory import Inventory, Reservation
-from lucos.resources.messages import Execute, Reserve
+from lucos.resources.messages import Execute, Purpose, Reserve, VolumesPrepared
+from lucos.resources.volumes import Volumes
 
 NO_SLEEP = "was adopted and cannot be suspended: libvirt may start it from its disk meanwhile"
 
@@ -24,13 +25,20 @@ class Admission:
     """Admits actions and incoming VMs. `granted` is the ISP whose plan runs here; "" if none."""
 
     def __init__(
-        self, world: World, calls: Calls, inventory: Inventory, flights: Flights, custody: Custody
+        self,
+        world: World,
+        calls: Calls,
+        inventory: Inventory,
+        flights: Flights,
+        custody: Custody,
+        volumes: Volumes,
     ) -> None:
         self._world = world
         self._calls = calls
         self._inventory = inventory
         self._flights = flights
         self._custody = custody
+        self._volumes = volumes
         self.granted = ""
 
     def objection(self, order: Execute) -> str:
@@ -107,12 +115,19 @@ class Admission:
         expires_s = self._world.now_s() + request.lease_s
         inventory.reservations[vm] = Reservation(request.spec, request.demand, request.partition, expires_s)
 
-        def claimed(why: str) -> None:
-            if why:
+        def prepared(answer: VolumesPrepared) -> None:
+            if answer.error:
                 inventory.reservations.pop(vm, None)
+                self._custody.ended(vm)
             elif request.overbook:
                 self.tell_overload(vm)
-            then(why)
+            then(answer.error)
+
+        def claimed(why: str) -> None:
+            if why:
+                prepared(VolumesPrepared(0, error=why))
+            else:
+                self._volumes.prepare(Purpose.EXPECT, request.spec, prepared, source=request.source)
 
         def connected(why: str) -> None:
             if why or not request.spec.leased:

@@ -100,7 +100,7 @@ async def fence(world: World, calls: Calls, vms: Iterable[str]) -> None:
             world.send(address(node, HOST), CheckClaim(vm))
 
 
-async def free(calls: Calls, vm: str) -> None:
+async def free(calls: Calls, vm: str, ended: str = "lost") -> None:
     """Remove hosts without a lease from the VM's record. Raises `Refused` if one still has its lease."""
     record = await find_record(calls, VMS + vm)
     if record is None:
@@ -111,6 +111,16 @@ async def free(calls: Calls, vm: str) -> None:
     if alive := [node for node in claim.nodes if node in holders]:
         hint = f"try again in {FREE_S:g} s, when hosts that are gone have lost their leases"
         raise Refused(f"{vm} may run on {' or '.join(alive)}", hint=hint)
-    lost = Claim((), claim.epoch, "lost", _union(claim.fenced, claim.nodes))
+    lost = Claim((), claim.epoch, ended, _union(claim.fenced, claim.nodes))
     if claim.nodes and not await put(calls, record.key, lost, record.version):
         raise Refused(f"a host of {vm} came back", hint="luc ps shows where it runs")
+
+
+async def forget_host(calls: Calls, node: str) -> None:
+    """A removed host will never say that it has ended its copies."""
+
+    def unfenced(claim: Claim | None) -> Claim | None:
+        return without(claim, node, claim.ended) if claim and node in claim.fenced else claim
+
+    for vm in naming(node, await records(calls, VMS)):
+        await amended(calls, VMS + vm, Claim, unfenced)

@@ -20,6 +20,7 @@ class Flight(msgspec.Struct, frozen=True):
     partition: str
     destination: str = ""
     order: Order = ("", 0)
+    brings: bool = False
 
 
 class Flights(dict[str, Flight]):

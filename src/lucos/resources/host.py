@@ -8,10 +8,13 @@ from __future__ import annotations
 
 from collections import ChainMap
 from collections.abc import Callable
+from functools import partial
 
 import msgspec
 
 from lucos.actors import Actor, Calls, Message, UnderWay, World, address
+from lucos.actors.keeping import Attachment
+from lucos.actors.message import actor_of
 from lucos.actors.ports import (
     HYPERVISOR,
     DomainChanged,
@@ -48,6 +51,7 @@ from lucos.resources.host_settings import HostSettings
 from lucos.resources.incidents import tell_change
 from lucos.resources.inventory import Inventory
 from lucos.resources.messages import (
+    ENVIRONMENTS,
     HOST,
     SCHEDULER,
     CheckClaim,
@@ -56,6 +60,7 @@ from lucos.resources.messages import (
     Granted,
     InFlight,
     Prolong,
+    Purpose,
     RemindMe,
     Reserve,
     Reserved,
@@ -64,12 +69,14 @@ from lucos.resources.messages import (
     SteppedAside,
     TakeSnapshot,
     Unreserve,
+    VolumesPrepared,
 )
 from lucos.resources.monitor import Monitor
 from lucos.resources.orders import Order, Orders
 from lucos.resources.platforms import Platforms
 from lucos.resources.snapshots import AskRoom, Snapshots
 from lucos.resources.ticks import Tick, Ticks
+from lucos.resources.volumes import Volumes
 
 # Extra time around an action: admission, libvirt's own calls, an abort.
 MARGIN_S = 30.0
@@ -90,11 +97,16 @@ class Host(Actor):
         self._platforms = Platforms(self._calls, node)
         self._monitor = Monitor(world, self._inventory, settings.monitor)
         self._custody = Custody(world, self._calls, self._inventory, self._flights, settings.lease)
-        self._orders = Orders(world, self._calls, self._inventory, self._custody, self._flights)
+        self._volumes = Volumes(world, self._calls, kept=settings.volumes)
+        self._orders = Orders(
+            world, self._calls, self._inventory, self._custody, self._flights, self._volumes
+        )
         # A guest that reboots, or is saved, may be silent for long.
         busy = ChainMap(self._flights, self._flights.orders)
         self._heartbeats = Heartbeats(world, self._calls, self._inventory, busy)
-        self._admission = Admission(world, self._calls, self._inventory, self._flights, self._custody)
+        self._admission = Admission(
+            world, self._calls, self._inventory, self._flights, self._custody, self._volumes
+        )
         self._snapshots = Snapshots(
             self._inventory, self._flights, self._monitor, self._custody, self._heartbeats
         )
@@ -224,6 +236,7 @@ class Host(Actor):
     # --- actions in flight ---------------------------------------------------------------------------
 
     def _tell_flights(self) -> None:
+        self._volumes.settle(self._inventory.reservations)
         counts = self._flights.counts(self._inventory)
         if counts != self._told:
             self._told = counts
@@ -245,7 +258,7 @@ class Host(Actor):
             return
         destination = order.action.destination if isinstance(order.action, Migrate) else ""
         what = type(order.action).__name__.lower()
-        self._flights[vm] = Flight(what, order.partition, destination, call)
+        self._flights[vm] = Flight(what, order.partition, destination, call, order.brings)
         self._tell_flights()
         if isinstance(order.action, Suspend) and self._orders.closing:
             self._custody.lengthen()
@@ -257,26 +270,34 @@ class Host(Actor):
 
             def claim(spec: VmSpec | None) -> None:
                 settled = msgspec.structs.replace(order, spec=spec)
-                self._claimed(settled, sender, lambda: self._perform(settled, sender, timeout_s))
+                self._claimed(settled, sender, partial(self._perform, settled, sender, timeout_s, None))
 
             if isinstance(order.action, Boot) and order.spec is not None:
                 self._platforms.settle(order.spec, claim)
             else:
                 claim(order.spec)
 
-    def _claimed(self, order: Execute, sender: str, then: Callable[[], None]) -> None:
-        """Before a boot or resume, connect the VM's network and take ownership if it is leased."""
+    def _claimed(self, order: Execute, sender: str, then: Callable[[dict[str, Attachment]], None]) -> None:
+        """Before a boot or resume: connect the VM's network, own it if it is leased, and open its volumes."""
         vm, sample = order.action.vm, self._inventory.get(order.action.vm)
         spec = order.spec or (sample.spec if sample else None)
         if spec is None or not isinstance(order.action, Boot | Resume):
-            then()
+            then({})
             return
 
-        def claimed(why: str) -> None:
-            if why:
-                self._finish(order, sender, Performed(order.call_id, False, why, "Refused"))
+        def prepared(answer: VolumesPrepared) -> None:
+            if answer.error:
+                self._finish(order, sender, Performed(order.call_id, False, answer.error, "Refused"))
             else:
-                then()
+                then(answer.volumes)
+
+        def claimed(why: str) -> None:
+            # The queue keeps track of the VMs of its jobs, whose disks are all fresh.
+            if why or (spec.fresh and not spec.disks and actor_of(sender) != ENVIRONMENTS):
+                prepared(VolumesPrepared(0, error=why))
+            else:
+                purpose = Purpose.OPEN if order.brings else Purpose.RESUME
+                self._volumes.prepare(purpose, spec, prepared, image=order.image)
 
         def connected(why: str) -> None:
             if why or not spec.leased:
@@ -294,11 +315,13 @@ class Host(Actor):
         demand = self._inventory.instance(sample, self.world.now_s()).demand
 
         def reserved(answer: Reserved | None) -> None:
-            if answer is None:
-                refusal = f"{action.destination} does not answer"
-            elif not answer.ok:
-                refusal = answer.error
+            if answer and answer.ok and not answer.tracks:
+                self._volumes.prepare(Purpose.UNTRACK, sample.spec, lambda done: begin(answer, done.error))
             else:
+                begin(answer, answer.error if answer else f"{action.destination} does not answer")
+
+        def begin(answer: Reserved | None, refusal: str) -> None:
+            if answer and answer.ok and not refusal:
                 text = f"{action.source} -> {action.destination}: {order.cause}"
                 self.world.emit(
                     "migration.start",
@@ -326,7 +349,12 @@ class Host(Actor):
         )
 
     def _perform(
-        self, order: Execute, sender: str, timeout_s: float, destination: Reserved | None = None
+        self,
+        order: Execute,
+        sender: str,
+        timeout_s: float,
+        destination: Reserved | None = None,
+        volumes: dict[str, Attachment] | None = None,
     ) -> None:
         if order.brings and order.spec is not None:
             self._inventory.demands.booted(order.spec, self.world.now_s())
@@ -352,6 +380,7 @@ class Host(Actor):
                 order.force,
                 order.image,
                 destination is not None and destination.post_copy and self._settings.post_copy,
+                volumes or {},
             ),
             timeout_s + MARGIN_S,
             lambda answer: self._finish(order, sender, answer),
@@ -367,6 +396,7 @@ class Host(Actor):
                 order.call_id, False, "the hypervisor gave no answer in time", "OperationFailed"
             )
         what = type(action).__name__.lower()
+        self._volumes.done(vm, failed=not (answer.ok or unsure))
         if isinstance(action, Migrate):
             if answer.ok:
                 self._custody.ended(vm)
@@ -444,6 +474,7 @@ class Host(Actor):
                     settings.migration_address,
                     settings.post_copy,
                     prolongs=True,
+                    tracks=self._volumes.kept,
                 ),
             )
 

@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
+from enum import StrEnum
+
 import msgspec
 
 from lucos.actors import Message
+from lucos.actors.keeping import Attachment
 from lucos.actors.ports import Performed
 from lucos.errors import UnknownObject
 from lucos.model import AnyAction, Boot, Instance, Node, Resources, Resume, VmSpec
 
 HOST = "host"
 SCHEDULER = "scheduler"
+KEEPER = "volumes"
+ENVIRONMENTS = "environments"
 
 
 # --- the host actor: everything that touches this node's VMs goes through it -----------------------
@@ -75,6 +80,7 @@ class Reserved(Message, frozen=True):
     migration_address: str = ""
     post_copy: bool = False
     prolongs: bool = False  # the host knows `Prolong`
+    tracks: bool = False  # the host keeps the records of volumes
 
 
 class Prolong(Message, frozen=True):
@@ -126,6 +132,7 @@ class Snapshot(Message, frozen=True):
     `busy` counts actions in flight and reservations. `violation` says what is wrong, and `partition` names
     the ISP whose plan runs here; both may be "". `others` is the use by work outside the LUC, already
     subtracted from the node's capacity. It includes the `strangers`: the hypervisor's other VMs.
+    `starting` are the VMs that the host was told to start, and has not started yet.
     """
 
     call_id: int
@@ -138,6 +145,7 @@ class Snapshot(Message, frozen=True):
     incoming: tuple[str, ...] = ()
     others: Resources = Resources()
     strangers: tuple[Instance, ...] = ()
+    starting: tuple[str, ...] = ()
 
     @property
     def instances(self) -> tuple[Instance, ...]:
@@ -171,6 +179,49 @@ class SteppedAside(Message, frozen=True):
     leased: int
     lasts_s: float
     error: str = ""
+
+
+# --- from the host actor to the keeper of its node's volumes -----------------------------------------
+
+
+class Purpose(StrEnum):
+    """The VM starts here or gets data disks; resumes here; moves here; moves to a host of an earlier release."""
+
+    OPEN = "open"
+    RESUME = "resume"
+    EXPECT = "expect"
+    UNTRACK = "untrack"
+
+
+class PrepareVolumes(Message, frozen=True):
+    """Write the records of a VM's volumes, or of `only` some, before an action; answered by `VolumesPrepared`.
+
+    `image` is as in `Perform`, and `source` the host that the VM moves from. `VolumesDone` must follow.
+    """
+
+    call_id: int
+    purpose: Purpose
+    spec: VmSpec
+    image: str = ""
+    only: tuple[str, ...] = ()
+    source: str = ""
+
+
+class VolumesPrepared(Message, frozen=True):
+    call_id: int
+    volumes: dict[str, Attachment] = {}
+    error: str = ""
+
+
+class VolumesChanged(Message, frozen=True):
+    """A VM of the node has another spec."""
+
+
+class VolumesDone(Message, frozen=True):
+    """The action on `vm` ("": on all VMs) has ended. If it has `failed`, its guest has not run."""
+
+    vm: str
+    failed: bool = False
 
 
 # --- from the host actor to the scheduler of its node ----------------------------------------------

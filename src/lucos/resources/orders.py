@@ -24,7 +24,8 @@ from lucos.networks.messages import NETWORKS, Described
 from lucos.resources.custody import Custody
 from lucos.resources.flights import Flight, Flights
 from lucos.resources.inventory import Inventory
-from lucos.resources.messages import Executed
+from lucos.resources.messages import Executed, Purpose, VolumesPrepared
+from lucos.resources.volumes import Volumes
 
 SILENCE_S = 330.0
 """How long a host may say nothing of an order. Those of earlier releases are silent until they answer."""
@@ -44,13 +45,20 @@ class Orders:
     """Answers each order with one `Executed`, and passes its progress on until then."""
 
     def __init__(
-        self, world: World, calls: Calls, inventory: Inventory, custody: Custody, flights: Flights
+        self,
+        world: World,
+        calls: Calls,
+        inventory: Inventory,
+        custody: Custody,
+        flights: Flights,
+        volumes: Volumes,
     ) -> None:
         self._under_way = flights.orders
         self._world = world
         self._calls = calls
         self._inventory = inventory
         self._custody = custody
+        self._volumes = volumes
         self._holds: dict[str, int] = {}  # by VM, until its `Checkpoint`
         self.closing = False
 
@@ -108,19 +116,29 @@ class Orders:
                 self._note(order, answer)
             if gets_lease:
                 self._custody.newly_leased.discard(vm)
+            if isinstance(order, SetSpec):
+                self._volumes.done(vm, failed=not answer.ok)
+                self._volumes.changed()
             executed = replace(Executed(*astuple(answer)), call_id=order.call_id, duration_s=0.0)
             self._world.send(sender, executed)
 
-        def claimed(why: str) -> None:
+        def prepared(answer: VolumesPrepared) -> None:
             nonlocal call_id
-            if why:
-                if gets_lease:
-                    self._custody.newly_leased.discard(vm)
-                self._world.send(sender, Executed(order.call_id, False, why, "Refused"))
+            if answer.error:
+                done(Performed(order.call_id, False, answer.error, "Refused"))
             else:
+                ready = replace(order, volumes=answer.volumes) if isinstance(order, SetSpec) else order
                 call_id = self._calls.ask(
-                    HYPERVISOR, lambda c: replace(order, call_id=c), timeout_s, done, told=told
+                    HYPERVISOR, lambda c: replace(ready, call_id=c), timeout_s, done, told=told
                 )
+
+        def claimed(why: str) -> None:
+            had = {disk.name for disk in sample.spec.disks}
+            new = tuple(disk.kept for disk in spec.disks if disk.name not in had)
+            if why or not new or (isinstance(order, SetSpec) and order.only and "disks" not in order.only):
+                prepared(VolumesPrepared(0, error=why))
+            else:
+                self._volumes.prepare(Purpose.OPEN, spec, prepared, only=new, asker=(sender, order.call_id))
 
         timeout_s = _timeout_s(order)
         spec = order.spec if isinstance(order, SetSpec) else sample.spec

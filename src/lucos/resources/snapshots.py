@@ -76,4 +76,5 @@ class Snapshots:
             tuple(sorted(inventory.reservations)),
             inventory.others.used,
             inventory.others.vms,
+            tuple(vm for vm, flight in flights.items() if flight.brings) if flights else (),
         )

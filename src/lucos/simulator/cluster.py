@@ -25,12 +25,13 @@ from lucos.overlay.detection import draw_detection_s
 from lucos.overlay.ring import Ring
 from lucos.resources.host import Host
 from lucos.resources.host_settings import HostSettings
-from lucos.resources.messages import HOST, SCHEDULER, Execute, SetDraining, StepAside, SteppedAside
+from lucos.resources.messages import HOST, KEEPER, SCHEDULER, Execute, SetDraining, StepAside, SteppedAside
 from lucos.resources.schedulers.dvms import Dvms
 from lucos.resources.schedulers.strategies import SchedulerSettings, make_scheduler
 from lucos.simulator.oracle import OracleMembership, OraclePlatform
 from lucos.simulator.places import coordinates_of
 from lucos.simulator.platform import HostPlan, Platform, SitePlan
+from lucos.volumes.keeper import Keeper
 
 MEMBERSHIP_PORT = 7411
 STOPPING = "stopping"
@@ -161,12 +162,18 @@ class SimulatedLuc:
     def _boot(self, node: SimulatedNode) -> None:
         plan = self._hosts[node.name]
         host = msgspec.structs.replace(
-            self._host, capacity=plan.capacity, site=plan.site, migration_address=plan.name
+            self._host,
+            capacity=plan.capacity,
+            site=plan.site,
+            migration_address=plan.name,
+            volumes=self._environments,
         )
         node.spawn(HYPERVISOR, lambda world: SimulatedHypervisor(world, self.fleet))
         node.spawn(REGISTRY, lambda world: SimulatedRegistry(world, self.registry))
         node.spawn(SOLVER, lambda world: SimulatedSolver(world, self._solver))
         node.spawn(MEMBERSHIP, self._overlay)
+        if self._environments:
+            node.spawn(KEEPER, Keeper)
         node.spawn(HOST, lambda world: Host(world, host))
         node.spawn(SCHEDULER, lambda world: make_scheduler(world, self.scheduler))
         if self._environments:

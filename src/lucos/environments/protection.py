@@ -1,0 +1,68 @@
+"""What a VM may lose with its host: the default durability, and which VMs wait for a host instead."""
+
+from __future__ import annotations
+
+from collections.abc import Container, Iterable, Mapping
+
+from msgspec.structs import replace
+
+from lucos.environments.messages import Surveyed
+from lucos.environments.survey import find_ve
+from lucos.model import RestartFrom, VirtualEnvironment, VmSpec
+from lucos.model.durability import HOST, REPLICATED
+from lucos.model.lifecycle import VolumeState
+from lucos.plain import listed
+from lucos.volumes.lineage import Lineage, said
+
+REPLICATING_HOSTS = 3
+"""With fewer, a replicated VM pauses whenever another host is away."""
+
+
+def volumes_of(vms: Iterable[VmSpec]) -> list[str]:
+    """The names of these VMs' volumes."""
+    return [name for vm in vms if not vm.adopted for name in (vm.id, *(disk.kept for disk in vm.disks))]
+
+
+def has_kept_disks(vm: VmSpec) -> bool:
+    return not vm.adopted and (not vm.fresh or bool(vm.disks))
+
+
+def with_durability(survey: Surveyed, ve: VirtualEnvironment) -> VirtualEnvironment:
+    """The VE of a file. VMs for which that names no durability are replicated, if there are hosts for it."""
+    record = find_ve(survey, ve.name)
+    already = {vm.id for vm in record.vms if vm.durability == REPLICATED} if record else set()
+    alive = len(survey.snapshots) + len(survey.silent)
+    hosts = len(
+        {*survey.snapshots, *survey.silent, *survey.lost, *(node for node, _ in survey.away.values())}
+    )
+    enough = survey.partial or (hosts >= REPLICATING_HOSTS and alive > 1)
+
+    def chosen(vm: VmSpec) -> VmSpec:
+        unnamed = vm.waits_for_host and vm.durability == HOST and has_kept_disks(vm)
+        # Membership forgets a host that is away for long. That must not take the replicas away.
+        return (
+            replace(vm, durability=REPLICATED)
+            if unnamed and (enough or (vm.id in already and alive > 1))
+            else vm
+        )
+
+    return replace(ve, vms=tuple(map(chosen, ve.vms)))
+
+
+def may_go_back(ve: VirtualEnvironment, vm: VmSpec) -> bool:
+    """Whether the VM may restart by itself with older data than it had flushed."""
+    asked = vm.durability != REPLICATED and not vm.waits_for_host
+    return vm.leased and (asked or ve.reliability.restart_from is RestartFrom.IMAGE)
+
+
+def out_of_reach(vm: VmSpec, lineages: Mapping[str, Lineage], absent: Container[str]) -> str:
+    """Why the newest data of a VM that runs nowhere cannot be had while these hosts are `absent`; or ""."""
+    for name in volumes_of([vm]):
+        volume = lineages[name].current if name in lineages else None
+        if volume is None or volume.fresh or volume.replicated or volume.asleep:
+            continue
+        if volume.state is VolumeState.LOST:
+            return f"the newest data of {said(name)} was on {listed(volume.removed) or 'a host that is gone'}"
+        if volume.hosts and all(host in absent for host in volume.hosts):
+            return f"the newest data of {said(name)} is on {listed(volume.hosts)}, which does not answer"
+    return ""

@@ -1,0 +1,79 @@
+"""The host actor's calls to the keeper of volumes, which writes their records before each action."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Container
+from functools import partial
+
+from lucos.actors import Calls, UnderWay, World
+from lucos.model import VmSpec
+from lucos.resources.messages import (
+    KEEPER,
+    PrepareVolumes,
+    Purpose,
+    VolumesChanged,
+    VolumesDone,
+    VolumesPrepared,
+)
+
+SILENCE_S = 30.0
+
+
+class Volumes:
+    """Without a keeper (`kept`), as in simulations of schedulers, every call succeeds at once."""
+
+    def __init__(self, world: World, calls: Calls, *, kept: bool) -> None:
+        self._world = world
+        self._calls = calls
+        self.kept = kept
+        self._expected: set[str] = set()
+        self._prepared: set[str] = set()
+        if kept:
+            world.send(KEEPER, VolumesDone(""))  # an earlier host actor may have had actions under way
+
+    def prepare(
+        self,
+        purpose: Purpose,
+        spec: VmSpec,
+        then: Callable[[VolumesPrepared], None],
+        *,
+        image: str = "",
+        only: tuple[str, ...] = (),
+        source: str = "",
+        asker: tuple[str, int] | None = None,
+    ) -> None:
+        """`done` must follow, or `settle` for a VM that is expected. The call `asker` hears of progress."""
+        if not self.kept or spec.adopted:
+            then(VolumesPrepared(0))
+            return
+
+        def answered(answer: VolumesPrepared | None) -> None:
+            then(answer or VolumesPrepared(0, error="the keeper of its volumes did not answer in time"))
+
+        def told(progress: str) -> None:
+            if asker:
+                self._world.send(asker[0], UnderWay(asker[1]))
+            if progress:
+                self._world.emit("vm.progress", spec.id, f"waiting for its former host: {progress}")
+
+        self._prepared.add(spec.id)
+        if purpose is Purpose.EXPECT:
+            self._expected.add(spec.id)
+        question = partial(PrepareVolumes, purpose=purpose, spec=spec, image=image, only=only, source=source)
+        self._calls.ask(KEEPER, question, SILENCE_S, answered, told=told)
+
+    def done(self, vm: str, *, failed: bool) -> None:
+        if vm in self._prepared:
+            self._prepared.remove(vm)
+            self._expected.discard(vm)
+            self._world.send(KEEPER, VolumesDone(vm, failed))
+
+    def changed(self) -> None:
+        """A VM has another spec, and perhaps fewer disks."""
+        if self.kept:
+            self._world.send(KEEPER, VolumesChanged())
+
+    def settle(self, reserved: Container[str]) -> None:
+        """VMs that are no longer `reserved` have come, or will not."""
+        for vm in sorted(vm for vm in self._expected if vm not in reserved) if self._expected else ():
+            self.done(vm, failed=True)

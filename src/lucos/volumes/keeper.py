@@ -1,0 +1,369 @@
+"""The keeper of a host's volumes: it compares the host's disks with their records, and acts on the result.
+
+No other actor orders a disk to be stored or deleted. It leaves a volume alone while the host actor has an
+action under way with it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from functools import partial
+from math import inf
+
+from msgspec.structs import replace
+
+from lucos.actors import Actor, Calls, Message, Reminder, Timer, UnderWay, World, address, perform
+from lucos.actors.conversation import together
+from lucos.actors.keeping import (
+    Attachment,
+    CloseDisk,
+    DisksListed,
+    DiskStored,
+    DropDisk,
+    ListDisks,
+    LocalDisk,
+    StoreDisk,
+)
+from lucos.actors.ports import HYPERVISOR, DomainChanged, Performed, Subscribe
+from lucos.errors import LucError, OperationFailed
+from lucos.model.lifecycle import VolumeState
+from lucos.resources.custody import end_here
+from lucos.resources.messages import (
+    ENVIRONMENTS,
+    KEEPER,
+    PrepareVolumes,
+    Purpose,
+    VolumesChanged,
+    VolumesDone,
+    VolumesPrepared,
+)
+from lucos.volumes.lineage import Lineage, Volume, Why, said
+from lucos.volumes.messages import CheckVolumes, TendVolumes, VolumesChecked
+from lucos.volumes.opening import Opening, sources_of
+from lucos.volumes.records import AT_ONCE, STORE_S, change, finish_tasks, look_up
+from lucos.volumes.reports import Duty, duty, is_doubtful, needs_store, reported
+
+# Between two looks at the disks: while something is under way, and else.
+SOON_S, QUIET_S = 5.0, 60.0
+# The records of disks that have not changed are read so often, in case a `CheckVolumes` was lost.
+REREAD_S = 900.0
+UNDER_WAY_S = 10.0
+_CHANGES = ("stopped", "crashed", "left", "arrived", "suspended", "resumed", "migration-failed")
+
+
+class _Look(Reminder, frozen=True):
+    """Timer: list the disks."""
+
+
+class _StillPreparing(Reminder, frozen=True):
+    """Timer: tell `asker` that its request is under way."""
+
+    asker: str
+    number: int
+
+
+class _Outdated(LucError):
+    """An action has begun or ended since the disks were listed."""
+
+
+class Keeper(Actor):
+    def __init__(self, world: World) -> None:
+        super().__init__(world)
+        self._calls = Calls(world)
+        self._pinned: dict[str, set[str]] = {}  # VM -> the volumes of its action
+        self._touched: set[str] = set()  # volumes whose action began or ended since the disks were listed
+        self._slept: dict[str, dict[str, str]] = {}  # VM -> `Opening.slept`
+        self._preparing: dict[_StillPreparing, Timer] = {}
+        self._seen: dict[str, tuple[object, float]] = {}  # volume -> its disks, when to read it again
+        self._due: set[str] = set()
+        self._doubts: dict[str, tuple[object, float]] = {}  # disk -> how it was, since when
+        self._storing: dict[str, str] = {}  # disk -> image
+        self._wanted: set[str] = set()  # ids of volumes that are set aside, and must go to the store
+        self._evacuating: set[str] = set()  # disks likewise
+        self._undoable: set[str] = set()  # volumes with disks here that may make room
+        self._failed: dict[str, str] = {}
+        self._again_s: dict[str, float] = {}  # disk -> when to try to store it again
+        self._asking: list[tuple[str, CheckVolumes]] = []
+        self._looking = False
+        self._look_s = inf
+        self._timer: Timer | None = None
+        world.send(HYPERVISOR, Subscribe())
+        self._look_in(0.0)
+
+    def receive(self, message: Message, sender: str) -> None:
+        if self._calls.settle(message):
+            return
+        match message:
+            case _Look():
+                self._look_s = inf
+                if not self._looking:
+                    perform(self._look())
+                else:
+                    self._look_s = 0.0
+            case DomainChanged(change=how) if how in _CHANGES:
+                self._look_in(0.0)
+            case VolumesChanged():
+                self._look_in(0.0)
+            case CheckVolumes():
+                self._asking.append((sender, message))
+                self._look_in(0.0)
+            case PrepareVolumes():
+                perform(self._prepare(message, sender))
+            case _StillPreparing() if message in self._preparing:
+                self.world.send(message.asker, UnderWay(message.number))
+                self._preparing[message] = self.world.after(UNDER_WAY_S, message)
+            case VolumesDone(vm=vm):
+                for each in [vm] if vm else [*self._pinned]:
+                    perform(self._done(each, failed=message.failed))
+            case _:
+                pass
+
+    # --- Actions of the host actor ----------------------------------------------------------------------
+
+    async def _prepare(self, request: PrepareVolumes, sender: str) -> None:
+        spec, at_work = request.spec, _StillPreparing(sender, request.call_id)
+        every = sources_of(spec, request.image)
+        sources = {name: source for name, source in every.items() if name in (request.only or every)}
+        self._pinned.setdefault(spec.id, set()).update(sources)
+        self._touched.update(sources)
+        self._preparing[at_work] = self.world.after(UNDER_WAY_S, at_work)
+        volumes: dict[str, Attachment] = {}
+        try:
+            if request.purpose is Purpose.OPEN:
+                opening = Opening(
+                    self.world,
+                    self._calls,
+                    spec,
+                    lambda _, how: self.world.send(sender, UnderWay(request.call_id, how)),
+                )
+                self._slept[spec.id] = opening.slept
+                volumes = await opening.open(sources)
+            else:
+                for name in sources:
+                    await change(self._calls, name, partial(_prepared, request, self.world.node))
+            answer = VolumesPrepared(request.call_id, volumes)
+        except LucError as error:
+            answer = VolumesPrepared(request.call_id, error=error.in_full)
+        self._preparing.pop(at_work).cancel()
+        self.world.send(sender, answer)
+
+    async def _done(self, vm: str, *, failed: bool) -> None:
+        names, slept = self._pinned.pop(vm, set()), self._slept.pop(vm, {})
+        self._touched |= names
+        if failed:
+            self._due |= names
+        self._look_in(0.0 if failed else SOON_S)
+        for name, disk in slept.items() if failed else ():
+            with suppress(LucError):  # then its VM boots
+                await change(self._calls, name, partial(_still_asleep, disk))
+
+    # --- Comparing disks and records --------------------------------------------------------------------
+
+    def _look_in(self, delay_s: float) -> None:
+        if (due_s := self.world.now_s() + delay_s) < self._look_s:
+            self._look_s = due_s
+            if self._timer:
+                self._timer.cancel()
+            self._timer = self.world.after(delay_s, _Look())
+
+    async def _look(self) -> None:
+        self._looking = True
+        asking, self._asking = self._asking, []
+        self._touched.clear()
+        report: DisksListed | None = await self._calls.reply(HYPERVISOR, ListDisks, STORE_S)
+        error = report.error if report else "its disk service does not answer"
+        disks = report.disks if report and not error else ()
+        for _, question in asking:
+            self._due.update(question.names, (disk.volume for disk in disks if question.evacuate))
+            self._wanted.update(question.store)
+            self._evacuating.update(disk.disk for disk in disks if question.evacuate)
+        if not error:
+            await self._compare(disks)
+        for sender, question in (each for each in asking if each[1].call_id):
+            mine = tuple(disk for disk in disks if question.evacuate or disk.volume in question.names)
+            names = {*question.names, *(disk.volume for disk in mine)}
+            failed = {name: why for name, why in self._failed.items() if name in names}
+            self.world.send(sender, VolumesChecked(question.call_id, mine, failed, error))
+        if report and report.full and self._undoable:
+            self.world.send(ENVIRONMENTS, TendVolumes(self.world.node))
+        again, self._looking = self._look_s == 0.0, False
+        self._look_s = inf if again else self._look_s
+        if again or error or self._due or disks:
+            moving = error or self._due or self._doubts or not all(disk.whole for disk in disks)
+            self._look_in(0.0 if again else SOON_S if moving else QUIET_S)
+
+    async def _compare(self, disks: Iterable[LocalDisk]) -> None:
+        now_s, by_name = self.world.now_s(), dict[str, list[LocalDisk]]()
+        for disk in disks:
+            by_name.setdefault(disk.volume, []).append(disk)
+        here = {disk.disk: disk for mine in by_name.values() for disk in mine}
+        doubts = {name: _state(disk) for name, disk in here.items() if is_doubtful(disk)}
+        known = {name: doubt for name, doubt in self._doubts.items() if doubts.get(name) == doubt[0]}
+        self._doubts = {name: known.get(name, (state, now_s)) for name, state in doubts.items()}
+        self._evacuating &= here.keys()
+        self._again_s = {disk: due_s for disk, due_s in self._again_s.items() if disk in here}
+        pinned = {name for names in self._pinned.values() for name in names}
+        work = []
+        for name in sorted({*by_name, *self._seen, *self._due} - pinned):
+            mine = by_name.get(name, [])
+            state, (before, reread_s) = [*map(_state, mine)], self._seen.get(name, (None, 0.0))
+            doubted = any(disk.disk in self._doubts for disk in mine)
+            if name in self._due or state != before or now_s >= reread_s or doubted:
+                self._seen[name] = state, now_s + REREAD_S
+                work.append(partial(self._reconcile, name, mine))
+        await together(work, AT_ONCE)
+
+    async def _reconcile(self, name: str, disks: list[LocalDisk]) -> None:
+        self._due.discard(name)
+        since_s = self.world.now_s() - SOON_S + 1e-6
+        lasting = {disk.disk for disk in disks if self._doubts.get(disk.disk, (0, inf))[1] <= since_s}
+        try:
+            lineage = await self._report(name, disks, lasting)
+            if lineage.tasks and any(disk.ended or disk.left for disk in disks):
+                await self._try_tasks(lineage)
+            for disk in disks:
+                await self._act(lineage, disk, lasting=disk.disk in lasting)
+            if not disks:
+                self._seen.pop(name, None)
+                await finish_tasks(self._calls, lineage)
+        except _Outdated:
+            self._due.add(name)
+        except LucError as error:
+            self._due.add(name)
+            self._failed[name] = error.message
+        else:
+            if not any(disk.disk in self._again_s for disk in disks):
+                self._failed.pop(name, None)
+
+    async def _try_tasks(self, lineage: Lineage) -> None:
+        """Whoever queued them may have failed. Their failure must not keep a disk from being dropped."""
+        self._due.add(lineage.name)
+        try:
+            await finish_tasks(self._calls, lineage)
+        except LucError:
+            if lineage.busy:
+                raise
+
+    async def _report(self, name: str, disks: list[LocalDisk], lasting: set[str]) -> Lineage:
+        """Write the disks into their record."""
+        node, image = self.world.node, None
+        seen: list[Lineage] = []
+
+        def step(lineage: Lineage) -> Lineage:
+            self._check_untouched(name)
+            seen.append(lineage)
+            return reported(lineage, node, disks, lasting, image)
+
+        lineage = await change(self._calls, name, step)
+        before = seen[-1]
+        if needs_store(lineage, node, disks):
+            image = (await look_up(self._calls, [name])).images[name]
+            lineage = await change(self._calls, name, step)
+        mine = [volume for volume in lineage.aside if node in volume.hosts]
+        for volume in mine:
+            was = before.find(volume.id)
+            new = volume.state is VolumeState.ASIDE and not (was and was.state is volume.state)
+            if new and not volume.undoable:
+                text = f"{said(name)} on {node} is set aside; luc disk recover {volume.id} brings it back"
+                self.world.emit("volume.set-aside", name, text, id=volume.id)
+        self._undoable.discard(name)
+        self._undoable.update(name for volume in mine if volume.undoable)
+        return lineage
+
+    def _check_untouched(self, name: str) -> None:
+        if name in self._touched:
+            raise _Outdated(name)
+
+    async def _act(self, lineage: Lineage, disk: LocalDisk, *, lasting: bool) -> None:
+        node, name = self.world.node, lineage.name
+        self._check_untouched(name)
+        volume = lineage.of_disk(disk.disk, node)
+        wanted = disk.disk in self._evacuating or (volume is not None and volume.id in self._wanted)
+        match task := duty(lineage, node, disk, lasting=lasting, wanted=wanted):
+            case Duty.END_VM:
+                self.world.emit("vm.fenced", disk.vm, f"{said(name)} was set aside meanwhile: it ends here")
+                end_here(self.world, self._calls, disk.vm)
+                self._due.add(name)
+            case Duty.CLOSE:
+                await self._order(partial(CloseDisk, disk=disk.disk))
+            case Duty.DROP | Duty.RELEASE:
+                await self._order(partial(DropDisk, disk=disk.disk, left=task is Duty.RELEASE))
+                self._due.add(name)
+            case Duty.ASK if volume:
+                for host in volume.hosts[volume.hosts.index(node) + 1 :]:
+                    self.world.send(address(host, KEEPER), CheckVolumes(0, (name,)))
+            case Duty.STORE if volume and disk.disk not in self._storing:
+                if (lineage.tasks if volume.why else lineage.busy) or self.world.now_s() < self._again_s.get(
+                    disk.disk, 0.0
+                ):
+                    self._due.add(name)
+                else:
+                    perform(self._store(name, volume, disk.disk, lineage.image_of(volume)))
+            case _:
+                pass
+
+    async def _order(self, order: Callable[[int], Message]) -> None:
+        answer: Performed | None = await self._calls.reply(HYPERVISOR, order, STORE_S)
+        if answer is None or not answer.ok:
+            raise OperationFailed(answer.error if answer else "its disk service does not answer")
+        self._look_in(0.0)
+
+    async def _store(self, name: str, volume: Volume, disk: str, image: str) -> None:
+        node = self.world.node
+        self._storing[disk] = image
+        answer: DiskStored | None = await self._calls.reply(
+            HYPERVISOR, partial(StoreDisk, disk=disk, image=image), STORE_S
+        )
+
+        def step(lineage: Lineage) -> Lineage:
+            assert answer
+            now = lineage.of_disk(disk, node)
+            pinned = any(name in names for names in self._pinned.values())
+            same = now and (now.id, now.disk, lineage.image_of(now)) == (volume.id, volume.disk, image)
+            if now is None or not same or pinned or node not in now.hosts:
+                return lineage
+            if now.state is VolumeState.DELETED:  # its image may have come after it was removed
+                return lineage.delete(now)
+            if answer.superseded:
+                return lineage.fork(Why.LOST).put(now.off_hosts("untrack"))
+            return lineage.stored(now, disk, answer.version)
+
+        try:
+            if answer is None or answer.error:
+                raise OperationFailed(answer.error if answer else "its disk service does not answer")
+            await change(self._calls, name, step)
+        except LucError as error:
+            if disk not in self._again_s and not volume.why:
+                self.world.emit("volume.unsaved", name, f"{said(name)} is only on {node}: {error.message}")
+            self._failed[name], self._again_s[disk] = error.message, self.world.now_s() + SOON_S
+        else:
+            self._wanted.discard(volume.id)
+            self._again_s.pop(disk, None)
+        del self._storing[disk]
+        self._touched.add(name)
+        self._due.add(name)
+        self._look_in(0.0)
+
+
+def _state(disk: LocalDisk) -> object:
+    """What a record depends on."""
+    return replace(disk, progress="", replica="", unsaved_bytes=disk.unsaved_bytes.bit_length())
+
+
+def _prepared(request: PrepareVolumes, node: str, lineage: Lineage) -> Lineage:
+    """The record before its VM resumes here, or moves."""
+    volume = lineage.current
+    if volume is None or volume.state is not VolumeState.OPEN:
+        return lineage
+    if request.purpose is Purpose.RESUME:
+        return lineage.put(replace(volume, asleep=False))
+    if request.purpose is Purpose.UNTRACK:
+        return lineage.put(volume.off_hosts("untrack", disk=volume.disk))
+    before = dict.fromkeys(host for host in (*volume.hosts, request.source) if host != node)
+    return lineage.put(replace(volume, hosts=(*before, node)))
+
+
+def _still_asleep(disk: str, lineage: Lineage) -> Lineage:
+    volume = lineage.current
+    return lineage.put(replace(volume, asleep=True)) if volume and volume.disk == disk else lineage

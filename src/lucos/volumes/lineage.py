@@ -1,0 +1,232 @@
+"""The record of a volume's name: the volume that has the name, and those that were set aside.
+
+They share a record because the registry swaps only one at a time. All changes here are pure functions.
+"""
+
+from __future__ import annotations
+
+from enum import StrEnum
+from hashlib import blake2b
+from typing import Any
+
+import msgspec
+from msgspec.structs import replace
+
+from lucos.actors.keeping import ImageTask, Verb
+from lucos.model.datadisk import OF_DISK
+from lucos.model.lifecycle import VolumeState, after_volume_event
+from lucos.model.volume import OF_ASIDE, Token
+
+
+class Why(StrEnum):
+    """Why a volume is set aside."""
+
+    RM = "rm"
+    RESTORE = "restore"
+    LOST = "lost"
+    REPLACED = "replaced"
+    ORPHAN = "orphan"
+
+
+class Volume(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A volume. `hosts` may have bytes that nobody else has, in the `disk` of that name; the last one writes.
+
+    `former`: the disk's name before its VM started again, until the host has renamed it.
+    `partial`: a host that is not named may have a part of it. `removed`: hosts that had it, and were removed.
+    `version`: the latest of its image that is known to have all of a disk.
+    `origin`: the image or version that it last went back to. `begun`: a VM has started with it since.
+    `fresh`, `leased`, `replicated`: as its VM is. `asleep`: its VM is suspended, and the store has all of it.
+    `unsaved_bytes`: about what the store lacked when its host last reported.
+    Of one that is set aside: `why`, the key of the command's `undo` record, and for how long it was `kept_s`.
+    `stored`: it has an image. `warned`: an event has said that it goes soon.
+    """
+
+    id: str
+    state: VolumeState
+    disk: str = ""
+    former: str = ""
+    hosts: tuple[str, ...] = ()
+    partial: bool = False
+    removed: tuple[str, ...] = ()
+    version: int = 0
+    origin: str = ""
+    begun: bool = False
+    fresh: bool = False
+    leased: bool = False
+    replicated: bool = False
+    asleep: bool = False
+    unsaved_bytes: int = 0
+    why: Why | None = None
+    undo: str = ""
+    kept_s: float = 0.0
+    stored: bool = False
+    warned: bool = False
+
+    @property
+    def image(self) -> str:
+        """The name of its image while it is set aside."""
+        return self.id + OF_ASIDE
+
+    @property
+    def undoable(self) -> bool:
+        return self.why in (Why.RM, Why.RESTORE)
+
+    def after(self, event: str, **fields: Any) -> Volume:
+        return replace(self, state=after_volume_event(self.state, event), **fields)
+
+    def off_hosts(self, event: str, **fields: Any) -> Volume:
+        """After an event by which no host has it any more."""
+        gone: dict[str, Any] = {"disk": "", "former": "", "hosts": (), "partial": False, "unsaved_bytes": 0}
+        return self.after(event, **gone | fields)
+
+
+class Lineage(msgspec.Struct, frozen=True, omit_defaults=True):
+    """`name` is a VM's id, or `NAME+disk`. `seed` is random; with `epoch` it makes ids and names of disks.
+
+    `aside` also has deleted volumes, until their hosts have dropped them. `tasks` are changes that the store
+    has yet to make, in order. Any host may carry them out.
+    """
+
+    name: str
+    seed: str
+    epoch: int = 0
+    current: Volume | None = None
+    aside: tuple[Volume, ...] = ()
+    tasks: tuple[ImageTask, ...] = ()
+
+    @property
+    def volumes(self) -> tuple[Volume, ...]:
+        return (self.current, *self.aside) if self.current else self.aside
+
+    @property
+    def busy(self) -> bool:
+        """Whether the image of this name has yet to be changed or copied, so that nobody may write to it."""
+        return any(
+            task.verb is not Verb.REMOVE and not (task.verb is Verb.COPY and "@" in task.source)
+            for task in self.tasks
+        )
+
+    def find(self, volume_id: str) -> Volume | None:
+        return next((volume for volume in self.volumes if volume.id == volume_id), None)
+
+    def of_disk(self, disk: str, node: str) -> Volume | None:
+        """The volume that a disk on `node` belongs to."""
+        mine = (v for v in self.volumes if node in v.hosts and disk in (v.disk, v.former))
+        return next(mine, None) or next((v for v in self.volumes if v.disk == disk), None)
+
+    def image_of(self, volume: Volume) -> str:
+        return volume.image if volume.why else self.name
+
+    def disk_name(self, salt: int = 0) -> str:
+        """The name of the disk that begins next."""
+        return Token(self.seed, self.epoch + 1).name(salt)
+
+    # --- Building blocks ----------------------------------------------------------------------------
+
+    def put(self, volume: Volume) -> Lineage:
+        """With this volume in place of the one of its id."""
+        if self.current and self.current.id == volume.id:
+            return replace(self, current=volume)
+        return replace(self, aside=tuple(volume if each.id == volume.id else each for each in self.aside))
+
+    def add(self, state: VolumeState, **fields: Any) -> Lineage:
+        """With a new volume. One that has a `why` is set aside."""
+        epoch = self.epoch + 1
+        volume_id = blake2b(f"{self.seed} {epoch}".encode(), digest_size=6).hexdigest()
+        volume = Volume(volume_id, state, **fields)
+        if volume.why:
+            return replace(self, epoch=epoch, aside=(*self.aside, volume))
+        return replace(self, epoch=epoch, current=volume)
+
+    def queue(self, verb: Verb, image: str, source: str = "", unless: str = "") -> Lineage:
+        task = ImageTask(verb, image, source, self.disk_name(), unless)
+        return replace(self, epoch=self.epoch + 1, tasks=(*self.tasks, task))
+
+    def tidy(self) -> Lineage:
+        """Without the volumes of which nothing is left."""
+        awaited = {task.image for task in self.tasks}
+        aside = tuple(v for v in self.aside if v.hosts or v.stored or v.removed or v.image in awaited)
+        return self if len(aside) == len(self.aside) else replace(self, aside=aside)
+
+    # --- Events of the volume that has the name ---------------------------------------------------------
+
+    def fork(self, why: Why, source: str = "", undo: str = "", unless: str = "") -> Lineage:
+        """Set aside what the volume holds now: the disk on its hosts, and a copy of the image `source`."""
+        volume = self.current
+        if volume is None or volume.fresh:
+            return self
+        kept = ("disk", "former", "hosts", "partial", "unsaved_bytes")
+        fields = {field: getattr(volume, field) for field in kept if volume.hosts}
+        lineage = self.add(after_volume_event(volume.state, "set aside"), why=why, undo=undo, **fields)
+        return lineage.queue(Verb.COPY, lineage.aside[-1].image, source, unless) if source else lineage
+
+    def revert(self, source: str, why: Why, undo: str = "") -> Lineage:
+        """Make `source` the volume's content, and set aside what it was. No VM may run with it."""
+        lineage = self.fork(why, self.name, undo) if self.current else self.add(VolumeState.STORED)
+        assert lineage.current
+        changes = {"origin": source, "begun": False, "asleep": False, "removed": (), "version": 0}
+        volume = lineage.current.off_hosts("revert", **changes)
+        return lineage.put(volume).queue(Verb.REVERT, self.name, source)
+
+    def retire(self, why: Why, undo: str = "") -> Lineage:
+        """Set the volume aside with all its versions, which frees the name. No VM may run with it."""
+        if (volume := self.current) is None:
+            return self
+        if volume.fresh:
+            volume = volume.off_hosts("revert")
+        volume = volume.after("set aside", why=why, undo=undo, kept_s=0.0, warned=False)
+        lineage = replace(self, current=None, aside=(*self.aside, volume))
+        return lineage.queue(Verb.RENAME, volume.image, self.name)
+
+    # --- Events of any volume ---------------------------------------------------------------------------
+
+    def recover(self, volume: Volume, why: Why) -> Lineage:
+        """Give a volume that is set aside, and in the store, the name again."""
+        if self.current:
+            return self.revert(volume.image, why)
+        back = volume.off_hosts("recover", why=None, undo="", removed=(), stored=False, begun=True)
+        others = tuple(each for each in self.aside if each.id != volume.id)
+        return replace(self, current=back, aside=others).queue(Verb.RENAME, self.name, volume.image)
+
+    def stored(self, volume: Volume, disk: str, version: int) -> Lineage:
+        """The store has all of a volume's disk. Its hosts may drop that."""
+        safe = volume.off_hosts("store", version=version, stored=bool(volume.why), removed=())
+        return self.put(safe).add(VolumeState.DELETED, disk=disk, hosts=volume.hosts, why=Why.REPLACED)
+
+    def delete(self, volume: Volume) -> Lineage:
+        """The one door to deletion, for a volume that is set aside."""
+        lineage = self.put(volume.after("delete", stored=False, removed=()))
+        return lineage.queue(Verb.REMOVE, volume.image)
+
+    def left_by(self, volume: Volume, node: str) -> Lineage:
+        """The host has no disk of the volume: it never came, has moved on, or was dropped."""
+        hosts = tuple(host for host in volume.hosts if host != node)
+        if hosts or volume.state in (VolumeState.DELETED, VolumeState.UNTRACKED):
+            return self.put(replace(volume, hosts=hosts))
+        # The host may be making the disk still, after its agent has restarted. So its name stays.
+        return self.put(volume.off_hosts("lose" if volume.removed else "store", disk=volume.disk))
+
+    def without_host(self, node: str) -> Lineage:
+        """The host was removed. If it joins again with a disk, that disk is known by its name."""
+        lineage = self
+        for volume in self.volumes:
+            if node in volume.hosts:
+                counts = not (volume.fresh or volume.state is VolumeState.DELETED)
+                marked = replace(volume, removed=(*volume.removed, node)) if counts else volume
+                lineage = lineage.left_by(marked, node)
+        return lineage
+
+    def done(self, task: ImageTask, version: int) -> Lineage:
+        """The store has carried out a task, after which its image has this `version`."""
+        if task not in self.tasks:
+            return self
+        lineage = replace(self, tasks=tuple(each for each in self.tasks if each != task))
+        for volume in lineage.volumes:
+            if lineage.image_of(volume) == task.image and volume.state is not VolumeState.DELETED:
+                lineage = lineage.put(replace(volume, version=version, stored=bool(version and volume.why)))
+        return lineage
+
+
+def said(name: str) -> str:
+    """A volume's name in a sentence."""
+    return f"the disk {name.removesuffix(OF_DISK)}" if name.endswith(OF_DISK) else f"the disk of {name}"

@@ -1,0 +1,228 @@
+"""Makes this host the writer of a VM's volumes, before the VM starts here or gets a data disk."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import suppress
+from functools import partial
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from lucos.actors import Calls, World
+from lucos.actors.keeping import Attachment, DisksListed, ImageTask, ListDisks, LocalDisk, Verb
+from lucos.actors.ports import HYPERVISOR, LAST, LEFT
+from lucos.errors import LucError, Refused, Unreachable
+from lucos.model import VmSpec
+from lucos.model.datadisk import OF_DISK
+from lucos.model.durability import REPLICATED
+from lucos.model.lifecycle import VolumeState
+from lucos.plain import amount, lasted, listed
+from lucos.resources.claims import HOSTS
+from lucos.resources.records import find_record
+from lucos.volumes.lineage import Lineage, Volume, Why, said
+from lucos.volumes.records import STORE_S, change, change_image, finish_tasks, look_up
+from lucos.volumes.transfers import Tell, wait_stored
+
+TRIES_MAX = 5
+NO_IMAGE = "@empty"
+
+
+class _Way(NamedTuple):
+    """How a volume that is as `seen` is opened: as the `former` disk here, or without what its hosts have."""
+
+    seen: Volume | None
+    former: str = ""
+    force: bool = False
+    behind: bool = False  # the volume lacks something that its guest had flushed
+    found: bool = False  # the store has an image that no record names
+
+
+class _Changed(Refused):
+    pass
+
+
+def sources_of(spec: VmSpec, image: str) -> dict[str, str]:
+    """What each volume of a VM begins as: an image or a version, else `LEFT` or `LAST`."""
+    sources = {spec.id: image or spec.image or NO_IMAGE}
+    return sources | {disk.kept: disk.life if "@" in disk.life else LEFT for disk in spec.disks}
+
+
+def way_back(name: str, vm: str) -> str:
+    """The command that goes on without what a lost host had."""
+    if name.endswith(OF_DISK):
+        return f"luc start {vm} --from-store, or luc disk attach --from-store, goes on with older data"
+    return f"luc start {vm} --from-store goes on with older data"
+
+
+class Opening:
+    """One start. `open` raises `Refused` if it would lose data that its source does not give up."""
+
+    def __init__(self, world: World, calls: Calls, spec: VmSpec, tell: Tell) -> None:
+        self._world = world
+        self._calls = calls
+        self._spec = spec
+        self._tell = tell
+        self.slept: dict[str, str] = {}
+        """The new disks of the volumes that were `asleep`."""
+
+    async def open(self, sources: Mapping[str, str]) -> dict[str, Attachment]:
+        # All volumes first, so that none goes back in time for a VM that cannot start.
+        ways = {name: await self._find_way(name, source) for name, source in sources.items()}
+        return {name: await self._open(name, source, ways[name]) for name, source in sources.items()}
+
+    async def _open(self, name: str, source: str, way: _Way) -> Attachment:
+        for _ in range(TRIES_MAX):
+            salt = self._world.random.randrange(2**40)
+            try:
+                lineage = await change(self._calls, name, partial(self._opened, source, way, salt))
+            except _Changed:
+                way = await self._find_way(name, source)
+                continue
+            volume = lineage.current
+            assert volume
+            if way.seen and way.seen.asleep:
+                self.slept[name] = volume.disk
+            await self._report(lineage, source, way)
+            if lineage.busy:
+                await finish_tasks(self._calls, lineage)
+            return Attachment(volume.disk, way.former, way.force, volume.version)
+        raise Refused(f"other hosts keep changing {said(name)}", hint="try again")
+
+    def _opened(self, source: str, way: _Way, salt: int, lineage: Lineage) -> Lineage:
+        before, spec, name = lineage.current, self._spec, lineage.name
+        if _holding(before) != _holding(way.seen) or lineage.busy:
+            raise _Changed("")
+        goes_on = source in (LEFT, LAST)
+        if before is None:
+            lineage = lineage.add(VolumeState.STORED)
+        if before and before.hosts and not way.former:
+            known = f"{name}@{before.version}" if before.version and not goes_on else ""
+            lineage = lineage.fork(Why.LOST if way.force else Why.REPLACED, known)
+        elif not goes_on and (way.found or (before and (before.begun or before.origin != source))):
+            lineage = lineage.fork(Why.REPLACED, name, unless=source)
+        volume = lineage.current
+        assert volume
+        volume = volume.off_hosts(
+            "open",
+            disk=lineage.disk_name(salt),
+            former=way.former,
+            hosts=(*(volume.hosts[:-1] if way.former else ()), self._world.node),
+            removed=(),
+            version=volume.version if goes_on else 0,
+            origin=volume.origin if goes_on else source,
+            begun=True,
+            fresh=spec.fresh and name == spec.id,
+            leased=spec.leased,
+            replicated=spec.durability == REPLICATED,
+            asleep=False,
+        )
+        return replace(lineage.put(volume), epoch=lineage.epoch + 1)
+
+    async def _find_way(self, name: str, source: str) -> _Way:
+        for _ in range(TRIES_MAX):
+            lineage = await change(self._calls, name, lambda unchanged: unchanged)
+            if lineage.busy:
+                lineage = await finish_tasks(self._calls, lineage)
+            if way := await self._way(lineage, source):
+                return way
+        raise Refused(f"other hosts keep changing {said(name)}", hint="try again")
+
+    async def _way(self, lineage: Lineage, source: str) -> _Way | None:
+        """None when the record has changed meanwhile."""
+        volume, name, here = lineage.current, lineage.name, self._world.node
+        if volume is None:
+            fresh = self._spec.fresh and name == self._spec.id
+            found = False
+            if not (fresh or source in (LEFT, LAST)):
+                with suppress(Unreachable):  # then its versions stay in its image
+                    found = bool((await look_up(self._calls, [name])).images[name].version)
+            return await self._without_hosts(lineage, source) if source == LAST else _Way(None, found=found)
+        if here in volume.hosts:
+            disk = await self._local_disk(volume)
+            if disk is None:
+                await change(self._calls, name, partial(_left_by, here))
+                return None
+            if disk.ended and not disk.left:
+                return _Way(volume, disk.disk if source in (LEFT, LAST) else "")
+            if not disk.left or volume.hosts == (here,):
+                raise Refused(f"{said(name)} is still open on {here}", hint="try again in a moment")
+        if not volume.hosts:
+            if volume.state is VolumeState.LOST or source == LAST:
+                return await self._without_hosts(lineage, source)
+            return _Way(volume)
+        others = [host for host in volume.hosts if host != here]
+        frozen = volume.state is VolumeState.OPEN and volume.leased and not await self._leases(others)
+        if not (frozen and (source != LEFT or volume.replicated or volume.asleep)):
+            obstacle = (await wait_stored(self._calls, [name], self._tell, [here])).get(name)
+            if obstacle is None:
+                return None
+            if obstacle.vm:
+                raise Refused(obstacle.text, hint="luc ps shows its state")
+            if volume.state is VolumeState.OPEN and not frozen:
+                hint = f"if it is off for good: luc node remove {others[-1]}"
+                raise Refused(f"{said(name)} may be in use on {listed(others)}: {obstacle.text}", hint=hint)
+            return await self._without_hosts(lineage, source, obstacle.text)
+        return await self._without_hosts(lineage, source)
+
+    async def _without_hosts(self, lineage: Lineage, source: str, why: str = "") -> _Way:
+        """Go on with what the store has, and a journal if there is one."""
+        volume, name = lineage.current, lineage.name
+        if volume and (volume.fresh or volume.asleep):
+            return _Way(volume, force=True)
+        untracked = volume is None or not (volume.hosts or volume.state is VolumeState.LOST)
+        replicated = volume.replicated if volume and not untracked else self._spec.durability == REPLICATED
+        if replicated and source in (LEFT, LAST):
+            try:
+                await change_image(self._calls, ImageTask(Verb.RECOVER, name, fence=lineage.disk_name()))
+                return _Way(volume, force=True)
+            except LucError:
+                if source == LEFT:
+                    raise
+        if source == LEFT and volume:
+            lost = f"the newest data of {said(name)} was on {listed(volume.removed) or 'a host that is gone'}"
+            raise Refused(why or lost, hint=way_back(name, self._spec.id))
+        return _Way(volume, force=True, behind=not untracked)
+
+    async def _leases(self, hosts: list[str]) -> bool:
+        """Whether one of these hosts may run leased VMs."""
+        for host in hosts:
+            if (record := await find_record(self._calls, HOSTS + host)) and record.holder:
+                return True
+        return False
+
+    async def _local_disk(self, volume: Volume) -> LocalDisk | None:
+        report: DisksListed | None = await self._calls.reply(HYPERVISOR, ListDisks, STORE_S)
+        if report is None or report.error:
+            raise Unreachable(report.error if report else "the disk service does not answer")
+        return next((disk for disk in report.disks if disk.disk in (volume.disk, volume.former)), None)
+
+    async def _report(self, lineage: Lineage, source: str, way: _Way) -> None:
+        """Say what a volume lacks that goes back in time, and where that is."""
+        before, name = way.seen, lineage.name
+        if before is None or not way.behind:
+            return
+        lacks = "its newest writes"
+        if source != LAST:
+            lacks = f"all that was written since {source}"
+        else:
+            with suppress(Unreachable):
+                image = (await look_up(self._calls, [name])).images[name]
+                since = f"in the last {lasted(image.age_s)}" if image.version else "since it began"
+                lacks = f"all that was written {since}"
+        if before.unsaved_bytes:
+            lacks += f", about {amount(before.unsaved_bytes)}"
+        kept = next((volume.id for volume in lineage.aside if volume.disk == before.disk), "")
+        rest = f"; the newer disk on {listed(before.hosts)} is set aside as {kept}" if kept else ""
+        text = f"{said(name)} goes back in time: it lacks {lacks}{rest}"
+        self._world.emit("volume.behind", self._spec.id, text, id=kept, unsaved_bytes=before.unsaved_bytes)
+
+
+def _holding(volume: Volume | None) -> object:
+    """What a way depends on."""
+    return volume and (volume.id, volume.state, volume.disk, volume.hosts, volume.origin, volume.asleep)
+
+
+def _left_by(node: str, lineage: Lineage) -> Lineage:
+    volume = lineage.current
+    return lineage.left_by(volume, node) if volume and node in volume.hosts else lineage

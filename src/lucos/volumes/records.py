@@ -1,0 +1,91 @@
+"""Reads and changes the registry's records of volumes, and has the store carry out their tasks."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Collection
+from functools import partial
+from hashlib import blake2b
+
+from lucos.actors import Calls
+from lucos.actors.conversation import together
+from lucos.actors.keeping import ChangeImage, ImagesFound, ImageTask, LookUpImages, Verb
+from lucos.actors.ports import HYPERVISOR, Performed
+from lucos.errors import RegistryFailed, Unreachable, from_wire
+from lucos.resources.records import TRIES_MAX, put, records, value_of
+from lucos.volumes.lineage import Lineage
+
+VOLUMES = "volume/"
+STORE_S = 60.0
+"""How long the store may say nothing."""
+AT_ONCE = 8
+
+
+def key_of(name: str) -> str:
+    return f"{VOLUMES}{name}/"
+
+
+async def read_lineages(calls: Calls, prefix: str = "") -> dict[str, Lineage]:
+    """The records whose names begin with `prefix`."""
+    found = (value_of(record, Lineage) for record in await records(calls, VOLUMES + prefix))
+    return {lineage.name: lineage for lineage in found}
+
+
+async def read_named(calls: Calls, names: Collection[str]) -> dict[str, Lineage]:
+    """The records of these names. Those of one VE take one request."""
+    ves = Counter(name.partition(".")[0] for name in names)
+    prefixes = {f"{ve}." if ves[ve] > 1 else f"{name}/" for name in names for ve in name.split(".")[:1]}
+    parts = await together([partial(read_lineages, calls, each) for each in sorted(prefixes)], AT_ONCE)
+    return {name: lineage for part in parts for name, lineage in part.items() if name in names}
+
+
+async def change(calls: Calls, name: str, step: Callable[[Lineage], Lineage]) -> Lineage:
+    """Replace a record with the result of `step`, which gets an empty one if there is none.
+
+    It writes nothing if nothing changes. Raises the error of `step` or of the registry.
+    """
+    key = key_of(name)
+    for _ in range(TRIES_MAX):
+        record = next(iter(await records(calls, key)), None)
+        before = value_of(record, Lineage) if record else Lineage(name, _seed(name, calls.number()))
+        after = step(before).tidy()
+        if after == before:
+            return after
+        ended = not (after.volumes or after.tasks)
+        fenced = before.aside or before.tasks
+        if ended and fenced and not any(task.verb is Verb.FORGET for task in before.tasks):
+            after, ended = after.queue(Verb.FORGET, name), False
+        if await put(calls, key, None if ended else after, record.version if record else 0):
+            return after
+    raise RegistryFailed(f"registry: others kept changing {key}")
+
+
+def _seed(name: str, number: int) -> str:
+    return blake2b(f"{name} {number}".encode(), digest_size=6).hexdigest()
+
+
+async def finish_tasks(calls: Calls, lineage: Lineage) -> Lineage:
+    """Have the store carry out the record's tasks. Raises if one fails; it then stays on record."""
+    while lineage.tasks:
+        task = lineage.tasks[0]
+        version = (await change_image(calls, task)).version
+        lineage = await change(calls, lineage.name, partial(Lineage.done, task=task, version=version))
+    return lineage
+
+
+async def change_image(calls: Calls, task: ImageTask) -> Performed:
+    answer: Performed | None = await calls.reply(HYPERVISOR, partial(ChangeImage, task=task), STORE_S)
+    if answer is None:
+        raise Unreachable("the image store does not answer", hint="luc doctor checks it")
+    if not answer.ok:
+        raise from_wire(answer.kind, answer.error)
+    return answer
+
+
+async def look_up(calls: Calls, names: Collection[str]) -> ImagesFound:
+    """What the store has of these volumes. Raises `Unreachable` while it is away."""
+    question = partial(LookUpImages, names=tuple(names))
+    found: ImagesFound | None = await calls.reply(HYPERVISOR, question, STORE_S)
+    if found is None or found.error:
+        raise Unreachable(found.error if found else "the image store does not answer", hint="luc doctor")
+    return found

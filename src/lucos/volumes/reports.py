@@ -1,0 +1,159 @@
+"""What a host's report of its disks means for their records, and what the records ask of the host."""
+
+from __future__ import annotations
+
+from collections.abc import Container, Sequence
+from enum import Enum
+
+from msgspec.structs import replace
+
+from lucos.actors.keeping import LocalDisk, StoredImage
+from lucos.model.lifecycle import VolumeState
+from lucos.model.volume import token_of
+from lucos.volumes.lineage import Lineage, Volume, Why
+
+
+class Duty(Enum):
+    """What a host must do with one of its disks."""
+
+    NOTHING = "nothing"
+    END_VM = "end the VM that has it"
+    CLOSE = "close it"
+    STORE = "bring it to the store"
+    DROP = "delete it"
+    RELEASE = "delete it, as long as it is left"
+    ASK = "ask the host to which it moved"
+
+
+def is_doubtful(disk: LocalDisk) -> bool:
+    """Whether one report cannot tell what this disk is. It may be in the middle of a move or a start."""
+    return disk.left or disk.untold or not (disk.ended or disk.vm)
+
+
+def needs_store(lineage: Lineage, node: str, disks: Sequence[LocalDisk]) -> bool:
+    """Whether only the store can tell if one of these disks is its volume's."""
+    return any(
+        not (disk.fresh or disk.arriving or lineage.of_disk(disk.disk, node) or _epoch(lineage, disk))
+        for disk in disks
+    )
+
+
+def reported(
+    lineage: Lineage,
+    node: str,
+    disks: Sequence[LocalDisk],
+    lasting: Container[str],
+    image: StoredImage | None,
+) -> Lineage:
+    """The record after `node` has reported all its `disks` of that name.
+
+    The `lasting` ones were as doubtful in an earlier report. `image` is given if `needs_store`.
+    """
+    names = {disk.disk for disk in disks}
+    for volume in lineage.volumes:
+        if node in volume.hosts and names.isdisjoint((volume.disk, volume.former)):
+            lineage = lineage.left_by(volume, node)
+    for disk in disks:
+        known = lineage.of_disk(disk.disk, node)
+        if disk.arriving:
+            continue
+        if known is None:
+            lineage = _unknown(lineage, node, disk, disk.disk in lasting, image)
+        elif not disk.left:
+            lineage = lineage.put(_held(known, node, disk))
+        elif known.hosts == (node,) and known.why:
+            lineage = lineage.put(known.after("close") if known.state is VolumeState.STRANDED else known)
+        elif known.hosts == (node,) and disk.disk in lasting:
+            # The host that took it over is gone. This copy is as the disk was then.
+            lineage = lineage.fork(Why.LOST).put(known.off_hosts("lose", disk=known.disk))
+    return lineage
+
+
+def duty(lineage: Lineage, node: str, disk: LocalDisk, *, lasting: bool, wanted: bool) -> Duty:
+    """What the record asks of a disk. One that is set aside goes to the store only if that is `wanted`."""
+    volume = lineage.of_disk(disk.disk, node)
+    if disk.arriving:
+        return Duty.DROP if lasting and not disk.vm else Duty.NOTHING
+    if disk.vm and not disk.left:
+        return Duty.END_VM if volume and volume.why else Duty.NOTHING
+    if volume is None:
+        return Duty.CLOSE if lasting and disk.fresh and not (disk.ended or disk.left) else Duty.NOTHING
+    if not (disk.ended or disk.left):
+        moves = node in volume.hosts[:-1] and not volume.why
+        return Duty.NOTHING if not lasting else Duty.ASK if moves else Duty.CLOSE
+    if volume.state is VolumeState.DELETED:
+        return Duty.DROP
+    if disk.left and volume.hosts != (node,):
+        if node in volume.hosts:
+            return Duty.ASK if lasting else Duty.NOTHING
+        return Duty.RELEASE if volume.hosts and not volume.partial else Duty.NOTHING
+    if volume.why and not wanted:
+        return Duty.CLOSE if disk.served and disk.whole and not disk.left else Duty.NOTHING
+    return Duty.NOTHING if disk.fresh or (disk.left and not volume.why) else Duty.STORE
+
+
+def _held(volume: Volume, node: str, disk: LocalDisk) -> Volume:
+    """The volume of a disk that `node` has, and no other host has taken over."""
+    hosts = volume.hosts if node in volume.hosts else (*volume.hosts, node)
+    if volume.state is VolumeState.DELETED:
+        return replace(volume, hosts=hosts)
+    partial = not disk.whole and (volume.partial or node not in volume.hosts)
+    if disk.whole:
+        volume, hosts = replace(volume, removed=()), hosts[hosts.index(node) :]
+    # Only its order of magnitude is kept up to date, which takes few writes.
+    unsaved_bytes = 0 if disk.replicated and not volume.why else disk.unsaved_bytes
+    if unsaved_bytes.bit_length() != volume.unsaved_bytes.bit_length():
+        volume = replace(volume, unsaved_bytes=unsaved_bytes)
+    former = volume.former if volume.former == disk.disk else ""
+    volume = replace(volume, hosts=hosts, partial=partial, former=former)
+    if volume.why:
+        return volume.after("close") if disk.ended and volume.state is VolumeState.STRANDED else volume
+    if disk.ended:
+        return volume if volume.state is VolumeState.CLOSED else volume.after("open").after("close")
+    if not disk.vm:
+        return volume.after("open")
+    asleep = disk.asleep and (volume.asleep or not disk.unsaved_bytes)
+    return volume.after("open", leased=disk.leased, replicated=disk.replicated, asleep=asleep)
+
+
+def _epoch(lineage: Lineage, disk: LocalDisk) -> int:
+    """When the disk began in this lineage; 0 for a disk of an earlier release or of another LUC."""
+    token = token_of(disk.disk)
+    return token.epoch if token and token.seed == lineage.seed else 0
+
+
+def _unknown(
+    lineage: Lineage, node: str, disk: LocalDisk, lasting: bool, image: StoredImage | None
+) -> Lineage:
+    """Put a disk on record: as its volume's if it began last, else set aside."""
+    epoch, holder = _epoch(lineage, disk), lineage.current.hosts if lineage.current else ()
+    if disk.fresh or (not epoch and image is None):
+        return lineage
+    if epoch:
+        latest = epoch > lineage.epoch  # `luc recover` has brought an older record back
+    else:
+        assert image is not None
+        untold = not image.writer or (disk.untold and bool(disk.vm) and lasting)
+        latest = image.writer == disk.disk or (untold and not holder and not disk.left)
+    if latest and disk.left:
+        return lineage
+    if latest:
+        return _adopted(lineage, node, disk)
+    if disk.vm and not epoch:
+        return lineage  # nothing proves that its VM must end. It is set aside when that has ended
+    why = Why.LOST if epoch else Why.ORPHAN
+    lineage = lineage.add(VolumeState.STRANDED, disk=disk.disk, hosts=(node,), why=why)
+    return lineage.put(_held(lineage.aside[-1], node, replace(disk, ended=disk.ended or disk.left)))
+
+
+def _adopted(lineage: Lineage, node: str, disk: LocalDisk) -> Lineage:
+    token = token_of(disk.disk)
+    if token and (token.seed == lineage.seed or not lineage.epoch):
+        lineage = replace(lineage, seed=token.seed, epoch=token.epoch)
+    if lineage.current is None:
+        lineage = lineage.add(VolumeState.STORED)
+    elif lineage.current.hosts:
+        lineage = lineage.fork(Why.LOST)
+    assert lineage.current
+    volume = lineage.current.off_hosts("open", disk=disk.disk, fresh=False, begun=True, asleep=False)
+    return lineage.put(_held(volume, node, disk))

@@ -1,0 +1,107 @@
+"""Waits until hosts have brought volumes to the store."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Container, Iterable
+from functools import partial
+from typing import NamedTuple
+
+from lucos.actors import Calls, World, address
+from lucos.actors.keeping import LocalDisk
+from lucos.plain import listed
+from lucos.resources.messages import KEEPER
+from lucos.volumes.lineage import Lineage, Volume, said
+from lucos.volumes.messages import CheckVolumes, VolumesChecked
+from lucos.volumes.records import read_named
+
+ANSWER_S = 15.0
+PAUSE_FIRST_S, PAUSE_MAX_S = 0.05, 1.0
+
+Tell = Callable[[str, str], None]
+"""Gets a volume's name and its progress."""
+
+
+class Obstacle(NamedTuple):
+    """Why a volume is not in the store. `vm` has it still; else its `hosts` are `silent`, or have failed."""
+
+    text: str
+    hosts: tuple[str, ...]
+    silent: bool = False
+    vm: str = ""
+
+
+def notify(world: World, lineage: Lineage) -> None:
+    """Tell the hosts of a record that it has changed. They also find that out by themselves, later."""
+    for host in sorted({host for volume in lineage.volumes for host in volume.hosts}):
+        world.send(address(host, KEEPER), CheckVolumes(0, (lineage.name,)))
+
+
+async def check(
+    calls: Calls, lineages: Iterable[Lineage], gone: Container[str] = (), store: Collection[str] = ()
+) -> dict[str, VolumesChecked | None]:
+    """Have all hosts that these records name, except those that are `gone`, compare their disks with them."""
+    names: dict[str, dict[str, None]] = {}
+    for lineage in lineages:
+        for host in (host for volume in lineage.volumes for host in volume.hosts if host not in gone):
+            names.setdefault(host, {})[lineage.name] = None
+    questions = {
+        host: (address(host, KEEPER), partial(CheckVolumes, names=tuple(mine), store=tuple(store)))
+        for host, mine in names.items()
+    }
+    return await calls.replies(questions, ANSWER_S)
+
+
+async def wait_stored(
+    calls: Calls, names: Collection[str], tell: Tell, gone: Iterable[str] = (), aside: Collection[str] = ()
+) -> dict[str, Obstacle]:
+    """Wait for as long as hosts bring these volumes to the store. Returns what keeps the others from it.
+
+    With the ids in `aside`, it concerns those volumes instead of the ones that have the names.
+    """
+    obstacles: dict[str, Obstacle] = {}
+    silent, pause_s = set(gone), 0.0
+    answers: dict[str, VolumesChecked | None] = {}
+    while True:
+        lineages = await read_named(calls, {*names} - obstacles.keys())
+        waiting: list[Lineage] = []
+        for name, lineage in lineages.items():
+            wanted = (v for v in lineage.volumes if (v.id in aside if aside else not v.why))
+            if (volume := next(wanted, None)) is None or not volume.hosts:
+                continue
+            if obstacle := _obstacle(name, volume, answers, silent, tell):
+                obstacles[name] = obstacle
+            else:
+                waiting.append(Lineage(name, lineage.seed, current=volume))
+        if not waiting:
+            return obstacles
+        await calls.pause(pause_s)
+        pause_s = min(1.5 * pause_s or PAUSE_FIRST_S, PAUSE_MAX_S)
+        answers = await check(calls, waiting, silent, aside)
+        silent |= {host for host, answer in answers.items() if answer is None}
+
+
+def _obstacle(
+    name: str, volume: Volume, answers: dict[str, VolumesChecked | None], silent: Container[str], tell: Tell
+) -> Obstacle | None:
+    """None while a host works on the volume, or has yet to be asked."""
+    quiet = tuple(host for host in volume.hosts if host in silent)
+    working = False
+    for host in (host for host in volume.hosts if host not in quiet):
+        if (answer := answers.get(host)) is None:
+            return None
+        disk = _disk_of(volume, answer.disks)
+        if disk and disk.vm and not disk.left:
+            return Obstacle(f"{disk.vm} has {said(name)}, on {host}", (host,), vm=disk.vm)
+        if why := answer.error or answer.failed.get(name):
+            return Obstacle(f"{said(name)} is only on {host}, which cannot store it now: {why}", (host,))
+        # A disk that is not ended waits for word from the host to which it may have moved.
+        working |= not quiet or bool(disk and disk.ended and not disk.left)
+        if disk and disk.progress:
+            tell(name, disk.progress)
+    if working:
+        return None
+    return Obstacle(f"{said(name)} is on {listed(quiet)}, which does not answer", quiet, silent=True)
+
+
+def _disk_of(volume: Volume, disks: Iterable[LocalDisk]) -> LocalDisk | None:
+    return next((disk for disk in disks if disk.disk in (volume.disk, volume.former)), None)
