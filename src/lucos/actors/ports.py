@@ -283,7 +283,8 @@ class VmSample(msgspec.Struct, frozen=True):
     `run_delay_s` is time its threads were runnable but not running: demand that a saturated host hides.
     `incoming` is a VM still being received: it does not run here yet. `migrating` is one being sent away.
     `wanted_pct` is what the guest wants now, in percent of a core, from a port that knows; below 0 it does
-    not, and the counters must tell. `trouble` says why the guest does not come up.
+    not, and the counters must tell. `trouble` says why the guest does not come up. After `DISK_TROUBLE` it
+    says why its disk fails; such a VM runs while it retries.
     """
 
     spec: VmSpec
@@ -323,6 +324,8 @@ class Subscribe(Message, frozen=True):
 
 SWITCHED_OFF = "its guest switched itself off"
 PANIC = "kernel panic"
+DISK_FAILED, DISK_RECOVERED = "disk-failed", "disk-recovered"
+DISK_TROUBLE = "paused for its disk: "
 
 
 class DomainChanged(Message, frozen=True):
@@ -332,7 +335,7 @@ class DomainChanged(Message, frozen=True):
     crashed, paused, resumed, suspended, rebooted, migration-failed, connection-lost, connection-restored
     (the last two with an empty `vm`: the hypervisor itself went away or came back). `detail` says why, where
     that is known: `SWITCHED_OFF` for a guest that stopped by itself. A guest that does not come up is stuck,
-    and unstuck when it goes on.
+    and unstuck when it goes on. `DISK_FAILED` and `DISK_RECOVERED` come once, however often a VM retries.
     """
 
     vm: str

@@ -43,7 +43,7 @@ class VmRow(msgspec.Struct, frozen=True, tag="vm"):
     `cpu_used_pct`: what it gets.
     `migrating_to`: the host it is moving to.
     `address`: its IPv4 address in the network of its VE.
-    `trouble`: why a `stuck` guest does not come up.
+    `trouble`: why a `stuck` guest does not come up, or why a VM is `paused` for its disk.
     `no_heartbeat`: why a VM with `heartbeat_s` has no heartbeat.
     `doing`: the action under way, such as `shutdown`, `reboot` or `suspend`.
     """

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Mapping
 
 from msgspec.structs import replace
 
+from lucos.actors.ports import DISK_TROUBLE
 from lucos.agent.protocol import NodeRow, VeRow, VmRow
 from lucos.environments.messages import Surveyed
 from lucos.environments.survey import locations
@@ -40,9 +41,16 @@ def vm_rows(survey: Surveyed, ve: str = "", *, stopped: bool = False) -> list[Vm
 
 def _present_row(view: VmView, node: str) -> VmRow:
     spec = view.instance.spec
-    trouble = view.trouble if view.instance.state is VmState.RUNNING else ""
+    state: str = view.instance.state
+    trouble = view.trouble
+    if trouble.startswith(DISK_TROUBLE):
+        state = VmState.PAUSED  # also while it retries
+    elif trouble and state is VmState.RUNNING:
+        state = "stuck"
+    else:
+        trouble = ""
     return replace(
-        _row(spec, "stuck" if trouble else view.instance.state, node),
+        _row(spec, state, node),
         cpu_demand_pct=round(view.instance.demand.cpu_pct, 1),
         cpu_used_pct=round(view.cpu_used_pct, 1),
         workload="" if spec.adopted else view.workload,

@@ -52,9 +52,10 @@ def ps(
             warn(warning)
     empty = "no VM" if everything else "no VM runs; luc ps -a lists stopped VMs, too"
     show_rows(rows, VM_COLUMNS, output, empty=f"{empty}; luc run FILE starts a virtual environment")
-    if output is Format.TABLE and (stuck := [row for row in rows if row.trouble]):
-        print("", *(one_line(f"{row.id}: {row.trouble}") for row in stuck), sep="\n")
-        print(f"luc screen {stuck[0].id} -o shot.png writes a picture of its screen")
+    if output is Format.TABLE and (troubled := [row for row in rows if row.trouble]):
+        print("", *(one_line(f"{row.id}: {row.trouble}") for row in troubled), sep="\n")
+        if stuck := [row for row in troubled if row.state == "stuck"]:
+            print(f"luc screen {stuck[0].id} -o shot.png writes a picture of its screen")
     if output is Format.TABLE:
         for why in sorted({row.no_heartbeat for row in rows} - {""}):
             print(one_line(f"no heartbeat of {named([r.id for r in rows if r.no_heartbeat == why])}: {why}"))

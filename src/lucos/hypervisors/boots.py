@@ -185,10 +185,10 @@ class Boots:
         self._thread.shutdown(wait=False, cancel_futures=True)
 
     def marked(self, reading: Reading) -> Reading:
-        """Return the reading with `trouble` set for each stuck guest."""
+        """Return the reading with `trouble` set for each stuck guest that has no other."""
 
         def mark(sample: VmSample) -> VmSample:
-            watched = self._watches.get(sample.spec.id)
+            watched = None if sample.trouble else self._watches.get(sample.spec.id)
             return msgspec.structs.replace(sample, trouble=watched[0].trouble) if watched else sample
 
         return reading._replace(vms=tuple(map(mark, reading.vms)))

@@ -16,7 +16,7 @@ from uuid import uuid4
 
 import msgspec
 
-from lucos.actors.ports import Perform, VmSample
+from lucos.actors.ports import DISK_TROUBLE, Perform, VmSample
 from lucos.errors import AlreadyExists, InputError, Refused, UnknownObject
 from lucos.hypervisors.board import board_of
 from lucos.hypervisors.capabilities import offers_cores, platform
@@ -405,7 +405,7 @@ class Domains:
             if spec is None or state is None or (incoming and spec.id in asleep):
                 continue  # not described yet, or still being restored from disk
             by_disk = statistics.get("state.reason") in _PAUSED_BY_DISK and not spec.adopted
-            if state is VmState.PAUSED and by_disk:
+            if failed := state is VmState.PAUSED and by_disk:
                 # The disk was full or unreachable. Retry: QEMU pauses the guest again if it still is.
                 with suppress(self._lv.libvirtError):
                     domain.resume()
@@ -423,6 +423,7 @@ class Domains:
                     incoming=incoming and not migrating,
                     migrating=migrating,
                     workload=spec.workload,
+                    trouble=DISK_TROUBLE if failed else "",  # `DiskPauses` adds the cause
                 )
             )
         return Reading(tuple(samples), self._others.samples(others), max(set_aside_mib, 0.0))

@@ -51,6 +51,7 @@ from lucos.hypervisors.cloning import clone
 from lucos.hypervisors.cloudinit import seed_files
 from lucos.hypervisors.commands import Commands
 from lucos.hypervisors.connection import Connection, dotted, explain, libvirt
+from lucos.hypervisors.disk_pauses import DiskPauses, ask_health
 from lucos.hypervisors.disks import Disks
 from lucos.hypervisors.domain_xml import guest_socket, serial_pty
 from lucos.hypervisors.domains import Domains
@@ -111,6 +112,7 @@ class LibvirtHypervisor:
         self.savings = Savings(self._call, self.disks)
         self.unsaved = self.savings.unsaved
         self._boots = Boots(config, self._call, self._publish, self._busy)
+        self._pauses = DiskPauses(config.node, config.disks_dir)
         self._endings = Endings(self._call, self._ask, self.disks, self._boots.trouble)
         self._gauges = Gauges(config, self._call, self.disks, self._endings, self._migrations)
         self._commands = Commands(self._agents, self._boots.lacks_agent)
@@ -460,6 +462,12 @@ class LibvirtHypervisor:
         time_s, stopped = time.monotonic(), self._checkpoints.stopped
         try:
             reading = await self._call("sample", lambda d: d.sample(leaving, stopped), self._quick)
+            if self._pauses.need_health(reading.vms):
+                ask = partial(ask_health, self._config.disks_dir)
+                health = await self._call("sample", lambda d: ask(d.machines(asleep=False)), self._quick)
+                for change in self._pauses.update(reading.vms, health, time_s):
+                    self._publish(change)
+                reading = reading._replace(vms=tuple(map(self._pauses.marked, reading.vms)))
         except LucError as error:
             self._deliver(sender, Sampled(call_id, time_s, error=error.message))
         else:

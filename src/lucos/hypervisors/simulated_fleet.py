@@ -12,7 +12,7 @@ from functools import partial
 
 import msgspec
 
-from lucos.actors.ports import Perform, Performed, VmSample
+from lucos.actors.ports import DISK_FAILED, DISK_RECOVERED, DISK_TROUBLE, Perform, Performed, VmSample
 from lucos.actors.simulated import Simulation
 from lucos.errors import InputError, LucError, OperationFailed, Refused, UnknownObject
 from lucos.hypervisors.power import Meter, Power
@@ -224,6 +224,22 @@ class SimulatedFleet:
         for domain in list(self._guests.lives(vm)):
             if domain.state is VmState.RUNNING:
                 self._guests.remove(domain, "crashed", "the guest died")
+
+    def fail_disk(self, vm: str, cause: str) -> None:
+        """Pause the running guest for its disk, until `repair_disk`."""
+        for domain in self._guests.lives(vm):
+            if domain.state is VmState.RUNNING:
+                domain.trouble = DISK_TROUBLE + cause
+                self._guests.enter(domain, VmState.PAUSED)
+                domain.host.notify(domain, DISK_FAILED, domain.trouble)
+
+    def repair_disk(self, vm: str) -> None:
+        for domain in self._guests.lives(vm):
+            if domain.trouble:
+                domain.trouble = ""
+                if domain.state is VmState.PAUSED:
+                    self._guests.enter(domain, VmState.RUNNING)
+                domain.host.notify(domain, DISK_RECOVERED, "its disk works again")
 
     def hang_vm(self, vm: str) -> None:
         """Make the guest stop responding until it reboots or gets a new domain."""

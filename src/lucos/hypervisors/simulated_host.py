@@ -108,6 +108,7 @@ class Domain:
         "settled_s",
         "spec",
         "state",
+        "trouble",
         "used_mib",
         "version",
         "workload",
@@ -130,6 +131,7 @@ class Domain:
         self.frozen = False
         self.cold = False
         self.busy = ""
+        self.trouble = ""
         self.version = 0
         self.run: Run | None = None
         self.gone: Callable[[], None] | None = None
@@ -331,6 +333,7 @@ class Host:
                 domain.workload,
                 # The source host reports the demand of an incoming VM.
                 -1.0 if domain.incoming else domain.demand_pct if state is RUNNING else 0.0,
+                domain.trouble,
             )
             found.append(sample)
         return tuple(found)

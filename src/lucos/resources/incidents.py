@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from lucos.actors import World
-from lucos.actors.ports import SWITCHED_OFF, DomainChanged
+from lucos.actors.ports import DISK_FAILED, DISK_RECOVERED, SWITCHED_OFF, DomainChanged
 
 
 def tell_change(world: World, message: DomainChanged, *, here: bool, asked: bool) -> None:
@@ -18,7 +18,7 @@ def tell_change(world: World, message: DomainChanged, *, here: bool, asked: bool
         world.emit("vm.off", vm, why)
     elif change == "rebooted":
         world.emit("vm.rebooted", vm, "its guest boots again")
-    elif change in ("stuck", "unstuck"):
+    elif change in ("stuck", "unstuck", DISK_FAILED, DISK_RECOVERED):
         world.emit(f"vm.{change}", vm, why)
     elif change == "migration-failed" and here and not asked:
         world.emit("migration.failed", vm, why)

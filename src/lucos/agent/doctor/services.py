@@ -2,19 +2,22 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from pathlib import Path
 
 import lucos
+from lucos.actors.ports import DISK_TROUBLE
 from lucos.agent import requests
 from lucos.agent.client import Client
 from lucos.agent.config import AgentConfig
 from lucos.agent.disks import disks_dir
 from lucos.agent.doctor.finding import error, ok, warning
 from lucos.agent.ending import read_ending
-from lucos.agent.protocol import Finding
+from lucos.agent.protocol import Finding, Status
 from lucos.agent.registry import Health, health
 from lucos.errors import Unreachable
 from lucos.images.serving import control
+from lucos.resources.messages import VmView
 
 ANSWER_S = 2.0
 
@@ -48,6 +51,16 @@ def check_disk_service(config: AgentConfig) -> list[Finding]:
         return [ok("answers")]
     fix = start_command("luc-disks", "the agent starts it")
     return [error("does not answer: VMs have no disks without it", fix)]
+
+
+def judge_vms(node: str, vms: Iterable[VmView]) -> list[Finding]:
+    """An error for each VM of a host that is paused for its disk."""
+    fix = "remove that cause; the VM then goes on by itself"
+    return [
+        Finding(node, "vms", Status.ERROR, f"{vm.instance.spec.id} is {vm.trouble}", fix)
+        for vm in vms
+        if vm.trouble.startswith(DISK_TROUBLE)
+    ]
 
 
 def check_registry(config: AgentConfig) -> list[Finding]:

@@ -19,6 +19,7 @@ from lucos.agent.doctor.between import REFUSED, CheckedHost, Visit, judge_keeper
 from lucos.agent.doctor.host import TIMEOUT_S, examine_with
 from lucos.agent.doctor.messages import DOCTOR, Examine, Examined, Knock, Meet, Met, Sight
 from lucos.agent.doctor.packets import Ear, Voice
+from lucos.agent.doctor.services import judge_vms
 from lucos.agent.protocol import Finding, Status
 from lucos.agent.registry import known
 from lucos.agent.registry.releases import releases_of
@@ -27,6 +28,7 @@ from lucos.errors import LucError
 from lucos.networks.underlay import MTU_TAG, MTU_USUAL
 from lucos.overlay import Member
 from lucos.overlay import Status as MemberStatus
+from lucos.resources.messages import HOST, Snapshot, TakeSnapshot
 
 CONNECT_S = 1.5
 MEET_S = 4.0
@@ -102,11 +104,21 @@ class Doctor:
         config = self._agent.config
         found = await asyncio.gather(*map(self._member, others[:OTHERS_MAX]))
         visited = [member for member in found if member]
-        (here, about), visits = await asyncio.gather(
+        (here, about), visits, vms = await asyncio.gather(
             asyncio.to_thread(lambda: (examine_with(config), about_this_host(config))),
             asyncio.gather(*map(self._visit, visited)),
+            self._vms(),
         )
-        return here + judge_visits(CheckedHost(config.agent.node, config.agent.listen), about, visits)
+        return here + vms + judge_visits(CheckedHost(config.agent.node, config.agent.listen), about, visits)
+
+    async def _vms(self) -> list[Finding]:
+        node = self._agent.node
+        try:
+            snapshot = await self._agent.runtime.ask(address(node, HOST), TakeSnapshot, MEET_S)
+        except LucError as error:
+            return [Finding(node, "vms", Status.WARNING, f"not checked: {error.message}", "luc doctor")]
+        assert isinstance(snapshot, Snapshot)
+        return judge_vms(node, snapshot.vms)
 
     async def _member(self, node: str) -> Member | None:
         with suppress(LucError):

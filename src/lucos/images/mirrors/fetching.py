@@ -47,6 +47,7 @@ class _Fetch:
         self.running = Lock()
         self.running.acquire()
         self.errno = 0
+        self.cause: BaseException | None = None
 
 
 class Fetcher:
@@ -125,7 +126,7 @@ class Fetcher:
             with other.running:
                 pass
             if other.errno:
-                raise OSError(other.errno, os.strerror(other.errno))
+                raise OSError(other.errno, os.strerror(other.errno)) from other.cause
             waited = True  # and look again: a failed flush may have lost the chunk since that fetch
         buffer = self._buffers.pop() if self._buffers else memoryview(bytearray(self._chunk_bytes))
         begun_s = monotonic()
@@ -134,6 +135,7 @@ class Fetcher:
         except BaseException as error:
             # Whatever it was: nobody who waits may take it for success.
             own.errno = (isinstance(error, OSError) and error.errno) or errno.EIO
+            own.cause = error
             raise
         finally:
             self._buffers.append(buffer)

@@ -59,8 +59,14 @@ def ask(folder: Path, op: str, result: type[T], **args: object) -> T:
 
     Raises `Unreachable` when there is none. Waits as long as it takes.
     """
+    return ask_within(None, folder, op, result, **args)
+
+
+def ask_within(silence_s: float | None, folder: Path, op: str, result: type[T], /, **args: object) -> T:
+    """Like `ask`, but a process that is silent for so long is `Unreachable` too."""
     try:
         with _address(folder) as address, socket.socket(socket.AF_UNIX) as connection:
+            connection.settimeout(silence_s)
             connection.connect(address)
             connection.sendall(msgspec.json.encode(_Request(op, args)) + b"\n")
             with connection.makefile("rb") as lines:

@@ -8,6 +8,7 @@ from typing import Annotated, Protocol
 
 import msgspec
 
+from lucos.errors import LucError
 from lucos.images.blobs import Version
 from lucos.images.mirrors.handover import Handover
 from lucos.images.serving.chunkserver import Handler, handler
@@ -111,7 +112,13 @@ class RemoteDisk:
 
     def read_chunk(self, index: int, into: memoryview) -> int:
         assert self._chunk_bytes, "known from `freeze`, or from the mirror's state"
-        data = self._ask(Op.DISK_READ, index * self._chunk_bytes, len(into))
+        try:
+            data = self._ask(Op.DISK_READ, index * self._chunk_bytes, len(into))
+        except LucError as error:
+            raise type(error)(
+                f"a part of the disk is still on its former host: {error.message}",
+                hint=error.hint or "bring that host back; luc doctor --all checks all hosts",
+            ) from error
         if len(data) > len(into):
             raise StoreFailed("the other host sent more of a disk than it was asked for")
         into[: len(data)] = data

@@ -14,6 +14,7 @@ from urllib.parse import quote
 
 from lucos.errors import AlreadyExists, InputError, OperationFailed, Refused, UnknownObject
 from lucos.images.serving.access import QemuUser, reserve
+from lucos.images.serving.faults import ExportHealth
 from lucos.images.serving.handshake import Handshake
 from lucos.images.serving.shares import Shares
 from lucos.images.serving.transmission import Export, Malformed, Transmission
@@ -100,6 +101,18 @@ class NbdServer:
             clients = [client for client in self._clients if client.uses(name)]
         for client in clients:
             client.thread.join(max(0.0, until_s - monotonic()))
+
+    def health(self) -> dict[str, ExportHealth]:
+        """The last error of each export, and how long its clients have been waiting."""
+        with self._lock:
+            exports, transmissions = self._exports, [client.transmission for client in self._clients]
+        waiting_s: dict[str, float] = {}
+        for each in filter(None, transmissions):
+            waiting_s[each.export.name] = max(each.waiting_s(), waiting_s.get(each.export.name, 0.0))
+        return {
+            name: ExportHealth(export.fault.read(), waiting_s.get(name, 0.0))
+            for name, export in exports.items()
+        }
 
     def close(self, timeout_s: float = 10.0) -> None:
         """As `remove` for all exports; no thread and no socket is left."""

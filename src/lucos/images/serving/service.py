@@ -206,6 +206,7 @@ def serve(settings: ServiceSettings, ended: Event) -> None:
         operations["restore_nvram"] = disks.images.nvram.restore
         operations["detach"] = disks.end  # as agents of earlier releases call it
         operations["share"] = server.shares.set
+        operations["health"] = server.health
         operations["hold"] = upkeep.hold
         if isinstance(upkeep, SharedUpkeep):
             operations["hand_over"] = upkeep.hand_over

@@ -14,7 +14,7 @@ import socket
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from fcntl import F_SETPIPE_SZ, fcntl
 from itertools import islice
 from struct import pack
@@ -23,6 +23,7 @@ from time import perf_counter
 
 from lucos.images.disk import Disk
 from lucos.images.serving import nbdwire as wire
+from lucos.images.serving.faults import LastFault
 from lucos.images.serving.nbdwire import (
     CHUNK_MAGIC,
     DONE_DATA,
@@ -68,6 +69,7 @@ class Export:
     disk: Disk
     read_only: bool = False
     description: str = ""
+    fault: LastFault = field(default_factory=LastFault, compare=False, repr=False)
 
 
 class Pipe:
@@ -98,7 +100,9 @@ class Transmission:
         self._leaving = self._has_turn = False
         self._looks = 0
         self._sending = Lock()
-        self._aside: set[Future[None]] = set()
+        self._aside: dict[Future[None], float] = {}  # with the time at which each began
+        self._busy_since_s = 0.0  # 0 while it waits for the client
+        self._failed = export.fault.note
         self._threads = ThreadPoolExecutor(ASIDE, "nbd-aside")
 
     def run(self, shares: Shares) -> None:
@@ -121,6 +125,11 @@ class Transmission:
         with suppress(OSError):
             self._sock.shutdown(socket.SHUT_RD)
 
+    def waiting_s(self) -> float:
+        """The age of the oldest request that has no answer yet; 0 without one."""
+        began_s = min(filter(None, (self._busy_since_s, *self._aside.copy().values())), default=0.0)
+        return began_s and perf_counter() - began_s
+
     def _serve(self) -> None:
         """The loop that all speed depends on: locals, and no object per request that can be spared."""
         inbox, outbox = self._inbox, memoryview(bytearray(GATHERED * (wire.DATA.size + SMALL_BYTES)))
@@ -133,6 +142,7 @@ class Transmission:
         while not self._leaving and (received := receive(inbox[end:wanted])):
             end, wanted = end + received, len(inbox)
             begin = used = gathered = 0
+            self._busy_since_s = perf_counter()
             self._has_turn = shares.begin(name)
             while end - begin >= request_bytes:
                 magic, command, cookie, offset, length = unpack(inbox, begin)
@@ -147,7 +157,7 @@ class Transmission:
                     except OSError:
                         got = -1
                     if got != length:
-                        self._answer(command, cookie, errno.EIO)
+                        self._answer(command, cookie, self._failed(OSError(errno.EIO, "a short read")))
                         continue
                     if structured:
                         pack_data(outbox, used, CHUNK_MAGIC, DONE_DATA, cookie, length + 8, offset)
@@ -161,7 +171,7 @@ class Transmission:
                     try:
                         write(offset, inbox[begin : begin + length])
                     except OSError as error:
-                        self._answer(command, cookie, error.errno)
+                        self._answer(command, cookie, self._failed(error))
                     else:
                         pack_simple(outbox, used, SIMPLE_MAGIC, 0, cookie)
                         used += SIMPLE_BYTES
@@ -186,6 +196,7 @@ class Transmission:
             if self._has_turn:
                 self._has_turn = False
                 shares.end(name)
+            self._busy_since_s = 0.0
             end -= begin
             if end:
                 inbox[:end] = inbox[begin : begin + end]
@@ -225,7 +236,7 @@ class Transmission:
                 try:
                     self._disk.write(offset, self._inbox[begin : begin + piece])
                 except OSError as error:
-                    failure = error.errno or errno.EIO
+                    failure = self._failed(error)
             begin, offset, length = begin + piece, offset + piece, length - piece
         if failure or not command & wire.FUA:
             self._answer(command, cookie, failure)
@@ -248,7 +259,7 @@ class Transmission:
         except OSError as error:
             self._pipe.close()  # with what is left in it
             self._pipe = Pipe()
-            return come, 0, error.errno or errno.EIO
+            return come, 0, self._failed(error)
         return 0, os.readv(pipe.out, (self._inbox[:come],)), 0
 
     def _receive_rest(self, begin: int, end: int, size_bytes: int) -> tuple[int, int]:
@@ -298,8 +309,8 @@ class Transmission:
         """Let another thread do it, unless many are at it: then the client has to wait."""
         if len(self._aside) < ASIDE:
             future = self._threads.submit(self._alone, what, *request)
-            self._aside.add(future)
-            future.add_done_callback(self._aside.discard)
+            self._aside[future] = perf_counter()
+            future.add_done_callback(self._aside.pop)
         else:
             what(*request)
 
@@ -329,7 +340,7 @@ class Transmission:
         try:
             self._disk.ready(offset, length)
         except OSError as error:
-            self._answer(command, cookie, error.errno)
+            self._answer(command, cookie, self._failed(error))
             return
         if self._structured:
             head = wire.DATA.pack(CHUNK_MAGIC, DONE_DATA, cookie, length + 8, offset)
@@ -360,14 +371,14 @@ class Transmission:
             if kind == wire.FLUSH or command & wire.FUA:
                 disk.flush()
         except OSError as error:
-            self._answer(command, cookie, error.errno)
+            self._answer(command, cookie, self._failed(error))
             return
         if status:
             self._send_chunk(wire.DONE_STATUS, cookie, pack(">I", wire.ALLOCATION_ID) + status)
         else:
             self._answer(command, cookie)
 
-    def _answer(self, command: int, cookie: int, failure: int | None = 0) -> None:
+    def _answer(self, command: int, cookie: int, failure: int = 0) -> None:
         """Answer without data: done, or the errno of why not."""
         number = 0 if failure == 0 else wire.error_number(failure)
         if self._structured and command & wire.COMMAND in (READ, wire.BLOCK_STATUS):
