@@ -330,6 +330,23 @@ def test_one_line_starts_a_vm_and_stands_for_a_file(
 
 
 @pytest.mark.parametrize(
+    ("typed", "restart"),
+    [
+        ("debian web", "never"),
+        ("debian web --restart", "on-failure"),
+        ("--restart debian web", "on-failure"),
+        ("debian --restart always web", "always"),
+        ("debian web --restart=always", "always"),
+    ],
+)
+def test_one_line_says_when_its_vm_restarts(agent: FakeAgent, luc: Luc, typed: str, restart: str) -> None:
+    assert luc("launch", *typed.split()).code == 0
+    (asked,) = agent.asked(requests.Run)
+    assert asked.ve.reliability.restart == restart
+    assert "durability" not in asked.ve.source
+
+
+@pytest.mark.parametrize(
     ("typed", "said"),
     [
         (("--memory", "2"), "write 512m or 2g"),

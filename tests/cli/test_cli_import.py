@@ -61,6 +61,13 @@ def test_a_vm_is_imported_whole(kind: str, luc: Luc, described: Described) -> No
         assert Path(f"{image}.img").read_bytes().startswith(content)
 
 
+def test_an_imported_vm_restarts_if_asked_to(luc: Luc, described: Described) -> None:
+    file = described("xml")
+    assert "reliability" not in tomllib.loads(luc("import", file, "--dry-run").out)
+    ve = tomllib.loads(luc("import", "--restart", file, "--dry-run").out)
+    assert ve["reliability"] == {"restart": "on-failure"}
+
+
 SECURE = {"firmware": "secure-boot"}
 UUID = {"uuid": "00112233-4455-6677-8899-aabbccddeeff"}
 SWAPPED = {"uuid": "33221100-5544-7766-8899-aabbccddeeff"}

@@ -16,6 +16,7 @@ from lucos.agent.client import Client
 from lucos.cli.disks import library
 from lucos.cli.options import Yes, confirm, examples
 from lucos.cli.render import byte_bar
+from lucos.cli.restart import RestartCommand, Restarts
 from lucos.cli.rows import size
 from lucos.errors import AlreadyExists, InputError, LucError
 from lucos.model.names import VE_NAME_RULE
@@ -32,9 +33,10 @@ app = typer.Typer()
 
 @app.command(
     "import",
+    cls=RestartCommand,
     epilog=examples(
         "luc import appliance.ova",
-        "luc import mail/mail.vmx --lan office",
+        "luc import mail/mail.vmx --lan office --restart",
         "luc import web.xml --dry-run",
         "luc import 100.conf --lan vmbr0=office --disk vm-100-disk-0=/dev/fast/vm-100-disk-0",
     ),
@@ -49,6 +51,7 @@ def import_(
         typer.Option(help="LAN puts all cards on a LAN of the hosts, NETWORK=LAN those of one network."),
     ] = None,
     disk: Annotated[list[str] | None, typer.Option(help="NAME=FILE: where a disk is now.")] = None,
+    restart: Restarts = None,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Only print the VE file.")] = False,
     yes: Yes = False,
 ) -> None:
@@ -64,7 +67,7 @@ def import_(
     machine = read_machine(file)
     name = _name(machine.name or file.stem, name)
     lans = dict(pair.rpartition("=")[::2] for pair in lan or ())
-    text, notes = convert(machine, name, file.name, lans)
+    text, notes = convert(machine, name, file.name, lans, restart or "")
     try:
         (vm,) = parse_ve(text).vms
     except InputError as error:

@@ -11,6 +11,7 @@ import typer
 from lucos.cli.control import begin
 from lucos.cli.options import Format, Output, Socket, WaitS, Watch, examples, mib_of
 from lucos.cli.render import say
+from lucos.cli.restart import RestartCommand, Restarts
 from lucos.cli.vefiles import read_as_typed
 from lucos.environments.writing import Rows, Table, toml_of
 from lucos.errors import AlreadyExists, InputError
@@ -21,11 +22,12 @@ _KEYS = ("id_ed25519.pub", "id_ecdsa.pub", "id_rsa.pub", "authorized_keys")
 
 
 @app.command(
+    cls=RestartCommand,
     epilog=examples(
         "luc launch debian web --cpu 2 --memory 2g --disk 20g --publish 443:8443",
-        "luc launch debian files --lan office",
+        "luc launch debian files --lan office --restart",
         "luc launch mini try",
-    )
+    ),
 )
 def launch(
     image: Annotated[str, typer.Argument(help="The image: luc image ls lists them.")],
@@ -38,6 +40,7 @@ def launch(
         typer.Option(help="PORT or PORT:PORT: forward a port of all hosts to the VM. May be repeated."),
     ] = None,
     lan: Annotated[str, typer.Option(help="Put it on this LAN of the hosts.")] = "",
+    restart: Restarts = None,
     watch: Watch = False,
     timeout_s: WaitS = None,
     output: Output = Format.TABLE,
@@ -54,7 +57,7 @@ def launch(
     keys = _own_keys()
     disk_gib = -(-disk_mib // 1024)
     vm: Rows = {"cpu": cpu, "memory_mib": memory_mib, "disk_gib": disk_gib or None, "lan": lan or None}
-    text = _described(image, name, vm, publish or [], keys)
+    text = _described(image, name, vm, publish or [], keys, restart or "")
     try:
         ve = parse_ve(text)
     except InputError as error:  # there is no file in which to look for a line
@@ -68,7 +71,7 @@ def launch(
         say(f"you have no ssh key here: ssh-keygen makes one; luc console {name} needs none")
 
 
-def _described(image: str, name: str, vm: Rows, publish: list[str], keys: list[str]) -> str:
+def _described(image: str, name: str, vm: Rows, publish: list[str], keys: list[str], restart: str) -> str:
     """The VE file."""
     tables: list[Table] = [("[ve]", {"name": name, "image": image}), ("[[vm]]", {"name": name, **vm})]
     if publish or not vm["lan"]:
@@ -78,6 +81,8 @@ def _described(image: str, name: str, vm: Rows, publish: list[str], keys: list[s
         if not (_is_port(port) and (_is_port(at) or ":" not in ports)):
             raise InputError(f"--publish: {ports!r} is not a port", hint="write 443, or 443:8443")
         tables.append(("[[publish]]", {"port": int(port), "to": f"{name}:{at or port}"}))
+    if restart:
+        tables.append(("[reliability]", {"restart": restart}))
     if keys:
         tables.append(("[cloud-init]", {"ssh_keys": keys}))
     return toml_of(tables)

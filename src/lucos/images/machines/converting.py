@@ -27,7 +27,9 @@ class Converted(NamedTuple):
     notes: list[str]
 
 
-def convert(machine: Machine, name: str, source: str, lans: Mapping[str, str]) -> Converted:
+def convert(
+    machine: Machine, name: str, source: str, lans: Mapping[str, str], restart: str = ""
+) -> Converted:
     """The disks are the images `name`, `name-2` and so on.
 
     `lans` has the LAN for each network of the description; that of "" is for all others.
@@ -63,6 +65,8 @@ def convert(machine: Machine, name: str, source: str, lans: Mapping[str, str]) -
     tables: list[Table] = [("[ve]", {"name": name, "image": name}), ("[[vm]]", vm)]
     tables += _cards(machine, vm, lans, changed)
     tables += _data_disks(machine, name)
+    if restart:
+        tables.append(("[reliability]", {"restart": restart}))
     left_out = list(dict.fromkeys(machine.left_out))
     if machine.firmware in ("uefi", "secure-boot"):
         left_out.append("UEFI variables (boot entries, own keys)")
