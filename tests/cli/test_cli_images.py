@@ -6,6 +6,7 @@ import os
 import socket
 import subprocess
 import sys
+import time
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from functools import partial
@@ -17,9 +18,12 @@ from typing import Any
 import msgspec
 import pytest
 
-from lucos.agent.config import AgentConfig, Identity, Images, dump_config
+from lucos.actors.ports import RegistryPut
+from lucos.actors.real.registry import SqliteRecords
+from lucos.agent.config import AgentConfig, Identity, Images, RegistryConfig, dump_config
 from lucos.cli import disks, images
 from lucos.images.library import Library
+from lucos.images.mirrors.pins import renew_pins
 from lucos.images.serving.chunkserver import ChunkServer, store_handlers
 from lucos.images.serving.lives import Lives
 from lucos.images.serving.sharing import SharedMirrors
@@ -325,6 +329,31 @@ def test_a_fixed_version_is_served_to_read(luc: Luc, web: str) -> None:
         with pytest.raises(AssertionError):
             qemu_io(uri, "write -P 7 9M 64k")
         assert "web was never served" in refused(luc("image", "commit", "web"), 5)
+
+
+def test_what_disks_of_removed_hosts_needed_is_given_up_when_asked_for(
+    luc: Luc, web: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert "belong to no LUC" in refused(luc("image", "gc", "--orphans"), 2)
+    with disks.library() as library:
+        library.blobs.pin("old", library.catalogue.get(web).blob, 1)
+        library.remove(web)
+    registry = tmp_path / "registry"
+    me = Identity(node="h1", listen="127.0.0.1", state_dir=str(tmp_path / "state"))
+    (tmp_path / "h1.toml").write_text(
+        dump_config(AgentConfig(agent=me, registry=RegistryConfig(path=str(registry))))
+    )
+    monkeypatch.delenv("LUC_STATE")
+    monkeypatch.setattr(disks, "CONFIG", tmp_path / "h1.toml")
+    assert "luc image gc --orphans" in luc("image", "gc").err
+    assert "does not know h1" in refused(luc("image", "gc", "--orphans", "--yes"), 4)
+    with closing(SqliteRecords(registry)) as records:
+        records.answer(RegistryPut(0, "member/h1", b"{}", 0), time.monotonic() + 30)
+    assert "disks on h1 may need" in refused(luc("image", "gc", "--orphans", "--yes"), 5)
+    with disks.library() as library:
+        renew_pins(library.blobs, [])
+    assert "add --yes" in refused(luc("image", "gc", "--orphans"), 2)
+    assert "gave up 1 disk\ngave back" in said(luc("image", "gc", "--orphans", "--yes"))
 
 
 def test_every_host_of_a_luc_uses_the_same_images(

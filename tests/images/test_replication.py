@@ -12,9 +12,9 @@ import pytest
 
 from lucos.errors import Refused, Unreachable
 from lucos.images.blobs.catalogue import Catalogue
+from lucos.images.blobs.collect import collect
 from lucos.images.serving import nbdwire as wire
-from lucos.images.serving import replicated, saving
-from lucos.lab.processes import wait_until
+from lucos.images.serving import replicated
 from support.disk_hosts import CELL, CHUNK, DATA, ROOT, VmHistory
 from support.mirrors import read
 from support.nbd_client import Client
@@ -149,13 +149,13 @@ def test_a_disk_that_is_kept_as_an_image_has_its_journal(vm: VmHistory) -> None:
 def test_journals_and_replaced_versions_do_not_pile_up(vm: VmHistory) -> None:
     h1, h2, _ = vm.hosts
     vm.detach_or_attach()
-    vm.patch.setattr(saving, "COLLECT_BYTES", 19 * CHUNK)
     vm.patch.setattr(replicated, "JOURNAL_BYTES", CELL)
     disk = h1.disks.exports.replicated[vm.names[ROOT]]
     for value in range(1, 21):
         disk.write(0, memoryview(bytes([value]) * CELL))
         disk.look()
-    wait_until(lambda: len(vm.blobs.records.list("chunks/")) < 5, 30.0, "a collection")
+    collect(vm.blobs)
+    assert len(vm.blobs.records.list("chunks/")) < 5
     for _ in range(2):
         h2.disks.replication.sweep()
     h2.stop()

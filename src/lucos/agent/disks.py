@@ -11,7 +11,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Mapping
-from contextlib import suppress
+from contextlib import closing, suppress
 from pathlib import Path
 from threading import Event, Thread
 
@@ -27,6 +27,7 @@ from lucos.images.peers import Peer
 from lucos.images.serving import control
 from lucos.images.serving.service import ServiceSettings, announce
 from lucos.images.stores.opening import SHARED
+from lucos.images.stores.registry import ANSWER_S
 from lucos.images.stores.wire import Certificates
 from lucos.overlay import Member, distance_s
 
@@ -69,12 +70,32 @@ def shares_images(config: AgentConfig) -> bool:
     return config.images.stores == (SHARED,)
 
 
-def service_settings(config: AgentConfig) -> ServiceSettings:
+def _registry(config: AgentConfig) -> tuple[str, ...]:
     from lucos.agent.registry.known import endpoints_of
 
+    return (*endpoints_of(config),) or (config.registry.path,)
+
+
+def member_names(config: AgentConfig) -> set[str]:
+    """The hosts that joined and were not removed, whether they run or not. Raises `Unreachable`."""
+    from lucos.actors.ports import RegistryGet
+    from lucos.agent.joining.roster import NAMES
+
+    with closing(service_settings(config).connect(_registry(config))) as connection:
+        reply = connection.answer(RegistryGet(0, NAMES), time.monotonic() + ANSWER_S)
+    names = {record.key.removeprefix(NAMES) for record in reply.records}
+    if reply.error or config.agent.node not in names:
+        why = reply.error or f"it does not know {config.agent.node}"
+        raise Unreachable(
+            f"the registry cannot say which hosts the LUC has: {why}", hint="luc doctor says why"
+        )
+    return names
+
+
+def service_settings(config: AgentConfig) -> ServiceSettings:
     shared = shares_images(config)
     store = Path(config.agent.state_dir) / (SHARED_IMAGES if shared else IMAGES)
-    registry = (*endpoints_of(config),) or (config.registry.path,) if shared else ()
+    registry = _registry(config) if shared else ()
     return ServiceSettings(
         node=config.agent.node,
         folder=disks_dir(config),
@@ -161,11 +182,19 @@ class DiskService:
             control.ask(self._folder, "hand_over", object, alone=alone)
 
     def forget_host(self, node: str) -> None:
-        """Move a removed host's share of the images to other hosts, and drop its journals; blocks."""
+        """Release what a host held in the store, and move its share of the images to other hosts; blocks.
+
+        `node` was removed, or is this host as it leaves.
+        """
         with suppress(LucError):  # the store may have been on that host
             control.ask(self._folder, "forget_journals", object, node=node)
-        if self._shares:
+        try:
             control.ask(self._folder, "forget_host", object, node=node)
+        except LucError as error:
+            if self._shares:
+                raise
+            # The store may have been on that host.
+            log.warning("the pins of %s stay: %s (luc image gc --orphans releases them)", node, error)
 
     def void(self, until: Mapping[str, float]) -> None:
         """Make the service refuse removed hosts' certificates, as given by `Exclusion.voided`; blocks."""

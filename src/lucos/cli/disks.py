@@ -10,10 +10,11 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from lucos.cli.options import CONFIG, examples
+from lucos.cli.options import CONFIG, confirm, examples
 from lucos.cli.render import byte_bar, say, working
 from lucos.cli.rows import size
 from lucos.errors import EnvironmentMissing, InputError
+from lucos.plain import counted
 
 if TYPE_CHECKING:
     from lucos.images.library import Library
@@ -46,6 +47,24 @@ def _open_library() -> Library:
             return open_images(load_config(CONFIG))
         say("these are images of your own; the LUC's need root: sudo luc image ...")
     return Library(default_state_dir())
+
+
+def release_orphans(images: Library, yes: bool) -> None:
+    """Release the pins of disks on hosts that are in the LUC no more."""
+    from lucos.agent.config import load_config
+    from lucos.agent.disks import member_names
+    from lucos.images.blobs.pins import orphans
+
+    if not images.blobs.node:
+        raise InputError(
+            "--orphans: these images belong to no LUC", hint="run it as root on a host of the LUC"
+        )
+    if pins := orphans(images.blobs, lambda: member_names(load_config(CONFIG))):
+        hosts = ", ".join(sorted({host or "hosts of an earlier release" for host in pins.values()}))
+        disks = counted(len(pins), "disk")
+        confirm(f"give up the data of {disks} outside this LUC ({hosts})? that cannot be undone", yes)
+        images.blobs.records.delete(pins)
+        print(f"gave up {disks}")
 
 
 def add_to(image: typer.Typer) -> None:

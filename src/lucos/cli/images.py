@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from lucos.cli.disks import Reference, add_to, library
+from lucos.cli.disks import Reference, add_to, library, release_orphans
 from lucos.cli.options import Format, Output, Yes, confirm, examples, group
 from lucos.cli.render import Column, byte_bar, fact_lines, say, show, show_rows, working
 from lucos.cli.rows import moment, size
@@ -384,14 +384,26 @@ def rm(reference: Reference, yes: Yes = False) -> None:
                 say("luc image gc frees its room")
 
 
-@image.command(epilog=examples("luc image gc"))
-def gc() -> None:
+@image.command(epilog=examples("luc image gc", "luc image gc --orphans"))
+def gc(
+    orphans: Annotated[
+        bool, typer.Option("--orphans", help="Also give up what only disks of removed hosts need.")
+    ] = False,
+    yes: Yes = False,
+) -> None:
     """Free the space of removed images. Other images can stay in use."""
-    with library() as images, working("looking for unused data"):
-        done = images.collect()
+    with library() as images:
+        if orphans:
+            release_orphans(images, yes)
+        with working("looking for unused data"):
+            done = images.collect()
+        nameless = images.blobs.node and any(not pin.size_bytes for pin in images.blobs.records.list("pins/"))
     print(f"gave back {size(done.size_bytes)}" if done.objects else "nothing to give back")
     if done.waiting_for:
-        say("an image is being written, so some data was kept: run luc image gc again later")
+        hosts = ", ".join(sorted({writer.where for writer in done.waiting_for}))
+        say(f"an image is being written on {hosts}, so some data was kept: run luc image gc again later")
+    if nameless:
+        say("disks of an earlier release keep data: once all hosts are upgraded, run luc image gc --orphans")
 
 
 @image.command(epilog=examples("luc image verify", "luc image verify --repair"))

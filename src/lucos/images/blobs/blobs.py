@@ -5,7 +5,7 @@ from __future__ import annotations
 import uuid
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import AbstractContextManager, suppress
 from itertools import islice
 from typing import TypeVar
@@ -31,7 +31,7 @@ from lucos.images.blobs.shelves import SmallVersions, WholeVersions
 from lucos.images.blobs.snapshot import Snapshot, byte_ranges
 from lucos.images.blobs.tree import NOTHING
 from lucos.images.blobs.versions import Versions
-from lucos.images.stores.base import ChunkStore, Data
+from lucos.images.stores.base import ChunkStore, Data, NoObject
 
 BATCH_BYTES = 8 * 1024 * 1024
 BATCHES = 4
@@ -58,13 +58,17 @@ class Blobs:
         providers: Sequence[ChunkStore],
         settings: BlobSettings | None = None,
         records: ChunkStore | None = None,
+        node: str = "",
     ) -> None:
         """Names and versions are published at the first provider, or at a store for small `records`: then any
-        of the providers may be lost.
+        of the providers may be lost. `node` is this host's name in its LUC, which its pins and intents carry.
         """
+        self.node = node
+        self.freed: Callable[[], None] = lambda: None
+        """Is called when a version, a name or a mirror has gone, so that a collection may find something."""
         self.providers = Providers(providers, settings or BlobSettings())
         self.records = Records(self.providers, records)
-        self.intents = Intents(self.records.home)
+        self.intents = Intents(self.records.home, node)
         small = self.records.apart
         shelf = SmallVersions(self.records, self.providers) if small else WholeVersions(self.records)
         self.versions = Versions(shelf, self.intents)
@@ -134,6 +138,7 @@ class Blobs:
         size_bytes: int | None = None,
         note: str = "",
         writer: bytes = b"",
+        interim: bool = False,
     ) -> Version:
         """Publish version `base` with these whole chunks (by index) changed.
 
@@ -149,7 +154,9 @@ class Blobs:
             if size < before.size_bytes:
                 raise InputError(f"blob {blob} has {before.size_bytes} bytes and cannot shrink to {size}")
             after = msgspec.structs.replace(before, size_bytes=size, epoch=epoch, note=note)
-            version = self.versions.create(after, before, self._upload(after, chunks), writer)
+            version = self.versions.create(
+                after, before, self._upload(after, chunks), writer, interim=interim
+            )
             if version is None:
                 _check(self.versions.latest(blob), base, epoch)
                 raise Refused(f"blob {blob}: another version came first")
@@ -189,10 +196,10 @@ class Blobs:
 
         A blob that was just made has to be pinned within `keeping`.
         """
-        key = f"pins/{blob}/{number:08d}/{holder}"
+        key = pin_key(holder, blob, number)
         with self.intents.held():
             self.versions.get(blob, number)
-            self.records.put(key, b"")
+            self.records.put(key, self.node.encode())
             try:
                 # `drop` looks for pins after it dropped a version: one of both sees the other.
                 self.versions.get(blob, number)
@@ -201,21 +208,32 @@ class Blobs:
                 raise
 
     def unpin(self, holder: str, blob: str, number: int) -> None:
-        self.records.delete([f"pins/{blob}/{number:08d}/{holder}"])
+        self.records.delete([pin_key(holder, blob, number)])
 
     def drop(self, blob: str, number: int) -> None:
-        """Remove a version, but not the latest or a pinned one. Its number is not used again."""
+        """Remove a version, but not the latest, a tagged or a pinned one. Its number is not used again."""
         version = self.versions.get(blob, number)
         if version.number == self.latest(blob).number:
             raise Refused(
                 f"version {number} of blob {blob} is the latest, which stays",
                 hint="luc image rm NAME removes an image with all its versions",
             )
+        if tags := [tag for tag, tagged in self.tags(blob).items() if tagged == number]:
+            raise Refused(f"version {number} of blob {blob} has the tag {tags[0]}")
         self.versions.mark(version, dropped=True)
         pins = self.records.list(f"pins/{blob}/{number:08d}/")
         if pins:
             self.versions.mark(version, dropped=False)
             raise Refused(f"version {number} of blob {blob} is in use by {pins[0].key.rpartition('/')[2]}")
+        self.freed()
+
+    def tags(self, blob: str) -> dict[str, int]:
+        """Tag -> number of its version."""
+        found = {}
+        for entry in self.records.list(f"tags/{blob}/"):
+            with suppress(NoObject):
+                found[entry.key.rpartition("/")[2]] = int(self.records.get(entry.key))
+        return found
 
     def succeed(self, blob: str, source: Version, note: str = "", after: int = 0) -> Version:
         """Go on in `blob` with what a version of another has; who wrote to it before can commit no more.
@@ -243,8 +261,12 @@ class Blobs:
         """Do `work` on each item, many at once; not from one of the threads that do it."""
         source = iter(items)
         while batch := list(islice(source, SPREAD)):
-            for _ in self.threads.map(work, batch):
-                pass
+            futures = [self.threads.submit(work, item) for item in batch]
+            try:
+                for future in futures:
+                    future.result()
+            finally:  # after a failure, too, nothing goes on behind the caller's back
+                wait([future for future in futures if not future.cancel()])
 
     def close(self) -> None:
         """End threads and the providers' connections."""
@@ -338,6 +360,10 @@ class Blobs:
             indexes.append(index)
             packed.append((ChunkRef(name, used), stored))
         return chunks | dict(zip(indexes, self.providers.store(packed), strict=True))
+
+
+def pin_key(holder: str, blob: str, number: int) -> str:
+    return f"pins/{blob}/{number:08d}/{holder}"
 
 
 def _taken(latest: Version, epoch: int) -> Refused:

@@ -100,6 +100,7 @@ class Catalogue:
         """Forget a name; the next collection gives back what only it needed."""
         self.get(name)
         self._records.delete([f"names/{name}"])
+        self._blobs.freed()
 
     def resolve(self, reference: str) -> Reference:
         """Find `NAME` (its latest version), `NAME@7` or `NAME@tag`."""
@@ -136,11 +137,7 @@ class Catalogue:
 
     def tags(self, image: Named) -> dict[str, int]:
         """Tag -> number of its version."""
-        found = {}
-        for entry in self._records.list(f"tags/{image.blob}/"):
-            with suppress(NoObject):
-                found[entry.key.rpartition("/")[2]] = int(self._records.get(entry.key))
-        return found
+        return self._blobs.tags(image.blob)
 
     def drop(self, reference: str) -> None:
         """Remove one version; its number is not used again."""

@@ -13,6 +13,7 @@ import time
 import uuid
 from collections.abc import Callable, Container, Iterable, Mapping
 from contextlib import suppress
+from typing import NamedTuple
 
 import msgspec
 
@@ -45,12 +46,22 @@ class _Record(msgspec.Struct):
     """`collections/NUMBER`: who collects.
 
     Once it is done, `waiting` are the intents that began before its last move, and since when they are known.
+    `took_s` is how long the last one took that went through the store.
     """
 
     by: Intent
     name: str = ""
     done: bool = False
     waiting: dict[str, float] = {}
+    took_s: float = 0.0
+
+
+class LastCollection(NamedTuple):
+    """`complete`: it has ended, and left nothing to the next one. Number 0 stands for none."""
+
+    number: int
+    complete: bool
+    took_s: float
 
 
 def collect(blobs: Blobs) -> Collected:
@@ -61,9 +72,39 @@ def collect(blobs: Blobs) -> Collected:
     blobs.providers.release_reserve()
     try:
         return _Collection(blobs, name).run()
-    finally:
-        blobs.providers.keep_reserve()
+    except BaseException:
         _running.discard(name)
+        with suppress(StoreFailed):  # the disk service of this host does it later
+            clear_dead(blobs)
+        raise
+    finally:
+        _running.discard(name)
+        blobs.providers.keep_reserve()
+
+
+def last_collection(blobs: Blobs) -> LastCollection:
+    keys, record = _last(blobs.records.home)
+    return LastCollection(_number(keys), record.done and not record.waiting, record.took_s)
+
+
+def clear_dead(blobs: Blobs, removed: str = "") -> None:
+    """End the intents and the collection of this host's dead processes, and of a host that was `removed`.
+
+    Other hosts cannot know that these are over, and would wait for a day.
+    """
+    home = blobs.records.home
+
+    def dead(process: Intent) -> bool:
+        alive = process.alive(blobs.node)
+        return alive is False or (alive is None and bool(removed) and process.where == removed)
+
+    if over := [f"intents/{name}" for name, intent in intents_in(home).items() if dead(intent)]:
+        home.delete(over)
+    keys, record = _last(home)
+    if not record.done and record.by.space and (dead(record.by) or not _runs(record, blobs.node)):
+        # A process of nowhere that began long ago: earlier releases take that for over, too.
+        record.by = msgspec.structs.replace(record.by, space="", started_s=0.0)
+        home.put([(keys[-1], msgspec.json.encode(record))])
 
 
 class _Collection:
@@ -71,6 +112,7 @@ class _Collection:
         self._blobs = blobs
         self._name = name
         self._home = blobs.records.home
+        self._node = blobs.node
         self._reach = Reach(blobs)
         self._deleted: list[int] = []
 
@@ -78,6 +120,7 @@ class _Collection:
         key, before = self._begin()
         # What a collection that died moved last is not known: then everybody who writes now counts.
         waiting = self._writers(before.waiting if before.done else None, before.waiting)
+        began_s, took_s = time.monotonic(), before.took_s
         if not waiting:
             self._settle()
             dropped = self._reach.dropped
@@ -86,28 +129,29 @@ class _Collection:
             self._settle(delete=not waiting)
             if not waiting:
                 self._strip(dropped)
+            took_s = time.monotonic() - began_s
         since_s = {name: since_s for name, (_, since_s) in waiting.items()}
-        record = _Record(Intent.own(), self._name, done=True, waiting=since_s)
+        record = _Record(Intent.own(self._node), self._name, done=True, waiting=since_s, took_s=took_s)
         self._home.put([(key, msgspec.json.encode(record))])
         writers = tuple(intent for intent, _ in waiting.values())
         return Collected(len(self._deleted), sum(self._deleted), writers)
 
     def _begin(self) -> tuple[str, _Record]:
         """Take the next number; its key, and the record of the collection before."""
-        before = _Record(Intent.own(), done=True)
-        keys = [entry.key for entry in self._home.list("collections/")]
-        if keys:
-            with suppress(NoObject):  # a later one deleted it: seen below
-                before = msgspec.json.decode(self._home.get(keys[-1]), type=_Record)
-            if not before.done and _runs(before):
-                raise Refused(f"process {before.by.pid} of {before.by.host} is collecting")
-        number = int(keys[-1].rpartition("/")[2]) + 1 if keys else 1
-        key = f"collections/{number:08d}"
-        created = self._home.create(key, msgspec.json.encode(_Record(Intent.own(), self._name)))
+        keys, before = _last(self._home)
+        if not before.done and _runs(before, self._node):
+            host = before.by.where
+            raise Refused(
+                f"process {before.by.pid} of {host} is collecting",
+                hint=f"try again later; if {host} is down, start it, or luc node remove {host}",
+            )
+        key = f"collections/{_number(keys) + 1:08d}"
+        record = _Record(Intent.own(self._node), self._name, waiting=before.waiting, took_s=before.took_s)
+        created = self._home.create(key, msgspec.json.encode(record))
         # The highest number always stays, so whoever was late finds it.
         if not created or [entry.key for entry in self._home.list("collections/")][-1] != key:
             self._home.delete([key] if created else [])
-            raise Refused("another collection began just now")
+            raise Refused("another collection began just now", hint="try again later")
         self._home.delete(keys)
         return key, before
 
@@ -118,7 +162,7 @@ class _Collection:
         found = {}
         now_s = time.time()
         for name, intent in intents_in(self._home).items():
-            alive, since_s = intent.alive(), known.get(name, now_s)
+            alive, since_s = intent.alive(self._node), known.get(name, now_s)
             if alive is False or (alive is None and now_s - since_s > LOST_S):
                 self._home.delete([f"intents/{name}"])
             elif which is None or name in which:
@@ -205,8 +249,21 @@ class _Collection:
         self._blobs.spread(rename, moves)
 
 
-def _runs(record: _Record) -> bool:
-    alive = record.by.alive()
+def _last(home: ChunkStore) -> tuple[list[str], _Record]:
+    """The keys of all collections, and the record of the last."""
+    keys = [entry.key for entry in home.list("collections/")]
+    if keys:
+        with suppress(NoObject):  # a later one deleted it, which `_begin` finds
+            return keys, msgspec.json.decode(home.get(keys[-1]), type=_Record)
+    return keys, _Record(Intent.own(), done=True)
+
+
+def _number(keys: list[str]) -> int:
+    return int(keys[-1].rpartition("/")[2]) if keys else 0
+
+
+def _runs(record: _Record, node: str) -> bool:
+    alive = record.by.alive(node)
     if alive is None:
         return time.time() - record.by.started_s < LOST_S
     # One of this process may have failed without being able to say so.

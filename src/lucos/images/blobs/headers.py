@@ -41,6 +41,18 @@ class Version(msgspec.Struct, frozen=True, kw_only=True):
     """The intent (see `intents`) under which the blob was made: while it is there, the blob needs no name."""
     dropped: bool = False
     """Only its nodes are still of use, to other versions."""
+    interim: bool = False
+    """Nobody was told its number: it may go once a later version goes on from it."""
+
+    @property
+    def by_mirror(self) -> bool:
+        """Whether it is a mirror's commit: a mirror puts its id before the random part of `writer`."""
+        return len(self.writer) > 16
+
+    @property
+    def follows(self) -> bool:
+        """Whether it goes on from the version before it, and not from an earlier one or another blob."""
+        return self.parent == (self.blob, self.number - 1)
 
     @property
     def chunks(self) -> int:

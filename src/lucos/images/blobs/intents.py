@@ -34,23 +34,33 @@ SHARED_S = 10.0
 
 @ready
 class Intent(msgspec.Struct, frozen=True):
-    """A process that writes: `space` is where `pid` means something, `born` tells it from a later one."""
+    """A process that writes: `space` is where `pid` means something, `born` tells it from a later one.
+
+    `host` is the name of its machine, and `node` the name that this has in a LUC.
+    """
 
     host: str
     space: str
     pid: int
     born: int
     started_s: float
+    node: str = ""
 
     @classmethod
-    def own(cls) -> Intent:
+    def own(cls, node: str = "") -> Intent:
         pid = os.getpid()
-        return cls(socket.gethostname(), _space(), pid, _born(pid), time.time())
+        return cls(socket.gethostname(), _space(), pid, _born(pid), time.time(), node)
 
-    def alive(self) -> bool | None:
-        """Whether the process lives; None when that cannot be known here."""
+    @property
+    def where(self) -> str:
+        """Its host in the LUC. Earlier releases do not say: a host is mostly named after its machine."""
+        return self.node or self.host.partition(".")[0].lower()
+
+    def alive(self, node: str = "") -> bool | None:
+        """Whether the process lives; None when that cannot be known here, on the host `node`."""
         if self.space != _space():
-            return None
+            here = (self.where, self.host) == (node, socket.gethostname())
+            return False if here and not self.space.startswith(boot_id()) else None
         return _born(self.pid) == self.born
 
 
@@ -67,8 +77,9 @@ def intents_in(home: ChunkStore) -> dict[str, Intent]:
 class Intents:
     """The intents of this process."""
 
-    def __init__(self, home: ChunkStore) -> None:
+    def __init__(self, home: ChunkStore, node: str = "") -> None:
         self._home = home
+        self._node = node
         self._lock = threading.Lock()
         self._users: dict[str, int] = {}
         self._newest = ("", 0.0)
@@ -92,16 +103,22 @@ class Intents:
             self._end(name)
 
     def check(self) -> None:
-        """Raises `Refused` when this thread has been writing for so long that it may be taken for lost."""
-        if getattr(self._thread, "intent", "") and time.monotonic() - self._thread.began_s > WRITE_MAX_S:
+        """Raises `Refused` when this thread's write was, or may have been, taken for lost."""
+        name = getattr(self._thread, "intent", "")
+        took_s = time.monotonic() - self._thread.began_s if name else 0.0
+        if took_s > WRITE_MAX_S:
             raise Refused(f"this write began more than {WRITE_MAX_S / 3600:.0f} h ago", hint="begin it again")
+        # A host is silent for longer than this before it can be removed.
+        if took_s > SHARED_S and not self._home.has([f"intents/{name}"]):
+            hint = "luc node ls shows whether this host is a member; then begin it again"
+            raise Refused("this write was given up, as its host was removed from the LUC", hint=hint)
 
     def _begin(self) -> str:
         with self._lock:
             name, began_s = self._newest
             if name not in self._users or time.monotonic() - began_s > SHARED_S:
                 name = uuid.uuid4().hex
-                self._home.put([(f"intents/{name}", msgspec.json.encode(Intent.own()))])
+                self._home.put([(f"intents/{name}", msgspec.json.encode(Intent.own(self._node)))])
                 self._newest = name, time.monotonic()
                 self._users[name] = 0
             self._users[name] += 1

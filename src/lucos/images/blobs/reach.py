@@ -7,12 +7,13 @@ from collections.abc import Iterable
 from contextlib import suppress
 
 from lucos.images.blobs.blobs import Blobs
-from lucos.images.blobs.catalogue import unpack_name
+from lucos.images.blobs.catalogue import Catalogue, unpack_name
 from lucos.images.blobs.chunks import ChunkRef
 from lucos.images.blobs.headers import Version, version_key
 from lucos.images.blobs.intents import intents_in
+from lucos.images.blobs.pins import pins_of
 from lucos.images.blobs.tree import NOTHING, Tree, children, place
-from lucos.images.stores.base import Entry, NoObject, StoreFailed
+from lucos.images.stores.base import Entry, NoObject, StoreAway, StoreFailed
 
 _VERSION = re.compile(r"blobs/([0-9a-f]{16})/(\d{8})")
 
@@ -53,9 +54,9 @@ class Reach:
                     continue
                 try:
                     self._visit(self._blobs.versions.header(blob, number), (blob, number) in pinned)
-                except (NoObject, StoreFailed):
+                except (NoObject, StoreFailed) as error:
                     if not self._skip_broken:
-                        raise
+                        raise self._unreadable(blob, number, error) from error
 
     def find_live(self) -> set[tuple[str, int]]:
         """Set `found` and `live`; the versions that are pinned."""
@@ -63,7 +64,9 @@ class Reach:
         home = self._blobs.records.home
         # In this order: who makes a blob has an intent before, and gives it a name before the intent ends.
         self.found = versions_in(home.list("blobs/"))
-        writing = {name for name, intent in intents_in(home).items() if intent.alive() is not False}
+        writing = {
+            name for name, intent in intents_in(home).items() if intent.alive(self._blobs.node) is not False
+        }
         pinned: set[tuple[str, int]] = set()
         self.live = set()
         # Twice: a name or pin may be replaced by a new one that comes before it in a list begun already.
@@ -79,6 +82,26 @@ class Reach:
             if blob not in self.live and self._maker(blob, numbers[0]) in writing:
                 self.live.add(blob)
         return pinned
+
+    def _unreadable(self, blob: str, number: int, error: NoObject | StoreFailed) -> StoreFailed:
+        """The error that says who needs a version that cannot be read, and how to give it up."""
+        if isinstance(error, StoreAway):
+            return StoreAway(error.message, hint=error.hint or "luc node ls shows which hosts are alive")
+        names = [
+            each.name for each in Catalogue(self._blobs).all() if blob in (each.blob, *each.parts.values())
+        ]
+        hosts = sorted({*pins_of(self._blobs, blob).values()} - {""})
+        if names:
+            what = f"the image {names[0]}@{number}"
+            cure = f"luc image verify lists the damage, and luc image rm {names[0]} gives the image up"
+        elif hosts:
+            what = f"version {number} of blob {blob}, which a disk on {hosts[0]} needs,"
+            cure = f"if {hosts[0]} is gone for good: luc node remove {hosts[0]}, then luc image gc --orphans"
+        else:
+            what = f"version {number} of blob {blob}, which a disk on an unknown host needs,"
+            cure = "if that host was removed: luc image gc --orphans"
+        why = error.message if isinstance(error, StoreFailed) else f"{error} is missing"
+        return StoreFailed(f"{what} cannot be read: {why}", hint=f"bring back hosts that keep images; {cure}")
 
     def _visit(self, version: Version, pinned: bool) -> None:
         if version.dropped and not pinned:

@@ -25,6 +25,8 @@ NODES_CACHED = 1024
 """Nodes in memory, of 4.6 kB at most; enough for 32 GiB read in any order."""
 TRIES_MAX = 1000
 """Tries at publishing. Each one lost is a version that another writer published."""
+BACK_MAX = 64
+"""So many versions before a new one are searched for those that it replaces; checkpoints lie between."""
 
 
 class Versions:
@@ -83,7 +85,13 @@ class Versions:
         raise Refused(f"blob {base.blob}: {TRIES_MAX} other versions came first")
 
     def create(
-        self, fields: Version, base: Version, chunks: dict[int, ChunkRef | None], writer: bytes = b""
+        self,
+        fields: Version,
+        base: Version,
+        chunks: dict[int, ChunkRef | None],
+        writer: bytes = b"",
+        *,
+        interim: bool = False,
     ) -> Version | None:
         """Create the version after `base` (or the first of another blob); None when its number is taken."""
         number = base.number + 1 if fields.blob == base.blob else 1
@@ -96,6 +104,7 @@ class Versions:
             nodes=digest(growth.nodes),
             time_s=time.time(),
             writer=writer + uuid.uuid4().bytes,
+            interim=interim,
         )
         return version if self._create(version, growth.nodes) else None
 
@@ -116,21 +125,42 @@ class Versions:
                 writer=uuid.uuid4().bytes,
                 note=note,
                 intent="",
+                interim=False,
             )
             if self._create(version, b""):
                 return version
         raise Refused(f"blob {blob}: {TRIES_MAX} other versions came first")
 
+    def replaced_by(self, version: Version) -> list[int]:
+        """The interim versions that a version goes on from.
+
+        What a blob held when it was reverted is not among these: no later version has that.
+        """
+        found = []
+        for _ in range(BACK_MAX):
+            if not version.follows:
+                break
+            try:
+                version = self.header(version.blob, version.number - 1)
+            except NoObject:  # nobody can tell any more what it went on from
+                break
+            if version.interim:
+                if version.dropped:
+                    break
+                found.append(version.number)
+        return found
+
     def with_handovers(self, blob: str, number: int) -> list[int]:
         """A version, and those next to it by which a later epoch took the blob over, which changed nothing.
 
-        The first is not among these: the room that a disk takes is counted from it. Raises `UnknownObject`.
+        The first is not among these: the room that a disk takes is counted from it. Nor is the last
+        before a revert. Raises `UnknownObject`.
         """
 
         def took_over(number: int) -> bool:
             try:
-                before = self.header(blob, number - 1).epoch
-                return self.header(blob, number).epoch > before
+                before, version, after = (self.header(blob, number + step) for step in (-1, 0, 1))
+                return version.epoch > before.epoch and not version.by_mirror and after.follows
             except NoObject:  # nobody can tell any more
                 return False
 

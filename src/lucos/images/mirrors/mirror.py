@@ -25,7 +25,7 @@ from lucos.images.mirrors.lazydisk import LazyDisk
 from lucos.images.mirrors.local import DISK, LocalCopy
 from lucos.images.mirrors.masks import CLEAN, DIRTY, ELSEWHERE, FROZEN, LOST, TAKEN, WHOLE
 from lucos.images.peers import Peers
-from lucos.images.stores.base import Data
+from lucos.images.stores.base import Data, StoreFailed
 
 PULLED = 8
 """Chunks taken from a handover's source at once."""
@@ -163,6 +163,10 @@ class Mirror(LazyDisk):
             if state.own:
                 blobs.unpin(state.id, state.blob, state.number)
             shutil.rmtree(folder)
+        if state.own:
+            with suppress(StoreFailed):  # `renew_pins` may have come between
+                blobs.unpin(state.id, state.blob, state.number)
+            blobs.freed()
 
     @property
     def modified_bytes(self) -> int:
@@ -175,7 +179,12 @@ class Mirror(LazyDisk):
             self._bring_modified()
 
     def commit(
-        self, note: str = "", epoch: int | None = None, marked: Callable[[], object] | None = None
+        self,
+        note: str = "",
+        epoch: int | None = None,
+        marked: Callable[[], object] | None = None,
+        *,
+        interim: bool = False,
     ) -> Version:
         """Publish the disk as it is at one instant, while its guest writes on; the base if nothing changed.
 
@@ -193,7 +202,7 @@ class Mirror(LazyDisk):
             if marked is None and next(self._masks.having(DIRTY), None) is None:
                 return self._base.snapshot().version
             with self._blobs.keeping():
-                return self._publish(note, self.epoch if epoch is None else epoch, marked)
+                return self._publish(note, self.epoch if epoch is None else epoch, marked, interim)
 
     def clone(self) -> str:
         """Base the mirror on a clone of its blob, with all that was modified here; the clone's id."""
@@ -295,7 +304,7 @@ class Mirror(LazyDisk):
             finally:
                 self._local.close()
 
-    def _publish(self, note: str, epoch: int, marked: Callable[[], object] | None) -> Version:
+    def _publish(self, note: str, epoch: int, marked: Callable[[], object] | None, interim: bool) -> Version:
         state, failures = self._base.state, self._unflushed.failures
         self._instant = Instant(self._folder, self._local, self._fetcher.demand, self._read_original)
         try:
@@ -311,6 +320,7 @@ class Mirror(LazyDisk):
                 epoch=epoch,
                 note=note,
                 writer=bytes.fromhex(state.id),
+                interim=interim,
             )
             self._base.move(version, epoch)
         except BaseException as error:

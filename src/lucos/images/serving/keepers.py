@@ -119,7 +119,7 @@ class Keepers:
     def open(self) -> Blobs:
         """The images, after a `look`."""
         stores, settings, leaving = self._choice()
-        blobs = Blobs(stores, settings, self.records)
+        blobs = Blobs(stores, settings, self.records, self.node)
         blobs.providers.use(stores, settings, leaving)
         return blobs
 

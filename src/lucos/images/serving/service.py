@@ -21,11 +21,13 @@ from lucos.actors.process import asked_to_end, begin_process
 from lucos.images.blobs import Blobs, BlobSettings
 from lucos.images.blobs.repair import take_in
 from lucos.images.blobs.standby import Standby
+from lucos.images.mirrors.pins import renew_pins
 from lucos.images.peers import Peer, Peers
 from lucos.images.serving import control
 from lucos.images.serving.access import known_user, open_way
 from lucos.images.serving.cds import Cds
 from lucos.images.serving.chunkserver import ChunkServer, Handler, store_handlers, taking_handlers
+from lucos.images.serving.collector import Collector
 from lucos.images.serving.durability import Durability
 from lucos.images.serving.guests import GuestDisks
 from lucos.images.serving.keepers import Keepers
@@ -108,11 +110,13 @@ class ServiceSettings(msgspec.Struct, frozen=True):
         near = tuple(store.name for store in stores if store.name in mine)
         if copies and isinstance(stores[0], RemoteStore):
             stores[0] = Standby(stores[0], FileStore(copies))
-        return Blobs(stores, BlobSettings(replicas=self.replicas, placement="locality", near=near))
+        return Blobs(
+            stores, BlobSettings(replicas=self.replicas, placement="locality", near=near), node=self.node
+        )
 
     def find_keepers(self, registry: Sequence[str], copies: Path | None = None) -> Keepers:
         """The hosts that keep images, where they are `shared`; `registry` may change later."""
-        records: ChunkStore = RegistryStore("of names and versions", partial(self._connect, registry))
+        records: ChunkStore = RegistryStore("of names and versions", partial(self.connect, registry))
         if copies:
             records = Standby(records, FileStore(copies))
         return Keepers(records, self.node, self._open_store)
@@ -122,7 +126,7 @@ class ServiceSettings(msgspec.Struct, frozen=True):
         """The address (host:port) of the store that this host offers, if it does."""
         return at_port(self.storage or self.listen, self.port) if self.offered else ""
 
-    def _connect(self, registry: Sequence[str]) -> Connection:
+    def connect(self, registry: Sequence[str]) -> Connection:
         # Loaded where it is needed, as it takes some room.
         from lucos.actors.real.etcd import EtcdRecords
         from lucos.actors.real.etcd_client import EtcdClient
@@ -159,6 +163,14 @@ def serve(settings: ServiceSettings, ended: Event) -> None:
         if keepers:
             with suppress(StoreAway):
                 take_in(blobs)
+
+        def command(part: str) -> list[str]:
+            # The members of the registry may be others by then.
+            return msgspec.structs.replace(settings, registry=(*registry,)).command(part)
+
+        mirrors = [settings.folder, *map(settings.folder.with_name, ("disks", "mounts"))]
+        collector = Collector(blobs, partial(command, "gc"), partial(renew_pins, blobs, mirrors))
+        blobs.freed = stack.enter_context(closing(collector)).freed
         open_way(settings.socket.parent)
         user = known_user(settings.folder)
         peers = stack.enter_context(closing(Peers(settings.node, certificates, folder=settings.folder)))
@@ -172,10 +184,7 @@ def serve(settings: ServiceSettings, ended: Event) -> None:
         offered = stack.enter_context(closing(FileStore(settings.offered))) if settings.offered else None
         upkeep: Upkeep | SharedUpkeep
         if keepers:
-            # The members of the registry may be others by then.
-            mending = Mending(
-                keepers, lambda: msgspec.structs.replace(settings, registry=(*registry,)).command("mender")
-            )
+            mending = Mending(keepers, partial(command, "mender"))
             upkeep = SharedUpkeep(blobs, disks, peers, keepers, mending, offered, settings.own_store)
         else:
             upkeep = Upkeep(blobs, disks, peers)
@@ -208,9 +217,9 @@ def serve(settings: ServiceSettings, ended: Event) -> None:
         operations["share"] = server.shares.set
         operations["health"] = server.health
         operations["hold"] = upkeep.hold
+        operations["forget_host"] = upkeep.forget_host
         if isinstance(upkeep, SharedUpkeep):
             operations["hand_over"] = upkeep.hand_over
-            operations["forget_host"] = upkeep.forget_host
         if certificates is not None:
             tunnel = Tunnel(
                 disks,

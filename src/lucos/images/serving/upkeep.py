@@ -8,7 +8,9 @@ from threading import Event, Lock, Thread
 
 from lucos.errors import LucError, Refused
 from lucos.images.blobs import Blobs
+from lucos.images.blobs.collect import clear_dead
 from lucos.images.blobs.copying import Copies
+from lucos.images.blobs.pins import release_host
 from lucos.images.blobs.repair import stand_alone
 from lucos.images.blobs.standby import Standby
 from lucos.images.peers import Peers
@@ -31,10 +33,18 @@ WHOLE, GIVEN = "whole", "given"
 log = logging.getLogger(__name__)
 
 
+def release(blobs: Blobs, node: str) -> None:
+    """Release all that a host held in the store: its pins, its intents, and a collection that it ran."""
+    release_host(blobs, node)
+    clear_dead(blobs, removed=node)
+    blobs.freed()
+
+
 class Upkeep:
     """Works until `close` if the store of `blobs` is on another host; else there is nothing to do."""
 
     def __init__(self, blobs: Blobs, disks: GuestDisks, peers: Peers) -> None:
+        self._blobs = blobs
         self._disks = disks
         self._peers = peers
         self._images: list[str] = []
@@ -51,6 +61,10 @@ class Upkeep:
         if images != self._images:
             self._images = images
             self._changed.set()
+
+    def forget_host(self, node: str) -> None:
+        """It is gone for good."""
+        release(self._blobs, node)
 
     def close(self) -> None:
         self._closing.set()
@@ -136,6 +150,7 @@ class SharedUpkeep:
     def forget_host(self, node: str) -> None:
         """It is gone for good: what it had is copied again."""
         self._keepers.forget(node)
+        release(self._blobs, node)
 
     def close(self) -> None:
         self._closing.set()

@@ -1,0 +1,53 @@
+"""Which host holds a pin, and the release of what hosts held that are gone.
+
+`pins/BLOB/NUMBER/HOLDER` has the name of the host. Earlier releases left it empty. `holders/HOST` says that
+a host has put its name on all of its pins.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from contextlib import suppress
+
+from lucos.errors import Refused
+from lucos.images.blobs.blobs import Blobs
+from lucos.images.stores.base import NoObject
+
+_HOLDERS = "holders/"
+
+
+def pins_of(blobs: Blobs, blob: str = "") -> dict[str, str]:
+    """The host of each pin ("" if it has no name) by its key; of one blob, or of all."""
+    found, home = {}, blobs.records.home
+    for entry in [*home.list(f"pins/{blob}/" if blob else "pins/")]:
+        with suppress(NoObject):  # released just now
+            found[entry.key] = home.get(entry.key).decode() if entry.size_bytes else ""
+    return found
+
+
+def all_named(blobs: Blobs) -> None:
+    """Put on record that no pin without a name is this host's."""
+    blobs.records.home.put([(_HOLDERS + blobs.node, b"")])
+
+
+def release_host(blobs: Blobs, node: str) -> None:
+    """Release the pins of a host that is gone for good."""
+    blobs.records.delete([key for key, host in pins_of(blobs).items() if host == node])
+    blobs.records.home.delete([_HOLDERS + node])
+
+
+def orphans(blobs: Blobs, members: Callable[[], Collection[str]]) -> dict[str, str]:
+    """The pins that none of the LUC's `members` holds, as in `pins_of`.
+
+    Raises `Refused` while a pin without a name may be a member's.
+    """
+    # In this order: who is on record has named its pins before they are read, and who pins has joined before.
+    named = {entry.key.removeprefix(_HOLDERS) for entry in blobs.records.home.list(_HOLDERS)}
+    pins, hosts = pins_of(blobs), {*members()}
+    if "" in pins.values() and (unsure := ", ".join(sorted(hosts - named))):
+        raise Refused(
+            f"disks on {unsure} may need versions that are pinned without a host's name",
+            hint="upgrade LUC OS there, then systemctl restart luc-disks; "
+            "luc node remove HOST for a host that is gone for good",
+        )
+    return {key: host for key, host in pins.items() if host not in hosts}

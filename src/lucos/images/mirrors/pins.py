@@ -1,0 +1,74 @@
+"""Pins the bases of a host's mirrors in its name, whether they are open or not."""
+
+from __future__ import annotations
+
+import logging
+import os
+from collections.abc import Sequence
+from functools import partial
+from pathlib import Path
+
+import msgspec
+
+from lucos.errors import UnknownObject
+from lucos.images.blobs import Blobs
+from lucos.images.blobs.blobs import pin_key
+from lucos.images.blobs.pins import all_named
+from lucos.images.mirrors.base import FILE, MirrorState
+from lucos.images.stores.base import NoObject
+
+log = logging.getLogger(__name__)
+
+
+def renew_pins(blobs: Blobs, roots: Sequence[Path]) -> None:
+    """Do so for all mirrors below `roots`. Raises `LucError` or `OSError`, and may be repeated.
+
+    A pin has no name after an upgrade, and is gone after its host was removed.
+    """
+    seen: set[Path] = set()
+    whole = True
+    # Twice: a folder that is renamed meanwhile may be missed once.
+    for _ in range(2):
+        found = {Path(folder) for root in roots for folder, _, files in os.walk(root) if FILE in files}
+        for folder in found - seen:
+            try:
+                _renew(blobs, folder)
+            except UnknownObject as error:
+                log.warning("the disk in %s has lost the version that it is based on: %s", folder, error)
+            except msgspec.MsgspecError as error:
+                log.error("%s is damaged, so its pin gets no name: %s", folder / FILE, error)
+                whole = False
+        seen |= found
+    if whole:
+        all_named(blobs)
+
+
+def _renew(blobs: Blobs, folder: Path) -> None:
+    try:
+        fd = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)  # it stays the same folder under another name
+    except FileNotFoundError:
+        return
+    try:
+        if (pin := _pin_in(fd)) is None:
+            return
+        try:
+            if blobs.records.home.get(pin_key(*pin)).decode() == blobs.node:
+                return
+        except NoObject:
+            blobs.pin(*pin)
+        else:  # `pin` would give it up if somebody tried to drop the version just now
+            blobs.records.put(pin_key(*pin), blobs.node.encode())
+        if _pin_in(fd) != pin:  # it was committed or deleted meanwhile
+            blobs.unpin(*pin)
+    finally:
+        os.close(fd)
+
+
+def _pin_in(folder_fd: int) -> tuple[str, str, int] | None:
+    """Holder, blob and number of the pin that a mirror needs."""
+    try:
+        with open(FILE, "rb", opener=partial(os.open, dir_fd=folder_fd)) as file:
+            state = msgspec.json.decode(file.read(), type=MirrorState)
+    except FileNotFoundError:
+        return None
+    return (state.id, state.blob, state.number) if state.own else None

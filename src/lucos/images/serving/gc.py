@@ -1,0 +1,39 @@
+"""One collection, apart from the process that guests wait for; see `collector`.
+
+Its one argument is `ServiceSettings` as JSON.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import sys
+from contextlib import closing
+from pathlib import Path
+
+from lucos.errors import LucError
+from lucos.images.blobs.collect import collect
+from lucos.images.blobs.repair import take_in
+from lucos.images.serving.service import read_settings
+
+log = logging.getLogger("lucos.images")
+
+
+def main(text: str) -> None:
+    logging.basicConfig(format="%(asctime)s %(levelname)s %(name)s: %(message)s", level=logging.INFO)
+    os.nice(19)
+    Path("/proc/self/oom_score_adj").write_text("500")
+    settings = read_settings(text)
+    try:
+        with closing(settings.open_blobs()) as blobs:
+            if settings.shared:  # the images of a store that has just joined would count as unused
+                take_in(blobs)
+            done = collect(blobs)
+    except LucError as error:
+        log.error("the room of unused data was not freed: %s (%s)", error.message, error.hint)
+        sys.exit(1)
+    log.info("a collection gave back %d MiB", done.size_bytes >> 20)
+
+
+if __name__ == "__main__":
+    main(sys.argv[1])
