@@ -11,11 +11,13 @@ import os
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 from msgspec.structs import replace
 
 from lucos.actors.ports import DISK_FAILED, DISK_RECOVERED, DISK_TROUBLE, DomainChanged, VmSample
 from lucos.errors import LucError, Unreachable
+from lucos.hypervisors.connection import libvirt
 from lucos.hypervisors.disks import names_of
 from lucos.images.serving import control
 from lucos.images.serving.faults import ExportHealth, Fault
@@ -39,6 +41,19 @@ def ask_health(folder: Path, machines: Iterable[tuple[str, VmSpec]]) -> Health:
     except LucError as error:
         return error
     return {spec.id: [found.get(name) for name in names_of(uuid, spec)] for uuid, spec in machines}
+
+
+def retry(domain: Any) -> None:
+    """Resume a domain that libvirt shows as paused for its disk. Blocks; raises libvirtError."""
+    import libvirt_qemu
+
+    lv = libvirt()
+    domain.resume()
+    if tuple(domain.state()) == (lv.VIR_DOMAIN_PAUSED, lv.VIR_DOMAIN_PAUSED_IOERROR):
+        # QEMU reports errors up to a second late. libvirt then takes a guest that runs again for paused,
+        # until QEMU reports that it resumes. Only a guest that is stopped does so.
+        libvirt_qemu.qemuMonitorCommand(domain, '{"execute": "stop"}', 0)
+        domain.resume()
 
 
 @dataclass

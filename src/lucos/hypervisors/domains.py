@@ -22,6 +22,7 @@ from lucos.hypervisors.board import board_of
 from lucos.hypervisors.capabilities import offers_cores, platform
 from lucos.hypervisors.cloudinit import seed_files
 from lucos.hypervisors.connection import Connection, libvirt
+from lucos.hypervisors.disk_pauses import retry
 from lucos.hypervisors.disks import Disks
 from lucos.hypervisors.domain_xml import BALLOON_PERIOD_S, domain_xml, spec_of_domain, uuid_of_domain
 from lucos.hypervisors.ledger import Ledger, Left
@@ -408,7 +409,7 @@ class Domains:
             if failed := state is VmState.PAUSED and by_disk:
                 # The disk was full or unreachable. Retry: QEMU pauses the guest again if it still is.
                 with suppress(self._lv.libvirtError):
-                    domain.resume()
+                    retry(domain)
             if spec.id in self.outgoing and not self._is_leaving(domain):
                 self.outgoing.discard(spec.id)
             migrating = spec.id in leaving or spec.id in self.outgoing
