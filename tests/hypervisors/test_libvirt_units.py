@@ -131,20 +131,32 @@ def test_what_an_earlier_release_wrote_into_a_running_domain_is_taken_out() -> N
     assert specs.of(domain) == msgspec.structs.replace(SPEC, cloud_init=CloudInit(), uuid=UUID)
 
 
+@pytest.mark.parametrize("reason", [2, 11], ids=["migration", "starting up"])
+def test_a_domains_xml_is_read_once_and_only_when_its_memory_has_come_in(reason: int) -> None:
+    domain = _Domain(f"<vm>{escape(to_json(SPEC).decode())}</vm>", state=(3, reason))  # paused
+    specs = Specs(SimpleNamespace(lookupByUUIDString=lambda _: domain))
+    assert (specs.of(domain), specs.by_uuid(UUID), domain.xml_reads) == (SPEC, SPEC, 0)
+    domain.now = 3, 1  # paused by its user
+    whole = msgspec.structs.replace(SPEC, uuid=UUID)
+    assert (specs.by_uuid(UUID), specs.of(domain), domain.xml_reads) == (whole, whole, 1)
+
+
 class _Domain:
     """A running domain as far as its metadata go."""
 
-    def __init__(self, element: str) -> None:
+    def __init__(self, element: str, state: tuple[int, int] = (1, 1)) -> None:  # running, booted
         self.element, self.written = element, 0
+        self.now, self.xml_reads = state, 0
 
     def UUIDString(self) -> str:  # noqa: N802 - libvirt's names
         return UUID
 
     def XMLDesc(self) -> str:  # noqa: N802
+        self.xml_reads += 1
         return f"<domain><uuid>{UUID}</uuid></domain>"
 
     def state(self) -> tuple[int, int]:
-        return 1, 1  # running, booted
+        return self.now
 
     def isActive(self) -> bool:  # noqa: N802
         return True

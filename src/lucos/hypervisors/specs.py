@@ -11,6 +11,7 @@ from lucos.errors import InputError
 from lucos.hypervisors.board import board_of
 from lucos.hypervisors.connection import libvirt
 from lucos.hypervisors.domain_xml import METADATA_KEY, METADATA_URI, metadata_xml, shown, spec_of_metadata
+from lucos.hypervisors.statistics import state_of
 from lucos.model import VmSpec
 
 
@@ -56,11 +57,10 @@ class Specs:
 
         Some releases of libvirt give no XML while a domain's memory comes in, so this waits for a later call.
         """
-        lv, uuid = self._lv, domain.UUIDString()
-        loading = (lv.VIR_DOMAIN_PAUSED_MIGRATION, lv.VIR_DOMAIN_PAUSED_STARTING_UP)
-        with suppress(lv.libvirtError):
-            state, reason = domain.state()
-            if state != lv.VIR_DOMAIN_PAUSED or reason not in loading:
+        uuid = domain.UUIDString()
+        with suppress(self._lv.libvirtError):
+            state, incoming = state_of(*domain.state())
+            if state and not incoming:
                 board = board_of(domain.XMLDesc())
                 self._boardless.discard(uuid)
                 if known := self._known.get(uuid):
