@@ -5,12 +5,12 @@ from __future__ import annotations
 import json
 import re
 import shlex
-import subprocess
-import sys
+from functools import partial
 
 from whole_server import PATIENCE_S, Server
 
 from lucos.lab.processes import wait_until
+from support.echo import is_echoed
 
 SHOP = """
 [ve]
@@ -53,12 +53,6 @@ SEAL = """cd /run && export TPM2TOOLS_TCTI=device:/dev/tpmrm0 && tpm2_createprim
 UNSEAL = "tpm2_unseal -T device:/dev/tpmrm0 -c 0x81000007"
 BOOT_ID = "cat /proc/sys/kernel/random/boot_id"
 BOARD = "cat /sys/class/dmi/id/product_uuid"
-ECHO = """
-import socket, sys
-with socket.create_connection((sys.argv[1], int(sys.argv[2])), timeout=60) as peer:
-    peer.sendall(b"?" * 5000)
-    assert peer.makefile("rb").read(5000) == b"?" * 5000
-"""
 
 
 def write(server: Server, name: str, text: str) -> None:
@@ -77,11 +71,7 @@ def booted(server: Server, vm: str) -> None:
 
 def echoes(server: Server, port: int) -> None:
     """Wait until a client outside gets back what it sends to a published port."""
-    command = server.rack.outside(sys.executable, "-c", ECHO, server.address, str(port))
-
-    def answers() -> bool:
-        return subprocess.run(command, capture_output=True, check=False).returncode == 0
-
+    answers = partial(is_echoed, server.rack.outside, server.address, port, timeout_s=60.0)
     wait_until(answers, PATIENCE_S, f"an echo at port {port}", poll_s=3.0)
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import subprocess
-import sys
 import time
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
@@ -22,17 +21,10 @@ from lucos.images.mini import install_mini
 from lucos.lab.campaign.observer import Observer
 from lucos.lab.host import STORE
 from lucos.lab.processes import PATIENCE_S, wait_until
+from support.echo import is_echoed
 
 # What the tests measured, told at the end of the run.
 figures: list[str] = []
-
-# More than one packet, so that a wrong MTU shows.
-_ECHO = """
-import socket, sys
-with socket.create_connection((sys.argv[1], int(sys.argv[2])), timeout=5) as peer:
-    peer.sendall(b"?" * 5000)
-    assert peer.makefile("rb").read(5000) == b"?" * 5000
-"""
 
 
 def write_guest_disk(path: Path) -> None:
@@ -84,8 +76,7 @@ class Servers:
 
     def echoes(self, address: str, port: int) -> bool:
         """Whether a client outside gets back what it sends there."""
-        command = self.outside(sys.executable, "-c", _ECHO, address, str(port))
-        return subprocess.run(command, capture_output=True, check=False).returncode == 0
+        return is_echoed(self.outside, address, port, timeout_s=5.0)
 
     def outside(self, *argv: str) -> list[str]:
         """What runs `argv` on the switch, as a client that is none of the servers."""
