@@ -22,17 +22,12 @@ def mixed(bed: Bed, guest_disk: Path) -> Servers:
     return Servers(bed, machines)
 
 
-def init(servers: Servers, name: str) -> list[str]:
-    said = servers.luc(name, "init")
-    return next(line for line in said.splitlines() if line.strip().startswith("luc join ")).split()[1:]
-
-
 def test_debian_12_is_refused_by_a_luc_of_one_with_13_and_the_way_out_works(mixed: Servers) -> None:
-    said = " ".join(mixed.refused("h1", *init(mixed, "h3")).split())
+    said = " ".join(mixed.refused("h1", *mixed.init("h3")).split())
     assert "h1 has etcd 3.4, which cannot join the registry's etcd 3.5" in said
     assert "luc leave on its hosts, luc init on h1, then luc join on them" in said
     mixed.luc("h3", "leave", "--yes")
-    join = init(mixed, "h1")
+    join = mixed.init("h1")
     for name in ("h3", "h2"):
         mixed.luc(name, *join)
     wait_until(lambda: mixed.troubles("h3") <= {"kvm", "clock"}, PATIENCE_S, "a registry on three hosts")

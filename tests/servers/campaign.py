@@ -122,10 +122,9 @@ def make_servers(bed: Bed) -> Servers:
         machine.wait()
     servers = Servers(bed, machines)
     write_guest_disk(machines[0].root / "root/mini.qcow2")
-    said = servers.luc("h1", "init")
-    join = next(line.strip() for line in said.splitlines() if line.strip().startswith("luc join "))
+    join = servers.init("h1")
     for machine in machines[1:]:
-        servers.luc(machine.name, *join.split()[1:])
+        servers.luc(machine.name, *join)
     servers.luc("h1", "image", "import", "mini.qcow2", "--name", "mini")
     return servers
 

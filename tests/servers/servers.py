@@ -61,6 +61,11 @@ class Servers:
         """What `luc` says on a machine; raises `RuntimeError` with that when it fails."""
         return self.machines[machine].sh(f"luc {' '.join(words)} 2>&1", timeout_s)
 
+    def init(self, machine: str) -> list[str]:
+        """Begin a LUC on a machine. Return the words after `luc` of the line that makes others join."""
+        lines = (line.split() for line in self.luc(machine, "init").splitlines())
+        return next(words for words in lines if words[:2] == ["luc", "join"])[1:]
+
     def refused(self, machine: str, *words: str) -> str:
         """What `luc` says that must fail."""
         with_code = f"luc {' '.join(words)} 2>&1; echo code $?"
