@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from lucos.actors.links import Segment
-from lucos.hypervisors.taps import VE_TAP
+from lucos.hypervisors.taps import ve_taps
 
 NO_RULES = "table bridge luc_mss\ndelete table bridge luc_mss\n"
 
@@ -35,7 +35,7 @@ _TABLE = """table bridge luc_mss {{
 def mss_rules(segments: Iterable[Segment]) -> str:
     """The table, as `nft -f` takes it."""
     clamps = [
-        f'"{VE_TAP}{segment.network:06x}*" ether type {family} '
+        f'"{ve_taps(segment.network)}" ether type {family} '
         f"tcp option maxseg size set {segment.mtu - headers_bytes}\n"
         for segment in segments
         if segment.own

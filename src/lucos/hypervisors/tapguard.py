@@ -16,7 +16,7 @@ from ipaddress import IPv4Address, IPv4Interface, IPv4Network, IPv6Address, ip_a
 from itertools import groupby
 
 from lucos.actors.links import LanGuest, Segment
-from lucos.hypervisors.taps import LAN_TAP, VE_TAP, lan_tap, link_local, ve_tap
+from lucos.hypervisors.taps import LAN_TAP, VE_TAP, lan_tap, link_local, ve_tap, ve_taps
 from lucos.hypervisors.tools import run
 from lucos.model import mac_at, mac_of
 
@@ -102,8 +102,7 @@ def tap_rules(segments: Iterable[Segment], lan_guests: Iterable[LanGuest]) -> st
             chains="".join(map(_network, guarded)),
             rogues=_ROGUES,
             jumps="".join(
-                f'    iifname "{VE_TAP}{segment.network:06x}*" jump net{segment.network}\n'
-                for segment in guarded
+                f'    iifname "{ve_taps(segment.network)}" jump net{segment.network}\n' for segment in guarded
             ),
             tap=VE_TAP,
         )

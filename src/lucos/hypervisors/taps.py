@@ -18,6 +18,11 @@ def ve_tap(mac: str) -> str:
     return VE_TAP + mac[3:].replace(":", "")
 
 
+def ve_taps(network: int) -> str:
+    """The pattern by which nftables matches all taps of the network with that number."""
+    return f"{VE_TAP}{network:06x}*"
+
+
 def lan_tap(mac: str) -> str:
     """The device of the card on a LAN with that MAC address."""
     return LAN_TAP + mac[3:].replace(":", "")
