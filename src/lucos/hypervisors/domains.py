@@ -9,6 +9,7 @@ import os
 import signal
 import time
 from contextlib import closing, suppress
+from functools import cached_property
 from pathlib import Path
 from typing import Any, NamedTuple
 from urllib.parse import quote
@@ -175,6 +176,10 @@ class Domains:
         if vm in self.sleeping or any(d.name() == vm for d in self._raw.listAllDomains()):
             raise AlreadyExists(f"a VM {vm} exists already on this host", hint="luc ps shows its state")
 
+    @cached_property
+    def _offers_cores(self) -> bool:
+        return offers_cores(Path("/proc/cpuinfo").read_text())
+
     def boot(self, spec: VmSpec, uuid: str, memory_min_mib: int, accel: str) -> None:
         """Start a new domain from the disk named `uuid`. The guest is booting when this returns."""
         if spec.memory_mib < memory_min_mib:
@@ -189,7 +194,7 @@ class Domains:
                 hint="free some, or boot it elsewhere",
             )
         log = self._settings.console_dir / f"{spec.id}.log"
-        cores = accel != "kvm" or offers_cores(Path("/proc/cpuinfo").read_text())
+        cores = accel != "kvm" or self._offers_cores
         try:
             self._raw.createXML(domain_xml(spec, uuid, accel, log, self._settings.disks_socket, cores=cores))
         except self._lv.libvirtError:
