@@ -24,13 +24,18 @@ def show(story: Story, node: str, platform: Platform) -> None:
     agent.start()
 
 
+def equipped(story: Story, usual: Platform, **others: Platform) -> Story:
+    """Give all hosts the `usual` platform, except those named."""
+    for node in story.luc.names:
+        show(story, node, others.get(node, usual))
+    story.pass_time(30.0)
+    return story
+
+
 @pytest.fixture
 def mixed(story: Story) -> Story:
     """h3 is older than the others."""
-    for node in story.luc.names:
-        show(story, node, OLD if node == "h3" else NEW)
-    story.pass_time(30.0)
-    return story
+    return equipped(story, NEW, h3=OLD)
 
 
 def wanting(name: str, cpu_model: str) -> VirtualEnvironment:
@@ -79,9 +84,7 @@ def test_a_vm_with_its_hosts_own_processor_stays_with_that_kind(mixed: Story) ->
 
 
 def test_a_vm_wakes_where_its_machine_is(story: Story) -> None:
-    for node in story.luc.names:
-        show(story, node, NEW)
-    story.pass_time(30.0)
+    equipped(story, NEW)
     story.started("shop", "web", restart=Restart.ON_FAILURE)
     assert shown(story, "shop.web").machine == NEW.machine
     home = story.where("shop.web")
@@ -98,10 +101,7 @@ def test_a_vm_wakes_where_its_machine_is(story: Story) -> None:
 @pytest.fixture
 def vendors(story: Story) -> Story:
     """h1 is from AMD, the others are from Intel."""
-    for node in story.luc.names:
-        show(story, node, NEW if node == "h1" else XEON)
-    story.pass_time(30.0)
-    return story
+    return equipped(story, XEON, h1=NEW)
 
 
 def start_on_amd(story: Story, cpu_model: str = "", **what: object) -> None:
