@@ -150,7 +150,7 @@ def ask(endpoints: list[str], asked: list[Asked]) -> float:
     return time.monotonic() - began_s
 
 
-def begun_anew(asked: list[Asked], before: list[Record]) -> Iterator[Asked]:
+def begun_again(asked: list[Asked], before: list[Record]) -> Iterator[Asked]:
     """The same of records that were written once instead of as often as `before`."""
     more = {record.key: record.version - 1 for record in before}
     for one in asked:
@@ -175,7 +175,7 @@ def main() -> None:
     with members() as etcd:
         ask(etcd.endpoints, [Asked(0.0, "", RegistryPut(0, r.key, r.value, 0)) for r in before])
         used_s = etcd.cpu_s()
-        took_s = ask(etcd.endpoints, list(begun_anew(asked, before)))
+        took_s = ask(etcd.endpoints, list(begun_again(asked, before)))
         used_s = etcd.cpu_s() - used_s
     share_pct = 100 * used_s / host_s * MANY_HOSTS / len(ADDRESSES)
     console.print(f"{len(asked) / took_s:,.0f} questions a second were answered")

@@ -69,7 +69,7 @@ def test_an_absent_directory_is_an_error_in_the_reply(tmp_path: Path) -> None:
     run(path, scenario)
 
 
-def test_a_file_that_vanishes_is_not_made_anew(tmp_path: Path) -> None:
+def test_a_file_that_vanishes_is_not_made_again(tmp_path: Path) -> None:
     path = tmp_path / "registry.db"
 
     async def scenario(driver: RealDriver) -> None:

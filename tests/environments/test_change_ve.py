@@ -124,7 +124,7 @@ def test_a_ve_that_cannot_be_placed_is_refused_with_the_conflict(story: Story) -
     assert "MiB" in answer.error
 
 
-def test_a_changed_file_starts_ends_keeps_and_binds_anew(story: Story) -> None:
+def test_a_changed_file_starts_ends_keeps_and_binds_again(story: Story) -> None:
     together = Constraint("gather", ("shop.a", "shop.b"))
     old = environment("shop", "a", "b", "c", rules=(together,))
     applied(story, old)

@@ -147,7 +147,7 @@ def test_when_a_host_dies_the_others_go_on_at_once(story: Story) -> None:
     assert on_record(story) == []
 
 
-def test_an_agent_that_begins_anew_lets_its_vms_go_on(story: Story) -> None:
+def test_an_agent_that_restarts_lets_its_vms_go_on(story: Story) -> None:
     story.started("shop", "db", rules=(Constraint("fence", ("shop.db",), ("h2",)),))
     begin(story, at="h1")
     story.until(lambda: bool(held(story)))

@@ -17,7 +17,7 @@ XEON = Platform(("Haswell-noTSX-IBRS", "Westmere"), "Haswell c3", "pc-i440fx-10.
 
 
 def show(story: Story, node: str, platform: Platform) -> None:
-    """Have the host's agent begin anew on another platform."""
+    """Have the host's agent restart on another platform."""
     agent = story.luc.simulation.nodes[node]
     agent.crash()
     story.luc._host = msgspec.structs.replace(story.luc._host, platform=platform)

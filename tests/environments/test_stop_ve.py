@@ -124,7 +124,7 @@ def test_what_a_lost_host_had_is_as_the_store_has_it() -> None:
     story.check()
 
 
-def test_a_fresh_vm_begins_anew_each_time() -> None:
+def test_a_fresh_vm_starts_over_each_time() -> None:
     story = Story()
     ve = environment("shop", "web", "db")
     ve = msgspec.structs.replace(ve, vms=(msgspec.structs.replace(ve.vms[0], fresh=True), ve.vms[1]))

@@ -66,7 +66,7 @@ class Case:
         raise NotImplementedError
 
     def renumber(self, _node: ExploredNode) -> None:
-        """Time passed: begin anew with numbers that only tell letters apart, if none can still come."""
+        """Time passed: start over with numbers that only tell letters apart, if none can still come."""
 
     def orders(self) -> Iterable[tuple[str, Letter]]:
         """Letters from outside and the nodes they are for; each comes at any time, in any order."""

@@ -29,7 +29,7 @@ _ENTER = """\
 set -e
 hostname {name}
 for place in {mounts}; do mkdir -p /$place; mount --bind {folder}/$place /$place; done
-# As Debian leaves it. While libvirt may not use it, it asks QEMU before each guest anew what it can do.
+# As Debian leaves it. While libvirt may not use it, it asks QEMU again before each guest what it can do.
 if [ -e /dev/kvm ]; then
     mknod -m 660 {folder}/kvm c 10 232
     chgrp kvm {folder}/kvm

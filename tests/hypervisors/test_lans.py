@@ -9,7 +9,7 @@ from namespaces import run_apart
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="makes namespaces")
-def test_a_host_is_reached_again_when_its_network_was_configured_anew() -> None:
+def test_a_host_is_reached_again_when_its_network_was_reconfigured() -> None:
     run_apart(__file__, "--mount")
 
 

@@ -180,7 +180,7 @@ def test_work_takes_longer_on_a_busy_host_and_rests_while_the_guest_does() -> No
     assert begun_s < done_s
 
 
-def test_a_job_that_crashes_begins_anew() -> None:
+def test_a_job_that_crashes_starts_over() -> None:
     hosts = Hosts()
     hosts.fleet.set_program("ve.a", Program((Phase(100.0, cpu_s=10.0),)))
     hosts.boot("h1", "ve.a")

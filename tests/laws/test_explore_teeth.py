@@ -26,7 +26,7 @@ def mutate(monkeypatch: pytest.MonkeyPatch, owner: type, name: str, old: str, ne
     """Replace `old` in the source of a method."""
     method = getattr(owner, name)
     source = textwrap.dedent(inspect.getsource(method))
-    assert old in source, f"{owner.__name__}.{name} no longer says {old!r}: choose the fault anew"
+    assert old in source, f"{owner.__name__}.{name} no longer says {old!r}: choose another fault"
     scope: dict[str, Any] = {}
     code = f"from __future__ import annotations\n{source.replace(old, new)}"
     exec(compile(code, name, "exec"), vars(sys.modules[owner.__module__]), scope)

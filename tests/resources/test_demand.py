@@ -150,7 +150,7 @@ def test_counters_that_start_again_do_not_look_like_a_change_of_demand() -> None
     assert guest.wanted_pct == pytest.approx(60.0)
 
 
-def test_a_vm_that_comes_back_is_measured_anew() -> None:
+def test_a_vm_that_comes_back_is_measured_again() -> None:
     guest = Guest(DemandTracker())
     guest.live(5, gets_pct=90.0)
     guest.tracker.update((), guest.time_s + 1.0)

@@ -93,7 +93,7 @@ def test_a_healthy_guest_is_not_ended(host: Host, guest: Guest, note: str) -> No
     assert host.events == (["vm.no-heartbeat", "vm.heartbeat"] if note else [])
 
 
-def test_a_guest_must_answer_anew_after_a_reboot_or_a_stop_of_its_agent(host: Host) -> None:
+def test_a_guest_must_answer_again_after_a_reboot_or_a_stop_of_its_agent(host: Host) -> None:
     host.heartbeats.changed(VM, "rebooted")
     assert not host.ends(silent)
     assert not host.ends(alive, 30.0)
@@ -101,7 +101,7 @@ def test_a_guest_must_answer_anew_after_a_reboot_or_a_stop_of_its_agent(host: Ho
     assert not host.ends(silent)
 
 
-def test_a_pause_for_the_disk_starts_the_count_anew(host: Host) -> None:
+def test_a_pause_for_the_disk_restarts_the_count(host: Host) -> None:
     for _ in range(3):
         assert not host.ends(silent, AGENT_SILENCE_MIN_S - 30.0)
         host.heartbeats.changed(VM, "paused")

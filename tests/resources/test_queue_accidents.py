@@ -52,7 +52,7 @@ def test_a_leader_that_the_registry_does_not_answer_stops_before_the_next_begins
     story.check()
 
 
-def test_a_vm_that_crashes_makes_its_vjob_begin_anew() -> None:
+def test_a_vm_that_crashes_makes_its_vjob_start_over() -> None:
     story = QueueLuc(2)
     story.submit("job", *[LONG] * 2)
     story.until_running("job.a", "job.b")
@@ -88,7 +88,7 @@ def test_one_that_crashes_again_and_again_is_given_up() -> None:
 
 def test_nothing_is_done_with_a_vjob_whose_host_is_gone_until_it_is_back() -> None:
     """Its VMs may still run there: they are not started elsewhere. When the host is back without them, all
-    begin anew."""
+    start over."""
     story = QueueLuc(3)
     story.submit("job", *[LONG] * 3)
     story.until_running("job.a", "job.b", "job.c")

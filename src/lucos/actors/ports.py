@@ -235,7 +235,7 @@ class Hold(Message, frozen=True, tag="HoldVm"):
 
 
 class RenewHold(Message, frozen=True):
-    """Begin the `for_s` of a VM's hold anew, if it is held under that number. Earlier releases ignore it."""
+    """Restart the `for_s` of a VM's hold, if it is held under that number. Earlier releases ignore it."""
 
     vm: str
     hold: int

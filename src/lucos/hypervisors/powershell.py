@@ -46,7 +46,7 @@ def quote(text: str) -> str:
 
 
 def from_words(line: str) -> str:
-    """Quote anew a line that `shlex.join` made of several words. Return any other as it is."""
+    """Requote a line that `shlex.join` made of several words. Return any other as it is."""
     with suppress(ValueError):
         if len(words := shlex.split(line)) > 1 and shlex.join(words) == line and "'" in line:
             return " ".join(("&", *(word if shlex.quote(word) == word else quote(word) for word in words)))

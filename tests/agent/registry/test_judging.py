@@ -42,7 +42,7 @@ def state(host: str, size_mib: int, used_mib: int, leader: int = 1) -> MemberSta
     return MemberState(host, EtcdMember(number, host), msgspec.convert(told, EtcdStatus))
 
 
-def test_files_are_written_anew_one_by_one_and_the_leaders_last() -> None:
+def test_files_are_rewritten_one_by_one_and_the_leaders_last() -> None:
     large = [state("h1", 300, 20), state("h2", 300, 20), state("h3", 30, 20)]
     assert next_to_shrink(large) == large[1]
     assert next_to_shrink([large[0], large[2]]) == large[0]

@@ -32,7 +32,7 @@ from lucos.simulator.campaign import Fault, Kind, Meanwhile, draw
 HELD_S = 15.0
 """How long a fault lasts before it is repaired: longer than a lease."""
 CALM_S = 180.0
-ANEW_S = 60.0
+RESTART_S = 60.0
 """How long a killed or hung guest may take to be restarted, before the fault is injected again."""
 TRIES = 3
 LONG_S = 400.0
@@ -191,14 +191,14 @@ class Campaign:
                     time.sleep(HELD_S)
             finally:
                 mend()
-            if before is None or self._begins_anew(target, before):
+            if before is None or self._restarts(target, before):
                 return hit_s
         self.report.lost.append(f"{target} was not started again after {kind}")
         return hit_s
 
-    def _begins_anew(self, vm: str, before: Stamp) -> bool:
+    def _restarts(self, vm: str, before: Stamp) -> bool:
         """Wait until the guest has a new boot id. A hung guest keeps ticking until the hang is detected."""
-        deadline_s = time.monotonic() + ANEW_S
+        deadline_s = time.monotonic() + RESTART_S
         while (last := self._observer.last(vm)) and last.boot == before.boot:
             if time.monotonic() > deadline_s:
                 return False

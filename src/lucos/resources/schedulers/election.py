@@ -146,7 +146,7 @@ class Election:
         if self._following and not self.leading:
             self._following, self._lost = False, True
             self._changed()
-            self._seek_anew()
+            self._seek_again()
 
     def verify(self) -> None:
         """Ask the leader whether it still leads, and lose it when it does not answer."""
@@ -177,7 +177,7 @@ class Election:
             self._asked = {}
             self._arm(RETRY_S)
 
-    def _seek_anew(self) -> None:
+    def _seek_again(self) -> None:
         self._silent.clear()
         self._answered = False
         self._seek()
