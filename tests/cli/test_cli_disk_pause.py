@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
@@ -9,8 +10,7 @@ from typing import Any
 
 import pytest
 
-from lucos.agent.doctor.services import judge_vms
-from lucos.resources.messages import HOST, TakeSnapshot
+from lucos.agent.doctor.visits import Doctor
 from lucos.resources.schedulers.strategies import SchedulerSettings
 from support.simulated_agent import SimulatedAgent
 
@@ -26,7 +26,7 @@ def test_ps_doctor_and_events_give_the_cause(
     with closing(SimulatedAgent(tmp_path / "agent.sock", SchedulerSettings(), nodes=1)) as agent:
 
         def findings() -> list[str]:
-            return [each.text for each in judge_vms("h1", agent._client.ask("h1", HOST, TakeSnapshot).vms)]
+            return [each.text for each in asyncio.run(Doctor(agent)._vms())]
 
         assert luc("run", file).code == 0
         agent.luc.fleet.fail_disk("shop.db", CAUSE)
