@@ -9,18 +9,20 @@ import os
 import signal
 import time
 from contextlib import closing, suppress
+from functools import cached_property
 from pathlib import Path
 from typing import Any, NamedTuple
 from urllib.parse import quote
 
 import msgspec
 
-from lucos.actors.ports import Perform, VmSample
+from lucos.actors.ports import DISK_TROUBLE, Perform, VmSample
 from lucos.errors import AlreadyExists, InputError, Refused, UnknownObject
 from lucos.hypervisors.board import board_of
 from lucos.hypervisors.capabilities import offers_cores, platform
 from lucos.hypervisors.cloudinit import seed_files
 from lucos.hypervisors.connection import Connection, libvirt
+from lucos.hypervisors.disk_pauses import retry
 from lucos.hypervisors.disks import Disks
 from lucos.hypervisors.domain_xml import BALLOON_PERIOD_S, domain_xml, spec_of_domain, uuid_of_domain
 from lucos.hypervisors.ledger import Ledger, Left
@@ -196,6 +198,10 @@ class Domains:
         if vm in self.sleeping or any(d.name() == vm for d in self._raw.listAllDomains()):
             raise AlreadyExists(f"a VM {vm} exists already on this host", hint="luc ps shows its state")
 
+    @cached_property
+    def _offers_cores(self) -> bool:
+        return offers_cores(Path("/proc/cpuinfo").read_text())
+
     def boot(self, spec: VmSpec, uuid: str, memory_min_mib: int, accel: str) -> None:
         """Start a new domain from the disk named `uuid`. The guest is booting when this returns."""
         if spec.memory_mib < memory_min_mib:
@@ -210,7 +216,7 @@ class Domains:
                 hint="free some, or boot it elsewhere",
             )
         log = self._settings.console_dir / f"{spec.id}.log"
-        cores = accel != "kvm" or offers_cores(Path("/proc/cpuinfo").read_text())
+        cores = accel != "kvm" or self._offers_cores
         try:
             self._raw.createXML(domain_xml(spec, uuid, accel, log, self._settings.disks_socket, cores=cores))
         except self._lv.libvirtError:
@@ -431,10 +437,10 @@ class Domains:
             if spec is None or state is None or (incoming and spec.id in asleep):
                 continue  # not described yet, or still being restored from disk
             by_disk = statistics.get("state.reason") in _PAUSED_BY_DISK and not spec.adopted
-            if state is VmState.PAUSED and by_disk:
+            if failed := state is VmState.PAUSED and by_disk:
                 # The disk was full or unreachable. Retry: QEMU pauses the guest again if it still is.
                 with suppress(self._lv.libvirtError):
-                    domain.resume()
+                    retry(domain)
             if spec.id in self.outgoing and not self._is_leaving(domain):
                 self.outgoing.discard(spec.id)
             migrating = spec.id in leaving or spec.id in self.outgoing
@@ -449,6 +455,7 @@ class Domains:
                     incoming=incoming and not migrating,
                     migrating=migrating,
                     workload=spec.workload,
+                    trouble=DISK_TROUBLE if failed else "",  # `DiskPauses` adds the cause
                 )
             )
         return Reading(tuple(samples), self._others.samples(others), max(set_aside_mib, 0.0))
