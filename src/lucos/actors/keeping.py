@@ -20,8 +20,8 @@ class Attachment(msgspec.Struct, frozen=True):
 
     The other fields concern a volume that goes on as it was (`LEFT` or `LAST`). With `former`, the ended disk
     of that name on this host is renamed. Else the new disk begins as the volume's image, and the port refuses
-    while the store says that a host has newer writes, unless `force`. While the store is away, a local copy of
-    the image will do if it has the version `least`.
+    while the store says that a host has newer writes, unless `force`. While the store is away, a local copy
+    of the image will do if it has the version `least`.
     """
 
     disk: str
@@ -33,9 +33,9 @@ class Attachment(msgspec.Struct, frozen=True):
 class LocalDisk(msgspec.Struct, frozen=True):
     """A disk of the volume called `volume` on this host.
 
-    `vm`: the VM of this host that has it, running, paused or `asleep`; "" if none. `leased` is as in its spec.
+    `vm`: the VM of this host that has it, running, paused or `asleep`; "" if none. `leased`: as it is.
     `ended`: it takes no more writes, as its VM has ended. `served`: it is open in the disk service.
-    `arriving`: a move has announced it, and has not taken it over yet. `left`: another host has taken it over.
+    `arriving`: a move has announced it, and has not taken it over yet. `left`: another host has done so.
     `whole`: none of it is on its former host any more. `untold`: it began while the store was away.
     `replicated`: flushes wait for another host, which `replica` names if there is one now.
     `unsaved_bytes`: what the store lacks. `progress`: how far its `StoreDisk` is, for people.
@@ -151,8 +151,8 @@ class ImagesFound(Message, frozen=True):
 class Verb(StrEnum):
     """What an `ImageTask` does. UEFI variables and the TPM go with each version.
 
-    `copy`: make `image` of `source` (`NAME` or `NAME@N`), unless it exists, `source` does not, or `source` has
-    the same data as `unless`. It applies a journal of `NAME` first, if that can be read.
+    `copy`: make `image` of `source` (`NAME` or `NAME@N`), unless it exists, `source` does not, or `source`
+    has the same data as `unless`. It applies a journal of `NAME` first, if that can be read.
     `rename`: give the image `source`, with its versions and saved memory, the name `image`. It applies a
     journal first, as `copy` does. No disk that began before may commit to either name afterwards.
     `revert`: make `source` the latest version of `image`, which it creates if need be. No disk that began

@@ -9,7 +9,8 @@ from lucos.agent import requests
 from lucos.agent.asking import Emit, documents_of
 from lucos.agent.operations import Operations
 from lucos.agent.protocol import CheckpointRow, Outcome
-from lucos.environments.checkpoints import PREFIX, choose
+from lucos.agent.volumes import lineages_of
+from lucos.environments.checkpoints import PREFIX, choose, locate
 from lucos.environments.messages import CheckpointVe, RemoveCheckpoint, RestoreVe
 from lucos.environments.survey import find_ve, locations, resolve_target, unknown, ve_of
 from lucos.errors import Refused, UnknownObject
@@ -33,9 +34,10 @@ class CheckpointOperations(Operations):
         return await self._each(emit, vms, where, partial(Checkpoint, note=note), SILENCE_S)
 
     async def checkpoints(self, request: requests.Checkpoints) -> list[CheckpointRow]:
+        found = await self._found(request.ve)
+        lineages = await lineages_of(self._agent) if found else {}
         return [
-            CheckpointRow(c.ve.name, c.number, c.time_s, c.note, c.disks, c.memory)
-            for c in await self._found(request.ve)
+            CheckpointRow(c.ve.name, c.number, c.time_s, c.note, locate(c, lineages), c.memory) for c in found
         ]
 
     async def forget(self, request: requests.Forget, emit: Emit) -> None:
@@ -49,7 +51,7 @@ class CheckpointOperations(Operations):
         ve = request.ve
         chosen = choose(await self._found(ve), ve, request.checkpoint)
         await self._check_name(ve)
-        for image in chosen.disks.values():
+        for image in locate(chosen, await lineages_of(self._agent)).values():
             try:
                 await self._agent.check_image(image)
             except UnknownObject as error:

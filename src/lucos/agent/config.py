@@ -17,6 +17,7 @@ from lucos.resources.custody import LeaseSettings
 from lucos.resources.monitor import MonitorSettings
 from lucos.resources.schedulers.strategies import SchedulerSettings
 from lucos.tomlfile import Document, to_toml
+from lucos.volumes.settings import VolumeSettings
 
 STATE_DIR = "/var/lib/luc"
 TRANSPORT_PORT = 7410
@@ -168,6 +169,7 @@ class AgentConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     monitor: MonitorSettings = MonitorSettings()
     scheduler: SchedulerSettings = SchedulerSettings()
     network: NetworkConfig = NetworkConfig()
+    volumes: VolumeSettings = VolumeSettings()
 
 
 def load_config(path: Path) -> AgentConfig:

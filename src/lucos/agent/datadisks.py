@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-import asyncio
 from functools import partial
+
+from msgspec.structs import replace
 
 from lucos.agent import requests
 from lucos.agent.asking import Emit, documents_of
 from lucos.agent.media import check_cd
-from lucos.agent.operations import Operations
 from lucos.agent.protocol import DiskRow, Info, Outcome
 from lucos.agent.risk import tell_risk
+from lucos.agent.volumes import VolumeOperations
 from lucos.environments.diskclaims import DISKS, DiskRecord
 from lucos.environments.messages import ChangeCd, ManageDisk
 from lucos.environments.survey import locations, unknown
@@ -19,30 +20,33 @@ from lucos.model import DataDisk, Detail
 from lucos.model.datadisk import OF_DISK
 
 
-class DiskOperations(Operations):
-    async def disks(self, _: requests.Disks) -> list[DiskRow]:
+class DiskOperations(VolumeOperations):
+    async def disks(self, request: requests.Disks) -> list[DiskRow]:
+        if request.set_aside:
+            return await self._volume_rows(aside=True)
         found = await documents_of(self._agent, DISKS, DiskRecord)
         where = locations(await self._survey()) if any(record.vm for record in found) else {}
         kept = [record.disk.kept for record in found]
-        room = await asyncio.to_thread(self._agent.hypervisor.disks.room, kept) if kept else {}
-        images = [name for each in found if each.disk.image for name in (each.disk.kept, each.disk.image)]
-        sizes = await asyncio.to_thread(self._agent.hypervisor.disks.sizes, images) if images else {}
+        room = await self._agent.image_room(kept) if kept else {}
+        images = [*kept, *(each.disk.image for each in found if each.disk.image)]
+        sizes = await self._agent.image_sizes(images) if images else {}
+        rows = await self._volume_rows(aside=False) if found or request.volumes else []
+        others = {(row.kind, row.name): row for row in rows}
 
-        def size_mib(disk: DataDisk) -> float:
-            return max(1024.0 * disk.size_gib, sizes.get(disk.kept, sizes.get(disk.image, 0)) / 2**20)
-
-        return [
-            DiskRow(
-                record.disk.name,
-                record.disk.size_gib,
-                record.vm,
-                where.get(record.vm, ""),
-                record.disk.image,
-                room.get(record.disk.kept, 0) / 2**20,
-                size_mib(record.disk),
+        def data_row(record: DiskRecord) -> DiskRow:
+            disk = record.disk
+            return replace(
+                others.pop(("data", disk.name), DiskRow(disk.name, 0, safety="no VM has written to it")),
+                size_gib=disk.size_gib,
+                vm=record.vm,
+                node=where.get(record.vm, ""),
+                image=disk.image,
+                room_mib=room.get(disk.kept, 0) / 2**20,
+                size_mib=max(1024.0 * disk.size_gib, sizes.get(disk.kept, sizes.get(disk.image, 0)) / 2**20),
             )
-            for record in found
-        ]
+
+        data = [*map(data_row, found)]
+        return [*data, *others.values()] if request.volumes else data
 
     async def cdrom(self, request: requests.Cdrom, emit: Emit) -> Outcome:
         await check_cd(self._agent, request.image)
@@ -85,4 +89,4 @@ class DiskOperations(Operations):
             note=request.note,
             from_store=request.from_store,
         )
-        return (await self._managed(emit, question, {request.vm}))[0]
+        return (await self._managed(emit, question, {request.vm, request.disk}))[0]

@@ -186,8 +186,6 @@ class DiskService:
 
         `node` was removed, or is this host as it leaves.
         """
-        with suppress(LucError):  # the store may have been on that host
-            control.ask(self._folder, "forget_journals", object, node=node)
         try:
             control.ask(self._folder, "forget_host", object, node=node)
         except LucError as error:

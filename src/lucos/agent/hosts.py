@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from contextlib import suppress
 from functools import partial
 from math import inf
 
@@ -14,19 +15,24 @@ from lucos.agent.config import TRANSPORT_PORT
 from lucos.agent.disks import shares_images
 from lucos.agent.joining.door import VALID_S
 from lucos.agent.operations import Operations
-from lucos.agent.protocol import DrainReport, Invitation, Outcome
-from lucos.environments.messages import Evacuate
+from lucos.agent.protocol import WARNING, DrainReport, Invitation, Outcome
+from lucos.agent.volumes import lineages_of
+from lucos.environments.messages import EmptyHost, Evacuate, ForgetHost
 from lucos.environments.survey import locations, unknown
-from lucos.errors import Refused
-from lucos.model import VmState
+from lucos.errors import LucError, Refused, Unreachable
+from lucos.model import Event, VmState
+from lucos.model.durability import REPLICATED
+from lucos.model.lifecycle import VolumeState
 from lucos.model.places import at_port
 from lucos.networks.messages import NETWORKS, PORTS, TakePorts
 from lucos.overlay.messages import MEMBERSHIP, Remove, Removed
 from lucos.resources.messages import HOST, SetDraining, Snapshot, TakeSnapshot, VmView
+from lucos.volumes.lineage import said
 
 REMOVAL_TIMEOUT_S = 10.0
 EVACUATIONS_MAX = 3
 DRAIN_IDLE_S = 300.0
+LAST_LOOK_S = 2.0
 
 
 class HostOperations(Operations):
@@ -42,29 +48,69 @@ class HostOperations(Operations):
         await self._check_empty()
         self._agent.stop_soon()
 
-    async def depart(self, request: requests.Depart) -> None:
+    async def depart(self, request: requests.Depart, emit: Emit) -> None:
         await self._check_empty()
-        others = [node for node in self._agent.present() if node != self._agent.node]
+        me = self._agent.node
+        others = [node for node in self._agent.present() if node != me]
         images = self._agent.disk_service
-        if shares_images(self._agent.config) and not request.force:
-            await asyncio.to_thread(images.hand_over, alone=not others)
-        elif others and self._agent.config.images.offer and not request.force:
+        if (
+            others
+            and self._agent.config.images.offer
+            and not (request.force or shares_images(self._agent.config))
+        ):
             raise Refused(
-                f"{self._agent.node} keeps the images of this LUC: {', '.join(others)} could start no VM",
+                f"{me} keeps the images of this LUC: {', '.join(others)} could start no VM",
                 hint="luc image export saves them; luc leave --force leaves anyway",
             )
+        if not request.force:
+            await self._hand_disks_over(emit)
+            if shares_images(self._agent.config):
+                await asyncio.to_thread(images.hand_over, alone=not others)
+            await self._check_empty()
         await self._agent.keeper.leave()
+        if others:
+            with suppress(LucError):  # luc node remove does the same
+                await self._managed(emit, partial(ForgetHost, node=me), {me})
+                if not request.force:  # else its disks stay, and need their bases
+                    await asyncio.to_thread(images.forget_host, me)
         # Drop the published ports now: their rules would otherwise outlive the agent.
         self._agent.runtime.deliver(NETWORKS, TakePorts((), {}), PORTS)
         self._agent.exclusion.close()
-        await self._agent.roster.remove(self._agent.node, self._agent.node, time.time())
+        await self._agent.roster.remove(me, me, time.time())
 
-    async def remove(self, request: requests.Remove) -> None:
+    async def _hand_disks_over(self, emit: Emit) -> None:
+        """Wait until this host has no disk. Raises `Refused` if it cannot go without a loss."""
+        me, survey = self._agent.node, await self._survey()
+        others = survey.snapshots.keys() - {me}
+        force = "luc leave --force leaves anyway"
+        replicated = [vm.id for ve in survey.ves for vm in ve.on if vm.durability == REPLICATED]
+        if replicated and len(others) == 1:
+            hint = f'write durability = "host" into its file and luc apply that, or add a host; {force}'
+            raise Refused(f"{replicated[0]} is replicated, and would pause without a second host", hint=hint)
+        for name, lineage in (await lineages_of(self._agent)).items():
+            volume = lineage.current
+            silent = volume and (
+                volume.state is VolumeState.LOST
+                or (volume.hosts and survey.snapshots.keys().isdisjoint(volume.hosts))
+            )
+            if volume and silent and volume.replicated and not volume.fresh:
+                hint = f"start its VM, or bring its host back; {force}"
+                raise Refused(
+                    f"{me} may have the only replica of {said(name)}, whose host is away", hint=hint
+                )
+        await self._executed(me, lambda c: SetDraining(c, True), 5.0)
+        for stuck in await self._managed(emit, partial(EmptyHost, node=me, evacuate=True), {me}):
+            raise Refused(stuck.error, hint=f"{me} stays drained; repeat this later, or: {force}")
+
+    async def remove(self, request: requests.Remove, emit: Emit) -> None:
         node = request.node
         named = await self._agent.roster.knows(node)
         member = await member_of(self._agent, node)
         if not member and not named:
-            raise unknown("host", node, {member.node for member in self._agent.members()})
+            # A host of an earlier release may have removed it, or it has left without its LUC.
+            lineages = (await lineages_of(self._agent)).values()
+            if not any(node in volume.hosts for lineage in lineages for volume in lineage.volumes):
+                raise unknown("host", node, {member.node for member in self._agent.members()})
         if node == self._agent.node:
             raise Refused(f"{node} cannot remove itself", hint=f"run luc leave on {node}")
         if member:
@@ -75,6 +121,7 @@ class HostOperations(Operations):
                     answer.error, hint=f"for a live host: luc node drain {node}, then luc leave on it"
                 )
         await self._agent.keeper.remove(node)
+        await self._managed(emit, partial(ForgetHost, node=node), {node})
         await self._agent.roster.remove(node, self._agent.node, time.time())
         await asyncio.to_thread(self._agent.disk_service.forget_host, node)
 
@@ -93,13 +140,33 @@ class HostOperations(Operations):
         return {instance.spec.id for instance in snapshots[node].instances}
 
     async def drain(self, request: requests.Drain, emit: Emit) -> DrainReport:
-        before = await self._vms_on(request.node)
+        before, began_s = await self._vms_on(request.node), asyncio.get_running_loop().time()
         work = self._drained(request.node, before, request.wait, request.timeout_s)
         report: DrainReport = await self._narrated(emit, work, {request.node, *before})
+        if request.wait:
+            spent_s = asyncio.get_running_loop().time() - began_s
+            left_s = None if request.timeout_s is None else max(request.timeout_s - spent_s, LAST_LOOK_S)
+            stuck = await self._disks_gone(request.node, left_s, emit)
+            report = DrainReport(
+                report.node, tuple(vm for vm in report.moved if vm not in stuck), stuck | report.stuck
+            )
         if report.moved:
             where = locations(await self._survey())
             await warn_of_overloads(self._agent, (where[vm] for vm in report.moved if vm in where), emit)
         return report
+
+    async def _disks_gone(self, node: str, limit_s: float | None, emit: Emit) -> dict[str, str]:
+        """Wait until a drained host has only the disks of its VMs. Returns why others are still there."""
+        snapshot = (await self._survey()).snapshots.get(node)
+        if snapshot and not snapshot.tracks:
+            text = f"{node} runs an earlier release, and may have parts of disks: upgrade it before it leaves"
+            await emit(Event(time.time(), node, WARNING, node, text))
+            return {}
+        try:
+            stuck = await self._managed(emit, partial(EmptyHost, node=node, evacuate=True), {node}, limit_s)
+        except Unreachable as error:
+            return {"disks": error.message}
+        return {outcome.vm: outcome.error for outcome in stuck}
 
     async def _drained(self, node: str, before: set[str], wait: bool, timeout_s: float | None) -> DrainReport:
         queue = self._agent.events.follow()
@@ -150,6 +217,10 @@ class HostOperations(Operations):
                 await asyncio.sleep(1.0)  # a VM was busy with another action
         finally:
             limit.cancel()
+        with suppress(LucError):  # without the registry nothing has moved
+            stuck = await self._managed(emit, partial(EmptyHost, node=self._agent.node), {self._agent.node})
+            for outcome in stuck:
+                await emit(Event(time.time(), self._agent.node, WARNING, outcome.vm, outcome.error))
         moved = (outcome.node for outcome in found.values() if outcome.state == VmState.RUNNING)
         await warn_of_overloads(self._agent, moved, emit)
         return list(found.values())

@@ -9,6 +9,7 @@ from __future__ import annotations
 import subprocess
 import sys
 import time
+from collections.abc import Callable
 from pathlib import Path
 
 from lucos.agent import requests
@@ -19,6 +20,7 @@ from lucos.errors import LucError
 from lucos.hypervisors.watchdog import Watchdog
 from lucos.model import Event
 from lucos.model.actions import PROGRESS_KINDS
+from lucos.plain import one_line
 
 # The agent reports at least each minute while it works.
 SILENCE_S = 600.0
@@ -33,9 +35,8 @@ def shuts_down() -> bool:
     return said.strip() == "stopping"
 
 
-def evacuate(config: AgentConfig) -> None:
-    """Ask the agent to empty this host, and print its events and the VMs that failed."""
-
+def progress_printer(say: Callable[[str], None]) -> Callable[[Event], None]:
+    """Says events as lines, and the progress of one subject only now and then."""
     due_s: dict[str, float] = {}
 
     def tell(event: Event) -> None:
@@ -44,9 +45,17 @@ def evacuate(config: AgentConfig) -> None:
                 return
             due_s[event.subject] = time.monotonic() + PROGRESS_S
         about = "" if event.text.startswith(f"{event.subject} ") else f"{event.subject}: "
-        print(f"luc: {about}{event.text}", flush=True)
+        say(one_line(f"{about}{event.text}"))
 
-    client = Client(config.agent.socket)
+    return tell
+
+
+def evacuate(config: AgentConfig) -> None:
+    """Ask the agent to empty this host, and print its events and the VMs that failed."""
+    client, tell = (
+        Client(config.agent.socket),
+        progress_printer(lambda line: print(f"luc: {line}", flush=True)),
+    )
     for outcome in client.call(requests.Evacuate(), on_event=tell, answer_timeout_s=SILENCE_S):
         if not outcome.ok:
             print(f"luc: {outcome.vm} boots again when this host is back: {outcome.error}", flush=True)

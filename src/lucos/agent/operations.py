@@ -6,6 +6,7 @@ import asyncio
 import os
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -30,7 +31,7 @@ from lucos.agent.executing import run_in_guests
 from lucos.agent.history import tell_events
 from lucos.agent.media import check_images, warn_of_firmware, with_memory
 from lucos.agent.parts import Parts
-from lucos.agent.protocol import Finding, GuestRan, Info, NodeRow, Outcome, VeRow, VmRow
+from lucos.agent.protocol import WARNING, Finding, GuestRan, Info, NodeRow, Outcome, VeRow, VmRow
 from lucos.agent.queueing import vjobs_of
 from lucos.agent.requests import Request
 from lucos.agent.risk import tell_risk
@@ -53,6 +54,7 @@ from lucos.environments.messages import (
     SwitchVe,
 )
 from lucos.environments.placing import SOLVE_TIMEOUT_S
+from lucos.environments.protection import REPLICATING_HOSTS, has_kept_disks
 from lucos.environments.survey import (
     find_ve,
     host_of,
@@ -67,9 +69,11 @@ from lucos.environments.survey import (
 from lucos.errors import AlreadyExists, LucError, Refused, Unreachable, from_wire
 from lucos.hypervisors.hostkeys import with_host_seed
 from lucos.model import Event, VeCheckpoint, VeState, VirtualEnvironment, VmSpec, VmState
+from lucos.model.durability import REPLICATED
 from lucos.model.names import spelled
 from lucos.model.proposal import Proposal
 from lucos.model.workload import check_workload
+from lucos.plain import listed
 from lucos.resources.messages import HOST, Executed
 from lucos.resources.orders import SILENCE_S
 
@@ -110,7 +114,7 @@ class Operations:
     async def ves(self, _: requests.Ves) -> list[VeRow]:
         survey = await self._survey()
         off = [vm for ve in survey.ves for vm in ve.off]
-        return ve_rows(survey, await asyncio.to_thread(self._agent.hypervisor.disks.room, off) if off else {})
+        return ve_rows(survey, await self._agent.image_room(off) if off else {})
 
     async def info(self, request: requests.Info) -> Info:
         name = request.name
@@ -220,6 +224,7 @@ class Operations:
         ve = await self._checked(with_host_seed(request.ve), emit)
         about = {ve.name, f"{ve.name}.*"}
         outcomes = await self._placed(emit, lambda c: RunVe(c, ve), about, request.timeout_s)
+        await self._warn_of_waiting(ve, emit)
         nodes = tuple(sorted({o.node for o in outcomes}))
         return VeRow(ve.name, "running", len(ve.vms), len(outcomes), nodes)
 
@@ -234,7 +239,26 @@ class Operations:
     async def apply(self, request: requests.Apply, emit: Emit) -> list[Outcome]:
         ve, plan = await self._checked(with_host_seed(request.ve)), request.plan
         about = {ve.name, f"{ve.name}.*", *(step.action.vm for step in plan.actions)}
-        return await self._placed(emit, lambda c: ApplyVe(c, ve, plan), about, request.timeout_s)
+        outcomes = await self._placed(emit, lambda c: ApplyVe(c, ve, plan), about, request.timeout_s)
+        await self._warn_of_waiting(ve, emit)
+        return outcomes
+
+    async def _warn_of_waiting(self, ve: VirtualEnvironment, emit: Emit) -> None:
+        """Say which VMs with a `restart` are not replicated, as the LUC has too few hosts."""
+        if not any(vm.waits_for_host for vm in ve.vms):
+            return
+        with suppress(LucError):  # the command has done its work all the same
+            vms = (find_ve(await self._survey(ve.name), ve.name) or replace(ve, vms=())).vms
+            if waiting := [
+                vm.id
+                for vm in vms
+                if vm.waits_for_host and has_kept_disks(vm) and vm.durability != REPLICATED
+            ]:
+                text = (
+                    f"{listed(waiting, 3)}: not replicated, as that needs {REPLICATING_HOSTS} hosts. "
+                    'A VM whose host is lost waits for it; durability = "host" restarts it with older data instead'
+                )
+                await emit(Event(time.time(), self._agent.node, WARNING, ve.name, text))
 
     async def _checked(self, ve: VirtualEnvironment, emit: Emit | None = None) -> VirtualEnvironment:
         """The VE with its VMs' memory. Raises if an image is missing, or a batch job has its name."""

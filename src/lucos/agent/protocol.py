@@ -129,12 +129,20 @@ class CheckpointRow(msgspec.Struct, frozen=True):
 
 @ready
 class DiskRow(msgspec.Struct, frozen=True):
-    """A data disk.
+    """A data disk, or the disk of a VM.
 
     `size_gib`: at least; 0 for as much as the `image` that it began as.
     `vm`: who has it, on `node` if that runs.
     `room_mib`: what it takes in the image store.
     `size_mib`: its size as a guest sees it.
+    `id`: of its volume; a data disk has none until a VM has had it.
+    `kind`: `data` or `vm`.
+    `state`: of its volume.
+    `hosts`: those that may have data of it that the store lacks, `unsaved_mib` of it.
+    `safety`: where its newest data is, in words.
+    `why`: why it is set aside.
+    `expires_s`: in how many seconds it is then deleted; null if no time runs.
+    `kept_for`: the checkpoint that needs it, and so keeps it from being deleted.
     """
 
     name: str
@@ -144,6 +152,15 @@ class DiskRow(msgspec.Struct, frozen=True):
     image: str = ""
     room_mib: float = 0.0
     size_mib: float = 0.0
+    id: str = ""
+    kind: str = "data"
+    state: str = ""
+    hosts: tuple[str, ...] = ()
+    unsaved_mib: float = 0.0
+    safety: str = ""
+    why: str = ""
+    expires_s: float | None = None
+    kept_for: str = ""
 
 
 @ready
@@ -202,7 +219,7 @@ class DrainReport(msgspec.Struct, frozen=True):
     """What became of the VMs of a drained host.
 
     `moved`: VMs that left.
-    `stuck`: VMs that could not, each with the reason.
+    `stuck`: VMs and disks that could not, each with the reason.
     """
 
     node: str

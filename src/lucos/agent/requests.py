@@ -32,6 +32,7 @@ from lucos.model.network import TcpPort
 from lucos.model.vmfields import SHUTDOWN_MAX_S
 
 R = TypeVar("R", covariant=True)
+VolumeId = Annotated[str, msgspec.Meta(pattern=r"^[A-Za-z0-9_-]{0,20}\Z")]
 
 
 class Request(msgspec.Struct, Generic[R], frozen=True, forbid_unknown_fields=True):
@@ -92,7 +93,35 @@ class Cdrom(Request[Outcome], frozen=True):
 
 
 class Disks(Request[list[DiskRow]], frozen=True):
-    pass
+    """The data disks. `volumes`: the disks of VMs too. `set_aside`: only those that are set aside."""
+
+    volumes: bool = False
+    set_aside: bool = False
+
+
+class Recover(Request[Outcome], frozen=True):
+    """Bring back the volume `id`, which is set aside: as the new data `disk`, or under its former name."""
+
+    id: VolumeId
+    disk: DiskName | None = None
+
+
+class Discard(Request[list[Outcome]], frozen=True):
+    """Delete the volume `id`, which is set aside, for good. With the id "", all that are set aside."""
+
+    id: VolumeId
+
+
+class Undo(Request[list[Outcome]], frozen=True):
+    """Take back the last `delete` or `restore` of a VE or of its VMs."""
+
+    ve: str
+
+
+class Losses(Request[list[str]], frozen=True):
+    """What would be lost with a host, in words. Without `node`: with the asked one."""
+
+    node: str = ""
 
 
 class Disk(Request[Outcome], frozen=True):
@@ -286,7 +315,7 @@ class Login(Request[protocol.Login], frozen=True):
 
 
 class Drain(Request[protocol.DrainReport], frozen=True):
-    """Without `timeout_s` it waits until no VM has been on its way for five minutes."""
+    """Without `timeout_s` it waits until no VM has been on its way for five minutes, then for the disks."""
 
     node: str
     wait: bool = True

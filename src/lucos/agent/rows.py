@@ -23,7 +23,8 @@ def vm_rows(survey: Surveyed, ve: str = "", *, stopped: bool = False) -> list[Vm
     """
     rows: dict[str, VmRow] = {}
     for record in survey.ves:
-        if record.state in (VeState.RUNNING, VeState.PAUSED):
+        # A VM is not stopped or deleted before its host has confirmed that.
+        if record.state in (VeState.RUNNING, VeState.PAUSED, VeState.STOPPED, VeState.TERMINATED):
             rows.update({vm.id: _row(vm, "lost", "") for vm in record.vms if vm.id not in record.off})
         if stopped:
             rows.update({vm.id: _row(vm, "stopped", "") for vm in record.vms if vm.id in record.off})
@@ -146,7 +147,7 @@ def ve_rows(survey: Surveyed, room: Mapping[str, int] | None = None) -> list[VeR
     return [
         VeRow(
             ve.name,
-            ve.state,
+            "stopping" if ve.state is VeState.STOPPED and not ve.settled else ve.state,
             len(ve.vms),
             sum(states.get(vm.id) is VmState.RUNNING for vm in ve.vms),
             tuple(sorted({where[vm.id] for vm in ve.vms if vm.id in where})),

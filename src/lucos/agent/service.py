@@ -70,9 +70,10 @@ from lucos.networks.underlay import MTU_TAG, MTU_USUAL
 from lucos.overlay import MEMBERSHIP, Leave, Lookup, Member, Membership, MembershipSettings
 from lucos.resources.host import Host
 from lucos.resources.host_settings import HostSettings
-from lucos.resources.messages import HOST, SCHEDULER, StepAside, SteppedAside
+from lucos.resources.messages import HOST, KEEPER, SCHEDULER, StepAside, SteppedAside
 from lucos.resources.records import TIMEOUT_S
 from lucos.resources.schedulers.strategies import make_scheduler
+from lucos.volumes.keeper import VolumeKeeper
 
 log = logging.getLogger("lucos.agent")
 
@@ -221,9 +222,10 @@ class Agent:
         runtime.spawn(MEMBERSHIP, self._make_membership)
         runtime.spawn(NETWORKS, Networks)
         runtime.spawn(PORTS, lambda world: Publisher(world, self.config.lease))
+        runtime.spawn(KEEPER, VolumeKeeper)
         runtime.spawn(HOST, lambda world: Host(world, self._host_settings()))
         runtime.spawn(SCHEDULER, lambda world: make_scheduler(world, self.config.scheduler))
-        runtime.spawn(ENVIRONMENTS, Environments)
+        runtime.spawn(ENVIRONMENTS, lambda world: Environments(world, self.config.volumes))
         runtime.spawn(RECONCILER, Reconciler)
         self._following = asyncio.create_task(self._keep_following())
         if any(url.startswith("luc://") for url in self.config.images.stores):
@@ -317,6 +319,14 @@ class Agent:
         """The image's `about`. Raises `UnknownObject` naming the images there are."""
         return await asyncio.to_thread(self.hypervisor.disks.describe, name)
 
+    async def image_sizes(self, images: list[str]) -> dict[str, int]:
+        """The size in bytes of each image that exists."""
+        return await asyncio.to_thread(self.hypervisor.disks.sizes, images)
+
+    async def image_room(self, images: list[str]) -> dict[str, int]:
+        """How many bytes each image takes in the store, besides what it began as."""
+        return await asyncio.to_thread(self.hypervisor.disks.room, images)
+
     # --- wiring -----------------------------------------------------------------------------------------
 
     def _host_settings(self) -> HostSettings:
@@ -333,6 +343,7 @@ class Agent:
             post_copy=config.hypervisor.post_copy,
             monitor=config.monitor,
             lease=config.lease,
+            volumes=True,
         )
 
     def _make_membership(self, world: World) -> Membership:

@@ -8,7 +8,7 @@ import typer
 
 from lucos.agent import requests
 from lucos.agent.client import Client
-from lucos.cli.control import act, report
+from lucos.cli.control import act, report, say_undo
 from lucos.cli.options import Format, Output, Socket, Watch, Yes, confirm, examples
 from lucos.cli.render import say, show_rows
 from lucos.cli.rows import CHECKPOINT_COLUMNS
@@ -62,6 +62,23 @@ def restore(
 ) -> None:
     """Take a virtual environment back to a checkpoint: its VMs end, and start from it."""
     to = f"checkpoint {checkpoint}" if checkpoint else "its newest checkpoint"
-    confirm(f"take {ve} back to {to}? what its VMs did since is lost, on data disks too", yes)
+    confirm(f"take {ve} back to {to}? what its VMs wrote since is set aside, on data disks too", yes)
     request = requests.Restore(ve, checkpoint or 0)
     report(act(request, f"restoring {ve}", watch, socket), output)
+    say_undo(ve, output)
+
+
+@app.command(epilog=examples("luc undo shop"))
+def undo(
+    ve: Annotated[str, typer.Argument(help="The VE, whether it exists or was deleted.")],
+    yes: Yes = False,
+    watch: Watch = False,
+    output: Output = Format.TABLE,
+    socket: Socket = "",
+) -> None:
+    """Take back the last luc rm or luc restore of a VE. That works for a day, while there is room.
+
+    VMs that ran then boot again. After a restore, what they wrote since is set aside.
+    """
+    confirm(f"take back the last luc rm or luc restore of {ve}? after a restore, its VMs boot again", yes)
+    report(act(requests.Undo(ve), f"bringing back {ve}", watch, socket), output)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from pathlib import Path
 from typing import Annotated, TypeVar
 
@@ -126,7 +127,9 @@ def start(
     target: Target,
     from_store: Annotated[
         bool,
-        typer.Option("--from-store", help="Use the disks in the store; a lost host's newer data is lost."),
+        typer.Option(
+            "--from-store", help="Use the disks in the store; a lost host's newer ones are set aside."
+        ),
     ] = False,
     watch: Watch = False,
     output: Output = Format.TABLE,
@@ -149,11 +152,20 @@ def rm(
     output: Output = Format.TABLE,
     socket: Socket = "",
 ) -> None:
-    """Delete a VE or a VM, with its disks and checkpoints. Data disks stay: luc disk ls."""
+    """Delete a VE or a VM, with its disks and checkpoints. Data disks stay: luc disk ls.
+
+    luc undo takes it back for a day. The disks take room until then, or until luc disk purge.
+    """
     what = "and make images of its disks" if keep_disks else "with its disks"
     confirm_known(target, socket, f"delete {target} {what}? its checkpoints go, too", yes)
     request = requests.Delete(target, keep_disks)
     report(act(request, f"deleting {target}", watch, socket), output)
+    say_undo(target, output)
+
+
+def say_undo(target: str, output: Format) -> None:
+    if output is Format.TABLE and sys.stderr.isatty():
+        say(f"luc undo {target.partition('.')[0]} takes this back; luc disk ls --set-aside says for how long")
 
 
 @app.command(epilog=examples("luc reboot shop.web1", "luc reboot shop"))

@@ -1,7 +1,8 @@
-"""Commands on data disks: luc disk ..."""
+"""Commands on disks: luc disk ..."""
 
 from __future__ import annotations
 
+import re
 from typing import Annotated, Any
 
 import msgspec
@@ -9,27 +10,70 @@ import typer
 
 from lucos.agent import requests
 from lucos.agent.client import Client
-from lucos.cli.control import ACTION_TIMEOUT_S, Vm, confirm_known
-from lucos.cli.options import Format, Output, Socket, Yes, examples, group, mib_of
-from lucos.cli.render import show, show_rows, working
-from lucos.cli.rows import DISK_COLUMNS
+from lucos.cli.control import Vm, act, confirm_known
+from lucos.cli.options import Format, Output, Socket, Yes, confirm, examples, group, mib_of
+from lucos.cli.render import show, show_rows
+from lucos.cli.rows import ASIDE_COLUMNS, DISK_COLUMNS
 from lucos.errors import InputError
 from lucos.model.datadisk import DISK_NAME_RULE, OF_DISK, DiskName
+from lucos.plain import counted
 
 app = typer.Typer()
-disk = group("Data disks, which outlive VMs.", "luc disk ls")
+disk = group("Disks: those of VMs, data disks, and what is set aside.", "luc disk ls")
 app.add_typer(disk, name="disk")
 
 Name = Annotated[str, typer.Argument(help="The disk.")]
+_ID = re.compile(r"[0-9a-fA-F]{12}")
 _SIZE = "Its size, such as 100g or 2t, rounded up to whole GiB. A plain number means GiB."
 Size = Annotated[str, typer.Argument(help=_SIZE)]
 
 
-@disk.command("ls", epilog=examples("luc disk ls", "luc disk ls -o json"))
-def disk_ls(output: Output = Format.TABLE, socket: Socket = "") -> None:
-    """List data disks, and which VM has each."""
-    empty = "no data disk; luc disk create makes one"
-    show_rows(Client(socket).call(requests.Disks()), DISK_COLUMNS, output, empty=empty)
+@disk.command("ls", epilog=examples("luc disk ls", "luc disk ls --set-aside", "luc disk ls -o json"))
+def disk_ls(
+    set_aside: Annotated[
+        bool, typer.Option("--set-aside", help="List the disks that were removed, or lost against others.")
+    ] = False,
+    output: Output = Format.TABLE,
+    socket: Socket = "",
+) -> None:
+    """List all disks: which VM has each, where it lies, and how safe it is now."""
+    rows = Client(socket).call(requests.Disks(volumes=not set_aside, set_aside=set_aside))
+    if set_aside:
+        show_rows(rows, ASIDE_COLUMNS, output, empty="no disk is set aside")
+    else:
+        show_rows(rows, DISK_COLUMNS, output, empty="no disk; luc disk create makes a data disk")
+
+
+@disk.command(epilog=examples("luc disk recover 3f9c01d27ab4", "luc disk recover 3f9c01d27ab4 --as orders"))
+def recover(
+    volume: Annotated[str, typer.Argument(metavar="ID", help="As luc disk ls --set-aside shows it.")],
+    name: Annotated[
+        str, typer.Option("--as", metavar="NAME", help="Make a new data disk of it.", show_default=False)
+    ] = "",
+    output: Output = Format.TABLE,
+    socket: Socket = "",
+) -> None:
+    """Bring back a disk that is set aside: as the disk that it was, or as a new data disk.
+
+    Its VM must be stopped, or the data disk detached. What that has now is set aside in turn.
+    """
+    if not _ID.fullmatch(volume):
+        raise InputError(f"{volume!r} is not the id of a disk", hint="luc disk ls --set-aside shows the ids")
+    if name:
+        _check_name(name)
+    outcome = act(requests.Recover(volume, name or None), f"recovering {volume}", False, socket)
+    show(outcome, output, lambda: [f"recovered {outcome.vm}: {outcome.note}"])
+
+
+@disk.command(epilog=examples("luc disk purge --yes"))
+def purge(yes: Yes = False, output: Output = Format.TABLE, socket: Socket = "") -> None:
+    """Delete all disks that are set aside, for good. After that luc undo takes nothing back."""
+    if not yes:
+        rows = Client(socket).call(requests.Disks(set_aside=True))
+        show_rows(rows, ASIDE_COLUMNS, Format.TABLE, empty="no disk is set aside")
+        confirm(f"delete {counted(len(rows), 'disk')} for good?", not rows)
+    outcomes = act(requests.Discard(""), "deleting", False, socket)
+    show(outcomes, output, lambda: [f"deleted {counted(len(outcomes), 'disk')}"])
 
 
 @disk.command(epilog=examples("luc disk create data --size 100", "luc disk create seed --image debian"))
@@ -41,10 +85,7 @@ def create(
     socket: Socket = "",
 ) -> None:
     """Create a data disk. It takes space only for the data written to it."""
-    try:
-        msgspec.convert(name, DiskName)
-    except msgspec.ValidationError:
-        raise InputError(f"a disk cannot be called {name!r}", hint=f"use {DISK_NAME_RULE}") from None
+    _check_name(name)
     size_gib = _gib(size, "--size", least=0)
     if not size_gib and not image:
         raise InputError("how large?", hint=f"luc disk create {name} --size 100")
@@ -64,7 +105,7 @@ def attach(
     vm: Vm,
     from_store: Annotated[
         bool,
-        typer.Option("--from-store", help="Use the disk in the store; a lost host's newer data is lost."),
+        typer.Option("--from-store", help="Use the disk in the store; a lost host's newer one is set aside."),
     ] = False,
     output: Output = Format.TABLE,
     socket: Socket = "",
@@ -113,9 +154,24 @@ def revert(
 
 @disk.command(epilog=examples("luc disk rm data --yes"))
 def rm(name: Name, yes: Yes = False, output: Output = Format.TABLE, socket: Socket = "") -> None:
-    """Delete a detached data disk with its snapshots."""
+    """Delete a detached data disk with its snapshots. It stays set aside for a day.
+
+    With the id of a disk that is set aside, delete that for good.
+    """
+    if _ID.fullmatch(name) and all(row.name != name for row in Client(socket).call(requests.Disks())):
+        confirm(f"delete the disk {name} for good?", yes)
+        (outcome,) = act(requests.Discard(name), f"deleting {name}", False, socket)
+        show(outcome, output, lambda: [f"deleted {outcome.vm}, once {outcome.note}"])
+        return
     confirm_known(name + OF_DISK, socket, f"delete the disk {name} with all that was written to it?", yes)
     _do("rm", name, output, socket, f"deleted {name}")
+
+
+def _check_name(name: str) -> None:
+    try:
+        msgspec.convert(name, DiskName)
+    except msgspec.ValidationError:
+        raise InputError(f"a disk cannot be called {name!r}", hint=f"use {DISK_NAME_RULE}") from None
 
 
 def _gib(size: str, option: str, least: int) -> int:
@@ -126,8 +182,6 @@ def _gib(size: str, option: str, least: int) -> int:
 
 
 def _do(verb: str, name: str, output: Format, socket: str, done: str, **what: Any) -> None:
-    with working(f"{verb} {name}"):
-        request = requests.Disk(verb, name, **what)
-        outcome = Client(socket).call(request, answer_timeout_s=ACTION_TIMEOUT_S)
+    outcome = act(requests.Disk(verb, name, **what), f"{verb} {name}", False, socket)
     said = " ".join(filter(None, (done, outcome.image)))
     show(outcome, output, lambda: [f"{said}: {outcome.note}" if outcome.note else said])

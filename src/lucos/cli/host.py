@@ -13,7 +13,7 @@ from lucos.agent.client import Client
 from lucos.agent.protocol import Invitation
 from lucos.cli.options import CONFIG, DIRECTORY, Format, Output, Socket, Yes, confirm, examples
 from lucos.cli.render import say, show
-from lucos.errors import Refused
+from lucos.errors import LucError, Refused
 
 app = typer.Typer()
 
@@ -129,10 +129,17 @@ def leave(
 ) -> None:
     """Take this host out of its LUC: stop its services, delete its keys.
 
-    Empty it first: luc node drain.
+    Empty it first: luc node drain. It waits until the LUC has all disks of this host.
     """
     from lucos.agent.joining import leaving
 
+    if force:
+        from lucos.cli.nodes import say_losses
+
+        try:
+            say_losses(Client(""), "", "stays on its drive, and is lost to the LUC")
+        except LucError:
+            say("its LUC does not answer: the disks on this host stay on its drive, and are lost to the LUC")
     confirm("take this host out of its LUC?", yes)
     leaving.leave(DIRECTORY, print, force=force, images=images)
 

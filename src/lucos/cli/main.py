@@ -39,7 +39,7 @@ _MODULES: dict[str, tuple[str, ...]] = {
     "reaching": ("ssh", "forward"),
     "adopting": ("adopt", "release"),
     "importing": ("import",),
-    "checkpoints": ("checkpoints", "restore"),
+    "checkpoints": ("checkpoints", "restore", "undo"),
     "changes": ("plan", "apply"),
     "solving": ("solve", "check", "explain"),
     "fmt": ("fmt",),

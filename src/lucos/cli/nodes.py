@@ -11,9 +11,10 @@ from lucos.agent.client import Client
 from lucos.agent.protocol import DrainReport
 from lucos.cli.control import act
 from lucos.cli.options import Format, Output, Socket, WaitS, Watch, Yes, confirm, examples, group
-from lucos.cli.render import show, show_rows, warn
+from lucos.cli.render import say, show, show_rows, warn
 from lucos.cli.rows import NODE_COLUMNS, VE_COLUMNS
 from lucos.errors import OperationFailed
+from lucos.plain import one_line
 
 app = typer.Typer()
 node = group("Hosts: list, empty, take out.", "luc node ls")
@@ -42,7 +43,7 @@ def ve_ls(output: Output = Format.TABLE, socket: Socket = "") -> None:
 @node.command(epilog=examples("luc node drain h2", "luc node drain h2 --timeout 120 --watch"))
 def drain(
     name: Node,
-    wait: Annotated[bool, typer.Option(help="Wait until the host is empty.")] = True,
+    wait: Annotated[bool, typer.Option(help="Wait until the host is empty, also of disks.")] = True,
     timeout_s: WaitS = None,
     watch: Watch = False,
     output: Output = Format.TABLE,
@@ -55,7 +56,7 @@ def drain(
     if report.stuck:
         raise OperationFailed(
             f"could not leave {report.node}: {', '.join(report.stuck)}",
-            hint="they go when others have room and their rules allow it; "
+            hint="VMs go when others have room and their rules allow it, disks when they can be copied; "
             f"luc node undrain {report.node} lets it take VMs again",
         )
 
@@ -82,10 +83,23 @@ def leave(yes: Yes = False, socket: Socket = "") -> None:
     print("the host left")
 
 
+def say_losses(client: Client, node: str, fate: str) -> bool:
+    """List what only this host has. Returns whether there is anything."""
+    losses = client.call(requests.Losses(node))
+    if losses:
+        say(f"only {node or 'this host'} has this data, which {fate}:")
+    for loss in losses:
+        say(f"  {one_line(loss)}")
+    return bool(losses)
+
+
 @node.command(epilog=examples("luc node remove h3 --yes"))
 def remove(name: Node, yes: Yes = False, socket: Socket = "") -> None:
     """Remove a host that is gone for good. If it comes back it must join again."""
-    confirm(f"have all hosts forget {name}?", yes)
+    lost = say_losses(Client(socket), name, "goes with it, unless it joins again with its disks")
+    confirm(
+        f"is {name} off for good{', and is that given up' if lost else ''}? all hosts then forget it", yes
+    )
     # Another host may have to take its part of the registry first.
     Client(socket).call(requests.Remove(name), answer_timeout_s=REMOVAL_TIMEOUT_S)
     print(f"{name} is out of the LUC")

@@ -6,10 +6,11 @@ import time
 
 from lucos.agent.protocol import CheckpointRow, DiskRow, NodeRow, Outcome, VeRow, VjobRow, VmRow
 from lucos.cli.render import Column
+from lucos.plain import lasted
 
 _STYLES = {
     "green": ("running", "alive", "up", "ok"),
-    "yellow": ("paused", "suspect", "waiting", "restoring", "cut"),
+    "yellow": ("paused", "suspect", "waiting", "restoring", "stopping", "unconfirmed", "cut"),
     "red": ("dead", "killed", "crashed", "failed", "stuck"),
     "blue": ("sleeping",),
     "dim": ("ready", "left", "stopped", "terminated"),
@@ -40,6 +41,14 @@ def size(amount_bytes: int) -> str:
     if amount_bytes < 1024 * 1024:
         return f"{-(-amount_bytes // 1024)} KiB"
     return mib(amount_bytes / 1024 / 1024)
+
+
+def _stays(row: DiskRow) -> str:
+    if row.kept_for:
+        return f"for {row.kept_for}"
+    if row.expires_s is None:
+        return "until its host is back" if row.state == "stranded" else "until deleted"
+    return lasted(row.expires_s)
 
 
 def moment(time_s: float) -> str:
@@ -159,8 +168,19 @@ DISK_COLUMNS = (
     Column("SIZE", lambda r: mib(r.size_mib) if r.size_mib else "", right=True),
     Column("VM", lambda r: r.vm or "-", keep=True),
     Column("NODE", lambda r: r.node),
-    Column("IN STORE", lambda r: mib(r.room_mib), right=True),
+    Column("DATA", lambda r: r.safety, keep=True),
+    Column("IN STORE", lambda r: mib(r.room_mib) if r.kind == "data" else "", right=True),
     Column("IMAGE", lambda r: r.image),
+    Column("ID", lambda r: r.id),
+)
+
+ASIDE_COLUMNS = (
+    Column("ID", lambda r: r.id, keep=True),
+    Column("WAS", lambda r: r.name, keep=True),
+    Column("SIZE", lambda r: mib(r.size_mib) if r.size_mib else "", right=True),
+    Column("WHY", lambda r: r.why),
+    Column("DATA", lambda r: r.safety),
+    Column("STAYS", _stays, keep=True),
 )
 
 CHECKPOINT_COLUMNS = (

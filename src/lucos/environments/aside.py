@@ -6,6 +6,7 @@ from collections.abc import Collection, Mapping
 from functools import partial
 
 from lucos.actors.conversation import together
+from lucos.actors.keeping import ImageTask, Verb
 from lucos.environments import checkpoints
 from lucos.environments.diskclaims import DISKS, DiskRecord, create, mark_busy, read_disks, undone
 from lucos.environments.luc import Luc
@@ -18,10 +19,19 @@ from lucos.errors import AlreadyExists, Refused, UnknownObject
 from lucos.model import DataDisk, Outcome
 from lucos.model.datadisk import OF_DISK
 from lucos.model.lifecycle import VolumeState
+from lucos.model.volume import OF_ASIDE
 from lucos.plain import listed
 from lucos.resources.records import amended
 from lucos.volumes.lineage import Lineage, Volume, Why, said
-from lucos.volumes.records import AT_ONCE, change, finish_tasks, read_lineages, read_named
+from lucos.volumes.records import (
+    AT_ONCE,
+    change,
+    change_image,
+    finish_tasks,
+    look_up,
+    read_lineages,
+    read_named,
+)
 from lucos.volumes.transfers import check, notify, wait_stored
 
 
@@ -40,6 +50,10 @@ async def manage_aside(luc: Luc, request: ManageAside) -> tuple[Outcome, ...]:
             await drop_undo(luc.calls, key)
         return tuple(Outcome(v.id, True, note=said(name)) for name, v in kept.values() if v.why)
     if request.id not in kept:
+        image = request.id + OF_ASIDE
+        if request.verb == "rm" and (await look_up(luc.calls, [image])).images[image].version:
+            await change_image(luc.calls, ImageTask(Verb.REMOVE, image))  # an earlier LUC has set it aside
+            return (Outcome(request.id, True, note="a disk of an earlier LUC"),)
         error = unknown("disk", request.id, [*await read_disks(luc), *kept])
         raise UnknownObject(
             error.message, hint=f"{error.hint}; luc disk ls --set-aside lists those set aside"

@@ -95,15 +95,13 @@ async def identify(calls: Calls, ve: str, ids: Mapping[str, str]) -> None:
 
 
 async def needed_volumes(calls: Calls) -> dict[str, VeCheckpoint]:
-    """The ids of the volumes that checkpoints name, each with the last of these."""
-    found = (records.value_of(record, VeCheckpoint) for record in await records.records(calls, PREFIX))
-    return {
-        each.volumes[name]: each
-        for each in found
-        if not each.void
-        for name in each.disks
-        if name in each.volumes
-    }
+    return naming(records.value_of(record, VeCheckpoint) for record in await records.records(calls, PREFIX))
+
+
+def naming(found: Iterable[VeCheckpoint]) -> dict[str, VeCheckpoint]:
+    """The ids of the volumes that checkpoints need, each with the last of these."""
+    counted = (each for each in found if not each.void)
+    return {each.volumes[name]: each for each in counted for name in each.disks if name in each.volumes}
 
 
 class Origins(NamedTuple):

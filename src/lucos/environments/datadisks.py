@@ -45,7 +45,8 @@ from lucos.resources.messages import HOST, Executed
 from lucos.resources.orders import SILENCE_S
 from lucos.resources.records import amended
 from lucos.volumes.lineage import Why
-from lucos.volumes.records import change, finish_tasks, look_up as look_up_images, read_named
+from lucos.volumes.records import change, finish_tasks, read_named
+from lucos.volumes.records import look_up as look_up_images
 from lucos.volumes.transfers import wait_stored
 
 TELLING_S = 40.0
@@ -79,7 +80,7 @@ async def _left_over(luc: Luc, disk: DataDisk) -> str:
             if lineage
             else (await look_up_images(luc.calls, [disk.kept])).images[disk.kept].version
         ):
-            return f"it has the data that an earlier LUC left under this name; luc disk rm {disk.name} removes it"
+            return f"it has the data that an earlier LUC left; luc disk rm {disk.name} removes that"
     return ""
 
 

@@ -5,16 +5,17 @@ from __future__ import annotations
 from functools import partial
 
 from lucos.environments.luc import ACTION_TIMEOUT_S, Luc, outcome_of
-from lucos.environments.messages import Evacuate, ForgetHost, Surveyed
+from lucos.environments.messages import EmptyHost, Evacuate, ForgetHost, Surveyed
 from lucos.model import Migrate, Outcome, Plan, PlannedAction, Suspend, VirtualEnvironment, VmState
 from lucos.placement.problem import Problem
 from lucos.resources import claims
 from lucos.resources.execution import AGAIN_S
-from lucos.resources.messages import HOST, Execute, SetDraining
+from lucos.resources.messages import HOST, KEEPER, Execute, SetDraining
 from lucos.resources.repair import drain_problem
-from lucos.volumes.lineage import Lineage
+from lucos.volumes.lineage import Lineage, said
+from lucos.volumes.messages import StopKeeping
 from lucos.volumes.records import change, read_lineages
-from lucos.volumes.transfers import notify
+from lucos.volumes.transfers import notify, wait_empty
 
 LOOK_S = 2.0
 # Each occupies one of the 20 workers of libvirtd, and all share a disk.
@@ -22,7 +23,17 @@ SUSPENDS_AT_ONCE = 8
 _AWAKE = (VmState.RUNNING, VmState.PAUSED)
 
 
+async def empty_host(luc: Luc, request: EmptyHost) -> tuple[Outcome, ...]:
+    def tell(name: str, progress: str) -> None:
+        luc.world.emit("vm.progress", request.node, f"{said(name)}: {progress}")
+
+    stuck = await wait_empty(luc.calls, request.node, tell, evacuate=request.evacuate)
+    return tuple(Outcome(name, False, node=request.node, error=why) for name, why in stuck.items())
+
+
 async def forget_host(luc: Luc, request: ForgetHost) -> tuple[Outcome, ...]:
+    if request.node == luc.world.node:
+        luc.world.send(KEEPER, StopKeeping())
     for name, lineage in (await read_lineages(luc.calls)).items():
         if any(request.node in volume.hosts for volume in lineage.volumes):
             notify(luc.world, await change(luc.calls, name, partial(Lineage.without_host, node=request.node)))

@@ -187,6 +187,17 @@ class UndoVe(Message, frozen=True):
     ve: str
 
 
+class EmptyHost(Message, frozen=True):
+    """Wait while a host gives away the disks that no VM of it has; answered by `Managed`.
+
+    There is an outcome for each that must stay. With `evacuate`, disks that are set aside go, too.
+    """
+
+    call_id: int
+    node: str
+    evacuate: bool = False
+
+
 class ForgetHost(Message, frozen=True):
     """Take a host that was removed out of the records of volumes and VMs; answered by `Managed`."""
 

@@ -103,7 +103,7 @@ async def _versions(luc: Luc, checkpoint: VeCheckpoint) -> dict[str, str]:
     versions = await located(luc.calls, checkpoint)
     for name in checkpoint.disks:
         if name not in versions and not name.endswith(OF_DISK):
-            why = f"checkpoint {checkpoint.number} of {checkpoint.ve.name} is not whole: {said(name)} was deleted"
+            why = f"checkpoint {checkpoint.number} is not whole any more: {said(name)} was deleted"
             raise Refused(why, hint=f"luc checkpoints {checkpoint.ve.name} shows the others")
     return {
         n: version

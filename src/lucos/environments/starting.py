@@ -176,7 +176,7 @@ async def boot(
 
 
 async def undo(luc: Luc, name: str, where: Mapping[str, str], why: str, new: Collection[str] = ()) -> str:
-    """Roll back a failed start: kill the VMs that may have booted, and remove the record and the `new` volumes.
+    """Roll back a failed start: kill the VMs that may have booted; remove the record and `new` volumes.
 
     VMs that may still run stay on record, to be deleted: their kill failed, or their host does not answer.
     Returns a hint that says so.

@@ -114,7 +114,7 @@ async def end_vms(
     cause: str,
     shutdown_s: float = 0.0,
 ) -> tuple[Outcome, ...]:
-    """End VMs of the VE `name` by the action `make`. Without, those that run shut down, and others are killed."""
+    """End VMs of the VE `name` by `make`. Without it, those that run shut down, and others are killed."""
     ve, where, here = find_ve(survey, name), locations(survey), instances_of(survey, name)
     runs = {vm for vm, instance in here.items() if instance.state is VmState.RUNNING}
     actions = {vm: (make or (Shutdown if vm in runs else Kill))(vm, where[vm]) for vm in vms if vm in where}

@@ -19,7 +19,7 @@ from lucos.environments.changes import apply, plan
 from lucos.environments.checkpointing import make_checkpoint, remove_checkpoint
 from lucos.environments.datadisks import manage_disk
 from lucos.environments.deploying import deploy
-from lucos.environments.evacuating import evacuate, forget_host
+from lucos.environments.evacuating import empty_host, evacuate, forget_host
 from lucos.environments.expiry import Expiry
 from lucos.environments.jobnetworks import AddressVjobs, address_vjobs
 from lucos.environments.locks import LocksBeat
@@ -31,6 +31,7 @@ from lucos.environments.messages import (
     ChangeCd,
     CheckpointVe,
     DeployFleet,
+    EmptyHost,
     Evacuate,
     ForgetHost,
     InterruptFleet,
@@ -69,6 +70,7 @@ _CONVERSATIONS: dict[type[Message], Conversation] = {
     ChangeCd: change_cd,
     CheckpointVe: make_checkpoint,
     DeployFleet: deploy,
+    EmptyHost: empty_host,
     Evacuate: evacuate,
     ForgetHost: forget_host,
     ManageAside: manage_aside,

@@ -49,8 +49,8 @@ _ORIGINS = {LEFT: "its disk", LAST: "what the store has of its disk", "": "its i
 class Waking:
     """One try. `images` says from which image each VM boots ("": its own), `whole` whether all have room.
 
-    `data` has the versions of data disks for VMs that restart from a checkpoint. VMs in `behind` may go on with
-    older data than they had flushed. Those that are `waiting` may not, and their newest data is out of reach.
+    `data` has the versions of data disks for VMs that restart from a checkpoint. VMs in `behind` may go on
+    with older data than they had flushed. Those `waiting` may not, and their newest data is out of reach.
     """
 
     def __init__(

@@ -108,7 +108,7 @@ class Host(Actor):
             world, self._calls, self._inventory, self._flights, self._custody, self._volumes
         )
         self._snapshots = Snapshots(
-            self._inventory, self._flights, self._monitor, self._custody, self._heartbeats
+            self._inventory, self._flights, self._monitor, self._custody, self._heartbeats, settings.volumes
         )
         self._asked = Sample(0)
         self._reading = False

@@ -146,6 +146,7 @@ class Snapshot(Message, frozen=True):
     others: Resources = Resources()
     strangers: tuple[Instance, ...] = ()
     starting: tuple[str, ...] = ()
+    tracks: bool = False  # as in `Reserved`
 
     @property
     def instances(self) -> tuple[Instance, ...]:
@@ -185,7 +186,7 @@ class SteppedAside(Message, frozen=True):
 
 
 class Purpose(StrEnum):
-    """The VM starts here or gets data disks; resumes here; moves here; moves to a host of an earlier release."""
+    """The VM starts or gets data disks; resumes; moves here; moves to a host of an earlier release."""
 
     OPEN = "open"
     RESUME = "resume"
@@ -194,7 +195,7 @@ class Purpose(StrEnum):
 
 
 class PrepareVolumes(Message, frozen=True):
-    """Write the records of a VM's volumes, or of `only` some, before an action; answered by `VolumesPrepared`.
+    """Write the records of a VM's volumes, or `only` some, before an action; answered by `VolumesPrepared`.
 
     `image` is as in `Perform`, and `source` the host that the VM moves from. `VolumesDone` must follow.
     """

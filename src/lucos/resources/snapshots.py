@@ -35,7 +35,9 @@ class Snapshots:
         monitor: Monitor,
         custody: Custody,
         heartbeats: Heartbeats,
+        tracks: bool,
     ) -> None:
+        self._tracks = tracks
         self._inventory = inventory
         self._flights = flights
         self._monitor = monitor
@@ -77,4 +79,5 @@ class Snapshots:
             inventory.others.used,
             inventory.others.vms,
             tuple(vm for vm, flight in flights.items() if flight.brings) if flights else (),
+            self._tracks,
         )

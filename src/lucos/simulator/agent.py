@@ -123,3 +123,8 @@ class SimulatedAgent:
 
     async def check_image(self, _name: str) -> dict[str, str]:
         return {"memory_min_mib": "1"}  # simulated guests are small, whatever their image
+
+    async def image_sizes(self, _images: list[str]) -> dict[str, int]:
+        return {}  # simulated images have no size
+
+    image_room = image_sizes

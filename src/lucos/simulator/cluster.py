@@ -31,7 +31,7 @@ from lucos.resources.schedulers.strategies import SchedulerSettings, make_schedu
 from lucos.simulator.oracle import OracleMembership, OraclePlatform
 from lucos.simulator.places import coordinates_of
 from lucos.simulator.platform import HostPlan, Platform, SitePlan
-from lucos.volumes.keeper import Keeper
+from lucos.volumes.keeper import VolumeKeeper
 
 MEMBERSHIP_PORT = 7411
 STOPPING = "stopping"
@@ -173,7 +173,7 @@ class SimulatedLuc:
         node.spawn(SOLVER, lambda world: SimulatedSolver(world, self._solver))
         node.spawn(MEMBERSHIP, self._overlay)
         if self._environments:
-            node.spawn(KEEPER, Keeper)
+            node.spawn(KEEPER, VolumeKeeper)
         node.spawn(HOST, lambda world: Host(world, host))
         node.spawn(SCHEDULER, lambda world: make_scheduler(world, self.scheduler))
         if self._environments:

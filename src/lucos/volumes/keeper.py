@@ -39,7 +39,7 @@ from lucos.resources.messages import (
     VolumesPrepared,
 )
 from lucos.volumes.lineage import Lineage, Volume, Why, said
-from lucos.volumes.messages import CheckVolumes, TendVolumes, VolumesChecked
+from lucos.volumes.messages import CheckVolumes, StopKeeping, TendVolumes, VolumesChecked
 from lucos.volumes.opening import Opening, sources_of
 from lucos.volumes.records import AT_ONCE, STORE_S, change, finish_tasks, look_up
 from lucos.volumes.reports import Duty, duty, is_doubtful, needs_store, reported
@@ -67,7 +67,7 @@ class _Outdated(LucError):
     """An action has begun or ended since the disks were listed."""
 
 
-class Keeper(Actor):
+class VolumeKeeper(Actor):
     def __init__(self, world: World) -> None:
         super().__init__(world)
         self._calls = Calls(world)
@@ -85,14 +85,14 @@ class Keeper(Actor):
         self._failed: dict[str, str] = {}
         self._again_s: dict[str, float] = {}  # disk -> when to try to store it again
         self._asking: list[tuple[str, CheckVolumes]] = []
-        self._looking = False
+        self._looking = self._stopped = False
         self._look_s = inf
         self._timer: Timer | None = None
         world.send(HYPERVISOR, Subscribe())
         self._look_in(0.0)
 
     def receive(self, message: Message, sender: str) -> None:
-        if self._calls.settle(message):
+        if self._stopped or self._calls.settle(message):
             return
         match message:
             case _Look():
@@ -103,6 +103,8 @@ class Keeper(Actor):
                     self._look_s = 0.0
             case DomainChanged(change=how) if how in _CHANGES:
                 self._look_in(0.0)
+            case StopKeeping():
+                self._stopped = True
             case VolumesChanged():
                 self._look_in(0.0)
             case CheckVolumes():
@@ -181,7 +183,7 @@ class Keeper(Actor):
         if not error:
             await self._compare(disks)
         for sender, question in (each for each in asking if each[1].call_id):
-            mine = tuple(disk for disk in disks if question.evacuate or disk.volume in question.names)
+            mine = tuple(disk for disk in disks if question.everything or disk.volume in question.names)
             names = {*question.names, *(disk.volume for disk in mine)}
             failed = {name: why for name, why in self._failed.items() if name in names}
             self.world.send(sender, VolumesChecked(question.call_id, mine, failed, error))

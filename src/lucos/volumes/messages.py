@@ -1,4 +1,4 @@
-"""Questions to the keeper of a host's volumes from other actors. `resources.messages` has the host actor's."""
+"""Messages to the keeper of a host's volumes. `resources.messages` has those of the host actor."""
 
 from __future__ import annotations
 
@@ -7,16 +7,21 @@ from lucos.actors.keeping import LocalDisk
 
 
 class CheckVolumes(Message, frozen=True):
-    """Compare these volumes' records with this host's disks now; answered by `VolumesChecked`, if it has a `call_id`.
+    """Compare these volumes' records with this host's disks now. With a `call_id`, `VolumesChecked` answers.
 
-    The host brings those that are set aside to the store if their ids are in `store`, or all with `evacuate`.
-    That also concerns all disks on the host, whatever their `names`.
+    With `everything` the answer has all disks of the host. The host brings those that are set aside to the
+    store if their ids are in `store`, or all of them with `evacuate`.
     """
 
     call_id: int
     names: tuple[str, ...] = ()
     store: tuple[str, ...] = ()
+    everything: bool = False
     evacuate: bool = False
+
+
+class StopKeeping(Message, frozen=True):
+    """This host has left its LUC. Its disks stay as they are."""
 
 
 class VolumesChecked(Message, frozen=True):

@@ -20,6 +20,7 @@ from lucos.agent.doctor.host import TIMEOUT_S, examine_with
 from lucos.agent.doctor.messages import DOCTOR, Examine, Examined, Knock, Meet, Met, Sight
 from lucos.agent.doctor.packets import Ear, Voice
 from lucos.agent.doctor.services import judge_vms
+from lucos.agent.doctor.volumes import examine_volumes
 from lucos.agent.protocol import Finding, Status
 from lucos.agent.registry import known
 from lucos.agent.registry.releases import releases_of
@@ -64,6 +65,7 @@ class Doctor:
         members = {m.node: m for m in self._agent.members() if m.status is not MemberStatus.LEFT}
         me = self._agent.node
         general = judge_stopped(await self._stopped()) + self._keepers(members.values())
+        general += await examine_volumes(self._agent)
         if not everyone:
             return [*await self._examine([name for name in sorted(members) if name != me]), *general]
         hosts, unknown = await all_hosts(self._agent)

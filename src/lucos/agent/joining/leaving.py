@@ -3,21 +3,25 @@
 from __future__ import annotations
 
 import shutil
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from contextlib import closing, suppress
 from pathlib import Path
 
 from lucos.agent import registry, requests
 from lucos.agent.client import Client
 from lucos.agent.config import AgentConfig
-from lucos.agent.disks import IMAGES, SHARED_IMAGES
+from lucos.agent.disks import IMAGES, SHARED_IMAGES, disks_dir
 from lucos.agent.ending import clear_ending, read_ending
 from lucos.agent.joining import files, machine, services, setup
+from lucos.agent.leaving import progress_printer
 from lucos.errors import Refused, Unreachable
 from lucos.hypervisors.connection import libvirt
 from lucos.hypervisors.domain_xml import METADATA_URI
 from lucos.hypervisors.names import write_names
+from lucos.images.mirrors.base import FILE as MIRROR_STATE
+from lucos.images.serving.replication import JOURNALS
 from lucos.images.serving.upkeep import GIVEN, WHOLE
+from lucos.plain import counted
 
 DEPARTURE_S = 180.0
 # A marker beside the configuration: the LUC has released this host, and only local cleanup remains.
@@ -27,6 +31,7 @@ _DEPARTED = ".left"
 def leave(directory: Path, say: Callable[[str], None], *, force: bool, images: bool) -> None:
     """Take this host out of its LUC, so that it can join another. `images` deletes its images too.
 
+    Disks that the LUC has not taken stay, and with them the images that they are based on.
     A removed host leaves without asking the LUC. `force` is for a host whose LUC does not answer.
     """
     machine.check_root("luc leave")
@@ -37,13 +42,23 @@ def leave(directory: Path, say: Callable[[str], None], *, force: bool, images: b
         return
     departed = directory / _DEPARTED
     if not departed.exists():
-        _depart(config, force)
+        _depart(config, force, say)
         departed.touch()
     if services.systemd_runs():
         services.stop()
     registry.end(config)
     write_names({})
-    _clear(Path(config.agent.state_dir), images)
+    kept = len([*disks_dir(config).glob(f"*/{MIRROR_STATE}")])
+    _clear(
+        Path(config.agent.state_dir),
+        images and not kept,
+        {disks_dir(config).name, JOURNALS} if kept or force else set(),
+    )
+    if kept:
+        say(
+            f"{counted(kept, 'disk')} and the images stay in {config.agent.state_dir}; "
+            "luc disk ls finds them in this host's next LUC"
+        )
     clear_ending(config.agent.socket)
     security = config.security
     files.erase(directory, Path(security.certificate).name, Path(security.key).name)
@@ -51,13 +66,15 @@ def leave(directory: Path, say: Callable[[str], None], *, force: bool, images: b
     say(f"{config.agent.node} left its LUC; luc join or luc init makes it a member again")
 
 
-def _depart(config: AgentConfig, force: bool) -> None:
+def _depart(config: AgentConfig, force: bool, say: Callable[[str], None]) -> None:
     """Ask the agent to hand this host's duties to the other hosts."""
     me = config.agent
     ending = read_ending(me.socket)
     if not (ending and ending.removed):
         try:
-            Client(me.socket).call(requests.Depart(force), answer_timeout_s=DEPARTURE_S)
+            Client(me.socket).call(
+                requests.Depart(force), on_event=progress_printer(say), answer_timeout_s=DEPARTURE_S
+            )
             return
         except Unreachable as error:
             if not force:
@@ -85,7 +102,7 @@ def _own_vms(uri: str) -> list[str]:
     return names
 
 
-def _clear(state_dir: Path, images: bool) -> None:
+def _clear(state_dir: Path, images: bool, kept: Container[str]) -> None:
     """Delete the agent's saved state, which must not be carried into another LUC."""
     if not state_dir.is_dir():
         return
@@ -96,7 +113,7 @@ def _clear(state_dir: Path, images: bool) -> None:
         shared.rename(own)  # this host was the last one, and has all of them
         (own / WHOLE).unlink()
     for path in state_dir.iterdir():
-        if path.name.partition(".")[0] in (IMAGES, SHARED_IMAGES) and not images:
+        if path.name in kept or (path.name.partition(".")[0] in (IMAGES, SHARED_IMAGES) and not images):
             continue
         if path.is_dir() and not path.is_symlink():
             shutil.rmtree(path)

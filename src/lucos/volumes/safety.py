@@ -1,0 +1,64 @@
+"""Says in words how safe a volume is, and what would be lost with a host."""
+
+from __future__ import annotations
+
+from collections.abc import Container, Iterable
+
+from lucos.actors.keeping import LocalDisk
+from lucos.model.lifecycle import VolumeState
+from lucos.plain import amount, listed
+from lucos.volumes.lineage import Lineage, Volume, Why, said
+
+REASONS = {
+    Why.RM: "removed",
+    Why.RESTORE: "before luc restore",
+    Why.LOST: "its VM went on without it",
+    Why.REPLACED: "replaced by other data",
+    Why.ORPHAN: "no VM has it",
+}
+
+
+def safety(volume: Volume, disk: LocalDisk | None, absent: Container[str]) -> str:
+    """`disk` is what the volume's last host has just reported, if it answers."""
+    if volume.state is VolumeState.UNTRACKED:
+        return "unknown: a host of an earlier release had it last"
+    if not volume.hosts:
+        if volume.state is VolumeState.LOST or volume.removed:
+            rest = "its replica is left" if volume.replicated and not volume.why else "older data is left"
+            return f"its newest data was on {listed(volume.removed) or 'a host that is gone'}; {rest}"
+        return "in the store"
+    *former, host = volume.hosts
+    if volume.fresh:
+        return "fresh: it goes with its VM"
+    if host in absent:
+        copy = "; it has a replica" if volume.replicated and not volume.why else ""
+        return f"on {host}, which does not answer{copy}"
+    if former and not (disk and disk.whole and not disk.arriving):
+        return f"on its way from {listed(former)} to {host}"
+    if disk and disk.progress:
+        return disk.progress
+    if disk and disk.replicated and not disk.ended:
+        return f"replicated to {disk.replica}" if disk.replica else "no replica now, so flushes wait"
+    unsaved_bytes = disk.unsaved_bytes if disk else volume.unsaved_bytes
+    return f"{amount(unsaved_bytes)} only on {host}" if unsaved_bytes else "in the store, as of now"
+
+
+def losses(lineages: Iterable[Lineage], node: str) -> dict[str, str]:
+    """What only `node` may have, by the ids of the volumes."""
+    found = {}
+    for lineage in lineages:
+        for volume in lineage.volumes:
+            if (
+                node not in volume.hosts
+                or volume.fresh
+                or volume.asleep
+                or volume.state is VolumeState.DELETED
+            ):
+                continue
+            name = said(lineage.name)
+            about = f" (about {amount(volume.unsaved_bytes)})" if volume.unsaved_bytes else ""
+            if volume.why:
+                found[volume.id] = f"{volume.id}, once {name}, which is set aside{about}"
+            elif not volume.replicated:
+                found[volume.id] = f"{name}: what was written since it was last stored{about}"
+    return found
