@@ -60,8 +60,12 @@ async def together(work: Sequence[Callable[[], Coroutine[Reply[Any], Any, T]]], 
         if not running:
             then(None)
 
+    def begin(then: Callable[[None], None]) -> None:
+        for _ in range(running):
+            perform(worker(then))
+
     if work:
-        await Reply(lambda then: [perform(worker(then)) for _ in range(running)])
+        await Reply(begin)
     if errors:
         raise errors[0]
     return [results[number] for number in range(len(work))]

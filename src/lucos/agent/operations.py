@@ -256,7 +256,7 @@ class Operations:
             ]:
                 text = (
                     f"{listed(waiting, 3)}: not replicated, as that needs {REPLICATING_HOSTS} hosts. "
-                    'A VM whose host is lost waits for it; durability = "host" restarts it with older data instead'
+                    'A VM whose host is lost waits for it; durability = "host" restarts it with older data'
                 )
                 await emit(Event(time.time(), self._agent.node, WARNING, ve.name, text))
 
