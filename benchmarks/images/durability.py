@@ -83,7 +83,7 @@ class Host:
     def attach(self, disk: str, vm: str, size_bytes: int, durability: str) -> str:
         """The URI of the VM's disk, which is empty the first time."""
         control.ask(self.settings.folder, "make", object, disk=vm, size_bytes=size_bytes)
-        self.disks.attach(disk, vm, vm, None, durability, again="last")
+        self.disks.attach(disk, vm, vm, None, durability, again=True)
         return f"nbd+unix:///{disk}?socket={self.settings.socket}"
 
 

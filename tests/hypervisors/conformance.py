@@ -5,9 +5,24 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any, Protocol
+from uuid import uuid4
 
 from lucos.actors import Message
+from lucos.actors.keeping import (
+    Attachment,
+    ChangeImage,
+    CloseDisk,
+    DropDisk,
+    ImageTask,
+    ListDisks,
+    LocalDisk,
+    LookUpImages,
+    StoredImage,
+    StoreDisk,
+    Verb,
+)
 from lucos.actors.ports import (
+    LEFT,
     AbortMigration,
     Checkpoint,
     DomainChanged,
@@ -39,6 +54,7 @@ from lucos.model import (
     VmSpec,
     VmState,
 )
+from lucos.model.volume import Token
 
 BOARD = "11111111-2222-3333-4444-555555555555"
 VM = "ve.a"
@@ -146,6 +162,20 @@ class Client:
         assert isinstance(answer, Sampled)
         assert answer.error == ""
         return answer
+
+    async def ask(self, kind: Callable[..., Message], *fields: object, host: str = "h1") -> Any:
+        self._last_id += 1
+        self.driver.tell(host, kind(self._last_id, *fields))
+        return await self.driver.answer(host, self._last_id)
+
+    async def disks(self, host: str = "h1") -> dict[str, LocalDisk]:
+        listed = await self.ask(ListDisks, host=host)
+        assert not listed.error
+        return {disk.disk: disk for disk in listed.disks}
+
+    async def image(self, name: str) -> StoredImage:
+        found: StoredImage = (await self.ask(LookUpImages, (name,))).images[name]
+        return found
 
     async def heard(self, changes: list[str], host: str = "h1") -> None:
         """Exactly these changes of the VM, in this order."""
@@ -359,6 +389,67 @@ async def an_unreachable_destination_is_reported(driver: HypervisorDriver) -> No
     assert (await client.sample())[VM].state is VmState.RUNNING
 
 
+def _volume() -> tuple[VmSpec, list[str]]:
+    """A VM of which no store has heard, and the names of its disks in order."""
+    seed = uuid4().hex[:12]
+    return VmSpec(f"ve.v{seed}", "ve", "mini"), [Token(seed, epoch).name(0) for epoch in range(1, 5)]
+
+
+async def a_disk_stays_on_its_host_until_it_is_dropped(driver: HypervisorDriver) -> None:
+    client, (spec, (first, second, *_)) = Client(driver), _volume()
+    vm = spec.id
+
+    async def state(name: str) -> tuple[str, str, bool, bool, bool]:
+        disk = (await client.disks())[name]
+        return disk.volume, disk.vm, disk.asleep, disk.ended, disk.served
+
+    await client.done(Boot(vm, "h1"), spec=spec, volumes={vm: Attachment(first)})
+    assert await state(first) == (vm, vm, False, False, True)
+    await client.done(Suspend(vm, "h1"))
+    assert await state(first) == (vm, vm, True, False, True)
+    for order in (CloseDisk, DropDisk):
+        assert (await client.ask(order, first)).kind == "Refused"
+    assert (await client.ask(StoreDisk, first, vm)).error
+    await client.done(Kill(vm, "h1"))
+    assert await state(first) == (vm, "", False, True, True)
+    assert (await client.ask(CloseDisk, first)).ok
+    assert await state(first) == (vm, "", False, True, False)
+    assert await client.image(vm) == StoredImage(0, 0.0, first, open=True)
+    elsewhere = await client.perform(
+        Boot(vm, "h2"), "h2", spec=spec, image=LEFT, volumes={vm: Attachment(second)}
+    )
+    assert elsewhere.kind == "Refused"
+    await client.done(Boot(vm, "h1"), spec=spec, image=LEFT, volumes={vm: Attachment(second, former=first)})
+    assert first not in await client.disks()
+    await client.done(Kill(vm, "h1"))
+    stored, image = await client.ask(StoreDisk, second, vm), await client.image(vm)
+    assert (image.version, image.writer, image.open) == (stored.version, second, False)
+    assert stored.version
+    assert (await client.ask(DropDisk, second, True)).kind == "Refused"
+    for _ in range(2):
+        assert (await client.ask(DropDisk, second)).ok
+    assert second not in await client.disks()
+
+
+async def a_disk_that_was_fenced_is_set_aside(driver: HypervisorDriver) -> None:
+    client, (spec, (disk, away, back, _)) = Client(driver), _volume()
+    vm, aside = spec.id, f"{disk}+aside"
+
+    async def change(*fields: Any) -> int:
+        done = await client.ask(ChangeImage, ImageTask(*fields), host="h2")
+        assert done.ok, done
+        return int(done.version)
+
+    await client.done(Boot(vm, "h1"), spec=spec, volumes={vm: Attachment(disk)})
+    await client.done(Kill(vm, "h1"))
+    assert await change(Verb.RENAME, aside, vm, away) == 0
+    assert (await client.ask(StoreDisk, disk, vm)).superseded
+    assert (await client.ask(StoreDisk, disk, aside)).version
+    assert await change(Verb.RENAME, vm, aside, back)
+    assert await change(Verb.RENAME, aside, vm, away) == 0  # late
+    assert (await client.image(vm)).writer == back
+
+
 Scenario = Callable[[HypervisorDriver], Awaitable[None]]
 SCENARIOS: list[Scenario] = [
     a_whole_life,
@@ -375,4 +466,6 @@ SCENARIOS: list[Scenario] = [
     a_vm_goes_on_from_the_memory_of_its_checkpoint,
     a_vm_that_is_held_goes_on,
     an_unreachable_destination_is_reported,
+    a_disk_stays_on_its_host_until_it_is_dropped,
+    a_disk_that_was_fenced_is_set_aside,
 ]

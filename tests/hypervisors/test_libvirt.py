@@ -17,6 +17,7 @@ from conformance import BOARD, CREEPING_MIBPS, SCENARIOS, VM, Client, Scenario
 from hosts import DISKS_PORT, DISKS_SOCKET, HostUnderTest
 
 from lucos.actors import Message, UnderWay
+from lucos.actors.keeping import CloseDisk, DropDisk, StoreDisk
 from lucos.actors.ports import DomainChanged, Subscribe
 from lucos.errors import EnvironmentMissing, Unreachable
 from lucos.hypervisors import HypervisorSettings, LibvirtHypervisor
@@ -77,6 +78,9 @@ class LibvirtDriver:
             client._last_id = 10_000  # apart from the scenario's own calls
             for vm in await client.sample(host):
                 await client.done(Kill(vm, host), host)
+            for disk in await client.disks(host):
+                await client.ask(CloseDisk, disk, host=host)
+                await client.ask(DropDisk, disk, host=host)
             await self.adapters[host].close()
 
     def tell(self, host: str, message: Message) -> None:
@@ -327,6 +331,8 @@ def test_a_data_disk_comes_moves_and_goes_with_what_was_written(play: Play) -> N
         assert unplugged.ok, unplugged
         await say("h2", "ls /sys/block/vdb || echo $((40 + 3)) gone", "43 gone")
         await client.done(Kill(VM, "h2"), "h2")
+        (data,) = (disk for disk in (await client.disks("h2")).values() if disk.volume == "data+disk")
+        assert (await client.ask(StoreDisk, data.disk, data.volume, host="h2")).version
         (driver.folder / "console" / f"{VM}.log").unlink()
         await client.done(Boot(VM, "h1"), spec=with_disk)
         await driver.guest_up()

@@ -113,7 +113,7 @@ def check_earlier(blobs: Blobs) -> None:
     assert blobs.read(db.parts["kernel"], 1, 0, 5) == b"linux"
     assert blobs.read(db.blob, 1, 50 * SMALL, 4) == b"v05."
     assert [entry.key for entry in blobs.records.list("pins/")] == [f"pins/{web.blob}/00000009/disk-1"]
-    assert Lives(blobs).vm_of("disk-1") == "shop.web"
+    assert Lives(blobs).writers()["disk-1"].volume == "shop.web"
     assert verify(blobs).damages == ()
 
 

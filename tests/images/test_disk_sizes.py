@@ -84,7 +84,7 @@ def test_what_was_written_before_and_after_is_kept(hosts: Pair) -> None:
     assert h1.read("a") == bytes([2]) * CHUNK + bytes([1]) * 7 * CHUNK + bytes(2 * SIZE - 8 * CHUNK)
     h1.qemu("a", f"write -P 3 {2 * SIZE - CHUNK} {CHUNK}")
     h1.end("a", VM)
-    h2.disks.attach("b", "base", VM, again="left", size_bytes=2 * SIZE)
+    h2.disks.attach("b", "base", VM, again=True, size_bytes=2 * SIZE)
     assert h2.has("b", 2, 0)
     assert h2.has("b", 3, 2 * SIZE // CHUNK - 1)
     with pytest.raises(Refused, match="only grow"):
@@ -109,8 +109,8 @@ def test_a_disk_that_was_left_here_grows_as_its_vm_starts(hosts: Pair) -> None:
     h1, _ = hosts
     h1.disks.attach("a", "base", VM)
     h1.write("a", 2)
-    h1.end("a", VM)
-    h1.disks.attach("b", "base", VM, again="left", size_bytes=2 * SIZE)
+    h1.disks.end("a", VM)
+    h1.disks.attach("b", "base", VM, again=True, former="a", size_bytes=2 * SIZE)
     assert len(h1.read("b")) == 2 * SIZE
     assert h1.has("b", 2, 0)
 

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import pytest
-from test_endings import quick as quick
 from test_guests import CHUNK, HostOfDisks
 from test_guests import blobs as blobs
 from test_guests import hosts as hosts
 
+from lucos.actors.keeping import Verb
 from lucos.errors import Refused, UnknownObject
 from lucos.images.blobs import CHUNK_BYTES, Blobs
 from lucos.images.blobs.catalogue import Catalogue
@@ -19,9 +19,9 @@ DATA = "data+disk"
 Pair = tuple[HostOfDisks, HostOfDisks]
 
 
-def attach(host: HostOfDisks, life: str, again: str = "left", image: str = "") -> None:
+def attach(host: HostOfDisks, life: str, force: bool = False, image: str = "") -> None:
     host.disks.images.make(DATA, GIB, image)
-    host.disks.attach(life, DATA, DATA, again=again, size_bytes=GIB)
+    host.disks.attach(life, DATA, DATA, again=True, force=force, size_bytes=GIB)
 
 
 def test_a_data_disk_keeps_what_was_written_on_any_host(hosts: Pair) -> None:
@@ -30,8 +30,7 @@ def test_a_data_disk_keeps_what_was_written_on_any_host(hosts: Pair) -> None:
     h1.qemu("a", f"write -P 7 {GIB - CHUNK} {CHUNK}")
     with pytest.raises(Refused, match="the host that had the disk data last still has what was written"):
         attach(h2, "b")
-    h1.disks.end("a", DATA, DATA)
-    assert h1.disks.ended("a", 10.0)
+    h1.end("a", DATA)
     attach(h2, "b")
     assert h2.has("b", 7, GIB // CHUNK - 1)
     assert h2.has("b", 0, 0)
@@ -56,7 +55,7 @@ def test_a_data_disk_goes_back_to_a_snapshot(hosts: Pair) -> None:
     assert h1.has("b", 2, 0)
     assert h1.has("b", 1, 1)
     h1.end("b", DATA)
-    images.discard([DATA])
+    h1.change(Verb.RENAME, "1+aside", DATA, "fence")
     with pytest.raises(UnknownObject):
         images.revert(DATA)
 
@@ -75,7 +74,7 @@ def test_the_store_gets_a_disk_in_the_background_and_keeps_the_last_of_these(
         assert saving.unsaved(["a"]) == (0, 0.0)
     notes = [version.note for version in blobs.log(Catalogue(blobs).get(DATA).blob)]
     assert notes.count(SAVED) == 1
-    attach(h2, "b", again="last")
+    attach(h2, "b", force=True)
     assert h2.has("b", 4, 0)
 
 
@@ -83,10 +82,10 @@ def test_what_a_lost_host_had_is_given_up_when_that_is_asked_for(hosts: Pair) ->
     h1, h2 = hosts
     attach(h1, "a")
     h1.write("a", 2)
-    attach(h2, "b", again="last")
+    attach(h2, "b", force=True)
     assert h2.has("b", 0, 0)
     h2.write("b", 4)
-    h1.end("a", DATA)  # it is back, and nothing of it counts
+    assert not h1.end("a", DATA)  # it is back, and nothing of it counts
     h2.end("b", DATA)
     attach(h1, "c")
     assert h1.has("c", 4, 0)

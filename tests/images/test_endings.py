@@ -1,174 +1,210 @@
-"""What a VM wrote is there when it starts again, on whatever host, and however it or a host ended."""
+"""What a VM wrote stays on its host when it ends, until that is told to store, revive or drop it."""
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path
+from threading import Event, Semaphore
+from typing import Any
 
 import pytest
-from test_guests import CHUNK, HostOfDisks
+from test_guests import CHUNK, SIZE, HostOfDisks
 from test_guests import blobs as blobs
 from test_guests import hosts as hosts
 
-from lucos.errors import OperationFailed, Refused
+from lucos.actors.keeping import LocalDisk, Verb
+from lucos.errors import AlreadyExists, OperationFailed, Refused, UnknownObject
 from lucos.images.blobs import Blobs
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.blobs.collect import collect
-from lucos.images.serving import ending
+from lucos.images.serving.locks import UPLOADS_MAX
+from lucos.images.serving.vmimages import AS_LEFT
+from lucos.images.stores import StoreAway
 from lucos.images.stores.wire import Op
 from lucos.lab.processes import wait_until
+from lucos.model.volume import Token
 from support.memory_store import HookedStore, MemoryStore
 
-VM = "shop.db"
+VM, ASIDE = "shop.db", "1+aside"
+FIRST, SECOND, THIRD, FOURTH = (Token("0" * 12, epoch).name(0) for epoch in range(1, 5))
 Pair = tuple[HostOfDisks, HostOfDisks]
 
 
-@pytest.fixture(autouse=True)
-def quick(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(ending, "ELSEWHERE_S", 0.1)
-    monkeypatch.setattr(ending, "RETRY_S", 0.05)
+def ended(host: HostOfDisks, disk: str, byte: int, vm: str = VM, **how: Any) -> None:
+    """A VM runs, writes its first chunk, and ends."""
+    host.disks.attach(disk, "base", vm, **how)
+    host.write(disk, byte)
+    host.disks.end(disk)
+
+
+def first_byte(blobs: Blobs, image: str) -> int:
+    return blobs.snapshot(Catalogue(blobs).resolve(image).version).read(0, 1)[0]
+
+
+class Outage:
+    """A host that reaches the store only while it is not `on`."""
+
+    def __init__(self, folder: Path, blobs: Blobs) -> None:
+        assert isinstance(blobs.records.home, MemoryStore)
+        self.on = False
+        self._blobs = Blobs([HookedStore(blobs.records.home, self._before)])
+        self.host = HostOfDisks(folder, self._blobs)
+
+    def _before(self, _call: int, _changes: bool) -> float:
+        if self.on:
+            raise StoreAway("the store is away")
+        return 1.0
+
+    def close(self) -> None:
+        self.host.stop()
+        self._blobs.close()
+
+
+class SlowUploads:
+    """Commits stand still before their first chunk until `go` is set."""
+
+    def __init__(self, blobs: Blobs, patch: pytest.MonkeyPatch) -> None:
+        self.go, self.begun, commit = Event(), Semaphore(0), blobs.commit
+        patch.setattr(blobs, "commit", lambda blob, chunks, **how: commit(blob, self._slowly(chunks), **how))
+
+    def _slowly(self, chunks: Iterable[Any]) -> Iterator[Any]:
+        self.begun.release()
+        assert self.go.wait(60.0)
+        yield from chunks
 
 
 def test_a_vm_goes_on_with_its_disk_on_another_host(hosts: Pair, blobs: Blobs) -> None:
     h1, h2 = hosts
-    h1.disks.attach("a", "base", VM)
+    h1.disks.attach("a", "base", VM, again=True)
     for number, (here, there) in enumerate(((h1, h2), (h2, h1), (h1, h2)), 2):
         disk, following = "abcd"[number - 2 : number]
         here.write(disk, number)
         here.end(disk, VM)
         assert not list((here.folder / "disks").iterdir())
         collect(blobs)
-        there.disks.attach(following, "base", VM, again="left")
+        there.disks.attach(following, "base", VM, again=True)
         assert there.has(following, number, 0)
         assert there.has(following, 1, 7)
 
 
-def test_a_vm_that_never_had_a_disk_begins_with_its_image(hosts: Pair) -> None:
-    for again in ("left", "last"):
-        assert hosts[0].disks.attach(again, "base", VM, again=again) == {"ready": "up"}
-        assert hosts[0].has(again, 1, 0)
-        hosts[0].end(again, VM)
-
-
-def test_what_is_still_on_a_host_is_waited_for_or_given_up(hosts: Pair) -> None:
-    """h1 has died: who says so gets what the store has, and nobody gets it by mistake."""
-    h1, h2 = hosts
-    h1.disks.attach("a", "base", VM)
-    h1.write("a", 2)
-    h1.end("a", VM)
-    h1.disks.attach("b", "base", VM, again="left")
-    h1.write("b", 3)
-    with pytest.raises(Refused, match="still has what was written"):
-        h2.disks.attach("c", "base", VM, again="left")
-    h2.disks.attach("c", "base", VM, again="last")
-    assert h2.has("c", 2, 0)
-    h2.write("c", 4)
-    # What is left on h1 when that is back is of a life that is over.
-    h2.end("c", VM)
-    h1.end("b", VM)
-    h1.disks.attach("d", "base", VM, again="left")
-    assert h1.has("d", 4, 0)
-
-
-def test_nothing_is_kept_of_a_fresh_disk(hosts: Pair, blobs: Blobs) -> None:
+def test_an_ended_disk_stays_closed_and_whole_until_it_is_stored(hosts: Pair, blobs: Blobs) -> None:
     h1, _ = hosts
-    h1.disks.attach("a", "base", VM, fresh=True)
-    h1.write("a", 2)
-    h1.end("a", VM)
+    ended(h1, "a", 2)
+    closed = LocalDisk("a", VM, ended=True, served=False, size_bytes=SIZE, unsaved_bytes=CHUNK)
+    h1.disks.shut("a")
+    assert h1.listed() == {"a": closed}
+    h1.stop()
+    Catalogue(blobs).remove("base")
+    collect(blobs)
+    h1.start()
+    assert h1.listed() == {"a": closed}
     assert not Catalogue(blobs).has(VM)
-    assert not h1.keys("lives/") + h1.keys("pins/")
+    version = h1.store("a", VM)
+    assert h1.store("a", VM) == version
+    h1.disks.shut("a")
+    assert h1.listed()["a"].unsaved_bytes == 0
+    assert Catalogue(blobs).resolve(VM).version.note == AS_LEFT
+    assert blobs.read(Catalogue(blobs).get(VM).blob, version, CHUNK - 1, 2) == b"\2\1"
 
 
-def test_a_vm_starts_again_where_it_ran_without_the_store(tmp_path: Path, blobs: Blobs) -> None:
-    """Also when the disk service was started again meanwhile, which has yet to bring the disk away."""
-    broken = False
-    home = blobs.records.home
-    assert isinstance(home, MemoryStore)
-
-    def fail(_call: int, changes: bool) -> float:
-        if broken and changes:
-            raise ConnectionError
-        return 1.0
-
-    with closing(Blobs([HookedStore(home, fail)])) as there:
-        host = HostOfDisks(tmp_path / "h1", there)
-        host.disks.attach("a", "base", VM)
-        host.write("a", 2)
-        broken = True
-        host.disks.end("a", VM, "base")
-        assert not host.disks.ended("a", 0.1)
-        assert host.disks.names() == []
-        host.stop()
-        host.start()
-        broken = False
-        host.disks.attach("b", "base", VM, again="left")
-        assert host.has("b", 2, 0)
-        host.end("b", VM)
-        assert Catalogue(blobs).resolve(VM).version.note == "as the VM left it"
-        host.stop()
-
-
-def test_an_agent_that_missed_the_end_of_a_vm_need_not_know_its_name(hosts: Pair) -> None:
-    h1, h2 = hosts
-    h1.disks.attach("a", "base", VM)
-    h1.write("a", 2)
-    h1.end("a")
-    h2.disks.attach("b", "base", VM, again="left")
-    assert h2.has("b", 2, 0)
-
-
-def test_a_start_that_failed_leaves_the_checkpoints_of_an_earlier_ve(hosts: Pair, blobs: Blobs) -> None:
+def test_a_disk_that_is_in_use_is_not_taken_away(hosts: Pair) -> None:
     h1, _ = hosts
     h1.disks.attach("a", "base", VM)
-    h1.write("a", 2)
-    h1.end("a", VM)
-    kept = f"{VM}@{Catalogue(blobs).resolve(VM).version.number}"
-    h1.disks.attach("b", "base", VM)
-    h1.write("b", 3)
-    h1.disks.images.discard([VM], earlier=False)
-    h1.end("b", VM)
-    assert not h1.keys("lives/")
-    h1.disks.attach("c", kept, "shop.other")
-    assert h1.has("c", 2, 0)
+    for order in (
+        lambda: h1.store("a", VM),
+        lambda: h1.disks.drop("a"),
+        lambda: h1.disks.drop("a", left=True),
+        lambda: h1.disks.attach("b", "base", VM, again=True, former="a"),
+    ):
+        with pytest.raises(Refused):
+            order()
+    with pytest.raises(AlreadyExists):
+        h1.disks.attach("a", "base", VM)
+    with pytest.raises(UnknownObject):
+        h1.disks.attach("b", "base", VM, again=True, former="gone")
+    assert [(disk.disk, disk.ended) for disk in h1.listed().values()] == [("a", False)]
+    h1.disks.end("a")
+    with pytest.raises(Refused, match="cannot become the image base"):
+        h1.store("a", "base")
+    assert h1.store("a", VM) == 1, "an image, though nothing changed"
 
 
-@pytest.mark.parametrize("runs", [False, True])
-def test_disks_are_deleted_or_stay_as_images(hosts: Pair, blobs: Blobs, runs: bool) -> None:
-    h1, _ = hosts
-    for disk, vm in (("a", VM), ("b", "shop.web")):
-        h1.disks.attach(disk, "base", vm)
-        h1.write(disk, 2)
-        h1.checkpoint(disk, vm)
-    if not runs:
-        h1.end("a", VM)
-        h1.end("b", "shop.web")
-    assert h1.disks.images.discard([VM], keep=True) == ["shop-db"]
-    assert h1.disks.images.discard(["shop.web", "shop.cache"]) == []
-    if runs:
-        h1.end("a", VM)
-        h1.end("b", "shop.web")
-    assert [image.name for image in Catalogue(blobs).all()] == ["base", "shop-db"]
-    assert blobs.open(Catalogue(blobs).get("shop-db").blob).read(0, CHUNK) == b"\2" * CHUNK
-    assert not h1.keys("lives/")
-    h1.disks.attach("c", "base", VM, again="left")
-    assert h1.has("c", 1, 0)
-    h1.write("c", 3)
-    h1.end("c", VM)
-    assert h1.disks.images.discard([VM], keep=True) == ["shop-db-2"]
-
-
-def test_a_service_that_restarts_after_a_move_fetches_the_rest_of_the_disk(hosts: Pair) -> None:
+def test_what_is_still_on_a_host_is_given_up_only_by_force_and_then_set_aside(
+    hosts: Pair, blobs: Blobs
+) -> None:
     h1, h2 = hosts
-    h1.disks.attach("a", "base", VM)
-    h1.qemu("a", f"write -P 2 {3 * CHUNK} {CHUNK}")
-    written = h1.read("a")
+    ended(h1, FIRST, 2)
+    h1.end(FIRST)
+    ended(h1, SECOND, 3, again=True)
+    with pytest.raises(Refused, match="still has what was written") as refusal:
+        h2.disks.attach(THIRD, "base", VM, again=True)
+    assert "--from-store" in refusal.value.hint
+    h2.disks.attach(THIRD, "base", VM, again=True, force=True)
+    assert h2.has(THIRD, 2, 0)
+    before = blobs.log(Catalogue(blobs).get(VM).blob), h1.keys("lives/"), h1.keys("ended/")
+    assert h1.store(SECOND, VM) == 0
+    assert h1.store(SECOND, ASIDE) == h1.store(SECOND, ASIDE)
+    assert (blobs.log(Catalogue(blobs).get(VM).blob), h1.keys("lives/"), h1.keys("ended/")) == before
+    assert Catalogue(blobs).get(ASIDE).about == {"ready": "up", "of": "aside"}
+    with pytest.raises(Refused, match="began again elsewhere"):
+        h1.disks.attach(FIRST, "base", VM)
+    h1.disks.attach(FOURTH, f"{ASIDE}@2", VM)
+    assert h1.has(FOURTH, 3, 0)
+
+
+def test_a_disk_that_is_revived_after_its_image_was_set_aside_leaves_that_alone(
+    hosts: Pair, blobs: Blobs
+) -> None:
+    h1, _ = hosts
+    ended(h1, FIRST, 2)
+    h1.store(FIRST, VM)
+    h1.change(Verb.RENAME, ASIDE, VM, SECOND)
+    ended(h1, THIRD, 3, again=True, former=FIRST)
+    h1.store(THIRD, VM)
+    assert (first_byte(blobs, VM), first_byte(blobs, ASIDE)) == (3, 2)
+
+
+def test_nothing_is_kept_of_a_fresh_disk_even_if_the_store_is_away_at_its_end(
+    tmp_path: Path, blobs: Blobs
+) -> None:
+    with closing(Outage(tmp_path / "h1", blobs)) as outage:
+        host = outage.host
+        for disk, away in (("a", False), ("b", True)):
+            host.disks.attach(disk, "base", VM, fresh=True)
+            host.write(disk, 2)
+            outage.on = away
+            host.disks.end(disk)
+            if away:
+                host.stop()
+                host.start()
+                outage.on = False
+                wait_until(
+                    lambda: not host.listed() and not any((host.folder / "disks").iterdir()), 30.0, "it"
+                )
+            assert not host.keys("lives/") + host.keys("pins/") + [*(host.folder / "disks").iterdir()]
+
+
+@pytest.mark.parametrize("fresh", [False, True])
+def test_both_copies_of_a_disk_are_served_until_it_has_moved(hosts: Pair, fresh: bool) -> None:
+    h1, h2 = hosts
+    h1.disks.attach("a", "base", VM, fresh=fresh)
+    h1.write("a", 2)
     h1.disks.send("a", h2.address)
+    assert h2.listed() == {"a": LocalDisk("a", VM, fresh=fresh, arriving=True, whole=False, size_bytes=SIZE)}
     read = h1.handlers.pop(Op.DISK_READ)
     h2.disks.take("a")
+    h1.disks.shut("a")
     h2.stop()
-    h1.handlers[Op.DISK_READ] = read
     h2.start()
-    assert h2.read("a")[::CHUNK] == written[::CHUNK]
+    old, new = h1.listed()["a"], h2.listed()["a"]
+    assert (old.left, old.served, new.whole, new.unsaved_bytes) == (True, True, False, CHUNK)
+    h1.handlers[Op.DISK_READ] = read
+    wait_until(lambda: not h1.listed(), 30.0, "the copy of the disk")
+    assert h2.listed()["a"].whole
+    assert h2.has("a", 2, 0)
+    assert h1.keys("lives/")
 
 
 def test_a_vm_that_moved_starts_again_only_with_all_of_its_disk(hosts: Pair) -> None:
@@ -178,10 +214,99 @@ def test_a_vm_that_moved_starts_again_only_with_all_of_its_disk(hosts: Pair) -> 
     h1.disks.send("a", h2.address)
     read = h1.handlers.pop(Op.DISK_READ)
     h2.disks.take("a")
-    h2.disks.end("a", VM, "base")
+    h2.disks.shut("a")
     with pytest.raises(OperationFailed, match="still on its former host"):
-        h2.disks.attach("b", "base", VM, again="left")
+        h2.disks.attach("b", "base", VM, again=True, former="a")
     h1.handlers[Op.DISK_READ] = read
-    wait_until(lambda: not (h1.folder / "disks" / "a").exists(), 30.0, "the copy of the disk")
-    h2.disks.attach("b", "base", VM, again="left")
+    h2.disks.attach("b", "base", VM, again=True, former="a")
     assert h2.has("b", 2, 0)
+    wait_until(lambda: not h1.listed(), 30.0, "the release")
+
+
+@pytest.mark.parametrize("stored_there", [False, True])
+def test_the_copy_that_a_move_left_is_stored_unless_the_store_has_more(
+    hosts: Pair, blobs: Blobs, stored_there: bool
+) -> None:
+    h1, h2 = hosts
+    h1.disks.attach("a", "base", VM)
+    h1.write("a", 2)
+    h1.disks.send("a", h2.address)
+    del h1.handlers[Op.DISK_RELEASE]
+    h2.write("a", 3)
+    if stored_there:
+        h2.checkpoint("a", VM)
+    assert bool(h1.store("a", VM)) != stored_there
+    assert first_byte(blobs, VM) == (3 if stored_there else 2)
+
+
+def test_the_new_host_gets_a_disk_that_was_closed_before_it_took_over(hosts: Pair) -> None:
+    h1, h2 = hosts
+    h1.disks.attach("a", "base", VM)
+    h1.write("a", 2)
+    h1.disks.send("a", h2.address)
+    h1.disks.shut("a")
+    h2.disks.take("a")
+    assert h2.has("a", 2, 0)
+
+
+@pytest.mark.parametrize("order", ["close", "drop", "revive"])
+def test_uploads_take_turns_and_give_way(
+    hosts: Pair, blobs: Blobs, monkeypatch: pytest.MonkeyPatch, order: str
+) -> None:
+    h1, _ = hosts
+    names = [f"vm{number}" for number in range(UPLOADS_MAX + 2)]
+    for name in names:
+        ended(h1, name, 2, name)
+    slow = SlowUploads(blobs, monkeypatch)
+
+    def abort(name: str) -> None:
+        if order == "revive":
+            h1.disks.attach(f"new{name}", "base", name, again=True, former=name)
+        else:
+            h1.disks.shut(name) if order == "close" else h1.disks.drop(name)
+
+    with ThreadPoolExecutor(16) as threads:
+        try:
+            uploads = [threads.submit(h1.store, name, name) for name in names[:UPLOADS_MAX]]
+            assert all(slow.begun.acquire(timeout=60.0) for _ in uploads)
+            uploads += [threads.submit(h1.store, name, name) for name in names[UPLOADS_MAX:]]
+            second = threads.submit(h1.store, names[1], names[1])
+            wait_until(lambda: len(h1.disks.locks.uploads()) == len(names), 30.0, "all requests")
+            steps = [disk.progress.partition(":")[0] for disk in h1.listed().values()]
+            assert steps == ["storing its disk"] * UPLOADS_MAX + ["waiting for other disks"] * 2
+            abort(names[-1])
+            running = h1.disks.mirror(names[0])
+            aborting = threads.submit(abort, names[0])
+            assert running._abort.wait(60.0)
+        finally:
+            slow.go.set()
+        aborting.result()
+    assert [bool(upload.exception()) for upload in uploads] == [True, *[False] * UPLOADS_MAX, True]
+    assert second.result() == uploads[1].result()
+    if order == "close":
+        h1.store(names[0], names[0])
+        assert first_byte(blobs, names[0]) == 2
+    if order == "revive":
+        assert h1.has(f"new{names[0]}", 2, 0)
+
+
+def test_a_disk_whose_upload_goes_on_is_neither_published_without_it_nor_lost(
+    hosts: Pair, blobs: Blobs, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """luc stop, and at once luc rm, with or without --keep-disks."""
+    h1, h2 = hosts
+    ended(h1, FIRST, 2)
+    slow = SlowUploads(blobs, monkeypatch)
+    with ThreadPoolExecutor(1) as thread:
+        upload = thread.submit(h1.store, FIRST, VM)
+        try:
+            assert slow.begun.acquire(timeout=60.0)
+            with pytest.raises(Refused, match="newer writes"):
+                h2.publish(VM)
+            h2.change(Verb.RENAME, ASIDE, VM, SECOND)
+        finally:
+            slow.go.set()
+    assert (upload.result(), first_byte(blobs, ASIDE)) == (0, 1)
+    h1.store(FIRST, ASIDE)
+    assert first_byte(blobs, ASIDE) == 2
+    assert not Catalogue(blobs).has(VM)

@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 
+from lucos.actors.keeping import ImageTask, LocalDisk, Verb
 from lucos.errors import OperationFailed, Refused, UnknownObject
 from lucos.hypervisors.disks import Disks
 from lucos.images.blobs import CHUNK_BYTES, Blobs, BlobSettings
@@ -21,9 +22,12 @@ from lucos.images.serving import control
 from lucos.images.serving import nbdwire as wire
 from lucos.images.serving.chunkserver import ChunkServer, Handler
 from lucos.images.serving.guests import GuestDisks
+from lucos.images.serving.imagetasks import ImageTasks
+from lucos.images.serving.inventory import Inventory
 from lucos.images.serving.moving import disk_handlers
 from lucos.images.serving.nbd import NbdServer
 from lucos.images.serving.service import ServiceSettings
+from lucos.images.serving.uploads import Uploads
 from lucos.images.stores.opening import open_store
 from lucos.images.stores.wire import Dialler, Op, Timeouts
 from lucos.lab.processes import wait_until
@@ -56,6 +60,9 @@ class HostOfDisks:
         self.address = f"127.0.0.1:{self.server.port}"
         self.disks = GuestDisks(self.folder / "disks", self.blobs, self.nbd, self.address, dial)
         self.handlers.update(disk_handlers(self.disks))
+        self.store = Uploads(self.disks, self.blobs).store
+        self.tasks = ImageTasks(self.blobs, self.disks.replication)
+        self.inventory = Inventory(self.folder / "disks", self.disks, self.blobs)
 
     def stop(self) -> None:
         self.server.close()
@@ -77,10 +84,22 @@ class HostOfDisks:
         self.disks.mark(disk, note)
         return self.disks.kept(disk)
 
-    def end(self, disk: str, vm: str = "") -> None:
-        """Its VM ends, and the store gets the disk."""
+    def end(self, disk: str, vm: str = "") -> int:
+        """Its VM ends, the store gets the disk, and this host drops it. The version; 0 if superseded."""
         self.disks.end(disk, vm, "base")
-        assert self.disks.ended(disk, 10.0)
+        found = self.listed().get(disk)
+        version = self.store(disk, found.volume) if found else 0
+        self.disks.drop(disk)
+        return version
+
+    def listed(self) -> dict[str, LocalDisk]:
+        return {found.disk: found for found in self.inventory.list()[0]}
+
+    def change(self, verb: Verb, image: str = "", source: str = "", fence: str = "", unless: str = "") -> int:
+        return self.tasks.change(ImageTask(verb, image, source, fence, unless))[0]
+
+    def publish(self, source: str) -> tuple[str, ...]:
+        return self.tasks.change(ImageTask(Verb.PUBLISH, source=source))[1]
 
     def write(self, disk: str, byte: int) -> None:
         """Fill its first chunk."""
@@ -237,7 +256,7 @@ def test_a_disk_follows_its_vm(hosts: tuple[HostOfDisks, HostOfDisks]) -> None:
     assert h2.has("a", 1, 7)
     h2.qemu("a", f"read -P 5 {20 * CHUNK} 512", f"write -P 6 {CHUNK} {CHUNK}")
     # All of it is here by the time it can be kept, and the first host has forgotten it.
-    assert h2.checkpoint("a", "vm") == 3
+    assert h2.checkpoint("a", "vm") == 2
     assert "a" not in h1.disks.names()
 
 
@@ -288,12 +307,13 @@ def test_a_vm_that_ends_soon_after_it_moved_leaves_nothing_behind(
     read, h1.handlers[Op.DISK_READ] = h1.handlers[Op.DISK_READ], fail
     h2.disks.take("a")
     h2.disks.end("a")
-    assert not h2.disks.ended("a", 0.1)
+    with pytest.raises(OperationFailed, match="still on its former host"):
+        h2.store("a", "vm")
     assert (h1.folder / "disks" / "a").exists()
     h1.handlers[Op.DISK_READ] = read
     h2.end("a")
     assert blobs.open(Catalogue(blobs).get("vm").blob).read(0, 1) == b"\2"
-    assert [list((host.folder / "disks").iterdir()) for host in hosts] == [[], []]
+    wait_until(lambda: not any(any((host.folder / "disks").iterdir()) for host in hosts), 30.0, "the release")
 
 
 def test_a_migration_that_failed_changes_nothing(hosts: tuple[HostOfDisks, HostOfDisks]) -> None:

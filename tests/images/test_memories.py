@@ -19,7 +19,7 @@ def test_the_store_sends_it_once_and_clones_reuse_their_copies(tmp_path: Path) -
         site = stack.enter_context(closing(Site(tmp_path, random.Random(1).randbytes(100_000), 16384)))
         site.start(3, settings=PeerSettings(deadline_s=60.0, news_s=60.0))
         catalogue = Catalogue(site.blobs)
-        images = VmImages(site.blobs, Lives(site.blobs), lambda _: None)
+        images = VmImages(site.blobs, Lives(site.blobs))
         images.make("storm.w1", 4096)
         image = f"storm.w1@{catalogue.resolve('storm.w1').version.number}"
         catalogue.add(memory_of(image), site.snapshot.blob)
@@ -36,5 +36,5 @@ def test_the_store_sends_it_once_and_clones_reuse_their_copies(tmp_path: Path) -
             assert (tmp_path / "next").stat().st_ino == used
             assert (tmp_path / "next").read_bytes() == site.data
         assert {site.reads(chunk) for chunk in range(7)} == {1}
-        images.discard(["storm.w1"])
-        assert not list(catalogue.all())
+        images.forget([image])
+        assert [named.name for named in catalogue.all()] == ["storm.w1"]

@@ -10,6 +10,7 @@ from uuid import uuid4
 import pytest
 from test_guests import SIZE, HostOfDisks
 
+from lucos.actors.keeping import Verb
 from lucos.errors import Refused
 from lucos.images.blobs import Blobs
 from lucos.images.blobs.catalogue import Catalogue
@@ -31,11 +32,11 @@ def host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[HostOfDisk
         host.stop()
 
 
-def boot(host: HostOfDisks, image: str = "base", again: str = "") -> tuple[str, Path]:
+def boot(host: HostOfDisks, image: str = "base", again: bool = False) -> tuple[str, Path]:
     """The VM's disk, and the file of its TPM."""
     disk = str(uuid4())
-    host.disks.attach(disk, image, VM, again=again)
-    host.disks.images.nvram.restore(disk, image, "bios", again and VM)
+    host.disks.attach(disk, image, VM, again=again, force=again)
+    host.disks.images.nvram.restore(disk, image, "bios", VM if again else "")
     tpm = nvram.places(disk)["tpm"]
     tpm.parent.mkdir(parents=True, exist_ok=True)
     return disk, tpm
@@ -48,13 +49,15 @@ def test_it_is_kept_restored_and_collected(host: HostOfDisks) -> None:
     tpm.write_text("second")
     host.end(disk, VM)
     assert not tpm.parent.exists()
-    for image, again, expected in (("base", "left", "second"), (f"{VM}@{number}", "", "first")):
+    for image, again, expected in (("base", True, "second"), (f"{VM}@{number}", False, "first")):
         disk, tpm = boot(host, image, again)
         assert tpm.read_text() == expected
         host.end(disk, VM)
-    (kept,) = host.disks.images.discard([VM], keep=True)
+    (kept,) = host.publish(VM)
+    host.change(Verb.RENAME, "1+aside", VM, "fence")
+    host.change(Verb.REMOVE, "1+aside")
     collect(host.blobs)
-    assert len(host.keys("nvram/")) == 1
+    assert {key.split("/")[1] for key in host.keys("nvram/")} == {Catalogue(host.blobs).get(kept).blob}
     assert not boot(host)[1].exists()
     assert boot(host, kept)[1].read_text() == "first"
 
@@ -63,8 +66,26 @@ def test_it_outlives_a_host_which_then_cannot_overwrite_it(host: HostOfDisks) ->
     lost, tpm = boot(host)
     tpm.write_text("sealed")
     host.disks.save_nvram(lost, VM, "base")
-    assert boot(host, again="last")[1].read_text() == "sealed"
+    assert boot(host, again=True)[1].read_text() == "sealed"
     tpm.write_text("stale")
     with pytest.raises(Refused, match="began again elsewhere"):
         host.disks.save_nvram(lost, VM, "base")
-    assert boot(host, again="last")[1].read_text() == "sealed"
+    assert boot(host, again=True)[1].read_text() == "sealed"
+
+
+def test_it_goes_with_a_disk_that_is_revived_set_aside_copied_or_reverted(host: HostOfDisks) -> None:
+    former, tpm = boot(host)
+    tpm.write_text("first")
+    number = host.checkpoint(former, VM)
+    tpm.write_text("second")
+    host.disks.end(former)
+    disk = str(uuid4())
+    host.disks.attach(disk, "base", VM, again=True, former=former)
+    assert not tpm.exists()
+    host.disks.end(disk)
+    host.store(disk, "1+aside")
+    host.change(Verb.COPY, "2+aside", f"{VM}@{number}")
+    for source, expected in (("1+aside", "second"), ("2+aside", "first"), ("base", None)):
+        host.change(Verb.REVERT, VM, source, source)
+        tpm = boot(host, again=True)[1]
+        assert (tpm.read_text() if tpm.exists() else None) == expected

@@ -10,6 +10,7 @@ from random import Random
 
 import pytest
 
+from lucos.actors.keeping import ImageTask, Verb
 from lucos.errors import Refused, Unreachable
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.blobs.collect import collect
@@ -33,18 +34,20 @@ def vm(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[VmHistory]:
         yield vm
 
 
-def start_on_h3(vm: VmHistory, again: str = "last") -> None:
+def start_on_h3(vm: VmHistory, *, force: bool = False) -> None:
     """Which compares the root disk with the model."""
     vm.host = vm.hosts[2]
-    vm.attach(ROOT, again)
+    vm.attach(ROOT, force=force)
 
 
-@pytest.mark.parametrize("again", ["last", "left"])
-def test_a_write_with_fua_outlives_its_host(vm: VmHistory, again: str) -> None:
+@pytest.mark.parametrize("ordered", [False, True])
+def test_a_write_with_fua_outlives_its_host(vm: VmHistory, ordered: bool) -> None:
     assert vm.host.durability.unsaved([*vm.names.values()]) == (0, 0.0)
     assert vm.host.durability.replicas([*vm.names.values()]).startswith("h2; ")
     vm.burn(vm.host)
-    start_on_h3(vm, again)
+    for _ in range(2 * ordered):
+        vm.hosts[2].tasks.change(ImageTask(Verb.RECOVER, ROOT, fence="fence"))
+    start_on_h3(vm, force=ordered)
 
 
 def test_fifty_lost_hosts_cost_no_flushed_write(vm: VmHistory) -> None:
@@ -89,7 +92,7 @@ def test_with_both_hosts_away_the_vm_waits_for_either(vm: VmHistory, back: int) 
 
 
 def test_a_damaged_journal_is_refused_until_it_is_given_up(vm: VmHistory) -> None:
-    h1, h2, h3 = vm.hosts
+    h1, h2, _ = vm.hosts
     h1.stop()
     h2.stop()
     for path in h2.folder.glob("journals/*.db"):
@@ -98,9 +101,8 @@ def test_a_damaged_journal_is_refused_until_it_is_given_up(vm: VmHistory) -> Non
     vm.introduce()
     with pytest.raises(Refused, match="damaged"):
         start_on_h3(vm)
-    h3.disks.replication.forget_host("h2")
     vm.models[ROOT].now[0] = {255}
-    start_on_h3(vm)
+    start_on_h3(vm, force=True)
 
 
 def test_a_disk_that_has_moved_needs_nothing_of_its_former_host(vm: VmHistory) -> None:
@@ -117,7 +119,7 @@ def test_a_disk_that_has_moved_needs_nothing_of_its_former_host(vm: VmHistory) -
     h2.served(name).flush()
     # Nor does that host put back what it has when it returns.
     h1.start()
-    vm.end(h1, ROOT, name)
+    assert not vm.end(h1, ROOT, name)
     vm.burn(h2)
     start_on_h3(vm)
 
@@ -131,7 +133,7 @@ def test_a_host_is_lost_before_it_hands_a_disk_over(vm: VmHistory) -> None:
     vm.models[ROOT].now[0] = {0}
     vm.burn(h1)
     vm.end(h2, ROOT, name)
-    start_on_h3(vm, "left")
+    start_on_h3(vm)
 
 
 def test_a_restore_leaves_the_journal_out(vm: VmHistory) -> None:
@@ -140,10 +142,24 @@ def test_a_restore_leaves_the_journal_out(vm: VmHistory) -> None:
     start_on_h3(vm)
 
 
-def test_a_disk_that_is_kept_as_an_image_has_its_journal(vm: VmHistory) -> None:
+@pytest.mark.parametrize("verb", [Verb.COPY, Verb.RENAME])
+def test_a_disk_that_is_set_aside_has_its_journal(vm: VmHistory, verb: Verb) -> None:
     vm.burn(vm.host)
-    (image,) = vm.hosts[2].disks.images.discard([ROOT], keep=True)
-    assert vm.blobs.open(Catalogue(vm.blobs).get(image).blob).read(0, CELL) == PAID
+    vm.hosts[2].tasks.change(ImageTask(verb, "1+aside", ROOT, "fence"))
+    assert vm.blobs.open(Catalogue(vm.blobs).get("1+aside").blob).read(0, CELL) == PAID
+
+
+def test_a_late_copy_leaves_a_running_vm_its_disk(vm: VmHistory) -> None:
+    vm.hosts[2].tasks.change(ImageTask(Verb.COPY, "1+aside", ROOT))
+    vm.write()
+    vm.flush()
+    vm.lose_host(cut_off=False)
+
+
+def test_a_disk_that_goes_on_without_a_replica_leaves_no_journal_behind(vm: VmHistory) -> None:
+    vm.replicated = False
+    vm.stop_and_revive()
+    assert not vm.host.disks.replication.lives.journals()
 
 
 def test_journals_and_replaced_versions_do_not_pile_up(vm: VmHistory) -> None:

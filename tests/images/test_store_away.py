@@ -12,7 +12,8 @@ from threading import Event, Thread
 import msgspec
 import pytest
 
-from lucos.errors import OperationFailed
+from lucos.actors.keeping import ImageTask, Verb
+from lucos.errors import OperationFailed, Refused
 from lucos.hypervisors.disks import Disks
 from lucos.images.blobs import Blobs
 from lucos.images.blobs.catalogue import Catalogue
@@ -22,6 +23,7 @@ from lucos.images.serving import nbdwire as wire
 from lucos.images.serving.service import ServiceSettings, serve
 from lucos.images.stores import FileStore
 from lucos.lab.processes import wait_until
+from lucos.model.volume import Token
 from support.nbd_client import Client
 
 CHUNK = 64 * 1024
@@ -115,6 +117,20 @@ class Servers:
             return bool(self.checkpoint(node, disk, vm))
         return False
 
+    def back(self, *nodes: str) -> None:
+        """Wait until these hosts reach the store again."""
+
+        def reached() -> bool:
+            with suppress(OperationFailed):
+                return all(self.disks[node].look_up(["debian"]) for node in nodes)
+            return False
+
+        self.wait(reached, "the store")
+
+    def names(self, node: str) -> list[str]:
+        """The disks that a host serves to its guests."""
+        return [each.disk for each in self.disks[node].local({})[0] if each.served and not each.left]
+
     def close(self) -> None:
         self.stop_hosts()
         self.cut()
@@ -151,7 +167,7 @@ def test_vms_start_again_without_the_store_and_it_hears_of_them_later(servers: S
     for disk in ("a2", "b1"):
         servers.send(disk, "h2", "h3")
         h3.take(disk)
-        servers.wait(lambda disk=disk: disk not in h2.names(), "the disk leaving h2")
+        servers.wait(lambda disk=disk: disk not in servers.names("h2"), "the disk leaving h2")
     h3.end("b1", "shop.db")
     assert servers.read("h3", "a2") == b"\7" * CHUNK + DATA[CHUNK:]
 
@@ -190,9 +206,9 @@ def test_a_disk_that_a_crash_left_is_served_when_the_store_is_back(servers: Serv
     state.write_bytes(msgspec.json.encode({**before, "boot": "an earlier one"}))
     servers.cut()
     servers.start_hosts()
-    assert servers.disks["h2"].names() == []
+    assert servers.names("h2") == []
     servers.start_store()
-    servers.wait(lambda: servers.disks["h2"].names() == ["b1"], "the disk")
+    servers.wait(lambda: servers.names("h2") == ["b1"], "the disk")
     assert servers.read("h2", "b1") == b"\7" * CHUNK + DATA[CHUNK:]
 
 
@@ -205,3 +221,58 @@ def test_a_vm_starts_again_from_its_checkpoint(servers: Servers) -> None:
     servers.cut()
     servers.disks["h3"].attach("a2", checkpoint, "shop.web")
     assert servers.read("h3", "a2") == b"\7" * CHUNK + DATA[CHUNK:]
+
+
+def test_a_stale_disk_that_began_without_the_store_never_takes_over_from_a_later_one(
+    servers: Servers,
+) -> None:
+    h2, h3 = servers.disks["h2"], servers.disks["h3"]
+    stale, live = (Token("0" * 12, epoch).name(0) for epoch in (1, 2))
+    servers.hold("debian")
+    servers.cut()
+    h2.attach(stale, "debian", "shop.db")
+    h2.attach("fresh", "debian", "shop.web", fresh=True)
+    h2.end("fresh")
+    assert [(each.disk, each.untold) for each in h2.local({})[0]] == [(stale, True)]
+    servers.write("h2", stale, b"\7" * CHUNK)
+    servers.start_store()
+    servers.back("h2", "h3")
+    h3.attach(live, "debian", "shop.db", again=True, force=True)
+    servers.write("h3", live, b"\10" * CHUNK)
+    with pytest.raises(Refused, match="began again elsewhere"):
+        servers.checkpoint("h2", stale, "shop.db")
+    h2.end(stale)
+    assert h2.store(stale, "shop.db") == 0
+    assert h2.store(stale, "1+aside")
+    h3.end(live)
+    version = h3.store(live, "shop.db")
+    found = h2.look_up(["shop.db"])[0]["shop.db"]
+    assert (found.version, found.writer, found.open) == (version, live, False)
+    assert h2.change(ImageTask(Verb.PUBLISH, source="shop.db")) == (0, ("shop-db",))
+    for image, byte in (("shop-db", b"\10"), ("1+aside", b"\7")):
+        h2.attach(image[0], image, "shop.other")
+        assert servers.read("h2", image[0])[:1] == byte
+    servers.wait(lambda: not [*servers.settings["h2"].folder.glob("fresh*")], "the end of the fresh disk")
+
+
+def test_no_vm_begins_with_older_data_because_the_store_is_away(servers: Servers) -> None:
+    h2, h3 = servers.disks["h2"], servers.disks["h3"]
+    for disk, vm in (("a", "shop.db"), ("b", "shop.web")):
+        h2.attach(disk, "debian", vm)
+        servers.write("h2", disk, b"\7" * CHUNK if disk == "a" else b"\6" * CHUNK)
+        h2.end(disk)
+    version, _ = h2.store("a", "shop.db"), h2.store("b", "shop.web")
+    servers.hold("debian", "shop.db")
+    servers.cut()
+    with pytest.raises(OperationFailed):
+        h3.look_up(["shop.db"])
+    for vm, least in (("shop.web", 0), ("shop.web", 2), ("shop.db", 0), ("shop.db", version + 1)):
+        with pytest.raises(OperationFailed):
+            h3.attach("c", "debian", vm, again=True, least=least)
+    assert h3.local({})[0] == ()
+    h3.attach("c", "debian", "shop.db", again=True, least=version)
+    assert servers.read("h3", "c")[:1] == b"\7"
+    h3.attach("d", "debian", "shop.web", again=True, force=True)
+    assert servers.read("h3", "d") == DATA
+    h2.attach("e", "debian", "shop.web", again=True, former="b")
+    assert servers.read("h2", "e")[:1] == b"\6"

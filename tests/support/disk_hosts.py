@@ -16,12 +16,14 @@ from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.disk import Disk
 from lucos.images.mirrors import mirror
 from lucos.images.peers import Peer, Peers
-from lucos.images.serving import ending, journals, replicated
+from lucos.images.serving import journals, replicated
 from lucos.images.serving.chunkserver import ChunkServer, Handler
 from lucos.images.serving.durability import Durability
 from lucos.images.serving.guests import GuestDisks
+from lucos.images.serving.imagetasks import ImageTasks
 from lucos.images.serving.moving import disk_handlers
 from lucos.images.serving.nbd import NbdServer
+from lucos.images.serving.uploads import Uploads
 from lucos.images.stores.wire import Dialler, Timeouts
 from lucos.lab.processes import wait_until
 from support.medium import Medium
@@ -39,6 +41,7 @@ ACTIONS = {
     "resize": 2,
     "detach_or_attach": 2,
     "stop_and_start": 2,
+    "stop_and_revive": 2,
     "migrate": 3,
     "change_durability": 2,
     "restart_service": 3,
@@ -73,6 +76,8 @@ class Host:
             **self.peers.handlers,
         }
         self.durability = Durability(self.disks, self._blobs)
+        self.store = Uploads(self.disks, self._blobs).store
+        self.tasks = ImageTasks(self._blobs, self.disks.replication)
 
     def stop(self) -> None:
         self._stack.close()
@@ -96,7 +101,6 @@ class VmHistory:
 
     def __init__(self, chance: Random, folder: Path, patch: pytest.MonkeyPatch) -> None:
         self.chance, self.patch, self.medium = chance, patch, Medium(patch, chance)
-        patch.setattr(ending, "ELSEWHERE_S", 0.0)
         patch.setattr(replicated, "PATIENCE_S", 0.0)
         patch.setattr(replicated, "LOOK_S", 3600.0)  # same seed, same run
         for module in (journals, replicated):
@@ -114,7 +118,7 @@ class VmHistory:
         self.models = {ROOT: Model(), DATA: Model()}
         self.names: dict[str, str] = {}
         for vm in self.models:
-            self.attach(vm, "left")
+            self.attach(vm)
 
     def run(self) -> None:
         for action in self.chance.choices([*ACTIONS], [*ACTIONS.values()], k=30):
@@ -133,17 +137,22 @@ class VmHistory:
     def other(self) -> Host:
         return self.chance.choice([host for host in self.hosts if host is not self.host])
 
-    def attach(self, vm: str, again: str) -> None:
+    def attach(self, vm: str, *, force: bool = False, former: str = "") -> None:
         name = f"disk{next(self._numbers)}"
-        self.host.disks.attach(name, "base", vm, again=again, replicated=self.replicated)
+        self.host.disks.attach(
+            name, "base", vm, again=True, force=force, former=former, replicated=self.replicated
+        )
         self.host.durability.replicate(name, vm, "base", self.replicated)
         self.names[vm], model = name, self.models[vm]
         model.crash, model.loss = model.copy(), model.copy()
         self.look(vm)
 
-    def end(self, host: Host, vm: str, name: str) -> None:
+    def end(self, host: Host, vm: str, name: str) -> int:
+        """The version in which the store has the disk; 0 if it is superseded, or never came."""
         host.disks.end(name, vm, "base")
-        assert host.disks.ended(name, 30.0)
+        version = host.store(name, vm) if host.disks.folder(name).exists else 0
+        host.disks.drop(name)
+        return version
 
     def look(self, vm: str) -> None:
         data, now = read(self.host.disks.mirror(self.names[vm])), self.models[vm].now
@@ -206,14 +215,23 @@ class VmHistory:
         if DATA in self.names:
             self.end(self.host, DATA, self.names.pop(DATA))
         else:
-            self.attach(DATA, "left")
+            self.attach(DATA)
 
     def stop_and_start(self) -> None:
         before, self.host = self.host, self.chance.choice(self.hosts)
         for vm, name in self.names.items():
             self.end(before, vm, name)
             assert not before.disks.replication.lives.journals(vm)
-            self.attach(vm, "left")
+            self.attach(vm)
+
+    def stop_and_revive(self) -> None:
+        for vm, name in self.names.items():
+            model = self.models[vm]
+            loss = [a | b for a, b in zip(model.loss, model.now, strict=True)]
+            self.host.disks.end(name, vm, "base")
+            self.attach(vm, former=name)
+            if not self.replicated:  # the store has not got it
+                model.loss = loss
 
     def migrate(self) -> None:
         source, target = self.host, self.other()
@@ -277,11 +295,11 @@ class VmHistory:
             self.burn(lost)
         for vm, name in names.items():
             self.models[vm].now = self.models[vm].loss
-            self.attach(vm, "last")
+            self.attach(vm, force=not self.replicated)
             if cut_off:
                 with pytest.raises(OSError) if self.replicated else ExitStack():
                     lost.served(name).write(0, memoryview(bytes(range(256))))
                     lost.served(name).flush()
                 with pytest.raises(LucError):
                     lost.durability.save(name, vm, "base")
-                self.end(lost, vm, name)
+                assert not self.end(lost, vm, name)

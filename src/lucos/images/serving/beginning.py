@@ -15,7 +15,7 @@ from lucos.images.blobs.catalogue import Catalogue, Reference
 from lucos.images.mirrors import Mirror, Source
 from lucos.images.peers import Peers
 from lucos.images.serving.folders import BEGUN, FRESH, DiskFolder, Label
-from lucos.images.serving.lives import Lives, said
+from lucos.images.serving.lives import Lives
 from lucos.images.serving.moving import Frozen
 from lucos.images.serving.vmimages import about_for
 from lucos.images.stores import StoreAway
@@ -76,13 +76,7 @@ class Beginnings:
         """Like `make`, but it begins as its volume's image if there is one; see `keeping.Attachment`."""
         vm = label.volume
         try:
-            if not force and self._lives.is_open(vm) and not self._lives.is_fresh(vm):
-                self._lives.check(vm, folder.name)
-                if not self._lives.has_journal(vm):
-                    raise Refused(
-                        f"the host that had {said(vm)} last still has what was written",
-                        hint="try again when that host is back; luc start --from-store goes on without it",
-                    )
+            if not force and self._lives.has_newer(vm):
                 self._recover(vm, folder.name)
             with self._blobs.records.surely():
                 image = vm if self._blobs.records.home.has([f"names/{vm}"]) else label.origin

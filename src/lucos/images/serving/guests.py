@@ -191,12 +191,16 @@ class GuestDisks:
     def drop(self, disk: str, left: bool = False) -> None:
         """Delete a disk that is ended, left or arriving; with `left`, only one that is left."""
         folder = self.folder(disk)
-        if left and not folder.left:
-            return
+
+        def check() -> None:
+            if left and not folder.left and (folder.exists or disk in self._disks):
+                raise Refused(f"no other host has taken over the disk {disk}")
+
+        check()  # before its upload is aborted
         with self.locks.held(disk):
-            if not left:
-                self.cancel(disk)
-            if folder.exists and (folder.left or not left):
+            check()
+            self.cancel(disk)
+            if folder.exists:
                 self.check_over(folder)
                 self._delete(folder)
 
@@ -388,7 +392,8 @@ class GuestDisks:
         """
         if self.folder(disk).left:
             self.exports.wait_left(disk, LEAVING_S)
-            self.drop(disk, left=True)
+            with suppress(Refused):  # it has come back meanwhile
+                self.drop(disk, left=True)
 
     # --- The rest of the service ------------------------------------------------------------------------
 

@@ -49,7 +49,7 @@ class ImageTasks:
             self._blobs.records.home.has(["names"])
             for name in names:
                 # In this order: once a disk is not open, the image has all of it.
-                writer, is_open = self._lives.state(name)
+                writer, is_open = self._lives.writer(name), self._lives.has_newer(name)
                 latest = self._latest(name)
                 age_s = max(time.time() - latest.time_s, 0.0) if latest else 0.0
                 found[name] = StoredImage(latest.number if latest else 0, age_s, writer, is_open)
@@ -153,11 +153,11 @@ class ImageTasks:
     def _revert(self, source: str, image: str, fence: str) -> None:
         # In this order: a disk that begins after the check publishes a version after `latest`.
         latest = self._latest(image)
-        self._lives.check(image, fence)
+        fenced = self._lives.check(image, fence) == fence
         with self._blobs.records.surely():
             named, version = self._catalogue.resolve(source)
         origin = version.blob, version.number
-        if latest and latest.parent == origin and self._lives.state(image) == (fence, False):
+        if latest and latest.parent == origin and fenced and not self._lives.is_open(image):
             return
         files = self._nvram.of(source, version)
         self._lives.fence(image, fence)
@@ -210,7 +210,7 @@ class ImageTasks:
         raise AssertionError
 
     def _check_stored(self, volume: str) -> None:
-        if self._lives.state(volume)[1]:
+        if self._lives.has_newer(volume):
             hint = "luc disk ls shows where it is"
             raise Refused(f"a host has newer writes to {said(volume)} than the store", hint=hint)
 

@@ -128,16 +128,14 @@ class Lives:
             self.drop(self.journals(vm))
             self._records.delete([_LIVES + vm, _ENDED + disk])
 
-    def state(self, vm: str) -> tuple[str, bool]:
-        """The writer, and whether a host still has what that wrote."""
-        disk = self.writer(vm)
-        return disk, bool(disk) and (self._get(_ENDED + disk) is None or self.has_journal(vm))
-
     def is_open(self, vm: str) -> bool:
-        return self.state(vm)[1]
+        """Whether a host still has what the writer wrote."""
+        disk = self.writer(vm)
+        return bool(disk) and (self._get(_ENDED + disk) is None or self.has_journal(vm))
 
-    def is_fresh(self, vm: str) -> bool:
-        return self._record(vm).endswith(FRESH)
+    def has_newer(self, vm: str) -> bool:
+        """Like `is_open`, but a fresh disk does not count."""
+        return self.is_open(vm) and not self._record(vm).endswith(FRESH)
 
     def is_taken(self, vm: str) -> bool:
         """Whether a volume has that name, in use or not."""

@@ -81,9 +81,14 @@ class Replication:
 
         `fence` is the writer afterwards, and has ended. Raises `Superseded` if the writer is later.
         """
-        self.lives.check(vm, fence)
+        journals = self.lives.journals(vm)
+        if self.lives.check(vm, fence) != fence and not journals and self.lives.has_newer(vm):
+            raise Refused(
+                f"the host that had {said(vm)} last still has what was written",
+                hint="try again when that host is back; luc start --from-store goes on without it",
+            )
         # Before the disk is taken from its host: without the journal that one has the only copy.
-        for journal in self.lives.journals(vm):
+        for journal in journals:
             next(self._read(journal), None)
         self.lives.fence(vm, fence)
         if self.lives.has_journal(vm):
