@@ -123,6 +123,7 @@ def test_a_disk_that_grew_in_the_store_alone_is_kept_and_grows_again(
     with blobs.keeping():
         Catalogue(blobs).add("odd", blobs.create(SIZE + 512, chunk_bytes=CHUNK))
     h1.disks.attach("a", "odd", VM)
+    h1.disks.prepare("a", VM, "odd")
 
     def lost(*_: object) -> None:
         raise Refused("its answer was lost")

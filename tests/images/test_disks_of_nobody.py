@@ -49,8 +49,9 @@ def test_a_data_disk_goes_back_to_a_snapshot(hosts: Pair) -> None:
         images.revert(f"{DATA}@{saved}")
     h1.end("a", DATA)
     latest = images.revert(DATA)
-    assert latest > saved
-    assert images.revert(f"{DATA}@{saved}") == latest + 1
+    assert saved < latest < images.revert(DATA)
+    latest += 1
+    assert images.revert(f"{DATA}@{saved}") == latest + 2
     attach(h1, "b")
     assert h1.has("b", 2, 0)
     assert h1.has("b", 1, 1)

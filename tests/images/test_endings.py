@@ -200,6 +200,7 @@ def test_both_copies_of_a_disk_are_served_until_it_has_moved(hosts: Pair, fresh:
     h2.start()
     old, new = h1.listed()["a"], h2.listed()["a"]
     assert (old.left, old.served, new.whole, new.unsaved_bytes) == (True, True, False, CHUNK)
+    assert new.progress.startswith("fetching from its former host")
     h1.handlers[Op.DISK_READ] = read
     wait_until(lambda: not h1.listed(), 30.0, "the copy of the disk")
     assert h2.listed()["a"].whole
@@ -239,13 +240,18 @@ def test_the_copy_that_a_move_left_is_stored_unless_the_store_has_more(
     assert first_byte(blobs, VM) == (3 if stored_there else 2)
 
 
-def test_the_new_host_gets_a_disk_that_was_closed_before_it_took_over(hosts: Pair) -> None:
+@pytest.mark.parametrize("fresh", [False, True])
+def test_the_new_host_gets_a_disk_that_was_closed_before_it_took_over(hosts: Pair, fresh: bool) -> None:
     h1, h2 = hosts
-    h1.disks.attach("a", "base", VM)
+    h1.disks.attach("a", "base", VM, fresh=fresh)
     h1.write("a", 2)
     h1.disks.send("a", h2.address)
+    if fresh:
+        h1.disks.gone("a")
     h1.disks.shut("a")
     h2.disks.take("a")
+    h2.disks.gone("a")  # late word of an earlier move
+    assert not h2.listed()["a"].left
     assert h2.has("a", 2, 0)
 
 

@@ -469,6 +469,10 @@ def test_the_memory_of_a_vm_goes_with_the_checkpoint_of_its_sleep(
     assert there.read_bytes() == saved.read_bytes()
     h2.disks.attach("b", image, vm)
     assert h2.has("b", 5, 0)
+    Catalogue(blobs).tag(image, "good")
+    h1.disks.images.forget([image])
+    h2.disks.images.recall(image, str(tmp_path / "tagged"))
+    Catalogue(blobs).untag(vm, "good")
     h1.disks.images.forget([image])
     with pytest.raises(UnknownObject):
         h2.disks.images.recall(image, str(there))

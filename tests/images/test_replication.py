@@ -110,6 +110,7 @@ def test_a_disk_that_has_moved_needs_nothing_of_its_former_host(vm: VmHistory) -
     name = vm.names[ROOT]
     h1.disks.send(name, h2.address)
     h1.served(name).write(0, memoryview(b"q" * CELL))
+    h1.disks.gone(name)
     vm.patch.setattr(h1.disks, "read", None)
     vm.patch.setattr(h1.disks, "release", lambda _: None)
     h2.disks.take(name)
@@ -139,7 +140,8 @@ def test_a_host_is_lost_before_it_hands_a_disk_over(vm: VmHistory) -> None:
 def test_a_restore_leaves_the_journal_out(vm: VmHistory) -> None:
     vm.hosts[1].disks.attach("restored", "base", ROOT)
     vm.models[ROOT].now[0] = {255}
-    start_on_h3(vm)
+    assert not vm.host.disks.replication.lives.journals(ROOT)
+    start_on_h3(vm, force=True)
 
 
 @pytest.mark.parametrize("verb", [Verb.COPY, Verb.RENAME])

@@ -265,6 +265,23 @@ class Disks:
             if way:
                 self._ask("keep", object, disk=disk, address=there, meeting=Path(way.memory).name)
 
+    @contextmanager
+    def leaving(self, disk: str, spec: VmSpec) -> Iterator[None]:
+        """In a migration the disks count as the VM's until they are `gone`, and never look abandoned."""
+        names = names_of(disk, spec)
+        self.promised |= dict.fromkeys(names, spec)
+        try:
+            yield
+        finally:
+            for name in names:
+                self.promised.pop(name, None)
+
+    def gone(self, disk: str, spec: VmSpec) -> None:
+        """The VM has moved to another host."""
+        for name in names_of(disk, spec):
+            with suppress(LucError):  # that host says so, too, when it takes the disk over
+                self._ask("gone", object, disk=name)
+
     def take(self, disk: str) -> None:
         """Take over a disk whose VM has arrived on this host."""
         self._ask("take", object, disk=disk)

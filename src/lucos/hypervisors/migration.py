@@ -14,6 +14,7 @@ from lucos.hypervisors.disks import Disks
 from lucos.hypervisors.domains import Domains
 from lucos.hypervisors.pace import MigrationProgress, Pace
 from lucos.hypervisors.settings import HypervisorSettings
+from lucos.model import VmSpec
 
 _MOVES_MAX = 64
 _LOOK_S = 1.0
@@ -53,9 +54,15 @@ class Migrations:
 
     async def run(self, vm: str, request: Perform) -> float:
         """Migrate `vm` and return its downtime in ms. An error says where the VM is now."""
+        disk, spec = await self._call(vm, lambda d: (d.uuid(vm), d.spec_of(vm)))
+        with self._disks.leaving(disk, spec):
+            downtime_ms = await self._move(vm, disk, spec, request)
+            await asyncio.get_running_loop().run_in_executor(self._movers, self._disks.gone, disk, spec)
+        return downtime_ms
+
+    async def _move(self, vm: str, disk: str, spec: VmSpec, request: Perform) -> float:
         address = request.destination_address
         cap_mibps = request.bandwidth_mibps or self._config.bandwidth_mibps
-        disk, spec = await self._call(vm, lambda d: (d.uuid(vm), d.spec_of(vm)))
         try:
             way = await self._call(vm, lambda _: self._disks.leave(disk, address, spec))
         except LucError as error:

@@ -242,6 +242,11 @@ class Mirror(LazyDisk):
         return not self._base.state.elsewhere
 
     @property
+    def elsewhere_bytes(self) -> int:
+        """How much has yet to come from that host, in whole chunks."""
+        return self._masks.count(ELSEWHERE) * self._local.chunk_bytes
+
+    @property
     def unsaved_bytes(self) -> int:
         """How much the store lacks, here or on the host it came from, also while a commit runs."""
         return min((self._local.chunks - self._masks.count(CLEAN)) * self._local.chunk_bytes, self.size_bytes)

@@ -86,6 +86,8 @@ class GuestDisks:
         self._marked: dict[str, tuple[Future[Version], Files]] = {}
         self._spent: set[str] = set()
         """Fresh disks that have ended, and of which the store has yet to hear."""
+        self._sent: set[str] = set()
+        """Disks that were announced to another host, and have not come back since."""
         self._marking = Lock()
         self._sweep: Future[None] | None = None
         for name in {
@@ -218,7 +220,9 @@ class GuestDisks:
         `origin` is the image that the VM booted from, which tells how to boot its checkpoints. Raises
         `Refused` when the VM was started again since.
         """
-        if self.folder(disk).left:  # it would take the image from the new host
+        # It would take the image from the new host. A replicated disk is committed before that gets it.
+        replicated = self.exports.replicated.get(disk)
+        if self.folder(disk).left and (replicated is None or replicated.retired):
             raise UnknownObject(f"the disk {disk} has left this host")
         self.beginnings.prepare(self.folder(disk), mirror or self.mirror(disk), vm, origin)
 
@@ -272,10 +276,19 @@ class GuestDisks:
         nvram, label, base = self._nvram.read(disk), self.folder(disk).label, mirror.known_base
         expected = Expected(self._address, mirror.size_bytes, seed, base, meeting, owner, nvram, label)
         RemoteDisk(self.reach(address), disk).expect(expected)
+        self._sent.add(disk)
 
     def keep(self, disk: str, address: str, meeting: str = "") -> None:
         """The VM did not move after all."""
         RemoteDisk(self.reach(address), disk).cancel(meeting)
+
+    def gone(self, disk: str) -> None:
+        """The VM has moved, so the disk is left, even if the new host has yet to take it over."""
+        folder = self.folder(disk)
+        if not folder.left:
+            with self.locks.held(disk):
+                if folder.exists and not folder.left and disk in self._sent:
+                    write_durably(folder.path / LEFT, b"")
 
     def take(self, disk: str) -> None:
         """The VM runs here now."""
@@ -516,6 +529,7 @@ class GuestDisks:
 
     def _forget(self, folder: DiskFolder) -> None:
         """Remove what is left of a disk that has no mirror."""
+        self._sent.discard(folder.name)
         shutil.rmtree(folder.path, ignore_errors=True)
         self.exports.forget(folder.name)
         self._nvram.delete(folder.name)

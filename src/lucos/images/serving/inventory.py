@@ -18,6 +18,7 @@ from lucos.actors.boot import boot_id
 from lucos.actors.keeping import LocalDisk
 from lucos.errors import OperationFailed, UnknownObject
 from lucos.images.blobs import Blobs
+from lucos.images.mirrors import Mirror
 from lucos.images.mirrors.base import FILE as MIRROR_STATE
 from lucos.images.mirrors.base import Base
 from lucos.images.mirrors.local import DISK
@@ -122,7 +123,7 @@ class Inventory:
             untold=name + BEGUN in files,
             replicated=name + REPLICATED in files,
             replica=journal.node if journal else "",
-            progress=_progress(uploading, mirror.upload if mirror else None, whole=content.whole),
+            progress=_progress(uploading, mirror),
             **content._asdict(),
         )
 
@@ -167,12 +168,18 @@ def _guess(folder: DiskFolder, writers: Writers) -> Label:
     )
 
 
-def _progress(uploading: bool | None, upload: tuple[int, int] | None, *, whole: bool) -> str:
+def _progress(uploading: bool | None, mirror: Mirror | None) -> str:
+    if mirror and not mirror.whole:
+        with suppress(ValueError):  # it has just been closed
+            return f"fetching from its former host: {_size(mirror.elsewhere_bytes)} left"
     if uploading is None:
         return ""
     if not uploading:
         return "waiting for other disks"
-    if upload and upload[1]:
-        size = f"{upload[1] / 2**30:.1f} GiB" if upload[1] >= 2**30 else f"{upload[1] / 2**20:.0f} MiB"
-        return f"storing its disk: {100 * upload[0] // upload[1]} % of {size}"
-    return "storing its disk" if whole else "fetching the rest from its former host"
+    if mirror and (upload := mirror.upload) and upload[1]:
+        return f"storing its disk: {100 * upload[0] // upload[1]} % of {_size(upload[1])}"
+    return "storing its disk"
+
+
+def _size(size_bytes: int) -> str:
+    return f"{size_bytes / 2**30:.1f} GiB" if size_bytes >= 2**30 else f"{size_bytes / 2**20:.0f} MiB"

@@ -94,7 +94,8 @@ class Nvram:
 
     def adopt(self, files: Files, latest: Version) -> None:
         """Make these the files of an image's latest version, and of its next start."""
-        self.keep(files, latest)
+        if not self._get(latest.blob, latest.number):  # else it is a checkpoint, which has its own
+            self.keep(files, latest)
         self._put(files, latest.blob) if files else self.forget(latest.blob, 0)
 
     def of(self, image: str, version: Version) -> Files:

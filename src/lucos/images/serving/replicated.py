@@ -47,7 +47,7 @@ class ReplicatedDisk:
         self._order = Lock()  # a batch has writes in the order in which the disk got them
         self._sending = RLock()
         self._failing_since_s = 0.0
-        self._retired = False
+        self.retired = False
         self._closing = Event()
         self._thread = Thread(target=self._run, name="replicate", daemon=True)
         self._thread.start()
@@ -90,10 +90,10 @@ class ReplicatedDisk:
     def retire(self) -> None:
         """Commit the disk, which is a plain one from then on. Raises `LucError`."""
         with self._sending:
-            if not self._retired and (mirror := mirror_of(self._disk)):
+            if not self.retired and (mirror := mirror_of(self._disk)):
                 self._drop()
                 self._holder.retire(mirror)
-                self._retired = True
+                self.retired = True
 
     def close(self) -> None:
         self._closing.set()
@@ -139,7 +139,7 @@ class ReplicatedDisk:
     def _renew(self) -> None:
         with self._sending:
             mirror = mirror_of(self._disk)
-            if self.journal or self._retired or mirror is None:
+            if self.journal or self.retired or mirror is None:
                 return
             try:
                 self.journal = self._holder.renew(mirror)

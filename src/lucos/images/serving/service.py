@@ -199,7 +199,7 @@ def serve(settings: ServiceSettings, ended: Event) -> None:
         operations = {
             name: getattr(disks, name)
             for name in (
-                *("describe", "attach", "end", "shut", "drop", "names", "send", "keep", "take"),
+                *("describe", "attach", "end", "shut", "drop", "names", "send", "keep", "gone", "take"),
                 *("prepare", "mark", "kept", "resize", "save_nvram", "transfers"),
             )
         }

@@ -59,12 +59,10 @@ class VmImages:
                 f"the host that had {said(name)} last has yet to hand it over", hint="try again in a moment"
             )
         latest = self._blobs.latest(found.image.blob)
+        # A version of its own: the latest may go with a checkpoint, or with the next save.
+        latest = self._blobs.commit(latest.blob, (), base=latest.number, epoch=latest.epoch, note=SNAPSHOT)
         if (latest.root, latest.size_bytes) != (found.version.root, found.version.size_bytes):
             latest = self._blobs.succeed(found.image.blob, found.version, f"as version {number}")
-        elif image == name and latest.note not in (AS_LEFT, SNAPSHOT):  # others go when newer ones come
-            latest = self._blobs.commit(
-                latest.blob, (), base=latest.number, epoch=latest.epoch, note=SNAPSHOT
-            )
         return latest.number
 
     def room(self, vms: list[str]) -> dict[str, int]:
@@ -114,10 +112,11 @@ class VmImages:
         With each go those beside it by which the disk only passed to another life or host.
         """
         for image in images:
-            self._forget_memory(image)
             name, _, number = image.partition("@")
-            if self._catalogue.has(name):
-                blob = self._catalogue.get(name).blob
+            blob = self._catalogue.get(name).blob if self._catalogue.has(name) else ""
+            if not blob or int(number) not in self._blobs.tags(blob).values():
+                self._forget_memory(image)
+            if blob:
                 for each in self._blobs.versions.with_handovers(blob, int(number)):
                     with suppress(UnknownObject, Refused):
                         self._blobs.drop(blob, each)
