@@ -139,6 +139,9 @@ class VmHistory:
 
     def attach(self, vm: str, *, force: bool = False, former: str = "") -> None:
         name = f"disk{next(self._numbers)}"
+        if former:
+            self.host.disks.shut(former)
+            self.medium.renamed(self.host.folder / "disks" / former, self.host.folder / "disks" / name)
         self.host.disks.attach(
             name, "base", vm, again=True, force=force, former=former, replicated=self.replicated
         )

@@ -71,6 +71,11 @@ class Medium:
         for path in self._files(folder):
             self._kept[path] = self._kept.pop(by / path.name)
 
+    def renamed(self, folder: Path, to: Path) -> None:
+        for path in self._files(folder):
+            self._kept[to / path.name] = self._kept.pop(path, bytearray())
+            self._unwritten[to / path.name] = self._unwritten.pop(path, set())
+
     def deleted(self, folder: Path) -> None:
         """A later folder of that name has nothing of this one."""
         for path in self._files(folder):

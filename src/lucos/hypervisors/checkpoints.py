@@ -56,6 +56,7 @@ class _Held(msgspec.Struct):
     number: int
     timer: asyncio.TimerHandle
     for_s: float
+    prepared: bool = False
     still: bool = False
     stopped: bool = False
     ending: bool = False
@@ -142,6 +143,7 @@ class Checkpoints:
                     await self._stop(vm, held)
             elif not request.still:
                 state = await self._call(vm, lambda d: self._prepare(d, vm), self._steps)
+                held.prepared = True
                 if request.freeze and state is VmState.RUNNING:
                     held.unfrozen = await self._freeze(vm, held)
                 elif request.freeze and state is VmState.PAUSED:
@@ -188,6 +190,8 @@ class Checkpoints:
         copy = self._folder / f"{vm}{COPY}"
         try:
             try:
+                if not held.prepared:  # or the versions would be those of no image
+                    await self._call(vm, lambda d: self._prepare(d, vm), self._steps)
                 memory = await self._call(vm, lambda d: _memory(d, vm, request.memory, copy), self._steps)
                 await self._call(vm, lambda _: self._mark_disks(disks, request.note), self._steps)
             finally:
