@@ -264,7 +264,9 @@ def test_a_new_ve_whose_boot_fails_leaves_nothing(story: Story) -> None:
     story.luc.fleet.crash_host(node)
     answer = story.wait(call)
     assert [o.vm for o in answer.outcomes if not o.ok] == ["shop.b"]
-    assert story.nothing_remains()
+    assert not story.luc.fleet.running()
+    story.luc.repair_host(node)  # only it can tell that shop.b does not run
+    story.until(story.nothing_remains)
 
 
 def test_a_change_that_fails_half_way_is_finished_by_the_next_plan(story: Story) -> None:
@@ -335,6 +337,7 @@ def test_every_field_of_a_ve_changes_live_or_needs_a_restart(story: Story) -> No
     }
     restart = {"network": Network(uplink=True)}
     not_settings = {"name", "source", "state", "settled", "leaving", "life", "restored", "sleep", "off"}
+    not_settings |= {"stopping", "deleting"}
     assert {*live, *restart, *not_settings} == set(VirtualEnvironment.__struct_fields__)
     for field, value in live.items():
         assert proposed(story, msgspec.structs.replace(ve, **{field: value})).changes, field

@@ -238,7 +238,7 @@ def test_a_new_ve_does_not_start_from_checkpoints_of_an_old_one(story: Story) ->
     story.started("shop", *VMS)
     assert from_newest(story, story.records["ve/shop"]) == {}
     assert not checkpoint(story).error
-    assert from_newest(story, story.records["ve/shop"])["shop.db"] == "shop.db@2"
+    assert from_newest(story, story.records["ve/shop"])["shop.db"] == "shop.db@1"  # of another volume
 
 
 @pytest.mark.parametrize("change", [{"image": "shop.db"}, {"memory_mib": 999}])

@@ -85,7 +85,7 @@ def test_a_disk_is_attached_and_detached_while_vms_run(story: Story) -> None:
     assert "disks only grow" in do(story, "resize", DataDisk("data", 5)).error
     assert "no size was given" in do(story, "resize", DataDisk("data")).error
     (domain,) = story.luc.fleet.lives("shop.a")
-    assert domain.spec.disks == (DataDisk("data", 20),)
+    assert [(disk.name, disk.size_gib) for disk in domain.spec.disks] == [("data", 20)]
     assert not story.move("shop.a", "h3" if story.where("shop.a") != "h3" else "h2").error
     assert owner(story) == "shop.a"
     assert not do(story, "detach").error
@@ -153,7 +153,8 @@ def test_a_restore_gives_vms_the_disks_of_the_checkpoint(story: Story) -> None:
     do(story, "detach")
     assert not restore(story)
     (domain,) = story.luc.fleet.lives("shop.a")
-    assert domain.spec.disks == (DataDisk("data", 20, life="data+disk@1"),)
+    assert [(disk.name, disk.size_gib) for disk in domain.spec.disks] == [("data", 20)]
+    assert story.volume("data+disk").origin == "data+disk@1"
     assert (owner(story), owner(story, "logs")) == ("shop.a", "")
     assert not story.manage("remove", "shop").error
     story.check()

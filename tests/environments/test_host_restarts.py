@@ -282,12 +282,13 @@ def test_a_vm_whose_agent_is_stopped_does_not_leave_the_record_while_it_runs(
     story.luc.stop_agent(home)
     story.pass_time(5.0)
     outcomes = {outcome.vm: outcome for outcome in story.manage("shutdown", target, at=at).outcomes}
-    assert outcomes["shop.web"].error == f"it runs on {home}, whose agent is stopped"
+    assert outcomes["shop.web"].error.startswith(f"it runs on {home}, whose agent is stopped")
     assert "shop.web" in {vm.id for vm in story.records["ve/shop"].vms}
     story.luc.simulation.nodes[home].start()
     story.pass_time(60.0)
     if target == "shop":
         assert story.is_stopped()
     else:
-        assert story.manage("shutdown", target, at=at).outcomes[0].ok
+        assert story.records["ve/shop"].off == ("shop.web",)
+        assert not story.where("shop.web")
     story.check()

@@ -35,7 +35,7 @@ def test_a_ve_that_is_removed_is_forgotten_and_its_name_free(story: Story, verb:
     assert story.kinds("shop")[-1] == "ve.stopped"
     assert all(o.ok for o in story.manage("remove", "shop").outcomes)
     assert story.nothing_remains()
-    assert not story.luc.fleet.checkpoints.disks
+    assert not {"shop.web", "shop.db"} & story.luc.fleet.store.images.keys()
     assert story.kinds("shop")[-1] == "ve.terminated"
     story.started("shop", "web")
 
@@ -133,16 +133,18 @@ def test_a_name_nothing_bears_is_answered_with_near_ones(story: Story) -> None:
     assert story.move("shop.wb", "h1").hint == "did you mean shop.web?"
 
 
-def test_removing_a_ve_whose_host_died_forgets_what_is_lost(story: Story) -> None:
+def test_removing_a_ve_whose_host_died_ends_when_that_host_is_removed(story: Story) -> None:
     story.started("shop", "a", "b", "c", memory_mib=900)
     lost = next(vm for vm in ("shop.a", "shop.b", "shop.c") if story.where(vm) == "h3")
     story.luc.fleet.crash_host("h3")
     story.pass_time(15.0)
     answer = story.manage("remove", "shop")
     by_vm = {o.vm: o for o in answer.outcomes}
-    assert by_vm.pop(lost).state == "lost"
+    assert by_vm.pop(lost).state == "unconfirmed"
     assert all(o.ok for o in by_vm.values())
-    assert story.nothing_remains()
+    assert [vm.id for vm in story.records["ve/shop"].vms] == [lost]
+    story.remove_host("h3")
+    story.until(story.nothing_remains)
 
 
 def test_a_vm_on_a_silent_host_ends_when_that_is_back(story: Story) -> None:

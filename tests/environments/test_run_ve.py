@@ -126,6 +126,9 @@ def test_a_host_that_promised_its_room_meanwhile_is_replaced_by_another(story: S
 SPREAD = (Constraint("spread", ("shop.a", "shop.b", "shop.c")),)
 
 
+GOES_WITH_H2 = "shop goes once h2 answers; luc ve ls shows it until then"
+
+
 def boots_begun(story: Story) -> int:
     """Order a VE of three VMs, one on each host, and return when their boots are under way; the call."""
     call = story.ask_run(environment("shop", *"abc", rules=SPREAD))
@@ -142,9 +145,11 @@ def test_a_host_that_dies_during_the_boot_undoes_the_ve_as_soon_as_that_is_known
     began_s = story.luc.simulation.now_s
     answer = story.wait(call)
     assert story.luc.simulation.now_s - began_s < 10.0
-    assert (answer.kind, answer.hint) == ("OperationFailed", "luc node ls shows whether it is alive")
+    assert (answer.kind, answer.hint) == ("OperationFailed", GOES_WITH_H2)
     assert answer.error.endswith("h2 did not answer")
-    assert story.nothing_remains()
+    assert not story.luc.fleet.running()
+    story.luc.repair_host("h2")
+    story.until(story.nothing_remains)
     story.started("shop", "a")
 
 
@@ -167,7 +172,7 @@ def test_a_vm_that_may_run_on_a_silent_host_stays_on_record(story: Story) -> Non
     assert answer.error.endswith("h2 did not answer")
     hidden = next(vm for vm in ("shop.a", "shop.b", "shop.c") if story.where(vm))
     assert story.where(hidden) == "h2"
-    assert answer.hint == "luc rm shop once h2 answers"
+    assert answer.hint == GOES_WITH_H2
     assert [vm.id for vm in story.records["ve/shop"].vms] == [hidden]
     story.luc.simulation.network.heal()
     assert story.manage("remove", "shop").outcomes[0].ok
@@ -191,9 +196,9 @@ def test_a_vm_that_its_host_cannot_kill_stays_on_record(story: Story) -> None:
     simulation.observers.append(move_first)
     answer = story.wait(call)
     simulation.observers.remove(move_first)
-    assert answer.hint == "luc rm shop ends the VMs that still run"
+    assert answer.hint == GOES_WITH_H2
     assert story.where("shop.a")
-    assert [vm.id for vm in story.records["ve/shop"].vms] == ["shop.a"]
+    assert [vm.id for vm in story.records["ve/shop"].vms] == ["shop.a", "shop.b"]
 
 
 def test_a_vm_on_a_host_whose_agent_stops_meanwhile_stays_on_record(story: Story) -> None:

@@ -11,7 +11,6 @@ from ve_stories import Story, environment
 from lucos.actors.ports import SWITCHED_OFF
 from lucos.environments.messages import ENVIRONMENTS, Managed, ManageVms, SwitchVe
 from lucos.model import Restart, RestartFrom, VeState, VirtualEnvironment
-from lucos.overlay.messages import MEMBERSHIP, Remove
 
 WEB, DB = "shop.web", "shop.db"
 
@@ -167,6 +166,6 @@ def test_the_hint_for_a_lost_vm_without_restart_starts_it() -> None:
     story.luc.crash_host(home)
     story.pass_time(30.0)
     assert start(story, at=other).hint.endswith(f"luc node remove {home}, then luc start {DB} --from-store")
-    story.client.ask(other, MEMBERSHIP, lambda call: Remove(call, home))
+    story.remove_host(home, at=other)
     assert not start(story, DB, at=other, lost=True).error
     assert story.where(DB) != home

@@ -8,6 +8,7 @@ from typing import Any
 
 from lucos.environments.messages import (
     ENVIRONMENTS,
+    ForgetHost,
     Managed,
     ManageVms,
     MoveVm,
@@ -29,7 +30,11 @@ from lucos.model import (
     from_json,
 )
 from lucos.overlay import MembershipSettings
+from lucos.overlay.messages import MEMBERSHIP, Remove
+from lucos.resources.records import value_of
 from lucos.simulator import SimulatedLuc
+from lucos.volumes.lineage import Lineage, Volume
+from lucos.volumes.records import key_of
 from support.asking import Client
 
 
@@ -171,6 +176,21 @@ class Story:
     def disk(self, vm: str) -> Disk:
         """Of a VM that runs."""
         return self.luc.fleet.host(self.where(vm)).domains[vm].disk
+
+    def lineage(self, name: str) -> Lineage:
+        """The record of a volume's name, straight from the registry."""
+        record = self.luc.registry.records.get(key_of(name))
+        return value_of(record, Lineage) if record else Lineage(name, "")
+
+    def volume(self, name: str) -> Volume:
+        volume = self.lineage(name).current
+        assert volume
+        return volume
+
+    def remove_host(self, node: str, at: str = "h1") -> None:
+        """As `luc node remove`."""
+        assert self.client.ask(at, MEMBERSHIP, lambda call: Remove(call, node)).ok
+        assert not self.wait(self.client.tell(at, ENVIRONMENTS, lambda c: ForgetHost(c, node))).error
 
     def nothing_remains(self) -> bool:
         """No VM exists on any host that is up and no VE is on record."""

@@ -24,7 +24,7 @@ from lucos.errors import AlreadyExists, LucError, OperationFailed, Refused, Unre
 from lucos.model import Boot, Kill, Outcome, Plan, PlannedAction, VeState, VirtualEnvironment, VmState
 from lucos.plain import counted
 from lucos.resources import claims
-from lucos.resources.messages import Executed
+from lucos.resources.messages import Executed, Snapshot
 from lucos.resources.records import records
 from lucos.resources.repair import why_not
 from lucos.volumes.lineage import Why
@@ -138,6 +138,7 @@ async def _free_names(luc: Luc, ve: VirtualEnvironment, before: VirtualEnvironme
 
 async def _place_and_boot(luc: Luc, ve: VirtualEnvironment, survey: Surveyed, where: dict[str, str]) -> None:
     """Place and boot the VMs. Fills `where` as `boot` does, even when this raises."""
+    cut_off: set[str] = set()
     for placement in range(1, PLACEMENTS_MAX + 1):
         seen = locations(survey)
         if lost := [vm for vm in where if vm not in seen]:
@@ -162,6 +163,18 @@ async def _place_and_boot(luc: Luc, ve: VirtualEnvironment, survey: Surveyed, wh
             raise OperationFailed(f"{action.vm}: {action.node} did not answer", hint=hint)
         # A host has given its room to other VMs meanwhile: survey again and place the rest.
         survey = await luc.survey_for(ve)
+        cut_off |= {action.node for action, answer in failed.items() if answer and "registry" in answer.error}
+        if others := {node: each for node, each in survey.snapshots.items() if node not in cut_off}:
+            survey = replace(
+                survey,
+                snapshots=others
+                | {node: _closed(survey.snapshots[node]) for node in cut_off & survey.snapshots.keys()},
+            )
+
+
+def _closed(snapshot: Snapshot) -> Snapshot:
+    """A host that gets no VM. Without the registry it cannot record their volumes."""
+    return replace(snapshot, node=replace(snapshot.node, draining=True))
 
 
 async def boot(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from functools import partial
@@ -69,9 +70,9 @@ async def check_ended(
 ) -> None:
     """Raise `Refused` if one of these VMs may run although no host reports it. The user may `then` go on."""
     for vm, why in (await may_run(luc, survey, ve, vms, ended)).items():
-        hint = f"wait until its host is back; if that is off for good: luc node remove HOST, then {then}"
-        hosts = [host for host in (*survey.silent, *survey.lost) if f" {host}," in why]
-        raise Refused(f"{vm}{why.removeprefix('it')}", hint=hint.replace("HOST", hosts[0]) if hosts else hint)
+        host = next(iter(re.findall(r" on ([^ ,]+)", why)), "HOST")
+        hint = f"wait until it is back; if it is off for good: luc node remove {host}, then {then}"
+        raise Refused(f"{vm}{why.removeprefix('it')}", hint=hint)
 
 
 async def _revoke(luc: Luc, survey: Surveyed, vm: str, until_s: float, ended: str) -> str:
@@ -85,7 +86,7 @@ async def _revoke(luc: Luc, survey: Surveyed, vm: str, until_s: float, ended: st
             await claims.free(luc.calls, vm, ended)
         except Refused as error:
             if luc.world.now_s() >= until_s:
-                return f"{error.message.replace(vm, 'it')}, which has its lease still"
+                return f"{error.message.replace(vm, 'it')}, which does not answer"
             await luc.calls.pause(AGAIN_S)
         else:
             return ""
