@@ -295,6 +295,10 @@ class GuestDisks:
         arriving = self._disks.get(disk)
         if isinstance(arriving, ArrivingDisk):
             arriving.take()
+            if replicated := self.exports.replicated.get(disk):
+                # At once: without a journal on record, its VM would wait for this host if that failed.
+                with suppress(LucError, OSError):
+                    replicated.look()
 
     def close(self) -> None:
         self.locks.close()
