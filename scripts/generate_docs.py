@@ -20,6 +20,7 @@ from lucos.agent import config, protocol
 from lucos.agent.requests import REQUESTS
 from lucos.cli.main import app
 from lucos.model import VE_LIFE, VM_LIFE, Event, mermaid
+from lucos.model.lifecycle import VOLUME_LIFE
 from lucos.model.vjob import Exit
 from lucos.overlay import MembershipSettings
 
@@ -166,6 +167,7 @@ def blocks() -> dict[str, str]:
     return {
         "vm-life": f"```mermaid\n{mermaid(VM_LIFE)}```\n",
         "ve-life": f"```mermaid\n{mermaid(VE_LIFE)}```\n",
+        "volume-life": f"```mermaid\n{mermaid(VOLUME_LIFE)}```\n",
         "agent-config": agent_config(),
         "commands": commands(),
         "exit-codes": f"```text\n{module_text(errors).partition(NEXT)[0]}\n```\n",

@@ -99,6 +99,7 @@ ANSWERS: dict[str, Any] = {
     "undrain": None,
     "leave": None,
     "remove": None,
+    "losses": [],
     "console": None,
     "connect": None,
     "ping": {"node": "h1", "version": __version__, "pid": 1},

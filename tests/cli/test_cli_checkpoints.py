@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import msgspec
@@ -109,8 +108,10 @@ def test_commands_say_what_happened_and_what_to_type(hosts: SimulatedAgent, luc:
 
 
 def test_a_disk_is_as_large_as_its_image(hosts: Any, luc: Luc) -> None:
-    disks = SimpleNamespace(room=lambda _: {}, sizes=lambda _: {"mini": 64 * 2**20})
-    hosts.hypervisor = SimpleNamespace(disks=disks)
+    async def sizes(_images):
+        return {"mini": 64 * 2**20}
+
+    hosts.image_sizes = sizes
     luc("disk", "create", "seed", "--image", "mini")
     assert "64 MiB" in luc("disk", "ls").out
     luc("disk", "resize", "seed", "2g")

@@ -23,7 +23,7 @@ from documents import ROOT
 SOURCES = sorted((ROOT / "src").rglob("*.py"))
 PYTHON = [*SOURCES, *sorted((ROOT / "tests").rglob("*.py")), *sorted((ROOT / "scripts").glob("*.py"))]
 
-SANS_IO = ("model", "plasma", "placement", "overlay", "networks", "resources", "environments")
+SANS_IO = ("model", "plasma", "placement", "overlay", "networks", "resources", "volumes", "environments")
 FORBIDDEN = {"time", "random", "socket", "asyncio", "threading", "subprocess"}
 # Time budgets and statistics of the solver; what is decided under a work budget never asks for the time.
 CLOCK = "src/lucos/placement/clock.py"

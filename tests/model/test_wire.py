@@ -50,7 +50,11 @@ def test_fields_of_a_later_minor_version_are_ignored(document: msgspec.Struct) -
         if isinstance(value, dict):
             more = {k: with_more(v) for k, v in value.items()}
             # Mappings from names are data, not structs: there a new key would be a new object.
-            return more if set(value) & {"h1", "shop.db", "partition"} else {**more, "later": [1, {}]}
+            return (
+                more
+                if not value or set(value) & {"h1", "shop.db", "partition"}
+                else {**more, "later": [1, {}]}
+            )
         return value
 
     value = with_more(json.loads(to_json(document))["value"])

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Iterable, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import TypeVar
 
@@ -20,14 +21,18 @@ from lucos.model.overload import Overload, overload_of
 from lucos.overlay import Member
 from lucos.overlay.messages import MEMBERSHIP, LookedUp, Lookup
 from lucos.plain import counted, listed
-from lucos.resources.messages import HOST
+from lucos.resources.messages import HOST, KEEPER
 from lucos.resources.records import TIMEOUT_S, decode
 from lucos.resources.snapshots import AskRoom, Room
+from lucos.volumes.lineage import Lineage
+from lucos.volumes.messages import CheckVolumes, VolumesChecked
+from lucos.volumes.records import VOLUMES
 
 SURVEY_TIMEOUT_S = 6.0
 HEALTH_S = 1.0
 LOOKUP_S = 5.0
 ROOM_TIMEOUT_S = 3.0
+REPORT_S = 5.0
 NAMED_MAX = 5
 
 T = TypeVar("T")
@@ -143,3 +148,23 @@ async def _blame(agent: Surroundings, error: str) -> str:
     return (
         f"{about}{len(silent)} of {len(members)} members of the registry do not answer ({', '.join(silent)})"
     )
+
+
+async def lineages_of(agent: Surroundings) -> dict[str, Lineage]:
+    return {lineage.name: lineage for lineage in await documents_of(agent, VOLUMES, Lineage)}
+
+
+async def reports_of(agent: Surroundings, hosts: Iterable[str]) -> dict[str, VolumesChecked]:
+    """The disks of those hosts that answer."""
+    found = {}
+
+    async def ask(host: str) -> None:
+        with suppress(LucError):
+            answer = await agent.runtime.ask(
+                address(host, KEEPER), partial(CheckVolumes, everything=True), REPORT_S
+            )
+            if isinstance(answer, VolumesChecked) and not answer.error:
+                found[host] = answer
+
+    await asyncio.gather(*map(ask, sorted({*hosts})))
+    return found

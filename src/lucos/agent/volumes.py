@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from functools import partial
@@ -10,14 +9,12 @@ from math import inf
 
 from msgspec.structs import replace
 
-from lucos.actors import address
 from lucos.actors.keeping import LocalDisk
 from lucos.agent import requests
-from lucos.agent.asking import Emit, documents_of
+from lucos.agent.asking import Emit, documents_of, lineages_of, reports_of
 from lucos.agent.operations import Operations
 from lucos.agent.parts import Parts
 from lucos.agent.protocol import DiskRow, Outcome
-from lucos.agent.surroundings import Surroundings
 from lucos.environments import checkpoints
 from lucos.environments.messages import ManageAside, UndoVe
 from lucos.environments.protection import volumes_of
@@ -28,33 +25,8 @@ from lucos.model import VeCheckpoint
 from lucos.model.datadisk import OF_DISK
 from lucos.model.lifecycle import VolumeState
 from lucos.model.names import spelled
-from lucos.resources.messages import KEEPER
 from lucos.volumes.lineage import Lineage, Volume
-from lucos.volumes.messages import CheckVolumes, VolumesChecked
-from lucos.volumes.records import VOLUMES
 from lucos.volumes.safety import REASONS, losses, safety
-
-REPORT_S = 5.0
-
-
-async def lineages_of(agent: Surroundings) -> dict[str, Lineage]:
-    return {lineage.name: lineage for lineage in await documents_of(agent, VOLUMES, Lineage)}
-
-
-async def reports_of(agent: Surroundings, hosts: Iterable[str]) -> dict[str, VolumesChecked]:
-    """The disks of those hosts that answer."""
-    found = {}
-
-    async def ask(host: str) -> None:
-        with suppress(LucError):
-            answer = await agent.runtime.ask(
-                address(host, KEEPER), partial(CheckVolumes, everything=True), REPORT_S
-            )
-            if isinstance(answer, VolumesChecked) and not answer.error:
-                found[host] = answer
-
-    await asyncio.gather(*map(ask, sorted({*hosts})))
-    return found
 
 
 class VolumeRows:

@@ -9,6 +9,8 @@ import msgspec
 
 from lucos.volumes.lineage import Volume, Why
 
+HOUR_S = 3600.0
+
 
 class VolumeSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """[volumes]: how long disks stay set aside. The same on all hosts.
@@ -22,10 +24,10 @@ class VolumeSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def undo_s(self) -> float:
-        return 3600.0 * self.undo_hours
+        return HOUR_S * self.undo_hours
 
     def limit_s(self, volume: Volume) -> float:
         """How long a volume stays set aside."""
         if volume.why is Why.ORPHAN:
             return inf
-        return self.undo_s if volume.undoable else 86_400.0 * self.set_aside_days
+        return self.undo_s if volume.undoable else 24 * HOUR_S * self.set_aside_days

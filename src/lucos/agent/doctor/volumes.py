@@ -5,10 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 
-from lucos.agent.asking import survey_of
+from lucos.agent.asking import lineages_of, reports_of, survey_of
 from lucos.agent.protocol import Finding, Status
 from lucos.agent.surroundings import Surroundings
-from lucos.agent.volumes import lineages_of, reports_of
 from lucos.environments.protection import REPLICATING_HOSTS, has_kept_disks, may_go_back
 from lucos.errors import LucError
 from lucos.model import VirtualEnvironment

@@ -1,0 +1,235 @@
+"""What people type when a host is lost or a command was a mistake, against simulated hosts."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import Iterator
+
+import pytest
+from msgspec.structs import replace
+
+from lucos.agent.doctor.volumes import examine_volumes
+from lucos.environments.messages import ENVIRONMENTS, RunVe
+from lucos.environments.vefile import parse_ve
+from lucos.resources.schedulers.strategies import SchedulerSettings
+from support.simulated_agent import SimulatedAgent
+
+DB = "shop.db"
+SHOP = """
+[ve]
+name = "shop"
+image = "mini"
+{ve}
+[[vm]]
+name = "db"
+[[vm]]
+name = "web"
+[[disk]]
+name = "orders"
+vm = "db"
+size_gib = 10
+[reliability]
+{reliability}
+[constraints]
+plasma = "ban({{db}}, {{@h1}});"
+"""
+RESTART = 'restart = "on-failure"'
+
+
+class Shop:
+    """The commands go to h1, where the VM `db` never runs."""
+
+    def __init__(self, luc, agent, file):
+        self.luc, self.agent, self.file = luc, agent, file
+        self.hosts, self.fleet = agent.luc, agent.luc.fleet
+
+    def run(self, ve="", reliability=""):
+        self.file.write_text(SHOP.format(ve=ve, reliability=reliability))
+        return self.does("run", self.file)
+
+    def does(self, *words):
+        ran = self.luc(*words)
+        assert ran.code == 0, ran
+        return ran
+
+    def fails(self, *words):
+        ran = self.luc(*words)
+        assert ran.code, ran
+        return ran.out + ran.err
+
+    def disks(self, vm=DB):
+        (host,) = self.fleet.running()[vm]
+        return {disk.volume: disk for disk in self.fleet.disks.of(self.fleet.host(host).domains[vm])}
+
+    def write(self, vm=DB):
+        """Flush a write on each disk of the VM."""
+        return {name: self.fleet.disks.write(disk) for name, disk in self.disks(vm).items()}
+
+    def has(self, writes, vm=DB):
+        found = {number in self.disks(vm)[name].data.writes for name, number in writes.items()}
+        (answer,) = found
+        return answer
+
+    def home(self):
+        return self.fleet.running()[DB][0]
+
+    def aside(self):
+        rows = json.loads(self.does("disk", "ls", "--set-aside", "-o", "json").out)
+        return {row["name"]: row for row in rows}
+
+    def events(self, kind):
+        return [event.text for event in self.hosts.simulation.events if event.kind == kind]
+
+    def doctor(self):
+        return asyncio.run(examine_volumes(self.agent))
+
+
+@pytest.fixture
+def shop(request, tmp_path, monkeypatch, luc) -> Iterator[Shop]:
+    monkeypatch.setenv("LUC_SOCKET", str(tmp_path / "agent.sock"))
+    agent = SimulatedAgent(tmp_path / "agent.sock", SchedulerSettings(), getattr(request, "param", 3))
+    yield Shop(luc, agent, tmp_path / "shop.luc")
+    agent.close()
+    assert not agent.luc.fleet.broken
+    assert not agent.luc.simulation.failures
+
+
+def test_a_vm_that_restarts_has_all_that_it_flushed(shop):
+    assert "not replicated" not in shop.run(reliability=RESTART).err
+    writes, home = shop.write(), shop.home()
+    assert "replicated to" in shop.does("disk", "ls").out
+    shop.hosts.cut([home])
+    shop.agent.pass_time(25.0)
+    shop.hosts.heal()
+    shop.agent.pass_time(30.0)
+    assert shop.home() != home
+    assert shop.has(writes)
+    assert not shop.events("volume.behind")
+
+
+@pytest.mark.parametrize("shop", [2], indirect=True)
+def test_without_hosts_for_a_replica_a_vm_waits_for_its_own(shop):
+    assert "shop.db, shop.web: not replicated, as that needs 3 hosts" in shop.run(reliability=RESTART).err
+    writes = shop.write()
+    shop.hosts.cut(["h2"])
+    shop.agent.pass_time(120.0)
+    assert DB not in shop.fleet.running()
+    assert "is on h2, which does not answer" in shop.events("ve.waits")[-1]
+    assert "--from-store" in shop.fails("start", DB)
+    shop.hosts.heal()
+    shop.agent.pass_time(30.0)
+    assert shop.has(writes)
+    assert not shop.aside()
+
+
+def test_a_disk_that_lost_is_set_aside_and_comes_back(shop):
+    shop.run('durability = "host"', RESTART)
+    writes, home = shop.write(), shop.home()
+    shop.agent.pass_time(70.0)
+    shop.hosts.cut([home])
+    shop.agent.pass_time(40.0)
+    assert not shop.has(writes)
+    assert "lacks all that was written since it began, about 1.0 MiB" in shop.events("volume.behind")[0]
+    assert "until its host is back" in shop.does("disk", "ls", "--set-aside").out
+    shop.hosts.heal()
+    shop.agent.pass_time(30.0)
+    aside, later = shop.aside(), shop.write()
+    assert aside[DB]["expires_s"] == 14 * 86_400
+    assert any("with data that no VM has" in finding.text for finding in shop.doctor())
+
+    assert f"luc stop {DB}" in shop.fails("disk", "recover", aside[DB]["id"])
+    shop.does("disk", "recover", aside["orders"]["id"], "--as", "old")
+    shop.does("disk", "attach", "old", DB)
+    assert shop.has({"old+disk": writes["orders+disk"]})
+    shop.does("stop", DB)
+    shop.does("disk", "recover", aside[DB]["id"])
+    shop.does("start", DB)
+    assert shop.has({DB: writes[DB]})
+    assert shop.has({"orders+disk": later["orders+disk"]})
+    assert shop.aside()[DB]["why"] == "replaced by other data"
+
+
+def test_a_vm_on_a_silent_host_is_neither_stopped_nor_deleted(shop):
+    shop.run()
+    writes, home = shop.write(), shop.home()
+    shop.hosts.cut([home])
+    shop.agent.pass_time(30.0)
+    assert f"it may run on {home}" in shop.fails("stop", "shop")
+    assert "stopping" in shop.does("ve", "ls").out
+    assert f"it may run on {home}" in shop.fails("rm", "shop", "--yes")
+    assert "is being deleted" in shop.fails("run", shop.file)
+    assert "shop.db has the disk orders" in shop.fails("disk", "rm", "orders", "--yes")
+    shop.hosts.heal()
+    shop.agent.pass_time(60.0)
+    assert not shop.fleet.running()
+    shop.does("undo", "shop", "--yes")
+    shop.does("start", "shop")
+    assert shop.has(writes)
+
+
+def test_rm_is_taken_back_with_the_checkpoints(shop):
+    shop.run()
+    before = shop.write()
+    shop.does("checkpoint", "shop")
+    after = shop.write()
+    shop.does("rm", "shop", "--yes")
+    assert shop.aside()[DB]["expires_s"] == 86_400
+    shop.does("undo", "shop", "--yes")
+    assert shop.has(after)
+    assert not shop.aside()
+    shop.does("restore", "shop", "--yes")
+    assert shop.has(before)
+    assert not shop.has(after)
+    shop.does("undo", "shop", "--yes")
+    assert shop.has(after)
+    assert "no luc rm or luc restore to take back" in shop.fails("undo", "shop", "--yes")
+
+
+def test_a_restore_keeps_a_vm_that_was_stopped_at_the_checkpoint(shop):
+    shop.run()
+    before = shop.write()
+    shop.does("stop", DB)
+    shop.does("checkpoint", "shop")
+    shop.does("start", DB)
+    after = shop.write()
+    shop.does("restore", "shop", "--yes")
+    assert [*shop.fleet.running()] == ["shop.web"]
+    shop.does("start", DB)
+    assert shop.has(before)
+    assert not shop.has(after)
+
+
+def test_checkpoints_of_two_vms_of_one_name_do_not_share_a_version(shop):
+    shop.run()
+    first = shop.write("shop.web")
+    shop.does("checkpoint", "shop")
+    shop.does("rm", "shop.web", "--yes")
+    assert shop.aside()["shop.web"]["kept_for"] == "checkpoint 1 of shop"
+    shop.does("apply", shop.file, "--yes")
+    shop.does("checkpoint", "shop")
+    shop.does("checkpoints", "shop", "--rm", "2", "--yes")
+    shop.does("restore", "shop", "--checkpoint", "1", "--yes")
+    assert shop.has(first, "shop.web")
+
+
+def test_purge_leaves_nothing_of_a_deleted_ve(shop):
+    shop.run()
+    shop.write()
+    shop.does("rm", "shop", "--yes")
+    shop.does("disk", "purge", "--yes")
+    assert not shop.aside()
+    assert not [key for key in shop.hosts.registry.records if key.startswith(("volume/shop", "undo"))]
+    assert [*shop.fleet.store.images] == ["orders+disk"]
+
+
+def test_the_doctor_names_a_ve_of_an_earlier_release_that_would_lose_data(shop):
+    shop.file.write_text(SHOP.format(ve="", reliability=RESTART))
+    ve = parse_ve(shop.file.read_text())
+    earlier = replace(ve, vms=tuple(replace(vm, waits_for_host=False) for vm in ve.vms))
+    assert not shop.agent._client.ask("h1", ENVIRONMENTS, lambda c: RunVe(c, earlier)).error
+    (finding,) = shop.doctor()
+    assert finding.text.startswith("shop.db, shop.web: ")
+    assert 'durability = "replicated"' in finding.fix
+    shop.does("apply", shop.file, "--yes")
+    assert not shop.doctor()
