@@ -50,9 +50,11 @@ class CheckpointOperations(Operations):
         ve = request.ve
         chosen = choose(await self._found(ve), ve, request.checkpoint)
         await self._check_name(ve)
-        for image in locate(chosen, await lineages_of(self._agent)).values():
+        lineages = await lineages_of(self._agent)
+        for name, image in locate(chosen, lineages).items():
             try:
-                await self._agent.check_image(image)
+                if not (name in lineages and lineages[name].busy):  # else its image may get that name yet
+                    await self._agent.check_image(image)
             except UnknownObject as error:
                 why = f"checkpoint {chosen.number} of {ve} is not whole any more: {error.message}"
                 raise Refused(why, hint=f"luc checkpoints {ve} shows the others") from None

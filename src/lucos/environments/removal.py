@@ -46,7 +46,9 @@ async def retire(luc: Luc, names: Collection[str], why: Why, undo: str = "") -> 
         return name, lineage.current.id if lineage.current else ""
 
     async def one(name: str) -> None:
-        step = _without_current if name in empty else partial(Lineage.retire, why=why, undo=undo)
+        step = partial(Lineage.retire, why=why, undo=undo)
+        if name in empty:
+            step = partial(_without_current, written=bool(images[name].writer))
         lineage = await change(calls, name, step)
         notify(luc.world, lineage)
         await finish_tasks(calls, lineage)
@@ -58,8 +60,10 @@ async def retire(luc: Luc, names: Collection[str], why: Why, undo: str = "") -> 
     await together([partial(one, name) for name in ids], AT_ONCE)
 
 
-def _without_current(lineage: Lineage) -> Lineage:
-    return replace(lineage, current=None)
+def _without_current(lineage: Lineage, *, written: bool) -> Lineage:
+    """The store still names a writer of a fresh disk that ended while it was away."""
+    lineage = replace(lineage, current=None)
+    return lineage.queue(Verb.FORGET, lineage.name) if written else lineage
 
 
 async def gather_disks(luc: Luc, vms: Collection[str]) -> dict[str, str]:

@@ -213,6 +213,8 @@ class Lineage(msgspec.Struct, frozen=True, omit_defaults=True):
             if node in volume.hosts:
                 counts = not (volume.fresh or volume.state is VolumeState.DELETED)
                 marked = replace(volume, removed=(*volume.removed, node)) if counts else volume
+                # The host to which it has moved may still lack what this one had.
+                marked = replace(marked, partial=True) if node != volume.hosts[-1] else marked
                 lineage = lineage.left_by(marked, node)
         return lineage
 

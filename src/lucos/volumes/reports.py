@@ -76,6 +76,9 @@ def duty(lineage: Lineage, node: str, disk: LocalDisk, *, lasting: bool, wanted:
         return Duty.DROP if lasting and not disk.vm else Duty.NOTHING
     if disk.vm and not disk.left:
         return Duty.END_VM if volume and volume.why else Duty.NOTHING
+    if disk.fresh and disk.left and not (volume and volume.hosts):
+        # Its VM has ended before the copy did. Earlier releases put no fresh disk on record.
+        return Duty.RELEASE if lasting and token_of(disk.disk) else Duty.NOTHING
     if volume is None:
         return Duty.CLOSE if lasting and disk.fresh and not (disk.ended or disk.left) else Duty.NOTHING
     if not (disk.ended or disk.left):
