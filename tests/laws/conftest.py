@@ -2,6 +2,9 @@
 
 `--explore-path CASE:choices` replays a path that exploration printed; `--explore-long` explores the cases
 that take minutes too.
+
+`--history-seed N` replays one history of commands. `--histories N` says how many there are, and
+`--history-first N` which is the first.
 """
 
 from __future__ import annotations
@@ -16,6 +19,9 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--law-seeds", type=int, default=200, help="how many seeds to run")
     parser.addoption("--explore-path", default=None, help="replay this path alone")
     parser.addoption("--explore-long", action="store_true", help="explore the long cases too")
+    parser.addoption("--history-seed", type=int, default=None, help="replay this history alone")
+    parser.addoption("--histories", type=int, default=150, help="how many histories to run")
+    parser.addoption("--history-first", type=int, default=0, help="the seed of the first history")
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
@@ -23,6 +29,10 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     if "law_seed" in metafunc.fixturenames:
         only, count = config.getoption("--law-seed"), config.getoption("--law-seeds")
         metafunc.parametrize("law_seed", [only] if only is not None else range(count))
+    if "history_seed" in metafunc.fixturenames:
+        only, first = config.getoption("--history-seed"), config.getoption("--history-first")
+        seeds = range(first, first + config.getoption("--histories"))
+        metafunc.parametrize("history_seed", [only] if only is not None else seeds)
     if "explored_case" in metafunc.fixturenames:
         path = config.getoption("--explore-path")
         names = [*QUICK, *LONG] if config.getoption("--explore-long") else [*QUICK]

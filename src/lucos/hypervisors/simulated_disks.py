@@ -81,10 +81,7 @@ class _Beginning(msgspec.Struct, frozen=True):
 
 
 class Disks:
-    """`on` has each host's disks by name. Drives are nearly `full` on those hosts.
-
-    `on_begin` hooks get each disk that a VM begins with, and what it was asked to begin as.
-    """
+    """`on` has each host's disks by name. Drives are nearly `full` on those hosts."""
 
     def __init__(self, guests: Guests, store: Store, settings: FleetSettings) -> None:
         self._guests = guests
@@ -93,7 +90,6 @@ class Disks:
         self._settings = settings
         self.on: dict[Host, dict[str, HostDisk]] = {}
         self.full: set[str] = set()
-        self.on_begin: list[Callable[[HostDisk, str], None]] = []
         self._copies: dict[tuple[Host, str], Version] = {}  # of images, for when the store is away
         self._replicated: dict[HostDisk, None] = {}
         self._fetching: dict[HostDisk, None] = {}  # those whose copy waits for its source
@@ -119,6 +115,11 @@ class Disks:
         self._store.changes += 1
         return number
 
+    def wipe(self, host: Host) -> None:
+        """Lose all disks of a host, as when it is installed anew."""
+        for disk in list(self.on.get(host, {}).values()):
+            self._delete(disk)
+
     def look(self) -> None:
         """Go on with copies and replace journals, after hosts or their links have failed or returned."""
         for disk in list(self._fetching):
@@ -138,7 +139,7 @@ class Disks:
         first = self._plan(host, spec, spec.id, image, spec.image, volumes)
         others = [self._plan_data(host, spec, disk, volumes) for disk in spec.disks]
         self._guests.admit(domain)
-        domain.disk = self._begin(host, spec, first, image).data
+        domain.disk = self._begin(host, spec, first).data
         domain.image = domain.disk.image
         if spec.disks:
             disks = (self._attach(host, spec, *each) for each in zip(spec.disks, others, strict=True))
@@ -166,7 +167,7 @@ class Disks:
         return self._plan(host, spec, disk.kept, disk.life if "@" in disk.life else LEFT, disk.image, volumes)
 
     def _attach(self, host: Host, spec: VmSpec, disk: DataDisk, plan: _Beginning) -> DataDisk:
-        return replace(disk, life=self._begin(host, spec, plan, disk.life if "@" in disk.life else LEFT).name)
+        return replace(disk, life=self._begin(host, spec, plan).name)
 
     def _plan(
         self, host: Host, spec: VmSpec, volume: str, source: str, bare: str, volumes: Mapping[str, Attachment]
@@ -211,7 +212,7 @@ class Disks:
         self._store.require(host)
         return replace(self._store.get(image).data, image=image)
 
-    def _begin(self, host: Host, spec: VmSpec, plan: _Beginning, source: str) -> HostDisk:
+    def _begin(self, host: Host, spec: VmSpec, plan: _Beginning) -> HostDisk:
         store, here, volume = self._store, self.on.setdefault(host, {}), plan.volume
         if disk := plan.former:
             del here[disk.name]
@@ -228,8 +229,6 @@ class Disks:
             if not plan.former and volume in store.images:
                 self._keep_copy(host, volume, store.commit(volume, disk.data, passing=True))
         self._describe(disk, spec)
-        for hook in self.on_begin:
-            hook(disk, source)
         return disk
 
     def _describe(self, disk: HostDisk, spec: VmSpec) -> None:

@@ -86,8 +86,13 @@ class Guests:
         if host in self._freezes:
             self._freezes[host].cancel()
         self._freezes[host] = self.simulation.schedule(
-            until_s - self.simulation.now_s, self._freeze, None, (host,)
+            until_s - self.simulation.now_s, self._lease_over, None, (host,)
         )
+
+    def _lease_over(self, host: Host) -> None:
+        # Rounding can bring the timer a moment early.
+        host.guard_until_s = min(host.guard_until_s, self.simulation.now_s)
+        self._freeze(host)
 
     def _freeze(self, host: Host) -> None:
         now_s = self.simulation.now_s

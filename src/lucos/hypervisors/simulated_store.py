@@ -135,6 +135,11 @@ class Store:
         self.published.discard(name)
         self.changes += 1
 
+    def forget_host(self, node: str) -> None:
+        """Give up the journals on a host that is gone for good."""
+        for name in [name for name, journal in self.journals.items() if journal.host.name == node]:
+            del self.journals[name]
+
     def look_up(self, name: str) -> StoredImage:
         latest = self.find(name)
         number, age_s = (latest.number, self._simulation.now_s - latest.time_s) if latest else (0, 0.0)

@@ -3,20 +3,25 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import selectors
 from collections.abc import Callable, Coroutine
+from functools import partial
 from itertools import count
 from types import SimpleNamespace
 from typing import Any, TypeVar
 
 from lucos.actors import Actor, Message, UnderWay, World
+from lucos.actors.ports import REGISTRY
 from lucos.actors.simulated import Simulation
 from lucos.agent.api import AllOperations
-from lucos.agent.config import AgentConfig, Host, Identity
+from lucos.agent.config import AgentConfig, Host, Identity, RegistryConfig
+from lucos.agent.joining.roster import Roster
 from lucos.agent.requests import Request
 from lucos.errors import Unreachable
 from lucos.model import Event
 from lucos.overlay import Member
+from lucos.resources.records import TIMEOUT_S
 from lucos.simulator.cluster import MEMBERSHIP_PORT, SimulatedLuc
 
 _SLICE_S = 10.0
@@ -47,6 +52,12 @@ class _Loop(asyncio.SelectorEventLoop):
     def time(self) -> float:
         return self._simulation.now_s
 
+    def run_in_executor(self, _executor: Any, work: Callable[..., T], *arguments: Any) -> asyncio.Future[T]:  # type: ignore[override]
+        """At once: virtual time would run away from a thread."""
+        done = self.create_future()
+        done.set_result(work(*arguments))
+        return done
+
 
 class _Receiver(Actor):
     def __init__(self, world: World, received: Callable[[Message], None]) -> None:
@@ -65,7 +76,14 @@ class SimulatedAgent:
     def __init__(self, luc: SimulatedLuc, node: str) -> None:
         self.luc, self.node, self.runtime = luc, node, self
         cpus = next(host.capacity.cpu_pct for host in luc.platform.hosts if host.name == node) / 100
-        self.config = AgentConfig(Identity(node, "192.0.2.1"), host=Host(cpus), scheduler=luc.scheduler)
+        me, registry = Identity(node, "192.0.2.1"), RegistryConfig(os.devnull)
+        self.config = AgentConfig(me, host=Host(cpus), registry=registry, scheduler=luc.scheduler)
+        self.roster = Roster(partial(self.ask, REGISTRY, timeout_s=TIMEOUT_S))
+        # Simulated hosts keep no part of the registry or of the store, and have no certificates.
+        self.keeper = SimpleNamespace(leave=partial(asyncio.sleep, 0), remove=partial(asyncio.sleep, 0))
+        self.exclusion = SimpleNamespace(close=lambda: None)
+        self.disk_service = SimpleNamespace(forget_host=luc.fleet.store.forget_host)
+        self._generation = luc.simulation.nodes[node].generation
         self.events = SimpleNamespace(follow=asyncio.Queue, unfollow=lambda _: None, ask_peers=lambda _: None)
         self._operations = AllOperations(self)  # type: ignore[arg-type]
         self._selector = _Selector(luc.simulation)
@@ -104,16 +122,24 @@ class SimulatedAgent:
         self._waiting[call] = asyncio.get_running_loop().create_future()
         simulation = self.luc.simulation
         self._heard_s[call] = simulation.now_s
-        simulation.transmit(self.node, self._actor, to, question(call))
         try:
+            self._check_alive()
+            simulation.transmit(self.node, self._actor, to, question(call))
             while (left_s := self._heard_s[call] + timeout_s - simulation.now_s) > 1e-6:
                 if (await asyncio.wait([self._waiting[call]], timeout=min(_SLICE_S, left_s)))[0]:
                     return self._waiting[call].result()
-                if (failures := simulation.failures) or not simulation.nodes[self.node].up:
-                    raise Unreachable(f"the simulated agent has ended: {failures or self.node}")
+                self._check_alive()
             raise Unreachable(f"{to} did not answer within {timeout_s:g} s")
         finally:
             del self._waiting[call], self._heard_s[call]
+
+    def _check_alive(self) -> None:
+        node = self.luc.simulation.nodes[self.node]
+        if (failures := self.luc.simulation.failures) or not node.up or node.generation != self._generation:
+            raise Unreachable(f"the simulated agent has ended: {failures or self.node}")
+
+    def deliver(self, to: str, message: Message, sender: str) -> None:
+        self.luc.simulation.transmit(self.node, sender, to, message)
 
     def members(self) -> list[Member]:
         return [Member(h.name, h.name, 7410, MEMBERSHIP_PORT, h.site) for h in self.luc.platform.hosts]
@@ -121,7 +147,9 @@ class SimulatedAgent:
     def present(self) -> list[str]:
         return self.luc.names
 
-    async def check_image(self, _name: str) -> dict[str, str]:
+    async def check_image(self, name: str) -> dict[str, str]:
+        if "@" in name:
+            self.luc.fleet.checkpoints.check(name)
         return {"memory_min_mib": "1"}  # simulated guests are small, whatever their image
 
     async def image_sizes(self, _images: list[str]) -> dict[str, int]:

@@ -26,6 +26,8 @@ from lucos.overlay.messages import (
     LookedUp,
     Lookup,
     MembersChanged,
+    Remove,
+    Removed,
     Watch,
 )
 from lucos.overlay.ring import Ring, ring_position
@@ -223,6 +225,11 @@ class OracleMembership(Actor):
                 self.world.send(sender, LookedUp(call_id, self._platform.holders(key, self.world.node), 0))
             case OracleNews(node=node):
                 self._changed(node)
+            case Remove(call_id=call_id, node=node):
+                gone = self._platform.status(node, self.world.node) is not Status.ALIVE
+                if gone:
+                    self._platform.left(node)
+                self.world.send(sender, Removed(call_id, gone, "" if gone else f"{node} answers"))
             case Leave():
                 self._platform.left(self.world.node)
             case _:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from bisect import bisect_left, insort
+from collections.abc import Callable
 
 import msgspec
 
@@ -28,6 +29,7 @@ class SimulatedRegistryStore:
     """Records by key; a request takes effect in one instant, half of `delay_s` after it was made.
 
     Fault injection: `unavailable` fails the requests of all nodes, `cut_off` those of the nodes it names.
+    `on_write` hooks get the key of each record that was put or deleted.
     """
 
     def __init__(self, delay_s: float = 0.002) -> None:
@@ -36,6 +38,7 @@ class SimulatedRegistryStore:
         self.cut_off: set[str] = set()
         self.records: dict[str, Record] = {}
         self.requests = 0
+        self.on_write: list[Callable[[str], None]] = []
         self._keys: list[str] = []  # the sorted keys of `records`
         self._lease_ends_s: dict[str, float] = {}
         self._watches: dict[str, tuple[World, tuple[str, ...]]] = {}  # by watcher
@@ -70,10 +73,24 @@ class SimulatedRegistryStore:
             if isinstance(request, RegistryLease):
                 self._lease_ends_s[request.key] = now_s + request.ttl_s
         if allowed and not isinstance(request, RegistryLease):
-            for end in range(len(request.key) + 1):
-                for watcher in self._watchers.get(request.key[:end], ()):
-                    self._watches[watcher][0].send(watcher, RegistryChanged())
+            self._changed(request.key)
         return RegistryReply(request.call_id, allowed, (after,) if after else ())
+
+    def recover(self, values: dict[str, bytes]) -> None:
+        """Begin anew with these values and no leases, as after `luc recover`."""
+        keys = sorted({*self.records, *values})
+        self.records = {key: Record(key, value, 1) for key, value in values.items()}
+        self._keys.clear()
+        self._lease_ends_s.clear()
+        for key in keys:
+            self._changed(key)
+
+    def _changed(self, key: str) -> None:
+        for hook in self.on_write:
+            hook(key)
+        for end in range(len(key) + 1):
+            for watcher in self._watchers.get(key[:end], ()):
+                self._watches[watcher][0].send(watcher, RegistryChanged())
 
     def _begin_with(self, prefix: str) -> list[str]:
         """The keys that start with `prefix`, in order."""

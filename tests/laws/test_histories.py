@@ -1,0 +1,15 @@
+"""The laws of volumes under random commands and faults; a failure prints its history and its replay."""
+
+from __future__ import annotations
+
+from support.volume_history import lived
+
+
+def test_laws_hold_through_a_history(history_seed: int) -> None:
+    print(*lived(history_seed).lines, sep="\n")
+
+
+def test_a_seed_gives_the_same_history_again() -> None:
+    first = lived(3)
+    assert first.counts["writes"]
+    assert first.lines == lived(3).lines

@@ -1,0 +1,64 @@
+"""What random histories have found, told as short stories under the same laws."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from lucos.agent import requests
+from support.volume_history import KINDS, RESTART, History, described
+
+VM = "a.x"
+
+
+class Story(History):
+    """The VE `a` runs on four hosts, and its guests have written much."""
+
+    def __init__(self, of_ve: str = "", reliability: str = "", vms: str = "x", disk: str = "") -> None:
+        super().__init__(0, 4, calm=True)
+        self.ve = described("a", vms, KINDS.index((of_ve, reliability)), disk)
+        self.pass_time(1.0)
+        self.do(requests.Run(self.ve))
+        for _ in range(20):
+            self.write()
+        self.home = self.fleet.where(VM)
+        self.others = [host for host in self.members if host != self.home]
+
+    def do(self, request: requests.Request[Any], *back: str, host: str = "") -> Any:
+        answer = self.type(request.op, request, back, host)
+        assert answer.ok, answer.error
+        return answer.result
+
+
+def test_a_removed_host_keeps_the_part_that_a_move_left_on_it() -> None:
+    story = Story()
+    there = story.others[0]
+    story.do(requests.Migrate(VM, there))
+    story.luc.crash_host(there)
+    story.do(requests.Depart(force=True), host=story.home)
+    story.take_out(story.home)
+    story.join()
+    story.pass_time(30.0)
+    assert story.fleet.disks.on[story.fleet.host(story.home)]
+    story.luc.repair_host(there)
+    story.end()
+
+
+def test_a_fresh_disk_leaves_nothing_behind_when_its_vm_ends_during_the_copy() -> None:
+    story = Story('disk = "fresh"', RESTART)
+    story.do(requests.Migrate(VM, story.others[0]))
+    story.store.away.update(story.members)
+    story.do(requests.Kill(VM))
+    story.store.away.clear()
+    story.end()
+
+
+def test_a_checkpoint_is_whole_while_the_store_has_yet_to_rename_its_image() -> None:
+    story = Story(vms="xy")
+    story.type("checkpoint", requests.Checkpoint("a"))
+    story.pass_time(120.0)
+    story.store.away.update(story.members)
+    story.type("rm", requests.Delete(VM), [VM])
+    story.store.away.clear()
+    assert story.laws.lineages[VM].tasks
+    story.do(requests.Restore("a"), VM, "a.y")
+    story.end()
