@@ -5,7 +5,7 @@ DEBIAN ?= 13
 # On Debian 13, /tmp is memory, and the tests write gigabytes.
 export TMPDIR ?= /var/tmp
 
-.PHONY: help setup image demo deb check test fuzz test-guests test-servers test-servers-debian test-servers-mixed test-kvm test-readme campaign campaign-servers lint docs explore bench-placement bench-sim bench-images clean
+.PHONY: help setup image demo deb check test fuzz test-guests test-servers test-servers-debian test-servers-mixed test-upgrade histories-servers test-kvm test-readme campaign campaign-servers lint docs explore bench-placement bench-sim bench-images clean
 
 help:  ## this list
 	@sed -n 's/^\([a-z-]*\):.*## /  make \1\t/p' Makefile
@@ -41,6 +41,12 @@ test-servers: deb  ## the package on three stock Debian servers, as an administr
 
 test-servers-mixed: deb  ## stock servers with Debian 12 and 13 in one LUC (as root)
 	@$(BIN)/pytest -q tests/servers/both_releases.py </dev/null
+
+test-upgrade: deb  ## three stock servers go from the previous release to this one while VMs run (as root)
+	@$(BIN)/pytest -q -x tests/servers/upgrade.py </dev/null
+
+histories-servers: deb  ## commands and faults on four stock servers, whose guests lose nothing (as root); HISTORIES=20, SEED=N
+	@$(BIN)/python tests/servers/histories.py --histories $(or $(HISTORIES),20) --seed $(or $(SEED),1) $(if $(ONLY),--only $(ONLY))
 
 test-kvm: deb  ## the package on whole servers with KVM and AppArmor, in QEMU (as root, 40 minutes)
 	@$(BIN)/pytest -x -s tests/kvm </dev/null

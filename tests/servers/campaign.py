@@ -17,7 +17,7 @@ from lucos.lab import processes
 from lucos.lab.campaign import run_on
 from lucos.lab.campaign.ground import DISK_MIB, GUESTS, Mend
 from lucos.simulator.campaign import Kind
-from servers import Servers, write_guest_disk
+from servers import Servers
 from support.stock_debian import newest_package, with_package
 
 HOSTS = 4
@@ -121,11 +121,7 @@ def make_servers(bed: Bed) -> Servers:
     for machine in machines:
         machine.wait()
     servers = Servers(bed, machines)
-    write_guest_disk(machines[0].root / "root/mini.qcow2")
-    join = servers.init("h1")
-    for machine in machines[1:]:
-        servers.luc(machine.name, *join)
-    servers.luc("h1", "image", "import", "mini.qcow2", "--name", "mini")
+    servers.set_up()
     return servers
 
 

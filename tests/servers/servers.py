@@ -66,6 +66,15 @@ class Servers:
         lines = (line.split() for line in self.luc(machine, "init").splitlines())
         return next(words for words in lines if words[:2] == ["luc", "join"])[1:]
 
+    def set_up(self) -> None:
+        """Make one LUC of all machines, with the image `mini`."""
+        first, *others = self.machines
+        write_guest_disk(self.machines[first].root / "root/mini.qcow2")
+        join = self.init(first)
+        for name in others:
+            self.luc(name, *join)
+        self.luc(first, "image", "import", "mini.qcow2", "--name", "mini")
+
     def refused(self, machine: str, *words: str) -> str:
         """What `luc` says that must fail."""
         with_code = f"luc {' '.join(words)} 2>&1; echo code $?"

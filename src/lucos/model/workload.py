@@ -1,5 +1,5 @@
 """The grammar of guest workloads: `idle`, `cpu:PERCENT`, `dirty:MIB_PER_S`, `disk:MIB_PER_S`, `tick`,
-`ping:PEER`, `talk:PEER[@SECONDS]` and a job, joined by `+`.
+`blocks`, `ping:PEER`, `talk:PEER[@SECONDS]` and a job, joined by `+`.
 
 A job is made of steps, joined by commas, after which the guest ends: `work:SECONDS` or `work:SECONDS@PERCENT`
 until it was given so many seconds of a core, wanting all of it or PERCENT, and `rest:SECONDS`.
@@ -15,8 +15,8 @@ import msgspec
 from lucos.errors import InputError
 
 GRAMMAR = (
-    "idle | cpu:PERCENT | dirty:MIB_PER_S | disk:MIB_PER_S | tick | ping:PEER | talk:PEER[@SECONDS], "
-    "joined by + (for example tick+cpu:20), "
+    "idle | cpu:PERCENT | dirty:MIB_PER_S | disk:MIB_PER_S | tick | blocks | ping:PEER | "
+    "talk:PEER[@SECONDS], joined by + (for example tick+cpu:20), "
     "and jobs such as rest:5,work:60@25"
 )
 CPU_PCT_MAX = 100
@@ -68,7 +68,9 @@ def parse_workload(text: str) -> Workload:
             continue
         kind, colon, amount = (part, "", "") if _PEER.fullmatch(part) else part.partition(":")
         highest = {"cpu": CPU_PCT_MAX, "dirty": DIRTY_MIB_PER_S_MAX, "disk": DISK_MIB_PER_S_MAX}.get(kind)
-        if highest is None and (colon or (kind not in ("idle", "tick") and not _PEER.fullmatch(kind))):
+        if highest is None and (
+            colon or (kind not in ("idle", "tick", "blocks") and not _PEER.fullmatch(kind))
+        ):
             raise InputError(
                 f"workload {text!r}: {part!r} is not a workload", hint=f"workloads are {GRAMMAR}"
             )

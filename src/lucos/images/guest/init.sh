@@ -139,7 +139,7 @@ check() { # the parts of a workload: true when all are known, else `why` says wh
     [ $# -gt 0 ] || { why="no workload"; return 1; }
     for part in "$@"; do
         case $part in
-            idle | tick) ;;
+            idle | tick | blocks) ;;
             cpu:*) number "${part#*:}" 1 100 || { why="cpu takes 1 to 100 percent, not ${part#*:}"; return 1; } ;;
             dirty:*) number "${part#*:}" 1 10000 || { why="dirty takes 1 to 10000 MiB/s, not ${part#*:}"; return 1; } ;;
             disk:*) number "${part#*:}" 1 100 || { why="disk takes 1 to 100 MiB/s, not ${part#*:}"; return 1; } ;;
@@ -167,6 +167,7 @@ run() { # a workload: parts joined by +
     for part in "$@"; do
         case $part in
             idle | tick) continue ;;
+            blocks) luc-blocks >/dev/ttyS0 & ;;
             cpu:*) work_cpu "${part#*:}" -1 & ;;
             dirty:*) work_dirty "${part#*:}" & ;;
             disk:*) work_disk "${part#*:}" & ;;

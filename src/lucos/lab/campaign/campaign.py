@@ -15,6 +15,7 @@ from lucos.agent import requests
 from lucos.agent.client import Client
 from lucos.agent.protocol import VmRow
 from lucos.agent.requests import Request
+from lucos.environments.protection import volumes_of
 from lucos.environments.vefile import parse_ve
 from lucos.errors import LucError, OperationFailed, Unreachable
 from lucos.images.library import Library
@@ -26,8 +27,10 @@ from lucos.lab.campaign.lab_ground import LabGround
 from lucos.lab.campaign.observer import Observer, Stamp
 from lucos.lab.campaign.report import Report, Row
 from lucos.lab.host import STORE
+from lucos.lab.processes import wait_until
 from lucos.model import Event, VirtualEnvironment
 from lucos.simulator.campaign import Fault, Kind, Meanwhile, draw
+from lucos.volumes.lineage import said
 
 HELD_S = 15.0
 """How long a fault lasts before it is repaired: longer than a lease."""
@@ -45,7 +48,12 @@ image = "mini"
 [[vm]]
 name = "vm"
 count = {count}
-workload = "tick"
+workload = "tick+blocks"
+
+[[disk]]
+name = "{name}-data"
+vm = "vm1"
+size_gib = 1
 
 [constraints]
 plasma = "spread(vm[1..{count}]);"
@@ -86,6 +94,7 @@ def run_on(ground: Ground, seed: int, count: int, report: Path | None = None, sa
         for fault in draw(seed, count, ground.kinds):
             campaign.go_through(fault)
         campaign.check_checkpoints()
+        campaign.check_disks()
     finally:
         campaign.close()
         if report is not None:
@@ -108,6 +117,7 @@ class Campaign:
         self._ground = ground or LabGround(name, say)
         self.ves = [parse_ve(_VE.format(name=ve, count=count)) for ve, count in (("shop", 3), ("blog", 2))]
         self.vms = [vm.id for ve in self.ves for vm in ve.vms]
+        self._volumes = volumes_of(vm for ve in self.ves for vm in ve.vms)
         consoles = {host: self._ground.state_dir(host) / "console" for host in self._ground.hosts}
         self._observer = Observer(consoles, self.vms)
         self._injection = Injection(self._ground, lambda: {row.id: row.node for row in self._ps()})
@@ -118,6 +128,10 @@ class Campaign:
 
     def close(self) -> None:
         self._observer.close()
+        ledger = self._observer.ledger
+        self.report.ran_twice = self._observer.ran_twice
+        self.report.data_lost = [*map(str, ledger.setbacks()), *ledger.damaged]
+        self.report.blocks_flushed = sum(max(ledger.flushed(v).values(), default=0) for v in self._volumes)
 
     # --- queries ----------------------------------------------------------------------------------------
 
@@ -171,7 +185,6 @@ class Campaign:
             round(max(self._observer.silence_s(vm, hit_s) for vm in meant), 1),
         )
         self.report.faults.append(row)
-        self.report.ran_twice = self._observer.ran_twice
         self._say(
             f"{len(self.report.faults):3}  {row.at_s:6.0f} s  {row.kind:24} {row.target:10} during "
             f"{fault.meanwhile:10}  noticed {row.detected_s:4.1f}  restarted {row.restarted_s:5.1f}  "
@@ -241,7 +254,7 @@ class Campaign:
     # --- what must hold ---------------------------------------------------------------------------------
 
     def _calm(self, after: str) -> None:
-        """Wait until all VMs run, tick and keep their rules. On timeout, report the losses and raise."""
+        """Wait until all VMs run, tick, write and keep their rules. On timeout, report that and raise."""
         deadline_s = time.monotonic() + CALM_S
         while wrong := self._wrong():
             if time.monotonic() > deadline_s:
@@ -270,6 +283,10 @@ class Campaign:
                 wrong.append(f"{vm} is {rows[vm].state if vm in rows else 'unknown'}")
             elif stamp is None or now_s - stamp.at_s > 2.0:
                 wrong.append(f"{vm} prints no ticks")
+        for volume in self._volumes:
+            session = self._observer.ledger.latest(volume)
+            if session is None or now_s - session.last_s > 3.0:
+                wrong.append(f"nothing is flushed to {said(volume)}")
         for ve in self.ves:
             nodes = [rows[vm.id].node for vm in ve.vms if vm.id in rows]
             if len(set(nodes)) < len(nodes):
@@ -280,3 +297,20 @@ class Campaign:
         """Check that each acknowledged checkpoint exists with all its data."""
         self.report.checkpoints_lost += self._ground.lost_checkpoints(self._checkpoints)
         self._say(f"{len(self._checkpoints)} checkpoints were acknowledged, and have been checked")
+
+    def check_disks(self) -> None:
+        """Stop and start all guests: at its boot each reads all its blocks, which `close` then judges."""
+        for ve in self.ves:
+            if ve.name in self._busy:
+                self._busy[ve.name].join()
+        self._calm("the last fault")
+        before = {volume: self._observer.ledger.latest(volume) for volume in self._volumes}
+        for request in (requests.Stop, requests.Start):
+            for ve in self.ves:
+                self._client().call(request(ve.name), answer_timeout_s=LONG_S)
+
+        def all_read() -> bool:
+            return all(self._observer.ledger.latest(volume) is not was for volume, was in before.items())
+
+        wait_until(all_read, CALM_S, "guests that have read their disks", poll_s=0.5)
+        self._say(f"guests have read their {len(before)} disks again")

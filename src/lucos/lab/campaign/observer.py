@@ -1,11 +1,13 @@
 """The observer of a campaign reads the ticks that every guest prints, on whichever host it runs.
 
 It reads the console logs from outside, so network cuts do not affect it. A guest prints a counter and its
-boot id four times a second, which exposes two instances of one VM that run at the same time.
+boot id four times a second, which exposes two instances of one VM that run at the same time. What guests say
+about their disks goes to a `Ledger`.
 """
 
 from __future__ import annotations
 
+import os
 import re
 import threading
 import time
@@ -14,9 +16,11 @@ from itertools import pairwise
 from pathlib import Path
 from typing import NamedTuple
 
+from lucos.lab.campaign.ledger import Ledger
+
 TICK_S = 0.25
 POLL_S = 0.05
-_TICK = re.compile(rb"^tick (\d+) uptime=[\d.]+ boot=([0-9a-f-]{36})\r?$")
+_TICK = re.compile(r"^tick (\d+) uptime=[\d.]+ boot=([0-9a-f-]{36})\r?$")
 
 
 class Stamp(NamedTuple):
@@ -33,6 +37,7 @@ class Observer:
 
     def __init__(self, consoles: Mapping[str, Path], vms: Iterable[str]) -> None:
         self.ran_twice: list[str] = []
+        self.ledger = Ledger()
         self._consoles = consoles
         self._stamps: dict[str, list[Stamp]] = {vm: [] for vm in vms}
         self._read: dict[Path, tuple[int, bytes]] = {}
@@ -63,29 +68,34 @@ class Observer:
         while not self._over.wait(POLL_S):
             now_s = time.time()
             for vm in self._stamps:
-                found = [
-                    Stamp(now_s, host, boot.decode(), int(number))
-                    for host, folder in self._consoles.items()
-                    for number, boot in self._new(folder / f"{vm}.log")
-                ]
+                found = []
+                for host, folder in self._consoles.items():
+                    for line in self._new(folder / f"{vm}.log"):
+                        if tick := _TICK.match(line):
+                            found.append(Stamp(now_s, host, tick[2], int(tick[1])))
+                        else:
+                            self.ledger.hear(vm, host, line, now_s)
                 # Ticks read in one poll have the same time, so order them by number.
                 for stamp in sorted(found, key=lambda stamp: stamp.number):
                     self._judge(vm, stamp)
                     self._stamps[vm].append(stamp)
 
-    def _new(self, log: Path) -> list[tuple[bytes, bytes]]:
+    def _new(self, log: Path) -> list[str]:
         at, rest = self._read.get(log, (0, b""))
         try:
             with log.open("rb") as file:
+                if file.seek(0, os.SEEK_END) < at:  # it began again
+                    at, rest = 0, b""
                 file.seek(at)
                 said = file.read()
         except FileNotFoundError:
+            self._read.pop(log, None)
             return []
         if not said:
             return []
         *lines, rest = (rest + said).split(b"\n")
         self._read[log] = at + len(said), rest
-        return [found.groups() for line in lines if (found := _TICK.match(line))]  # type: ignore[misc]
+        return [line.decode(errors="replace") for line in lines]
 
     def _judge(self, vm: str, stamp: Stamp) -> None:
         """Record a double run if the number does not grow within a boot, or if an earlier boot returns."""

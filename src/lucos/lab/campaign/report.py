@@ -32,10 +32,18 @@ class Report(msgspec.Struct):
     lost: list[str] = []
     checkpoints_lost: list[str] = []
     constraints_broken: list[str] = []
+    data_lost: list[str] = []
+    blocks_flushed: int = 0
 
     @property
     def broken(self) -> list[str]:
-        return [*self.ran_twice, *self.lost, *self.checkpoints_lost, *self.constraints_broken]
+        return [
+            *self.ran_twice,
+            *self.data_lost,
+            *self.lost,
+            *self.checkpoints_lost,
+            *self.constraints_broken,
+        ]
 
     def to_json(self) -> bytes:
         return msgspec.json.format(msgspec.json.encode(self), indent=2) + b"\n"

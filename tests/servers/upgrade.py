@@ -1,0 +1,202 @@
+"""Three servers go from the previous release to this one, one after the other: `make test-upgrade`.
+
+The tests follow each other on the same machines. These have Debian 12, as that release fails on 13.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import subprocess
+import time
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+from machines import Bed
+
+from lucos.lab.campaign.ledger import Blocks, lacking
+from lucos.lab.processes import PATIENCE_S, wait_until
+from servers import Servers
+from support.stock_debian import ROOT, newest_package, run, with_package
+
+RELEASE = "b20ff81"
+_VE = """
+[ve]
+name = "{name}"
+image = "mini"
+{ve}
+[[vm]]
+name = "vm"
+memory_mib = 96
+workload = "tick"
+{more}
+"""
+_DISK = '[[disk]]\nname = "{}"\nvm = "vm"\nsize_gib = 1\n'
+_RESTART = '[reliability]\nrestart = "on-failure"\n'
+# By VE: lines for its [ve], and further tables.
+VES = {
+    "plain": ("", _DISK.format("plain")),
+    "safe": ('durability = "replicated"', _RESTART),
+    "risky": ("", _DISK.format("risky") + _RESTART),
+    "cold": ("", _DISK.format("cold")),
+    "asleep": ("", _DISK.format("asleep")),
+}
+RUNNING = ("plain", "safe", "risky")
+at_checkpoint: dict[str, Blocks] = {}
+
+
+def previous_package() -> Path:
+    """Built once, from the history of this checkout."""
+    tree = ROOT / "build" / RELEASE
+    if not any(tree.glob("dist/*.deb")):
+        if subprocess.run(["git", "cat-file", "-e", RELEASE], cwd=ROOT, capture_output=True).returncode:
+            pytest.skip(f"this checkout lacks the commit {RELEASE}")
+        shutil.rmtree(tree, ignore_errors=True)
+        tree.mkdir(parents=True)
+        run("bash", "-o", "pipefail", "-c", f'git archive {RELEASE} | tar -x -C "{tree}"', cwd=ROOT)
+        (tree / ".venv").symlink_to(ROOT / ".venv")
+        run(tree / "scripts/build-deb.sh", env=os.environ | {"PYTHONPATH": str(tree / "src")})
+    return next(tree.glob("dist/*.deb"))
+
+
+@pytest.fixture(scope="module")
+def luc(bed: Bed) -> Iterator[Servers]:
+    servers = Servers(bed, bed.up(3, with_package(previous_package(), 12)))
+    servers.set_up()
+    servers.watch([f"{ve}.vm" for ve in VES])
+    servers.vms = [f"{ve}.vm" for ve in RUNNING]
+    with closing(servers.observer):
+        yield servers
+
+
+def volumes(*ves: str) -> list[str]:
+    return [name for ve in ves for name in (f"{ve}.vm", *([f"{ve}+disk"] if ve != "safe" else ()))]
+
+
+def wait_flushed(luc: Servers, *ves: str) -> None:
+    since_s, ledger = time.time() + 1.0, luc.observer.ledger
+
+    def flushed() -> bool:
+        return all((last := ledger.latest(volume)) and last.last_s > since_s for volume in volumes(*ves))
+
+    wait_until(flushed, PATIENCE_S, f"blocks on all disks of {', '.join(ves)}", poll_s=0.2)
+
+
+def boot(luc: Servers, host: str, command: str, ve: str) -> None:
+    """Type a command after which a guest boots. It then writes blocks, a workload that the release lacks."""
+    before = getattr(luc.observer.last(f"{ve}.vm"), "boot", "")
+    luc.luc(host, command)
+    wait_until(
+        lambda: (last := luc.observer.last(f"{ve}.vm")) and last.boot != before, PATIENCE_S, f"{ve} up"
+    )
+    luc.luc(host, "exec", ve, "--", "'setsid luc-blocks >/dev/ttyS0 2>&1 </dev/null &'")
+    wait_flushed(luc, ve)
+
+
+def move(luc: Servers, host: str, *ves: str) -> None:
+    for ve in ves:
+        if luc.where(host)[f"{ve}.vm"] != host:
+            luc.luc(host, "migrate", f"{ve}.vm", host)
+    wait_flushed(luc, *ves)
+
+
+def start_elsewhere(luc: Servers, host: str, desk: str, ve: str) -> None:
+    """Stop a VM on `host`, and start it on another one; the commands are typed on `desk`."""
+    move(luc, host, ve)
+    luc.luc(desk, "stop", ve)
+    luc.luc(desk, "node", "drain", host)
+    boot(luc, desk, f"start {ve}", ve)
+    luc.luc(desk, "node", "undrain", host)
+
+
+def upgrade(luc: Servers, host: str) -> None:
+    boots, machine = luc.boots(), luc.machines[host]
+    shutil.copy(newest_package(), machine.root / "root/new.deb")
+    machine.sh("apt-get install -qqy --no-install-recommends --reinstall ./new.deb")
+    assert "--set-aside" in luc.luc(host, "disk", "ls", "--help")
+    luc.wait_calm(host)
+    wait_flushed(luc, *RUNNING)
+    assert luc.boots() == boots
+
+
+def check_nothing_is_lost(luc: Servers) -> None:
+    assert not [*map(str, luc.observer.ledger.setbacks()), *luc.observer.ledger.damaged]
+    assert not luc.observer.ran_twice
+
+
+def listed(luc: Servers, *words: str) -> list[dict[str, str]]:
+    return json.loads(luc.machines["h1"].sh(f"luc {' '.join(words)} -o json || true"))
+
+
+def test_the_previous_release_has_vms_of_all_kinds(luc: Servers) -> None:
+    for name, (ve, more) in VES.items():
+        (luc.machines["h1"].root / f"root/{name}.luc").write_text(_VE.format(name=name, ve=ve, more=more))
+        boot(luc, "h1", f"run {name}.luc", name)
+    at_checkpoint.update({volume: luc.observer.ledger.flushed(volume) for volume in volumes("risky")})
+    luc.luc("h1", "checkpoint", "risky")
+    luc.luc("h1", "stop", "cold")
+    luc.luc("h1", "suspend", "asleep")
+    move(luc, "h1", "plain", "safe")
+    move(luc, "h3", "risky")
+
+
+def test_vms_run_on_and_move_between_the_releases(luc: Servers) -> None:
+    upgrade(luc, "h1")
+    for host in ("h2", "h1"):
+        move(luc, host, "plain", "safe")
+    check_nothing_is_lost(luc)
+
+
+def test_vms_that_stopped_on_this_release_start_on_the_previous_one(luc: Servers) -> None:
+    start_elsewhere(luc, "h1", "h1", "plain")
+    start_elsewhere(luc, "h1", "h2", "safe")
+    check_nothing_is_lost(luc)
+
+
+def test_vms_that_stopped_on_the_previous_release_start_on_this_one(luc: Servers) -> None:
+    upgrade(luc, "h2")
+    start_elsewhere(luc, "h3", "h3", "plain")
+    start_elsewhere(luc, "h3", "h2", "safe")
+    check_nothing_is_lost(luc)
+
+
+def test_all_volumes_are_listed_after_the_last_upgrade(luc: Servers) -> None:
+    move(luc, "h3", "risky")
+    upgrade(luc, "h3")
+    names = sorted(volume.removesuffix("+disk") for volume in volumes(*VES))
+    assert sorted(row["name"] for row in listed(luc, "disk", "ls")) == names
+    assert not listed(luc, "disk", "ls", "--set-aside")
+
+
+def test_the_doctor_names_the_ve_that_would_lose_data(luc: Servers) -> None:
+    (finding,) = (each for each in listed(luc, "doctor") if each["check"] == "volumes")
+    assert "risky.vm" in str(finding)
+    assert 'durability = "replicated"' in finding["fix"]
+
+
+def test_the_stopped_ve_starts_and_the_suspended_one_resumes(luc: Servers) -> None:
+    slept = luc.observer.last("asleep.vm").boot
+    boot(luc, "h2", "start cold", "cold")
+    luc.luc("h3", "resume", "asleep")
+    wait_flushed(luc, "asleep")
+    assert luc.observer.last("asleep.vm").boot == slept
+    check_nothing_is_lost(luc)
+
+
+def test_each_guest_finds_all_its_blocks_at_its_next_boot(luc: Servers) -> None:
+    for ve in (*RUNNING, "asleep"):
+        luc.luc("h1", "stop", ve)
+        boot(luc, "h1", f"start {ve}", ve)
+    check_nothing_is_lost(luc)
+    assert not listed(luc, "disk", "ls", "--set-aside")
+
+
+def test_the_checkpoint_is_restored(luc: Servers) -> None:
+    ledger = luc.observer.ledger
+    boot(luc, "h2", "restore risky --yes", "risky")
+    assert sorted(setback.volume for setback in ledger.setbacks()) == sorted(at_checkpoint)
+    for volume, blocks in at_checkpoint.items():
+        assert not lacking(ledger.latest(volume).found, blocks)
