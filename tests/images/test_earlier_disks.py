@@ -12,6 +12,7 @@ from test_guests import CHUNK, HostOfDisks
 from test_guests import blobs as blobs
 from test_guests import hosts as hosts
 
+from lucos.actors.keeping import LocalDisk, StoredImage
 from lucos.images.blobs import Blobs
 from lucos.images.serving.folders import Label
 from lucos.images.serving.lives import Lives
@@ -19,6 +20,8 @@ from lucos.images.stores import StoreAway
 from lucos.images.stores.wire import Op
 from lucos.lab.processes import wait_until
 from lucos.model.volume import NAMELESS
+from lucos.volumes.lineage import Lineage, Why
+from lucos.volumes.reports import reported
 
 
 def upgrade(host: HostOfDisks, **files: str) -> None:
@@ -129,3 +132,10 @@ def test_no_name_is_guessed_while_the_store_is_away(tmp_path: Path, blobs: Blobs
         outage.on = False
         host.store("a", "1+aside")
         assert first_byte(blobs, "1+aside") == 2
+
+
+def test_a_disk_without_a_name_is_set_aside() -> None:
+    disk = LocalDisk("a", NAMELESS, ended=True)
+    lineage = reported(Lineage(NAMELESS, "0" * 12), "h1", [disk], (), StoredImage())
+    assert lineage.current is None
+    assert [(volume.disk, volume.why) for volume in lineage.aside] == [("a", Why.ORPHAN)]

@@ -19,6 +19,7 @@ from lucos.errors import AlreadyExists, OperationFailed, Refused, UnknownObject
 from lucos.images.blobs import Blobs
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.blobs.collect import collect
+from lucos.images.mirrors import Mirror
 from lucos.images.serving.locks import UPLOADS_MAX
 from lucos.images.serving.vmimages import AS_LEFT
 from lucos.images.stores import StoreAway
@@ -222,6 +223,48 @@ def test_a_vm_that_moved_starts_again_only_with_all_of_its_disk(hosts: Pair) -> 
     h2.disks.attach("b", "base", VM, again=True, former="a")
     assert h2.has("b", 2, 0)
     wait_until(lambda: not h1.listed(), 30.0, "the release")
+
+
+def test_an_old_copy_does_not_release_what_the_next_host_needs(hosts: Pair) -> None:
+    h1, h2 = hosts
+    h1.disks.attach("a", "base", VM)
+    h1.disks.send("a", h2.address)
+    h2.disks.take("a")
+    wait_until(lambda: not h1.listed(), 30.0, "the release")
+    h2.disks.send("a", h1.address)
+    del h2.handlers[Op.DISK_RELEASE]
+    h1.write("a", 2)
+    h1.disks.freeze("a")  # for a third host
+    h2.stop()
+    h2.start()
+    wait_until(lambda: not h2.disks.mirror("a")._puller.is_alive(), 30.0, "the end of its copy")
+    assert h1.listed()["a"].left
+
+
+def test_a_copy_that_goes_while_it_is_listed_is_not_taken_for_the_disk(
+    hosts: Pair, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    h1, _ = hosts
+    h1.disks.attach("a", "base", VM)
+    h1.disks.freeze("a")
+    assert h1.listed()["a"].left
+
+    def drop(_: Mirror) -> bool:
+        h1.disks.drop("a", left=True)
+        return True
+
+    monkeypatch.setattr(Mirror, "whole", property(drop))
+    assert not h1.listed()
+
+
+def test_a_disk_is_not_revived_after_a_host_of_an_earlier_release_ran_its_vm(hosts: Pair) -> None:
+    h1, h2 = hosts
+    ended(h1, FIRST, 2)
+    ended(h2, "a", 3)
+    with pytest.raises(Refused, match="began again elsewhere"):
+        h1.disks.attach(SECOND, "base", VM, again=True, former=FIRST)
+    assert not h1.store(FIRST, VM)
+    assert h2.store("a", VM)
 
 
 @pytest.mark.parametrize("stored_there", [False, True])

@@ -216,10 +216,14 @@ class HostOperations(Operations):
                 await asyncio.sleep(1.0)  # a VM was busy with another action
         finally:
             limit.cancel()
-        with suppress(LucError):  # without the registry nothing has moved
-            stuck = await self._managed(emit, partial(EmptyHost, node=self._agent.node), {self._agent.node})
-            for outcome in stuck:
-                await emit(Event(time.time(), self._agent.node, WARNING, outcome.vm, outcome.error))
+        me = self._agent.node
+        try:
+            stuck = await self._managed(emit, partial(EmptyHost, node=me), {me})
+        except LucError as error:
+            why = f"it may have parts of disks that no other host has: {error.message}"
+            stuck = [Outcome(me, False, error=why)]
+        for outcome in stuck:
+            await emit(Event(time.time(), me, WARNING, outcome.vm, outcome.error))
         moved = (outcome.node for outcome in found.values() if outcome.state == VmState.RUNNING)
         await warn_of_overloads(self._agent, moved, emit)
         return list(found.values())

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from lucos.actors.keeping import LocalDisk, StoredImage
 from lucos.model.lifecycle import VolumeState
-from lucos.model.volume import token_of
+from lucos.model.volume import NAMELESS, token_of
 from lucos.volumes.lineage import Lineage, Volume, Why
 
 
@@ -132,7 +132,9 @@ def _unknown(
     epoch, holder = _epoch(lineage, disk), lineage.current.hosts if lineage.current else ()
     if disk.fresh or (not epoch and image is None):
         return lineage
-    if epoch:
+    if lineage.name == NAMELESS:
+        latest = False
+    elif epoch:
         latest = epoch > lineage.epoch  # `luc recover` has brought an older record back
     else:
         assert image is not None

@@ -166,6 +166,7 @@ class Mirror(LazyDisk):
             _lock(disk.fileno(), folder)
             if state.own:
                 blobs.unpin(state.id, state.blob, state.number)
+            (folder / FILE).unlink()  # first, so that nobody takes the rest for a mirror
             shutil.rmtree(folder)
         if state.own:
             with suppress(StoreFailed):  # `renew_pins` may have come between

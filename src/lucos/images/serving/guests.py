@@ -24,7 +24,7 @@ from lucos.images.serving.arriving import ArrivingDisk, mirror_of
 from lucos.images.serving.beginning import Beginnings
 from lucos.images.serving.exports import REPLICATED, Exports
 from lucos.images.serving.folders import BEGUN, ENDED, LEFT, MARKS, SOURCE, DiskFolder, Label
-from lucos.images.serving.lives import Lives
+from lucos.images.serving.lives import Lives, said
 from lucos.images.serving.locks import DiskLocks
 from lucos.images.serving.moving import Expected, Frozen, Hosts, RemoteDisk
 from lucos.images.serving.nbd import NbdServer
@@ -35,6 +35,7 @@ from lucos.images.serving.seeds import SEED, seed_disk
 from lucos.images.serving.vmimages import VmImages
 from lucos.images.stores import StoreAway
 from lucos.images.stores.wire import Dialler
+from lucos.model.volume import may_commit, token_of
 
 LEAVING_S = 4.0
 """For the QEMU of a guest that has moved to end."""
@@ -465,13 +466,17 @@ class GuestDisks:
     ) -> Mirror:
         """Rename an ended disk, and open it. After a failure it is there under one of both names."""
         vm, stored = label.volume, True
+        self.check_over(former)
         try:
-            self._lives.check(vm, folder.name)
+            writer = self._lives.check(vm, folder.name)
+            # A host of an earlier release may have run the VM meanwhile, and no record shows that.
+            if not token_of(writer) and not may_commit(former.name, writer, untold=former.untold):
+                hint = "try again in a minute, when that is set aside"
+                raise Refused(f"{said(vm)} began again elsewhere: this host has older data", hint=hint)
         except StoreAway:
             if not alone:
                 raise
             stored = False
-        self.check_over(former)
         with self.locks.held(former.name):
             self.check_over(former)
             if former.left:
@@ -555,8 +560,10 @@ class GuestDisks:
     def _open(self, folder: DiskFolder) -> Mirror:
         there = None
         if source := folder.read(SOURCE):
-            chunk_bytes = Base(folder.path, self._blobs).state.chunk_bytes
-            there = RemoteDisk(self.reach(source), folder.name, chunk_bytes)
+            state = Base(folder.path, self._blobs).state
+            # A mirror releases its source. That host may have had the disk again, and be needed by the next.
+            if state.elsewhere or not folder.left:
+                there = RemoteDisk(self.reach(source), folder.name, state.chunk_bytes)
         return Mirror.open(folder.path, self._blobs, source=there, peers=self._peers)
 
     def _opened(self, disk: str) -> Mirror:

@@ -111,7 +111,10 @@ class Inventory:
             content = _Content(served.size_bytes, 0, whole=False)
         content = content or self._closed_content(folder)
         replicated = self._disks.exports.replicated.get(name)
-        journal = replicated.journal if replicated else None
+        journal, left = replicated.journal if replicated else None, folder.left
+        # Last: the copy that a move left would look like the VM's disk if it was deleted meanwhile.
+        if (mirror or not served) and not folder.exists:
+            raise UnknownObject(f"no disk {name} is on this host")
         return LocalDisk(
             name,
             label.volume,
@@ -119,7 +122,7 @@ class Inventory:
             ended=name + ENDED in files,
             served=served is not None,
             arriving=served is not None and mirror is None,
-            left=folder.left,
+            left=left,
             untold=name + BEGUN in files,
             replicated=name + REPLICATED in files,
             replica=journal.node if journal else "",
