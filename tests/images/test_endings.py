@@ -219,7 +219,12 @@ def test_a_vm_that_moved_starts_again_only_with_all_of_its_disk(hosts: Pair) -> 
     h2.disks.shut("a")
     with pytest.raises(OperationFailed, match="still on its former host"):
         h2.disks.attach("b", "base", VM, again=True, former="a")
-    h1.handlers[Op.DISK_READ] = read
+
+    def read_when_awaited(*request: Any) -> Any:
+        wait_until(lambda: h2.disks.transfers().get(VM, ())[1:] == (0, CHUNK), 30.0, "its progress")
+        return read(*request)
+
+    h1.handlers[Op.DISK_READ] = read_when_awaited
     h2.disks.attach("b", "base", VM, again=True, former="a")
     assert h2.has("b", 2, 0)
     wait_until(lambda: not h1.listed(), 30.0, "the release")

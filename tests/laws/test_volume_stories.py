@@ -43,6 +43,22 @@ def test_a_removed_host_keeps_the_part_that_a_move_left_on_it() -> None:
     story.end()
 
 
+def test_a_vm_starts_from_the_store_beside_a_disk_whose_rest_is_lost() -> None:
+    story = Story()
+    there = story.others[0]
+    story.do(requests.Migrate(VM, there))
+    story.luc.crash_host(story.home)
+    story.out.add(story.home)
+    story.pass_time(60.0)
+    story.do(requests.Remove(story.home), host=there)
+    story.take_out(story.home)
+    for host in story.others[1:]:
+        story.do(requests.Drain(host))
+    story.type("kill", requests.Kill(VM))
+    story.do(requests.Start(VM, from_store=True), VM)
+    assert story.fleet.where(VM) == there
+
+
 def test_a_fresh_disk_leaves_nothing_behind_when_its_vm_ends_during_the_copy() -> None:
     story = Story('disk = "fresh"', RESTART)
     story.do(requests.Migrate(VM, story.others[0]))

@@ -188,6 +188,8 @@ class Disks:
             former = here.get(how.former)
             if former is None or not former.ended or former.left:
                 raise Refused(f"{host.name} has no ended disk {how.former} of {volume}")
+            if source_disk := self._missed(former):
+                raise Unreachable(f"a part of {volume} is on {source_disk.host.name}, out of reach")
             return _Beginning(how.disk, volume, former.data, former)
         if not store.answers(host):
             latest = self._copies.get((host, volume))

@@ -143,6 +143,8 @@ class Opening:
             if disk is None:
                 await change(self._calls, name, partial(_left_by, here))
                 return None
+            if disk.ended and not (disk.left or disk.whole) and volume.removed and source in (LEFT, LAST):
+                return await self._without_hosts(lineage, source)  # the rest of it went with its former host
             if disk.ended and not disk.left:
                 return _Way(volume, disk.disk if source in (LEFT, LAST) else "")
             if not disk.left or volume.hosts == (here,):

@@ -89,6 +89,8 @@ class GuestDisks:
         """Fresh disks that have ended, and of which the store has yet to hear."""
         self._sent: set[str] = set()
         """Disks that were announced to another host, and have not come back since."""
+        self._gathering: dict[str, tuple[Mirror, int]] = {}
+        """By VM, the disks that its start waits for, and how many bytes were still on their former hosts."""
         self._marking = Lock()
         self._sweep: Future[None] | None = None
         for name in {
@@ -256,9 +258,12 @@ class GuestDisks:
         """What is on its way to or from the store, by disk or VM: the step, the bytes done, and in all."""
         mirrors = {name: mirror_of(disk) for name, disk in [*self._disks.items()]}
         uploads = {name: upload for name, mirror in mirrors.items() if mirror and (upload := mirror.upload)}
-        return {
-            name: ("storing its disk", *upload) for name, upload in uploads.items()
-        } | self.images.transfers
+        found = {name: ("storing its disk", *upload) for name, upload in uploads.items()}
+        for vm, (mirror, total_bytes) in [*self._gathering.items()]:
+            with suppress(ValueError):  # it has just been closed
+                done_bytes = total_bytes - mirror.elsewhere_bytes
+                found[vm] = "fetching its disk from its former host", done_bytes, total_bytes
+        return found | self.images.transfers
 
     def names(self) -> list[str]:
         """The disks whose VMs are here, as far as is known here."""
@@ -482,7 +487,7 @@ class GuestDisks:
             if former.left:
                 raise Refused(f"another host has taken over the disk {former.name} of {vm}")
             if not self._is_whole(former):
-                self._opened(former.name).gather()  # the host that it came from knows only its old name
+                self._gather(vm, self._opened(former.name))  # its former host knows only its old name
             if former.read(SOURCE) and not self._is_whole(former):
                 why = f"the disk of {vm} cannot be written on this host"
                 raise OperationFailed(why, hint="luc doctor shows whether its drive is full")
@@ -508,6 +513,13 @@ class GuestDisks:
                 self.beginnings.prepare(folder, mirror, vm, label.origin)
             Base(folder.path, self._blobs).grow(size_bytes)
         return self._open(folder)
+
+    def _gather(self, vm: str, mirror: Mirror) -> None:
+        self._gathering[vm] = mirror, mirror.elsewhere_bytes
+        try:
+            mirror.gather()
+        finally:
+            self._gathering.pop(vm, None)
 
     def _spend(self, folder: DiskFolder) -> None:
         """Delete a fresh disk that has ended, now or when the store is back."""
