@@ -8,7 +8,7 @@ import re
 import socket
 import time
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
@@ -33,6 +33,7 @@ from lucos.agent.registry import KnownRegistry, known, use
 from lucos.agent.security import create_authority, read_keyring, sign_request
 from lucos.environments.survey import left_behind
 from lucos.errors import AlreadyExists, InputError, LucError, Refused, Unreachable
+from lucos.images.stores import FileStore
 from lucos.overlay import Member
 
 H1 = "127.0.0.1"
@@ -125,6 +126,22 @@ def test_a_host_joins_with_what_was_printed(tmp_path: Path) -> None:
     assert read_keyring(tmp_path / "h2/keyring") == read_keyring(tmp_path / "h1/keyring")
     assert not (tmp_path / "h2/ca.key").exists(), "the authority's key stays where the registry is"
     assert (tmp_path / "h2/host.key").stat().st_mode & 0o777 == 0o600
+
+
+def test_a_host_that_left_by_force_brings_its_chunks_and_none_of_its_names(tmp_path: Path) -> None:
+    """Hosts that begin a new LUC together have the data of their images only together."""
+    images = tmp_path / "h2/state/images"
+    with closing(FileStore(images)) as store:
+        store.put([("chunks/c3/c344", b"data"), ("names/shop.db", b"blob")])
+
+    async def story() -> None:
+        async with inviting(tmp_path) as h1:
+            await h1.enter(tmp_path / "h2", await h1.door.invite())
+
+    asyncio.run(story())
+    with closing(FileStore(images)) as store, closing(FileStore(images.with_suffix(".1"))) as former:
+        assert store.get("chunks/c3/c344") == former.get("chunks/c3/c344") == b"data"
+        assert not [*store.list("names/")]
 
 
 def test_a_host_joins_while_its_inviter_changes_its_part_in_the_registry(tmp_path: Path) -> None:

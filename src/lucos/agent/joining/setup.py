@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable
+from contextlib import suppress
 from itertools import count
 from pathlib import Path
 
@@ -150,11 +152,22 @@ def _share_images(state_dir: Path) -> None:
 
 
 def _set_images_aside(state_dir: Path) -> None:
-    """Rename the shared images of a LUC that this host left by force, to keep them out of the new one."""
+    """Rename the shared images of a LUC that this host left by force, to keep their names out of the new one.
+
+    Their chunks are linked into the new store: a LUC that began again on another of these hosts has the same
+    images, but only a part of their data. Any other LUC collects the links.
+    """
     shared = state_dir / SHARED_IMAGES
     if shared.exists():
         names = (shared.with_suffix(f".{number}") for number in count(1))
         shared.rename(next(name for name in names if not name.exists()))
+    for folder in state_dir.glob(f"{SHARED_IMAGES}.*/chunks/*/"):
+        chunks = shared / "chunks"
+        for place in (shared, chunks, chunks / folder.name):
+            place.mkdir(0o700, exist_ok=True)
+        for name in os.listdir(folder):
+            with suppress(FileExistsError):
+                os.link(folder / name, chunks / folder.name / name)
 
 
 def enter(directory: Path, wishes: Wishes, place: guest.Place, token: Token) -> AgentConfig:
