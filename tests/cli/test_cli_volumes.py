@@ -138,16 +138,30 @@ def test_a_disk_that_lost_is_set_aside_and_comes_back(shop):
     assert aside[DB]["expires_s"] == 14 * 86_400
     assert any("with data that no VM has" in finding.text for finding in shop.doctor())
 
-    assert f"luc stop {DB}" in shop.fails("disk", "recover", aside[DB]["id"])
+    assert f"shut {DB} down" in shop.fails("disk", "recover", aside[DB]["id"])
     shop.does("disk", "recover", aside["orders"]["id"], "--as", "old")
     shop.does("disk", "attach", "old", DB)
     assert shop.has({"old+disk": writes["orders+disk"]})
-    shop.does("stop", DB)
-    shop.does("disk", "recover", aside[DB]["id"])
-    shop.does("start", DB)
+    assert f"{DB} runs with it" in shop.does("disk", "recover", aside[DB]["id"], "--yes").out
     assert shop.has({DB: writes[DB]})
     assert shop.has({"orders+disk": later["orders+disk"]})
     assert shop.aside()[DB]["why"] == "replaced by other data"
+    shop.does("stop", DB)
+    shop.does("disk", "recover", shop.aside()[DB]["id"])
+    shop.does("start", DB)
+    assert shop.has(later)
+
+
+def test_a_data_disk_comes_back_while_its_vm_has_it(shop):
+    shop.run('durability = "host"', RESTART)
+    writes = shop.write()
+    shop.hosts.cut([shop.home()])
+    shop.agent.pass_time(40.0)
+    shop.hosts.heal()
+    shop.agent.pass_time(30.0)
+    later = shop.write()
+    shop.does("disk", "recover", shop.aside()["orders"]["id"], "--yes")
+    assert shop.has({DB: later[DB], "orders+disk": writes["orders+disk"]})
 
 
 def test_a_vm_on_a_silent_host_is_neither_stopped_nor_deleted(shop):

@@ -100,10 +100,14 @@ class Disks(Request[list[DiskRow]], frozen=True):
 
 
 class Recover(Request[Outcome], frozen=True):
-    """Bring back the volume `id`, which is set aside: as the new data `disk`, or under its former name."""
+    """Bring back the volume `id`, which is set aside: as the new data `disk`, or under its former name.
+
+    With `restart`, a VM that runs with the disk of that name is shut down for it, and started again.
+    """
 
     id: VolumeId
     disk: DiskName | None = None
+    restart: bool = False
 
 
 class Discard(Request[list[Outcome]], frozen=True):

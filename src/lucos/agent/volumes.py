@@ -99,7 +99,13 @@ class VolumeOperations(Operations):
 
     async def recover(self, request: requests.Recover, emit: Emit) -> Outcome:
         names = {name for name, it in (await lineages_of(self._agent)).items() if it.find(request.id.lower())}
-        question = partial(ManageAside, verb="recover", id=request.id.lower(), disk=request.disk or "")
+        question = partial(
+            ManageAside,
+            verb="recover",
+            id=request.id.lower(),
+            disk=request.disk or "",
+            restart=request.restart,
+        )
         return (await self._managed(emit, question, names or {request.id}))[0]
 
     async def discard(self, request: requests.Discard, emit: Emit) -> list[Outcome]:

@@ -16,6 +16,7 @@ from lucos.cli.render import show, show_rows
 from lucos.cli.rows import ASIDE_COLUMNS, DISK_COLUMNS
 from lucos.errors import InputError
 from lucos.model.datadisk import DISK_NAME_RULE, OF_DISK, DiskName
+from lucos.model.lifecycle import VolumeState
 from lucos.plain import counted
 
 app = typer.Typer()
@@ -50,18 +51,21 @@ def recover(
     name: Annotated[
         str, typer.Option("--as", metavar="NAME", help="Make a new data disk of it.", show_default=False)
     ] = "",
+    yes: Yes = False,
     output: Output = Format.TABLE,
     socket: Socket = "",
 ) -> None:
     """Bring back a disk that is set aside: as the disk that it was, or as a new data disk.
 
-    Its VM must be stopped, or the data disk detached. What that has now is set aside in turn.
+    The disk that it replaces is set aside in turn. A VM that runs with that is shut down, and started again.
     """
     if not _ID.fullmatch(volume):
         raise InputError(f"{volume!r} is not the id of a disk", hint="luc disk ls --set-aside shows the ids")
     if name:
         _check_name(name)
-    outcome = act(requests.Recover(volume, name or None), f"recovering {volume}", False, socket)
+    if vm := "" if name else _user_of(volume.lower(), Client(socket)):
+        confirm(f"shut {vm} down, and start it with {volume} in place of its present disk?", yes)
+    outcome = act(requests.Recover(volume, name or None, bool(vm)), f"recovering {volume}", False, socket)
     show(outcome, output, lambda: [f"recovered {outcome.vm}: {outcome.note}"])
 
 
@@ -165,6 +169,13 @@ def rm(name: Name, yes: Yes = False, output: Output = Format.TABLE, socket: Sock
         return
     confirm_known(name + OF_DISK, socket, f"delete the disk {name} with all that was written to it?", yes)
     _do("rm", name, output, socket, f"deleted {name}")
+
+
+def _user_of(aside: str, client: Client) -> str:
+    """The VM that runs with the disk that the volume `aside` would replace; "" if none."""
+    was = {(row.kind, row.name) for row in client.call(requests.Disks(set_aside=True)) if row.id == aside}
+    rows = (row for row in client.call(requests.Disks(volumes=True)) if (row.kind, row.name) in was)
+    return next((row.vm for row in rows if row.state == VolumeState.OPEN), "")
 
 
 def _check_name(name: str) -> None:

@@ -10,13 +10,16 @@ from lucos.actors.keeping import ImageTask, Verb
 from lucos.environments import checkpoints
 from lucos.environments.diskclaims import DISKS, DiskRecord, create, mark_busy, read_disks, undone
 from lucos.environments.luc import Luc
-from lucos.environments.messages import ManageAside
+from lucos.environments.managing import manage
+from lucos.environments.messages import ManageAside, ManageVms, SwitchVe
+from lucos.environments.protection import volumes_of
 from lucos.environments.removal import retire
 from lucos.environments.survey import find_ve, unknown, ve_of
+from lucos.environments.switching import switch
 from lucos.environments.termination import check_ended
 from lucos.environments.undolog import drop_undo, read_undos
-from lucos.errors import AlreadyExists, Refused, UnknownObject
-from lucos.model import DataDisk, Outcome
+from lucos.errors import AlreadyExists, LucError, Refused, UnknownObject
+from lucos.model import DataDisk, Outcome, VeState
 from lucos.model.datadisk import OF_DISK
 from lucos.model.lifecycle import VolumeState
 from lucos.model.volume import OF_ASIDE
@@ -68,7 +71,7 @@ async def manage_aside(luc: Luc, request: ManageAside) -> tuple[Outcome, ...]:
         return (Outcome(volume.id, True, note=said(name)),)
     if not volume.why:
         raise Refused(f"{volume.id} is {said(name)}, and is not set aside", hint="luc disk ls --set-aside")
-    return (await _recover(luc, name, volume, request.disk),)
+    return (await _recover(luc, name, volume, request),)
 
 
 async def _check_unused(luc: Luc, name: str) -> None:
@@ -83,45 +86,65 @@ async def _check_unused(luc: Luc, name: str) -> None:
         raise Refused(f"that is {said(name)}", hint=f"luc rm {name} deletes the VM with it")
 
 
-async def _recover(luc: Luc, name: str, volume: Volume, disk: str) -> Outcome:
+async def _recover(luc: Luc, name: str, volume: Volume, request: ManageAside) -> Outcome:
     """Make a volume the new data `disk`, or without one give it its name again."""
-    if not disk and not name.endswith(OF_DISK):
-        await _recover_for_vm(luc, name, volume)
+    disk = request.disk or (name.removesuffix(OF_DISK) if name.endswith(OF_DISK) else "")
+    vm, started = name, ""
+    if disk:
+        record = (await read_disks(luc, disk)).get(disk)
+        vm = record.vm if record and disk + OF_DISK == name else ""
+    if vm:
+        started = await _recover_for_vm(luc, vm, name, volume, restart=request.restart)
     else:
-        disk = disk or name.removesuffix(OF_DISK)
         await _recover_as_disk(luc, name, volume, DataDisk(disk))
     await delete_volumes(luc, {name: [volume.id]}, spare=True)
     now = said(disk + OF_DISK if disk else name)
     luc.world.emit("volume.recovered", name, f"{volume.id} is {now} now")
     older = f"; it lacks what was only on {listed(volume.removed)}" if volume.removed else ""
-    return Outcome(volume.id, True, note=f"it is {now} now{older}")
+    return Outcome(volume.id, True, note=f"it is {now} now{older}{started}")
 
 
-async def _recover_for_vm(luc: Luc, vm: str, volume: Volume) -> None:
-    async def check_off() -> None:
+async def _recover_for_vm(luc: Luc, vm: str, name: str, volume: Volume, *, restart: bool) -> str:
+    """Give a volume back to `vm`. Returns words on the VM, if it had to be shut down."""
+
+    async def is_off(*, must: bool) -> bool:
         survey = await luc.survey(ve_of(vm))
         ve = find_ve(survey, ve_of(vm))
-        if ve is None or all(spec.id != vm or spec.fresh for spec in ve.vms):
+        if ve is None or name not in volumes_of(
+            s for s in ve.vms if s.id == vm and not (s.fresh and name == vm)
+        ):
             undo = f"luc undo {ve_of(vm)} brings the VM back; " if volume.undo else ""
             hint = f"{undo}luc disk recover {volume.id} --as NAME makes a data disk of it"
-            raise Refused(f"there is no VM {vm} with a kept disk", hint=hint)
-        if vm not in ve.off:
+            raise Refused(f"there is no VM {vm} that keeps this disk", hint=hint)
+        if vm in ve.off:
+            await check_ended(luc, survey, ve, [vm], "repeat this")
+        elif must or ve.state is not VeState.RUNNING:
             raise Refused(f"{vm} is not stopped", hint=f"luc stop {vm}")
-        await check_ended(luc, survey, ve, [vm], "repeat this")
+        return vm in ve.off
 
-    await check_off()
-    await fetch(luc, {vm: volume})
+    await is_off(must=not restart)
+    await fetch(luc, {name: volume})  # the VM runs on meanwhile
+    if ran := not await is_off(must=not restart):
+        for outcome in await manage(luc, ManageVms(0, "finish", vm)):
+            if not outcome.ok:
+                raise Refused(f"{vm} did not stop: {outcome.error}", hint="luc ps shows its state")
     async with luc.lock(ve_of(vm)):
-        await check_off()
-        await bring_back(luc, vm, volume.id, replaces=True)
+        await is_off(must=True)
+        await bring_back(luc, name, volume.id, replaces=True)
+    if not ran:
+        return ""
+    try:
+        outcomes = await switch(luc, SwitchVe(0, ve_of(vm), "start", restart=(vm,)))
+        why = next((outcome.error for outcome in outcomes if outcome.vm == vm and not outcome.ok), "")
+    except LucError as error:
+        why = error.message
+    return f"; {vm} does not run yet: {why}" if why else f"; {vm} runs with it"
 
 
 async def _recover_as_disk(luc: Luc, name: str, volume: Volume, disk: DataDisk) -> None:
     record = (await read_disks(luc, disk.name)).get(disk.name)
     if record and disk.kept != name and record.done != "recover":
         raise AlreadyExists(f"there is a disk {disk.name} already", hint="choose another name")
-    if record and record.vm:
-        raise Refused(f"{record.vm} has the disk {disk.name}", hint=f"luc disk detach {disk.name}")
     await fetch(luc, {name: volume})
     if record is None and not await create(luc, disk, "recover"):
         raise AlreadyExists(f"there is a disk {disk.name} already", hint="choose another name")

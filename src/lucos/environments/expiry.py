@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 from functools import partial
+from math import inf
 
 from msgspec.structs import replace
 
@@ -68,7 +69,7 @@ class Expiry:
         store_full = any(v.undoable for _, v in aside) and (await look_up(calls, ())).full
         doomed: dict[str, list[str]] = {}
         for name, volume in aside:
-            if volume.id in needed:
+            if volume.id in needed or self._settings.limit_s(volume) == inf:
                 continue
             if volume.undoable and (full in volume.hosts or (store_full and volume.stored)):
                 why = "to make room"

@@ -171,13 +171,15 @@ class ManageDisk(Message, frozen=True):
 class ManageAside(Message, frozen=True):
     """recover or rm the volume `id`, or purge all that are set aside; answered by `Managed`.
 
-    It is recovered as the new data `disk`, or without one under its former name.
+    It is recovered as the new data `disk`, or without one under its former name. With `restart`, a VM that
+    runs with the volume of that name is shut down for it, and started again.
     """
 
     call_id: int
     verb: str
     id: str = ""
     disk: str = ""
+    restart: bool = False
 
 
 class UndoVe(Message, frozen=True):

@@ -128,7 +128,7 @@ class Reconciler(Actor):
                 if spec.leased:
                     perform(self._tell(ve_of(vm), VmEnded()))
                 elif detail == SWITCHED_OFF and not (spec.fresh or spec.adopted):
-                    off = partial(ManageVms, verb="shutdown", target=vm)
+                    off = partial(ManageVms, verb="finish", target=vm)
                     self._calls.ask(ENVIRONMENTS, off, ACTION_TIMEOUT_S, lambda _answer: None)
             case DomainChanged(change="arrived", spec=spec) if spec:
                 perform(record_boards(self._calls, [spec]))
@@ -348,7 +348,7 @@ class Reconciler(Actor):
             )
             self._request(ve, switch, at=at, ended=ended)
         elif resting:  # its guest switched it off
-            self._request(ve, partial(ManageVms, verb="shutdown", target=resting[0]))
+            self._request(ve, partial(ManageVms, verb="finish", target=resting[0]))
         elif ve.state is VeState.RUNNING and ve.reliability.checkpoint_every_s:
             self._checkpoint_if_due(ve, ve.reliability.checkpoint_every_s)
 

@@ -18,6 +18,7 @@ from lucos.environments.survey import without
 from lucos.errors import LucError, Refused
 from lucos.model import (
     Boot,
+    Constraint,
     Instance,
     Kill,
     Outcome,
@@ -77,6 +78,7 @@ class Waking:
         self._saved: dict[str, VmSpec] = {}
         self._seed = luc.calls.number()
         self._leaving: dict[str, str] | None = None  # VMs that resume elsewhere -> present host
+        self._near: dict[str, str] = {}  # VM -> the host that has not yet stored its disks
 
     async def plan(self, lost: Sequence[str]) -> Plan:
         """Place all VMs, free their ownership records, and return the plan that starts them."""
@@ -150,6 +152,7 @@ class Waking:
         waiting = {vm: why for vm, why in unreached.items() if vm not in images}
         self.images = {vm.id: images.get(vm.id) or self._own(vm) for vm in specs if vm.id not in waiting}
         self.whole = not waiting
+        self._near = {vm.id: host for vm in specs if (host := self._holder(vm))}
         self.waiting = tuple(
             Outcome(vm, False, WAITING, error=f"{why}; luc start {vm} --from-store goes on with older data")
             for vm, why in waiting.items()
@@ -166,6 +169,14 @@ class Waking:
             elif why:
                 unreached[vm.id] = why
         return unreached
+
+    def _holder(self, vm: VmSpec) -> str:
+        """The host on which a VM can go on with its disks without waiting for the store; "" if none."""
+        if self.images.get(vm.id) not in (LEFT, LAST):
+            return ""
+        volumes = (volume for name in volumes_of([vm]) if (volume := self._volume(name)) and volume.hosts)
+        largest = max(volumes, key=lambda volume: volume.unsaved_bytes, default=None)
+        return largest.hosts[-1] if largest and largest.hosts[-1] in self._survey.snapshots else ""
 
     def _volume(self, vm: str) -> Volume | None:
         volume = self._lineages[vm].current if vm in self._lineages else None
@@ -203,6 +214,8 @@ class Waking:
         while why_not((posed := await self._place()).answer):
             if self._survey.partial:
                 self._survey = await self._luc.survey()
+            elif self._near:
+                self._near = {}
             elif self._leaving is None and self._suspended:
                 await self._let_leave()  # not all fit on their present hosts
             elif self._leaving:
@@ -254,9 +267,11 @@ class Waking:
         asleep = [vm for vm in self._suspended if vm not in self.images]
         part = tuple(vm for vm in self.as_placed().vms if vm.id in self._here or vm.id in self.images)
         ve = replace(self._ve, vms=part)
-        pose = partial(wake_problem, ve=ve, asleep=asleep)
-        # Suspended VMs rather go to other hosts than overload their own.
-        overload = None if self._suspended and self._leaving is None else partial(pose, overload=True)
+        fences = (Constraint("fence", (vm,), (host,)) for vm, host in self._near.items() if vm in self.images)
+        pose = partial(wake_problem, ve=replace(ve, constraints=(*ve.constraints, *fences)), asleep=asleep)
+        # VMs rather go to other hosts than overload the ones that have their memory or disks.
+        bound = self._near or (self._suspended and self._leaving is None)
+        overload = None if bound else partial(pose, overload=True)
         return await self._luc.placer.place(without(self._survey, self._leaving or ()), pose, ve, overload)
 
     async def _free(self, vm: str) -> None:

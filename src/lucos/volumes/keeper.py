@@ -56,7 +56,7 @@ class _Look(Reminder, frozen=True):
     """Timer: list the disks."""
 
 
-class _StillPreparing(Reminder, frozen=True):
+class _StillAtWork(Reminder, frozen=True):
     """Timer: tell `asker` that its request is under way."""
 
     asker: str
@@ -74,7 +74,7 @@ class VolumeKeeper(Actor):
         self._pinned: dict[str, set[str]] = {}  # VM -> the volumes of its action
         self._touched: set[str] = set()  # volumes whose action began or ended since the disks were listed
         self._slept: dict[str, dict[str, str]] = {}  # VM -> `Opening.slept`
-        self._preparing: dict[_StillPreparing, Timer] = {}
+        self._at_work: dict[_StillAtWork, Timer] = {}
         self._seen: dict[str, tuple[object, float]] = {}  # volume -> its disks, when to read it again
         self._due: set[str] = set()
         self._doubts: dict[str, tuple[object, float]] = {}  # disk -> how it was, since when
@@ -109,27 +109,37 @@ class VolumeKeeper(Actor):
                 self._look_in(0.0)
             case CheckVolumes():
                 self._asking.append((sender, message))
+                if message.call_id:
+                    self._keep_waiting(_StillAtWork(sender, message.call_id))
                 self._look_in(0.0)
             case PrepareVolumes():
                 perform(self._prepare(message, sender))
-            case _StillPreparing() if message in self._preparing:
+            case _StillAtWork() if message in self._at_work:
                 self.world.send(message.asker, UnderWay(message.number))
-                self._preparing[message] = self.world.after(UNDER_WAY_S, message)
+                self._keep_waiting(message)
             case VolumesDone(vm=vm):
                 for each in [vm] if vm else [*self._pinned]:
                     perform(self._done(each, failed=message.failed))
             case _:
                 pass
 
+    def _keep_waiting(self, asker: _StillAtWork) -> None:
+        self._at_work[asker] = self.world.after(UNDER_WAY_S, asker)
+
+    def _answer(self, sender: str, answer: VolumesPrepared | VolumesChecked) -> None:
+        if timer := self._at_work.pop(_StillAtWork(sender, answer.call_id), None):
+            timer.cancel()
+        self.world.send(sender, answer)
+
     # --- Actions of the host actor ----------------------------------------------------------------------
 
     async def _prepare(self, request: PrepareVolumes, sender: str) -> None:
-        spec, at_work = request.spec, _StillPreparing(sender, request.call_id)
+        spec = request.spec
         every = sources_of(spec, request.image)
         sources = {name: source for name, source in every.items() if name in (request.only or every)}
         self._pinned.setdefault(spec.id, set()).update(sources)
         self._touched.update(sources)
-        self._preparing[at_work] = self.world.after(UNDER_WAY_S, at_work)
+        self._keep_waiting(_StillAtWork(sender, request.call_id))
         volumes: dict[str, Attachment] = {}
         try:
             if request.purpose is Purpose.OPEN:
@@ -147,8 +157,7 @@ class VolumeKeeper(Actor):
             answer = VolumesPrepared(request.call_id, volumes)
         except LucError as error:
             answer = VolumesPrepared(request.call_id, error=error.in_full)
-        self._preparing.pop(at_work).cancel()
-        self.world.send(sender, answer)
+        self._answer(sender, answer)
 
     async def _done(self, vm: str, *, failed: bool) -> None:
         names, slept = self._pinned.pop(vm, set()), self._slept.pop(vm, {})
@@ -185,8 +194,9 @@ class VolumeKeeper(Actor):
         for sender, question in (each for each in asking if each[1].call_id):
             mine = tuple(disk for disk in disks if question.everything or disk.volume in question.names)
             names = {*question.names, *(disk.volume for disk in mine)}
+            names -= {disk.volume for disk in mine if disk.disk in self._storing}  # this try may succeed
             failed = {name: why for name, why in self._failed.items() if name in names}
-            self.world.send(sender, VolumesChecked(question.call_id, mine, failed, error))
+            self._answer(sender, VolumesChecked(question.call_id, mine, failed, error))
         if report and report.full and self._undoable:
             self.world.send(ENVIRONMENTS, TendVolumes(self.world.node))
         again, self._looking = self._look_s == 0.0, False
