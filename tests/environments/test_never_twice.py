@@ -64,6 +64,20 @@ def test_a_reconciler_that_dies_with_its_vm_has_a_successor_at_once(story: Story
     assert until_runs(story, "shop.web") < LEASE.ttl_s + 1.0
 
 
+@pytest.mark.parametrize("later_s", [3.0, 4.0, 5.0, 6.0, 7.0, 8.0])
+def test_a_host_keeps_its_lease_for_a_vm_that_comes_soon_after_the_last_one_left(
+    story: Story, later_s: float
+) -> None:
+    shop(story, "web")
+    home = story.where("shop.web")
+    assert not story.move("shop.web", next(name for name in story.luc.names if name != home)).error
+    story.pass_time(later_s)
+    assert not story.move("shop.web", home).error
+    story.pass_time(LEASE.ttl_s)
+    assert story.where("shop.web") == home
+    assert "lease.lost" not in story.kinds(home)
+
+
 def test_a_host_that_loses_the_registry_freezes_its_vms_before_others_start_them(story: Story) -> None:
     shop(story, "web")
     home = story.where("shop.web")

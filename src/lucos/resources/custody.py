@@ -209,10 +209,11 @@ class Custody:
             # A frozen VM of the same name may be here, and taking ownership would unfreeze it.
             then(f"{self._world.node} has not read its VMs yet")
             return
+        renewed = self._beating and self.lasts  # one that nobody renews may end before the first beat
         if not self._beating:
             self._beating = True
             self._world.after(self._settings.ttl_s / 4, Beat())
-        if self.lasts:
+        if renewed:
             then("")
         else:
             self._renew(then)
