@@ -112,12 +112,15 @@ class History:
         """Type a command, which may fail in good order. Ctrl-C follows after `interrupts_s`."""
         on, began_s = on or self.desk(), time.monotonic()
         after_s, self.interrupts_s = self.interrupts_s, None
-        command = self.servers.machines[on].command("sh", "-c", f"echo $$; exec luc {line} 2>&1")
+        command = self.servers.machines[on].command(
+            "env", "--default-signal=INT", "sh", "-c", f"echo $$; exec luc {line} 2>&1"
+        )
         with subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, text=True) as typed:
             assert typed.stdout
             pid = typed.stdout.readline().strip()
             try:
                 typed.wait(after_s or HANG_S)
+                self.interrupts_s = after_s  # then the next command
             except subprocess.TimeoutExpired:
                 self.servers.machines[on].sh(f"kill -{'INT' if after_s else 'KILL'} {pid} || true")
             self.said = typed.stdout.read()

@@ -258,7 +258,7 @@ FAULTS = (
 def _under(h: History, fault: str) -> AbstractContextManager[None]:
     if fault == "ctrl-C":
         h.counts["fault: ctrl-C"] += 1
-        h.interrupts_s = h.random.uniform(0.8, 2.0)
+        h.interrupts_s = h.random.uniform(0.6, 1.5)
         return nullcontext()
     if h.kind == GOES_BACK:
         h.permit(*h.volumes)

@@ -72,6 +72,16 @@ def luc(bed: Bed) -> Iterator[Servers]:
         yield servers
 
 
+@pytest.fixture(autouse=True)
+def _logs(luc: Servers, request: pytest.FixtureRequest) -> Iterator[None]:
+    """The machines are gone when one reads of a failure."""
+    yield
+    if request.session.testsfailed:
+        print(luc.machines["h1"].sh("luc ps; luc disk ls; luc events | tail -n 40; true"))
+        for machine in luc.machines.values():
+            print(machine.sh("journalctl -u luc-agent -u luc-disks -n 30"))
+
+
 def volumes(*ves: str) -> list[str]:
     return [name for ve in ves for name in (f"{ve}.vm", *([f"{ve}+disk"] if ve != "safe" else ()))]
 
