@@ -164,6 +164,18 @@ def test_a_data_disk_comes_back_while_its_vm_has_it(shop):
     assert shop.has({DB: later[DB], "orders+disk": writes["orders+disk"]})
 
 
+def test_a_vm_that_crashed_starts_where_its_disk_lies(shop, monkeypatch):
+    shop.run('durability = "host"', RESTART)
+    shop.does("migrate", "shop.web", shop.home())  # other hosts are emptier now
+    shop.agent.pass_time(30.0)
+    writes, home = shop.write(), shop.home()
+    monkeypatch.setattr(shop.fleet.disks, "_settings", replace(shop.fleet.settings, upload_mibps=1e-3))
+    shop.fleet.crash_vm(DB)
+    shop.agent.pass_time(15.0)
+    assert shop.home() == home
+    assert shop.has(writes)
+
+
 def test_a_vm_on_a_silent_host_is_neither_stopped_nor_deleted(shop):
     shop.run()
     writes, home = shop.write(), shop.home()

@@ -48,7 +48,7 @@ FAULTS = {
         ((reports.duty, "volume.state is VolumeState.DELETED:", "volume.why in (Why.LOST, Why.REPLACED):"),),
     ),
     "drain and leave do not wait for disks": Fault(
-        "is nowhere", 27, ((transfers.wait_empty, "if not waits:", "if True:"),)
+        "is nowhere", 27, ((transfers._on_their_way, "return waits, stuck", "return False, {}"),)
     ),
     "a VM on a silent host counts as stopped": Fault(
         "law 10",

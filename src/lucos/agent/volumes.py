@@ -126,4 +126,6 @@ class VolumeOperations(Operations):
 
     async def losses(self, request: requests.Losses) -> list[str]:
         node = request.node or self._agent.node
-        return list(losses((await lineages_of(self._agent)).values(), node).values())
+        lineages, survey = await lineages_of(self._agent), await self._survey()
+        absent = sorted({*survey.silent, *survey.lost} - {node})
+        return list(losses(lineages.values(), node, absent).values())

@@ -27,7 +27,7 @@ async def empty_host(luc: Luc, request: EmptyHost) -> tuple[Outcome, ...]:
     def tell(name: str, progress: str) -> None:
         luc.world.emit("vm.progress", request.node, f"{said(name)}: {progress}")
 
-    stuck = await wait_empty(luc.calls, request.node, tell, evacuate=request.evacuate)
+    stuck = await wait_empty(luc.world, luc.calls, request.node, tell, evacuate=request.evacuate)
     return tuple(Outcome(name, False, node=request.node, error=why) for name, why in stuck.items())
 
 

@@ -79,6 +79,7 @@ class VolumeKeeper(Actor):
         self._due: set[str] = set()
         self._doubts: dict[str, tuple[object, float]] = {}  # disk -> how it was, since when
         self._storing: dict[str, str] = {}  # disk -> image
+        self._aborted: set[str] = set()  # those of these disks whose upload this keeper has ended
         self._wanted: set[str] = set()  # ids of volumes that are set aside, and must go to the store
         self._evacuating: set[str] = set()  # disks likewise
         self._undoable: set[str] = set()  # volumes with disks here that may make room
@@ -292,7 +293,12 @@ class VolumeKeeper(Actor):
         self._check_untouched(name)
         volume = lineage.of_disk(disk.disk, node)
         wanted = disk.disk in self._evacuating or (volume is not None and volume.id in self._wanted)
-        match task := duty(lineage, node, disk, lasting=lasting, wanted=wanted):
+        task = duty(lineage, node, disk, lasting=lasting, wanted=wanted)
+        if task is not Duty.STORE:
+            self._again_s.pop(disk.disk, None)
+        if task in (Duty.CLOSE, Duty.DROP) and disk.disk in self._storing:
+            self._aborted.add(disk.disk)
+        match task:
             case Duty.END_VM:
                 self.world.emit("vm.fenced", disk.vm, f"{said(name)} was set aside meanwhile: it ends here")
                 end_here(self.world, self._calls, disk.vm)
@@ -338,7 +344,7 @@ class VolumeKeeper(Actor):
             if now.state is VolumeState.DELETED:  # its image may have come after it was removed
                 return lineage.delete(now)
             if answer.superseded:
-                return lineage.fork(Why.LOST).put(now.off_hosts("untrack"))
+                return lineage.fork(Why.LOST).put(now.off_hosts("untrack", version=0))
             return lineage.stored(now, disk, answer.version)
 
         try:
@@ -346,13 +352,17 @@ class VolumeKeeper(Actor):
                 raise OperationFailed(answer.error if answer else "its disk service does not answer")
             await change(self._calls, name, step)
         except LucError as error:
-            if disk not in self._again_s and not volume.why:
-                self.world.emit("volume.unsaved", name, f"{said(name)} is only on {node}: {error.message}")
-            self._failed[name], self._again_s[disk] = error.message, self.world.now_s() + SOON_S
+            # A VM that starts again with the disk ends its upload, too.
+            if disk not in self._aborted and not any(name in names for names in self._pinned.values()):
+                if disk not in self._again_s and not volume.why:
+                    text = f"{said(name)} is only on {node}: {error.message}"
+                    self.world.emit("volume.unsaved", name, text)
+                self._failed[name], self._again_s[disk] = error.message, self.world.now_s() + SOON_S
         else:
             self._wanted.discard(volume.id)
             self._again_s.pop(disk, None)
         del self._storing[disk]
+        self._aborted.discard(disk)
         self._touched.add(name)
         self._due.add(name)
         self._look_in(0.0)
@@ -371,7 +381,7 @@ def _prepared(request: PrepareVolumes, node: str, lineage: Lineage) -> Lineage:
     if request.purpose is Purpose.RESUME:
         return lineage.put(replace(volume, asleep=False))
     if request.purpose is Purpose.UNTRACK:
-        return lineage.put(volume.off_hosts("untrack", disk=volume.disk))
+        return lineage.put(volume.off_hosts("untrack", disk=volume.disk, version=0))
     before = dict.fromkeys(host for host in (*volume.hosts, request.source) if host != node)
     return lineage.put(replace(volume, hosts=(*before, node)))
 

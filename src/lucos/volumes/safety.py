@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable
+from collections.abc import Collection, Container, Iterable
 
 from lucos.actors.keeping import LocalDisk
 from lucos.model.lifecycle import VolumeState
@@ -43,8 +43,8 @@ def safety(volume: Volume, disk: LocalDisk | None, absent: Container[str]) -> st
     return f"{amount(unsaved_bytes)} only on {host}" if unsaved_bytes else "in the store, as of now"
 
 
-def losses(lineages: Iterable[Lineage], node: str) -> dict[str, str]:
-    """What only `node` may have, by the ids of the volumes."""
+def losses(lineages: Iterable[Lineage], node: str, absent: Collection[str] = ()) -> dict[str, str]:
+    """What only `node` may have, by the ids of the volumes. The `absent` hosts may have its replicas."""
     found = {}
     for lineage in lineages:
         for volume in lineage.volumes:
@@ -61,4 +61,6 @@ def losses(lineages: Iterable[Lineage], node: str) -> dict[str, str]:
                 found[volume.id] = f"{volume.id}, once {name}, which is set aside{about}"
             elif not volume.replicated:
                 found[volume.id] = f"{name}: what was written since it was last stored{about}"
+            elif absent:
+                found[volume.id] = f"{name}: its newest writes, if its replica was on {' or '.join(absent)}"
     return found

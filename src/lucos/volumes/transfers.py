@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from lucos.actors import Calls, World, address
 from lucos.actors.keeping import LocalDisk
-from lucos.errors import Unreachable
+from lucos.errors import LucError, Unreachable
 from lucos.plain import listed
 from lucos.resources.messages import KEEPER
 from lucos.volumes.lineage import Lineage, Volume, said
@@ -17,6 +17,8 @@ from lucos.volumes.records import read_named
 
 ANSWER_S = 15.0
 PAUSE_FIRST_S, PAUSE_MAX_S = 0.05, 1.0
+# A host that is being emptied waits this long for a service that restarts, or a registry that elects.
+OUTAGE_S = 30.0
 
 Tell = Callable[[str, str], None]
 """Gets a volume's name and its progress."""
@@ -108,39 +110,55 @@ def _disk_of(volume: Volume, disks: Iterable[LocalDisk]) -> LocalDisk | None:
     return next((disk for disk in disks if disk.disk in (volume.disk, volume.former)), None)
 
 
-async def wait_empty(calls: Calls, node: str, tell: Tell, *, evacuate: bool) -> dict[str, str]:
+async def wait_empty(world: World, calls: Calls, node: str, tell: Tell, *, evacuate: bool) -> dict[str, str]:
     """Wait while `node` gives away the disks that no VM of it has. Returns by volume why some stay.
 
     Disks that are set aside stay there without a reason, unless the host must `evacuate`.
     """
-    pause_s, stuck = 0.0, dict[str, str]()
+    pause_s, until_s = 0.0, world.now_s() + OUTAGE_S
     while True:
         await calls.pause(pause_s)
         pause_s = min(1.5 * pause_s or PAUSE_FIRST_S, PAUSE_MAX_S)
-        question = partial(CheckVolumes, everything=True, evacuate=evacuate)
-        answer: VolumesChecked | None = await calls.reply(address(node, KEEPER), question, ANSWER_S)
-        if answer is None or answer.error:
-            raise Unreachable(f"{node} cannot list its disks: {answer.error if answer else 'no answer'}")
-        disks = [disk for disk in answer.disks if (disk.left or not disk.vm) and disk.volume not in stuck]
-        lineages = await read_named(calls, {disk.volume for disk in disks})
-        moved = [lineages[disk.volume] for disk in disks if not disk.ended and disk.volume in lineages]
-        others = await check(calls, moved, {node})
-        waits = False
-        for disk in disks:
-            name = disk.volume
-            volume = lineages[name].of_disk(disk.disk, node) if name in lineages else None
-            if volume and volume.why and disk.ended and not (evacuate or disk.left):
-                continue
-            host = volume.hosts[-1] if volume and volume.hosts and not disk.ended else node
-            there = others.get(host, answer)
-            if why := answer.failed.get(name):
-                stuck[name] = f"{said(name)} is only on {node}, which cannot store it now: {why}"
-            elif there is None or there.error:
-                stuck[name] = f"a part of {said(name)} is still on {node}, and {host} does not answer"
-            else:
-                copy = next((each for each in there.disks if each.disk == disk.disk), disk)
-                moving = f"{host if host != node else 'its new host'} copies it"
-                tell(name, copy.progress or (moving if disk.left else "on its way to the store"))
-                waits = True
-        if not waits:
+        try:
+            waits, stuck = await _on_their_way(calls, node, tell, evacuate=evacuate)
+        except LucError:
+            if world.now_s() >= until_s:
+                raise
+            continue
+        if waits:
+            until_s = world.now_s() + OUTAGE_S
+        elif not stuck or world.now_s() >= until_s:
             return stuck
+
+
+async def _on_their_way(
+    calls: Calls, node: str, tell: Tell, *, evacuate: bool
+) -> tuple[bool, dict[str, str]]:
+    """Whether a disk is leaving `node` now, and by volume why others are not."""
+    stuck = dict[str, str]()
+    question = partial(CheckVolumes, everything=True, evacuate=evacuate)
+    answer: VolumesChecked | None = await calls.reply(address(node, KEEPER), question, ANSWER_S)
+    if answer is None or answer.error:
+        raise Unreachable(f"{node} cannot list its disks: {answer.error if answer else 'no answer'}")
+    disks = [disk for disk in answer.disks if disk.left or not disk.vm]
+    lineages = await read_named(calls, {disk.volume for disk in disks})
+    moved = [lineages[disk.volume] for disk in disks if not disk.ended and disk.volume in lineages]
+    others = await check(calls, moved, {node})
+    waits = False
+    for disk in disks:
+        name = disk.volume
+        volume = lineages[name].of_disk(disk.disk, node) if name in lineages else None
+        if volume and volume.why and disk.ended and not (evacuate or disk.left):
+            continue
+        host = volume.hosts[-1] if volume and volume.hosts and not disk.ended else node
+        there = others.get(host, answer)
+        if why := answer.failed.get(name):
+            stuck[name] = f"{said(name)} is only on {node}, which cannot store it now: {why}"
+        elif there is None or there.error:
+            stuck[name] = f"a part of {said(name)} is still on {node}, and {host} does not answer"
+        else:
+            copy = next((each for each in there.disks if each.disk == disk.disk), disk)
+            moving = f"{host if host != node else 'its new host'} copies it"
+            tell(name, copy.progress or (moving if disk.left else "on its way to the store"))
+            waits = True
+    return waits, stuck
