@@ -78,3 +78,26 @@ def test_a_checkpoint_is_whole_while_the_store_has_yet_to_rename_its_image() -> 
     assert story.laws.lineages[VM].tasks
     story.do(requests.Restore("a"), VM, "a.y")
     story.end()
+
+
+def test_a_removal_can_be_undone_at_once_while_its_upload_goes_on() -> None:
+    story = Story()
+    written = story.laws.latest[VM].writes
+    story.do(requests.Delete("a"), VM)
+    story.pass_time(1.0)
+    story.do(requests.Undo("a"), VM)
+    assert written <= story.laws.began[VM]
+    assert not any("volume.unsaved" in line for line in story.lines)
+
+
+def test_a_host_that_waited_for_a_vm_in_vain_goes_on_keeping_its_volume() -> None:
+    story = Story()
+    there = story.others[0]
+
+    def fail_when_reserved(key: str) -> None:
+        if key.startswith("volume/") and not story.counts["fault agent"]:
+            story.fault(story.home, "agent")
+
+    story.luc.registry.on_write.append(fail_when_reserved)
+    assert not story.type("migrate", requests.Migrate(VM, there), host=there).ok
+    story.end()

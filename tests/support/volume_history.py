@@ -293,7 +293,7 @@ class History(Hosts):
             self.stop: 6 * runs,
             self.start: (10 if off else 1.5) * bool(ves),
             self.remove: 3 * bool(ves),
-            self.undo: 5 * bool(self.records(UNDO, Undo)),
+            self.undo: 2 * bool(self.records(UNDO, Undo)),
             self.checkpoint: 5 * runs,
             self.forget: 1.5 * kept,
             self.restore: 5 * kept,
@@ -463,6 +463,8 @@ class History(Hosts):
         answer = self.type(line, request, back)
         for key in self.records(UNDO, Undo).keys() - before.keys() if answer.ok and answer.calm else ():
             self._undone[key] = {name: each.writes for name, each in data.items()}
+        if answer.ok and self._undone and self.records(UNDO, Undo) and self.random.random() < 0.25:
+            self.undo()
         return answer
 
     def undo(self) -> None:
@@ -498,7 +500,10 @@ class History(Hosts):
 
     def checkpoint(self) -> None:
         ve, memory = self._some_ve(lambda ve: ve.on), self.random.random() < 0.3
-        names = volumes_of(ve.vms)
+        # After an attach that got no answer, the record may list a disk that the VM lacks.
+        names = volumes_of(
+            life.spec if (life := next(iter(self.fleet.lives(vm.id)), None)) else vm for vm in ve.vms
+        )
         had, began, before = self._settled(names), dict(self.laws.began), self.checkpoints()
         stored = {n for n in had if n in self.store.images and not self.store.is_open(n)}
         answer = self.type(
@@ -592,9 +597,15 @@ class History(Hosts):
 
     def recover_disk(self) -> None:
         name, volume = self.random.choice(self.aside())
-        disk = self.random.choice(("", "", "e"))
+        disk = self.random.choice(("", "", "e", "f"))
+        if not disk and name in self.fleet.running():
+            self.type(f"stop {name}", requests.Stop(name))
         target, held = disk + OF_DISK if disk else name, [*self.fleet.disks.on.values()]
-        whole = not volume.removed and not any(d.source for each in held for d in each.values())
+        whole = (
+            volume in (each for _, each in self.aside())
+            and not volume.removed
+            and not any(d.source for each in held for d in each.values())
+        )
         on_host = [each[volume.disk].data.writes for each in held if volume.disk in each and volume.hosts]
         line = f"disk recover {volume.id}{f' --as {disk}' if disk else ''}"
         self._snapshots.pop(target.removesuffix(OF_DISK), None)

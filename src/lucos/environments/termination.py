@@ -27,6 +27,7 @@ from lucos.volumes.transfers import wait_stored
 UNCONFIRMED = "unconfirmed"
 """The state in the outcome of a VM that may still run."""
 AGAIN_S = 1.0
+_COMING = "it is on its way to"
 AGAIN = "repeat the command when the registry answers"
 
 Make = Callable[[str, str], AnyAction]
@@ -54,7 +55,7 @@ async def may_run(
         volume = lineages[vm.id].current if vm.id in lineages else None
         held = volume is not None and volume.state is VolumeState.OPEN
         if vm.id in coming:
-            return f"it is on its way to {coming[vm.id]}"
+            return f"{_COMING} {coming[vm.id]}"
         if vm.id in ve.off and not held:
             return ""
         if vm.leased and not (volume and held and not volume.leased):
@@ -72,6 +73,8 @@ async def check_ended(
     for vm, why in (await may_run(luc, survey, ve, vms, ended)).items():
         host = next(iter(re.findall(r" on ([^ ,]+)", why)), "HOST")
         hint = f"wait until it is back; if it is off for good: luc node remove {host}, then {then}"
+        if why.startswith(_COMING):
+            hint = f"wait until it is there, then {then}"
         raise Refused(f"{vm}{why.removeprefix('it')}", hint=hint)
 
 

@@ -158,6 +158,8 @@ class Host(Actor):
                 self._execute(message, sender)
             case Reserve():
                 self._reserve(message, sender)
+                if self._settings.notices and self._volumes.kept:
+                    self._ticks.after()  # no reading comes if the VM does not, and its volumes would wait
             case Prolong(vm=vm, lease_s=lease_s) if vm in self._inventory.reservations:
                 kept = self._inventory.reservations
                 kept[vm] = msgspec.structs.replace(kept[vm], expires_s=self.world.now_s() + lease_s)
