@@ -36,7 +36,7 @@ class Fault(NamedTuple):
 FAULTS = {
     "a VM restarts without its disk": Fault(
         "lacks the writes",
-        8,
+        3,
         (
             (protection.may_go_back, "vm.leased and (asked or", "vm.leased and (True or"),
             (Opening._without_hosts, "if replicated and", "if False and"),
@@ -44,7 +44,7 @@ FAULTS = {
     ),
     "a host that returns deletes its disk": Fault(
         "is nowhere",
-        0,
+        2,
         ((reports.duty, "volume.state is VolumeState.DELETED:", "volume.why in (Why.LOST, Why.REPLACED):"),),
     ),
     "drain and leave do not wait for disks": Fault(
@@ -60,7 +60,7 @@ FAULTS = {
     ),
     "--keep-disks does not wait for the upload": Fault(
         "image",
-        25,
+        26,
         (
             (removal.gather_disks, "await wait_stored(luc.calls, vms, tell, luc.gone)", "{}"),
             (Store._publish, "self._check_closed(source)", "pass"),

@@ -455,7 +455,7 @@ class History(Hosts):
         if self.random.random() < 0.3:
             self._keep_disks(f"rm {target} --keep-disks", requests.Delete(target, True), ve, vms)
         else:
-            self._undoable(f"rm {target}", requests.Delete(target), vms)
+            self._regret(self._undoable(f"rm {target}", requests.Delete(target), vms))
 
     def _undoable(self, line: str, request: requests.Request[Any], back: Collection[str]) -> Answer:
         before, had = self.records(UNDO, Undo), self._settled(back)
@@ -463,9 +463,11 @@ class History(Hosts):
         answer = self.type(line, request, back)
         for key in self.records(UNDO, Undo).keys() - before.keys() if answer.ok and answer.calm else ():
             self._undone[key] = {name: each.writes for name, each in data.items()}
+        return answer
+
+    def _regret(self, answer: Answer) -> None:
         if answer.ok and self._undone and self.records(UNDO, Undo) and self.random.random() < 0.25:
             self.undo()
-        return answer
 
     def undo(self) -> None:
         undos = self.records(UNDO, Undo)
@@ -537,6 +539,7 @@ class History(Hosts):
             if dropped := kept.vms - {vm.id for vm in self.ves()[name].vms}:
                 self.fail(9, f"the restore has dropped {', '.join(sorted(dropped))}")
             self._expect({n: writes for n, writes in kept.writes.items() if n in chosen.disks}, "restore")
+        self._regret(answer)
 
     def suspend(self) -> None:
         name = self._some_ve(lambda ve: ve.on).name
