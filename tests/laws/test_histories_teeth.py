@@ -66,9 +66,9 @@ FAULTS = {
             (Store._publish, "self._check_closed(source)", "pass"),
         ),
     ),
-    "a stale disk becomes the current one": Fault(
-        "lacks the writes",
-        7,
+    "a stale disk becomes the current one, and the live one is deleted": Fault(
+        "is nowhere",
+        2,
         (
             (
                 reports.reported,
@@ -76,6 +76,8 @@ FAULTS = {
                 "        if known and known.why is Why.LOST and known.state is VolumeState.STRANDED:\n"
                 "            others = tuple(each for each in lineage.aside if each is not known)\n"
                 "            lineage = _adopted(replace(lineage, aside=others), node, disk)\n"
+                "            for live in lineage.aside[len(others) :]:\n"
+                "                lineage = lineage.delete(live)\n"
                 "        elif known is None:",
             ),
         ),
@@ -84,7 +86,7 @@ FAULTS = {
         "has dropped", 116, ((checkpointing.make_checkpoint, " or vm in off)", ")"),)
     ),
     "checkpoints know a volume only by its name": Fault(
-        "law 9", 0, ((checkpoints.locate, "if name not in checkpoint.volumes:", "if True:"),)
+        "law 9", 35, ((checkpoints.locate, "if name not in checkpoint.volumes:", "if True:"),)
     ),
     "disks that no record names are deleted as stale": Fault(
         "is nowhere", 62, ((reports._unknown, "add(VolumeState.STRANDED,", "add(VolumeState.DELETED,"),)

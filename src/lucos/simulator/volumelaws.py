@@ -56,6 +56,7 @@ class VolumeLaws:
         self._deleted: set[str] = set()  # ids
         self._aside_s: dict[str, float] = {}  # id -> since when
         self._allowed: dict[str, bool] = {}  # volume -> whether only for its next writer
+        self._twice: set[str] = set()  # volumes that an unfinished command may take back, too
         self._promised: dict[str, Writes] = {}
         self._changes = -1
         luc.registry.on_write.append(self._record_changed)
@@ -81,6 +82,8 @@ class VolumeLaws:
     def allow(self, names: Iterable[str]) -> None:
         """A command lets these volumes go back in time, once. It may take effect long after it has failed."""
         for name in names:
+            if self._allowed.get(name) is False:
+                self._twice.add(name)
             self._allowed[name] = False
             self._promised.pop(name, None)
 
@@ -89,6 +92,7 @@ class VolumeLaws:
         running = {disk.volume for _, disk in self.in_use()}
         for name in self._allowed.keys() & names:
             self._allowed[name] = True
+            self._twice.discard(name)
             if name in running:
                 del self._allowed[name]
 
@@ -155,7 +159,9 @@ class VolumeLaws:
             self._fail(9, f"{place} lacks the writes {sorted(missing)}")
         if promised is not None and promised != writes and not disk.fresh:
             self._fail(9, f"{place} has the writes {sorted(writes)} instead of {sorted(promised)}")
-        if missing or self._allowed.get(name):
+        if missing and name in self._twice:
+            self._twice.remove(name)
+        elif missing or self._allowed.get(name):
             self._allowed.pop(name, None)
         self.latest[name], self.began[name] = disk.data, writes
         self._began_s[name] = self._luc.simulation.now_s
