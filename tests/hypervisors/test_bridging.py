@@ -15,6 +15,7 @@ def test_a_host_stays_reachable_whatever_becomes_of_its_interface() -> None:
 
 if __name__ == "__main__":
     import subprocess
+    import sys
     from contextlib import ExitStack
     from pathlib import Path
     from tempfile import TemporaryDirectory
@@ -93,6 +94,12 @@ with socket.create_server(("0.0.0.0", 22)) as server:
         assert (told.stat().st_mode & 0o777, told.parent.stat().st_mode & 0o777) == (0o644, 0o755)
         assert still_connected()
         assert not any(presence("lucl-dmz")), "a host is not on a LAN where it was not before"
+        # Nor does it answer there for an address that it has elsewhere.
+        ask = "import socket; socket.create_connection(('10.0.0.1', 22), timeout=1)"
+        inside = ["nsenter", f"--net=/proc/{guest}/ns/net"]
+        subprocess.run([*inside, "ip", "route", "add", "10.0.0.1", "dev", "eth0"], check=True)
+        subprocess.run([*inside, sys.executable, "-c", ask], check=False, capture_output=True)
+        assert b"lladdr" not in subprocess.check_output([*inside, "ip", "neigh", "show", "10.0.0.1"])
         # Somebody configures the host's network again.
         ip("link set eth1 nomaster\naddress add 10.0.0.1/24 brd + dev eth1\n")
         assert not settled(lans)

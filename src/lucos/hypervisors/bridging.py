@@ -196,6 +196,8 @@ def _join(link: Entry, bridge: str) -> None:
     try:
         said = change(made)
         _follow_routers(device, bridge)
+        if not any(entry["addr_info"] for entry in ip("-4", "address", "show", "dev", device)):
+            _answer_for_own_addresses(bridge)
         said += change(
             [
                 *disappear(device, here),
@@ -249,6 +251,13 @@ def _lost(bridge: str, answering: dict[str, str]) -> list[str]:
 def _shows_itself(device: str) -> bool:
     """Whether the device has any address. If it has none, its bridge must not get one either."""
     return any(link["addr_info"] for link in ip("address", "show", "dev", device))
+
+
+def _answer_for_own_addresses(bridge: str) -> None:
+    """Linux answers ARP on any device for all addresses of the host, which would draw its traffic here."""
+    setting = _SETTINGS / "ipv4/conf" / bridge / "arp_ignore"
+    if setting.exists():
+        setting.write_text("1")
 
 
 def _follow_routers(device: str, bridge: str) -> None:
