@@ -24,7 +24,9 @@ _STATE = "luc node ls; luc ps; luc disk ls; luc disk ls --set-aside; luc events 
 def run(servers: Servers, seed: int, numbers: list[int], counts: Counter[str]) -> None:
     """Raises `Broken` at the first history that breaks a law."""
     drawn = [*islice(draw(seed), max(numbers))]
-    at_first = History(servers, Random(), counts).files()
+    earlier = History(servers, Random(), Counter())
+    earlier.clear(earlier.files())  # on machines that were kept
+    at_first = earlier.files()
     for number in numbers:
         title, story = drawn[number - 1]
         print(f"history {number}: {title.replace('_', ' ')}", flush=True)
@@ -37,6 +39,7 @@ def run(servers: Servers, seed: int, numbers: list[int], counts: Counter[str]) -
             print(servers.machines[history.desk()].sh(f"exec 2>&1; {_STATE}"))
             raise Broken(f"{error}\nonce more: make histories-servers SEED={seed} ONLY={number}") from None
         counts["histories"] += 1
+    earlier.wait(earlier.journals)
 
 
 def main() -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 import signal
 import subprocess
@@ -72,6 +73,7 @@ class History:
         self.vms: list[str] = []
         self.kind = PLAIN
         self.said = ""
+        self.reverted = False
         self.interrupts_s: float | None = None
         self._permits: list[Permit] = []
         self._deleted: dict[str, Blocks] = {}
@@ -310,6 +312,11 @@ class History:
                 stored = self.look(volume)
                 self.check(not lacking(stored, last), f"the store has {stored} of {volume}, not {last}")
                 missing = lacking(stored, missing)
+            if missing and volume == DATA and self.reverted:  # that keeps what was written as a snapshot
+                self.must(f"image log {DATA} -o json")
+                for version in json.loads(self.said):
+                    if missing:
+                        missing = lacking(self.look(f"{DATA}@{version['version']}"), missing)
             for row in self.set_aside(volume):
                 if missing and self.luc(f"disk recover {row.id} --as d{row.id}"):
                     missing = lacking(self.look(f"d{row.id}{OF_DISK}"), missing)
@@ -336,13 +343,17 @@ class History:
 
         self.wait(left)
 
+    def journals(self) -> list[str]:
+        """Hosts delete those that nobody needs within minutes, which is too late for each history."""
+        machines = self.servers.machines.values()
+        return [f"{m.name}: {path.name}" for m in machines for path in m.root.glob("var/lib/luc/journals/*")]
+
     def files(self) -> set[str]:
-        """The disks and journals of all hosts, and the objects of their stores."""
+        """The disks of all hosts, and the objects of their stores."""
         found = set()
         for machine in self.servers.machines.values():
             state = machine.root / "var/lib/luc"
             with suppress(FileNotFoundError):
-                found |= {f"{machine.name}: {path.name}" for path in state.glob("journals/*")}
                 found |= {f"{machine.name}: {path.name}" for path in state.glob("guests/*-*-*")}
                 found |= {
                     str(path.relative_to(state)) for path in state.glob("images/*/**/*") if path.is_file()

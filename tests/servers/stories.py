@@ -168,6 +168,7 @@ def snapshot_and_revert(h: History) -> None:
         snapshot = next(word for word in h.said.split() if "@" in word).rstrip(":")
         h.luc("disk detach data")
         h.permit(DATA)
+        h.reverted = True
         if h.luc(f"disk revert {snapshot} --yes"):
             h.calm()
             h.expect({DATA: before}, "luc disk revert")
