@@ -259,3 +259,18 @@ def test_the_doctor_names_a_ve_of_an_earlier_release_that_would_lose_data(shop):
     assert 'durability = "replicated"' in finding.fix
     shop.does("apply", shop.file, "--yes")
     assert not shop.doctor()
+
+
+def test_disks_that_an_earlier_release_has_stopped_are_listed(shop):
+    async def stored(images):
+        return dict.fromkeys(images, 2**20)
+
+    shop.run()
+    shop.does("stop", "shop")
+    records = shop.hosts.registry.records
+    for key in [key for key in records if key.startswith("volume/")]:
+        del records[key]
+    shop.agent.image_sizes = shop.agent.image_room = stored
+    rows = json.loads(shop.does("disk", "ls", "-o", "json").out)
+    assert [row["name"] for row in rows] == ["orders", DB, "shop.web"]
+    assert all("an earlier release" in row["safety"] for row in rows)

@@ -148,6 +148,7 @@ def test_the_previous_release_has_vms_of_all_kinds(luc: Servers) -> None:
     at_checkpoint.update({volume: luc.observer.ledger.flushed(volume) for volume in volumes("risky")})
     luc.luc("h1", "checkpoint", "risky")
     luc.luc("h1", "stop", "cold")
+    move(luc, "h2", "asleep")  # that is never drained, which the release cannot do with a suspended VM
     luc.luc("h1", "suspend", "asleep")
     move(luc, "h1", "plain", "safe")
     move(luc, "h3", "risky")

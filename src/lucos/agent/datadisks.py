@@ -18,6 +18,7 @@ from lucos.environments.survey import locations, unknown
 from lucos.errors import UnknownObject
 from lucos.model import DataDisk, Detail
 from lucos.model.datadisk import OF_DISK
+from lucos.volumes.safety import UNTRACKED
 
 
 class DiskOperations(VolumeOperations):
@@ -35,8 +36,10 @@ class DiskOperations(VolumeOperations):
 
         def data_row(record: DiskRecord) -> DiskRow:
             disk = record.disk
+            used = room.get(disk.kept) or record.vm in where  # without a record: by an earlier release
+            unrecorded = DiskRow(disk.name, 0, safety=UNTRACKED if used else "no VM has written to it")
             return replace(
-                others.pop(("data", disk.name), DiskRow(disk.name, 0, safety="no VM has written to it")),
+                others.pop(("data", disk.name), unrecorded),
                 size_gib=disk.size_gib,
                 vm=record.vm,
                 node=where.get(record.vm, ""),

@@ -26,7 +26,7 @@ from lucos.model.datadisk import OF_DISK
 from lucos.model.lifecycle import VolumeState
 from lucos.model.names import spelled
 from lucos.volumes.lineage import Lineage, Volume
-from lucos.volumes.safety import REASONS, losses, safety
+from lucos.volumes.safety import REASONS, UNTRACKED, losses, safety
 
 
 class VolumeRows:
@@ -83,7 +83,9 @@ class VolumeOperations(Operations):
         if not aside:
             known = {*volumes_of(vm for ve in survey.ves for vm in ve.vms)}
             found = ((name, rows.row(name, volume)) for name, volume in volumes)
-            return [row if name in known else replace(row, vm="") for name, row in found]
+            kept = {vm.id for ve in survey.ves for vm in ve.vms if not (vm.fresh or vm.adopted)}
+            earlier = await self._unrecorded_rows(sorted(kept - {name for name, _ in volumes}))
+            return [*(row if name in known else replace(row, vm="") for name, row in found), *earlier]
         needed = checkpoints.naming(await documents_of(self._agent, checkpoints.PREFIX, VeCheckpoint))
         settings = self._agent.config.volumes
 
@@ -96,6 +98,17 @@ class VolumeOperations(Operations):
             )
 
         return [timed(replace(rows.row(name, volume), vm=""), volume) for name, volume in volumes]
+
+    async def _unrecorded_rows(self, vms: list[str]) -> list[DiskRow]:
+        """The disks of VMs that an earlier release has stopped. They get a record at their next start."""
+        sizes: dict[str, int] = {}
+        with suppress(LucError):  # the store is away
+            sizes = await self._agent.image_sizes(vms) if vms else {}
+        return [
+            DiskRow(vm, 0, vm, size_mib=sizes[vm] / 2**20, kind="vm", safety=UNTRACKED)
+            for vm in vms
+            if vm in sizes
+        ]
 
     async def recover(self, request: requests.Recover, emit: Emit) -> Outcome:
         names = {name for name, it in (await lineages_of(self._agent)).items() if it.find(request.id.lower())}

@@ -9,6 +9,7 @@ from lucos.model.lifecycle import VolumeState
 from lucos.plain import amount, listed
 from lucos.volumes.lineage import Lineage, Volume, Why, said
 
+UNTRACKED = "unknown: a host of an earlier release had it last"
 REASONS = {
     Why.RM: "removed",
     Why.RESTORE: "before luc restore",
@@ -21,7 +22,7 @@ REASONS = {
 def safety(volume: Volume, disk: LocalDisk | None, absent: Container[str]) -> str:
     """`disk` is what the volume's last host has just reported, if it answers."""
     if volume.state is VolumeState.UNTRACKED:
-        return "unknown: a host of an earlier release had it last"
+        return UNTRACKED
     if not volume.hosts:
         if volume.state is VolumeState.LOST or volume.removed:
             rest = "its replica is left" if volume.replicated and not volume.why else "older data is left"
