@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import pytest
+from test_stop_ve import start
 from ve_stories import Story
 
 from lucos.environments import expiry, reconciler
+from lucos.environments.messages import ManageAside
 from lucos.model import Restart
+from lucos.resources.messages import ENVIRONMENTS
 from lucos.volumes import settings
 
 HOUR_S = 20.0
@@ -55,6 +58,30 @@ def test_no_time_runs_for_a_disk_whose_host_is_away(quick):
     assert [volume.kept_s for volume in quick.lineage(DB).aside] == [0.0]
     quick.luc.repair_host(home)
     quick.until(lambda: quick.lineage(DB).aside[0].kept_s > 0)
+
+
+@pytest.mark.parametrize("purged", [False, True])
+def test_the_store_keeps_the_bases_of_a_removed_host_while_a_volume_names_it(quick, monkeypatch, purged):
+    monkeypatch.setattr(settings, "HOUR_S", HOUR_S / 84)
+    quick.started("shop", "db")
+    home, store = quick.where(DB), quick.luc.fleet.store
+    other = next(name for name in quick.luc.names if name != home)
+    quick.luc.crash_host(home)
+    quick.pass_time(30.0)
+    quick.remove_host(home, at=other)
+    for node in (home, "diskless"):
+        store.forget_host(node)
+    quick.until(lambda: store.pinned == {home})
+    assert not start(quick, DB, at=other, lost=True).error
+    quick.pass_time(HOUR_S)
+    assert store.pinned == {home}
+    if purged:
+        quick.wait(quick.client.tell(other, ENVIRONMENTS, lambda call: ManageAside(call, "purge")))
+    else:
+        quick.until(lambda: not store.pinned, 300.0)
+        assert times_s(quick, "volume.expiring") < times_s(quick, "volume.deleted")
+    assert not store.pinned
+    assert not quick.lineage(DB).aside
 
 
 def test_a_full_drive_costs_what_undo_needs_and_no_disk_that_lost(story):

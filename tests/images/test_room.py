@@ -10,11 +10,12 @@ import msgspec
 import pytest
 from test_keepers import CHUNK, DATA, Host, free_port, make_image
 
+from lucos.actors.keeping import ImageTask, Verb
 from lucos.errors import Refused
 from lucos.images.blobs import Blobs, intents
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.blobs.collect import clear_dead, collect, last_collection
-from lucos.images.blobs.pins import orphans, pins_of
+from lucos.images.blobs.pins import orphans, pins_of, release_removed
 from lucos.images.mirrors import Mirror
 from lucos.images.mirrors.pins import renew_pins
 from lucos.images.serving import collector
@@ -67,9 +68,12 @@ def test_a_service_names_its_pins_and_frees_what_a_removed_host_held(host: Host,
         closed_disk(blobs, tmp_path / "lost")
         chunks = len([*blobs.providers.all[0].store.list("chunks/")])
         host.ask("forget_host", node="h2")
+        assert sorted(pins_of(blobs).values()) == ["h1", "h2"]
+        for gone in ("h1", "h2"):
+            host.ask("change", task=ImageTask(Verb.UNPIN, source=gone))
         assert [*pins_of(blobs).values()] == ["h1"]
-        wait_until(lambda: last_collection(blobs)[:2] >= (1, True), 60.0, "a collection")
-        assert len([*blobs.providers.all[0].store.list("chunks/")]) == chunks // 2
+        store = blobs.providers.all[0].store
+        wait_until(lambda: len([*store.list("chunks/")]) == chunks // 2, 60.0, "a collection")
 
 
 def test_a_collection_follows_a_drop_and_is_repeated_for_writers(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -113,14 +117,29 @@ def test_a_host_that_joins_again_pins_what_is_left(tmp_path: Path) -> None:
     h1, h2 = (Blobs([store], node=node) for node in ("h1", "h2"))
     closed_disk(h2, tmp_path / "collected")
     release(h1, "h2")
-    collect(h1)
+    assert release_removed(h1, "") == ("h2",)
+    assert release_removed(h1, "h2") == ()
     closed_disk(h2, tmp_path / "left")
     release(h1, "h2")
+    collect(h1)
     renew_pins(h2, [tmp_path])
+    release_removed(h1, "h2")
     collect(h1)
     assert [*pins_of(h1).values()] == ["h2"]
     with closing(Mirror.open(tmp_path / "left", h2)) as mirror:
         assert h2.snapshot(mirror.base).read(0, 4) == b"left"
+
+
+def test_what_a_removed_host_took_along_fails_no_collection(tmp_path: Path) -> None:
+    home = MemoryStore("home")
+    closed_disk(Blobs([MemoryStore()], records=home, node="h2"), tmp_path / "disk")
+    h1 = Blobs([MemoryStore()], records=home, node="h1")
+    release(h1, "h2")
+    collect(h1)
+    assert [*home.list("blobs/")]
+    release_removed(h1, "h2")
+    collect(h1)
+    assert not [*home.list("blobs/"), *home.list("pins/")]
 
 
 @pytest.mark.parametrize(

@@ -163,6 +163,8 @@ class Verb(StrEnum):
     `snapshot`: add a version with the same data to `image`, for one checkpoint.
     `publish`: make an image for users of `source`: `shop.db` becomes `shop-db`, or `shop-db-2`. The answer's
     `images` has its name, if `source` exists. This and `snapshot` refuse while a host has newer writes.
+    `unpin`: give up what the disks of the removed host `source`, if any, are based on. The answer's `images`
+    has the removed hosts for which the store still keeps that.
     """
 
     COPY = "copy"
@@ -173,6 +175,7 @@ class Verb(StrEnum):
     RECOVER = "recover"
     SNAPSHOT = "snapshot"
     PUBLISH = "publish"
+    UNPIN = "unpin"
 
 
 class ImageTask(msgspec.Struct, frozen=True, omit_defaults=True):

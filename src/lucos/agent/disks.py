@@ -182,7 +182,7 @@ class DiskService:
             control.ask(self._folder, "hand_over", object, alone=alone)
 
     def forget_host(self, node: str) -> None:
-        """Release what a host held in the store, and move its share of the images to other hosts; blocks.
+        """Tell the store that a host is gone, and move its share of the images to other hosts; blocks.
 
         `node` was removed, or is this host as it leaves.
         """

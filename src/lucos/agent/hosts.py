@@ -25,8 +25,9 @@ from lucos.model.lifecycle import VolumeState
 from lucos.model.places import at_port
 from lucos.networks.messages import NETWORKS, PORTS, TakePorts
 from lucos.overlay.messages import MEMBERSHIP, Remove, Removed
-from lucos.resources.messages import HOST, SetDraining, Snapshot, TakeSnapshot, VmView
+from lucos.resources.messages import ENVIRONMENTS, HOST, SetDraining, Snapshot, TakeSnapshot, VmView
 from lucos.volumes.lineage import said
+from lucos.volumes.messages import TendVolumes
 
 REMOVAL_TIMEOUT_S = 10.0
 EVACUATIONS_MAX = 3
@@ -70,8 +71,7 @@ class HostOperations(Operations):
         if others:
             with suppress(LucError):  # luc node remove does the same
                 await self._managed(emit, partial(ForgetHost, node=me), {me})
-                if not request.force:  # else its disks stay, and need their bases
-                    await asyncio.to_thread(images.forget_host, me)
+                await asyncio.to_thread(images.forget_host, me)
         # Drop the published ports now: their rules would otherwise outlive the agent.
         self._agent.runtime.deliver(NETWORKS, TakePorts((), {}), PORTS)
         self._agent.exclusion.close()
@@ -123,6 +123,7 @@ class HostOperations(Operations):
         await self._managed(emit, partial(ForgetHost, node=node), {node})
         await self._agent.roster.remove(node, self._agent.node, time.time())
         await asyncio.to_thread(self._agent.disk_service.forget_host, node)
+        self._agent.runtime.deliver(ENVIRONMENTS, TendVolumes(), HOST)  # frees what no volume waits for
 
     async def _check_empty(self) -> None:
         mine = (await self._survey()).snapshots.get(self._agent.node)

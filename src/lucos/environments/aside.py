@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
+from contextlib import suppress
 from functools import partial
 
 from lucos.actors.conversation import together
@@ -34,6 +35,7 @@ from lucos.volumes.records import (
     look_up,
     read_lineages,
     read_named,
+    release_pins,
 )
 from lucos.volumes.transfers import check, notify, wait_stored
 
@@ -221,3 +223,6 @@ async def delete_volumes(luc: Luc, doomed: Mapping[str, Collection[str]], *, spa
         [partial(one, name) for name in going if going[name] or lineages[name].tasks], AT_ONCE
     )
     await check(luc.calls, left, luc.gone)
+    if any(v.removed for n, it in lineages.items() for v in it.aside if v.id in going[n]):
+        with suppress(LucError):  # `Expiry` does it later
+            await release_pins(luc.calls)

@@ -18,10 +18,10 @@ from lucos.environments.luc import Luc
 from lucos.environments.undolog import Undo, drop_undo, read_undos
 from lucos.errors import LucError
 from lucos.model.lifecycle import VolumeState
-from lucos.plain import lasted
+from lucos.plain import lasted, listed
 from lucos.resources.records import amended
 from lucos.volumes.lineage import Lineage, Volume, said
-from lucos.volumes.records import change, finish_tasks, look_up, read_lineages
+from lucos.volumes.records import change, finish_tasks, look_up, read_lineages, release_pins
 from lucos.volumes.settings import VolumeSettings
 from lucos.volumes.transfers import notify
 
@@ -47,6 +47,8 @@ class Expiry:
         self._busy = True
         with suppress(LucError):  # the next round goes on
             await self._tend(full)
+        with suppress(LucError):
+            await release_pins(self._luc.calls)
         self._busy = False
 
     async def _tend(self, full: str) -> None:
@@ -108,7 +110,9 @@ class Expiry:
         self._is_due(volume.id, kept_s)
         if warned and not volume.warned:
             left = lasted(max(limit_s - kept_s, STEP_S))
-            text = f"{volume.id}, once {said(name)}, goes in {left}; luc disk recover {volume.id} keeps it"
+            back = f"if {listed(volume.removed)} joins again, " if volume.removed else ""
+            keep = f"{back}luc disk recover {volume.id} keeps it"
+            text = f"{volume.id}, once {said(name)}, goes in {left}; {keep}"
             self._luc.world.emit("volume.expiring", name, text, id=volume.id)
         return False
 

@@ -57,7 +57,7 @@ class Store:
     """It outlives all hosts. It does not answer those in `away` or `cut_off`.
 
     `memories` are by `NAME@NUMBER`. `published` has the names of images for users. `changes` counts the
-    changes of the store and of the hosts' disks.
+    changes of the store and of the hosts' disks. `pinned` are the removed hosts whose disks keep their bases.
     """
 
     def __init__(self, simulation: Simulation) -> None:
@@ -67,6 +67,7 @@ class Store:
         self.journals: dict[str, Journal] = {}
         self.memories: dict[str, Domain] = {}
         self.published: set[str] = set()
+        self.pinned: set[str] = set()
         self.away: set[str] = set()
         self.cut_off: Container[str] = ()
         self.full = False
@@ -137,6 +138,7 @@ class Store:
 
     def forget_host(self, node: str) -> None:
         """Give up the journals on a host that is gone for good."""
+        self.pinned.add(node)
         for name in [name for name, journal in self.journals.items() if journal.host.name == node]:
             del self.journals[name]
 
@@ -150,6 +152,9 @@ class Store:
     def change(self, host: Host, task: ImageTask) -> tuple[int, tuple[str, ...]]:
         """Carry out a task for `host`. Returns the `version` and the `images` of its answer."""
         self.require(host)
+        if task.verb is Verb.UNPIN:
+            self.pinned.discard(task.source)
+            return 0, tuple(sorted(self.pinned))
         self.changes += 1
         made: tuple[str, ...] = ()
         match task.verb:

@@ -33,6 +33,7 @@ class Volume(msgspec.Struct, frozen=True, omit_defaults=True):
 
     `former`: the disk's name before its VM started again, until the host has renamed it.
     `partial`: a host that is not named may have a part of it. `removed`: hosts that had it, and were removed.
+    While a volume names a host there, the store keeps what the disks of that host are based on.
     `version`: the latest of its image that is known to have all of a disk.
     `origin`: the image or version that it last went back to. `begun`: a VM has started with it since.
     `fresh`, `leased`, `replicated`: as its VM is. `asleep`: its VM is suspended, and the store has all of it.
@@ -155,8 +156,8 @@ class Lineage(msgspec.Struct, frozen=True, omit_defaults=True):
         volume = self.current
         if volume is None or volume.fresh:
             return self
-        kept = ("disk", "former", "hosts", "partial", "unsaved_bytes")
-        fields = {field: getattr(volume, field) for field in kept if volume.hosts}
+        kept = ("disk", "former", "hosts", "partial", "removed", "unsaved_bytes")
+        fields = {field: getattr(volume, field) for field in kept if volume.hosts or volume.removed}
         lineage = self.add(after_volume_event(volume.state, "set aside"), why=why, undo=undo, **fields)
         return lineage.queue(Verb.COPY, lineage.aside[-1].image, source, unless) if source else lineage
 

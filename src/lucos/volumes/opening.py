@@ -101,6 +101,8 @@ class Opening:
             lineage = lineage.fork(Why.LOST if way.force else Why.REPLACED, known)
         elif not goes_on and (way.found or (before and (before.begun or before.origin != source))):
             lineage = lineage.fork(Why.REPLACED, name, unless=source)
+        elif before and before.removed and not way.former:
+            lineage = lineage.fork(Why.LOST)
         volume = lineage.current
         assert volume
         volume = volume.off_hosts(
@@ -215,7 +217,11 @@ class Opening:
         if before.unsaved_bytes:
             lacks += f", about {amount(before.unsaved_bytes)}"
         kept = next((volume.id for volume in lineage.aside if volume.disk == before.disk), "")
-        rest = f"; the newer disk on {listed(before.hosts)} is set aside as {kept}" if kept else ""
+        rest = (
+            f"; the newer disk on {listed(before.hosts or before.removed)} is set aside as {kept}"
+            if kept
+            else ""
+        )
         text = f"{said(name)} goes back in time: it lacks {lacks}{rest}"
         self._world.emit("volume.behind", self._spec.id, text, id=kept, unsaved_bytes=before.unsaved_bytes)
 

@@ -82,6 +82,16 @@ async def change_image(calls: Calls, task: ImageTask) -> Performed:
     return answer
 
 
+async def release_pins(calls: Calls) -> None:
+    """Have the store give up the bases of the disks of each removed host that no volume waits for."""
+    # In this order: the records name a host as removed before the store does.
+    if hosts := (await change_image(calls, ImageTask(Verb.UNPIN))).images:
+        lineages = (await read_lineages(calls)).values()
+        awaited = {host for lineage in lineages for volume in lineage.volumes for host in volume.removed}
+        for host in sorted({*hosts} - awaited):
+            await change_image(calls, ImageTask(Verb.UNPIN, source=host))
+
+
 async def look_up(calls: Calls, names: Collection[str]) -> ImagesFound:
     """What the store has of these volumes. Raises `Unreachable` while it is away."""
     question = partial(LookUpImages, names=tuple(names))

@@ -61,6 +61,8 @@ def reported(
             lineage = _unknown(lineage, node, disk, disk.disk in lasting, image)
         elif not disk.left:
             lineage = lineage.put(_held(known, node, disk))
+        elif known.why and not known.hosts and node in known.removed:
+            lineage = lineage.put(replace(known, hosts=(node,), kept_s=0.0, warned=False))
         elif known.hosts == (node,) and known.why:
             lineage = lineage.put(known.after("close") if known.state is VolumeState.STRANDED else known)
         elif known.hosts == (node,) and disk.disk in lasting:
@@ -101,6 +103,8 @@ def _held(volume: Volume, node: str, disk: LocalDisk) -> Volume:
     if volume.state is VolumeState.DELETED:
         return replace(volume, hosts=hosts)
     partial = not disk.whole and (volume.partial or node not in volume.hosts)
+    if node in volume.removed and node not in volume.hosts:  # its time begins when its host is back
+        volume = replace(volume, kept_s=0.0, warned=False)
     if disk.whole:
         volume, hosts = replace(volume, removed=()), hosts[hosts.index(node) :]
     # Only its order of magnitude is kept up to date, which takes few writes.

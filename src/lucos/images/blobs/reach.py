@@ -11,7 +11,7 @@ from lucos.images.blobs.catalogue import Catalogue, unpack_name
 from lucos.images.blobs.chunks import ChunkRef
 from lucos.images.blobs.headers import Version, version_key
 from lucos.images.blobs.intents import intents_in
-from lucos.images.blobs.pins import pins_of
+from lucos.images.blobs.pins import REMOVED, pins_of
 from lucos.images.blobs.tree import NOTHING, Tree, children, place
 from lucos.images.stores.base import Entry, NoObject, StoreAway, StoreFailed
 
@@ -43,6 +43,8 @@ class Reach:
         self.chunks: set[str] = set()
         """Keys of chunks."""
         self._nodes: set[bytes] = set()
+        self._needed: set[str] = set()
+        """The blobs that are live not only for a removed host, which may have taken a part of them along."""
 
     def grow(self) -> None:
         """Find what is live now, and all it refers to."""
@@ -55,8 +57,11 @@ class Reach:
                 try:
                     self._visit(self._blobs.versions.header(blob, number), (blob, number) in pinned)
                 except (NoObject, StoreFailed) as error:
-                    if not self._skip_broken:
+                    if self._skip_broken:
+                        continue
+                    if blob in self._needed or isinstance(error, StoreAway):
                         raise self._unreadable(blob, number, error) from error
+                    self._nodes.clear()  # other versions may share those that were not walked to their end
 
     def find_live(self) -> set[tuple[str, int]]:
         """Set `found` and `live`; the versions that are pinned."""
@@ -68,19 +73,20 @@ class Reach:
             name for name, intent in intents_in(home).items() if intent.alive(self._blobs.node) is not False
         }
         pinned: set[tuple[str, int]] = set()
-        self.live = set()
+        self._needed = set()
         # Twice: a name or pin may be replaced by a new one that comes before it in a list begun already.
         for _ in range(2):
             pins = [entry.key.split("/") for entry in home.list("pins/")]
             pinned |= {(blob, int(number)) for _, blob, number, _ in pins}
+            self._needed |= {blob for _, blob, _, holder in pins if not holder.endswith(REMOVED)}
             for entry in home.list("names/"):
                 with suppress(NoObject):  # removed meanwhile
                     image = unpack_name(entry.key, home.get(entry.key))
-                    self.live |= {image.blob, *image.parts.values()}
-        self.live |= {blob for blob, _ in pinned}
+                    self._needed |= {image.blob, *image.parts.values()}
         for blob, numbers in self.found.items():
-            if blob not in self.live and self._maker(blob, numbers[0]) in writing:
-                self.live.add(blob)
+            if blob not in self._needed and self._maker(blob, numbers[0]) in writing:
+                self._needed.add(blob)
+        self.live = self._needed | {blob for blob, _ in pinned}
         return pinned
 
     def _unreadable(self, blob: str, number: int, error: NoObject | StoreFailed) -> StoreFailed:

@@ -13,7 +13,7 @@ import msgspec
 from lucos.errors import UnknownObject
 from lucos.images.blobs import Blobs
 from lucos.images.blobs.blobs import pin_key
-from lucos.images.blobs.pins import all_named
+from lucos.images.blobs.pins import REMOVED, all_named
 from lucos.images.mirrors.base import FILE, MirrorState
 from lucos.images.stores.base import NoObject
 
@@ -23,7 +23,7 @@ log = logging.getLogger(__name__)
 def renew_pins(blobs: Blobs, roots: Sequence[Path]) -> None:
     """Do so for all mirrors below `roots`. Raises `LucError` or `OSError`, and may be repeated.
 
-    A pin has no name after an upgrade, and is gone after its host was removed.
+    A pin has no name after an upgrade, and is marked or gone after its host was removed.
     """
     seen: set[Path] = set()
     whole = True
@@ -56,6 +56,7 @@ def _renew(blobs: Blobs, folder: Path) -> None:
                 return
         except NoObject:
             blobs.pin(*pin)
+            blobs.records.delete([pin_key(*pin) + REMOVED])
         else:  # `pin` would give it up if somebody tried to drop the version just now
             blobs.records.put(pin_key(*pin), blobs.node.encode())
         if _pin_in(fd) != pin:  # it was committed or deleted meanwhile

@@ -18,6 +18,7 @@ from lucos.actors.keeping import ImageTask, StoredImage, Verb
 from lucos.errors import AlreadyExists, Refused, UnknownObject
 from lucos.images.blobs import Blobs, Version
 from lucos.images.blobs.catalogue import Catalogue, Named, unpack_name
+from lucos.images.blobs.pins import release_removed
 from lucos.images.serving.lives import Lives, Superseded, said
 from lucos.images.serving.nvram import Nvram
 from lucos.images.serving.replication import Replication
@@ -58,6 +59,8 @@ class ImageTasks:
     def change(self, task: ImageTask | Mapping[str, object]) -> tuple[int, tuple[str, ...]]:
         """Carry out a task. Returns the latest version of its image, and the images that it published."""
         task, published = msgspec.convert(task, ImageTask), ""
+        if task.verb is Verb.UNPIN:  # needs no intent, which would be a write at each look
+            return 0, release_removed(self._blobs, task.source)
         with self._blobs.keeping(), suppress(Superseded):
             match task.verb:
                 case Verb.COPY:

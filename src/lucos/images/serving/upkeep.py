@@ -10,7 +10,7 @@ from lucos.errors import LucError, Refused
 from lucos.images.blobs import Blobs
 from lucos.images.blobs.collect import clear_dead
 from lucos.images.blobs.copying import Copies
-from lucos.images.blobs.pins import release_host
+from lucos.images.blobs.pins import mark_removed
 from lucos.images.blobs.repair import stand_alone
 from lucos.images.blobs.standby import Standby
 from lucos.images.peers import Peers
@@ -34,8 +34,8 @@ log = logging.getLogger(__name__)
 
 
 def release(blobs: Blobs, node: str) -> None:
-    """Release all that a host held in the store: its pins, its intents, and a collection that it ran."""
-    release_host(blobs, node)
+    """End the intents of a removed host, and a collection that it ran. Its pins wait for `Verb.UNPIN`."""
+    mark_removed(blobs, node)
     clear_dead(blobs, removed=node)
     blobs.freed()
 
