@@ -57,7 +57,8 @@ def leave(directory: Path, say: Callable[[str], None], *, force: bool, images: b
     if kept:
         say(
             f"{counted(kept, 'disk')} and the images stay in {config.agent.state_dir}; "
-            "luc disk ls finds them in this host's next LUC"
+            "luc disk ls finds them after luc init; a LUC that this host joins can use them only "
+            "if it is the one that it has left"
         )
     clear_ending(config.agent.socket)
     security = config.security
