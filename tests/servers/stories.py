@@ -226,6 +226,7 @@ def remove_a_host_that_returns(h: History) -> None:
             h.insist("start shop --from-store")
         h.calm()
     h.away.add(host)
+    h.insist("leave --yes", host)
     h.join(host)
 
 
