@@ -101,3 +101,17 @@ def test_a_host_that_waited_for_a_vm_in_vain_goes_on_keeping_its_volume() -> Non
     story.luc.registry.on_write.append(fail_when_reserved)
     assert not story.type("migrate", requests.Migrate(VM, there), host=there).ok
     story.end()
+
+
+def test_the_copies_of_two_moves_stay_when_the_vm_starts_again_before_its_disk_is_whole() -> None:
+    story = Story()
+    for host in story.others[:2]:
+        story.do(requests.Migrate(VM, host))
+        story.write()
+    story.store.away.update(story.members)
+    story.type("kill", requests.Kill(VM))
+    story.store.away.clear()
+    story.do(requests.Start(VM))
+    story.pass_time(200.0)
+    assert not story.aside()
+    story.end()

@@ -57,6 +57,8 @@ def reported(
         known = lineage.of_disk(disk.disk, node)
         if disk.arriving:
             continue
+        if known and disk.left and known.why is Why.LOST and node not in known.hosts:
+            known = None  # another link of a chain of moves has this name, and may lack what this copy has
         if known is None:
             lineage = _unknown(lineage, node, disk, disk.disk in lasting, image)
         elif not disk.left:
@@ -111,7 +113,8 @@ def _held(volume: Volume, node: str, disk: LocalDisk) -> Volume:
     unsaved_bytes = 0 if disk.replicated and not volume.why else disk.unsaved_bytes
     if unsaved_bytes.bit_length() != volume.unsaved_bytes.bit_length():
         volume = replace(volume, unsaved_bytes=unsaved_bytes)
-    former = volume.former if volume.former == disk.disk else ""
+    # The copies that a move has left on other hosts keep the former name.
+    former = volume.former if volume.former == disk.disk or not disk.whole else ""
     volume = replace(volume, hosts=hosts, partial=partial, former=former)
     if volume.why:
         return volume.after("close") if disk.ended and volume.state is VolumeState.STRANDED else volume
