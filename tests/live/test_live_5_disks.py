@@ -189,9 +189,9 @@ def test_a_data_disk_goes_from_vm_to_vm(luc: LiveLuc) -> None:
         ran = luc.luc("disk", *arguments)
         assert ran.returncode == 0, ran.stderr
 
-    def listed() -> tuple[str, str]:
-        (row,) = json.loads(luc.luc("disk", "ls", "-o", "json").stdout)
-        return row["vm"], row["node"]
+    def listed() -> list[tuple[str, str]]:
+        rows = json.loads(luc.luc("disk", "ls", "-o", "json").stdout)
+        return [(row["vm"], row["node"]) for row in rows if row["kind"] == "data"]
 
     def seen(vm: str) -> bool:
         return "<serial>data</serial>" in luc.virsh(luc.where()[vm], "dumpxml", vm)
@@ -199,7 +199,7 @@ def test_a_data_disk_goes_from_vm_to_vm(luc: LiveLuc) -> None:
     disk("create", "data", "--size", "1")
     disk("attach", "data", "live.c")
     assert luc.luc("disk", "attach", "data", "live.a1").returncode == 5
-    assert listed() == ("live.c", luc.where()["live.c"])
+    assert listed() == [("live.c", luc.where()["live.c"])]
     facts = json.loads(luc.luc("info", "live.c", "-o", "json").stdout)["facts"]
     assert "MiB" in facts["lost with its host"]  # its guest has written since it started
     disk("resize", "data", "2")
@@ -211,4 +211,4 @@ def test_a_data_disk_goes_from_vm_to_vm(luc: LiveLuc) -> None:
     disk("detach", "data")
     disk("revert", "data@1", "--yes")
     disk("rm", "data", "--yes")
-    assert json.loads(luc.luc("disk", "ls", "-o", "json").stdout) == []
+    assert listed() == []
