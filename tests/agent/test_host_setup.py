@@ -10,14 +10,17 @@ import pytest
 
 from lucos.agent import registry
 from lucos.agent.config import AgentConfig, RegistryConfig, load_config
+from lucos.agent.disks import GUESTS
 from lucos.agent.ending import Ending, write_ending
 from lucos.agent.joining import files, host, leaving, machine, services, setup
 from lucos.agent.joining.exclusion import Removed
+from lucos.agent.joining.former import check_heir
 from lucos.agent.joining.setup import Wishes
 from lucos.agent.joining.token import Token
 from lucos.agent.registry import KnownRegistry, known, use
 from lucos.agent.security import create_authority
 from lucos.errors import EnvironmentMissing, InputError, Refused, Unreachable
+from lucos.images.mirrors.base import FILE as MIRROR_STATE
 
 
 @pytest.fixture
@@ -166,6 +169,20 @@ def test_leaving_makes_room_for_another_luc(
     assert [path.name for path in state.iterdir()] == ["store"]
     assert server[-2:] == ["stop", "end"]
     leaving.leave(directory, print, force=False, images=False)
+
+
+def test_a_host_that_leaves_with_disks_remembers_which_luc_can_read_them(
+    tmp_path: Path, server: list[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    directory, state = tmp_path / "luc", tmp_path / "state"
+    monkeypatch.setattr(leaving, "_depart", lambda *_: None)
+    authority = setup.authority_of(host.begin(directory, wishes(tmp_path), print))
+    (state / GUESTS / "disk").mkdir(parents=True)
+    (state / GUESTS / "disk" / MIRROR_STATE).touch()
+    leaving.leave(directory, print, force=True, images=True)
+    assert check_heir(state, authority)
+    with pytest.raises(Refused, match="1 disk"):
+        check_heir(state, b"another")
 
 
 def test_copies_of_another_authority_are_not_overwritten(tmp_path: Path, server: list[str]) -> None:

@@ -21,10 +21,12 @@ from lucos.actors import Message
 from lucos.actors.ports import RegistryGet, RegistryPut
 from lucos.actors.real import SqliteRegistry
 from lucos.agent.config import AgentConfig, load_config
+from lucos.agent.disks import GUESTS
 from lucos.agent.joining import door as door_module
 from lucos.agent.joining import guest, setup
 from lucos.agent.joining.door import Door
 from lucos.agent.joining.exclusion import Exclusion, Removed
+from lucos.agent.joining.former import former_luc, note_former
 from lucos.agent.joining.guest import Place, read_place
 from lucos.agent.joining.roster import Roster
 from lucos.agent.joining.setup import Wishes
@@ -33,6 +35,7 @@ from lucos.agent.registry import KnownRegistry, known, use
 from lucos.agent.security import create_authority, read_keyring, sign_request
 from lucos.environments.survey import left_behind
 from lucos.errors import AlreadyExists, InputError, LucError, Refused, Unreachable
+from lucos.images.mirrors.base import FILE as MIRROR_STATE
 from lucos.images.stores import FileStore
 from lucos.overlay import Member
 
@@ -142,6 +145,25 @@ def test_a_host_that_left_by_force_brings_its_chunks_and_none_of_its_names(tmp_p
     with closing(FileStore(images)) as store, closing(FileStore(images.with_suffix(".1"))) as former:
         assert store.get("chunks/c3/c344") == former.get("chunks/c3/c344") == b"data"
         assert not [*store.list("names/")]
+
+
+def test_a_host_with_disks_joins_only_a_luc_that_can_read_them(tmp_path: Path) -> None:
+    state = tmp_path / "h2/state"
+    (state / GUESTS / "disk").mkdir(parents=True)
+    (state / GUESTS / "disk" / MIRROR_STATE).touch()
+    note_former(state, b"the one that it left")
+
+    async def story() -> None:
+        async with inviting(tmp_path) as h1:
+            token = await h1.door.invite()
+            with pytest.raises(Refused, match="1 disk of the LUC that it left"):
+                await h1.enter(tmp_path / "h2", token)
+            assert not h1.events
+            (tmp_path / "h1/state").mkdir(exist_ok=True)
+            note_former(tmp_path / "h1/state", former_luc(state))  # h1 has left that one, too
+            await h1.enter(tmp_path / "h2", token)
+
+    asyncio.run(story())
 
 
 def test_a_host_joins_while_its_inviter_changes_its_part_in_the_registry(tmp_path: Path) -> None:

@@ -39,6 +39,8 @@ RESTART_S = 1.0
 PEERS_MAX = 32
 IMAGES, SHARED_IMAGES = "store", "images"
 """The folders of images: this machine's own store, and the store that hosts share."""
+GUESTS = "guests"
+"""The folder of disks."""
 STORAGE_TAG = "storage"
 """A member's tag with its address for image traffic, if that differs from its main address."""
 
@@ -46,7 +48,7 @@ log = logging.getLogger("lucos.disks")
 
 
 def disks_dir(config: AgentConfig) -> Path:
-    return Path(config.agent.state_dir) / "guests"
+    return Path(config.agent.state_dir) / GUESTS
 
 
 def disks_socket(config: AgentConfig) -> Path:

@@ -21,6 +21,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 import lucos
 from lucos.agent import security
 from lucos.agent.config import AgentConfig, RegistryConfig
+from lucos.agent.joining.former import former_luc
 from lucos.agent.joining.roster import Invitation, Roster, named, taken
 from lucos.agent.joining.token import make_token
 from lucos.agent.joining.wire import (
@@ -160,7 +161,8 @@ class Door:
 
     async def _talk(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         node, ca = self._config.agent.node, Path(self._config.security.ca).read_text()
-        writer.write(msgspec.json.encode(Greeting(node, ca, time.time(), lucos.__version__)) + b"\n")
+        former = former_luc(Path(self._config.agent.state_dir))
+        writer.write(msgspec.json.encode(Greeting(node, ca, time.time(), lucos.__version__, former)) + b"\n")
         await writer.drain()
         line = await reader.readline()
         if not line:

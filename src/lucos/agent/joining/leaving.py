@@ -10,15 +10,15 @@ from pathlib import Path
 from lucos.agent import registry, requests
 from lucos.agent.client import Client
 from lucos.agent.config import AgentConfig
-from lucos.agent.disks import IMAGES, SHARED_IMAGES, disks_dir
+from lucos.agent.disks import GUESTS, IMAGES, SHARED_IMAGES
 from lucos.agent.ending import clear_ending, read_ending
 from lucos.agent.joining import files, machine, services, setup
+from lucos.agent.joining.former import kept_disks, note_former
 from lucos.agent.leaving import progress_printer
 from lucos.errors import Refused, Unreachable
 from lucos.hypervisors.connection import libvirt
 from lucos.hypervisors.domain_xml import METADATA_URI
 from lucos.hypervisors.names import write_names
-from lucos.images.mirrors.base import FILE as MIRROR_STATE
 from lucos.images.serving.replication import JOURNALS
 from lucos.images.serving.upkeep import GIVEN, WHOLE
 from lucos.plain import counted
@@ -48,17 +48,15 @@ def leave(directory: Path, say: Callable[[str], None], *, force: bool, images: b
         services.stop()
     registry.end(config)
     write_names({})
-    kept = len([*disks_dir(config).glob(f"*/{MIRROR_STATE}")])
-    _clear(
-        Path(config.agent.state_dir),
-        images and not kept,
-        {disks_dir(config).name, JOURNALS} if kept or force else set(),
-    )
+    state_dir = Path(config.agent.state_dir)
+    kept = len(kept_disks(state_dir))
+    _clear(state_dir, images and not kept, {GUESTS, JOURNALS} if kept or force else set())
+    if kept or force:
+        note_former(state_dir, setup.authority_of(config))
     if kept:
         say(
-            f"{counted(kept, 'disk')} and the images stay in {config.agent.state_dir}; "
-            "luc disk ls finds them after luc init; a LUC that this host joins can use them only "
-            "if it is the one that it has left"
+            f"{counted(kept, 'disk')} and the images stay in {state_dir}; "
+            "luc disk ls finds them after luc init, or when this host joins that LUC again"
         )
     clear_ending(config.agent.socket)
     security = config.security

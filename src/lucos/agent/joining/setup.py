@@ -30,6 +30,7 @@ from lucos.agent.config import (
 from lucos.agent.disks import IMAGES, SHARED_IMAGES
 from lucos.agent.joining import guest, machine
 from lucos.agent.joining.files import CONFIG, Draft, finish, unwritable
+from lucos.agent.joining.former import FORMER, check_heir
 from lucos.agent.joining.token import Token, fingerprint
 from lucos.agent.joining.wire import Membership
 from lucos.errors import AlreadyExists, InputError, Refused
@@ -178,11 +179,15 @@ def enter(directory: Path, wishes: Wishes, place: guest.Place, token: Token) -> 
         wishes = msgspec.structs.replace(wishes, listen=source)
     wishes = complete(wishes)
     refuse_copies(directory, token)
+    state_dir = Path(wishes.state_dir)
+    heir = check_heir(state_dir, token.authority, greeting.former)
     draft = Draft(directory)
     # An earlier try may have got a certificate for this key, and with it the name.
     key = _own_key(draft)
     membership = guest.join(place, token, greeting, key, wishes.node, wishes.addresses)
-    _set_images_aside(Path(wishes.state_dir))
+    if not heir:
+        (state_dir / FORMER).unlink(missing_ok=True)
+    _set_images_aside(state_dir)
     config = _config(directory, wishes, membership)
     draft.write("ca.pem", membership.ca.encode())
     draft.write("keyring", membership.keyring.encode())
@@ -193,10 +198,14 @@ def enter(directory: Path, wishes: Wishes, place: guest.Place, token: Token) -> 
     return config
 
 
+def authority_of(config: AgentConfig) -> bytes:
+    """The fingerprint of a member's LUC."""
+    return fingerprint(x509.load_pem_x509_certificate(Path(config.security.ca).read_bytes()))
+
+
 def refuse_other(config: AgentConfig, token: Token) -> None:
     """Raise `Refused` when this host is a member of another LUC than the token's."""
-    authority = x509.load_pem_x509_certificate(Path(config.security.ca).read_bytes())
-    if fingerprint(authority) != token.authority:
+    if authority_of(config) != token.authority:
         raise Refused(
             f"this host is {config.agent.node} of another LUC than the one that the token invites to",
             hint="luc leave takes it out of that one; then type luc join again",

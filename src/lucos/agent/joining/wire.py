@@ -24,12 +24,16 @@ ANSWER_BYTES_MAX = 256 * 1024
 
 @ready
 class Greeting(msgspec.Struct, frozen=True):
-    """`time_s` is the inviting host's Unix time, `version` its version of LUC OS."""
+    """`time_s` is the inviting host's Unix time, `version` its version of LUC OS.
+
+    `former` is the fingerprint of the LUC from which this one began again.
+    """
 
     node: str
     ca: str
     time_s: float
     version: str
+    former: bytes = b""
 
 
 @ready
