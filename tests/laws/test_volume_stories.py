@@ -90,6 +90,27 @@ def test_a_removal_can_be_undone_at_once_while_its_upload_goes_on() -> None:
     assert not any("volume.unsaved" in line for line in story.lines)
 
 
+def test_an_undo_waits_for_a_removed_host_that_has_the_newest_data() -> None:
+    story = Story()
+    story.do(requests.Stop("a"))
+    story.do(requests.Start("a"))
+    home = story.fleet.where(VM)
+    there = next(host for host in story.members if host != home)
+    story.write()
+    written = story.laws.latest[VM].writes
+    story.luc.crash_host(home)
+    story.out.add(home)
+    story.pass_time(60.0)
+    story.do(requests.Remove(home), host=there)
+    story.take_out(home)
+    story.type("rm", requests.Delete("a"), (VM,))
+    assert f"is on {home}, which was removed" in story.type("undo", requests.Undo("a")).error
+    story.join()
+    story.pass_time(60.0)
+    story.do(requests.Undo("a"), VM)
+    assert written <= story.laws.began[VM]
+
+
 def test_a_host_that_waited_for_a_vm_in_vain_goes_on_keeping_its_volume() -> None:
     story = Story()
     there = story.others[0]

@@ -199,11 +199,15 @@ async def bring_back(luc: Luc, name: str, volume_id: str, *, replaces: bool) -> 
 
 
 async def delete_volumes(luc: Luc, doomed: Mapping[str, Collection[str]], *, spare: bool = False) -> None:
-    """Delete volumes that are set aside, given by name and ids. `spare` those that checkpoints need."""
+    """Delete volumes that are set aside, given by name and ids.
+
+    `spare` those that checkpoints need, and those of which a removed host has more.
+    """
     needed = await checkpoints.needed_volumes(luc.calls) if spare else {}
     lineages = await read_named(luc.calls, doomed)
     going = {
-        n: {v.id for v in it.aside if v.id in doomed[n] and v.id not in needed} for n, it in lineages.items()
+        n: {v.id for v in it.aside if v.id in doomed[n] and not (spare and (v.id in needed or v.removed))}
+        for n, it in lineages.items()
     }
     for key in sorted(
         {v.undo for n, it in lineages.items() for v in it.aside if v.id in going[n] and v.undo}

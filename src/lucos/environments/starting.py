@@ -66,7 +66,7 @@ def check_not_ending(ve: VirtualEnvironment) -> None:
     """Raise `Refused` while VMs of the VE wait to be deleted, or the whole VE to stop."""
     if ve.state is VeState.TERMINATED or ve.deleting or (ve.state is VeState.STOPPED and not ve.settled):
         what = "stopped" if ve.state is VeState.STOPPED and not ve.deleting else "deleted"
-        hint = "wait for that host; if it is off for good: luc node remove HOST"
+        hint = "luc doctor names that host: wait for it, or remove it if it is off for good"
         name = min(ve.deleting, default=ve.name)
         raise Refused(f"{name} is being {what}, and a host has yet to confirm that", hint=hint)
 

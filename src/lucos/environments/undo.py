@@ -26,7 +26,8 @@ from lucos.environments.undolog import Undo, drop_undo, read_undos, unpark_check
 from lucos.errors import OperationFailed, Refused, UnknownObject
 from lucos.model import Kill, Outcome, VeState, VirtualEnvironment, VmSpec, VmState
 from lucos.model.datadisk import OF_DISK
-from lucos.volumes.lineage import Volume, Why
+from lucos.plain import listed
+from lucos.volumes.lineage import Volume, Why, said
 from lucos.volumes.records import read_named
 
 _BY_HAND = "luc disk ls --set-aside lists its disks, and luc disk recover brings one back"
@@ -110,6 +111,11 @@ async def _check(
     volumes: Mapping[str, Volume],
 ) -> None:
     name = undo.ve.name
+    for volume_name, volume in volumes.items():
+        if volume.removed:
+            hosts = listed(volume.removed)
+            why = f"the newest data of {said(volume_name)} is on {hosts}, which was removed"
+            raise Refused(why, hint=f"let {hosts} join again; for older data, {_BY_HAND}")
     if undo.command is Why.RM and now:
         again = {vm.id for vm in now.vms} & {*undo.volumes} or len(undo.volumes) == len(undo.ve.vms)
         if again or now.source != undo.ve.source or now.state not in (VeState.RUNNING, VeState.STOPPED):

@@ -276,7 +276,8 @@ class VolumeKeeper(Actor):
         mine = [volume for volume in lineage.aside if node in volume.hosts]
         for volume in mine:
             was = before.find(volume.id)
-            new = volume.state is VolumeState.ASIDE and not (was and was.state is volume.state)
+            known = was and was.state is volume.state and node in was.hosts
+            new = volume.state is VolumeState.ASIDE and not known
             if new and not volume.undoable:
                 text = f"{said(name)} on {node} is set aside; luc disk recover {volume.id} brings it back"
                 self.world.emit("volume.set-aside", name, text, id=volume.id)

@@ -183,9 +183,9 @@ class Lineage(msgspec.Struct, frozen=True, omit_defaults=True):
 
     def recover(self, volume: Volume, why: Why) -> Lineage:
         """Give a volume that is set aside, and in the store, the name again."""
-        if self.current:
+        if self.current or volume.removed:  # it stays set aside for the disk on a removed host
             return self.revert(volume.image, why)
-        back = volume.off_hosts("recover", why=None, undo="", removed=(), stored=False, begun=True)
+        back = volume.off_hosts("recover", why=None, undo="", stored=False, begun=True)
         others = tuple(each for each in self.aside if each.id != volume.id)
         return replace(self, current=back, aside=others).queue(Verb.RENAME, self.name, volume.image)
 

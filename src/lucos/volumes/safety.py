@@ -26,6 +26,8 @@ def safety(volume: Volume, disk: LocalDisk | None, absent: Container[str]) -> st
     if not volume.hosts:
         if volume.state is VolumeState.LOST or volume.removed:
             rest = "its replica is left" if volume.replicated and not volume.why else "older data is left"
+            if volume.why and not volume.stored:
+                rest = "nothing of it is in the store"
             return f"its newest data was on {listed(volume.removed) or 'a host that is gone'}; {rest}"
         return "in the store"
     *former, host = volume.hosts
@@ -41,7 +43,7 @@ def safety(volume: Volume, disk: LocalDisk | None, absent: Container[str]) -> st
     if disk and disk.replicated and not disk.ended:
         return f"replicated to {disk.replica}" if disk.replica else "no replica now, so flushes wait"
     unsaved_bytes = disk.unsaved_bytes if disk else volume.unsaved_bytes
-    return f"{amount(unsaved_bytes)} only on {host}" if unsaved_bytes else "in the store, as of now"
+    return f"{amount(unsaved_bytes)} only on {host}" if unsaved_bytes else "in the store; no writes since"
 
 
 def losses(lineages: Iterable[Lineage], node: str, absent: Collection[str] = ()) -> dict[str, str]:
