@@ -376,6 +376,7 @@ def rm(reference: Reference, yes: Yes = False) -> None:
             images.drop(reference)
             print(f"removed {reference}")
         else:
+            images.check_unused(found.image)
             lost = ", and what was modified on its disk since" if images.has_disk(name) else ""
             confirm(f"remove {name} with all its versions{lost}?", yes)
             images.remove(name)

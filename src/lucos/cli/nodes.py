@@ -52,7 +52,7 @@ def drain(
     """Move all VMs off a host, and keep new VMs away."""
     request = requests.Drain(name, wait, timeout_s)
     report = act(request, f"draining {name}", watch, socket)
-    show(report, output, lambda: _drain_lines(report))
+    show(report, output, lambda: _drain_lines(report, waited=wait))
     if report.stuck:
         raise OperationFailed(
             f"could not leave {report.node}: {', '.join(report.stuck)}",
@@ -61,9 +61,11 @@ def drain(
         )
 
 
-def _drain_lines(report: DrainReport) -> list[str]:
+def _drain_lines(report: DrainReport, *, waited: bool) -> list[str]:
     lines = [f"{vm} left {report.node}" for vm in report.moved]
     lines += [f"{vm} stays on {report.node}: {why}" for vm, why in report.stuck.items()]
+    if waited and not report.stuck:
+        lines.append(f"{report.node} is empty; luc node undrain {report.node} lets it take VMs again")
     return lines or [f"{report.node} is draining"]
 
 

@@ -278,7 +278,7 @@ class Library:
 
     def remove(self, name: str) -> None:
         """Forget an image, and its disks with all that was not committed; `collect` gives the room back."""
-        self._check_unused(self.catalogue.get(name))
+        self.check_unused(self.catalogue.get(name))
         disks = [disk for disk in self._disks() if disk.partition("@")[0] == name]
         for disk in disks:
             self._check_not_served(disk)
@@ -292,7 +292,7 @@ class Library:
         _check_not_aside(reference.partition("@")[0])
         self.catalogue.drop(reference)
 
-    def _check_unused(self, image: Named) -> None:
+    def check_unused(self, image: Named) -> None:
         """Raise `Refused` if the image belongs to a volume."""
         name, lives = image.name, Lives(self.blobs)
         if image.about.get("of") == "memory":
