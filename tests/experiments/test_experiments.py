@@ -121,7 +121,7 @@ def test_after_kill_9_it_ends_as_if_undisturbed_and_repeats_nothing() -> None:
 
 def test_a_fleet_restarts_after_a_fault_and_resumes_elsewhere() -> None:
     file = written(
-        MOVES + '[reliability]\nrestart = "on-failure"\n',
+        MOVES + '[reliability]\nrestart = "on-failure"\nrestart_from = "checkpoint"\n',
         'do = "checkpoint"',
         'do = "fault"; kind = "host killed"; hosts = "h2"; for_s = 40; background = true',
         'do = "wait"; until = "running"; name = "back"',
