@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 import pytest
 
 from lucos.environments import checkpointing, checkpoints, protection, removal, termination
+from lucos.environments.expiry import Expiry
 from lucos.hypervisors.simulated_store import Store
 from lucos.simulator.laws import LawBroken
 from lucos.volumes import reports, transfers
@@ -90,6 +91,12 @@ FAULTS = {
     ),
     "disks that no record names are deleted as stale": Fault(
         "is nowhere", 62, ((reports._unknown, "add(VolumeState.STRANDED,", "add(VolumeState.DELETED,"),)
+    ),
+    "what is set aside ages at each look": Fault(
+        "is nowhere", 1, ((Expiry._is_due, "now_s >= self._seen[key][1] + STEP_S", "True"),)
+    ),
+    "a disk expires that a checkpoint needs": Fault(
+        "not whole", 70, ((Expiry._tend, "volume.id in needed or ", ""),)
     ),
 }
 

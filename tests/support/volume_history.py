@@ -12,10 +12,12 @@ from functools import cache, partial
 from math import inf
 from random import Random
 from typing import Any, NamedTuple, NoReturn, TypeVar
+from unittest.mock import patch
 
 from lucos.agent import requests
-from lucos.environments import checkpoints
+from lucos.environments import checkpoints, expiry
 from lucos.environments.diskclaims import DISKS, DiskRecord
+from lucos.environments.messages import ENVIRONMENTS
 from lucos.environments.protection import volumes_of
 from lucos.environments.records import PREFIX as VES
 from lucos.environments.undolog import UNDO, Undo
@@ -32,13 +34,20 @@ from lucos.simulator.cluster import SimulatedLuc
 from lucos.simulator.laws import LawBroken
 from lucos.simulator.platform import HostPlan, Platform, SitePlan
 from lucos.simulator.volumelaws import VolumeLaws, Writes
-from lucos.volumes.lineage import Volume
+from lucos.volumes import settings
+from lucos.volumes.lineage import Volume, Why
+from lucos.volumes.messages import TendVolumes
 from lucos.volumes.records import VOLUMES
+from lucos.volumes.settings import VolumeSettings
 
 COMMANDS = 20
 PATIENCE_S = 60.0
 """After so long a user presses Ctrl-C."""
 WRITE_S = 4.0
+HOUR_S = 1.0
+"""How long an hour lasts for what is set aside, in an `AgingHistory`."""
+# Mostly less than the default, whose 336 hours cost as much as several histories.
+LIMITS = (*[VolumeSettings(1, 4)] * 10, *[VolumeSettings(2, 24)] * 9, VolumeSettings())
 ROOM = Resources(800.0, 4096.0)
 NAMES, DATA_DISKS = ("a", "a", "a", "b"), ("d", "d", "e")
 RESTART = 'restart = "on-failure"'
@@ -86,7 +95,7 @@ def described(name: str, vms: str, kind: int, disk: str) -> VirtualEnvironment:
 class Hosts:
     """The hosts, their guests and their faults. `out` are the hosts that have left or were removed."""
 
-    def __init__(self, seed: int, count: int = 0) -> None:
+    def __init__(self, seed: int, count: int = 0, volumes: VolumeSettings | None = None) -> None:
         self.seed, self.random = seed, Random(f"{seed}/history")
         count, rate_mibps = count or self.random.choice((2, 3, 3, 3, 4)), self.random.choice((0.2, 0.5, 2.0))
         plans = tuple(HostPlan(f"h{n + 1}", "s1", ROOM, link_mibps=100.0) for n in range(count))
@@ -97,6 +106,7 @@ class Hosts:
             overlay="oracle",
             host=HostSettings(ROOM, notices=True),
             fleet=FleetSettings(disks_stay=stay, upload_mibps=rate_mibps, disk_copy_mibps=rate_mibps / 2),
+            volumes=volumes,
             keep_events=False,
         )
         self.simulation, self.fleet, self.store = self.luc.simulation, self.luc.fleet, self.luc.fleet.store
@@ -248,8 +258,10 @@ class Hosts:
 class History(Hosts):
     """`live` types commands, and `end` deletes everything. Both raise `LawBroken`."""
 
-    def __init__(self, seed: int, count: int = 0, *, calm: bool = False) -> None:
-        super().__init__(seed, count)
+    def __init__(
+        self, seed: int, count: int = 0, volumes: VolumeSettings | None = None, *, calm: bool = False
+    ) -> None:
+        super().__init__(seed, count, volumes)
         self._fault_share = 0.0 if calm else self.random.choice((0.0, 0.15, 0.3, 0.5))
         self._kinds = {name: self.random.randrange(len(KINDS)) for name in NAMES}
         self._kept: dict[tuple[str, float], Kept] = {}
@@ -721,11 +733,14 @@ class History(Hosts):
             # An interrupted command may have left a volume without a VM.
             for volume in [each.current for _, each in sorted(self.laws.lineages.items()) if each.current]:
                 self.type(f"disk rm {volume.id}", requests.Discard(volume.id))
-            self.purge()
+            self._clear_aside()
             self.pass_time(pause_s)
             if not (left := self._left()):
                 return
         self.fail("the end", f"after everything was deleted, there is still: {'; '.join(left)}")
+
+    def _clear_aside(self) -> None:
+        self.purge()
 
     def _vms(self) -> list[str]:
         return [vm for host in self.members for vm in self.fleet.host(host).domains]
@@ -746,8 +761,62 @@ class History(Hosts):
         return left
 
 
+class AgingHistory(History):
+    """What is set aside expires among the commands and faults. `lived` makes the hours so short."""
+
+    def __init__(self, seed: int) -> None:
+        super().__init__(seed, volumes=Random(f"{seed}/limits").choice(LIMITS))
+        self.note(f"an hour lasts {HOUR_S:g} s for {self.luc.volumes}")
+        self._tender = self.members[0]
+        self._tend_on()
+
+    def _hear(self, event: Event) -> None:
+        super()._hear(event)
+        if event.kind == "volume.deleted" and "goes after" in event.text:
+            self.counts["expired"] += 1
+
+    def _tend_on(self) -> None:
+        """Reconcilers ask too seldom for such hours. As when they are split, several hosts count at once."""
+        up = [name for name in self.members if self.simulation.nodes[name].up]
+        if up and self._expiring():
+            other = self.random.choice(up)
+            self._tender = self._tender if self._tender in up else other
+            self._tend(self._tender)
+            if self.random.random() < 0.3:
+                self.simulation.schedule(self.random.choice((0.0, HOUR_S / 2)), partial(self._tend, other))
+        self.simulation.schedule(1.1 * HOUR_S, self._tend_on)
+
+    def _tend(self, host: str) -> None:
+        if self.simulation.nodes[host].up:
+            self.simulation.transmit(host, ENVIRONMENTS, ENVIRONMENTS, TendVolumes())
+
+    def _expiring(self) -> list[str]:
+        ids = [v.id for _, v in self.aside() if v.state is VolumeState.ASIDE and v.why is not Why.ORPHAN]
+        return [*ids, *(key for key in self.luc.registry.records if key.startswith(UNDO))]
+
+    def _choices(self) -> dict[Callable[[], None], float]:
+        return super()._choices() | {self.wait: 8 * bool(self._expiring())}
+
+    def wait(self) -> None:
+        """Until about when a `luc undo` comes too late."""
+        self.pass_time(self.random.uniform(0.8, 1.4) * self.luc.volumes.undo_s)
+
+    def _clear_aside(self) -> None:
+        """Time alone deletes all, except what no record named."""
+        due = self._expiring()
+        for _ in range(2 * 24 * self.luc.volumes.set_aside_days):
+            if due := [each for each in self._expiring() if each in due]:
+                self.pass_time(HOUR_S)
+        if due and not self.checkpoints():
+            self.fail("the end", f"{', '.join(due)} did not expire")
+        self.purge()
+
+
 def lived(seed: int) -> History:
-    history = History(seed)
-    history.live()
-    history.end()
+    ages = seed % 3 == 1
+    hour_s = HOUR_S if ages else settings.HOUR_S
+    with patch.object(settings, "HOUR_S", hour_s), patch.object(expiry, "STEP_S", hour_s):
+        history = AgingHistory(seed) if ages else History(seed)
+        history.live()
+        history.end()
     return history

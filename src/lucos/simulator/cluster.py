@@ -32,6 +32,7 @@ from lucos.simulator.oracle import OracleMembership, OraclePlatform
 from lucos.simulator.places import coordinates_of
 from lucos.simulator.platform import HostPlan, Platform, SitePlan
 from lucos.volumes.keeper import VolumeKeeper
+from lucos.volumes.settings import VolumeSettings
 
 MEMBERSHIP_PORT = 7411
 STOPPING = "stopping"
@@ -56,6 +57,7 @@ class SimulatedLuc:
         host: HostSettings | None = None,
         membership: MembershipSettings | None = None,
         fleet: FleetSettings | None = None,
+        volumes: VolumeSettings | None = None,
         solver: SolverCost | None = None,
         network: Network | None = None,
         environments: bool = True,
@@ -73,6 +75,7 @@ class SimulatedLuc:
         self.scheduler = scheduler or SchedulerSettings()
         self._host = host or HostSettings(Resources())
         self._membership = membership or MembershipSettings()
+        self.volumes = volumes or VolumeSettings()
         self._solver = solver or SolverCost()
         self._environments = environments
         self.segments: dict[str, tuple[Segment, ...]] = {}
@@ -177,7 +180,7 @@ class SimulatedLuc:
         node.spawn(HOST, lambda world: Host(world, host))
         node.spawn(SCHEDULER, lambda world: make_scheduler(world, self.scheduler))
         if self._environments:
-            node.spawn(ENVIRONMENTS, Environments)
+            node.spawn(ENVIRONMENTS, lambda world: Environments(world, self.volumes))
             node.spawn(RECONCILER, Reconciler)
             node.spawn(LINKS, lambda world: SimulatedLinks(world, self.segments, self.addresses))
             node.spawn(NETWORKS, Networks)

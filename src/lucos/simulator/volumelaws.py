@@ -21,7 +21,6 @@ from lucos.simulator.cluster import SimulatedLuc
 from lucos.simulator.velaws import Fail
 from lucos.volumes.lineage import Lineage, Volume
 from lucos.volumes.records import VOLUMES
-from lucos.volumes.settings import VolumeSettings
 
 Writes = frozenset[int]
 
@@ -36,11 +35,10 @@ class VolumeLaws:
     `latest` has the data of each volume's last writer, and `began` what that writer began with.
     """
 
-    def __init__(self, luc: SimulatedLuc, fail: Fail, settings: VolumeSettings | None = None) -> None:
+    def __init__(self, luc: SimulatedLuc, fail: Fail) -> None:
         self._luc = luc
         self._store, self._disks = luc.fleet.store, luc.fleet.disks
         self._fail = fail
-        self._settings = settings or VolumeSettings()
         self.lineages: dict[str, Lineage] = {}
         self.latest: dict[str, Disk] = {}
         self.began: dict[str, Writes] = {}
@@ -54,7 +52,7 @@ class VolumeLaws:
         self._owed: dict[int, str] = {}  # write -> its volume's name
         self._given_up: set[int] = set()
         self._deleted: set[str] = set()  # ids
-        self._aside_s: dict[str, float] = {}  # id -> since when
+        self._aside_s: dict[str, float] = {}  # id -> since when it is set aside, and known to be at rest
         self._allowed: dict[str, bool] = {}  # volume -> whether only for its next writer
         self._twice: set[str] = set()  # volumes that an unfinished command may take back, too
         self._promised: dict[str, Writes] = {}
@@ -123,8 +121,11 @@ class VolumeLaws:
             self.lineages.pop(name, None)
             if record:
                 lineage = self.lineages[name] = value_of(record, Lineage)
-                for volume in lineage.aside:
-                    self._aside_s.setdefault(volume.id, self._luc.simulation.now_s)
+                for volume in lineage.volumes:
+                    if volume.state is VolumeState.ASIDE:
+                        self._aside_s.setdefault(volume.id, self._luc.simulation.now_s)
+                    elif not volume.why and not self.records_lost:
+                        self._aside_s.pop(volume.id, None)
             self._changes = -1
 
     def _run_changed(self, _domain: Domain) -> None:
@@ -203,9 +204,9 @@ class VolumeLaws:
                 self._given_up |= self.writes_of(lineage, doomed) - self.writes_of(lineage, others)
 
     def _may_go(self, volume: Volume) -> bool:
-        kept_s = self._luc.simulation.now_s - self._aside_s[volume.id]
+        kept_s = self._luc.simulation.now_s - self._aside_s.get(volume.id, inf)
         crowded = volume.undoable and self.crowded
-        return volume.id in self._deleted or crowded or kept_s >= self._settings.limit_s(volume)
+        return volume.id in self._deleted or crowded or kept_s >= self._luc.volumes.limit_s(volume)
 
     def writes_of(self, lineage: Lineage, volumes: Iterable[Volume]) -> set[int]:
         """What these volumes have, on hosts and in the store."""
