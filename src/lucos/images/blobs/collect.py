@@ -130,6 +130,7 @@ class _Collection:
             if not waiting:
                 self._strip(dropped)
             took_s = time.monotonic() - began_s
+        self._drop_stale_ends()
         since_s = {name: since_s for name, (_, since_s) in waiting.items()}
         record = _Record(Intent.own(self._node), self._name, done=True, waiting=since_s, took_s=took_s)
         self._home.put([(key, msgspec.json.encode(record))])
@@ -234,6 +235,25 @@ class _Collection:
             if key not in self._reach.records:
                 self._blobs.versions.shelf.strip(version)
 
+    def _drop_stale_ends(self) -> None:
+        """Delete each `ended/DISK` that no `lives/` names, as a late `Lives.end` leaves it."""
+        records, home = self._blobs.records, self._home
+        ends: set[str] = set()
+        # In this order: a disk is named before it ends.
+        self._everywhere(lambda place: ends.update([entry.key for entry in place.store.list("ended/")]))
+        with records.surely():
+            stale = ends and ends - self._ends_of_writers()
+            values = _read(home, stale)
+        if not stale:
+            return
+        records.delete(stale)
+        for key in values.keys() & self._ends_of_writers():  # it has just become the writer again
+            records.create(key, values[key])
+
+    def _ends_of_writers(self) -> set[str]:
+        lives = _read(self._home, [entry.key for entry in self._home.list("lives/")])
+        return {"ended/" + life.decode().partition(" ")[0] for life in lives.values()}
+
     def _everywhere(self, work: Callable[[Provider], None]) -> None:
         """Do it at all providers; those other than the home may be away, and have their turn another time."""
         places = self._blobs.records.everywhere
@@ -256,6 +276,15 @@ def _last(home: ChunkStore) -> tuple[list[str], _Record]:
         with suppress(NoObject):  # a later one deleted it, which `_begin` finds
             return keys, msgspec.json.decode(home.get(keys[-1]), type=_Record)
     return keys, _Record(Intent.own(), done=True)
+
+
+def _read(home: ChunkStore, keys: Iterable[str]) -> dict[str, bytes]:
+    """Those of these records that are there."""
+    found = {}
+    for key in keys:
+        with suppress(NoObject):
+            found[key] = home.get(key)
+    return found
 
 
 def _number(keys: list[str]) -> int:

@@ -173,7 +173,9 @@ class _Repair:
                     with suppress(NoObject):  # deleted meanwhile
                         other.store.put([(key, home.store.get(key))])
                         self._records += key not in copies
-            other.store.delete(copies.keys() - present.keys())
+            # Again: the copy of what was deleted meanwhile may have come after word of that.
+            still = {entry.key for entry in home.store.list(prefix)}
+            other.store.delete((copies.keys() | present.keys()) - still)
 
     def _copy_chunks(self, reach: Reach) -> None:
         copies: Counter[str] = Counter()
