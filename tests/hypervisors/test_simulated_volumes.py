@@ -19,7 +19,7 @@ from lucos.actors.keeping import (
     Verb,
 )
 from lucos.actors.ports import LEFT, Checkpoint, Performed, SetSpec
-from lucos.hypervisors.simulated_host import FleetSettings
+from lucos.hypervisors.simulated_host import Disk, FleetSettings
 from lucos.model import Boot, DataDisk, Kill, VmSpec
 from lucos.model.volume import Token
 
@@ -148,3 +148,13 @@ def test_a_data_disk_ends_when_it_is_detached_and_a_fresh_disk_goes_with_its_vm(
     hosts.ask("h1", SetSpec(1, VmSpec(VM, "ve", "mini", fresh=True)))
     hosts.perform("h1", Kill(VM, "h1"))
     assert [(disk.volume, disk.ended) for disk in hosts.disks("h1")] == [("d+disk", True)]
+
+
+def test_an_image_is_as_old_as_its_data() -> None:
+    hosts = Fleet()
+    hosts.store.add(VM, Disk("mini", 1))
+    hosts.simulation.run(hosts.simulation.now_s + 60.0)
+    hosts.store.add(VM, Disk("mini", 1))
+    assert hosts.store.look_up(VM).age_s == pytest.approx(60.0)
+    hosts.store.add(VM, Disk("mini", 2))
+    assert hosts.store.look_up(VM).age_s == 0.0

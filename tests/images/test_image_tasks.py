@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from contextlib import closing, suppress
 from itertools import count
 from pathlib import Path
@@ -185,3 +186,24 @@ def test_users_cannot_remove_what_a_volume_needs(host: HostOfDisks, blobs: Blobs
         assert "luc disk rm " in refusal.value.hint
     images.clone(ASIDE, VM)
     images.remove(VM)
+
+
+@pytest.mark.parametrize("saved", [False, True])
+def test_a_move_does_not_make_the_stored_data_look_newer(
+    hosts: Pair, monkeypatch: pytest.MonkeyPatch, saved: bool
+) -> None:
+    h1, h2 = hosts
+    now_s = time.time()
+    monkeypatch.setattr(time, "time", lambda: now_s)
+    h1.disks.attach(FIRST, "base", VM)
+    h1.disks.prepare(FIRST, VM, "base")
+    now_s += 60.0
+    if saved:
+        h1.write(FIRST, 2)
+        h1.checkpoint(FIRST, VM)
+    now_s += 3600.0
+    h1.write(FIRST, 3)
+    h1.disks.send(FIRST, h2.address)
+    h2.disks.take(FIRST)
+    image = h2.tasks.look_up([VM])[0][VM]
+    assert (image.version, round(image.age_s)) == ((3, 3600) if saved else (2, 3660))

@@ -121,8 +121,9 @@ class DropDisk(Message, frozen=True):
 
 
 class StoredImage(msgspec.Struct, frozen=True):
-    """What the store has under a volume's name. `version` is the latest, `age_s` old; 0: there is no image.
+    """What the store has under a volume's name. `version` is the latest; 0: there is no image.
 
+    `age_s` is the age of the last version that changed data.
     `writer` is the disk that began last, and is `open` until the image has all of it.
     """
 

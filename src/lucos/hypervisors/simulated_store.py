@@ -23,11 +23,14 @@ class Instant(msgspec.Struct, frozen=True):
 
 
 class Version(msgspec.Struct):
-    """Checkpoints have an `instant`. Nobody knows the number of a `passing` one, so the next takes it."""
+    """Checkpoints have an `instant`. Nobody knows the number of a `passing` one, so the next takes it.
+
+    `changed_s` is the time of the last version that changed the data.
+    """
 
     number: int
     data: Disk
-    time_s: float
+    changed_s: float
     instant: Instant | None = None
     passing: bool = False
 
@@ -109,7 +112,8 @@ class Store:
         """A new version, and the image if need be."""
         before = self.find(name)
         number = before.number + (not before.passing) if before else 1
-        version = Version(number, copy(data), self._simulation.now_s, instant, passing)
+        changed_s = before.changed_s if before and before.data.same(data) else self._simulation.now_s
+        version = Version(number, copy(data), changed_s, instant, passing)
         image = self.images.setdefault(name, Image(version, {}))
         image.latest = image.versions[number] = version
         self.changes += 1
@@ -144,7 +148,7 @@ class Store:
 
     def look_up(self, name: str) -> StoredImage:
         latest = self.find(name)
-        number, age_s = (latest.number, self._simulation.now_s - latest.time_s) if latest else (0, 0.0)
+        number, age_s = (latest.number, self._simulation.now_s - latest.changed_s) if latest else (0, 0.0)
         return StoredImage(number, age_s, self.writer(name), self.is_open(name))
 
     # --- Tasks ----------------------------------------------------------------------------------------

@@ -19,6 +19,7 @@ from lucos.errors import AlreadyExists, Refused, UnknownObject
 from lucos.images.blobs import Blobs, Version
 from lucos.images.blobs.catalogue import Catalogue, Named, unpack_name
 from lucos.images.blobs.pins import release_removed
+from lucos.images.blobs.tree import place
 from lucos.images.serving.lives import Lives, Superseded, said
 from lucos.images.serving.nvram import Nvram
 from lucos.images.serving.replication import Replication
@@ -52,7 +53,7 @@ class ImageTasks:
                 # In this order: once a disk is not open, the image has all of it.
                 writer, is_open = self._lives.writer(name), self._lives.has_newer(name)
                 latest = self._latest(name)
-                age_s = max(time.time() - latest.time_s, 0.0) if latest else 0.0
+                age_s = max(time.time() - self._changed_s(latest), 0.0) if latest else 0.0
                 found[name] = StoredImage(latest.number if latest else 0, age_s, writer, is_open)
         return found, self._is_full()
 
@@ -229,6 +230,16 @@ class ImageTasks:
         named = self._named(name)
         with self._blobs.records.surely():
             return self._blobs.latest(named.blob) if named else None
+
+    def _changed_s(self, version: Version) -> float:
+        """When its data was stored. Moves and starts make versions that change nothing."""
+        # The version that wrote the root is kept for it, also if it was dropped.
+        root = place(version.root)
+        number = root.number if root.blob == version.blob else 1
+        try:
+            return self._blobs.versions.header(version.blob, number).time_s
+        except NoObject:
+            return version.time_s
 
     def _find(self, reference: str) -> tuple[Named, Version] | None:
         with self._blobs.records.surely():
