@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import errno
 from collections.abc import Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path
 from threading import Event, Semaphore
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from test_guests import CHUNK, SIZE, HostOfDisks
@@ -19,7 +21,9 @@ from lucos.errors import AlreadyExists, OperationFailed, Refused, UnknownObject
 from lucos.images.blobs import Blobs
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.blobs.collect import collect
-from lucos.images.mirrors import Mirror
+from lucos.images.mirrors import Mirror, lazydisk
+from lucos.images.mirrors.local import LocalCopy
+from lucos.images.serving.chunkserver import handler
 from lucos.images.serving.locks import UPLOADS_MAX
 from lucos.images.serving.vmimages import AS_LEFT
 from lucos.images.stores import StoreAway
@@ -207,6 +211,23 @@ def test_both_copies_of_a_disk_are_served_until_it_has_moved(hosts: Pair, fresh:
     assert h2.listed()["a"].whole
     assert h2.has("a", 2, 0)
     assert h1.keys("lives/")
+
+
+@pytest.mark.parametrize("cause", ["does not answer", "No space left on device"])
+def test_a_copy_that_fails_says_why(hosts: Pair, monkeypatch: pytest.MonkeyPatch, cause: str) -> None:
+    h1, h2 = hosts
+    h1.disks.attach("a", "base", VM)
+    h1.write("a", 2)
+    h1.disks.send("a", h2.address)
+    with monkeypatch.context() as patch:
+        if cause == "does not answer":
+            patch.setitem(h1.handlers, Op.DISK_READ, handler(Mock(side_effect=StoreAway(f"it {cause}"))))
+            patch.setattr(lazydisk, "AWAY_S", 0.0)
+        else:
+            patch.setattr(LocalCopy, "fill", Mock(side_effect=OSError(errno.ENOSPC, "")))
+        h2.disks.take("a")
+        wait_until(lambda: cause in h2.listed()["a"].progress, 30.0, "the cause")
+    wait_until(lambda: not h2.listed()["a"].progress, 30.0, "the copy of the disk")
 
 
 def test_a_vm_that_moved_starts_again_only_with_all_of_its_disk(hosts: Pair) -> None:

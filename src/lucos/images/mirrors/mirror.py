@@ -69,6 +69,7 @@ class Mirror(LazyDisk):
         self._changing = Lock()
         self._abort = Event()
         self.upload: tuple[int, int] | None = None  # of the commit under way: bytes sent, and in all
+        self.pull_error: OSError | LucError | None = None  # why nothing comes from `source` now
         self._watch: learning.Watch | None = None
         state = self._base.state
         super().__init__(LocalCopy(folder, state.size_bytes, state.chunk_bytes))
@@ -491,6 +492,7 @@ class Mirror(LazyDisk):
                     if self._closing.is_set():
                         return
                     self._fetcher.demand(left[at : at + PULLED])
+                    self.pull_error = None
                 if self._base.state.elsewhere:
                     self.flush()
                     with self._changing:
@@ -499,6 +501,7 @@ class Mirror(LazyDisk):
                 return
             except (OSError, LucError) as error:
                 log.warning("modified chunks are still on the host the disk came from: %s", error)
+                self.pull_error = error
                 self._closing.wait(RETRY_S)
 
 

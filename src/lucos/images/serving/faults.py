@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import os
 from time import monotonic
 
 import msgspec
@@ -57,3 +58,11 @@ def fault_of(error: OSError) -> Fault:
     if number == errno.ESHUTDOWN:
         return Fault(number, "its disk is closed, or was handed to another host")
     return Fault(number)
+
+
+def cause_of(error: OSError | LucError) -> str:
+    """One line for people, who may be at another host."""
+    fault = fault_of(error) if isinstance(error, OSError) else Fault(errno.EIO, error.message, error.hint)
+    if fault.message:
+        return f"{fault.message} ({fault.hint})" if fault.hint else fault.message
+    return f"the drive of its new host fails: {os.strerror(fault.errno)} (luc doctor --all checks all hosts)"

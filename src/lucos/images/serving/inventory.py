@@ -25,6 +25,7 @@ from lucos.images.mirrors.local import DISK
 from lucos.images.mirrors.masks import CLEAN
 from lucos.images.serving.arriving import mirror_of
 from lucos.images.serving.exports import REPLICATED
+from lucos.images.serving.faults import cause_of
 from lucos.images.serving.folders import BEGUN, ENDED, FRESH, DiskFolder, Label
 from lucos.images.serving.guests import GuestDisks
 from lucos.images.serving.lives import Lives
@@ -174,7 +175,8 @@ def _guess(folder: DiskFolder, writers: Writers) -> Label:
 def _progress(uploading: bool | None, mirror: Mirror | None) -> str:
     if mirror and not mirror.whole:
         with suppress(ValueError):  # it has just been closed
-            return f"fetching from its former host: {_size(mirror.elsewhere_bytes)} left"
+            stuck = f", but {cause_of(error)}" if (error := mirror.pull_error) else ""
+            return f"fetching from its former host: {_size(mirror.elsewhere_bytes)} left{stuck}"
     if uploading is None:
         return ""
     if not uploading:
