@@ -7,13 +7,16 @@ from collections.abc import Callable
 from math import inf
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import MagicMock
 
 import pytest
 
-from lucos.errors import OperationFailed
+from lucos.actors.ports import Perform
+from lucos.errors import OperationFailed, Refused
+from lucos.hypervisors.migration import Migrations
 from lucos.hypervisors.pace import STANDSTILL_S, Headway, Step
 from lucos.hypervisors.progress import Gauges
-from lucos.model import VmSpec
+from lucos.model import Migrate, VmSpec
 from support.virtual_time import in_virtual_time
 
 MEMORY_MIB, RATE_MIBPS = 512 * 1024, 200
@@ -78,3 +81,31 @@ def test_the_time_for_what_nothing_counts_grows_with_the_guest(step: Step) -> No
     assert large.look(3600.0, step) == step.name
     with pytest.raises(OperationFailed, match="no progress for 402 s"):
         small.look(3600.0, step)
+
+
+async def move_again(stalls_s: float, told: list[str]) -> tuple[str, int]:
+    """A VM whose disk takes an hour to come. Why its move ended, and how often the disk was offered."""
+    loop, disks = asyncio.get_running_loop(), MagicMock()
+    disks.elsewhere_bytes = lambda *_: max(3600 - int(min(loop.time(), stalls_s)), 0) << 28 or None
+    disks.leave.side_effect = Refused("the destination is full")
+
+    async def call(_vm: str, what: Callable[[Any], Any], _pool: object = None) -> Any:
+        return what(SimpleNamespace(job=lambda _: {}, abort=str, uuid=str, spec_of=lambda _: VM))
+
+    unused: Any = MagicMock()
+    migrations = Migrations(unused, call, unused, unused, disks)
+    move = asyncio.create_task(migrations.run(VM.id, Perform(1, Migrate(VM.id, "h2", "h3"))))
+    await Gauges(unused, call, disks, unused, migrations).attend(move, VM.id, "migrate", 0, told.append)
+    return str(move.exception()), disks.leave.call_count
+
+
+def test_a_second_move_waits_for_the_disk_of_the_first() -> None:
+    told: list[str] = []
+    (why, offers), took_s = in_virtual_time(move_again(inf, told))
+    assert (why.endswith("the destination is full"), offers, round(took_s)) == (True, 1, 3600)
+    assert any(text.startswith("fetching its disk from its former host: 50 % of 900.0 GiB") for text in told)
+
+
+def test_a_second_move_is_given_up_when_that_disk_stalls() -> None:
+    (why, offers), _ = in_virtual_time(move_again(100.0, []))
+    assert (why.endswith("aborted before it began; it is still here"), offers) == (True, 0)

@@ -18,17 +18,20 @@ from test_guests import hosts as hosts
 
 from lucos.actors.keeping import LocalDisk, Verb
 from lucos.errors import AlreadyExists, OperationFailed, Refused, UnknownObject
+from lucos.hypervisors.disks import Disks
 from lucos.images.blobs import Blobs
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.blobs.collect import collect
 from lucos.images.mirrors import Mirror, lazydisk
 from lucos.images.mirrors.local import LocalCopy
+from lucos.images.serving import control
 from lucos.images.serving.chunkserver import handler
 from lucos.images.serving.locks import UPLOADS_MAX
 from lucos.images.serving.vmimages import AS_LEFT
 from lucos.images.stores import StoreAway
 from lucos.images.stores.wire import Op
 from lucos.lab.processes import wait_until
+from lucos.model import VmSpec
 from lucos.model.volume import Token
 from support.memory_store import HookedStore, MemoryStore
 
@@ -227,7 +230,29 @@ def test_a_copy_that_fails_says_why(hosts: Pair, monkeypatch: pytest.MonkeyPatch
             patch.setattr(LocalCopy, "fill", Mock(side_effect=OSError(errno.ENOSPC, "")))
         h2.disks.take("a")
         wait_until(lambda: cause in h2.listed()["a"].progress, 30.0, "the cause")
+        with pytest.raises(OperationFailed, match=f"its last move has not ended: .*{cause}"):
+            h2.disks.elsewhere_bytes(["a"])
     wait_until(lambda: not h2.listed()["a"].progress, 30.0, "the copy of the disk")
+
+
+def test_a_host_knows_how_much_of_a_disk_is_yet_to_come(hosts: Pair) -> None:
+    h1, h2 = hosts
+    h1.disks.attach("a", "base", VM)
+    h1.write("a", 2)
+    h1.disks.send("a", h2.address)
+    go, read = Event(), h1.handlers[Op.DISK_READ]
+    h1.handlers[Op.DISK_READ] = lambda *request: go.wait(60.0) and read(*request)
+    h2.disks.take("a")
+    agent, spec = Disks(h2.folder, 0), VmSpec(VM, "shop", "base")
+    with control.answering(h2.folder, {"elsewhere_bytes": h2.disks.elsewhere_bytes}):
+        try:
+            assert agent.elsewhere_bytes("a", spec) == CHUNK
+        finally:
+            go.set()
+        wait_until(lambda: h2.listed()["a"].whole, 30.0, "the copy of the disk")
+        assert agent.elsewhere_bytes("a", spec) is None
+    with control.answering(h2.folder, {}):  # an earlier release
+        assert agent.elsewhere_bytes("a", spec) is None
 
 
 def test_a_vm_that_moved_starts_again_only_with_all_of_its_disk(hosts: Pair) -> None:

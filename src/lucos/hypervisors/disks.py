@@ -244,6 +244,13 @@ class Disks:
         """Revert the image of a stopped VM or data disk to an earlier version; see `keeping.Revert`."""
         return self._ask("revert", int, image=image)
 
+    def elsewhere_bytes(self, disk: str, spec: VmSpec) -> int | None:
+        """How much of a VM's disks has yet to come from its former host; None once they are whole."""
+        try:
+            return self._ask("elsewhere_bytes", int | None, disks=[*names_of(disk, spec)])  # type: ignore[arg-type]
+        except Refused:  # the service runs an older release, and VMs must move all the same
+            return None
+
     def leave(self, disk: str, address: str, spec: VmSpec) -> Way:
         """Before a migration, make the target host serve the disks too. Return the sockets to use."""
         there, way = f"{address}:{self._port}", None

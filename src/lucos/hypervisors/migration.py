@@ -12,7 +12,7 @@ from lucos.actors.ports import DomainChanged, Perform
 from lucos.errors import LucError, OperationFailed, Refused, Unreachable
 from lucos.hypervisors.disks import Disks
 from lucos.hypervisors.domains import Domains
-from lucos.hypervisors.pace import MigrationProgress, Pace
+from lucos.hypervisors.pace import MigrationProgress, Pace, Step
 from lucos.hypervisors.settings import HypervisorSettings
 from lucos.model import VmSpec
 
@@ -51,6 +51,9 @@ class Migrations:
         # Each migration blocks a thread, maybe for hours, so they must not use the pool of other actions.
         self._movers = ThreadPoolExecutor(_MOVES_MAX, "migration")
         self._downtimes: dict[str, asyncio.Future[float]] = {}
+        self._aborts: dict[str, asyncio.Future[None]] = {}
+        self.waiting: dict[str, Step] = {}
+        """The VMs that wait for the rest of their disks before they leave, and how far that is."""
 
     async def run(self, vm: str, request: Perform) -> float:
         """Migrate `vm` and return its downtime in ms. An error says where the VM is now."""
@@ -64,6 +67,7 @@ class Migrations:
         address = request.destination_address
         cap_mibps = request.bandwidth_mibps or self._config.bandwidth_mibps
         try:
+            await self._wait_whole(vm, disk, spec)
             way = await self._call(vm, lambda _: self._disks.leave(disk, address, spec))
         except LucError as error:
             raise type(error)(f"migration of {vm} to {address}: {error.message}", hint=error.hint) from None
@@ -87,6 +91,25 @@ class Migrations:
         finally:
             del self._downtimes[vm]
 
+    async def _wait_whole(self, vm: str, disk: str, spec: VmSpec) -> None:
+        """A disk is handed over only when it is whole, and its guest would stand still for the rest."""
+        abort = self._aborts[vm] = asyncio.get_running_loop().create_future()
+        total_bytes = 0
+        try:
+            while not abort.done():
+                left_bytes = await self._call(vm, lambda _: self._disks.elsewhere_bytes(disk, spec))
+                if left_bytes is None:
+                    break
+                total_bytes = max(total_bytes, left_bytes)
+                done_mib, total_mib = (total_bytes - left_bytes) / 2**20, total_bytes / 2**20
+                self.waiting[vm] = Step("fetching its disk from its former host", done_mib, total_mib)
+                await asyncio.wait({abort}, timeout=_LOOK_S)
+        finally:
+            del self._aborts[vm]
+            self.waiting.pop(vm, None)
+        if abort.done():
+            raise OperationFailed("aborted before it began; it is still here")
+
     async def inherit(self, vm: str) -> None:
         """Watch a migration that a previous agent began, and abort it if it makes no progress."""
         pace, why, tries = Pace(_now_s(), self._config.migration_timeout_s), "", _ABORT_TRIES
@@ -104,6 +127,8 @@ class Migrations:
 
     async def abort(self, vm: str) -> None:
         """End the migration of `vm` if one runs here."""
+        if (abort := self._aborts.get(vm)) and not abort.done():
+            abort.set_result(None)
         with suppress(LucError):  # nothing to abort: it has ended, or has not begun
             await self._call(vm, lambda d: d.abort(vm), self._quick)
 

@@ -22,7 +22,7 @@ _READING_S = 4.0
 ABORT_S = 20.0
 _MIB = 2**20
 # These leave the guest as it was.
-_ABORTABLE = ("suspend", "checkpoint", "migrate")
+_ABORTABLE = ("suspend", "checkpoint")
 _NAMES = {
     "suspend": "saving its memory",
     "resume": "loading its memory",
@@ -65,7 +65,9 @@ class Gauges:
             watch.cancel()
         with suppress(TimeoutError):
             async with asyncio.timeout(ABORT_S):
-                if what in _ABORTABLE:
+                if what == "migrate":
+                    await self._migrations.abort(vm)
+                elif what in _ABORTABLE:
                     with suppress(LucError):  # libvirt has no job for it
                         await self._call(vm, lambda d: d.abort(vm), self._threads)
                 await asyncio.wait({work})
@@ -99,6 +101,8 @@ class Gauges:
     async def _read(self, vm: str, what: str, names: list[str]) -> Step | None:
         if what in ("shutdown", "kill", "reboot"):
             return self._endings.step(vm)
+        if what == "migrate" and (step := self._migrations.waiting.get(vm)):
+            return step
         if what == "migrate" and (moving := await self._migrations.progress(vm)):
             return Step(str(moving), moving.sent_mib)
         if what in ("suspend", "checkpoint") and (step := await self._saving(vm)):

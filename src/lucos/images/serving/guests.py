@@ -23,6 +23,7 @@ from lucos.images.peers import Peers
 from lucos.images.serving.arriving import ArrivingDisk, mirror_of
 from lucos.images.serving.beginning import Beginnings
 from lucos.images.serving.exports import REPLICATED, Exports
+from lucos.images.serving.faults import cause_of
 from lucos.images.serving.folders import BEGUN, ENDED, LEFT, MARKS, SOURCE, DiskFolder, Label
 from lucos.images.serving.lives import Lives, said
 from lucos.images.serving.locks import DiskLocks
@@ -264,6 +265,20 @@ class GuestDisks:
                 done_bytes = total_bytes - mirror.elsewhere_bytes
                 found[vm] = "fetching its disk from its former host", done_bytes, total_bytes
         return found | self.images.transfers
+
+    def elsewhere_bytes(self, disks: list[str]) -> int | None:
+        """How much of these disks has yet to come from their former host; None once they are whole.
+
+        Raises `OperationFailed` while that copy fails.
+        """
+        mirrors = (mirror_of(self._disks.get(disk)) for disk in disks)
+        left = []
+        for mirror in (mirror for mirror in mirrors if mirror and not mirror.whole):
+            if error := mirror.pull_error:
+                raise OperationFailed(f"its last move has not ended: {cause_of(error)}")
+            with suppress(ValueError):  # it has just been closed
+                left.append(mirror.elsewhere_bytes)
+        return sum(left) if left else None
 
     def names(self) -> list[str]:
         """The disks whose VMs are here, as far as is known here."""

@@ -200,7 +200,7 @@ def serve(settings: ServiceSettings, ended: Event) -> None:
             name: getattr(disks, name)
             for name in (
                 *("describe", "attach", "end", "shut", "drop", "names", "send", "keep", "gone", "take"),
-                *("prepare", "mark", "kept", "resize", "save_nvram", "transfers"),
+                *("prepare", "mark", "kept", "resize", "save_nvram", "transfers", "elsewhere_bytes"),
             )
         }
         operations |= {
