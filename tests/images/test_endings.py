@@ -410,3 +410,18 @@ def test_a_disk_whose_upload_goes_on_is_neither_published_without_it_nor_lost(
     h1.store(FIRST, ASIDE)
     assert first_byte(blobs, ASIDE) == 2
     assert not Catalogue(blobs).has(VM)
+
+
+@pytest.mark.parametrize("damage", [b"", b'{"id":"\xff"}'])
+def test_a_disk_whose_state_is_damaged_is_dropped_with_its_pin(hosts: Pair, damage: bytes) -> None:
+    h1, _ = hosts
+    h1.disks.attach("other", "base", "shop.web")
+    pins = h1.keys("pins/")
+    h1.disks.attach("a", "base", VM)
+    h1.stop()
+    (h1.folder / "disks/a/state.json").write_bytes(damage)
+    h1.start()
+    assert h1.listed()["a"].unsaved_bytes == SIZE
+    h1.disks.shut("a")
+    h1.disks.drop("a")
+    assert ([*h1.listed()], h1.keys("pins/")) == (["other"], pins)

@@ -50,7 +50,7 @@ class Base:
             self.state = msgspec.json.decode((folder / FILE).read_bytes(), type=MirrorState)
         except FileNotFoundError:
             raise UnknownObject(f"there is no mirror in {folder}") from None
-        except msgspec.MsgspecError as error:
+        except (msgspec.MsgspecError, UnicodeError) as error:
             raise OperationFailed(f"{folder / FILE} is damaged: {error}") from None
 
     def snapshot(self) -> Snapshot:

@@ -25,6 +25,7 @@ from lucos.images.mirrors.handover import Handover, Source
 from lucos.images.mirrors.lazydisk import LazyDisk
 from lucos.images.mirrors.local import DISK, LocalCopy
 from lucos.images.mirrors.masks import CLEAN, DIRTY, ELSEWHERE, FROZEN, LOST, TAKEN, WHOLE
+from lucos.images.mirrors.pins import note_holder, pins_held
 from lucos.images.peers import Peers
 from lucos.images.stores.base import Data, StoreFailed
 
@@ -162,16 +163,16 @@ class Mirror(LazyDisk):
     @staticmethod
     def delete(folder: Path, blobs: Blobs) -> None:
         """Remove a mirror, with all that was not committed. Raises `Refused` when somebody has it open."""
-        state = Base(folder, blobs).state
+        pins = pins_held(folder, blobs)
         with (folder / DISK).open("ab") as disk:
             _lock(disk.fileno(), folder)
-            if state.own:
-                blobs.unpin(state.id, state.blob, state.number)
+            if pins:
+                blobs.records.delete(pins)
             (folder / FILE).unlink()  # first, so that nobody takes the rest for a mirror
             shutil.rmtree(folder)
-        if state.own:
+        if pins:
             with suppress(StoreFailed):  # `renew_pins` may have come between
-                blobs.unpin(state.id, state.blob, state.number)
+                blobs.records.delete(pins)
             blobs.freed()
 
     @property
@@ -461,6 +462,7 @@ class Mirror(LazyDisk):
         self._local.resume(state.elsewhere)
         state = self._base.state
         state.boot = boot
+        note_holder(self._folder, state.id)
         self._base.save()
 
     def _learn(self, version: Version) -> None:

@@ -1,23 +1,46 @@
-"""Pins the bases of a host's mirrors in its name, whether they are open or not."""
+"""The pins of a host's mirrors, whether these are open or not."""
 
 from __future__ import annotations
 
 import logging
 import os
 from collections.abc import Sequence
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
 import msgspec
 
-from lucos.errors import UnknownObject
+from lucos.errors import OperationFailed, UnknownObject
 from lucos.images.blobs import Blobs
 from lucos.images.blobs.blobs import pin_key
 from lucos.images.blobs.pins import REMOVED, all_named
-from lucos.images.mirrors.base import FILE, MirrorState
+from lucos.images.mirrors.base import FILE, Base, MirrorState
 from lucos.images.stores.base import NoObject
 
+_HOLDER = "holder-"
+"""With the mirror's id, an empty file. It tells which pins to release when the state is damaged."""
+
 log = logging.getLogger(__name__)
+
+
+def note_holder(folder: Path, holder: str) -> None:
+    with suppress(OSError):  # a disk opens on a full drive, too
+        (folder / f"{_HOLDER}{holder}").touch()
+
+
+def pins_held(folder: Path, blobs: Blobs) -> list[str]:
+    """The keys of a mirror's pins. Raises `UnknownObject` if there is no mirror."""
+    try:
+        state = Base(folder, blobs).state
+    except OperationFailed as error:
+        holders = {path.name.removeprefix(_HOLDER) for path in folder.glob(f"{_HOLDER}*")}
+        if not holders:
+            log.warning("nobody knows which version this disk has pinned, so that stays: %s", error)
+            return []
+        keys = [entry.key for entry in blobs.records.home.list("pins/")]
+        return [key for key in keys if key.rpartition("/")[2] in holders]
+    return [pin_key(state.id, state.blob, state.number)] if state.own else []
 
 
 def renew_pins(blobs: Blobs, roots: Sequence[Path]) -> None:
@@ -35,7 +58,7 @@ def renew_pins(blobs: Blobs, roots: Sequence[Path]) -> None:
                 _renew(blobs, folder)
             except UnknownObject as error:
                 log.warning("the disk in %s has lost the version that it is based on: %s", folder, error)
-            except msgspec.MsgspecError as error:
+            except (msgspec.MsgspecError, UnicodeError) as error:
                 log.error("%s is damaged, so its pin gets no name: %s", folder / FILE, error)
                 whole = False
         seen |= found
