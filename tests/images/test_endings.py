@@ -162,6 +162,18 @@ def test_what_is_still_on_a_host_is_given_up_only_by_force_and_then_set_aside(
     assert h1.has(FOURTH, 3, 0)
 
 
+def test_a_disk_is_set_aside_whose_upload_a_removal_has_overtaken(hosts: Pair, blobs: Blobs) -> None:
+    h1, _ = hosts
+    ended(h1, FIRST, 2)
+    mirror = h1.disks.at_rest(FIRST)
+    h1.disks.prepare(FIRST, VM, "base")
+    h1.change(Verb.RENAME, ASIDE, VM, SECOND)
+    with pytest.raises(Refused, match="has taken this disk over"):
+        mirror.commit()
+    assert h1.store(FIRST, ASIDE)
+    assert first_byte(blobs, ASIDE) == 2
+
+
 def test_a_disk_that_is_revived_after_its_image_was_set_aside_leaves_that_alone(
     hosts: Pair, blobs: Blobs
 ) -> None:

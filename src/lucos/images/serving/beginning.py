@@ -150,9 +150,10 @@ class Beginnings:
                 # In this order: a life that begins after the check publishes a version after `latest`.
                 check()
             # The mirror may not have heard that its last commit succeeded.
-            if (latest.blob, latest.number) == (base.blob, base.number) or mirror.wrote(latest):
+            is_base = (latest.blob, latest.number) == (base.blob, base.number)
+            if (is_base or mirror.wrote(latest)) and latest.epoch <= mirror.epoch:
                 return base
-            # A former life wrote to the image while this one began.
+            # A former life wrote to the image while this one began, or it was fenced for a new name.
             return self._blobs.succeed(latest.blob, base, after=latest.number)
 
         mirror.gather()
