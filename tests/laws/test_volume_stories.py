@@ -111,6 +111,14 @@ def test_an_undo_waits_for_a_removed_host_that_has_the_newest_data() -> None:
     assert written <= story.laws.began[VM]
 
 
+def test_a_drain_says_why_a_disk_stays_whose_upload_fails_again_and_again() -> None:
+    story = Story()
+    story.store.away.add(story.home)
+    story.type("kill", requests.Kill(VM))
+    answer = story.type("drain", requests.Drain(story.home))
+    assert "cannot store it now" in answer.result.stuck[VM]
+
+
 def test_a_host_that_waited_for_a_vm_in_vain_goes_on_keeping_its_volume() -> None:
     story = Story()
     there = story.others[0]

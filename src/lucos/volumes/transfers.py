@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Container, Iterable
+from collections.abc import Callable, Collection, Container, Iterable, Mapping
 from functools import partial
 from typing import NamedTuple
 
@@ -116,23 +116,26 @@ async def wait_empty(world: World, calls: Calls, node: str, tell: Tell, *, evacu
     Disks that are set aside stay there without a reason, unless the host must `evacuate`.
     """
     pause_s, until_s = 0.0, world.now_s() + OUTAGE_S
+    since_s: dict[str, float] = {}  # by volume, when it was first stuck
+    hopeless: dict[str, str] = {}  # stuck again after `OUTAGE_S`: their next tries are not waited for
     while True:
         await calls.pause(pause_s)
         pause_s = min(1.5 * pause_s or PAUSE_FIRST_S, PAUSE_MAX_S)
         try:
-            waits, stuck = await _on_their_way(calls, node, tell, evacuate=evacuate)
+            waits, stuck = await _on_their_way(calls, node, tell, hopeless, evacuate=evacuate)
         except LucError:
             if world.now_s() >= until_s:
                 raise
             continue
-        if waits:
-            until_s = world.now_s() + OUTAGE_S
-        elif not stuck or world.now_s() >= until_s:
+        now_s = world.now_s()
+        until_s = now_s + OUTAGE_S
+        hopeless = {n: why for n, why in stuck.items() if now_s >= since_s.setdefault(n, now_s) + OUTAGE_S}
+        if not waits and hopeless == stuck:
             return stuck
 
 
 async def _on_their_way(
-    calls: Calls, node: str, tell: Tell, *, evacuate: bool
+    calls: Calls, node: str, tell: Tell, hopeless: Mapping[str, str], *, evacuate: bool
 ) -> tuple[bool, dict[str, str]]:
     """Whether a disk is leaving `node` now, and by volume why others are not."""
     stuck = dict[str, str]()
@@ -156,6 +159,8 @@ async def _on_their_way(
             stuck[name] = f"{said(name)} is only on {node}, which cannot store it now: {why}"
         elif there is None or there.error:
             stuck[name] = f"a part of {said(name)} is still on {node}, and {host} does not answer"
+        elif name in hopeless:
+            stuck[name] = hopeless[name]
         else:
             copy = next((each for each in there.disks if each.disk == disk.disk), disk)
             moving = f"{host if host != node else 'its new host'} copies it"
