@@ -5,7 +5,7 @@ They write some GB below the folder that TMPDIR names, and remove them.
 
 from __future__ import annotations
 
-from benchmarks.images import deploy, durability, mounted, nbd, store, streams
+from benchmarks.images import deploy, durability, mounted, moves, nbd, store, streams
 from benchmarks.parts import Part, run_parts
 
 PARTS: dict[str, Part] = {
@@ -18,6 +18,7 @@ PARTS: dict[str, Part] = {
     "fuse": mounted.show_fuse,
     "nbd": nbd.show_nbd,
     "streams": streams.show_streams,
+    "moves": moves.show_moves,
     "durability": durability.show_durability,
     "powercuts": durability.show_power_cuts,
 }

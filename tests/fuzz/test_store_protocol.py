@@ -42,7 +42,7 @@ class Disks:
         assert _DISK.fullmatch(disk)
         return b"data"
 
-    def freeze(self, disk: str) -> Frozen:
+    def freeze(self, disk: str, brief: bool) -> Frozen:
         raise StoreFailed(f"no disk {disk}")
 
     def release(self, disk: str) -> None:

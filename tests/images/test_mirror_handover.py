@@ -3,17 +3,25 @@
 from __future__ import annotations
 
 import errno
+import os
+import random
 import threading
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import ExitStack, closing
 from pathlib import Path
+from types import SimpleNamespace
 
+import msgspec
 import pytest
 
 from lucos.errors import OperationFailed
 from lucos.images.blobs import Blobs
-from lucos.images.mirrors import Handover, Mirror, mirror
+from lucos.images.mirrors import Handover, Mirror, mirror, transfer
 from lucos.images.mirrors.gate import Gate
+from lucos.images.mirrors.handover import pack, unpack
+from lucos.images.serving.chunkserver import ChunkServer
+from lucos.images.serving.moving import Frozen, RemoteDisk, disk_handlers
+from lucos.images.stores.wire import Dialler, Timeouts
 from support.memory_store import MemoryStore
 from support.mirrors import QUIET, read, run
 
@@ -138,6 +146,99 @@ def test_without_its_source_a_disk_is_never_stale(
     start = missing[0] * CHUNK
     assert read(there) == EXPECTED[:start] + b"n" * CHUNK + EXPECTED[start + CHUNK :]
     there.close()
+
+
+def test_a_brief_handover_has_all_modified_chunks_also_after_a_restart(
+    tmp_path: Path, blobs: Blobs, source: Mirror, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(mirror, "LISTED_MAX", 2)
+    assert len(source.freeze().modified) == 7, "a host of an earlier release gets the whole list"
+    handover = msgspec.json.decode(msgspec.json.encode(source.freeze(brief=True)), type=Handover)
+    assert len(handover.modified) == 2
+    link = Link(source, left=3)
+    with closing(take(tmp_path / "there", blobs, handover, link)) as there:
+        assert link.broken.wait(600)
+        assert (there.whole, there.elsewhere_bytes) == (False, 4 * CHUNK)
+    link = Link(source)
+    with closing(Mirror.open(tmp_path / "there", blobs, QUIET, link)) as there:
+        assert link.released.wait(600)
+        assert (len(link.asked), read(there)) == (4, EXPECTED)
+
+
+@pytest.mark.parametrize("chunks", [1, 7, 8, 9, 1000])
+def test_a_bitmap_fits_only_its_own_disk(chunks: int) -> None:
+    flags = bytes(random.Random(chunks).choices((0, 1), k=chunks - 1)) + b"\1"
+    assert unpack(pack(flags), chunks) == flags
+    for bitmap in (pack(flags)[:-1], pack(b"\1" + flags), pack(flags * 1000), b"nonsense"):
+        with pytest.raises(ValueError, match="bitmap"):
+            unpack(bitmap, chunks)
+
+
+def test_the_former_host_keeps_the_disk_when_a_flush_loses_the_copy(
+    tmp_path: Path, blobs: Blobs, source: Mirror, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    sync, failures = os.fdatasync, [OSError(errno.EIO, "the drive is full")]
+
+    def fail_once(fd: int) -> None:
+        if failures and os.readlink(f"/proc/self/fd/{fd}").endswith("/disk"):
+            raise failures.pop()
+        sync(fd)
+
+    link, handover = Link(source), source.freeze()
+    monkeypatch.setattr(os, "fdatasync", fail_once)
+    monkeypatch.setattr(mirror, "RETRY_S", 0.0)
+    with closing(take(tmp_path / "there", blobs, handover, link)) as there:
+        assert link.released.wait(600)
+        link.left = 0
+        assert not failures
+        assert read(there) == EXPECTED
+
+
+def test_several_connections_copy_a_disk_while_its_guest_writes(
+    tmp_path: Path, blobs: Blobs, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(mirror, "LISTED_MAX", 10)
+    monkeypatch.setattr(transfer, "STREAM_BYTES", CHUNK)
+    monkeypatch.setattr(transfer, "FLUSH_BYTES", 100 * CHUNK)
+    chance, size_bytes = random.Random(1), 500 * CHUNK + 512
+    content = bytearray(chance.randbytes(size_bytes))
+    content[7 * CHUNK : 9 * CHUNK] = bytes(2 * CHUNK)
+    snapshot, released = blobs.open(blobs.create(size_bytes, chunk_bytes=CHUNK)), threading.Event()
+    with ExitStack() as stack:
+        here = stack.enter_context(closing(Mirror.create(tmp_path / "here", blobs, snapshot, QUIET)))
+        here.write(0, memoryview(content))
+        former = SimpleNamespace(
+            freeze=lambda _, brief: Frozen(here.freeze(brief=brief), 0),
+            read=lambda _, *part: here.read_surely(*part),
+            release=lambda _: released.set(),
+        )
+        server = stack.enter_context(closing(ChunkServer("127.0.0.1", 0, disk_handlers(former))))
+        dialler = stack.enter_context(closing(Dialler("127.0.0.1", server.port, None, Timeouts())))
+        remote = RemoteDisk(dialler, "disk")
+        handover = remote.freeze().handover
+        assert handover.bitmap
+        there = stack.enter_context(closing(take(tmp_path / "there", blobs, handover, remote)))
+        for _ in range(200):
+            data = chance.randbytes(chance.choice((1, 512, CHUNK)))
+            offset = chance.randrange(size_bytes - len(data))
+            there.write(offset, memoryview(data))
+            content[offset : offset + len(data)] = data
+        assert released.wait(600)
+        version = there.commit()
+        assert blobs.read(version.blob, version.number, 0, size_bytes) == content
+
+
+def test_a_copy_that_keeps_its_limit_can_be_ended(tmp_path: Path, blobs: Blobs, source: Mirror) -> None:
+    link, handover, abort = Link(source), source.freeze(), threading.Event()
+    snapshot = blobs.open(handover.blob, handover.number)
+    slow = msgspec.structs.replace(QUIET, copy_bytes_s=0.001)
+    there = Mirror.create(tmp_path / "there", blobs, snapshot, slow, handover=handover, source=link)
+    with closing(there), there.abortable(abort):
+        assert read(there, 60 * CHUNK, 3) == b"new", "the guest does not wait for the limit"
+        abort.set()
+        with pytest.raises(OperationFailed, match="aborted"):
+            there.gather()
+    assert len(link.asked) <= 2
 
 
 def test_a_gate_closes_behind_the_last_writer() -> None:

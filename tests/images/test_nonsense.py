@@ -39,7 +39,7 @@ class Disks:
         self.asked.append(disk)
         return b""
 
-    def freeze(self, disk: str) -> Frozen:
+    def freeze(self, disk: str, brief: bool) -> Frozen:
         raise AssertionError
 
     def release(self, disk: str) -> None:

@@ -97,7 +97,7 @@ class HypervisorConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     `uri`: libvirt's address.
     `migration_address`: the address at which VMs come in; empty: `listen`.
     `accel`: `auto` (KVM if it works), `kvm` or `tcg` (emulation).
-    `bandwidth_mibps`: the most that one migration uses; 0: no limit.
+    `bandwidth_mibps`: the most that one migration uses, and the copy of each disk after it; 0: no limit.
     `migration_timeout_s`: a migration that takes longer ends; 0: no limit while it makes progress.
     `post_copy`: set on both hosts, a VM that writes too much moves before all of its memory is copied. If a
     host or the network fails in that time, the VM is lost.

@@ -10,6 +10,7 @@ from lucos.actors.durable import write_durably
 from lucos.errors import OperationFailed, Refused, UnknownObject
 from lucos.images.blobs import Blobs, Snapshot, Version
 from lucos.images.blobs.blobs import SAVE
+from lucos.images.mirrors.handover import unpack
 from lucos.images.stores.base import Data
 from lucos.model.ready import ready
 
@@ -33,10 +34,25 @@ class MirrorState(msgspec.Struct, kw_only=True):
     """The boot of the machine during which it was opened; empty once it was closed."""
     elsewhere: list[int] = []
     """Chunks modified on the host it came from, until all are on the medium here."""
+    elsewhere_bitmap: bytes = b""
+    """All of those, if `elsewhere` has only the first: see `Handover`."""
     version: Version | None = None
     """The version itself, so that the store need not be asked; mirrors of earlier releases have none."""
     own: bool = True
     """False while the blob is somebody else's, as the store was away when the mirror was made."""
+
+    def elsewhere_flags(self) -> bytes:
+        """A byte for each chunk, 1 for those; empty if there are none. Raises `OperationFailed`."""
+        if not self.elsewhere:
+            return b""
+        chunks = -(-self.size_bytes // self.chunk_bytes)
+        try:
+            flags = bytearray(unpack(self.elsewhere_bitmap, chunks) if self.elsewhere_bitmap else chunks)
+            for chunk in self.elsewhere:
+                flags[chunk] = 1
+        except (ValueError, IndexError) as error:
+            raise OperationFailed(f"the {FILE} of a disk is damaged: {error}") from None
+        return bytes(flags)
 
 
 class Base:

@@ -6,6 +6,7 @@ import os
 from collections import deque
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager
+from itertools import compress, count
 from pathlib import Path
 from threading import Lock
 
@@ -159,13 +160,21 @@ class LocalCopy:
         self.lost[chunk] = self.lost.get(chunk, 0) | blocks
         masks.states_map[chunk] = LOST
 
-    def resume(self, elsewhere: Iterable[int]) -> None:
-        """Go on from what the files say; the chunks `elsewhere` are or were to come from another host."""
+    def resume(self, elsewhere: bytes) -> None:
+        """Go on from what the files say.
+
+        `elsewhere` is empty, or has a 1 for each chunk that is or was to come from another host.
+        """
         masks = self.masks
-        masks.replace({FROZEN: DIRTY, TAKEN: DIRTY})
-        for chunk in elsewhere:
-            if masks.states_map[chunk] != LOST:
-                masks.mark(chunk, DIRTY if masks.blocks[chunk] == WHOLE else ELSEWHERE)
+        if not masks.new:
+            masks.replace({FROZEN: DIRTY, TAKEN: DIRTY})
+            for chunk in compress(count(), elsewhere):
+                if masks.states_map[chunk] != LOST:
+                    masks.states_map[chunk] = DIRTY if masks.blocks[chunk] == WHOLE else ELSEWHERE
+        elif elsewhere:
+            masks.states_map[:] = elsewhere.translate(bytes.maketrans(b"\1", bytes((ELSEWHERE,))))
+        if elsewhere:
+            masks.save_states()
         for chunk in masks.having(LOST):  # which of its missing blocks were lost nobody knows any more
             self.lost[chunk] = WHOLE & ~masks.blocks[chunk]
         if masks.void:  # from here on they can be believed

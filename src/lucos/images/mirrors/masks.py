@@ -8,6 +8,7 @@ import os
 import sys
 from collections.abc import Iterator
 from contextlib import suppress
+from itertools import compress, count
 from pathlib import Path
 
 from lucos.images.serving.plainfile import drop_cached, write_all
@@ -22,6 +23,7 @@ not modified since, modified on the host the disk came from, which still has the
 modified here and lost in part on its way to the medium."""
 
 PAGE_CHUNKS = mmap.PAGESIZE // 8
+_SEARCHED = 4096
 
 Words = list[tuple[int, bytes]]
 """Pages of `Masks.blocks` by their offset."""
@@ -42,14 +44,16 @@ class Masks:
         clean."""
         self.void = _size(folder / "masks") > 0 and not _size(folder / "states")
         """Whether who had the files open before said that they must not be believed; see `discredit`."""
+        self.new = not any(_size(folder / name) for name in ("masks", "states", "flushed"))
+        """Whether there were no files before."""
         # A file of states that is empty stays so until `lose_all`, whatever ends this process before.
         sizes = {"masks": 8 * chunks, "states": 0 if self.void else chunks, "flushed": 8 * chunks}
         self._fds = [_reserved(folder / name, size) for name, size in sizes.items()]
         self._masks, self._states, self._flushed = self._fds
-        self.blocks_map = _loaded(self._masks, 8 * chunks)
+        self.blocks_map = _zeros(8 * chunks) if self.new else _loaded(self._masks, 8 * chunks)
         self.blocks: memoryview[int] = memoryview(self.blocks_map).cast("Q")
-        self.states_map = _loaded(self._states, chunks)
-        self._touched_map = mmap.mmap(-1, 8 * chunks)
+        self.states_map = _zeros(chunks) if self.new else _loaded(self._states, chunks)
+        self._touched_map = _zeros(8 * chunks)
         self.touched: memoryview[float] = memoryview(self._touched_map).cast("d")
         self._changed: set[int] = set()
         self._failed = False
@@ -90,6 +94,22 @@ class Masks:
     def count(self, state: int) -> int:
         """How many chunks are in this state now."""
         return self.states_map[:].count(state)
+
+    def flags(self, *states: int) -> bytes:
+        """A byte for each chunk: 1 if it is in one of these states, else 0."""
+        return self.states_map[:].translate(bytes(state in states for state in range(256)))
+
+    def recent(self, most: int) -> list[int]:
+        """Chunks that the guest has touched, the latest first. It stops looking when it has `most`."""
+        found: list[int] = []
+        untouched = bytes(8 * _SEARCHED)
+        for first in range(0, len(self.touched), _SEARCHED):
+            if len(found) >= most:
+                break
+            if not untouched.startswith(self._touched_map[8 * first : 8 * (first + _SEARCHED)]):
+                times = self.touched[first : first + _SEARCHED].tolist()
+                found += compress(count(first), times)
+        return sorted(found, key=self.touched.__getitem__, reverse=True)
 
     def replace(self, table: dict[int, int]) -> None:
         """Change all chunks of some states to others, in memory; nobody may write meanwhile."""
@@ -201,8 +221,13 @@ def _reserved(path: Path, size_bytes: int) -> int:
     return fd
 
 
+def _zeros(size_bytes: int) -> mmap.mmap:
+    """Private, so that only what is written takes memory."""
+    return mmap.mmap(-1, size_bytes, mmap.MAP_PRIVATE)
+
+
 def _loaded(fd: int, size_bytes: int) -> mmap.mmap:
-    memory = mmap.mmap(-1, size_bytes)
+    memory = _zeros(size_bytes)
     at = 0
     while at < size_bytes and (came := os.preadv(fd, [memoryview(memory)[at:]], at)):
         at += came

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import errno
 import fcntl
 import logging
 import shutil
 import uuid
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from itertools import islice
+from itertools import chain, islice
 from pathlib import Path
 from threading import Event, Lock, Thread
 
@@ -21,18 +22,14 @@ from lucos.images.mirrors import learning
 from lucos.images.mirrors.base import FILE, UNSURE, Base, MirrorState, write_state
 from lucos.images.mirrors.committing import Instant
 from lucos.images.mirrors.fetching import RETRY_S, Plan
-from lucos.images.mirrors.handover import Handover, Source
+from lucos.images.mirrors.handover import LISTED_MAX, Handover, Source, pack
 from lucos.images.mirrors.lazydisk import LazyDisk
 from lucos.images.mirrors.local import DISK, LocalCopy
 from lucos.images.mirrors.masks import CLEAN, DIRTY, ELSEWHERE, FROZEN, LOST, TAKEN, WHOLE
 from lucos.images.mirrors.pins import note_holder, pins_held
+from lucos.images.mirrors.transfer import PAUSE_S, Transfer
 from lucos.images.peers import Peers
 from lucos.images.stores.base import Data, StoreFailed
-
-PULLED = 8
-"""Chunks taken from a handover's source at once."""
-GATHERED = 256
-"""The same while somebody waits for all of them."""
 
 _RESTORE = "luc restore goes back to a checkpoint of its VE"
 
@@ -43,10 +40,12 @@ class MirrorSettings(msgspec.Struct, frozen=True):
     """`fill_bytes_s` is the rate at which to fetch what is missing and nobody asks for; 0 for never.
 
     With `learn`, a new mirror fetches first what earlier boots of its image read first, and adds to that.
+    `copy_bytes_s` limits the copy from a former host; 0 for no limit.
     """
 
     fill_bytes_s: int = 0
     learn: bool = True
+    copy_bytes_s: float = 0.0
 
 
 DEFAULTS = MirrorSettings()
@@ -68,6 +67,8 @@ class Mirror(LazyDisk):
         self._source = source
         self._peers = peers
         self._changing = Lock()
+        self._copying = Lock()
+        self._copy_bytes_s = settings.copy_bytes_s
         self._abort = Event()
         self.upload: tuple[int, int] | None = None  # of the commit under way: bytes sent, and in all
         self.pull_error: OSError | LucError | None = None  # why nothing comes from `source` now
@@ -147,6 +148,7 @@ class Mirror(LazyDisk):
             chunk_bytes=snapshot.chunk_bytes,
             epoch=epoch,
             elsewhere=handover.modified if handover else [],
+            elsewhere_bitmap=handover.bitmap if handover else b"",
             version=snapshot.version,
             own=own,
         )
@@ -283,24 +285,31 @@ class Mirror(LazyDisk):
     def wrote(self, version: Version) -> bool:
         return version.writer[:8].hex() == self._base.state.id
 
-    def freeze(self) -> Handover:
+    def freeze(self, *, brief: bool = False) -> Handover:
         """Stop writes, which fail with ESHUTDOWN from here on, so that another host can take the disk over.
 
-        The mirror can be read as before; `read_chunk` serves the other host.
+        The mirror can be read as before; `read_chunk` serves the other host. A `brief` handover has a bitmap
+        where the list would be long. Hosts of earlier releases cannot read that.
         """
         with self._changing:
             self._bring_modified()
             self._gate.end()
-            state, blocks, touched = self._base.state, self._blocks, self._touched
-            modified = {*self._masks.having(DIRTY), *self._masks.having(LOST)}
-            there = {chunk for chunk, when in enumerate(touched) if when and blocks[chunk] == WHOLE}
+            state, flags = self._base.state, self._masks.flags(DIRTY, LOST)
+            recent = self._masks.recent(4 * LISTED_MAX)
+            others = chain(self._masks.having(DIRTY), self._masks.having(LOST))
+            listed = dict.fromkeys(
+                chain(filter(flags.__getitem__, recent), islice(others, LISTED_MAX if brief else None))
+            )
+            modified = [*islice(listed, LISTED_MAX if brief else None)]
+            present = (chunk for chunk in recent if not flags[chunk] and self._blocks[chunk] == WHOLE)
             return Handover(
                 blob=state.blob,
                 number=state.number,
                 size_bytes=state.size_bytes,
                 chunk_bytes=state.chunk_bytes,
-                modified=sorted(modified, key=touched.__getitem__, reverse=True),
-                present=sorted(there - modified, key=touched.__getitem__, reverse=True),
+                modified=modified,
+                present=[*islice(present, LISTED_MAX)],
+                bitmap=pack(flags) if len(modified) < flags.count(1) else b"",
             )
 
     def thaw(self) -> None:
@@ -387,15 +396,19 @@ class Mirror(LazyDisk):
             self.upload = sent_bytes + self._local.chunk_bytes, all_bytes
         self._unflushed.require_whole(failures)
 
-    def _check_wanted(self) -> None:
+    def _check_open(self) -> None:
         if self._closing.is_set():
             raise OperationFailed("the disk service ends", hint="try again when it has started")
+
+    def _check_wanted(self) -> None:
+        self._check_open()
         if self._abort.is_set():
             raise OperationFailed("the upload of the disk was aborted")
 
     def _note_whole(self) -> None:
         self.flush()
-        after = msgspec.structs.replace(self._base.state, elsewhere=[])
+        self._check_copied()  # a flush that fails once succeeds without what was fetched
+        after = msgspec.structs.replace(self._base.state, elsewhere=[], elsewhere_bitmap=b"")
         write_state(self._folder, after)
         self._base.state = after
 
@@ -459,7 +472,7 @@ class Mirror(LazyDisk):
                 self._base.catch_up()
         elif state.boot:
             self._unflushed.distrust()
-        self._local.resume(state.elsewhere)
+        self._local.resume(state.elsewhere_flags())
         state = self._base.state
         state.boot = boot
         note_holder(self._folder, state.id)
@@ -476,25 +489,42 @@ class Mirror(LazyDisk):
 
     def _bring_modified(self) -> None:
         """Wait for what was modified on the host this disk came from."""
-        left = self._masks.having(ELSEWHERE)
-        while batch := list(islice(left, GATHERED)):
+        if next(self._masks.having(ELSEWHERE), None) is None:
+            return
+        while not self._copying.acquire(timeout=PAUSE_S):  # `_pull` is at it
             self._check_wanted()
-            try:
-                self._fetcher.demand(batch)
-            except OSError as error:
-                hint = "try again when that host answers"
-                raise OperationFailed("a part of the disk is still on its former host", hint=hint) from error
+        try:
+            self._copy(self._check_wanted)
+        except (OSError, LucError) as error:
+            self._check_wanted()
+            hint = "try again when that host answers"
+            raise OperationFailed("a part of the disk is still on its former host", hint=hint) from error
+        finally:
+            self._copying.release()
+
+    def _copy(self, check: Callable[[], None]) -> None:
+        """The caller has `_copying`."""
+        if self._source is not None:
+            transfer = Transfer(self._local, self._source, self._copy_bytes_s, self.flush, check)
+            transfer.run(self._base.state.elsewhere)
+        self._check_copied()
+
+    def _check_copied(self) -> None:
+        if next(self._masks.having(ELSEWHERE), None) is not None:
+            raise OSError(errno.EIO, "this host's drive lost a part of the copy, or its source is gone")
 
     def _pull(self, source: Source) -> None:
         """Bring all that was modified on the host this disk came from, then let go of that host."""
+
+        def going_on() -> None:
+            self.pull_error = None
+            self._check_open()
+
         while not self._closing.is_set():
             try:
-                left = [chunk for chunk in self._base.state.elsewhere if self._states[chunk] == ELSEWHERE]
-                for at in range(0, len(left), PULLED):
-                    if self._closing.is_set():
-                        return
-                    self._fetcher.demand(left[at : at + PULLED])
-                    self.pull_error = None
+                with self._copying:
+                    self._copy(going_on)
+                self.pull_error = None
                 if self._base.state.elsewhere:
                     self.flush()
                     with self._changing:
@@ -502,8 +532,9 @@ class Mirror(LazyDisk):
                 source.release()
                 return
             except (OSError, LucError) as error:
-                log.warning("modified chunks are still on the host the disk came from: %s", error)
-                self.pull_error = error
+                if not self._closing.is_set():
+                    log.warning("modified chunks are still on the host the disk came from: %s", error)
+                    self.pull_error = error
                 self._closing.wait(RETRY_S)
 
 

@@ -12,7 +12,7 @@ from contextlib import suppress
 from lucos.errors import AlreadyExists, InputError, LucError, Refused
 from lucos.images.blobs import Blobs, Version
 from lucos.images.blobs.catalogue import Catalogue, Reference
-from lucos.images.mirrors import Mirror, Source
+from lucos.images.mirrors import Mirror, MirrorSettings, Source
 from lucos.images.peers import Peers
 from lucos.images.serving.folders import BEGUN, FRESH, DiskFolder, Label
 from lucos.images.serving.lives import Lives
@@ -91,7 +91,9 @@ class Beginnings:
                 raise _no_copy(f"{vm}@{least}", away) from None
             return self._make_alone(folder, label, found or self.find(label.origin), size_bytes, away)
 
-    def take_over(self, folder: DiskFolder, frozen: Frozen, source: Source) -> Mirror:
+    def take_over(
+        self, folder: DiskFolder, frozen: Frozen, source: Source, settings: MirrorSettings
+    ) -> Mirror:
         """The disk that another host has just frozen."""
         epoch, base, own = frozen.epoch + 1, frozen.base, frozen.own
         if own:
@@ -108,6 +110,7 @@ class Beginnings:
             folder.path,
             self._blobs,
             self._blobs.snapshot(base),
+            settings,
             epoch=epoch,
             handover=frozen.handover,
             source=source,

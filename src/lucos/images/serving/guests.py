@@ -17,7 +17,7 @@ from threading import Event, Lock
 from lucos.actors.durable import write_durably
 from lucos.errors import AlreadyExists, LucError, OperationFailed, Refused, UnknownObject
 from lucos.images.blobs import Blobs, Version
-from lucos.images.mirrors import Mirror
+from lucos.images.mirrors import Mirror, MirrorSettings
 from lucos.images.mirrors.base import Base
 from lucos.images.peers import Peers
 from lucos.images.serving.arriving import ArrivingDisk, mirror_of
@@ -59,10 +59,11 @@ class GuestDisks:
         address: str,
         dial: Dial,
         peers: Peers | None = None,
+        copy_bytes_s: float = 0.0,
     ) -> None:
         """Serve again what was served when this ended. `address` is how other hosts reach this one.
 
-        With `peers`, hosts read images from each other.
+        With `peers`, hosts read images from each other. `copy_bytes_s` limits the copy of a moved disk.
         """
         folder.mkdir(parents=True, exist_ok=True)
         self._root = folder
@@ -77,6 +78,7 @@ class GuestDisks:
         self.beginnings = Beginnings(blobs, self._lives, peers, self.replication.recover)
         self.exports = Exports(folder, server, self._holder)
         self._address = address
+        self._settings = MirrorSettings(copy_bytes_s=copy_bytes_s)
         self._peers = peers
         self.locks = DiskLocks()
         self.renaming = Lock()
@@ -374,7 +376,7 @@ class GuestDisks:
             def take_over() -> Mirror:
                 frozen = there.freeze()
                 folder.write(SOURCE, expected.source)
-                return self.beginnings.take_over(folder, frozen, there)
+                return self.beginnings.take_over(folder, frozen, there, self._settings)
 
             folder.unmark(*MARKS)
             if expected.label:
@@ -412,15 +414,15 @@ class GuestDisks:
         except OSError as error:
             raise OperationFailed(f"disk {disk} cannot be read: {error.strerror}") from error
 
-    def freeze(self, disk: str) -> Frozen:
+    def freeze(self, disk: str, brief: bool = False) -> Frozen:
         """Another host takes the disk over; from now on it alone writes to it."""
         folder = self.folder(disk)
         with self.locks.held(disk):
             mirror = self._opened(disk)
             if disk in self.exports.replicated:  # nothing of it may depend on this host afterwards
-                mirror.freeze()
+                mirror.freeze(brief=True)
                 self.exports.retire(disk)
-            handover = mirror.freeze()
+            handover = mirror.freeze(brief=brief)
             write_durably(folder.path / LEFT, b"")
             return Frozen(handover, mirror.epoch, mirror.known_base, own=mirror.own, begun=folder.read(BEGUN))
 
@@ -591,7 +593,7 @@ class GuestDisks:
             # A mirror releases its source. That host may have had the disk again, and be needed by the next.
             if state.elsewhere or not folder.left:
                 there = RemoteDisk(self.reach(source), folder.name, state.chunk_bytes)
-        return Mirror.open(folder.path, self._blobs, source=there, peers=self._peers)
+        return Mirror.open(folder.path, self._blobs, self._settings, there, self._peers)
 
     def _opened(self, disk: str) -> Mirror:
         """The mirror of a disk, which is served from here on if it was closed."""
@@ -601,7 +603,7 @@ class GuestDisks:
                 if disk not in self._disks and folder.exists:
                     mirror = self._open(folder)
                     if folder.left:
-                        mirror.freeze()
+                        mirror.freeze(brief=True)
                     if folder.left or folder.ended:
                         folder.unmark(REPLICATED)
                     self._serve(disk, mirror)

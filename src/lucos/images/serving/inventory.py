@@ -142,6 +142,7 @@ class Inventory:
         try:
             state = Base(path, self._blobs).state
             chunks = -(-state.size_bytes // state.chunk_bytes)
+            elsewhere = state.elsewhere_flags().count(1)
             if state.boot in ("", boot_id()):
                 clean = (path / "states").read_bytes().count(CLEAN)
             else:  # after a crash all that was flushed counts as modified
@@ -149,7 +150,7 @@ class Inventory:
         except (OperationFailed, OSError, ValueError):  # damaged: nobody knows what the store has of it
             size_bytes = (path / DISK).stat().st_size
             return _Content(size_bytes, size_bytes)
-        unsaved_bytes = max(chunks - clean, len(state.elsewhere)) * state.chunk_bytes
+        unsaved_bytes = max(chunks - clean, elsewhere) * state.chunk_bytes
         return _Content(state.size_bytes, min(unsaved_bytes, state.size_bytes), not state.elsewhere)
 
 

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections import deque
+from collections.abc import Callable, Generator, Iterator, Mapping
+from contextlib import closing, contextmanager
+from itertools import islice
 from threading import Lock
 from typing import Annotated, Protocol
 
@@ -16,6 +19,11 @@ from lucos.images.serving.folders import Label
 from lucos.images.stores.base import StoreFailed
 from lucos.images.stores.wire import Dialler, Frame, Op
 from lucos.model.ready import ready
+
+WINDOW_BYTES = 8 << 20
+"""So much is asked for ahead on each connection that copies a disk."""
+_BRIEF = 1
+"""As the offset of `DISK_FREEZE`: this host can read a `Handover.bitmap`."""
 
 _Address = Annotated[str, msgspec.Meta(pattern=r"^[0-9A-Za-z.:%\[\]_-]+:[0-9]{1,5}(?!\n)$", max_length=255)]
 _FileName = Annotated[str, msgspec.Meta(pattern=r"^([0-9A-Za-z][^/\x00-\x1f]*)?(?!\n)$", max_length=255)]
@@ -62,7 +70,7 @@ class DiskSource(Protocol):
     def expect(self, disk: str, expected: Expected) -> None: ...
     def cancel(self, disk: str, meeting: str) -> None: ...
     def read(self, disk: str, offset: int, size_bytes: int) -> bytes: ...
-    def freeze(self, disk: str) -> Frozen: ...
+    def freeze(self, disk: str, brief: bool) -> Frozen: ...
     def release(self, disk: str) -> None: ...
 
 
@@ -107,7 +115,7 @@ class RemoteDisk:
 
     def freeze(self) -> Frozen:
         try:
-            frozen = msgspec.json.decode(self._ask(Op.DISK_FREEZE), type=Frozen)
+            frozen = msgspec.json.decode(self._ask(Op.DISK_FREEZE, _BRIEF), type=Frozen)
         except msgspec.MsgspecError as error:
             raise StoreFailed(f"the other host sent an invalid handover: {error}") from None
         self._chunk_bytes = frozen.handover.chunk_bytes
@@ -127,27 +135,56 @@ class RemoteDisk:
         into[: len(data)] = data
         return len(data)
 
+    def read_chunks(self, wanted: Iterator[tuple[int, int]], into: memoryview) -> Generator[int]:
+        asked: deque[tuple[int, int]] = deque()
+        window = max(
+            1, min(WINDOW_BYTES // self._chunk_bytes, 64)
+        )  # the requests must fit the socket's buffer
+        with _answering():
+            connection = self._dialler.connect()
+        with closing(connection):
+            while True:
+                with _answering():
+                    for index, size_bytes in islice(wanted, window - len(asked)):
+                        connection.send(Op.DISK_READ, self._disk, index * self._chunk_bytes, size_bytes)
+                        asked.append((index, size_bytes))
+                    if not asked:
+                        return
+                    index, size_bytes = asked.popleft()
+                    if connection.begin_answer() != size_bytes:
+                        raise StoreFailed("the other host sent something else than it was asked for")
+                    connection.read_into(into[:size_bytes])
+                yield index
+
     def release(self) -> None:
         self._ask(Op.DISK_RELEASE)
 
     def _ask(self, op: Op, offset: int = 0, size_bytes: int = 0, payload: bytes = b"") -> bytearray:
-        try:
-            with self._dialler.connection() as connection:
-                connection.send(op, self._disk, offset, size_bytes, payload)
-                return connection.answer()
-        except OSError as error:
-            why = error.strerror or error
-            raise StoreFailed(f"the disk service of the other host does not answer: {why}") from error
+        with _answering(), self._dialler.connection() as connection:
+            connection.send(op, self._disk, offset, size_bytes, payload)
+            return connection.answer()
+
+
+@contextmanager
+def _answering() -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        why = error.strerror or error
+        raise StoreFailed(f"the disk service of the other host does not answer: {why}") from error
 
 
 def disk_handlers(keeper: DiskSource) -> Mapping[int, Handler]:
     def expect(frame: Frame, payload: bytearray) -> None:
         keeper.expect(frame.key, msgspec.json.decode(payload, type=Expected))
 
+    def freeze(frame: Frame, _: bytearray) -> bytes:
+        return msgspec.json.encode(keeper.freeze(frame.key, frame.offset == _BRIEF))
+
     return {
         Op.DISK_EXPECT: handler(expect),
         Op.DISK_CANCEL: handler(lambda frame, meeting: keeper.cancel(frame.key, meeting.decode())),
         Op.DISK_READ: handler(lambda frame, _: keeper.read(frame.key, frame.offset, frame.size_bytes)),
-        Op.DISK_FREEZE: handler(lambda frame, _: msgspec.json.encode(keeper.freeze(frame.key))),
+        Op.DISK_FREEZE: handler(freeze),
         Op.DISK_RELEASE: handler(lambda frame, _: keeper.release(frame.key)),
     }

@@ -63,7 +63,8 @@ class ServiceSettings(msgspec.Struct, frozen=True):
     and images at `storage`, where these are set. `stores` are URLs (see `stores.opening`); `offered` is a
     folder that this host lets the others use as one of theirs. With `SHARED` alone the hosts find out who
     offers one, and agree in the `registry`: URLs of etcd, or one SQLite file. `libvirt` are the places where
-    libvirtd may listen. Live migrations need the `certificates`.
+    libvirtd may listen. Live migrations need the `certificates`. `bandwidth_mibps` limits the copy of a
+    disk that has moved here.
     """
 
     node: str
@@ -79,6 +80,7 @@ class ServiceSettings(msgspec.Struct, frozen=True):
     storage: str = ""
     libvirt: tuple[Path, ...] = ()
     registry: tuple[str, ...] = ()
+    bandwidth_mibps: float = 0.0
 
     @property
     def shared(self) -> bool:
@@ -180,7 +182,9 @@ def serve(settings: ServiceSettings, ended: Event) -> None:
         cds = Cds(settings.folder.with_name("cds"), blobs, peers)
         server = stack.enter_context(closing(NbdServer([], f"unix:{settings.socket}", user, cds.lend)))
         address = f"{settings.migration or settings.listen}:{settings.port}"
-        disks = GuestDisks(settings.folder, blobs, server, address, dial, peers)
+        disks = GuestDisks(
+            settings.folder, blobs, server, address, dial, peers, settings.bandwidth_mibps * 2**20
+        )
         stack.enter_context(closing(disks))
         handlers: dict[int, Handler] = {**disk_handlers(disks), **peers.handlers}
         handlers |= disks.replication.journals.handlers
