@@ -72,6 +72,24 @@ def test_a_thousand_uploads_wait_their_turn_and_hold_up_nothing() -> None:
     asyncio.run(story())
 
 
+def test_a_small_upload_does_not_wait_for_large_ones() -> None:
+    async def story() -> None:
+        host = Host()
+        large = [LocalDisk(f"disk{n}", "shop.db", unsaved_bytes=1 << 40) for n in range(UPLOADS_MAX + 1)]
+        host.disks.local.return_value = (*large, LocalDisk("a", "shop.web", unsaved_bytes=2 << 30)), False
+        host.disks.store.side_effect = lambda disk, *_: (disk == "a" or host.go.wait(120.0)) and 7
+        await host.ask(ListDisks(100))
+        for number, disk in enumerate(large):
+            host.storage.receive(StoreDisk(number, disk.disk, disk.volume), "test")
+        assert await host.ask(StoreDisk(101, "a", "shop.web")) == DiskStored(101, 7)
+        host.disks.store.assert_any_call("a", "shop.web", 2 << 30)
+        assert host.disks.store.call_count <= UPLOADS_MAX + 1
+        host.go.set()
+        await host.storage.close()
+
+    asyncio.run(story())
+
+
 def test_the_disk_of_a_vm_that_is_starting_is_that_vms() -> None:
     async def story() -> None:
         host = Host()

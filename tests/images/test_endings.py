@@ -402,6 +402,23 @@ def test_uploads_take_turns_and_give_way(
         assert h1.has(f"new{names[0]}", 2, 0)
 
 
+def test_a_small_upload_begins_beside_large_ones(
+    hosts: Pair, blobs: Blobs, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    h1, _ = hosts
+    sizes = {f"vm{number}": 1 << 40 for number in range(UPLOADS_MAX)} | {"small": CHUNK}
+    for name in sizes:
+        ended(h1, name, 2, name)
+    slow = SlowUploads(blobs, monkeypatch)
+    with ThreadPoolExecutor(len(sizes)) as threads:
+        try:
+            uploads = [threads.submit(h1.store, name, name, size) for name, size in sizes.items()]
+            assert all(slow.begun.acquire(timeout=30.0) for _ in uploads)
+        finally:
+            slow.go.set()
+    assert all(upload.result() for upload in uploads)
+
+
 def test_a_disk_whose_upload_goes_on_is_neither_published_without_it_nor_lost(
     hosts: Pair, blobs: Blobs, monkeypatch: pytest.MonkeyPatch
 ) -> None:

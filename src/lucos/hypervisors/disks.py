@@ -175,9 +175,9 @@ class Disks:
         """All disks here, and whether their drive is nearly full. `labels` are those of the VMs' disks."""
         return self._ask("list", tuple[tuple[LocalDisk, ...], bool], machines=labels)
 
-    def store(self, disk: str, image: str) -> int:
+    def store(self, disk: str, image: str, unsaved_bytes: int = 0) -> int:
         """Upload a disk that is over; see `keeping.StoreDisk`. Returns its version, 0 if superseded."""
-        return self._ask("store", int, disk=disk, image=image)
+        return self._ask("store", int, disk=disk, image=image, unsaved_bytes=unsaved_bytes)
 
     def shut(self, disk: str) -> None:
         self._ask("shut", object, disk=disk)

@@ -35,7 +35,7 @@ from lucos.hypervisors.disks import Disks, labels_of, names_of
 from lucos.hypervisors.domains import Domains, Machine
 from lucos.hypervisors.migration import Call
 from lucos.hypervisors.pace import report_pause_s
-from lucos.images.serving.locks import UPLOADS_MAX
+from lucos.images.serving.locks import UPLOADS_MAX, size_class
 
 _CALLS_MAX = 8
 """Of each kind, at the disk service at once."""
@@ -52,11 +52,12 @@ class Storage:
         self._disks = disks
         self._deliver = deliver
         self._libvirt = ThreadPoolExecutor(1, "hypervisor-storage")
-        self._turns: dict[type[Request], asyncio.Semaphore] = {StoreDisk: asyncio.Semaphore(UPLOADS_MAX)}
+        self._turns: dict[type[Request], asyncio.Semaphore] = {}
+        self._upload_turns: dict[int, asyncio.Semaphore] = {}  # by size class
         self._tasks: set[asyncio.Task[Any]] = set()
         self._uploads: dict[tuple[str, str], asyncio.Task[int]] = {}  # by disk and image
         self._queued: set[tuple[str, str]] = set()
-        self._progress: dict[str, str] = {}  # by disk, as last listed
+        self._listed: dict[str, LocalDisk] = {}
 
     def receive(self, request: Request, sender: str) -> None:
         self._spawn(self._attend(request, sender))
@@ -122,7 +123,7 @@ class Storage:
         found, full = await self._ask(ListDisks, partial(self._disks.local, labels))
         if any(not (each.disk in holders or each.ended or each.left) for each in found):
             holders |= await self._holders()  # its VM may have started meanwhile
-        self._progress = {each.disk: each.progress for each in found if each.progress}
+        self._listed = {each.disk: each for each in found}
 
         def joined(disk: LocalDisk) -> LocalDisk:
             if holder := holders.get(disk.disk):
@@ -139,16 +140,18 @@ class Storage:
         return promised | {name: each for each in machines for name in names_of(each.disk, each.spec)}
 
     async def _store(self, disk: str, image: str) -> int:
-        key = disk, image
+        key, listed = (disk, image), self._listed.get(disk)
+        unsaved_bytes = listed.unsaved_bytes if listed else 0
+        turns = self._upload_turns.setdefault(size_class(unsaved_bytes), asyncio.Semaphore(UPLOADS_MAX))
 
         def over(_: object) -> None:
             self._queued.discard(key)
             del self._uploads[key]
 
         async def upload() -> int:
-            async with self._turns[StoreDisk]:
+            async with turns:
                 self._queued.discard(key)
-                return await _in_thread(partial(self._disks.store, disk, image))
+                return await _in_thread(partial(self._disks.store, disk, image, unsaved_bytes))
 
         if (task := self._uploads.get(key)) is None:
             self._queued.add(key)
@@ -160,7 +163,8 @@ class Storage:
         return task.result()
 
     def _step(self, disk: str) -> str:
-        return self._progress.get(disk) or "waiting for the store"
+        listed = self._listed.get(disk)
+        return listed.progress if listed and listed.progress else "waiting for the store"
 
     async def _ask(self, kind: type[Request], call: Callable[[], T]) -> T:
         async with self._turns.setdefault(kind, asyncio.Semaphore(_CALLS_MAX)):

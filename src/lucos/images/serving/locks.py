@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -10,7 +11,13 @@ from threading import Condition, Event, get_ident
 from lucos.errors import OperationFailed
 
 UPLOADS_MAX = 4
-"""At once; the others wait."""
+"""At once in each size class; the others wait."""
+CLASSES_BYTES = (1 << 30, 16 << 30, 256 << 30)
+"""Where the classes end. So no upload waits for one that is far larger."""
+
+
+def size_class(unsaved_bytes: int) -> int:
+    return bisect_left(CLASSES_BYTES, unsaved_bytes)
 
 
 class DiskLocks:
@@ -21,7 +28,7 @@ class DiskLocks:
         self._holders: dict[str, int] = {}
         self._wanted: Counter[str] = Counter()
         self._aborts: dict[Event, str] = {}
-        self._uploading: set[str] = set()
+        self._uploading: dict[str, int] = {}  # the size class by disk
         self._closed = False
 
     @contextmanager
@@ -45,13 +52,13 @@ class DiskLocks:
             self._release(disk)
 
     @contextmanager
-    def upload(self, disk: str) -> Iterator[Event]:
+    def upload(self, disk: str, unsaved_bytes: int) -> Iterator[Event]:
         """Take the lock when it is this upload's turn. The event says that it has to give up."""
-        abort = Event()
+        abort, mine = Event(), size_class(unsaved_bytes)
 
         def may_begin() -> bool:
             free = disk not in self._holders and disk not in self._wanted
-            return free and len(self._uploading) < UPLOADS_MAX
+            return free and [*self._uploading.values()].count(mine) < UPLOADS_MAX
 
         with self._changed:
             self._aborts[abort] = disk
@@ -60,13 +67,13 @@ class DiskLocks:
                 del self._aborts[abort]
                 raise OperationFailed(f"the upload of the disk {disk} was aborted")
             self._holders[disk] = get_ident()
-            self._uploading.add(disk)
+            self._uploading[disk] = mine
         try:
             yield abort
         finally:
             with self._changed:
                 del self._aborts[abort]
-                self._uploading.remove(disk)
+                del self._uploading[disk]
                 self._release(disk)
 
     def uploads(self) -> dict[str, bool]:

@@ -20,11 +20,14 @@ class Uploads:
         self._catalogue = Catalogue(blobs)
         self._lives = Lives(blobs)
 
-    def store(self, disk: str, image: str) -> int:
-        """The version of `image` that has all of the disk, or 0 if that has another writer by now."""
+    def store(self, disk: str, image: str, unsaved_bytes: int = 0) -> int:
+        """The version of `image` that has all of the disk, or 0 if that has another writer by now.
+
+        `unsaved_bytes`, as the disk was last listed, decides with which uploads it takes turns.
+        """
         folder = self._disks.folder(disk)
         self._check(folder, image)  # before it waits for a lock that others may need
-        with self._disks.locks.upload(disk) as abort:
+        with self._disks.locks.upload(disk, unsaved_bytes) as abort:
             label = self._check(folder, image)
             mirror = self._disks.at_rest(disk)
             with mirror.abortable(abort):
