@@ -6,24 +6,19 @@ Its one argument is `ServiceSettings` as JSON.
 from __future__ import annotations
 
 import logging
-import os
 import sys
 from contextlib import closing
-from pathlib import Path
 
 from lucos.errors import LucError
 from lucos.images.blobs.collect import collect
 from lucos.images.blobs.repair import take_in
-from lucos.images.serving.service import read_settings
+from lucos.images.serving.service import begin_background
 
 log = logging.getLogger("lucos.images")
 
 
 def main(text: str) -> None:
-    logging.basicConfig(format="%(asctime)s %(levelname)s %(name)s: %(message)s", level=logging.INFO)
-    os.nice(19)
-    Path("/proc/self/oom_score_adj").write_text("500")
-    settings = read_settings(text)
+    settings = begin_background(text)
     try:
         with closing(settings.open_blobs()) as blobs:
             if settings.shared:  # the images of a store that has just joined would count as unused

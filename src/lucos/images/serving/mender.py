@@ -6,24 +6,19 @@ Its one argument is `ServiceSettings` as JSON.
 from __future__ import annotations
 
 import logging
-import os
 import sys
 import time
 from contextlib import closing
-from pathlib import Path
 
 from lucos.images.blobs.copying import RATE_BYTES_S
 from lucos.images.blobs.repair import repair
-from lucos.images.serving.service import read_settings
+from lucos.images.serving.service import begin_background
 
 log = logging.getLogger("lucos.images")
 
 
-def main(settings: str) -> None:
-    logging.basicConfig(format="%(asctime)s %(levelname)s %(name)s: %(message)s", level=logging.INFO)
-    os.nice(19)
-    # It takes memory for all that there is, and guests do not need it.
-    Path("/proc/self/oom_score_adj").write_text("500")
+def main(text: str) -> None:
+    settings = begin_background(text)
     began_s, copied = time.monotonic(), 0
 
     def pace(size_bytes: int) -> None:
@@ -31,7 +26,7 @@ def main(settings: str) -> None:
         copied += size_bytes
         time.sleep(max(0.0, began_s + copied / RATE_BYTES_S - time.monotonic()))
 
-    with closing(read_settings(settings).open_blobs()) as blobs:
+    with closing(settings.open_blobs()) as blobs:
         done = repair(blobs, pace=pace)
     log.info("%d copies of chunks were made, %d are lost", done.chunks, len(done.lost))
 

@@ -280,8 +280,21 @@ def read_settings(text: str) -> ServiceSettings:
     return msgspec.json.decode(text, type=ServiceSettings, dec_hook=lambda _, path: Path(path))
 
 
-def main() -> None:
+def begin_background(text: str) -> ServiceSettings:
+    """Start up a process beside the service, which gives way to guests. Returns its settings."""
+    _begin_log()
+    os.nice(19)
+    # It takes memory for all that the store has, and guests do not need it.
+    Path("/proc/self/oom_score_adj").write_text("500")
+    return read_settings(text)
+
+
+def _begin_log() -> None:
     logging.basicConfig(format="%(asctime)s %(levelname)s %(name)s: %(message)s", level=logging.INFO)
+
+
+def main() -> None:
+    _begin_log()
     begin_process()
     ended = asked_to_end()
     serve(read_settings(sys.argv[1]), ended)
