@@ -37,7 +37,8 @@ def safety(volume: Volume, disk: LocalDisk | None, absent: Container[str]) -> st
         copy = "; it has a replica" if volume.replicated and not volume.why else ""
         return f"on {host}, which does not answer{copy}"
     if former and not (disk and disk.whole and not disk.arriving):
-        return f"on its way from {listed(former)} to {host}"
+        way = f"on its way from {listed(former)} to {host}"
+        return f"{way}; {disk.progress}" if disk and disk.progress else way
     if disk and disk.progress:
         return disk.progress
     if disk and disk.replicated and not disk.ended:
