@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 import signal
 import subprocess
@@ -13,6 +14,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
 from math import inf
+from pathlib import Path
 from random import Random
 from typing import Any, NamedTuple
 
@@ -46,6 +48,8 @@ size_gib = 1
 {reliability}
 """
 _VM = '[[vm]]\nname = "{}"\nmemory_mib = 96\nworkload = "tick+blocks"\n'
+_MADE = re.compile(r"shop-[ab](-\d+)?|copy")
+"""The images that episodes make."""
 _GROUPS = ("disk", "image", "node")
 
 
@@ -61,6 +65,27 @@ class Permit(NamedTuple):
     ended_s: float
 
 
+def interrupt(typed: subprocess.Popen[str], after_s: float) -> None:
+    """Press ctrl-C `after_s` from when the child of `typed` has a socket, and so has finished starting."""
+    with suppress(OSError, ValueError):  # it has ended
+        pid = int(Path(f"/proc/{typed.pid}/task/{typed.pid}/children").read_text())
+        deadline_s = time.monotonic() + HANG_S
+        while not _has_socket(pid):
+            if typed.poll() is not None or time.monotonic() > deadline_s:
+                return
+            time.sleep(0.01)
+        with suppress(subprocess.TimeoutExpired):
+            typed.wait(after_s)
+            return
+        os.kill(pid, signal.SIGINT)
+
+
+def _has_socket(pid: int) -> bool:
+    with suppress(FileNotFoundError):  # a file was closed just now
+        return any(str(fd.readlink()).startswith("socket:") for fd in Path(f"/proc/{pid}/fd").iterdir())
+    return False
+
+
 class History:
     """`counts` gets each command with how it ended, and each fault."""
 
@@ -74,7 +99,7 @@ class History:
         self.kind = PLAIN
         self.said = ""
         self.reverted = False
-        self.interrupts_s: float | None = None
+        self.interrupts_in = 0  # ctrl-C is for the next command (1), the one after it (2), or none
         self._permits: list[Permit] = []
         self._deleted: dict[str, Blocks] = {}
         self._began_s = time.time()
@@ -111,21 +136,24 @@ class History:
         return self.servers.client(next(h for h in self.hosts if h not in self.away)).call(request)
 
     def luc(self, line: str, on: str = "") -> bool:
-        """Type a command, which may fail in good order. Ctrl-C follows after `interrupts_s`."""
+        """Type a command, which may fail in good order. If it ends before ctrl-C, the next gets that."""
         on, began_s = on or self.desk(), time.monotonic()
-        after_s, self.interrupts_s = self.interrupts_s, None
+        interrupts = self.interrupts_in == 1
         command = self.servers.machines[on].command(
             "env", "--default-signal=INT", "sh", "-c", f"echo $$; exec luc {line} 2>&1"
         )
         with subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, text=True) as typed:
             assert typed.stdout
             pid = typed.stdout.readline().strip()
+            if interrupts:
+                interrupt(typed, self.random.uniform(0.02, 0.2))
             try:
-                typed.wait(after_s or HANG_S)
-                self.interrupts_s = after_s  # then the next command
+                typed.wait(HANG_S)
             except subprocess.TimeoutExpired:
-                self.servers.machines[on].sh(f"kill -{'INT' if after_s else 'KILL'} {pid} || true")
+                self.servers.machines[on].sh(f"kill -KILL {pid} || true")
             self.said = typed.stdout.read()
+        if self.interrupts_in > 1 or typed.returncode in INTERRUPTED:
+            self.interrupts_in = max(self.interrupts_in - 1, 0)
         code, words = typed.returncode, line.split()
         verb = " ".join(
             [*words[: 1 + (words[0] in _GROUPS)], *re.findall(r"--(?:force|from-store|keep-disks)", line)]
@@ -134,13 +162,15 @@ class History:
         self.counts[f"{verb}: {how}"] += 1
         told = f": {' '.join(self.said.split())[-400:]}" if code else ""
         self.note(f"{on}# luc {line[:70]}  ({how}, {time.monotonic() - began_s:.0f} s){told}")
-        if not (after_s and code in INTERRUPTED):
+        # Python prints a ctrl-C that comes while it exits.
+        if not (interrupts and (code in INTERRUPTED or "KeyboardInterrupt" in self.said)):
             self.check(
                 code in (0, 2, 3, 4, 5, 6) and "Traceback" not in self.said, f"luc {line}: {self.said}"
             )
         return code == 0
 
     def must(self, line: str, on: str = "") -> None:
+        self.interrupts_in = 0
         self.check(self.luc(line, on), f"luc {line}: {self.said}")
 
     def insist(self, line: str, on: str = "") -> None:
@@ -276,8 +306,10 @@ class History:
             return "apply shop.luc --yes"
         if state == "stopped" or any(row.state in ("ready", "killed") for row in rows.values()):
             return "start shop"
-        attached = any(row.name == "data" and row.vm for row in self.ask(requests.Disks()))
-        return "" if attached else "apply shop.luc --yes"
+        disk = next((row for row in self.ask(requests.Disks()) if row.name == "data"), None)
+        if disk and disk.vm:
+            return ""
+        return f"disk attach data {A}" if disk and self.random.random() < 0.8 else "apply shop.luc --yes"
 
     def _judge(self) -> None:
         for text in (*self.servers.observer.ran_twice, *self.ledger.damaged):
@@ -330,7 +362,7 @@ class History:
         for row in self.ask(requests.Disks()):
             self.insist(f"disk rm {row.name} --yes")
         self.must("disk purge --yes")
-        for name in sorted({"shop-a", "shop-b", "copy"} & {path.rpartition("/")[2] for path in self.files()}):
+        for name in sorted(filter(_MADE.fullmatch, {path.rpartition("/")[2] for path in self.files()})):
             self.luc(f"image rm {name} --yes")
 
         def left() -> object:

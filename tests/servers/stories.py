@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, contextmanager
 from functools import partial
 from random import Random
 
@@ -94,8 +94,7 @@ def stop_and_start(h: History) -> None:
 def rm_and_undo(h: History) -> None:
     h.permit(*h.vms)
     before = h.held()
-    h.luc("rm shop --yes")
-    if h.luc("undo shop --yes"):
+    if h.luc("rm shop --yes") and h.luc("undo shop --yes"):  # else it might undo an earlier command
         h.calm()
         h.expect({volume: before[volume] for volume in h.volumes}, "luc undo")
 
@@ -245,6 +244,12 @@ EPISODES = (
     snapshot_and_revert, disk_rm_and_recover, image_commands, drain, wait,
 )  # fmt: skip
 OF_HOSTS = (leave_and_join, remove_a_host_that_returns, recover_the_registry)
+# Episodes for ctrl-C, each with the number of the command that gets it.
+CUT_SHORT = (
+    (stop_and_start, 1), (stop_and_start, 2), (rm_and_run, 1), (rm_and_undo, 2), (checkpoint_and_restore, 1),
+    (checkpoint_and_restore, 2), (suspend_and_resume, 1), (suspend_and_resume, 2), (migrate, 1),
+    (detach_and_attach, 1), (detach_and_attach, 2), (drain, 1),
+)  # fmt: skip
 FAULTS = (
     "cut",
     "power cut",
@@ -257,11 +262,18 @@ FAULTS = (
 )
 
 
+@contextmanager
+def _ctrl_c(h: History, command: int = 1) -> Iterator[None]:
+    h.counts["fault: ctrl-C"] += 1
+    h.interrupts_in = command
+    yield
+    h.interrupts_in = 0
+    time.sleep(5.0)  # the work goes on, and nothing tells when it first shows
+
+
 def _under(h: History, fault: str) -> AbstractContextManager[None]:
     if fault == "ctrl-C":
-        h.counts["fault: ctrl-C"] += 1
-        h.interrupts_s = h.random.uniform(0.6, 1.5)
-        return nullcontext()
+        return _ctrl_c(h)
     if h.kind == GOES_BACK:
         h.permit(*h.volumes)
     host = h.host_of(A) if h.random.random() < 0.8 else h.desk()
@@ -275,7 +287,13 @@ def _tell(kind: str, vms: tuple[str, ...], first: Story, second: Story, fault: s
     h.calm()
     with _under(h, fault):
         second(h)
-    h.interrupts_s = None
+    h.calm()
+
+
+def _cut_short(before: Story, episode: Story, command: int, h: History) -> None:
+    before(h)
+    with _ctrl_c(h, command):
+        episode(h)
     h.calm()
 
 
@@ -286,12 +304,16 @@ def _deck(cards: tuple[object, ...], random: Random) -> Iterator:
 
 
 def draw(seed: int) -> Iterator[tuple[str, Story]]:
-    """Histories with their titles: the stories, then one episode in peace and one under a fault."""
+    """Histories with their titles: the stories, then one episode in peace and one under a fault.
+
+    Every second one of these ends with an episode that ctrl-C cuts short.
+    """
     yield from ((story.__name__, story) for story in STORIES)
     random = Random(seed)
     kinds, faults = _deck((PLAIN, PLAIN, RESTARTS, RESTARTS, GOES_BACK), random), _deck(FAULTS, random)
     firsts, seconds = _deck(EPISODES[:-1], random), _deck(EPISODES, random)
     of_hosts = _deck(OF_HOSTS, random)
+    thirds = _deck(CUT_SHORT, Random(f"{seed} ctrl-C"))
     for turn in _deck((0, 1, 2, 3), random):
         kind, fault, first, second = (
             next(kinds),
@@ -301,4 +323,9 @@ def draw(seed: int) -> Iterator[tuple[str, Story]]:
         )
         vms = (A, B) if random.random() < 0.2 else (A,)
         title = f"{kind}: {first.__name__}, then {second.__name__} with {fault}"
-        yield title, partial(_tell, kind, vms, first, second, fault)
+        story: Story = partial(_tell, kind, vms, first, second, fault)
+        if turn % 2:
+            third, command = next(thirds)
+            title += f", then {third.__name__} with ctrl-C at command {command}"
+            story = partial(_cut_short, story, third, command)
+        yield title, story
