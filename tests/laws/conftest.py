@@ -4,7 +4,7 @@
 that take minutes too.
 
 `--history-seed N` replays one history of commands. `--histories N` says how many there are, and
-`--history-first N` which is the first.
+`--history-first N` which is the first. `--store-histories N` says how many run on the real store.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--explore-long", action="store_true", help="explore the long cases too")
     parser.addoption("--history-seed", type=int, default=None, help="replay this history alone")
     parser.addoption("--histories", type=int, default=150, help="how many histories to run")
+    parser.addoption("--store-histories", type=int, default=30, help="how many on the real store")
     parser.addoption("--history-first", type=int, default=0, help="the seed of the first history")
 
 
@@ -29,10 +30,11 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     if "law_seed" in metafunc.fixturenames:
         only, count = config.getoption("--law-seed"), config.getoption("--law-seeds")
         metafunc.parametrize("law_seed", [only] if only is not None else range(count))
-    if "history_seed" in metafunc.fixturenames:
-        only, first = config.getoption("--history-seed"), config.getoption("--history-first")
-        seeds = range(first, first + config.getoption("--histories"))
-        metafunc.parametrize("history_seed", [only] if only is not None else seeds)
+    for name, option in (("history_seed", "--histories"), ("store_history_seed", "--store-histories")):
+        if name in metafunc.fixturenames:
+            only, first = config.getoption("--history-seed"), config.getoption("--history-first")
+            seeds = range(first, first + config.getoption(option))
+            metafunc.parametrize(name, [only] if only is not None else seeds)
     if "explored_case" in metafunc.fixturenames:
         path = config.getoption("--explore-path")
         names = [*QUICK, *LONG] if config.getoption("--explore-long") else [*QUICK]

@@ -1,8 +1,6 @@
 """The histories bite: each fault that once destroyed data, put back into the code, breaks a law.
 
-Some such faults lay in code that the simulation replaces, and have their tests in tests/images and tests/cli:
-a data disk's promised version that the disk service dropped, `luc image rm` of an image in use,
-`luc leave --force` deleting the folder of disks, and pins that blocked collections.
+Faults in code that the simulation replaces are left to the histories on the real store.
 """
 
 from __future__ import annotations
@@ -14,13 +12,18 @@ from typing import Any, NamedTuple
 
 import pytest
 
+from lucos.agent.joining import leaving
 from lucos.environments import checkpointing, checkpoints, protection, removal, termination
 from lucos.environments.expiry import Expiry
 from lucos.hypervisors.simulated_store import Store
+from lucos.images.blobs import Blobs, collect, pins
+from lucos.images.blobs.versions import Versions
+from lucos.images.library import Library
+from lucos.images.serving import upkeep
 from lucos.simulator.laws import LawBroken
 from lucos.volumes import reports, transfers
 from lucos.volumes.opening import Opening
-from support.volume_history import lived
+from support import store_history, volume_history
 
 SEEDS_MAX = 500
 Change = tuple[Callable[..., Any], str, str]
@@ -32,6 +35,11 @@ class Fault(NamedTuple):
     said: str
     seed: int
     changes: tuple[Change, ...]
+    lived: Callable[[int], object] = volume_history.lived
+
+
+def in_store(said: str, seed: int, *change: Any) -> Fault:
+    return Fault(said, seed, (change,), store_history.lived)
 
 
 FAULTS = {
@@ -90,13 +98,44 @@ FAULTS = {
         "law 9", 35, ((checkpoints.locate, "if name not in checkpoint.volumes:", "if True:"),)
     ),
     "disks that no record names are deleted as stale": Fault(
-        "is nowhere", 62, ((reports._unknown, "add(VolumeState.STRANDED,", "add(VolumeState.DELETED,"),)
+        "is nowhere", 111, ((reports._unknown, "add(VolumeState.STRANDED,", "add(VolumeState.DELETED,"),)
     ),
     "what is set aside ages at each look": Fault(
         "is nowhere", 1, ((Expiry._is_due, "now_s >= self._seen[key][1] + STEP_S", "True"),)
     ),
     "a disk expires that a checkpoint needs": Fault(
         "not whole", 70, ((Expiry._tend, "volume.id in needed or ", ""),)
+    ),
+    "saves drop what a data disk held before a restore": in_store(
+        "is lost: image data+disk has no version",
+        1,
+        Versions.replaced_by,
+        "if not version.follows:",
+        "if False:",
+    ),
+    "luc image rm removes the disk of a VM that runs": in_store(
+        "no image shop.",
+        1,
+        Library.check_unused,
+        "lives.is_taken(name):",
+        "lives.is_taken(name) and not lives.is_open(name):",
+    ),
+    "luc leave --force deletes the disks": in_store(
+        "join with the disks of", 1, leaving._clear, "path.name in kept or ", ""
+    ),
+    "pins of a removed host stay for ever": in_store(
+        "pins/", 0, upkeep.release, "mark_removed(blobs, node)", "pass"
+    ),
+    "pins of a removed host go at once": in_store(
+        "join with the disks of",
+        1,
+        pins.mark_removed,
+        "blobs.records.put(key + REMOVED, node.encode())",
+        "pass",
+    ),
+    "checkpoints start no collection": in_store("by itself", 2, Blobs.drop, "self.freed()", "pass"),
+    "a collection that failed blocks later ones": in_store(
+        "is collecting", 0, collect.clear_dead, "if not record.done and", "if False and"
     ),
 }
 
@@ -111,13 +150,13 @@ def mutate(monkeypatch: pytest.MonkeyPatch, function: Callable[..., Any], old: s
     monkeypatch.setattr(function, "__code__", scope[function.__name__].__code__)
 
 
-def finds(seed: int, said: str) -> bool:
+def finds(seed: int, fault: Fault) -> bool:
     try:
-        lived(seed)
+        fault.lived(seed)
     except LawBroken as broken:
         finding = str(broken).partition("\n")[0]
         print(f"seed {seed}: {finding[:200]}")
-        return finding.startswith("law") and said in finding
+        return finding.startswith("law") and fault.said in finding
     return False
 
 
@@ -126,7 +165,7 @@ def test_fault_is_found(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     fault = FAULTS[name]
     for change in fault.changes:
         mutate(monkeypatch, *change)
-    seed = next((seed for seed in range(fault.seed, fault.seed + SEEDS_MAX) if finds(seed, fault.said)), None)
+    seed = next((seed for seed in range(fault.seed, fault.seed + SEEDS_MAX) if finds(seed, fault)), None)
     assert seed is not None
     monkeypatch.undo()
-    lived(seed)
+    fault.lived(seed)

@@ -52,8 +52,8 @@ ACTIONS = {
 
 
 class Host:
-    def __init__(self, folder: Path, blobs: Blobs) -> None:
-        self.name, self.folder, self._blobs = folder.name, folder, blobs
+    def __init__(self, folder: Path, blobs: Blobs, disks: str = "disks") -> None:
+        self.name, self.folder, self.blobs, self.disks_dir = folder.name, folder, blobs, folder / disks
         folder.mkdir()
         self.start()
 
@@ -67,7 +67,7 @@ class Host:
         self.peers = stack.enter_context(closing(Peers(self.name)))
         server = ChunkServer("127.0.0.1", 0, handlers)
         self.peer, self.address = Peer(self.name, "127.0.0.1", server.port), f"127.0.0.1:{server.port}"
-        self.disks = GuestDisks(self.folder / "disks", self._blobs, nbd, self.address, dial, self.peers)
+        self.disks = GuestDisks(self.disks_dir, self.blobs, nbd, self.address, dial, self.peers)
         stack.callback(self.disks.close)
         stack.callback(server.close)
         handlers |= {
@@ -75,9 +75,9 @@ class Host:
             **self.disks.replication.journals.handlers,
             **self.peers.handlers,
         }
-        self.durability = Durability(self.disks, self._blobs)
-        self.store = Uploads(self.disks, self._blobs).store
-        self.tasks = ImageTasks(self._blobs, self.disks.replication)
+        self.durability = Durability(self.disks, self.blobs)
+        self.store = Uploads(self.disks, self.blobs).store
+        self.tasks = ImageTasks(self.blobs, self.disks.replication)
 
     def stop(self) -> None:
         self._stack.close()
