@@ -21,6 +21,7 @@ import pytest
 from lucos.actors.ports import RegistryPut
 from lucos.actors.real.registry import SqliteRecords
 from lucos.agent.config import AgentConfig, Identity, Images, RegistryConfig, dump_config
+from lucos.agent.protocol import CheckpointRow
 from lucos.cli import disks, images
 from lucos.images.library import Library
 from lucos.images.mirrors.pins import renew_pins
@@ -354,6 +355,23 @@ def test_what_disks_of_removed_hosts_needed_is_given_up_when_asked_for(
         renew_pins(library.blobs, [])
     assert "add --yes" in refused(luc("image", "gc", "--orphans"), 2)
     assert "gave up 1 disk\ngave back" in said(luc("image", "gc", "--orphans", "--yes"))
+
+
+def test_a_version_that_a_checkpoint_needs_stays(
+    luc: Luc, agent: Any, web: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with disks.library() as library:
+        blob = library.blobs.clone(library.catalogue.get(web).blob)
+        library.catalogue.add("shop.db", blob, about={"of": "vm"})
+        library.blobs.write(blob, 0, b"new")
+    me = Identity(node="h1", listen="127.0.0.1", state_dir=str(tmp_path / "state"))
+    (tmp_path / "h1.toml").write_text(dump_config(AgentConfig(agent=me)))
+    monkeypatch.delenv("LUC_STATE")
+    monkeypatch.setattr(disks, "CONFIG", tmp_path / "h1.toml")
+    agent.answers["checkpoints"] = [CheckpointRow("shop", 4, 0.0, images={"shop.db": "shop.db@1"})]
+    assert "luc checkpoints shop --rm 4" in refused(luc("image", "rm", "shop.db@1", "--yes"), 5)
+    agent.answers["checkpoints"] = []
+    assert "removed shop.db@1" in said(luc("image", "rm", "shop.db@1", "--yes"))
 
 
 def test_every_host_of_a_luc_uses_the_same_images(

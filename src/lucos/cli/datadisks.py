@@ -193,6 +193,7 @@ def _gib(size: str, option: str, least: int) -> int:
 
 
 def _do(verb: str, name: str, output: Format, socket: str, done: str, **what: Any) -> None:
-    outcome = act(requests.Disk(verb, name, **what), f"{verb} {name}", False, socket)
+    doing = "saving" if verb == "snapshot" else "deleting" if verb == "rm" else verb.removesuffix("e") + "ing"
+    outcome = act(requests.Disk(verb, name, **what), f"{doing} {name}", False, socket)
     said = " ".join(filter(None, (done, outcome.image)))
     show(outcome, output, lambda: [f"{said}: {outcome.note}" if outcome.note else said])

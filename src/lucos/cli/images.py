@@ -13,7 +13,7 @@ from lucos.cli.disks import Reference, add_to, library, release_orphans
 from lucos.cli.options import Format, Output, Yes, confirm, examples, group
 from lucos.cli.render import Column, byte_bar, fact_lines, say, show, show_rows, working
 from lucos.cli.rows import moment, size
-from lucos.errors import InputError, OperationFailed
+from lucos.errors import InputError, OperationFailed, Refused
 from lucos.plain import one_line
 
 if TYPE_CHECKING:
@@ -372,6 +372,8 @@ def rm(reference: Reference, yes: Yes = False) -> None:
             images.catalogue.untag(name, which)
             print(f"removed the tag {which}; {name}@{found.version.number} stays")
         elif at:
+            if images.blobs.node and found.image.about.get("of") == "vm":
+                _check_in_no_checkpoint(f"{name}@{found.version.number}")
             confirm(f"remove version {which} of {name}?", yes)
             images.drop(reference)
             print(f"removed {reference}")
@@ -383,6 +385,16 @@ def rm(reference: Reference, yes: Yes = False) -> None:
             print(f"removed {name}")
             if not yes:  # scripts expect no other output
                 say("luc image gc frees its room")
+
+
+def _check_in_no_checkpoint(version: str) -> None:
+    from lucos.agent import requests
+    from lucos.agent.client import Client
+
+    for each in Client("").call(requests.Checkpoints()):
+        if version in each.images.values():
+            hint = f"luc checkpoints {each.ve} --rm {each.number} deletes that"
+            raise Refused(f"checkpoint {each.number} of {each.ve} needs {version}", hint=hint)
 
 
 @image.command(epilog=examples("luc image gc", "luc image gc --orphans"))
