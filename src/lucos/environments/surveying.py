@@ -151,7 +151,7 @@ class Surveyor:
                 found.gaps[host] = until
                 continue
             records = (*part.silent, *part.departed, *(each.member for each in part.told))
-            found.members |= {member.node: member for member in records if member.node not in self.members}
+            found.members |= {member.node: self.members.get(member.node, member) for member in records}
             found.told |= {each.member.node: each.snapshot for each in part.told}
             found.silent |= dict.fromkeys(member.node for member in part.silent)
             found.departed |= dict.fromkeys(member.node for member in part.departed)
