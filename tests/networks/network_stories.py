@@ -14,7 +14,7 @@ def spec(vm: str, number: int) -> VmSpec:
     """`ve.name` in the network `number`; VMs of different VEs may have the same address."""
     last = 2 + int(vm[-1])
     link = Interface(number, f"02:00:00:{number:02x}:00:{last:02x}", (f"10.1.0.{last}/24",))
-    return VmSpec(vm, vm.partition(".")[0], "mini", interface=link)
+    return VmSpec(vm, vm.partition(".")[0], "mini", interface=link, fresh=True)
 
 
 class Story:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any
 
 import pytest
@@ -11,10 +12,12 @@ from network_stories import Story, spec
 
 from lucos.actors import Message, node_of
 from lucos.actors.links import Arrange
+from lucos.environments.messages import ForgetHost
 from lucos.model import Boot, Kill, Migrate
 from lucos.networks.messages import NETWORKS, PORTS, Compare, Enter, Entered, Entrance, Exit, TakePorts
 from lucos.networks.tracker import AWAY_S, COMPARE_S, EXPECTED_S, VISIT_S
 from lucos.overlay import successor_order
+from lucos.resources.messages import ENVIRONMENTS
 
 
 def test_hosts_of_one_network_forward_to_each_other_and_others_know_nothing_of_it() -> None:
@@ -251,6 +254,7 @@ def test_a_vm_is_reached_when_it_restarts_on_a_host_that_died_with_it_before(hos
         story.boot("shop.vm2", host)
         story.pass_time(5.0)
         story.luc.crash_host(host)
+        story.client.ask("h1", ENVIRONMENTS, partial(ForgetHost, node=host))  # else its VM may still run
     story.luc.repair_host("h2")
     story.pass_time(0.5)
     story.boot("shop.vm2", "h2")
