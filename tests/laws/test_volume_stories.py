@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
+
 from lucos.agent import requests
 from support.volume_history import KINDS, RESTART, History, described
 
@@ -117,6 +119,41 @@ def test_a_drain_says_why_a_disk_stays_whose_upload_fails_again_and_again() -> N
     story.type("kill", requests.Kill(VM))
     answer = story.type("drain", requests.Drain(story.home))
     assert "cannot store it now" in answer.result.stuck[VM]
+
+
+@pytest.mark.parametrize("stored", [True, False])
+def test_a_disk_is_set_aside_when_its_file_makes_it_fresh(stored: bool) -> None:
+    story = Story()
+    story.store.away.update([] if stored else story.members)
+    story.type("kill", requests.Kill(VM))
+    story.store.away.clear()
+    fresh = described("a", "x", KINDS.index(('disk = "fresh"', RESTART)), "")
+    story.do(requests.Apply(fresh, story.do(requests.Plan(fresh)).plan), VM)
+    story.do(requests.Kill(VM))
+    assert [name for name, _ in story.aside()] == [VM]
+    story.end()
+
+
+def test_a_revert_whose_source_is_gone_blocks_nothing_and_starts_no_vm() -> None:
+    story = Story()
+    story.do(requests.Kill(VM))
+    story.do(requests.Start(VM))
+    story.do(requests.Delete("a"), VM)
+    story.do(requests.Run(story.ve), VM)
+    story.do(requests.Kill(VM))
+    (_, volume), *_ = story.aside()
+
+    def lose_source(key: str) -> None:
+        if key.startswith("volume/") and story.laws.lineages[VM].tasks:
+            story.store.images.pop(volume.image, None)
+
+    story.laws.delete([volume.id])
+    story.luc.registry.on_write.append(lose_source)
+    assert "no image" in story.type("recover", requests.Recover(volume.id), [VM]).error
+    story.luc.registry.on_write.remove(lose_source)
+    assert "--from-store" in story.type("start", requests.Start(VM)).error
+    story.do(requests.Start(VM, from_store=True), VM)
+    story.end()
 
 
 def test_a_host_that_waited_for_a_vm_in_vain_goes_on_keeping_its_volume() -> None:

@@ -118,6 +118,7 @@ VOLUME_LIFE: dict[tuple[VolumeState, str], VolumeState] = {
     (VolumeState.OPEN, "close"): VolumeState.CLOSED,
     (VolumeState.OPEN, "store"): VolumeState.STORED,
     (VolumeState.CLOSED, "store"): VolumeState.STORED,
+    (VolumeState.STORED, "lose"): VolumeState.LOST,
     (VolumeState.OPEN, "lose"): VolumeState.LOST,
     (VolumeState.CLOSED, "lose"): VolumeState.LOST,
     (VolumeState.OPEN, "untrack"): VolumeState.UNTRACKED,

@@ -229,6 +229,18 @@ class Lineage(msgspec.Struct, frozen=True, omit_defaults=True):
                 lineage = lineage.put(replace(volume, version=version, stored=bool(version and volume.why)))
         return lineage
 
+    def failed(self, task: ImageTask) -> Lineage:
+        """The source of a revert is gone. No VM goes on unasked with what the image has instead."""
+        if task not in self.tasks:
+            return self
+        lineage, volume = (
+            replace(self, tasks=tuple(each for each in self.tasks if each != task)),
+            self.current,
+        )
+        if volume and volume.state is VolumeState.STORED and volume.origin == task.source:
+            return lineage.put(volume.after("lose", origin="", begun=True, replicated=False))
+        return lineage
+
 
 def said(name: str) -> str:
     """A volume's name in a sentence."""

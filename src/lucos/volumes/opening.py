@@ -96,7 +96,9 @@ class Opening:
         goes_on = source in (LEFT, LAST)
         if before is None:
             lineage = lineage.add(VolumeState.STORED)
-        if before and before.hosts and not way.former:
+        if goes_on and self._turns_fresh(name, before):
+            lineage = lineage.fork(Why.REPLACED, name)
+        elif before and before.hosts and not way.former:
             known = f"{name}@{before.version}" if before.version and not goes_on else ""
             lineage = lineage.fork(Why.LOST if way.force else Why.REPLACED, known)
         elif not goes_on and (way.found or (before and (before.begun or before.origin != source))):
@@ -114,12 +116,19 @@ class Opening:
             version=volume.version if goes_on else 0,
             origin=volume.origin if goes_on else source,
             begun=True,
-            fresh=spec.fresh and name == spec.id,
+            fresh=self._is_fresh(name),
             leased=spec.leased,
             replicated=spec.durability == REPLICATED,
             asleep=False,
         )
         return replace(lineage.put(volume), epoch=lineage.epoch + 1)
+
+    def _is_fresh(self, name: str) -> bool:
+        return self._spec.fresh and name == self._spec.id
+
+    def _turns_fresh(self, name: str, volume: Volume | None) -> bool:
+        """Whether the VM's file says `fresh` by now, so that what the volume has would go with the VM."""
+        return volume is not None and not volume.fresh and self._is_fresh(name)
 
     async def _find_way(self, name: str, source: str) -> _Way:
         for _ in range(TRIES_MAX):
@@ -134,9 +143,8 @@ class Opening:
         """None when the record has changed meanwhile."""
         volume, name, here = lineage.current, lineage.name, self._world.node
         if volume is None:
-            fresh = self._spec.fresh and name == self._spec.id
             found = False
-            if not (fresh or source in (LEFT, LAST)):
+            if not (self._is_fresh(name) or source in (LEFT, LAST)):
                 with suppress(Unreachable):  # then its versions stay in its image
                     found = bool((await look_up(self._calls, [name])).images[name].version)
             return await self._without_hosts(lineage, source) if source == LAST else _Way(None, found=found)
@@ -148,6 +156,8 @@ class Opening:
             if disk.ended and not (disk.left or disk.whole) and volume.removed and source in (LEFT, LAST):
                 return await self._without_hosts(lineage, source)  # the rest of it went with its former host
             if disk.ended and not disk.left:
+                if self._turns_fresh(name, volume):
+                    return _Way(volume, force=True)
                 return _Way(volume, disk.disk if source in (LEFT, LAST) else "")
             if not disk.left or volume.hosts == (here,):
                 raise Refused(f"{said(name)} is still open on {here}", hint="try again in a moment")

@@ -11,7 +11,7 @@ from lucos.actors import Calls
 from lucos.actors.conversation import together
 from lucos.actors.keeping import ChangeImage, ImagesFound, ImageTask, LookUpImages, Verb
 from lucos.actors.ports import HYPERVISOR, Performed
-from lucos.errors import RegistryFailed, Unreachable, from_wire
+from lucos.errors import RegistryFailed, UnknownObject, Unreachable, from_wire
 from lucos.resources.records import TRIES_MAX, put, records, value_of
 from lucos.volumes.lineage import Lineage
 
@@ -65,10 +65,15 @@ def _seed(name: str, number: int) -> str:
 
 
 async def finish_tasks(calls: Calls, lineage: Lineage) -> Lineage:
-    """Have the store carry out the record's tasks. Raises if one fails; it then stays on record."""
+    """Have the store carry out the record's tasks. Raises if one fails; it stays unless it is hopeless."""
     while lineage.tasks:
         task = lineage.tasks[0]
-        version = (await change_image(calls, task)).version
+        try:
+            version = (await change_image(calls, task)).version
+        except UnknownObject:
+            if task.verb is Verb.REVERT:  # it would block its volume for ever
+                await change(calls, lineage.name, partial(Lineage.failed, task=task))
+            raise
         lineage = await change(calls, lineage.name, partial(Lineage.done, task=task, version=version))
     return lineage
 
