@@ -17,7 +17,7 @@ import yaml
 from fake_agent import ANSWERS, PLAN, PROPOSAL, FakeAgent
 
 from lucos.agent import requests
-from lucos.agent.protocol import NodeRow, Outcome
+from lucos.agent.protocol import DrainReport, NodeRow, Outcome
 from lucos.errors import Refused
 from lucos.model import Plan
 from lucos.model.proposal import Proposal
@@ -229,3 +229,16 @@ def test_more_cpus_than_any_host_has_get_a_warning(agent: FakeAgent, luc: Luc, f
     agent.answers["ping"] = {"cpus": 64}
     assert luc("plan", file).code == 0
     assert not agent.asked(requests.Nodes), "the asked host is large enough"
+
+
+def test_plan_and_drain_say_how_much_of_disks_is_copied(agent: FakeAgent, luc: Luc, file: Path) -> None:
+    disk_mib = {"old.a": 2048, "old.b": 1 << 20}
+    agent.answers["plan"] = msgspec.structs.replace(
+        agent.answers["plan"], objectives=("migrated_memory",), disk_mib=disk_mib
+    )
+    assert luc("plan", file).out.splitlines()[-2:] == [
+        "2 actions in about 8.5 s; the least to copy",
+        "copies about 1.0 TiB of disks: old.b 1.0 TiB, old.a 2.0 GiB",
+    ]
+    agent.answers["drain"] = DrainReport("h2", ("old.a",), disk_mib={"old.a": 2048})
+    assert "copied about 2.0 GiB of disks: old.a 2.0 GiB" in luc("node", "drain", "h2").out

@@ -206,6 +206,16 @@ def test_nothing_is_kept_of_a_fresh_disk_even_if_the_store_is_away_at_its_end(
             assert not host.keys("lives/") + host.keys("pins/") + [*(host.folder / "disks").iterdir()]
 
 
+def test_a_move_copies_what_the_guest_has_used_even_if_the_store_has_it(hosts: Pair) -> None:
+    h1, _ = hosts
+    h1.disks.attach("a", "base", VM, size_bytes=1 << 30)
+    h1.qemu("a", f"write -P 2 {SIZE} {8 * CHUNK}", "flush")
+    h1.checkpoint("a", VM)
+    disk = h1.listed()["a"]
+    assert disk.unsaved_bytes == 0
+    assert 8 * CHUNK <= disk.moved_bytes < disk.size_bytes // 8
+
+
 @pytest.mark.parametrize("fresh", [False, True])
 def test_both_copies_of_a_disk_are_served_until_it_has_moved(hosts: Pair, fresh: bool) -> None:
     h1, h2 = hosts

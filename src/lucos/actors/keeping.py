@@ -39,6 +39,7 @@ class LocalDisk(msgspec.Struct, frozen=True):
     `whole`: none of it is on its former host any more. `untold`: it began while the store was away.
     `replicated`: flushes wait for another host, which `replica` names if there is one now.
     `unsaved_bytes`: what the store lacks. `progress`: how far its `StoreDisk` is, for people.
+    `local_bytes`: what a served disk takes of the drive, which is what its guest has written or read.
     """
 
     disk: str
@@ -58,6 +59,12 @@ class LocalDisk(msgspec.Struct, frozen=True):
     size_bytes: int = 0
     unsaved_bytes: int = 0
     progress: str = ""
+    local_bytes: int = 0
+
+    @property
+    def moved_bytes(self) -> int:
+        """What a move copies: all that the store lacks, and what else the guest has used."""
+        return max(self.unsaved_bytes, self.local_bytes)
 
 
 class ListDisks(Message, frozen=True):

@@ -8,6 +8,8 @@ from contextlib import suppress
 from functools import partial
 from math import inf
 
+from msgspec.structs import replace
+
 from lucos.actors.ports import HYPERVISOR, AbortMigration
 from lucos.agent import requests
 from lucos.agent.asking import Emit, lineages_of, member_of, warn_of_overloads
@@ -19,9 +21,10 @@ from lucos.agent.protocol import WARNING, DrainReport, Invitation, Outcome
 from lucos.environments.messages import EmptyHost, Evacuate, ForgetHost
 from lucos.environments.survey import locations, unknown
 from lucos.errors import LucError, Refused, Unreachable
-from lucos.model import Event, VmState
+from lucos.model import Event, Instance, VmState
 from lucos.model.durability import REPLICATED
 from lucos.model.lifecycle import VolumeState
+from lucos.model.moving import move_cost
 from lucos.model.places import at_port
 from lucos.networks.messages import NETWORKS, PORTS, TakePorts
 from lucos.overlay.messages import MEMBERSHIP, Remove, Removed
@@ -133,15 +136,15 @@ class HostOperations(Operations):
                 hint=f"luc node drain {self._agent.node} moves them first",
             )
 
-    async def _vms_on(self, node: str) -> set[str]:
+    async def _vms_on(self, node: str) -> dict[str, Instance]:
         snapshots = (await self._survey()).snapshots
         if node not in snapshots:
             raise unknown("live node", node, snapshots)
-        return {instance.spec.id for instance in snapshots[node].instances}
+        return {instance.spec.id: instance for instance in snapshots[node].instances}
 
     async def drain(self, request: requests.Drain, emit: Emit) -> DrainReport:
         before, began_s = await self._vms_on(request.node), asyncio.get_running_loop().time()
-        work = self._drained(request.node, before, request.wait, request.timeout_s)
+        work = self._drained(request.node, set(before), request.wait, request.timeout_s)
         report: DrainReport = await self._narrated(emit, work, {request.node, *before})
         if request.wait:
             spent_s = asyncio.get_running_loop().time() - began_s
@@ -153,6 +156,8 @@ class HostOperations(Operations):
         if report.moved:
             where = locations(await self._survey())
             await warn_of_overloads(self._agent, (where[vm] for vm in report.moved if vm in where), emit)
+            copied = {vm: move_cost(before[vm], where.get(vm, "")).disk_mib for vm in report.moved}
+            report = replace(report, disk_mib={vm: mib for vm, mib in copied.items() if mib})
         return report
 
     async def _disks_gone(self, node: str, limit_s: float | None, emit: Emit) -> dict[str, str]:

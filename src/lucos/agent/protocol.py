@@ -220,11 +220,13 @@ class DrainReport(msgspec.Struct, frozen=True):
 
     `moved`: VMs that left.
     `stuck`: VMs and disks that could not, each with the reason.
+    `disk_mib`: for each VM that left, about how much of its disks was copied.
     """
 
     node: str
     moved: tuple[str, ...] = ()
     stuck: dict[str, str] = {}
+    disk_mib: dict[str, int] = {}
 
 
 WARNING = "warning"

@@ -15,7 +15,7 @@ from lucos.agent.protocol import Proposal
 from lucos.cli.control import act, report
 from lucos.cli.options import ForAll, Format, Output, Socket, WaitS, Watch, Yes, confirm, examples
 from lucos.cli.render import Column, colours_on, rows_for_people, say, show, width_of, working
-from lucos.cli.rows import seconds
+from lucos.cli.rows import disks_copied, seconds
 from lucos.cli.vefiles import Described, described_by, warn_of_cpus
 from lucos.errors import OperationFailed, Refused
 from lucos.placement import gantt
@@ -135,7 +135,12 @@ def _lines(proposal: Proposal) -> list[str]:
         nothing = "nothing has to move" if proposal.changes or not proposal.ve else "nothing to do"
         return [*lines, nothing]
     fewest = proposal.status == "optimal" or proposal.values[:1] <= proposal.bounds[:1]
-    quality = "the fewest moves possible" if fewest else _quality(proposal)
+    best = (
+        "the least to copy"
+        if proposal.objectives[:1] == ("migrated_memory",)
+        else "the fewest moves possible"
+    )
+    quality = best if fewest else _quality(proposal)
     return [
         *lines,
         "",
@@ -144,6 +149,7 @@ def _lines(proposal: Proposal) -> list[str]:
         gantt.text_of(proposal.plan, width=width_of(sys.stdout), colour=colours_on(sys.stdout)).rstrip(),
         "",
         f"{counted(len(steps), 'action')} in about {seconds(proposal.plan.makespan_s)}; {quality}",
+        *disks_copied(proposal.disk_mib, "copies"),
         *(f"warning: {overload}" for overload in proposal.overloads),
     ]
 

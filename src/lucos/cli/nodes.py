@@ -12,7 +12,7 @@ from lucos.agent.protocol import DrainReport
 from lucos.cli.control import act
 from lucos.cli.options import Format, Output, Socket, WaitS, Watch, Yes, confirm, examples, group
 from lucos.cli.render import say, show, show_rows, warn
-from lucos.cli.rows import NODE_COLUMNS, VE_COLUMNS
+from lucos.cli.rows import NODE_COLUMNS, VE_COLUMNS, disks_copied
 from lucos.errors import OperationFailed
 from lucos.plain import one_line
 
@@ -63,6 +63,7 @@ def drain(
 
 def _drain_lines(report: DrainReport, *, waited: bool) -> list[str]:
     lines = [f"{vm} left {report.node}" for vm in report.moved]
+    lines += disks_copied(report.disk_mib, "copied")
     lines += [f"{vm} stays on {report.node}: {why}" for vm, why in report.stuck.items()]
     if waited and not report.stuck:
         lines.append(f"{report.node} is empty; luc node undrain {report.node} lets it take VMs again")

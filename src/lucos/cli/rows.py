@@ -6,7 +6,8 @@ import time
 
 from lucos.agent.protocol import CheckpointRow, DiskRow, NodeRow, Outcome, VeRow, VjobRow, VmRow
 from lucos.cli.render import Column
-from lucos.plain import lasted
+from lucos.model.moving import LARGE_MIB
+from lucos.plain import amount, lasted, listed
 
 _STYLES = {
     "green": ("running", "alive", "up", "ok"),
@@ -216,3 +217,11 @@ COLUMNS: dict[type, tuple[Column, ...]] = {
     DiskRow: DISK_COLUMNS,
     Outcome: OUTCOME_COLUMNS,
 }
+
+
+def disks_copied(disk_mib: dict[str, int], verb: str) -> list[str]:
+    """A line on the disks that moves copy, the largest first; none if that is little."""
+    if (total_mib := sum(disk_mib.values())) < LARGE_MIB:
+        return []
+    each = (f"{vm} {amount(disk_mib[vm] << 20)}" for vm in sorted(disk_mib, key=lambda vm: -disk_mib[vm]))
+    return [f"{verb} about {amount(total_mib << 20)} of disks: {listed(each)}"]

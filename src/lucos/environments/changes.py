@@ -34,6 +34,7 @@ from lucos.environments.survey import check_durability, check_placeable, find_ve
 from lucos.errors import AlreadyExists, LucError, Refused
 from lucos.model import (
     Constraint,
+    Migrate,
     Outcome,
     Plan,
     PlannedAction,
@@ -44,6 +45,7 @@ from lucos.model import (
     VmSpec,
     VmState,
 )
+from lucos.model.moving import move_cost
 from lucos.model.proposal import Proposal
 from lucos.placement.judging.checker import check
 from lucos.placement.live import CPU
@@ -96,6 +98,7 @@ async def _propose(luc: Luc, request: PlanVe, survey: Surveyed) -> Proposal:
         solution.values[-len(problem.objective) :],
         solution.bounds[-len(problem.objective) :],
         overloads=overloads(problem, solution.plan, CPU),
+        disk_mib=_copied(survey, solution.plan),
     )
     if change is None:
         return proposal
@@ -108,6 +111,12 @@ async def _propose(luc: Luc, request: PlanVe, survey: Surveyed) -> Proposal:
         rules_removed=change.rules_removed,
         settings=change.settings,
     )
+
+
+def _copied(survey: Surveyed, plan: Plan) -> dict[str, int]:
+    vms = {i.spec.id: i for snapshot in survey.snapshots.values() for i in snapshot.instances}
+    moves = (step.action for step in plan.actions if isinstance(step.action, Migrate))
+    return {m.vm: mib for m in moves if m.vm in vms and (mib := move_cost(vms[m.vm], m.destination).disk_mib)}
 
 
 def _repair(rules: tuple[Constraint, ...], survey: Surveyed) -> Problem:

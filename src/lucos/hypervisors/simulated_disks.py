@@ -67,6 +67,11 @@ class HostDisk(msgspec.Struct, eq=False):
         return max(len(self.data.writes ^ self.saved.writes), abs(self.data.written - self.saved.written))
 
     @property
+    def local_mib(self) -> int:
+        """Guests read nothing, and what the store has takes no room."""
+        return max(self.unsaved_mib - round(self.lacking_mib if self.source else 0.0), 0)
+
+    @property
     def replicated(self) -> bool:
         return self.durability == REPLICATED and not self.fresh
 
@@ -292,6 +297,7 @@ class Disks:
             size_bytes=SIZE_BYTES,
             unsaved_bytes=disk.unsaved_mib << 20,
             progress=disk.progress,
+            local_bytes=disk.local_mib << 20,
         )
 
     def _find(self, host: Host, name: str) -> HostDisk:

@@ -173,13 +173,17 @@ class Node(msgspec.Struct, frozen=True):
     platform: Platform = Platform()
 
 
-class Instance(msgspec.Struct, frozen=True):
-    """A VM in a configuration: where (None when it holds no node), its state and what it demands now."""
+class Instance(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A VM in a configuration: where (None when it holds no node), its state and what it demands now.
+
+    `disk_mib`: how much of its disks its host has; 0 if unknown. `moving.move_cost` says what a move copies.
+    """
 
     spec: VmSpec
     node: str | None
     state: VmState
     demand: Resources
+    disk_mib: int = 0
 
 
 class Configuration(msgspec.Struct, frozen=True):

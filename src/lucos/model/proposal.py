@@ -23,6 +23,7 @@ class Proposal(msgspec.Struct, frozen=True):
     `files`: files that VMs get.
     `settings`: other changes, in words.
     `overloads`: hosts to which the plan gives more CPU load than they can carry, as no other plan exists.
+    `disk_mib`: for each VM that moves, about how much of its disks is copied.
     """
 
     ve: str
@@ -39,6 +40,7 @@ class Proposal(msgspec.Struct, frozen=True):
     files: tuple[str, ...] = ()
     settings: tuple[str, ...] = ()
     overloads: tuple[Overload, ...] = ()
+    disk_mib: dict[str, int] = {}
 
     @property
     def changes(self) -> bool:

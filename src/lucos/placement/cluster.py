@@ -53,6 +53,9 @@ class Vm(msgspec.Struct, frozen=True):
     `vjob` names the group that is suspended and resumed together. `durations_s` overrides formulas by kind
     of action (`boot`, `migrate`, ...). `memory_used_mib` and the dirty rates (MiB, s, MiB/s) feed the
     network-aware pre-copy model when the cluster has a network.
+
+    `disk` is what its migration copies besides memory, in the unit of memory. The objective
+    `migrated_memory` adds it. The time of that copy belongs into `durations_s`.
     """
 
     name: str
@@ -66,6 +69,7 @@ class Vm(msgspec.Struct, frozen=True):
     hot_dirty_s: float = 2.0
     cold_dirty_mibps: float = 0.0
     post_copy: bool = False
+    disk: float = 0.0
 
     def __post_init__(self) -> None:
         if type(self.state) is not VmState:

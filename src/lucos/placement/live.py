@@ -12,6 +12,7 @@ import msgspec
 
 from lucos.model import HOST_CPU, Configuration, Constraint, Instance, Resources
 from lucos.model.lifecycle import HOLDING
+from lucos.model.moving import MOVE_MIBPS, SETUP_S, move_cost
 from lucos.model.signature import Role
 from lucos.placement.cluster import Cluster, Node, Quantities, Vm
 from lucos.placement.constraints import KINDS, meaning_of
@@ -33,7 +34,7 @@ DURATIONS = Durations(
         "kill": Linear(0.1),
         "pause": Linear(0.1),
         "unpause": Linear(0.1),
-        "migrate": Linear(2.0, 0.01),
+        "migrate": Linear(SETUP_S, 1 / MOVE_MIBPS),
         "suspend": Linear(1.0, 0.01),
         "resume": Linear(0.5, 0.01),
         "boot_node": Linear(300.0),
@@ -123,7 +124,30 @@ def problem_of(
             None
         )
     problem = Problem(owned.cluster, tuple(rules), objective, DURATIONS)
+    if any(instance.disk_mib for instance in known.values()):
+        problem = _with_disks(problem, configuration)
     return with_overload(problem, CPU, preserved) if overload else problem
+
+
+def _with_disks(problem: Problem, configuration: Configuration) -> Problem:
+    """`problem` in which moves take the time to copy disks. With large ones, the least is to be copied."""
+    pinned = {vm for rule in problem.constraints if meaning_of(rule).pins for vm in rule.vms}
+    costs = {
+        vm: move_cost(instance)
+        for vm, instance in configuration.instances.items()
+        if instance.disk_mib and instance.state in HOLDING and vm not in pinned
+    }
+    vms, objective = dict(problem.cluster.vms), problem.objective
+    large = any(cost.large for cost in costs.values())
+    for vm, cost in costs.items():
+        vms[vm] = msgspec.structs.replace(
+            vms[vm], durations_s={"migrate": cost.duration_s}, disk=cost.disk_mib
+        )
+    if large and objective[0] is Objective.MIGRATIONS:
+        # Alone it goes, as its proof would take long. Before others it keeps VMs from moving for those.
+        objective = (Objective.MIGRATED_MEMORY, *(objective if len(objective) > 1 else ()))
+    cluster = msgspec.structs.replace(problem.cluster, vms=vms)
+    return msgspec.structs.replace(problem, cluster=cluster, objective=objective)
 
 
 def _unfit(configuration: Configuration) -> Iterator[Constraint]:

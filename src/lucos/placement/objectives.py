@@ -23,6 +23,7 @@ from lucos.model import (
     Unpause,
 )
 from lucos.placement.arrays import NOWHERE, Arrays
+from lucos.placement.constraints.lowered import shared
 from lucos.placement.primitives import Amounts, Mask
 from lucos.placement.problem import Objective, Problem
 from lucos.placement.searching.holding import holds
@@ -68,7 +69,16 @@ def memory_resource(arrays: Arrays) -> int | None:
 def memory_of(arrays: Arrays) -> Amounts:
     """[V] what a VM's migration moves, for MIGRATED_MEMORY (1 each when no resource is memory)."""
     memory = memory_resource(arrays)
-    return np.ones(len(arrays.vms), np.int64) if memory is None else arrays.use[:, memory]
+    if memory is None:
+        return np.ones(len(arrays.vms), np.int64)
+
+    def make() -> Amounts:
+        disks = [
+            arrays.scaled(vm.disk, memory) if vm.disk else 0 for vm in arrays.problem.cluster.vms.values()
+        ]
+        return np.asarray(disks, np.int64)
+
+    return np.asarray(arrays.use[:, memory] + shared(arrays, "disks", (), make))
 
 
 def cpu_resource(arrays: Arrays) -> int:

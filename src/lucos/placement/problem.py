@@ -21,7 +21,7 @@ class Objective(StrEnum):
 
     SUM_OF_ENDS = "sum_of_ends"  # seconds: the sum of the actions' end times (BtrPlace's MinMTTR)
     MIGRATIONS = "migrations"  # how many VMs are migrated
-    MIGRATED_MEMORY = "migrated_memory"  # memory of the VMs that are migrated
+    MIGRATED_MEMORY = "migrated_memory"  # memory and `disk` of the VMs that are migrated
     MAKESPAN = "makespan"  # seconds until the last action ends
     NODES_USED = "nodes_used"  # nodes that hold running VMs in the result
     BALANCE = "balance"  # thousandths of all capacity that is loaded elsewhere than an even spread would

@@ -127,6 +127,8 @@ def _vms(cluster: Cluster) -> Iterator[str]:
             yield from _wrong(f"durations of VM {name}", vm.durations_s)
         if _bad((vm.memory_used_mib, vm.hot_dirty_mib, vm.hot_dirty_s, vm.cold_dirty_mibps)):
             yield f"VM {name}: memory_used_mib and dirty rates are numbers, 0 or more"
+        if vm.disk and _bad((vm.disk,)):
+            yield f"VM {name}: disk is a number, 0 or more"
         if vm.state is not VmState.RUNNING or vm.node not in online:
             wrong = _place(vm, nodes)
             if wrong:

@@ -7,6 +7,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from msgspec import UNSET
+
 from lucos.actors import Calls, World
 from lucos.model import BootNode, Migrate, Resources, Resume, ShutdownNode, Suspend
 from lucos.model.overload import overload_of
@@ -102,6 +104,7 @@ class Admission:
     def reserve(self, request: Reserve, then: Callable[[str], None]) -> None:
         """Reserve room for an incoming VM. Calls `then` with the reason for a refusal, or with ""."""
         vm, inventory = request.spec.id, self._inventory
+        disk_mib = 0 if request.disk_mib is UNSET else request.disk_mib
         if self._outside(request.partition):
             error = f"{self._world.node} has left partition {request.partition}"
         elif vm in inventory.reservations or inventory.get(vm) is not None:
@@ -113,7 +116,9 @@ class Admission:
             then(error)
             return
         expires_s = self._world.now_s() + request.lease_s
-        inventory.reservations[vm] = Reservation(request.spec, request.demand, request.partition, expires_s)
+        inventory.reservations[vm] = Reservation(
+            request.spec, request.demand, request.partition, expires_s, disk_mib
+        )
 
         def prepared(answer: VolumesPrepared) -> None:
             if answer.error:

@@ -41,8 +41,9 @@ from lucos.model import (
     VmSpec,
     VmState,
 )
-from lucos.model.moving import migration_limit_s
+from lucos.model.moving import migration_limit_s, move_cost
 from lucos.networks.connecting import connect
+from lucos.plain import amount
 from lucos.resources.admission import Admission
 from lucos.resources.custody import Beat, Custody
 from lucos.resources.flights import Flight, Flights
@@ -55,6 +56,7 @@ from lucos.resources.messages import (
     HOST,
     SCHEDULER,
     CheckClaim,
+    DriveMeasured,
     Execute,
     Executed,
     Granted,
@@ -144,6 +146,8 @@ class Host(Actor):
                 self._admission.granted = partition
             case DomainChanged():
                 self._domain_changed(message)
+            case DriveMeasured():
+                self._inventory.drive.measured(message)
             case CheckClaim(vm=vm):
                 self._custody.check(vm)
             case Pulse(vm=vm):
@@ -314,7 +318,8 @@ class Host(Actor):
     def _migrate(self, order: Execute, action: Migrate, sender: str) -> None:
         sample = self._inventory.get(action.vm)
         assert sample is not None  # `Admission.objection` checked
-        demand = self._inventory.instance(sample, self.world.now_s()).demand
+        instance = self._inventory.instance(sample, self.world.now_s())
+        cost = move_cost(instance, action.destination)
 
         def reserved(answer: Reserved | None) -> None:
             if answer and answer.ok and not answer.tracks:
@@ -325,6 +330,8 @@ class Host(Actor):
         def begin(answer: Reserved | None, refusal: str) -> None:
             if answer and answer.ok and not refusal:
                 text = f"{action.source} -> {action.destination}: {order.cause}"
+                if cost.large:
+                    text += f"; copies {amount(cost.disk_mib << 20)} of disk"
                 self.world.emit(
                     "migration.start",
                     action.vm,
@@ -344,7 +351,14 @@ class Host(Actor):
         self._calls.ask(
             address(action.destination, HOST),
             lambda call_id: Reserve(
-                call_id, spec, demand, self.world.node, order.partition, RESERVATION_S, order.overbook
+                call_id,
+                spec,
+                instance.demand,
+                self.world.node,
+                order.partition,
+                RESERVATION_S,
+                order.overbook,
+                cost.disk_mib or msgspec.UNSET,
             ),
             self._settings.reserve_timeout_s,
             reserved,

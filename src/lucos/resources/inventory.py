@@ -16,6 +16,7 @@ from lucos.placement.judging.instants import broken, speaks_of
 from lucos.placement.live import CPU, judged, moment_of, overbooked
 from lucos.placement.overload import forbids_overload
 from lucos.resources.demand import IDLE_CPU_PCT, DemandTracker, expected_cpu_pct
+from lucos.resources.drives import Drive
 from lucos.resources.others import Others
 
 
@@ -26,6 +27,7 @@ class Reservation(msgspec.Struct, frozen=True):
     demand: Resources
     partition: str
     expires_s: float
+    disk_mib: int = 0
 
 
 class Traits(msgspec.Struct):
@@ -43,6 +45,7 @@ class Inventory:
         self.node = node
         self.others = Others(node, room)
         self.demands = DemandTracker()
+        self.drive = Drive()
         # The forecast demand of the local VMs, as a multiple of their current demand.
         self.outlook = 1.0
         self.reservations: dict[str, Reservation] = {}
@@ -78,7 +81,9 @@ class Inventory:
         if self.outlook != 1.0:
             wanted = min(wanted * self.outlook, max(wanted, 100.0 * sample.spec.cpu))
         demand = Resources(wanted, sample.spec.memory_mib)
-        return Instance(sample.spec, self.node.name, sample.state, demand)
+        return Instance(
+            sample.spec, self.node.name, sample.state, demand, self.drive.disk_mib(sample.spec.id)
+        )
 
     def load(self, now_s: float) -> Resources:
         if self._sum is not None:
@@ -227,6 +232,7 @@ class Inventory:
         self._sum = self._traits = None
         self._samples.pop(vm, None)
         self.demands.forget(vm)
+        self.drive.gone(vm)
         self._learnt_s[vm] = now_s
 
     def booted(self, spec: VmSpec, now_s: float) -> None:
@@ -270,6 +276,7 @@ class Inventory:
         reservation = self.reservations.pop(vm, None)
         if reservation is not None:
             self.demands.arrived(vm, reservation.demand, now_s)
+            self.drive.arrived(vm, reservation.disk_mib)
             spec = spec or reservation.spec
         if spec is not None:
             self._samples[vm] = VmSample(spec, VmState.RUNNING)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from enum import StrEnum
 
 import msgspec
+from msgspec import UNSET, UnsetType
 
 from lucos.actors import Message
 from lucos.actors.keeping import Attachment
@@ -62,6 +63,7 @@ class Reserve(Message, frozen=True):
     """The source of a migration asks the destination to admit the VM; answered by `Reserved`.
 
     The reservation lasts `lease_s`, or until the VM arrives or `Unreserve`. `overbook` is as in `Execute`.
+    `disk_mib` is what the move copies of disks, if the source knows of any.
     """
 
     call_id: int
@@ -71,6 +73,7 @@ class Reserve(Message, frozen=True):
     partition: str
     lease_s: float
     overbook: bool = False
+    disk_mib: int | UnsetType = UNSET
 
 
 class Reserved(Message, frozen=True):
@@ -223,6 +226,12 @@ class VolumesDone(Message, frozen=True):
 
     vm: str
     failed: bool = False
+
+
+class DriveMeasured(Message, frozen=True):
+    """From the keeper: `Instance.disk_mib` of each VM whose disks this host has taken over."""
+
+    disk_mib: dict[str, int]
 
 
 # --- from the host actor to the scheduler of its node ----------------------------------------------

@@ -31,7 +31,9 @@ from lucos.model.lifecycle import VolumeState
 from lucos.resources.custody import end_here
 from lucos.resources.messages import (
     ENVIRONMENTS,
+    HOST,
     KEEPER,
+    DriveMeasured,
     PrepareVolumes,
     Purpose,
     VolumesChanged,
@@ -186,6 +188,8 @@ class VolumeKeeper(Actor):
         report: DisksListed | None = await self._calls.reply(HYPERVISOR, ListDisks, STORE_S)
         error = report.error if report else "its disk service does not answer"
         disks = report.disks if report and not error else ()
+        if not error:
+            self.world.send(HOST, _measured(disks))
         for _, question in asking:
             self._due.update(question.names, (disk.volume for disk in disks if question.evacuate))
             self._wanted.update(question.store)
@@ -371,7 +375,17 @@ class VolumeKeeper(Actor):
 
 def _state(disk: LocalDisk) -> object:
     """What a record depends on."""
-    return replace(disk, progress="", replica="", unsaved_bytes=disk.unsaved_bytes.bit_length())
+    return replace(
+        disk, progress="", replica="", unsaved_bytes=disk.unsaved_bytes.bit_length(), local_bytes=0
+    )
+
+
+def _measured(disks: Iterable[LocalDisk]) -> DriveMeasured:
+    disk_mib: dict[str, int] = {}
+    for disk in disks:
+        if disk.vm and not (disk.arriving or disk.left):
+            disk_mib[disk.vm] = disk_mib.get(disk.vm, 0) + (disk.moved_bytes >> 20)
+    return DriveMeasured(disk_mib)
 
 
 def _prepared(request: PrepareVolumes, node: str, lineage: Lineage) -> Lineage:

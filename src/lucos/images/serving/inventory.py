@@ -128,6 +128,7 @@ class Inventory:
             replicated=name + REPLICATED in files,
             replica=journal.node if journal else "",
             progress=_progress(uploading, mirror),
+            local_bytes=_allocated_bytes(folder) if mirror else 0,
             **content._asdict(),
         )
 
@@ -152,6 +153,12 @@ class Inventory:
             return _Content(size_bytes, size_bytes)
         unsaved_bytes = max(chunks - clean, elsewhere) * state.chunk_bytes
         return _Content(state.size_bytes, min(unsaved_bytes, state.size_bytes), not state.elsewhere)
+
+
+def _allocated_bytes(folder: DiskFolder) -> int:
+    with suppress(OSError):
+        return (folder.path / DISK).stat().st_blocks * 512
+    return 0
 
 
 def _guess(folder: DiskFolder, writers: Writers) -> Label:

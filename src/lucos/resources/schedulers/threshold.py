@@ -12,6 +12,7 @@ import msgspec
 
 from lucos.actors import World
 from lucos.model import Instance, Migrate, Plan, PlannedAction, Resources, VmState
+from lucos.model.moving import move_cost
 from lucos.placement.problem import Problem
 from lucos.resources.messages import Snapshot
 from lucos.resources.repair import holding, overloaded, repair_problem, tell_unresolved
@@ -78,9 +79,9 @@ class _Moves:
         return self._cpu_pct[host] / self._capacity[host].cpu_pct
 
     def relieve(self) -> None:
-        """Move VMs off hosts above the upper threshold, those with the least memory first."""
+        """Move VMs off hosts above the upper threshold, those with the least to copy first."""
         for host in sorted(self._capacity, key=self.share, reverse=True):
-            for vm in sorted(self._vms[host], key=lambda i: (i.demand.memory_mib, i.spec.id)):
+            for vm in sorted(self._vms[host], key=lambda i: (move_cost(i).copied_mib, i.spec.id)):
                 if self.share(host) <= self._settings.upper:
                     break
                 if to := self._best(vm, self._capacity.keys() - {host}):

@@ -14,7 +14,7 @@ import numpy as np
 import numpy.typing as npt
 
 from lucos.placement.arrays import NOWHERE, READY, RUNNING, Arrays, Target
-from lucos.placement.objectives import load_of
+from lucos.placement.objectives import load_of, memory_of
 from lucos.placement.primitives import (
     Allow,
     Amounts,
@@ -24,6 +24,7 @@ from lucos.placement.primitives import (
     Total,
     ints,
 )
+from lucos.placement.problem import Objective
 
 Indexes = npt.NDArray[np.integer[Any]]
 
@@ -48,8 +49,10 @@ class Scope:
         for i, side in parts:
             if arrays.primitives[i].weight or not isinstance(arrays.primitives[i], Allow):
                 self._countable[side] = False
-        ticks = (arrays.migrate_ticks, arrays.change_ticks)
-        self._traits = np.column_stack([arrays.need, arrays.state, *ticks])
+        costs = [arrays.migrate_ticks, arrays.change_ticks]
+        if Objective.MIGRATED_MEMORY in arrays.problem.objective:
+            costs.append(memory_of(arrays))
+        self._traits = np.column_stack([arrays.need, arrays.state, *costs])
 
     def slots(self, vm: int) -> Ints:
         """The sides this VM is on; two VMs with the same slots are bound alike."""

@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from lucos.model import Instance, Migrate, Node, Plan, PlannedAction, VmState
+from lucos.model.moving import move_cost
 from lucos.placement.constraints import meaning_of
 from lucos.resources.messages import Snapshot
 from lucos.resources.repair import RepairPolicy, overloaded, room_of
@@ -130,11 +131,13 @@ def _relieve(source: _Host, goals: list[_Host], *, partly: bool) -> list[tuple[I
     lacked_pct = source.load_pct - source.room_pct
 
     def cost(move: tuple[Instance, _Host]) -> tuple[float, float, float]:
-        """The remaining overload, the memory to copy, and the imbalance of both hosts after the move."""
-        demand, goal = move[0].demand, move[1]
+        """The remaining overload, what is copied, and the imbalance of both hosts after the move."""
+        vm, goal = move
+        demand = vm.demand
         left_pct = source.load_pct - demand.cpu_pct
         uneven = (left_pct / source.room_pct) ** 2 + ((goal.load_pct + demand.cpu_pct) / goal.room_pct) ** 2
-        return max(left_pct - source.room_pct, _ROUNDING_PCT), demand.memory_mib, uneven
+        copied_mib = move_cost(vm, goal.node.name).copied_mib if vm.disk_mib else demand.memory_mib
+        return max(left_pct - source.room_pct, _ROUNDING_PCT), copied_mib, uneven
 
     while source.load_pct > source.room_pct + _ROUNDING_PCT:
         rooms = [(goal, free) for goal in goals if (free := goal.free_pct) > 0.0]
