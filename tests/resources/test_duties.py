@@ -19,6 +19,7 @@ from lucos.resources.schedulers.queue import QueueSettings
 from lucos.resources.schedulers.snooze import SnoozeSettings
 from lucos.resources.schedulers.strategies import STRATEGIES, SchedulerSettings
 from lucos.resources.schedulers.threshold import ThresholdSettings
+from lucos.volumes.keeper import QUIET_S
 
 PATIENCE_S = 240.0
 
@@ -88,6 +89,68 @@ def test_an_overload_ends(story: Story) -> None:
     until_calm(story)
     assert story.events("violation.start")
     assert story.events("migration.end")
+
+
+def give_disks(story: Story, disk_mib: int, *vms: str) -> None:
+    """Their guests have written so much, and their hosts have noticed."""
+    for vm in vms:
+        (domain,) = story.luc.fleet.lives(vm)
+        domain.disk.written += disk_mib
+    story.pass_time(QUIET_S + 1.0)
+
+
+def moved(story: Story) -> list[str]:
+    return [event.subject for event in story.events("migration.start")]
+
+
+@pytest.fixture(params=[*sorted(STRATEGIES.keys() - {"none"}), "snooze-greedy"])
+def large(request: pytest.FixtureRequest) -> Story:
+    """Three of the four VMs of h2 take 205 s to move."""
+    told = under(request.param, 3)
+    told.boot({"h2": 4})
+    give_disks(told, 20_000, "ve.h2a", "ve.h2b", "ve.h2c")
+    return told
+
+
+def test_large_disks_move_only_for_an_overload_that_has_lasted_as_long(large: Story) -> None:
+    large.load("h2", 70, 70, 70, 30)
+    large.pass_time(150.0)
+    assert moved(large) == ["ve.h2d"]
+    (event,) = large.events("violation.deferred")
+    assert event.text.endswith(
+        "ve.h2a stays until that has lasted 3 min, as its move copies 19.5 GiB of disk"
+    )
+    assert not large.events("violation.unresolved")
+    large.pass_time(100.0)
+    assert len(moved(large)) == 2
+    large.check()
+
+
+def test_large_disks_leave_a_draining_host_at_once(large: Story) -> None:
+    drain(large, "h2")
+    large.pass_time(60.0)
+    assert "h2" not in counts(large)
+
+
+def test_a_rule_moves_a_large_disk_at_once_and_the_overload_beside_it_none(story: Story) -> None:
+    give_disks(story, 1 << 20, "ve.h2a", "ve.h2b", "ve.h2c", "ve.h2d")
+    story.load("h2", 80, 80, 80, 80)
+    story.pass_time(20.0)
+    bind(story, "ve.h2a", Constraint("ban", ("ve.h2a",), ("h2",)))
+    story.pass_time(60.0)
+    assert moved(story) == ["ve.h2a"]
+
+
+def test_an_overload_that_must_wait_holds_up_no_other(story: Story) -> None:
+    give_disks(story, 1 << 20, "ve.h2a", "ve.h2b", "ve.h2c")
+    story.load("h2", 90, 90, 90, 1)
+    story.luc.boot("ve.h3c", "h3", 10.0)
+    story.pass_time(25.0)
+    story.laws.expect("ve.h3c")
+    story.load("h3", 90, 90, 90)
+    story.pass_time(60.0)
+    assert {vm[:5] for vm in moved(story)} == {"ve.h3"}
+    assert [event.subject for event in story.events("violation.end")] == ["h3"]
 
 
 def test_a_broken_rule_is_repaired(story: Story) -> None:

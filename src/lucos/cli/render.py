@@ -119,7 +119,7 @@ def say(line: str) -> None:
 _EVENT_STYLES = {
     "red": ("dead", "failed", "crashed", "lost", "start", "stuck"),
     "green": ("end", "ended", "alive", "done", "arrived", "solved"),
-    "yellow": ("suspect", "grow", "cut", "refused"),
+    "yellow": ("suspect", "grow", "cut", "refused", "deferred"),
 }
 _EVENT_STYLE_OF = {word: style for style, words in _EVENT_STYLES.items() for word in words}
 

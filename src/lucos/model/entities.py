@@ -177,6 +177,7 @@ class Instance(msgspec.Struct, frozen=True, omit_defaults=True):
     """A VM in a configuration: where (None when it holds no node), its state and what it demands now.
 
     `disk_mib`: how much of its disks its host has; 0 if unknown. `moving.move_cost` says what a move copies.
+    `anchored`: its disks are large, and no overload of its host has lasted as long as their copy would.
     """
 
     spec: VmSpec
@@ -184,6 +185,7 @@ class Instance(msgspec.Struct, frozen=True, omit_defaults=True):
     state: VmState
     demand: Resources
     disk_mib: int = 0
+    anchored: bool = False
 
 
 class Configuration(msgspec.Struct, frozen=True):

@@ -40,6 +40,11 @@ class MoveCost(NamedTuple):
     def large(self) -> bool:
         return self.disk_mib >= LARGE_MIB
 
+    @property
+    def worth_after_s(self) -> float:
+        """How long a load must have lasted to be a reason for this move. It will then probably outlast it."""
+        return self.duration_s if self.large else 0.0
+
 
 def move_cost(vm: Instance, destination: str = "") -> MoveCost:
     """The cost of bringing a VM to `destination`, or without one, to a host that has nothing of it."""

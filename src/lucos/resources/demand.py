@@ -199,6 +199,9 @@ class Detector:
             return ""
         return f"CPU demand {load.cpu_pct:.0f} % of {capacity.cpu_pct:.0f} %"
 
+    def underloaded_s(self, now_s: float) -> float:
+        return 0.0 if self._below_since_s is None else now_s - self._below_since_s
+
     @property
     def rising(self) -> bool:
         """Above capacity at the last reading and not at the one before."""

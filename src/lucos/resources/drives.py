@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from lucos.model.moving import LARGE_MIB
 from lucos.resources.messages import DriveMeasured
 
 
@@ -22,6 +23,10 @@ class Drive:
 
     def gone(self, vm: str) -> None:
         self._arrived_mib.pop(vm, None)
+
+    @property
+    def has_large(self) -> bool:
+        return max((0, *self._measured.disk_mib.values(), *self._arrived_mib.values())) >= LARGE_MIB
 
     def disk_mib(self, vm: str) -> int:
         return self._measured.disk_mib.get(vm) or self._arrived_mib.get(vm, 0)

@@ -12,6 +12,7 @@ import msgspec
 
 from lucos.actors.ports import Sampled, VmSample
 from lucos.model import Configuration, Constraint, Instance, Node, Resources, VmSpec, VmState
+from lucos.model.moving import move_cost
 from lucos.placement.judging.instants import broken, speaks_of
 from lucos.placement.live import CPU, judged, moment_of, overbooked
 from lucos.placement.overload import forbids_overload
@@ -48,6 +49,7 @@ class Inventory:
         self.drive = Drive()
         # The forecast demand of the local VMs, as a multiple of their current demand.
         self.outlook = 1.0
+        self.overloaded_s = 0.0  # infinite if memory is short: that cannot wait
         self.reservations: dict[str, Reservation] = {}
         self.loading: dict[str, VmSpec] = {}  # VMs that resume: they look suspended until their memory is in
         self._samples: dict[str, VmSample] = {}
@@ -81,9 +83,10 @@ class Inventory:
         if self.outlook != 1.0:
             wanted = min(wanted * self.outlook, max(wanted, 100.0 * sample.spec.cpu))
         demand = Resources(wanted, sample.spec.memory_mib)
-        return Instance(
-            sample.spec, self.node.name, sample.state, demand, self.drive.disk_mib(sample.spec.id)
-        )
+        vm = Instance(sample.spec, self.node.name, sample.state, demand, self.drive.disk_mib(sample.spec.id))
+        if vm.disk_mib and not self.node.draining and self.overloaded_s < move_cost(vm).worth_after_s:
+            return msgspec.structs.replace(vm, anchored=True)
+        return vm
 
     def load(self, now_s: float) -> Resources:
         if self._sum is not None:

@@ -11,9 +11,11 @@ from math import inf
 import msgspec
 
 from lucos.actors import World
-from lucos.model import Resources, VmState
+from lucos.model import Instance, Resources, VmState
+from lucos.model.moving import move_cost
 from lucos.networks.messages import PORTS, StandBack
 from lucos.plain import counted
+from lucos.resources.anchors import OverloadClock, deferred, why_anchored
 from lucos.resources.demand import OVERLOAD_END, Detector
 from lucos.resources.inventory import Inventory
 from lucos.resources.messages import SCHEDULER, Relief, Rising, Underload, Violation
@@ -61,6 +63,8 @@ class Monitor:
         self._predictor = make_predictor(settings.prediction)
         self._underload = settings.underload
         self._since_s = 0.0
+        self._clock = OverloadClock()
+        self._deferred = False
         self.violation = ""
         self.quiet = False  # the scheduler knows of the CPU overload, and needs no reminder yet
         self._closing = self._drained = False
@@ -79,11 +83,19 @@ class Monitor:
         if ruled and self._detector.rising:
             world.send(SCHEDULER, Rising())
         draining = inventory.node.draining and not self._closing and bool(inventory.here())
+        measured = bool(overload) and not draining and not self._detector.memory_over
+        overloaded_s = self._clock.update(now_s, overloaded=bool(overload))
+        inventory.overloaded_s = inf if self._detector.memory_over else overloaded_s
+        waits = False
+        if measured and (vms := self._with_large_disks()):
+            reason = "; ".join(filter(None, (overload, why_anchored(vms))))
+            waits = deferred(vms, capacity.cpu_pct)
         if draining:
             reason = f"draining with {counted(len(inventory.here()), 'VM')}"
-        elif not reason:
-            reason = inventory.broken_rule(now_s) if ruled else ""
-            reason = reason or ("" if granted else self._left_asleep(busy))
+        elif waits or not reason:
+            other = inventory.broken_rule(now_s) if ruled else ""
+            if other := other or ("" if granted else self._left_asleep(busy)):
+                reason, measured, waits = other, False, False
         if reason and not self.violation:
             self._since_s = now_s
             world.emit("violation.start", world.node, reason)
@@ -91,16 +103,27 @@ class Monitor:
             lasted_s = now_s - self._since_s
             text = f"over after {lasted_s:.1f} s ({self.violation})"
             world.emit("violation.end", world.node, text, duration_s=lasted_s)
-        measured = bool(reason) and reason is overload and not self._detector.memory_over
+        if waits and not self._deferred:
+            world.emit("violation.deferred", world.node, reason)
+        self._deferred = waits
         self.quiet &= measured
         if reason:
-            if not self.quiet:
+            if not (self.quiet or waits):
                 world.send(SCHEDULER, Violation(reason, self._since_s, measured, draining))
         elif self.violation:
             world.send(SCHEDULER, Relief())
-        elif spare and not granted and inventory.here():
+        elif spare and not granted and inventory.here() and self._worth_emptying():
             world.send(SCHEDULER, Underload(spare))
         self.violation = reason
+
+    def _with_large_disks(self) -> list[Instance]:
+        """All VMs here, or none if their disks are small."""
+        inventory, now_s = self._inventory, self._world.now_s()
+        return [inventory.instance(s, now_s) for s in inventory.here()] if inventory.drive.has_large else []
+
+    def _worth_emptying(self) -> bool:
+        lasted_s = self._detector.underloaded_s(self._world.now_s())
+        return all(move_cost(vm).worth_after_s <= lasted_s for vm in self._with_large_disks())
 
     def _expected(self, load: Resources, now_s: float) -> Resources:
         """The current load, or the forecast if that is higher. Snapshots then show the forecast too."""

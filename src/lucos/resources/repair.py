@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from math import inf
 
 import msgspec
@@ -11,8 +11,10 @@ from lucos.actors import World
 from lucos.actors.ports import Solved
 from lucos.model import Configuration, Constraint, Instance, Node, Resources, VmState
 from lucos.model.lifecycle import HOLDING
-from lucos.placement.live import problem_of
+from lucos.placement.judging.instants import broken
+from lucos.placement.live import judged, moment_of, overbooked, problem_of
 from lucos.placement.problem import Problem
+from lucos.resources import anchors
 from lucos.resources.demand import RELIEF
 from lucos.resources.messages import Snapshot
 
@@ -43,6 +45,7 @@ ANSWER_MARGIN_S = 0.5
 # The solver's deadline for a drain or a start. Its budget of work is small, but its process may have to start
 # first, behind the guests of a saturated host. A process that is late is killed, so short tries never add up.
 STARVED_SOLVE_S = 120.0
+ANCHORED = "(too much disk to copy for this load)"
 
 
 def repair_problem(
@@ -56,7 +59,8 @@ def repair_problem(
     """The problem of ending these nodes' violations. Overloaded nodes are relieved below capacity.
 
     A VM that wants more CPU than any node can give it gets a node to itself. All VMs leave `emptied` and
-    draining nodes; with `partly`, as many as can.
+    draining nodes; with `partly`, as many as can. Anchored VMs stay, unless memory is short or a rule is
+    broken: then any VM may move for that, and the overloads of their nodes are left for a later plan.
     """
     headroom = policy.packing if emptied else policy.headroom
     nodes: dict[str, Node] = {}
@@ -73,13 +77,39 @@ def repair_problem(
             known.update(dict.fromkeys(view.instance.spec.constraints))
             if view.parked and view.instance.state is VmState.SLEEPING:
                 resumed.append(view.instance.spec.id)
-    most_pct = max((node.capacity.cpu_pct for node in nodes.values()), default=0.0) * (1 - headroom)
+    rooms = (
+        min(node.capacity.cpu_pct, snapshots[name].node.capacity.cpu_pct) for name, node in nodes.items()
+    )
+    most_pct = max(rooms, default=0.0) * (1 - headroom)
+    anchored = {vm: i.node or "" for vm, i in instances.items() if i.anchored and i.node != emptied}
+    if anchored and _urgent(Configuration(nodes, instances), known):
+        for name in dict.fromkeys(anchored.values()):
+            room = _keeping(
+                snapshots[name], nodes[name].capacity, anchors.load_pct(snapshots[name].instances)
+            )
+            nodes[name] = msgspec.structs.replace(nodes[name], capacity=room)
+    elif anchored:
+        known[Constraint("root", tuple(anchored), label=ANCHORED)] = None
     for vm, instance in instances.items():
-        if instance.demand.cpu_pct > most_pct:
+        if instance.demand.cpu_pct > most_pct and vm not in anchored:
             demand = Resources(most_pct, instance.demand.memory_mib)
             instances[vm] = msgspec.structs.replace(instance, demand=demand)
     configuration = Configuration(nodes, instances)
     return problem_of(configuration, known, headroom=headroom, resumed=resumed, partly=partly)
+
+
+def _urgent(configuration: Configuration, rules: Collection[Constraint]) -> bool:
+    """Whether memory is short on a node, or a rule is broken."""
+    used_mib = dict.fromkeys(configuration.nodes, 0.0)
+    for vm in configuration.instances.values():
+        if vm.node and vm.state in HOLDING:
+            used_mib[vm.node] += vm.demand.memory_mib
+    for name, node in configuration.nodes.items():
+        room = node.capacity
+        if used_mib[name] > room.memory_mib and used_mib[name] > overbooked(room, name, rules).memory_mib:
+            return True
+    moment = moment_of(configuration)
+    return any(broken(rule, moment) for rule in judged(rules))
 
 
 def evacuees(snapshots: Mapping[str, Snapshot]) -> bool:
@@ -120,9 +150,50 @@ def drain_problem(
 
 
 def room_of(snapshot: Snapshot, policy: RepairPolicy) -> Resources:
-    """What the node's VMs may use after a repair."""
+    """What the node's VMs may use after a repair. That includes an overload by anchored VMs."""
     room = snapshot.node.capacity - snapshot.reserved
-    return Resources(room.cpu_pct * policy.relief, room.memory_mib) if snapshot.violation else room
+    if snapshot.violation:
+        room = Resources(room.cpu_pct * policy.relief, room.memory_mib)
+    return _with_anchored(snapshot, room)
+
+
+def deferred(snapshot: Snapshot) -> bool:
+    """Whether the node's overload is left alone for now, as only anchored VMs could end it."""
+    return _anchors(snapshot) and anchors.deferred(
+        snapshot.instances, _offered_pct(snapshot, snapshot.node.capacity)
+    )
+
+
+def breaks_rule(snapshot: Snapshot) -> bool:
+    """Whether the node's VMs break a rule among themselves."""
+    instances = {vm.spec.id: vm for vm in snapshot.instances}
+    moment = moment_of(Configuration({snapshot.node.name: snapshot.node}, instances))
+    return any(
+        broken(rule, moment) for rule in judged(r for vm in instances.values() for r in vm.spec.constraints)
+    )
+
+
+def _anchors(snapshot: Snapshot) -> bool:
+    return any(view.instance.anchored for view in snapshot.vms)
+
+
+def _with_anchored(snapshot: Snapshot, room: Resources) -> Resources:
+    if not _anchors(snapshot):
+        return room
+    capacity_pct = _offered_pct(snapshot, snapshot.node.capacity)
+    return _keeping(snapshot, room, anchors.kept_pct(snapshot.instances, capacity_pct))
+
+
+def _keeping(snapshot: Snapshot, room: Resources, load_pct: float) -> Resources:
+    """`room`, raised so that this load fits."""
+    ratio = _offered_pct(snapshot, Resources(1.0)) or 1.0
+    # The solver rounds capacities to tenths.
+    return Resources(max(room.cpu_pct, load_pct / ratio + 0.1), room.memory_mib)
+
+
+def _offered_pct(snapshot: Snapshot, room: Resources) -> float:
+    rules = (rule for view in snapshot.vms for rule in view.instance.spec.constraints)
+    return overbooked(room, snapshot.node.name, rules).cpu_pct
 
 
 def short_of(snapshots: Mapping[str, Snapshot], policy: RepairPolicy = POLICY) -> str:
@@ -130,7 +201,7 @@ def short_of(snapshots: Mapping[str, Snapshot], policy: RepairPolicy = POLICY) -
     if any(map(ruled, snapshots.values())):
         return ""
     wanted = sum((holding(s.instances) + s.reserved for s in snapshots.values()), Resources())
-    room = sum((s.node.capacity for s in snapshots.values() if s.node.online), Resources())
+    room = sum((_with_anchored(s, s.node.capacity) for s in snapshots.values() if s.node.online), Resources())
     if wanted.cpu_pct > room.cpu_pct:
         return f"{len(snapshots)} nodes have {room.cpu_pct:.0f} % CPU for {wanted.cpu_pct:.0f}"
     if wanted.memory_mib > room.memory_mib:
@@ -190,7 +261,7 @@ def holding(instances: Iterable[Instance]) -> Resources:
 def tell_unresolved(world: World, snapshots: Mapping[str, Snapshot], why: str) -> None:
     """Emit `violation.unresolved` for each node in violation."""
     for name, snapshot in snapshots.items():
-        if snapshot.violation:
+        if snapshot.violation and (not deferred(snapshot) or breaks_rule(snapshot)):
             world.emit("violation.unresolved", name, why)
 
 

@@ -46,13 +46,17 @@ class HostRoom(msgspec.Struct, frozen=True):
 
 
 class VmLoad(msgspec.Struct, frozen=True):
-    """A VM that runs on `host`: it wants `cpu` now, and `cpu_max` at most."""
+    """A VM that runs on `host`: it wants `cpu` now, and `cpu_max` at most.
+
+    It moves only once the reason has lasted `worth_after_s`.
+    """
 
     name: str
     host: str
     cpu: float
     cpu_max: float
     memory_mib: float = 0.0
+    worth_after_s: float = 0.0
 
 
 class Move(msgspec.Struct, frozen=True):
@@ -101,6 +105,7 @@ class Consolidator:
         self._vm_rests_until_s: dict[str, float] = {}
         self._host_rests_until_s: dict[str, float] = {}
         self._low_since_s: dict[str, float] = {}
+        self._high_since_s: dict[str, float] = {}
         self._time_s = -inf
 
     def decide(self, time_s: float, hosts: Sequence[HostRoom], vms: Sequence[VmLoad]) -> list[Move]:
@@ -110,8 +115,18 @@ class Consolidator:
         round_ = _Round(hosts, self._settings, vms, [index[vm.host] for vm in vms])
         round_.forecast(*self._forecasts(time_s, vms))
         resting = [self._vm_rests_until_s.get(vm.name, -inf) > time_s for vm in vms]
-        round_.relieve(resting)
-        round_.empty(self._underloaded(time_s, hosts, round_), resting)
+        high = (hosts[n].name for n in np.flatnonzero(round_.above() > 0).tolist())
+        self._high_since_s = {name: self._high_since_s.get(name, time_s) for name in high}
+
+        def staying(since_s: dict[str, float]) -> list[bool]:
+            return [
+                rests or vm.worth_after_s > time_s - since_s.get(vm.host, time_s)
+                for vm, rests in zip(vms, resting, strict=True)
+            ]
+
+        round_.relieve(staying(self._high_since_s))
+        underloaded = self._underloaded(time_s, hosts, round_)
+        round_.empty(underloaded, staying(self._low_since_s))
         until_s = time_s + self._settings.cooldown_s
         for host in np.flatnonzero(round_.touched).tolist():
             self._host_rests_until_s[hosts[host].name] = until_s
@@ -191,9 +206,13 @@ class _Round:
         self.mean: Floats = np.bincount(self._where, value, hosts).astype(np.float64)
         self.squares: Floats = np.bincount(self._where, squared_margin, hosts).astype(np.float64)
 
+    def above(self) -> Floats:
+        """[H] by how much each host is above the threshold `relief_begin`."""
+        return np.asarray(self.mean + self._settings.relief_begin * np.sqrt(self.squares) - self.cpu)
+
     def relieve(self, resting: Sequence[bool]) -> None:
         """Take as few VMs as needed off overloaded hosts, the worst host first."""
-        above = self.mean + self._settings.relief_begin * np.sqrt(self.squares) - self.cpu
+        above = self.above()
         calm = self.on & (above <= 0)
         for host in np.argsort(-above, kind="stable")[: int((above > 0).sum())].tolist():
             while len(self._vms_of[host]) > 1 and self._excess(host) > 0:

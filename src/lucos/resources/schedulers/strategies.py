@@ -4,6 +4,8 @@ A scheduler is the actor `SCHEDULER` of each node. `tests/resources/test_duties.
 
 - It ends each `Violation` that its host reports, if other hosts have room: an overload, a broken rule, a
   drain, or a VM that a plan left suspended.
+- It moves no VM with large disks for a load that has not lasted `MoveCost.worth_after_s`. Hosts mark the VMs
+  that their overload is too short for as `anchored`, and `repair.repair_problem` keeps those in place.
 - It empties a draining host also when the others lack CPU, with `repair.drain_problem`.
 - Otherwise it emits `violation.unresolved` for that host, with `nowhere` if no reachable host can help.
 - It moves VMs by sending `Execute` to host actors, as `Execution` does for a plan. A host accepts orders only

@@ -15,7 +15,7 @@ from lucos.model import Instance, Migrate, Plan, PlannedAction, Resources, VmSta
 from lucos.model.moving import move_cost
 from lucos.placement.problem import Problem
 from lucos.resources.messages import Snapshot
-from lucos.resources.repair import holding, overloaded, repair_problem, tell_unresolved
+from lucos.resources.repair import breaks_rule, deferred, holding, overloaded, repair_problem, tell_unresolved
 from lucos.resources.schedulers.controlled import Controlled, LoopSettings
 
 Share = Annotated[float, msgspec.Meta(ge=0, le=1)]
@@ -40,29 +40,50 @@ class Threshold(Controlled):
     def __init__(self, world: World, settings: ThresholdSettings | None = None) -> None:
         self._mine = settings or ThresholdSettings()
         super().__init__(world, self._mine)
+        self._since_s: dict[
+            tuple[str, bool], float
+        ] = {}  # (host, whether above) -> since when beyond a threshold
 
     def decide(self, snapshots: dict[str, Snapshot]) -> Problem | Plan | None:
+        lasted_s = self._lasted_s(snapshots)
         if any(_needs_solver(snapshot) for snapshot in snapshots.values()):
             return repair_problem(snapshots, policy=self._mine.repair)
-        moves = _Moves(snapshots, self._mine)
+        moves = _Moves(snapshots, self._mine, lasted_s)
         moves.relieve()
         if self._mine.lower:
             moves.empty()
         full = {name: s for name, s in snapshots.items() if overloaded(s) and moves.share(name) > 1}
+        full = {name: snapshot for name, snapshot in full.items() if name not in moves.waiting}
         tell_unresolved(self.world, full, f"no host has room below {self._mine.upper:.0%} of its CPU")
         return moves.plan()
+
+    def _lasted_s(self, snapshots: dict[str, Snapshot]) -> dict[str, float]:
+        """For how long each host has been beyond a threshold."""
+        now_s, mine = self.world.now_s(), self._mine
+        since_s = {key: at_s for key, at_s in self._since_s.items() if key[0] not in snapshots}
+        for name, snapshot in snapshots.items():
+            load_pct, capacity_pct = holding(snapshot.instances).cpu_pct, snapshot.node.capacity.cpu_pct
+            above = load_pct > mine.upper * capacity_pct
+            if above or load_pct < mine.lower * capacity_pct:
+                since_s[name, above] = self._since_s.get((name, above), now_s)
+        self._since_s = {key: at_s for key, at_s in since_s.items() if key[0] in self.election.registered}
+        return {name: now_s - at_s for (name, _), at_s in since_s.items()}
 
 
 def _needs_solver(snapshot: Snapshot) -> bool:
     broken = bool(snapshot.violation) and not overloaded(snapshot)
+    broken = broken or (deferred(snapshot) and breaks_rule(snapshot))
     return broken or snapshot.node.draining or any(view.parked for view in snapshot.vms)
 
 
 class _Moves:
     """The moves of one round. Room that a move frees is not reused, so all can start at once."""
 
-    def __init__(self, snapshots: dict[str, Snapshot], settings: ThresholdSettings) -> None:
+    def __init__(
+        self, snapshots: dict[str, Snapshot], settings: ThresholdSettings, lasted_s: dict[str, float]
+    ) -> None:
         self._settings = settings
+        self._lasted_s = lasted_s
         self._capacity = {name: s.node.capacity for name, s in snapshots.items()}
         self._held = {name: holding(s.instances) + s.reserved for name, s in snapshots.items()}
         self._cpu_pct = {name: held.cpu_pct for name, held in self._held.items()}
@@ -71,6 +92,8 @@ class _Moves:
             for name, s in snapshots.items()
         }
         self._whole = {name for name, s in snapshots.items() if len(self._vms[name]) == len(s.vms)}
+        self._deferred = {name for name, snapshot in snapshots.items() if deferred(snapshot)}
+        self.waiting: set[str] = set()  # hosts whose load has not lasted long enough for a VM to move
         self._touched: set[str] = set()
         self._actions: list[PlannedAction] = []
 
@@ -84,7 +107,7 @@ class _Moves:
             for vm in sorted(self._vms[host], key=lambda i: (move_cost(i).copied_mib, i.spec.id)):
                 if self.share(host) <= self._settings.upper:
                     break
-                if to := self._best(vm, self._capacity.keys() - {host}):
+                if self._worth(vm, host) and (to := self._best(vm, self._capacity.keys() - {host})):
                     self._move(vm, host, to, f"{host} is above {self._settings.upper:.0%} of its CPU")
 
     def empty(self) -> None:
@@ -96,13 +119,21 @@ class _Moves:
                 continue
             before = len(self._actions), dict(self._held), dict(self._cpu_pct), set(self._touched)
             for vm in sorted(self._vms[host], key=lambda i: (-i.demand.cpu_pct, i.spec.id)):
-                if not (to := self._best(vm, others)):
+                if not (self._worth(vm, host) and (to := self._best(vm, others))):
                     del self._actions[before[0] :]
                     self._held, self._cpu_pct, self._touched = before[1:]
                     break
                 self._move(vm, host, to, f"{host} is below {self._settings.lower:.0%} of its CPU")
             else:
                 used = others
+
+    def _worth(self, vm: Instance, host: str) -> bool:
+        if not vm.anchored:
+            return host not in self._deferred
+        if move_cost(vm).worth_after_s <= self._lasted_s.get(host, 0.0):
+            return True
+        self.waiting.add(host)
+        return False
 
     def _best(self, vm: Instance, hosts: Iterable[str]) -> str:
         """The host that is fullest with the VM, and not beyond the threshold; "" if there is none."""

@@ -9,7 +9,7 @@ from lucos.model import Instance, Migrate, Node, Plan, PlannedAction, VmState
 from lucos.model.moving import move_cost
 from lucos.placement.constraints import meaning_of
 from lucos.resources.messages import Snapshot
-from lucos.resources.repair import RepairPolicy, overloaded, room_of
+from lucos.resources.repair import RepairPolicy, breaks_rule, deferred, overloaded, room_of
 from lucos.resources.snapshots import Room
 
 _RUNNING = VmState.RUNNING
@@ -37,7 +37,8 @@ class _Host:
     def __init__(self, snapshot: Snapshot, policy: RepairPolicy) -> None:
         self.node: Node = snapshot.node
         room = room_of(snapshot, policy)
-        self.room_pct, self.most_pct = room.cpu_pct, room.cpu_pct * (1.0 - policy.headroom)
+        self.room_pct = room.cpu_pct
+        self.most_pct = min(room.cpu_pct, self.node.capacity.cpu_pct) * (1.0 - policy.headroom)
         self.load_pct, self.free_mib = 0.0, room.memory_mib
         self.plain = self.node.online and not self.node.draining and room.cpu_pct > 0.0
         self.vms: list[Instance] = []
@@ -45,7 +46,7 @@ class _Host:
         self.bound = False  # some of its VMs move only by the solver
         ruled = False
         for view in snapshot.vms:
-            vm, movable = view.instance, True
+            vm, movable = view.instance, not view.instance.anchored
             for rule in vm.spec.constraints:
                 kind, ruled = meaning_of(rule), True
                 movable &= kind.direct
@@ -58,8 +59,9 @@ class _Host:
                 self.take(vm)
         self.overloaded = self.load_pct > self.room_pct + _ROUNDING_PCT
         # A violation other than an overload may be a broken rule.
-        breaks_rule = ruled and snapshot.violation and not overloaded(snapshot)
-        self.plain &= self.free_mib >= 0.0 and not breaks_rule
+        broken = ruled and snapshot.violation and not overloaded(snapshot)
+        broken = broken or (ruled and deferred(snapshot) and breaks_rule(snapshot))
+        self.plain &= self.free_mib >= 0.0 and not broken
 
     def take(self, vm: Instance) -> None:
         self.load_pct += vm.demand.cpu_pct

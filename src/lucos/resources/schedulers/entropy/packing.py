@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from lucos.model import Migrate, Plan, PlannedAction, VmState
+from lucos.model.moving import move_cost
 from lucos.resources.messages import Snapshot
 from lucos.resources.schedulers.consolidation import ConsolidationSettings, Consolidator, HostRoom, VmLoad
 
@@ -24,7 +25,14 @@ class Packing:
             room = snapshot.node.capacity
             hosts.append(HostRoom(name, room.cpu_pct, room.memory_mib, self._watts))
         vms = [
-            VmLoad(i.spec.id, name, i.demand.cpu_pct, 100.0 * i.spec.cpu, i.demand.memory_mib)
+            VmLoad(
+                i.spec.id,
+                name,
+                i.demand.cpu_pct,
+                100.0 * i.spec.cpu,
+                i.demand.memory_mib,
+                move_cost(i).worth_after_s,
+            )
             for name, snapshot in free.items()
             for i in snapshot.instances
         ]

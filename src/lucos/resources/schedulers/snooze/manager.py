@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from math import ceil
+from math import ceil, inf
 
 import msgspec
 
 from lucos.actors import Calls, Message, Reminder, World, address, node_of
 from lucos.model import BootNode, Plan, Resources, ShutdownNode
+from lucos.model.moving import move_cost
 from lucos.placement.problem import Problem
 from lucos.resources.messages import HOST, SCHEDULER, Execute, Executed, Snapshot
 from lucos.resources.repair import repair_problem
@@ -31,12 +32,16 @@ SWITCH_MARGIN_S = 60.0
 
 
 class _Node(msgspec.Struct):
-    """A node of the group. `empty_s` is since when it holds no VM, None while it does."""
+    """A node of the group. `empty_s` is since when it holds no VM, None while it does.
+
+    `low_s` is since when it is under-used.
+    """
 
     charge: Charge
     heard_s: float
     empty_s: float | None = None
     kept_until_s: float = 0.0
+    low_s: float = inf
 
 
 class ManagerTick(Reminder, frozen=True):
@@ -119,6 +124,7 @@ class Manager:
     def _heard(self, name: str, charge: Charge) -> None:
         node, now_s = self.nodes[name], self._world.now_s()
         node.charge, node.heard_s = charge, now_s
+        node.low_s = min(node.low_s, now_s) if charge.share < self._settings.min_share else inf
         if charge.vms:
             node.empty_s = None
         elif node.empty_s is None:
@@ -154,6 +160,9 @@ class Manager:
         if emptied not in used or any(s.violation for s in used.values()):
             return None
         if charge_of(used[emptied]).share >= self._settings.min_share:
+            return None
+        lasted_s = max(self._world.now_s() - self.nodes[emptied].low_s, 0.0) if emptied in self.nodes else 0.0
+        if any(move_cost(vm).worth_after_s > lasted_s for vm in used[emptied].instances):
             return None
         if self._settings.engine == "greedy":
             return evacuate(used, emptied, self._settings.mid_share)

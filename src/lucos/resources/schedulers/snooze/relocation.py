@@ -10,6 +10,7 @@ from collections.abc import Iterable, Mapping
 from lucos.model import Instance, Migrate, Plan, PlannedAction, Resources, VmState
 from lucos.model.moving import move_cost
 from lucos.resources.messages import Snapshot
+from lucos.resources.repair import deferred
 from lucos.resources.schedulers.snooze.messages import Charge, charge_of
 
 
@@ -52,7 +53,7 @@ def relieve(snapshots: Mapping[str, Snapshot], mid_share: float, max_share: floa
     """Bring nodes above `max_share` of any resource down to `mid_share`, and empty draining ones.
 
     An overloaded node loses the smallest VM that suffices, or else several of its smallest.
-    VMs with large disks come last.
+    VMs with large disks come last, and anchored ones stay.
     The least loaded destination is tried first. A VM that fits nowhere stays.
     """
     loads = _Loads(snapshots, mid_share)
@@ -63,7 +64,8 @@ def relieve(snapshots: Mapping[str, Snapshot], mid_share: float, max_share: floa
         if snapshots[node].node.draining:
             chosen, reason = vms, f"{node} is draining"
         else:
-            vms.sort(key=lambda vm: cost.disk_mib if (cost := move_cost(vm)).large else 0)
+            vms = [] if deferred(snapshots[node]) else [vm for vm in vms if not vm.anchored]
+            vms.sort(key=lambda vm: move_cost(vm).worth_after_s)
             chosen, reason = _sufficient(vms, loads.above(node, mid_share)), f"{node} is overloaded"
         for vm in chosen:
             loads.move(vm, node, sorted(others, key=loads.share), reason)
