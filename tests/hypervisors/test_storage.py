@@ -27,7 +27,7 @@ class Host:
         self.disks: Any = Disks(Path(), 0)
         self.disks.store = Mock(side_effect=lambda *_: self.go.wait(60.0) and 7)
         self.disks.shut = Mock()
-        self.disks.local = Mock(return_value=((LocalDisk("a", "shop.db"),), False))
+        self.disks.local = Mock(return_value=((LocalDisk("a", "shop.db"),), False, 1 << 30))
         self.storage = Storage(self._call, self.disks, self._deliver)
 
     async def _call(self, *_: object) -> Any:
@@ -76,7 +76,7 @@ def test_a_small_upload_does_not_wait_for_large_ones() -> None:
     async def story() -> None:
         host = Host()
         large = [LocalDisk(f"disk{n}", "shop.db", unsaved_bytes=1 << 40) for n in range(UPLOADS_MAX + 1)]
-        host.disks.local.return_value = (*large, LocalDisk("a", "shop.web", unsaved_bytes=2 << 30)), False
+        host.disks.local.return_value = (*large, LocalDisk("a", "shop.web", unsaved_bytes=2 << 30)), False, 0
         host.disks.store.side_effect = lambda disk, *_: (disk == "a" or host.go.wait(120.0)) and 7
         await host.ask(ListDisks(100))
         for number, disk in enumerate(large):

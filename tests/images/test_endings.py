@@ -8,6 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path
 from threading import Event, Semaphore
+from types import SimpleNamespace
 from typing import Any
 from unittest.mock import Mock
 
@@ -214,6 +215,17 @@ def test_a_move_copies_what_the_guest_has_used_even_if_the_store_has_it(hosts: P
     disk = h1.listed()["a"]
     assert disk.unsaved_bytes == 0
     assert 8 * CHUNK <= disk.moved_bytes < disk.size_bytes // 8
+
+
+@pytest.mark.parametrize(
+    ("total_gib", "free_gib", "room_gib"), [(1000, 40, 39), (1000, 0.5, 0), (10, 2, 1.5)]
+)
+def test_a_drive_keeps_some_room_spare(
+    hosts: Pair, monkeypatch: pytest.MonkeyPatch, total_gib: int, free_gib: float, room_gib: float
+) -> None:
+    usage = SimpleNamespace(total=total_gib << 30, free=int(free_gib * 2**30))
+    monkeypatch.setattr("shutil.disk_usage", lambda _: usage)
+    assert hosts[0].inventory.list()[2] == room_gib * 2**30
 
 
 @pytest.mark.parametrize("fresh", [False, True])

@@ -12,7 +12,7 @@ from lucos.actors import Message, address
 from lucos.actors.ports import SetSpec, Solve, Solved
 from lucos.actors.simulated.solver import SimulatedSolver, SimulatedThought
 from lucos.model import Constraint
-from lucos.resources.messages import HOST, SCHEDULER, SetDraining
+from lucos.resources.messages import HOST, KEEPER, SCHEDULER, SetDraining, VolumesChanged
 from lucos.resources.schedulers.entropy import EntropySettings
 from lucos.resources.schedulers.none import Nobody
 from lucos.resources.schedulers.queue import QueueSettings
@@ -151,6 +151,29 @@ def test_an_overload_that_must_wait_holds_up_no_other(story: Story) -> None:
     story.pass_time(60.0)
     assert {vm[:5] for vm in moved(story)} == {"ve.h3"}
     assert [event.subject for event in story.events("violation.end")] == ["h3"]
+
+
+def give_drives(story: Story, **drive_mib: int) -> None:
+    story.luc.fleet.disks.drive_mib |= drive_mib
+    for node in drive_mib:
+        story.simulation.transmit(node, "test", address(node, KEEPER), VolumesChanged())
+    story.pass_time(1.0)
+
+
+def test_an_overload_goes_to_a_drive_with_room(large: Story) -> None:
+    give_drives(large, h1=21_000)
+    large.load("h2", 70, 70, 70, 1)
+    until_calm(large)
+    assert "h1" not in {large.luc.fleet.where(f"ve.h2{letter}") for letter in "abc"}
+    assert not large.events("migration.failed")
+
+
+def test_a_drain_fills_no_drive_and_names_those_that_lack_room(large: Story) -> None:
+    give_drives(large, h1=30_000, h3=30_000)
+    drained(large, "h2", 3)
+    assert sorted(large.luc.fleet.where(f"ve.h2{letter}") for letter in "abc") == ["h1", "h2", "h3"]
+    assert not large.events("migration.failed")
+    assert "room on its drive" in large.events("violation.unresolved")[-1].text
 
 
 def test_a_broken_rule_is_repaired(story: Story) -> None:

@@ -74,12 +74,16 @@ class ListDisks(Message, frozen=True):
 
 
 class DisksListed(Message, frozen=True):
-    """All disks on this host, unless there is an `error`. `full`: their drive is nearly full."""
+    """All disks on this host, unless there is an `error`. `full`: their drive is nearly full.
+
+    `room_bytes`: how much more the drive takes of disks, if that is known.
+    """
 
     call_id: int
     disks: tuple[LocalDisk, ...] = ()
     full: bool = False
     error: str = ""
+    room_bytes: int | None = None
 
 
 class StoreDisk(Message, frozen=True):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 from functools import partial
 from itertools import chain
 from typing import NamedTuple
@@ -29,7 +29,7 @@ from lucos.model import (
     VmState,
 )
 from lucos.placement.judging.instants import broken
-from lucos.placement.live import LACKS, NOT_LIVE, judged, moment_of, overbooked, problem_of
+from lucos.placement.live import LACKS, NO_DRIVE, NOT_LIVE, judged, moment_of, overbooked, problem_of
 from lucos.placement.problem import Budget, Objective, Problem, Solution
 from lucos.resources.demand import expected_cpu_pct
 from lucos.resources.repair import ANSWER_MARGIN_S, STARVED_SOLVE_S, holding, why_not
@@ -230,15 +230,25 @@ def with_rules(ve: VirtualEnvironment) -> VirtualEnvironment:
 def start_problem(survey: Surveyed, ve: VirtualEnvironment, *, overload: bool = False) -> Problem:
     """Boot the missing VMs of `ve`. No VM moves. Hosts with a violation get new VMs only with `overload`."""
     configuration, rules = _known(survey, ve, any_trouble=True, overload=overload)
+    rules += _off_full_drives(configuration)
     running = (vm for vm, instance in configuration.instances.items() if instance.node is not None)
     return problem_of(configuration, rules, fixed=running, objective=_objective(overload), overload=overload)
 
 
 def wake_problem(
-    survey: Surveyed, ve: VirtualEnvironment, asleep: Sequence[str], *, overload: bool = False
+    survey: Surveyed,
+    ve: VirtualEnvironment,
+    asleep: Sequence[str],
+    near: Container[str] = (),
+    *,
+    overload: bool = False,
 ) -> Problem:
-    """Resume the suspended VMs `asleep` of `ve`, and boot its missing VMs. No other VM moves."""
+    """Resume the suspended VMs `asleep` of `ve`, and boot its missing VMs. No other VM moves.
+
+    VMs avoid full drives, unless they are fenced `near` their disks. With `overload` that is only a wish.
+    """
     configuration, rules = _known(survey, ve, any_trouble=True, overload=overload)
+    rules += _off_full_drives(configuration, near, soft=overload)
     instances = configuration.instances
     fixed = (vm for vm, instance in instances.items() if instance.node is not None)
     return problem_of(
@@ -256,7 +266,22 @@ def change_problem(
         if vm.memory_mib > (now := instances[vm.id]).spec.memory_mib:
             instances[vm.id] = replace(now, demand=Resources(now.demand.cpu_pct, vm.memory_mib))
     configuration = Configuration(configuration.nodes, instances)
+    rules += _off_full_drives(configuration)
     return problem_of(configuration, rules, ended=removed, objective=_objective(overload), overload=overload)
+
+
+def _off_full_drives(
+    configuration: Configuration, exempt: Container[str] = (), *, soft: bool = False
+) -> list[Constraint]:
+    """Rules for the VMs that start. Their disks fill only as they are used, so any room will do."""
+    full = tuple(name for name, node in configuration.nodes.items() if not node.drive_room_mib)
+    if not full:
+        return []
+    starting = (i.spec for i in configuration.instances.values() if i.node is None)
+    vms = tuple(spec.id for spec in starting if not spec.adopted and spec.id not in exempt)
+    if soft:
+        return [Constraint("ban", (vm,), full, continuous=False, weight=1) for vm in vms]
+    return [Constraint("ban", vms, (name,), label=name + NO_DRIVE) for name in full if vms]
 
 
 def _objective(overload: bool) -> tuple[Objective, ...]:
@@ -266,7 +291,9 @@ def _objective(overload: bool) -> tuple[Objective, ...]:
 
 def nodes_left_out(problem: Problem) -> str:
     """A hint that names the hosts excluded for some or all VMs, and why; "" if there are none."""
-    unfit = dict.fromkeys(rule.label for rule in problem.constraints if LACKS in rule.label)
+    unfit = dict.fromkeys(
+        rule.label for rule in problem.constraints if LACKS in rule.label and NO_DRIVE not in rule.label
+    )
     shut = [node for rule in problem.constraints if rule.label == _IN_TROUBLE for node in rule.nodes]
     trouble = (
         f"not considered, as something is wrong there: {', '.join(shut)}; luc node ls says what"

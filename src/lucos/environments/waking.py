@@ -268,7 +268,12 @@ class Waking:
         part = tuple(vm for vm in self.as_placed().vms if vm.id in self._here or vm.id in self.images)
         ve = replace(self._ve, vms=part)
         fences = (Constraint("fence", (vm,), (host,)) for vm, host in self._near.items() if vm in self.images)
-        pose = partial(wake_problem, ve=replace(ve, constraints=(*ve.constraints, *fences)), asleep=asleep)
+        pose = partial(
+            wake_problem,
+            ve=replace(ve, constraints=(*ve.constraints, *fences)),
+            asleep=asleep,
+            near=tuple(self._near),
+        )
         # VMs rather go to other hosts than overload the ones that have their memory or disks.
         bound = self._near or (self._suspended and self._leaving is None)
         overload = None if bound else partial(pose, overload=True)

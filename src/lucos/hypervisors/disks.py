@@ -171,9 +171,9 @@ class Disks:
         """Report that the disk's VM, booted from `image`, has ended. The disk stays unless it is fresh."""
         self._ask("end", object, disk=disk, vm=vm, image=image)
 
-    def local(self, labels: Mapping[str, Label]) -> tuple[tuple[LocalDisk, ...], bool]:
-        """All disks here, and whether their drive is nearly full. `labels` are those of the VMs' disks."""
-        return self._ask("list", tuple[tuple[LocalDisk, ...], bool], machines=labels)
+    def local(self, labels: Mapping[str, Label]) -> tuple[tuple[LocalDisk, ...], bool, int]:
+        """`disks`, `full` and `room_bytes` of `DisksListed`. `labels` are those of the VMs' disks."""
+        return self._ask("list", tuple[tuple[LocalDisk, ...], bool, int], machines=labels)
 
     def store(self, disk: str, image: str, unsaved_bytes: int = 0) -> int:
         """Upload a disk that is over; see `keeping.StoreDisk`. Returns its version, 0 if superseded."""

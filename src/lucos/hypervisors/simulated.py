@@ -179,7 +179,8 @@ class SimulatedHypervisor(Actor):
         host, disks, store = self._host, self._fleet.disks, self._fleet.store
         match message:
             case ListDisks(call_id=call_id):
-                self.world.send(sender, DisksListed(call_id, disks.report(host), host.name in disks.full))
+                full, room_bytes = host.name in disks.full, disks.room_bytes(host)
+                self.world.send(sender, DisksListed(call_id, disks.report(host), full, room_bytes=room_bytes))
             case StoreDisk():
                 self._store_disk(message, sender)
             case CloseDisk(call_id=call_id, disk=disk):

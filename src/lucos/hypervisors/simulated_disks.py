@@ -86,7 +86,10 @@ class _Beginning(msgspec.Struct, frozen=True):
 
 
 class Disks:
-    """`on` has each host's disks by name. Drives are nearly `full` on those hosts."""
+    """`on` has each host's disks by name. Drives are nearly `full` on those hosts.
+
+    `drive_mib` has the sizes of drives. Other hosts do not report their room.
+    """
 
     def __init__(self, guests: Guests, store: Store, settings: FleetSettings) -> None:
         self._guests = guests
@@ -95,6 +98,7 @@ class Disks:
         self._settings = settings
         self.on: dict[Host, dict[str, HostDisk]] = {}
         self.full: set[str] = set()
+        self.drive_mib: dict[str, int] = {}
         self._copies: dict[tuple[Host, str], Version] = {}  # of images, for when the store is away
         self._replicated: dict[HostDisk, None] = {}
         self._fetching: dict[HostDisk, None] = {}  # those whose copy waits for its source
@@ -275,6 +279,12 @@ class Disks:
 
     def report(self, host: Host) -> tuple[LocalDisk, ...]:
         return tuple(map(self._described, self.on.get(host, {}).values()))
+
+    def room_bytes(self, host: Host) -> int | None:
+        if host.name not in self.drive_mib:
+            return None
+        used_mib = sum(disk.local_mib for disk in self.on.get(host, {}).values())
+        return max(self.drive_mib[host.name] - used_mib, 0) << 20
 
     def _described(self, disk: HostDisk) -> LocalDisk:
         domain = disk.host.domains.get(disk.vm)

@@ -95,7 +95,7 @@ class Storage:
         call_id, disks = request.call_id, self._disks
         match request:
             case ListDisks():
-                return DisksListed(call_id, *await self._list())
+                return await self._list(call_id)
             case StoreDisk():
                 version = await self._store(request.disk, request.image)
                 return DiskStored(call_id, version, superseded=not version)
@@ -116,11 +116,11 @@ class Storage:
                 return Performed(call_id, True, version=version, images=images)
         return Performed(call_id, True)
 
-    async def _list(self) -> tuple[tuple[LocalDisk, ...], bool]:
+    async def _list(self, call_id: int) -> DisksListed:
         holders = await self._holders()
         machines = {machine.disk: machine.spec for machine in holders.values() if machine.disk}
         labels = {name: label for found in machines.items() for name, label in labels_of(*found).items()}
-        found, full = await self._ask(ListDisks, partial(self._disks.local, labels))
+        found, full, room_bytes = await self._ask(ListDisks, partial(self._disks.local, labels))
         if any(not (each.disk in holders or each.ended or each.left) for each in found):
             holders |= await self._holders()  # its VM may have started meanwhile
         self._listed = {each.disk: each for each in found}
@@ -131,7 +131,7 @@ class Storage:
             return replace(disk, progress=self._step(disk.disk)) if disk.disk in waiting else disk
 
         waiting = {disk for disk, _ in self._queued}
-        return tuple(map(joined, found)), full
+        return DisksListed(call_id, tuple(map(joined, found)), full, room_bytes=room_bytes)
 
     async def _holders(self) -> dict[str, Machine]:
         """By disk. In this order, as a promise ends when libvirt knows of the disk."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from math import inf
 from typing import Annotated
 
 import msgspec
@@ -163,6 +164,7 @@ class Node(msgspec.Struct, frozen=True):
     """A host. Its VMs may use `capacity`. A draining host must end up empty.
 
     One that is not `online` is in standby: it runs nothing until it is woken.
+    `drive_mib`: how much more its drive takes of disks, if it has said so.
     """
 
     name: str
@@ -171,6 +173,12 @@ class Node(msgspec.Struct, frozen=True):
     draining: bool = False
     online: bool = True
     platform: Platform = Platform()
+    drive_mib: int | msgspec.UnsetType = msgspec.UNSET
+
+    @property
+    def drive_room_mib(self) -> float:
+        """A host that has not said it takes any disk."""
+        return inf if self.drive_mib is msgspec.UNSET else self.drive_mib
 
 
 class Instance(msgspec.Struct, frozen=True, omit_defaults=True):

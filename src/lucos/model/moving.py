@@ -37,6 +37,11 @@ class MoveCost(NamedTuple):
         return SETUP_S + self.copied_mib / MOVE_MIBPS
 
     @property
+    def drive_mib(self) -> int:
+        """The room that the destination's drive must have: a tenth more, as the guest goes on writing."""
+        return self.disk_mib + self.disk_mib // 10
+
+    @property
     def large(self) -> bool:
         return self.disk_mib >= LARGE_MIB
 

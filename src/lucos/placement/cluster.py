@@ -134,7 +134,7 @@ class Cluster(msgspec.Struct, frozen=True):
         return None
 
 
-_UNITS = {"cpu_pct": "% CPU", "memory_mib": "MiB"}
+_UNITS = {"cpu_pct": "% CPU", "memory_mib": "MiB", "drive_mib": "MiB of its drive"}
 
 
 def amount_text(amount: float, resource: str) -> str:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
 
-import msgspec
+from msgspec.structs import replace
 
 from lucos.model import HOST_CPU, Configuration, Constraint, Instance, Resources
 from lucos.model.lifecycle import HOLDING
@@ -23,9 +23,11 @@ from lucos.placement.moment import Moment, guests_of
 from lucos.placement.overload import with_overload
 from lucos.placement.owned import Owned
 from lucos.placement.problem import UNNAMED, Objective, Problem
+from lucos.plain import amount
 
 CPU = "cpu_pct"
 MEMORY = "memory_mib"
+DRIVE = "drive_mib"
 
 DURATIONS = Durations(
     {
@@ -54,6 +56,8 @@ NOT_LIVE = {name: _WHO_SAYS[kind.states] for name, kind in KINDS.items() if kind
 
 LACKS = " lacks "
 """In the label of a rule that keeps VMs off a node which cannot show them their machine or LAN."""
+NO_DRIVE = " lacks room on its drive"
+"""Likewise, after the name of a node that cannot take their disks."""
 
 
 def problem_of(
@@ -130,7 +134,7 @@ def problem_of(
 
 
 def _with_disks(problem: Problem, configuration: Configuration) -> Problem:
-    """`problem` in which moves take the time to copy disks. With large ones, the least is to be copied."""
+    """`problem` in which moves take time and room for disks. With large ones, the least is to be copied."""
     pinned = {vm for rule in problem.constraints if meaning_of(rule).pins for vm in rule.vms}
     costs = {
         vm: move_cost(instance)
@@ -138,16 +142,38 @@ def _with_disks(problem: Problem, configuration: Configuration) -> Problem:
         if instance.disk_mib and instance.state in HOLDING and vm not in pinned
     }
     vms, objective = dict(problem.cluster.vms), problem.objective
-    large = any(cost.large for cost in costs.values())
     for vm, cost in costs.items():
-        vms[vm] = msgspec.structs.replace(
-            vms[vm], durations_s={"migrate": cost.duration_s}, disk=cost.disk_mib
-        )
-    if large and objective[0] is Objective.MIGRATIONS:
-        # Alone it goes, as its proof would take long. Before others it keeps VMs from moving for those.
+        vms[vm] = replace(vms[vm], durations_s={"migrate": cost.duration_s}, disk=cost.disk_mib)
+    if objective[:1] == (Objective.MIGRATIONS,) and any(cost.large for cost in costs.values()):
+        # To prove the fewest moves as well takes long. They matter only to keep VMs from moving for balance.
         objective = (Objective.MIGRATED_MEMORY, *(objective if len(objective) > 1 else ()))
-    cluster = msgspec.structs.replace(problem.cluster, vms=vms)
-    return msgspec.structs.replace(problem, cluster=cluster, objective=objective)
+    problem = replace(problem, cluster=replace(problem.cluster, vms=vms), objective=objective)
+    return _with_drives(problem, configuration, {vm: cost.drive_mib for vm, cost in costs.items()})
+
+
+def _with_drives(problem: Problem, configuration: Configuration, needs_mib: Mapping[str, int]) -> Problem:
+    """`problem` in which VMs move only to drives that have room for them.
+
+    A disk that leaves frees its room hours later, so a VM is banned where it does not fit now. Drives
+    become a resource only if several VMs together could fill one, as that makes the problem harder.
+    """
+    nodes, vms, total_mib = dict(problem.cluster.nodes), dict(problem.cluster.vms), sum(needs_mib.values())
+    bans, scarce = [], False
+    for name, node in configuration.nodes.items():
+        if (room_mib := node.drive_room_mib) < total_mib and not node.draining:
+            others = {vm: mib for vm, mib in needs_mib.items() if vms[vm].node != name}
+            if banned := tuple(vm for vm, mib in others.items() if mib > room_mib):
+                label = f"{name}{NO_DRIVE}, which takes {amount(room_mib * 2**20)} more"
+                bans.append(Constraint("ban", banned, (name,), label=label))
+            scarce |= sum(mib for mib in others.values() if mib <= room_mib) > room_mib
+    if scarce:
+        offered = {name: min(node.drive_room_mib, total_mib) for name, node in configuration.nodes.items()}
+        for vm, mib in needs_mib.items():
+            vms[vm] = replace(vms[vm], demand={**vms[vm].demand, DRIVE: mib})
+            offered[vms[vm].node or ""] += mib
+        nodes = {name: replace(n, capacity={**n.capacity, DRIVE: offered[name]}) for name, n in nodes.items()}
+    cluster = replace(problem.cluster, nodes=nodes, vms=vms)
+    return replace(problem, cluster=cluster, constraints=(*problem.constraints, *bans))
 
 
 def _unfit(configuration: Configuration) -> Iterator[Constraint]:
@@ -172,8 +198,8 @@ def _unfit(configuration: Configuration) -> Iterator[Constraint]:
 def together(problem: Problem, vjobs: Mapping[str, str]) -> Problem:
     """`problem` in which VMs of one vjob (`vjobs`: VM -> its name) are suspended, and resumed, together."""
     cluster = problem.cluster
-    vms = {vm: msgspec.structs.replace(known, vjob=vjobs.get(vm, "")) for vm, known in cluster.vms.items()}
-    return msgspec.structs.replace(problem, cluster=msgspec.structs.replace(cluster, vms=vms))
+    vms = {vm: replace(known, vjob=vjobs.get(vm, "")) for vm, known in cluster.vms.items()}
+    return replace(problem, cluster=replace(cluster, vms=vms))
 
 
 def judged(rules: Iterable[Constraint]) -> list[Constraint]:
@@ -236,4 +262,4 @@ def _not_more(rule: Constraint, now: Moment) -> Constraint:
     """The total of `rule` kept to what it is now on the nodes that are known, unless that is too much."""
     guests = dict.fromkeys(vm for node in rule.nodes for vm in guests_of(rule, now, node))
     total = sum(now.allocated(vm, rule.resource) for vm in guests) if rule.resource else float(len(guests))
-    return msgspec.structs.replace(rule, amount=min(rule.amount, total))
+    return replace(rule, amount=min(rule.amount, total))

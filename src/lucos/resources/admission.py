@@ -112,6 +112,7 @@ class Admission:
         else:
             now_s = self._world.now_s()
             error = inventory.no_room(request.spec, request.demand, now_s, overbook=request.overbook)
+            error = error or inventory.no_drive(vm, disk_mib)
         if error:
             then(error)
             return

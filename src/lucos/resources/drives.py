@@ -25,6 +25,11 @@ class Drive:
         self._arrived_mib.pop(vm, None)
 
     @property
+    def room_mib(self) -> int | None:
+        room_mib = self._measured.room_mib
+        return None if room_mib is None else room_mib - sum(self._arrived_mib.values())
+
+    @property
     def has_large(self) -> bool:
         return max((0, *self._measured.disk_mib.values(), *self._arrived_mib.values())) >= LARGE_MIB
 

@@ -12,10 +12,11 @@ import msgspec
 
 from lucos.actors.ports import Sampled, VmSample
 from lucos.model import Configuration, Constraint, Instance, Node, Resources, VmSpec, VmState
-from lucos.model.moving import move_cost
+from lucos.model.moving import MoveCost, move_cost
 from lucos.placement.judging.instants import broken, speaks_of
 from lucos.placement.live import CPU, judged, moment_of, overbooked
 from lucos.placement.overload import forbids_overload
+from lucos.plain import amount
 from lucos.resources.demand import IDLE_CPU_PCT, DemandTracker, expected_cpu_pct
 from lucos.resources.drives import Drive
 from lucos.resources.others import Others
@@ -124,6 +125,13 @@ class Inventory:
 
     def reserved(self) -> Resources:
         return sum((r.demand for r in self._coming().values()), Resources())
+
+    def reported_node(self) -> Node:
+        """The node, with the room that the disks of incoming VMs leave on its drive."""
+        if (room_mib := self.drive.room_mib) is None:
+            return self.node
+        room_mib -= sum(reservation.disk_mib for reservation in self.reservations.values())
+        return msgspec.structs.replace(self.node, drive_mib=max(room_mib, 0))
 
     def _coming(self) -> dict[str, Reservation]:
         """The reservations, and the memory of the VMs that are being resumed."""
@@ -304,6 +312,14 @@ class Inventory:
             return ""
         left = f"{self.node.name} has {max(free_mib, 0.0):.0f} MiB left"
         return f"{left}, and {spec.id} needs {spec.memory_mib}"
+
+    def no_drive(self, vm: str, disk_mib: int) -> str:
+        """Why the drive cannot take so much of a VM's disks; "" if it can."""
+        room_mib, needed_mib = self.reported_node().drive_room_mib, MoveCost(0.0, disk_mib).drive_mib
+        if needed_mib <= room_mib:
+            return ""
+        left = f"the drive of {self.node.name} has room for {amount(room_mib * 2**20)}"
+        return f"{left}, and the disks of {vm} need {amount(needed_mib << 20)}"
 
     def no_room(self, spec: VmSpec, demand: Resources, now_s: float, *, overbook: bool = False) -> str:
         """Why the VM cannot be admitted, counting all reservations; "" if it can. See `Execute.overbook`."""

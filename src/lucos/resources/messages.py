@@ -229,9 +229,13 @@ class VolumesDone(Message, frozen=True):
 
 
 class DriveMeasured(Message, frozen=True):
-    """From the keeper: `Instance.disk_mib` of each VM whose disks this host has taken over."""
+    """From the keeper: `Instance.disk_mib` of each VM whose disks this host has taken over.
+
+    `room_mib` is what the drive takes besides, once these disks are whole; None if that is not known.
+    """
 
     disk_mib: dict[str, int]
+    room_mib: int | None = None
 
 
 # --- from the host actor to the scheduler of its node ----------------------------------------------

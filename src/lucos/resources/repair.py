@@ -12,7 +12,7 @@ from lucos.actors.ports import Solved
 from lucos.model import Configuration, Constraint, Instance, Node, Resources, VmState
 from lucos.model.lifecycle import HOLDING
 from lucos.placement.judging.instants import broken
-from lucos.placement.live import judged, moment_of, overbooked, problem_of
+from lucos.placement.live import NO_DRIVE, judged, moment_of, overbooked, problem_of
 from lucos.placement.problem import Problem
 from lucos.resources import anchors
 from lucos.resources.demand import RELIEF
@@ -45,7 +45,8 @@ ANSWER_MARGIN_S = 0.5
 # The solver's deadline for a drain or a start. Its budget of work is small, but its process may have to start
 # first, behind the guests of a saturated host. A process that is late is killed, so short tries never add up.
 STARVED_SOLVE_S = 120.0
-ANCHORED = "(too much disk to copy for this load)"
+CAUSES_MAX = 5
+ANCHORED = "VMs with large disks stay until a load has lasted as long as their move"
 
 
 def repair_problem(
@@ -269,6 +270,12 @@ NO_ANSWER = "the solver: "
 """Begins the reasons that do not show that there is no plan."""
 
 
+def disk_causes(rules: Iterable[Constraint]) -> list[str]:
+    """The causes of those rules that are there because of disks: nobody wrote them, so they need words."""
+    causes = dict.fromkeys(rule.label for rule in rules if NO_DRIVE in rule.label or rule.label == ANCHORED)
+    return [*causes][:CAUSES_MAX]
+
+
 def why_not(answer: Solved | None) -> str:
     """Why there is no plan, in words; empty when there is one."""
     if answer is None or answer.solution is None:
@@ -277,5 +284,7 @@ def why_not(answer: Solved | None) -> str:
     if solution.solved:
         return ""
     if solution.reasons:
-        return "; ".join(solution.reasons)
+        return "; ".join(
+            (*solution.reasons, *disk_causes(solution.core.constraints if solution.core else ()))
+        )
     return f"the solver says {solution.status}"

@@ -69,7 +69,7 @@ class Snapshots:
                 views.append(view)
         return Snapshot(
             call_id,
-            inventory.node,
+            inventory.reported_node(),
             tuple(views),
             inventory.reserved(),
             sum(flights.counts(inventory).values()),

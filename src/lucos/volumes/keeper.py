@@ -89,6 +89,7 @@ class VolumeKeeper(Actor):
         self._again_s: dict[str, float] = {}  # disk -> when to try to store it again
         self._asking: list[tuple[str, CheckVolumes]] = []
         self._looking = self._stopped = False
+        self._drive = DriveMeasured({})
         self._look_s = inf
         self._timer: Timer | None = None
         world.send(HYPERVISOR, Subscribe())
@@ -188,8 +189,9 @@ class VolumeKeeper(Actor):
         report: DisksListed | None = await self._calls.reply(HYPERVISOR, ListDisks, STORE_S)
         error = report.error if report else "its disk service does not answer"
         disks = report.disks if report and not error else ()
-        if not error:
-            self.world.send(HOST, _measured(disks))
+        # An old reading of a full drive must not keep VMs away.
+        self._drive = _measured(report) if report and not error else replace(self._drive, room_mib=None)
+        self.world.send(HOST, self._drive)
         for _, question in asking:
             self._due.update(question.names, (disk.volume for disk in disks if question.evacuate))
             self._wanted.update(question.store)
@@ -206,7 +208,7 @@ class VolumeKeeper(Actor):
             self.world.send(ENVIRONMENTS, TendVolumes(self.world.node))
         again, self._looking = self._look_s == 0.0, False
         self._look_s = inf if again else self._look_s
-        if again or error or self._due or disks:
+        if again or error or self._due or disks or self._drive.room_mib is not None:
             moving = error or self._due or self._doubts or not all(disk.whole for disk in disks)
             self._look_in(0.0 if again else SOON_S if moving else QUIET_S)
 
@@ -380,12 +382,15 @@ def _state(disk: LocalDisk) -> object:
     )
 
 
-def _measured(disks: Iterable[LocalDisk]) -> DriveMeasured:
+def _measured(report: DisksListed) -> DriveMeasured:
     disk_mib: dict[str, int] = {}
-    for disk in disks:
+    coming_bytes = 0
+    for disk in report.disks:
         if disk.vm and not (disk.arriving or disk.left):
             disk_mib[disk.vm] = disk_mib.get(disk.vm, 0) + (disk.moved_bytes >> 20)
-    return DriveMeasured(disk_mib)
+            coming_bytes += 0 if disk.whole else disk.moved_bytes - disk.local_bytes
+    room_mib = None if report.room_bytes is None else max(report.room_bytes - coming_bytes, 0) >> 20
+    return DriveMeasured(disk_mib, room_mib)
 
 
 def _prepared(request: PrepareVolumes, node: str, lineage: Lineage) -> Lineage:

@@ -34,6 +34,8 @@ from lucos.model.volume import NAMELESS
 
 FULL_SHARE, FULL_BYTES = 0.05, 50 << 30
 """A drive is nearly full when less than both is free."""
+SPARE_BYTES = 1 << 30
+"""Placement leaves so much of a drive free, or `FULL_SHARE` of a small one."""
 
 Writers = Callable[[], Mapping[str, Label] | StoreFailed]
 
@@ -53,9 +55,10 @@ class Inventory:
         self._labels: dict[str, Label] = {}
         self._closed: dict[str, tuple[tuple[int, int], _Content]] = {}
 
-    def list(self, machines: Mapping[str, object] | None = None) -> tuple[tuple[LocalDisk, ...], bool]:
-        """All disks, and whether their drive is nearly full. `machines` has the labels of VMs' disks.
+    def list(self, machines: Mapping[str, object] | None = None) -> tuple[tuple[LocalDisk, ...], bool, int]:
+        """All disks, whether their drive is nearly full, and how many bytes more it takes of disks.
 
+        `machines` has the labels of VMs' disks.
         Raises `StoreFailed` if only the store can say whose a disk is, and does not.
         """
         told, writers = msgspec.convert(machines or {}, dict[str, Label]), cache(self._writers)
@@ -73,7 +76,9 @@ class Inventory:
             self._closed = {name: self._closed[name] for name in names if name in self._closed}
         self._disks.sweep_soon()
         room = shutil.disk_usage(self._root)
-        return tuple(found), room.free < min(FULL_SHARE * room.total, FULL_BYTES)
+        share_bytes = int(FULL_SHARE * room.total)
+        room_bytes = max(room.free - min(share_bytes, SPARE_BYTES), 0)
+        return tuple(found), room.free < min(share_bytes, FULL_BYTES), room_bytes
 
     def _names(self) -> tuple[tuple[str, ...], set[str]]:
         """Those of the folders, and those of all else."""

@@ -43,12 +43,13 @@ class HostRoom(msgspec.Struct, frozen=True):
     memory_mib: float = inf
     watts: tuple[float, ...] = (1.0, 1.0)
     vm_cpu_max: float = inf
+    drive_mib: float = inf
 
 
 class VmLoad(msgspec.Struct, frozen=True):
     """A VM that runs on `host`: it wants `cpu` now, and `cpu_max` at most.
 
-    It moves only once the reason has lasted `worth_after_s`.
+    It moves only once the reason has lasted `worth_after_s`, and to a host with `drive_mib` for its disks.
     """
 
     name: str
@@ -57,6 +58,7 @@ class VmLoad(msgspec.Struct, frozen=True):
     cpu_max: float
     memory_mib: float = 0.0
     worth_after_s: float = 0.0
+    drive_mib: float = 0.0
 
 
 class Move(msgspec.Struct, frozen=True):
@@ -192,6 +194,8 @@ class _Round:
         self._watts_per_cpu = np.array([round(host.watts[-1] / host.cpu, 9) for host in hosts])
         self._vm_size = [vm.cpu_max for vm in vms]
         self._vm_memory_mib = [vm.memory_mib for vm in vms]
+        self._drive_mib = np.array([host.drive_mib for host in hosts], float)
+        self._vm_drive_mib = [vm.drive_mib for vm in vms]
         self._vms_of: list[list[int]] = [[] for _ in hosts]
         for vm, host in enumerate(where):
             self._vms_of[host].append(vm)
@@ -287,6 +291,8 @@ class _Round:
     def _best(self, vm: int, among: Bools) -> int | None:
         """The most efficient host in which the VM fits with its whole margin, and of those the fullest."""
         fits = (self._vm_cpu_max >= self._vm_size[vm]) & (self._memory_mib >= self._vm_memory_mib[vm])
+        if self._vm_drive_mib[vm]:
+            fits &= self._drive_mib >= self._vm_drive_mib[vm]
         hosts = np.flatnonzero(among & fits)
         margin = np.sqrt(self.squares[hosts] + self._vm_squares[vm])
         room = self.cpu[hosts] - self.mean[hosts] - self._vm_mean[vm] - margin
@@ -299,6 +305,8 @@ class _Round:
         self.on[to] = True
         self._memory_mib[source] += self._vm_memory_mib[vm]
         self._memory_mib[to] -= self._vm_memory_mib[vm]
+        self._drive_mib[source] += self._vm_drive_mib[vm]
+        self._drive_mib[to] -= self._vm_drive_mib[vm]
         self.mean[source] -= self._vm_mean[vm]
         self.mean[to] += self._vm_mean[vm]
         # Rounding must not make the argument of a square root negative.

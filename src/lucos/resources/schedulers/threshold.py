@@ -54,7 +54,8 @@ class Threshold(Controlled):
             moves.empty()
         full = {name: s for name, s in snapshots.items() if overloaded(s) and moves.share(name) > 1}
         full = {name: snapshot for name, snapshot in full.items() if name not in moves.waiting}
-        tell_unresolved(self.world, full, f"no host has room below {self._mine.upper:.0%} of its CPU")
+        why = f"no host has room below {self._mine.upper:.0%} of its CPU"
+        tell_unresolved(self.world, full, f"{why} and on its drive" if moves.drive_lacked else why)
         return moves.plan()
 
     def _lasted_s(self, snapshots: dict[str, Snapshot]) -> dict[str, float]:
@@ -92,6 +93,8 @@ class _Moves:
             for name, s in snapshots.items()
         }
         self._whole = {name for name, s in snapshots.items() if len(self._vms[name]) == len(s.vms)}
+        self._drive_mib = {name: s.node.drive_room_mib for name, s in snapshots.items()}
+        self.drive_lacked = False
         self._deferred = {name for name, snapshot in snapshots.items() if deferred(snapshot)}
         self.waiting: set[str] = set()  # hosts whose load has not lasted long enough for a VM to move
         self._touched: set[str] = set()
@@ -118,10 +121,12 @@ class _Moves:
             if host in self._touched or self.share(host) >= self._settings.lower:
                 continue
             before = len(self._actions), dict(self._held), dict(self._cpu_pct), set(self._touched)
+            drive_mib = dict(self._drive_mib)
             for vm in sorted(self._vms[host], key=lambda i: (-i.demand.cpu_pct, i.spec.id)):
                 if not (self._worth(vm, host) and (to := self._best(vm, others))):
                     del self._actions[before[0] :]
                     self._held, self._cpu_pct, self._touched = before[1:]
+                    self._drive_mib = drive_mib
                     break
                 self._move(vm, host, to, f"{host} is below {self._settings.lower:.0%} of its CPU")
             else:
@@ -141,12 +146,16 @@ class _Moves:
         for host in hosts:
             room, after = self._capacity[host], self._held[host] + vm.demand
             if after.fits(Resources(room.cpu_pct * self._settings.upper, room.memory_mib)):
-                fitting.append((after.cpu_pct - room.cpu_pct, host))
+                if move_cost(vm, host).drive_mib <= self._drive_mib[host]:
+                    fitting.append((after.cpu_pct - room.cpu_pct, host))
+                else:
+                    self.drive_lacked = True
         return max(fitting, default=(0.0, ""))[1]
 
     def _move(self, vm: Instance, source: str, to: str, why: str) -> None:
         self._touched |= {source, to}
         self._held[to] += vm.demand
+        self._drive_mib[to] -= move_cost(vm, to).drive_mib
         self._cpu_pct[to] += vm.demand.cpu_pct
         self._cpu_pct[source] -= vm.demand.cpu_pct
         self._actions.append(PlannedAction(len(self._actions), Migrate(vm.spec.id, source, to), (), why))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from lucos.model import Migrate, Plan, PlannedAction, VmState
+from lucos.model import Instance, Migrate, Plan, PlannedAction, VmState
 from lucos.model.moving import move_cost
 from lucos.resources.messages import Snapshot
 from lucos.resources.schedulers.consolidation import ConsolidationSettings, Consolidator, HostRoom, VmLoad
@@ -23,19 +23,12 @@ class Packing:
         hosts = []
         for name, snapshot in free.items():
             room = snapshot.node.capacity
-            hosts.append(HostRoom(name, room.cpu_pct, room.memory_mib, self._watts))
-        vms = [
-            VmLoad(
-                i.spec.id,
-                name,
-                i.demand.cpu_pct,
-                100.0 * i.spec.cpu,
-                i.demand.memory_mib,
-                move_cost(i).worth_after_s,
+            hosts.append(
+                HostRoom(
+                    name, room.cpu_pct, room.memory_mib, self._watts, drive_mib=snapshot.node.drive_room_mib
+                )
             )
-            for name, snapshot in free.items()
-            for i in snapshot.instances
-        ]
+        vms = [_load(vm, name) for name, snapshot in free.items() for vm in snapshot.instances]
         moves = self._consolidator.decide(now_s, hosts, vms)
         return Plan(
             tuple(
@@ -48,6 +41,13 @@ class Packing:
                 for number, move in enumerate(moves)
             )
         )
+
+
+def _load(vm: Instance, host: str) -> VmLoad:
+    spec, demand, cost = vm.spec, vm.demand, move_cost(vm)
+    return VmLoad(
+        spec.id, host, demand.cpu_pct, 100.0 * spec.cpu, demand.memory_mib, cost.worth_after_s, cost.drive_mib
+    )
 
 
 def _is_free(snapshot: Snapshot) -> bool:

@@ -16,7 +16,7 @@ from lucos.placement.problem import Budget, Problem
 from lucos.plain import counted
 from lucos.resources.execution import Execution, beyond_hosts
 from lucos.resources.records import amended
-from lucos.resources.repair import ANSWER_MARGIN_S, solve_deadline_s, tell_unresolved, why_not
+from lucos.resources.repair import ANSWER_MARGIN_S, disk_causes, solve_deadline_s, tell_unresolved, why_not
 from lucos.resources.schedulers.queue.packing import Need, Packing
 from lucos.resources.schedulers.queue.policy import Candidate, Decision, decide
 from lucos.resources.schedulers.queue.records import VJOBS, Conflict, QueueRecords, read
@@ -144,7 +144,9 @@ class Round:
     async def _relieve(self) -> bool:
         """First repair violations by moving VMs that belong to no vjob. Returns whether a plan ran."""
         why: str | None = None
+        causes: list[str] = []
         for problem in relief_problems(self._survey):
+            causes = disk_causes(problem.constraints)
             plan, why = await self._solve(problem)
             if plan.actions and not why:
                 timeout_s, overbook = self._settings.action_timeout_s, bool(problem.nominal)
@@ -153,9 +155,10 @@ class Round:
         if why:
             tell_unresolved(self._world, self._survey.snapshots, why)
         elif why is not None:
+            why = "; ".join(("no other host can take it", *causes))
             for node in sorted({vm.node or "" for vm in self._survey.others()}):
                 if self._survey.snapshots[node].node.draining:
-                    self._world.emit("violation.unresolved", node, "no other host can take it", nowhere=True)
+                    self._world.emit("violation.unresolved", node, why, nowhere=True)
         return False
 
     async def _eviction(self) -> Plan | None:

@@ -21,6 +21,7 @@ class _Loads:
         self._snapshots = snapshots
         self._mid_share = mid_share
         self.of = {name: charge_of(snapshot).load for name, snapshot in snapshots.items()}
+        self._drive_mib = {name: snapshot.node.drive_room_mib for name, snapshot in snapshots.items()}
         self.moves: list[PlannedAction] = []
 
     def share(self, node: str) -> float:
@@ -40,7 +41,8 @@ class _Loads:
             capacity = self._snapshots[node].node.capacity
             after = self.of[node] + vm.demand
             room = Resources(self._mid_share * capacity.cpu_pct, self._mid_share * capacity.memory_mib)
-            if after.fits(room):
+            if after.fits(room) and (needed_mib := move_cost(vm, node).drive_mib) <= self._drive_mib[node]:
+                self._drive_mib[node] -= needed_mib
                 self.of[node] = after
                 self.of[source] = self.of[source] - vm.demand
                 action = Migrate(vm.spec.id, source, node)
