@@ -1,12 +1,15 @@
-"""How long an overload has lasted, and that large disks wait for low loads, too."""
+"""How long an overload has lasted, and that large disks wait also for low loads and in batch jobs."""
 
 from __future__ import annotations
 
 import pytest
+from queue_stories import QueueLuc
 
+from lucos.actors import address
 from lucos.model import Resources
 from lucos.resources.anchors import PAUSE_S, OverloadClock
 from lucos.resources.host_settings import HostSettings
+from lucos.resources.messages import KEEPER, VolumesChanged
 from lucos.resources.monitor import MonitorSettings
 from lucos.resources.schedulers.consolidation import ConsolidationSettings
 from lucos.resources.schedulers.dvms import DvmsSettings
@@ -49,3 +52,24 @@ def test_a_host_with_large_disks_is_emptied_once_it_was_hardly_used_for_as_long(
     assert not moved()
     luc.simulation.run(600.0)
     assert moved()
+
+
+def test_jobs_with_large_disks_move_only_for_an_overload_that_has_lasted_as_long() -> None:
+    queue = QueueLuc(2)
+    fleet, names = queue.luc.fleet, [f"job{number}" for number in range(5)]
+    for name in names:
+        queue.submit(name, ((0.0, 3600.0),))
+    queue.until_running(*(f"{name}.a" for name in names))
+    queue.pass_time(30.0)
+    fullest = max(map(fleet.host, queue.luc.names), key=lambda host: len(host.domains))
+    for domain in fullest.domains.values():
+        domain.disk.written += 20_000
+    queue.simulation.transmit(fullest.name, "test", address(fullest.name, KEEPER), VolumesChanged())
+    queue.pass_time(1.0)
+    for vm in list(fullest.domains)[:3]:
+        fleet.set_demand(vm, 90.0)
+    queue.pass_time(150.0)
+    assert not {"migration.start", "vjob.suspended"} & {event.kind for event in queue.simulation.events}
+    queue.pass_time(100.0)
+    assert "migration.start" in {event.kind for event in queue.simulation.events}, queue.told()
+    queue.check()

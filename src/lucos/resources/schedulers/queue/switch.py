@@ -15,6 +15,7 @@ from lucos.model import (
     Constraint,
     Instance,
     Migrate,
+    Node,
     Pause,
     Plan,
     PlannedAction,
@@ -27,6 +28,7 @@ from lucos.model import (
 )
 from lucos.placement.live import problem_of, together
 from lucos.placement.problem import UNNAMED, Objective, Problem
+from lucos.resources import anchors
 from lucos.resources.execution import Execution
 from lucos.resources.messages import Executed
 from lucos.resources.repair import drain_problem, holding, parked, repair_problem
@@ -86,6 +88,9 @@ def switch_problem(survey: Survey, target: Target) -> Problem:
             running += [*job.present, *job.unbegun]
         else:
             suspended += job.awake
+    if any(vm.anchored for vm in instances.values()):
+        awake = [instances[vm] for vm in instances if vm not in suspended]
+        fixed += _leave_overloads(nodes, awake, {*fixed})
     places = target.places.items()
     rules += [Constraint("fence", (vm,), (node,), continuous=False, label=UNNAMED) for vm, node in places]
     if draining and running:
@@ -101,6 +106,21 @@ def switch_problem(survey: Survey, target: Target) -> Problem:
         asleep = Constraint("sleeping", tuple(suspended), continuous=False, label=UNNAMED)
         problem = msgspec.structs.replace(problem, constraints=(*problem.constraints, asleep))
     return together(problem, {vm: instance.spec.ve for vm, instance in instances.items()})
+
+
+def _leave_overloads(nodes: dict[str, Node], vms: list[Instance], fixed: set[str]) -> list[str]:
+    """The anchored VMs of overloaded nodes, which stay. Raises the capacities of `nodes` to allow that."""
+    staying: list[str] = []
+    for name in sorted({vm.node for vm in vms if vm.anchored and vm.node}):
+        node, here = nodes[name], [vm for vm in vms if vm.node == name]
+        if anchors.load_pct(here) > (capacity_pct := node.capacity.cpu_pct) and not node.draining:
+            staying += [vm.spec.id for vm in here if vm.anchored]
+            here = [msgspec.structs.replace(vm, anchored=True) if vm.spec.id in fixed else vm for vm in here]
+            kept_pct = max(capacity_pct, anchors.kept_pct(here, capacity_pct) + 0.1)
+            nodes[name] = msgspec.structs.replace(
+                node, capacity=Resources(kept_pct, node.capacity.memory_mib)
+            )
+    return staying
 
 
 def relief_problems(survey: Survey) -> Iterator[Problem]:
