@@ -6,6 +6,7 @@ import subprocess
 import sys
 
 import pytest
+from msgspec.structs import replace
 
 from lucos.model import Configuration, Constraint, Instance, Node, Resources, VmSpec, VmState
 from lucos.placement.cluster import Cluster
@@ -13,6 +14,8 @@ from lucos.placement.constraints import KINDS
 from lucos.placement.judging.instants import broken, narrowed, speaks_of
 from lucos.placement.live import NOT_LIVE, judged, moment_of, overbooked, problem_of
 from lucos.placement.moment import Moment
+from lucos.placement.problem import Objective
+from lucos.placement.searching.solver import solve
 from lucos.placement.validation import validate
 
 HERE = ("h1", "h2")
@@ -147,3 +150,20 @@ print(sorted({"numpy", "ortools", "lark"} & sys.modules.keys()))
 """
     run = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True)
     assert run.stdout == "[]\n"
+
+
+@pytest.mark.parametrize("large", ["a", "b"])
+def test_of_two_vms_that_differ_only_in_their_disks_the_smaller_moves(large: str) -> None:
+    problem = problem_of(
+        configuration(a="h1", b="h1"),
+        [Constraint("runningCapacity", nodes=("h1",), amount=1, continuous=False)],
+    )
+    vms = {
+        name: replace(vm, disk=5000.0 if name == large else 10.0) for name, vm in problem.cluster.vms.items()
+    }
+    problem = replace(
+        problem, cluster=replace(problem.cluster, vms=vms), objective=(Objective.MIGRATED_MEMORY,)
+    )
+    solution = solve(problem)
+    assert large not in {step.action.vm for step in solution.plan.actions}
+    assert solution.values == solution.bounds == (266.0,)

@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
+from math import inf
+
 import pytest
+from msgspec.structs import replace
 
 from lucos.actors import Message, decode_frame, encode_frame, node_of
+from lucos.model import Instance, Node, Resources, VmSpec, VmState
+from lucos.resources.messages import Snapshot, VmView
 from lucos.resources.schedulers.dvms import DvmsSettings
 from lucos.resources.schedulers.strategies import STRATEGIES, SchedulerSettings
 from lucos.simulator import SimulatedLuc
@@ -38,3 +43,18 @@ def test_every_message_survives_the_wire(scheduler: SchedulerSettings) -> None:
 def test_two_messages_never_share_a_name() -> None:
     with pytest.raises(TypeError, match=r"both call a message Visit"):
         type(Message)("Visit", (Message,), {"__module__": "elsewhere"}, frozen=True)
+
+
+def test_what_hosts_say_of_disks_survives_the_wire_and_is_left_out_while_unknown() -> None:
+    def snapshot(node: Node, vm: Instance) -> Snapshot:
+        return Snapshot(1, node, (VmView(vm, 0.0, "idle"),), Resources(), 0, "")
+
+    node, vm = (
+        Node("h1", Resources()),
+        Instance(VmSpec("a.b", "a", "mini"), "h1", VmState.RUNNING, Resources()),
+    )
+    known = snapshot(replace(node, drive_mib=0), replace(vm, disk_mib=1 << 20, anchored=True))
+    assert decode_frame(encode_frame("h2/host", "h1/host", known))[2] == known
+    frame = encode_frame("h2/host", "h1/host", snapshot(node, vm))
+    assert not any(field in frame for field in (b"drive_mib", b"disk_mib", b"anchored"))
+    assert decode_frame(frame)[2].node.drive_room_mib == inf
