@@ -142,7 +142,10 @@ def test_a_rule_moves_a_large_disk_at_once_and_the_overload_beside_it_none(story
 
 
 def test_an_overload_that_must_wait_holds_up_no_other(story: Story) -> None:
-    give_disks(story, 1 << 20, "ve.h2a", "ve.h2b", "ve.h2c")
+    give_disks(story, 1 << 20, "ve.h2a", "ve.h2b")
+    bind(story, "ve.h2c", Constraint("fence", ("ve.h2c",), ("h2",)))
+    story.load("h2", 10, 10, 10, 1)
+    story.pass_time(10.0)
     story.load("h2", 90, 90, 90, 1)
     story.luc.boot("ve.h3c", "h3", 10.0)
     story.pass_time(25.0)

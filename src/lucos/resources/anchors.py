@@ -35,10 +35,12 @@ class OverloadClock:
 
 def kept_pct(vms: Sequence[Instance], capacity_pct: float) -> float:
     """The load that a host keeps while VMs are anchored. Idle VMs stay, too, unless they end the overload."""
-    anchored_pct = load_pct(vm for vm in vms if vm.anchored)
-    if anchored_pct <= OVERLOAD_END * capacity_pct:
-        return anchored_pct
-    return load_pct(vm for vm in vms if vm.anchored or not _busy(vm))
+    waits = any(vm.anchored and _busy(vm) for vm in vms)
+    stays = {vm.spec.id for vm in vms if vm.anchored or (waits and _tied(vm))}
+    staying_pct = load_pct(vm for vm in vms if vm.spec.id in stays)
+    if staying_pct <= OVERLOAD_END * capacity_pct:
+        return staying_pct
+    return load_pct(vm for vm in vms if vm.spec.id in stays or not _busy(vm))
 
 
 def deferred(vms: Sequence[Instance], capacity_pct: float) -> bool:
@@ -60,6 +62,12 @@ def why_anchored(vms: Iterable[Instance]) -> str:
     cost = move_cost(vm)
     until = f"{vm.spec.id} stays until that has lasted {lasted(cost.worth_after_s)}"
     return f"{until}, as its move copies {amount(cost.disk_mib << 20)} of disk"
+
+
+def _tied(vm: Instance) -> bool:
+    """Whether a rule keeps it on its host."""
+    own = (rule for rule in vm.spec.constraints if not rule.weight and vm.spec.id in rule.vms)
+    return any(rule.kind == "root" or (rule.kind == "fence" and rule.nodes == (vm.node,)) for rule in own)
 
 
 def _busy(vm: Instance) -> bool:
