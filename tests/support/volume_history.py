@@ -722,8 +722,10 @@ class History(Hosts):
                 requests.Resume(name) if ve.state is VeState.SLEEPING else requests.Start(name),
             )
         for pause_s in (1.0, 6.0, 15.0, 70.0, 70.0, 700.0, 700.0, 0.0):
-            for name in sorted({*self.ves(), *(vm.partition(".")[0] for vm in self._vms())}):
+            for name in self.ves():
                 self.type(f"rm {name}", requests.Delete(name), [f"{name}.x", f"{name}.y"])
+            for vm in sorted(self._vms()):  # luc recover has lost its VE
+                self.type(f"rm {vm}", requests.Delete(vm), [vm])
             for name, disk in self.disks().items():
                 if disk.vm:
                     self.type(f"disk detach {name}", requests.Disk("detach", name))
