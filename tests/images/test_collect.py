@@ -19,6 +19,7 @@ from lucos.errors import LucError, Refused, UnknownObject
 from lucos.images.blobs import Blobs, BlobSettings
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.blobs.collect import collect
+from lucos.images.blobs.headers import TOMBSTONE_BYTES
 from lucos.images.blobs.reach import Reach
 from lucos.images.blobs.repair import repair
 from lucos.images.stores import StoreFailed
@@ -154,7 +155,7 @@ class World:
 
     def _small(self, key: str, reach: Reach) -> bool:
         """Hints, and what says that a version was dropped."""
-        return key.split("/")[1] in reach.live and len(self.store.objects[key]) <= 1024
+        return key.split("/")[1] in reach.live and len(self.store.objects[key]) <= TOMBSTONE_BYTES
 
 
 @pytest.mark.parametrize("part", range(4))

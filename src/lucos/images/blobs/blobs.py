@@ -6,7 +6,7 @@ import uuid
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
-from contextlib import AbstractContextManager, suppress
+from contextlib import AbstractContextManager
 from itertools import islice
 from typing import TypeVar
 
@@ -31,7 +31,7 @@ from lucos.images.blobs.shelves import SmallVersions, WholeVersions
 from lucos.images.blobs.snapshot import Snapshot, byte_ranges
 from lucos.images.blobs.tree import NOTHING
 from lucos.images.blobs.versions import Versions
-from lucos.images.stores.base import ChunkStore, Data, NoObject
+from lucos.images.stores.base import ChunkStore, Data
 
 BATCH_BYTES = 8 * 1024 * 1024
 BATCHES = 4
@@ -229,11 +229,8 @@ class Blobs:
 
     def tags(self, blob: str) -> dict[str, int]:
         """Tag -> number of its version."""
-        found = {}
-        for entry in self.records.list(f"tags/{blob}/"):
-            with suppress(NoObject):
-                found[entry.key.rpartition("/")[2]] = int(self.records.get(entry.key))
-        return found
+        tags = self.records.objects(f"tags/{blob}/")
+        return {key.rpartition("/")[2]: int(number) for key, number in tags.items()}
 
     def succeed(self, blob: str, source: Version, note: str = "", after: int = 0) -> Version:
         """Go on in `blob` with what a version of another has; who wrote to it before can commit no more.
@@ -245,11 +242,7 @@ class Blobs:
 
     def log(self, blob: str) -> list[Version]:
         """All versions, the latest first."""
-        versions = [self.versions.latest(blob)]
-        for number in range(versions[0].number - 1, 0, -1):
-            with suppress(UnknownObject):  # dropped
-                versions.append(self.versions.get(blob, number))
-        return versions
+        return self.versions.log(blob)
 
     def diff(self, a: Snapshot, b: Snapshot) -> Iterator[tuple[int, int]]:
         """(offset, size) in bytes of what differs, by whole chunks. Past its end a version is zeros."""

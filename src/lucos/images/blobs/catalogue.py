@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 import time
 from collections.abc import Iterator
-from contextlib import suppress
 from typing import NamedTuple
 
 import msgspec
@@ -92,9 +91,8 @@ class Catalogue:
 
     def all(self) -> Iterator[Named]:
         """All images, by name."""
-        for entry in self._records.list("names/"):
-            with suppress(NoObject):  # removed meanwhile
-                yield unpack_name(entry.key, self._records.get(entry.key))
+        for key, data in self._records.objects("names/").items():
+            yield unpack_name(key, data)
 
     def remove(self, name: str) -> None:
         """Forget a name; the next collection gives back what only it needed."""

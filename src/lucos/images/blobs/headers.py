@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import re
 import struct
+from collections.abc import Iterable
 
 import msgspec
 
@@ -12,9 +14,12 @@ from lucos.images.blobs.tree import seal
 from lucos.model.ready import ready
 
 HEADER_BYTES = 1024
+TOMBSTONE_BYTES = HEADER_BYTES + 1
+"""No other object of a version has this size, so a list of a store shows which ones need not be read."""
 
 _MAGIC = b"LUCBLOB1"
 _PREFIX = struct.Struct(">8s16sI")
+_KEY = re.compile(r"blobs/([0-9a-f]{16})/(\d{8})")
 
 
 @ready
@@ -61,6 +66,21 @@ class Version(msgspec.Struct, frozen=True, kw_only=True):
 
 def version_key(blob: str, number: int) -> str:
     return f"blobs/{blob}/{number:08d}"
+
+
+def versions_in(keys: Iterable[str]) -> dict[str, list[int]]:
+    """The numbers of the versions among some records, by blob."""
+    found: dict[str, list[int]] = {}
+    for key in keys:
+        if match := _KEY.fullmatch(key):
+            found.setdefault(match[1], []).append(int(match[2]))
+    return found
+
+
+def pack_tombstone(version: Version) -> bytes:
+    """What keeps a number taken. To earlier releases it is a dropped version with one byte of nodes."""
+    rest = bytes(TOMBSTONE_BYTES - HEADER_BYTES)
+    return pack_header(msgspec.structs.replace(version, dropped=True, nodes=digest(rest))) + rest
 
 
 def pack_header(version: Version) -> bytes:

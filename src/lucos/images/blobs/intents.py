@@ -13,7 +13,7 @@ import threading
 import time
 import uuid
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from functools import cache
 from pathlib import Path
 
@@ -21,7 +21,7 @@ import msgspec
 
 from lucos.actors.boot import boot_id
 from lucos.errors import Refused
-from lucos.images.stores.base import ChunkStore, NoObject, StoreFailed
+from lucos.images.stores.base import ChunkStore, StoreFailed, objects_in
 from lucos.model.ready import ready
 
 log = logging.getLogger("lucos.images")
@@ -66,12 +66,10 @@ class Intent(msgspec.Struct, frozen=True):
 
 def intents_in(home: ChunkStore) -> dict[str, Intent]:
     """All intents in a store, by name; also those of processes that died."""
-    found = {}
-    for entry in home.list("intents/"):
-        with suppress(NoObject):  # ended meanwhile
-            intent = msgspec.json.decode(home.get(entry.key), type=Intent)
-            found[entry.key.removeprefix("intents/")] = intent
-    return found
+    return {
+        key.removeprefix("intents/"): msgspec.json.decode(data, type=Intent)
+        for key, data in objects_in(home, "intents/").items()
+    }
 
 
 class Intents:

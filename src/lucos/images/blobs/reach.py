@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import re
-from collections.abc import Iterable
+from collections.abc import Callable, Sized
 from contextlib import suppress
 
 from lucos.images.blobs.blobs import Blobs
@@ -13,9 +12,7 @@ from lucos.images.blobs.headers import Version, version_key
 from lucos.images.blobs.intents import intents_in
 from lucos.images.blobs.pins import REMOVED, pins_of
 from lucos.images.blobs.tree import NOTHING, Tree, children, place
-from lucos.images.stores.base import Entry, NoObject, StoreAway, StoreFailed
-
-_VERSION = re.compile(r"blobs/([0-9a-f]{16})/(\d{8})")
+from lucos.images.stores.base import NoObject, StoreAway, StoreFailed, objects_in
 
 
 class Reach:
@@ -51,11 +48,11 @@ class Reach:
         pinned = self.find_live()
         self.dropped = []
         for blob in self.live:
-            for number in self.found.get(blob, ()):
-                if (blob, number) in self.versions:
-                    continue
+            numbers = [number for number in self.found.get(blob, ()) if (blob, number) not in self.versions]
+            header = self.headers(blob, numbers)
+            for number in numbers:
                 try:
-                    self._visit(self._blobs.versions.header(blob, number), (blob, number) in pinned)
+                    self._visit(header(number), (blob, number) in pinned)
                 except (NoObject, StoreFailed) as error:
                     if self._skip_broken:
                         continue
@@ -63,12 +60,20 @@ class Reach:
                         raise self._unreadable(blob, number, error) from error
                     self._nodes.clear()  # other versions may share those that were not walked to their end
 
+    def headers(self, blob: str, numbers: Sized) -> Callable[[int], Version]:
+        """What reads the headers of these versions of a blob, with few requests. It raises as `header`."""
+        versions, known = self._blobs.versions, {}
+        if len(numbers) > 1:
+            with suppress(StoreFailed):  # said with the version that it concerns
+                known = versions.shelf.headers(blob)
+        return lambda number: known.get(number) or versions.header(blob, number)
+
     def find_live(self) -> set[tuple[str, int]]:
         """Set `found` and `live`; the versions that are pinned."""
         # The home alone knows: of what a copy has not heard, too much would be deleted.
         home = self._blobs.records.home
         # In this order: who makes a blob has an intent before, and gives it a name before the intent ends.
-        self.found = versions_in(home.list("blobs/"))
+        self.found = self._blobs.versions.shelf.all_numbers()
         writing = {
             name for name, intent in intents_in(home).items() if intent.alive(self._blobs.node) is not False
         }
@@ -79,10 +84,9 @@ class Reach:
             pins = [entry.key.split("/") for entry in home.list("pins/")]
             pinned |= {(blob, int(number)) for _, blob, number, _ in pins}
             self._needed |= {blob for _, blob, _, holder in pins if not holder.endswith(REMOVED)}
-            for entry in home.list("names/"):
-                with suppress(NoObject):  # removed meanwhile
-                    image = unpack_name(entry.key, home.get(entry.key))
-                    self._needed |= {image.blob, *image.parts.values()}
+            for key, data in objects_in(home, "names/").items():
+                image = unpack_name(key, data)
+                self._needed |= {image.blob, *image.parts.values()}
         for blob, numbers in self.found.items():
             if blob not in self._needed and self._maker(blob, numbers[0]) in writing:
                 self._needed.add(blob)
@@ -144,13 +148,3 @@ class Reach:
                 self.chunks |= {
                     ChunkRef.unpack(entry).key for entry in children(tree.load, pointer, 0) if any(entry)
                 }
-
-
-def versions_in(entries: Iterable[Entry]) -> dict[str, list[int]]:
-    """The numbers of the versions among some records, by blob."""
-    found: dict[str, list[int]] = {}
-    for entry in entries:
-        match = _VERSION.fullmatch(entry.key)
-        if match:
-            found.setdefault(match[1], []).append(int(match[2]))
-    return found

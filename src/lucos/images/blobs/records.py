@@ -12,7 +12,16 @@ from typing import TypeVar
 
 from lucos.images.blobs.providers import Provider, Providers
 from lucos.images.blobs.standby import Standby
-from lucos.images.stores.base import ChunkStore, Data, Entry, NoObject, StoreAway, StoreFailed
+from lucos.images.stores.base import (
+    ChunkStore,
+    Data,
+    Entry,
+    NoObject,
+    StoreAway,
+    StoreFailed,
+    keys_in,
+    objects_in,
+)
 
 log = logging.getLogger("lucos.images")
 
@@ -88,12 +97,23 @@ class Records:
                 raise
             return set().union(*found)
 
+    def keys(self, prefix: str) -> list[str]:
+        """The keys under a prefix; see `list`."""
+        return self._listed(prefix, keys_in)
+
+    def objects(self, prefix: str) -> dict[str, bytes]:
+        """The records under a prefix, by their keys; see `list`."""
+        return self._listed(prefix, objects_in)
+
     def list(self, prefix: str) -> list[Entry]:
         """The records under a prefix; when the home has trouble, those of the first copy that answers."""
+        return self._listed(prefix, lambda store, under: [*store.list(under)])
+
+    def _listed(self, prefix: str, read: Callable[[ChunkStore, str], Result]) -> Result:
         failure = None
         for provider in self.everywhere:
             try:
-                return [*provider.store.list(prefix)]
+                return read(provider.store, prefix)
             except StoreFailed as error:
                 failure = failure or error
         raise failure or NoObject(prefix)

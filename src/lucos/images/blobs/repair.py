@@ -12,9 +12,9 @@ import msgspec
 
 from lucos.images.blobs.blobs import Blobs
 from lucos.images.blobs.chunks import ChunkRef, digest
-from lucos.images.blobs.headers import Version, pack_header, version_key
+from lucos.images.blobs.headers import Version, pack_header, pack_tombstone, version_key
 from lucos.images.blobs.providers import PREFIXES, Provider
-from lucos.images.blobs.reach import Reach, versions_in
+from lucos.images.blobs.reach import Reach
 from lucos.images.blobs.verify import Damage, check_object
 from lucos.images.stores.base import ChunkStore, NoObject, StoreFailed
 
@@ -57,15 +57,16 @@ def take_in(blobs: Blobs) -> None:
 def stand_alone(blobs: Blobs, store: ChunkStore) -> None:
     """Have a store that has all chunks keep names and versions, too, so that it can be used by itself."""
     home = blobs.records.home
-    for blob, numbers in versions_in(home.list("blobs/")).items():
-        known = {*numbers}
+    for blob, numbers in blobs.versions.shelf.all_numbers().items():
+        known, latest = {*numbers}, blobs.versions.header(blob, numbers[-1])
         # There, numbers have no gaps.
-        for number in range(1, numbers[-1] + 1):
-            version = blobs.versions.header(blob, number if number in known else numbers[-1])
-            if number not in known:
-                version = msgspec.structs.replace(version, number=number, dropped=True)
-            nodes = _nodes(blobs, version) if number in known else b""
-            store.put([(version_key(blob, number), pack_header(version) + nodes)])
+        for number in range(1, latest.number + 1):
+            if number in known:
+                version = blobs.versions.header(blob, number)
+                data = pack_header(version) + _nodes(blobs, version)
+            else:
+                data = pack_tombstone(msgspec.structs.replace(latest, number=number))
+            store.put([(version_key(blob, number), data)])
     for prefix in RECORDS[:-1]:
         store.put([(entry.key, home.get(entry.key)) for entry in home.list(prefix)])
 

@@ -53,9 +53,11 @@ def _roots(blobs: Blobs, bits: dict[str, int]) -> dict[int, dict[int, Users]]:
     reach.find_live()
     roots: dict[int, dict[int, Users]] = defaultdict(lambda: defaultdict(lambda: defaultdict(int)))
     for blob in reach.live:
-        for number in reach.found.get(blob, ()):
+        numbers = reach.found.get(blob, ())
+        header = reach.headers(blob, numbers)
+        for number in numbers:
             try:
-                version = blobs.versions.header(blob, number)
+                version = header(number)
             except (NoObject, StoreFailed):  # `luc image verify` is for damage
                 continue
             if not version.dropped:

@@ -9,18 +9,22 @@ from typing import Protocol
 from lucos.images.blobs.chunks import ChunkRef, digest
 from lucos.images.blobs.headers import (
     HEADER_BYTES,
+    TOMBSTONE_BYTES,
     Version,
     check_record,
     pack_header,
+    pack_tombstone,
     unpack_header,
     version_key,
+    versions_in,
 )
 from lucos.images.blobs.providers import PREFIXES, Providers
 from lucos.images.blobs.records import Records
 from lucos.images.blobs.tree import SEAL_BYTES, place, unseal
-from lucos.images.stores.base import Data, NoObject, StoreFailed
+from lucos.images.stores.base import Data, NoObject, StoreFailed, keys_in
 
 HINT_EVERY = 16
+_LADDER = (0, 1, 2, 4, 8, 16, 32, 64)
 _NO_NODES = digest(b"")
 
 
@@ -32,6 +36,15 @@ class Shelf(Protocol):
 
     def header(self, blob: str, number: int) -> Version:
         """Raises `NoObject`."""
+
+    def headers(self, blob: str) -> dict[int, Version]:
+        """Those headers of a blob that one request brings. `header` reads the others."""
+
+    def numbers(self, blob: str) -> list[int]:
+        """The versions of a blob that were not stripped, in order."""
+
+    def all_numbers(self) -> dict[str, list[int]]:
+        """The same for all blobs, as the home alone knows them. Some that were stripped may be among them."""
 
     def replace(self, version: Version) -> None:
         """Have a version, which is there, say something else."""
@@ -77,14 +90,27 @@ class WholeVersions:
         key = version_key(blob, number)
         return self._records.read(key, 0, HEADER_BYTES, partial(unpack_header, key))
 
+    def headers(self, _blob: str) -> dict[int, Version]:
+        return {}
+
+    def numbers(self, blob: str) -> list[int]:
+        entries = self._records.list(f"blobs/{blob}/")
+        return versions_in(key for key, size in entries if size != TOMBSTONE_BYTES).get(blob, [])
+
+    def all_numbers(self) -> dict[str, list[int]]:
+        # The first version says who made the blob.
+        entries = self._records.home.list("blobs/")
+        return versions_in(key for key, size in entries if size != TOMBSTONE_BYTES or key[-8:] == "00000001")
+
     def replace(self, version: Version) -> None:
         key = version_key(version.blob, version.number)
         self._records.put(key, pack_header(version) + self._records.get(key, HEADER_BYTES))
 
     def strip(self, version: Version) -> None:
-        key = version_key(version.blob, version.number)
-        if self._records.home.get(key, HEADER_BYTES, 1):
-            self._records.put(key, pack_header(version))
+        """The key stays: `latest` needs it, here and in earlier releases."""
+        key, tombstone = version_key(version.blob, version.number), pack_tombstone(version)
+        if self._records.home.get(key, 0, TOMBSTONE_BYTES + 1) != tombstone:
+            self._records.put(key, tombstone)
 
     def node(self, pointer: bytes, size_bytes: int) -> bytes:
         home = place(pointer)
@@ -103,13 +129,15 @@ class WholeVersions:
     def latest(self, blob: str) -> int:
         """Numbers have no gaps, so this takes few questions."""
         known = self._newest(blob)
-        low = known[0] or self._hint(blob)
+        low, hinted = known[0] or self._hint(blob), not known[0]
         while True:
             # A ladder in one question; mostly only its foot is there and that is all.
-            steps = {version_key(blob, low + step): low + step for step in (0, 1, 2, 4, 8, 16, 32, 64)}
+            steps = {version_key(blob, low + step): low + step for step in _LADDER}
             reached = max((steps[key] for key in self._records.has(steps)), default=0)
             if reached == low:
                 break
+            if reached == low + _LADDER[-1] and not hinted:  # what was known is old
+                reached, hinted = max(reached, self._hint(blob)), True
             low = reached  # or back to 0, when what was known is gone
         if low:
             known[0] = low
@@ -147,6 +175,20 @@ class SmallVersions:
     def header(self, blob: str, number: int) -> Version:
         return self._read(version_key(blob, number))
 
+    def headers(self, blob: str) -> dict[int, Version]:
+        found = {}
+        for key, data in self._records.objects(f"blobs/{blob}/").items():
+            with suppress(ValueError):  # `header` looks for a right copy
+                version = _unpack(key, data)
+                found[version.number] = version
+        return found
+
+    def numbers(self, blob: str) -> list[int]:
+        return versions_in(self._records.keys(f"blobs/{blob}/")).get(blob, [])
+
+    def all_numbers(self) -> dict[str, list[int]]:
+        return versions_in(keys_in(self._records.home, "blobs/"))
+
     def replace(self, version: Version) -> None:
         self._records.put(version_key(version.blob, version.number), _small(version))
 
@@ -161,7 +203,7 @@ class SmallVersions:
 
     def latest(self, blob: str) -> int:
         """Some numbers may be gone, but never the latest."""
-        return max((int(entry.key[-8:]) for entry in self._records.list(f"blobs/{blob}/")), default=0)
+        return max(self.numbers(blob), default=0)
 
     def chunk(self, blob: str, number: int) -> str:
         nodes = self._nodes(blob, number)
@@ -174,7 +216,7 @@ class SmallVersions:
         """The copy may be one of `WholeVersions`."""
         if not key.startswith("blobs/"):
             return self._records.home.create(key, copy)
-        if key.endswith("/latest"):
+        if key.endswith("/latest") or len(copy) == TOMBSTONE_BYTES:
             return False
         version = _unpack(key, copy[:HEADER_BYTES])
         if nodes := copy[HEADER_BYTES:]:

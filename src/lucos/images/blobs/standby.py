@@ -12,7 +12,7 @@ from typing import TypeVar
 from lucos.images.blobs.chunks import ChunkRef, check_packed
 from lucos.images.blobs.tree import NOTHING
 from lucos.images.stores import ChunkStore, Entry, FileStore, NoObject, StoreAway, StoreFailed
-from lucos.images.stores.base import Data
+from lucos.images.stores.base import Data, keys_in, objects_in
 
 KNOCK_S = 1.0
 OWED = "owed/"
@@ -106,14 +106,14 @@ class Standby:
                 raise
             return found
 
+    def list_keys(self, prefix: str) -> list[str]:
+        return self._listed(prefix, keys_in)
+
+    def list_objects(self, prefix: str) -> dict[str, bytes]:
+        return self._listed(prefix, objects_in)
+
     def list(self, prefix: str = "") -> Iterator[Entry]:
-        try:
-            return iter(self._ask(lambda: [*self._store.list(prefix)]))
-        except StoreAway:
-            copies = [*self.copies.list(prefix)] if prefix.startswith(LISTED) else []
-            if not copies:
-                raise
-            return iter(copies)
+        return iter(self._listed(prefix, lambda store, under: [*store.list(under)]))
 
     def delete(self, keys: Iterable[str]) -> None:
         gone = [*keys]
@@ -148,6 +148,14 @@ class Standby:
         self._closing.set()
         self._store.close()
         self.copies.close()
+
+    def _listed(self, prefix: str, read: Callable[[ChunkStore, str], Result]) -> Result:
+        try:
+            return self._ask(lambda: read(self._store, prefix))
+        except StoreAway:
+            if prefix.startswith(LISTED) and (copies := read(self.copies, prefix)):
+                return copies
+            raise
 
     def _copy(self, key: str) -> bytes | None:
         """A chunk as it is kept here, if it is whole."""

@@ -7,11 +7,11 @@ import msgspec
 from lucos.images.blobs.blobs import Blobs
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.blobs.chunks import ChunkRef, check_packed
-from lucos.images.blobs.headers import version_key
+from lucos.images.blobs.headers import version_key, versions_in
 from lucos.images.blobs.providers import Provider
-from lucos.images.blobs.reach import Reach, versions_in
+from lucos.images.blobs.reach import Reach
 from lucos.images.blobs.tree import NOTHING, Tree, children, place
-from lucos.images.stores.base import NoObject, StoreFailed
+from lucos.images.stores.base import NoObject, StoreFailed, keys_in
 
 
 class Damage(msgspec.Struct, frozen=True):
@@ -39,7 +39,7 @@ class Verified(msgspec.Struct, frozen=True):
 def verify(blobs: Blobs) -> Verified:
     """Read every chunk and record that images refer to, each of its copies."""
     everywhere = blobs.records.everywhere
-    lists = blobs.providers.each(everywhere, lambda provider: versions_in(provider.store.list("blobs/")))
+    lists = blobs.providers.each(everywhere, lambda provider: versions_in(keys_in(provider.store, "blobs/")))
     reach = Reach(blobs, skip_broken=True)
     reach.grow()
     if blobs.records.apart:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import time
 import uuid
 from collections.abc import Callable
+from contextlib import suppress
 from functools import lru_cache
 
 import msgspec
@@ -61,6 +62,17 @@ class Versions:
         if number == 0:
             raise UnknownObject(f"there is no blob {blob}")
         return self.get(blob, number)
+
+    def log(self, blob: str) -> list[Version]:
+        """All versions that were not dropped, the latest first."""
+        found = [self.latest(blob)]
+        if found[0].number > 1:
+            numbers, headers = self.shelf.numbers(blob), self.shelf.headers(blob)
+            for number in reversed(numbers):
+                if number < found[0].number:
+                    with suppress(NoObject):  # stripped meanwhile
+                        found.append(headers.get(number) or self.header(blob, number))
+        return [version for version in found if not version.dropped]
 
     def tree(self, version: Version) -> Tree:
         return Tree(version.root, height(version.chunks), self._node)

@@ -7,7 +7,8 @@ decides what it means; a store only keeps bytes.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from typing import NamedTuple, Protocol
+from contextlib import suppress
+from typing import NamedTuple, Protocol, runtime_checkable
 
 from lucos.errors import OperationFailed
 
@@ -77,3 +78,30 @@ class ChunkStore(Protocol):
 
     def close(self) -> None:
         """End connections and threads."""
+
+
+@runtime_checkable
+class RecordLister(Protocol):
+    """A store of small objects that answers `keys_in` and `objects_in` with one request each."""
+
+    def list_keys(self, prefix: str) -> list[str]: ...
+
+    def list_objects(self, prefix: str) -> dict[str, bytes]: ...
+
+
+def keys_in(store: ChunkStore, prefix: str) -> list[str]:
+    """The keys under a prefix, in order."""
+    if isinstance(store, RecordLister):
+        return store.list_keys(prefix)
+    return [entry.key for entry in store.list(prefix)]
+
+
+def objects_in(store: ChunkStore, prefix: str) -> dict[str, bytes]:
+    """The small objects under a prefix, in the order of their keys."""
+    if isinstance(store, RecordLister):
+        return store.list_objects(prefix)
+    found = {}
+    for key in keys_in(store, prefix):
+        with suppress(NoObject):  # deleted meanwhile
+            found[key] = store.get(key)
+    return found

@@ -71,10 +71,15 @@ class RegistryStore:
     def has(self, keys: Iterable[str]) -> set[str]:
         return {key for key in keys if self._find(key, keys_only=True)}
 
+    def list_keys(self, prefix: str) -> list[str]:
+        return [*self._under(prefix, keys_only=True)]
+
+    def list_objects(self, prefix: str) -> dict[str, bytes]:
+        return self._under(prefix)
+
     def list(self, prefix: str = "") -> Iterator[Entry]:
-        found = self._try(RegistryGet(0, _SPACE + prefix))[0].records
-        names = (record.key.removeprefix(_SPACE).removesuffix(_END) for record in found)
-        yield from sorted(Entry(name, len(record.value)) for name, record in zip(names, found, strict=True))
+        for key, value in self._under(prefix).items():
+            yield Entry(key, len(value))
 
     def delete(self, keys: Iterable[str]) -> None:
         for key in keys:
@@ -92,6 +97,10 @@ class RegistryStore:
             connection, thread = self._ways.get()
             thread.submit(connection.close).result()
             thread.shutdown()
+
+    def _under(self, prefix: str, *, keys_only: bool = False) -> dict[str, bytes]:
+        found = self._try(RegistryGet(0, _SPACE + prefix, keys_only))[0].records
+        return dict(sorted((each.key.removeprefix(_SPACE).removesuffix(_END), each.value) for each in found))
 
     def _find(self, key: str, *, keys_only: bool = False) -> tuple[Record, ...]:
         return self._try(RegistryGet(0, _named(key), keys_only))[0].records
