@@ -11,14 +11,16 @@ import pytest
 from lucos.actors.ports import RegistryReply
 from lucos.actors.real.registry import SqliteRecords
 from lucos.actors.records import Request
+from lucos.errors import Refused
 from lucos.images.blobs import Blobs
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.blobs.collect import collect
-from lucos.images.blobs.headers import HEADER_BYTES, check_record, unpack_header, version_key
+from lucos.images.blobs.headers import HEADER_BYTES, check_record, unpack_header, version_key, versions_in
 from lucos.images.blobs.repair import stand_alone, take_in
 from lucos.images.blobs.standby import Standby
 from lucos.images.blobs.verify import verify
 from lucos.images.stores import FileStore
+from lucos.images.stores.base import Data
 from lucos.images.stores.registry import RegistryStore
 from support.memory_store import FaultyStore, MemoryStore
 
@@ -139,3 +141,40 @@ def test_a_store_that_joins_gives_the_registry_no_version_that_was_collected() -
     with closing(Blobs([store])) as alone:
         assert [version.number for version in alone.log(blob)] == [9, 6, 1]
         assert verify(alone).damages == ()
+
+
+def test_dropped_versions_go_though_somebody_always_writes() -> None:
+    store, registry = MemoryStore(), MemoryStore("registry")
+    with closing(Blobs([store], records=registry)) as blobs:
+        blob = image(blobs)
+        for _ in range(3):
+            save(blobs, blob, 5)
+            with blobs.keeping():
+                assert collect(blobs).waiting_for
+                assert collect(blobs).waiting_for  # passes on what the one before has left
+        for each in (registry, store):
+            assert versions_in(key for key, _ in each.list("blobs/")) == {blob: [1, 6, *range(11, 17)]}
+
+
+@pytest.mark.parametrize("act", ["fence", "commit"])
+def test_a_slow_writer_gets_no_number_of_a_version_that_was_collected(act: str) -> None:
+    store, registry = MemoryStore(), MemoryStore("registry")
+
+    class Slow(MemoryStore):
+        def create(self, key: str, data: Data) -> bool:
+            if key == version_key(blob, 2):
+                save(other, blob, 3)
+                for _ in range(3):
+                    collect(other)
+            return super().create(key, data)
+
+    with (
+        closing(Blobs([store], records=registry)) as other,
+        closing(Blobs([store], records=Slow(objects=registry.objects))) as slow,
+    ):
+        blob = image(other)
+        if act == "fence":
+            assert slow.fence(blob, 7).number == 5
+        else:
+            with pytest.raises(Refused, match="others have published version 4"):
+                slow.commit(blob, (), base=1)

@@ -97,7 +97,8 @@ class Blobs:
 
     def clone(self, blob: str, number: int | None = None, note: str = "") -> str:
         """A new blob whose version 1 is the given one (the latest without `number`). Copies nothing."""
-        return self._first(uuid.uuid4().hex[:16], self._version(blob, number), note)
+        with self.intents.held():
+            return self._first(uuid.uuid4().hex[:16], self._version(blob, number), note)
 
     def keeping(self) -> AbstractContextManager[str]:
         """Blobs that this thread makes within need no name before its end."""
@@ -188,8 +189,11 @@ class Blobs:
                 raise _taken(latest, epoch)
             return msgspec.structs.replace(latest, epoch=epoch, note=""), {}
 
-        latest = self.versions.latest(blob)
-        return latest if latest.epoch == epoch else self.versions.publish(latest, change)
+        if (latest := self.versions.latest(blob)).epoch == epoch:
+            return latest
+        with self.intents.held():  # else the next number may be free again, as its version was collected
+            latest = self.versions.latest(blob)
+            return latest if latest.epoch == epoch else self.versions.publish(latest, change)
 
     def pin(self, holder: str, blob: str, number: int) -> None:
         """Keep a blob, and this version of it, until `holder` unpins it.

@@ -13,13 +13,14 @@ import time
 import uuid
 from collections.abc import Callable, Container, Iterable, Mapping
 from contextlib import suppress
+from itertools import groupby
 from typing import NamedTuple
 
 import msgspec
 
 from lucos.errors import Refused
 from lucos.images.blobs.blobs import Blobs
-from lucos.images.blobs.headers import Version, version_key
+from lucos.images.blobs.headers import version_key
 from lucos.images.blobs.intents import WRITE_MAX_S, Intent, intents_in
 from lucos.images.blobs.providers import TRASH, Provider
 from lucos.images.blobs.reach import Reach
@@ -28,6 +29,12 @@ from lucos.model.ready import ready
 
 LOST_S = 2 * WRITE_MAX_S
 """A writer of another machine whose intent was seen for so long is taken for lost. No clock decides more."""
+
+RANGES_MAX = 8192
+"""So many ranges of unused versions fit into a record; the longest are taken."""
+
+Range = tuple[str, int, int]
+"""Versions of a blob: the first number and the last."""
 
 _running: set[str] = set()
 """The collections of this process."""
@@ -46,6 +53,7 @@ class _Record(msgspec.Struct):
     """`collections/NUMBER`: who collects.
 
     Once it is done, `waiting` are the intents that began before its last move, and since when they are known.
+    `unused` are the dropped versions that nothing referred to then: they go with the trash.
     `took_s` is how long the last one took that went through the store.
     """
 
@@ -54,6 +62,7 @@ class _Record(msgspec.Struct):
     done: bool = False
     waiting: dict[str, float] = {}
     took_s: float = 0.0
+    unused: list[Range] = []
 
 
 class LastCollection(NamedTuple):
@@ -120,19 +129,26 @@ class _Collection:
         key, before = self._begin()
         # What a collection that died moved last is not known: then everybody who writes now counts.
         waiting = self._writers(before.waiting if before.done else None, before.waiting)
-        began_s, took_s = time.monotonic(), before.took_s
+        began_s, took_s, unused = time.monotonic(), before.took_s, before.unused
         if not waiting:
             self._settle()
+            # Where somebody always writes, no collection gets to the end of its own.
+            self._strip(unused)
             dropped = self._reach.dropped
             self._move()
             waiting = self._writers(None, before.waiting)
             self._settle(delete=not waiting)
+            unused = _ranges(dropped & self._unused())
             if not waiting:
-                self._strip(dropped)
+                self._strip(unused)
+                unused = []
             took_s = time.monotonic() - began_s
         self._drop_stale_ends()
         since_s = {name: since_s for name, (_, since_s) in waiting.items()}
-        record = _Record(Intent.own(self._node), self._name, done=True, waiting=since_s, took_s=took_s)
+        own = Intent.own(self._node)
+        record = _Record(
+            own, self._name, done=True, waiting=since_s, took_s=took_s, unused=unused[:RANGES_MAX]
+        )
         self._home.put([(key, msgspec.json.encode(record))])
         writers = tuple(intent for intent, _ in waiting.values())
         return Collected(len(self._deleted), sum(self._deleted), writers)
@@ -228,12 +244,23 @@ class _Collection:
             reach.grow()
         self._everywhere(settle)
 
-    def _strip(self, dropped: Iterable[Version]) -> None:
-        """Give back the nodes of dropped versions, as far as no other version refers to them."""
-        for version in dropped:
-            key = version_key(version.blob, version.number)
-            if key not in self._reach.records:
-                self._blobs.versions.shelf.strip(version)
+    def _unused(self) -> set[tuple[str, int]]:
+        """The versions that were dropped, and to whose nodes no other version refers."""
+        reach = self._reach
+        return {version for version in reach.dropped if version_key(*version) not in reach.records}
+
+    def _strip(self, ranges: Iterable[Range]) -> None:
+        """Give back the room of those of these versions that are still unused.
+
+        All writers must have ended who began before they were found to be so: one might take a number again.
+        """
+        versions, unused = self._blobs.versions, self._unused()
+        for blob, first, last in ranges:
+            for number in range(first, last + 1):
+                if (blob, number) in unused:
+                    with suppress(NoObject):
+                        if (version := versions.header(blob, number)).dropped:
+                            versions.shelf.strip(version)
 
     def _drop_stale_ends(self) -> None:
         """Delete each `ended/DISK` that no `lives/` names, as a late `Lives.end` leaves it."""
@@ -267,6 +294,15 @@ class _Collection:
                 store.rename(*move)
 
         self._blobs.spread(rename, moves)
+
+
+def _ranges(versions: Iterable[tuple[str, int]]) -> list[Range]:
+    """The longest first."""
+    ranges = []
+    for (blob, _), run in groupby(enumerate(sorted(versions)), lambda at: (at[1][0], at[1][1] - at[0])):
+        numbers = [number for _, (_, number) in run]
+        ranges.append((blob, numbers[0], numbers[-1]))
+    return sorted(ranges, key=lambda each: each[1] - each[2])
 
 
 def _last(home: ChunkStore) -> tuple[list[str], _Record]:

@@ -31,9 +31,9 @@ class Reach:
         self.found: dict[str, list[int]] = {}
         """The numbers of all versions that were there when `live` was found, by blob."""
         self.live: set[str] = set()
-        self.versions: dict[tuple[str, int], Version] = {}
+        self.versions: set[tuple[str, int]] = set()
         """The live versions."""
-        self.dropped: list[Version] = []
+        self.dropped: set[tuple[str, int]] = set()
         """Versions of live blobs that were dropped."""
         self.records: set[str] = set()
         """Keys of versions that are live or hold nodes that live ones refer to."""
@@ -46,7 +46,7 @@ class Reach:
     def grow(self) -> None:
         """Find what is live now, and all it refers to."""
         pinned = self.find_live()
-        self.dropped = []
+        self.dropped = set()
         for blob in self.live:
             numbers = [number for number in self.found.get(blob, ()) if (blob, number) not in self.versions]
             header = self.headers(blob, numbers)
@@ -115,9 +115,9 @@ class Reach:
 
     def _visit(self, version: Version, pinned: bool) -> None:
         if version.dropped and not pinned:
-            self.dropped.append(version)
+            self.dropped.add((version.blob, version.number))
             return
-        self.versions[version.blob, version.number] = version
+        self.versions.add((version.blob, version.number))
         self.add(version)
 
     def add(self, version: Version) -> None:
