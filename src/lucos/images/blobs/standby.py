@@ -12,7 +12,7 @@ from typing import TypeVar
 from lucos.images.blobs.chunks import ChunkRef, check_packed
 from lucos.images.blobs.tree import NOTHING
 from lucos.images.stores import ChunkStore, Entry, FileStore, NoObject, StoreAway, StoreFailed
-from lucos.images.stores.base import Data, keys_in, objects_in
+from lucos.images.stores.base import Data, RecordLister, keys_in, objects_in
 
 KNOCK_S = 1.0
 OWED = "owed/"
@@ -35,7 +35,7 @@ def whole_key(root: bytes) -> str:
     return f"whole/{root.hex()}"
 
 
-class Standby:
+class Standby(RecordLister):
     """A `ChunkStore`: `store`, with `copies` of some of its objects.
 
     Chunks that are here are read here. Records are asked of the store, and read here while it is away. Once

@@ -8,7 +8,7 @@ new version holds new nodes only where something changed, from the leaf up to it
 from __future__ import annotations
 
 import struct
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import groupby
 from typing import NamedTuple
 
@@ -99,6 +99,25 @@ class Tree(NamedTuple):
             pointer = self.load(pointer, INNER_BYTES)[at : at + POINTER_BYTES]
         return None if pointer == NOTHING else self.load(pointer, LEAF_BYTES)
 
+    def leaves_after(self, blob: str, number: int) -> Iterator[tuple[int, int]]:
+        """(number, first chunk) of the leaves that versions of `blob` after `number` hold.
+
+        Reads no leaf, and no older node: what is below that is older still.
+        """
+        home = int(blob, 16)
+        low, high = _POINTER.pack(home, number + 1, 0), _POINTER.pack(home, 2**32 - 1, 0)
+        waiting = [(self.root, self.level, 0)] if low <= self.root < high else []
+        while waiting:
+            pointer, level, first = waiting.pop()
+            if level == 0:
+                yield place(pointer).number, first
+                continue
+            waiting += [
+                (child, level - 1, first + at * FANOUT**level)
+                for at, child in enumerate(children(self.load, pointer, level))
+                if low <= child < high
+            ]
+
     def runs(self) -> Iterator[tuple[int, int]]:
         """(index, count) of chunks that are not zeros, leaf by leaf."""
         return self.differences(Tree(NOTHING, self.level, self.load))
@@ -155,13 +174,18 @@ class Growth:
         self._start = start
         self._load = load
 
-    def update(self, tree: Tree, level: int, chunks: Mapping[int, ChunkRef | None]) -> bytes:
-        """The root of a tree of height `level` that differs from `tree` in these chunks."""
+    def update(
+        self, tree: Tree, level: int, chunks: Mapping[int, ChunkRef | None], copied: Iterable[int] = ()
+    ) -> bytes:
+        """The root of a tree of height `level` that differs from `tree` in these chunks.
+
+        The leaves of the chunks in `copied` are new nodes, too, with the same entries.
+        """
         root = tree.root
         for _ in range(tree.level, level):
             if root != NOTHING:
                 root = self._add(root + bytes(INNER_BYTES - POINTER_BYTES))
-        return self._update(root, level, sorted(chunks), chunks)
+        return self._update(root, level, sorted({*chunks, *copied}), chunks)
 
     def _update(
         self, pointer: bytes, level: int, indexes: list[int], chunks: Mapping[int, ChunkRef | None]
@@ -170,7 +194,7 @@ class Growth:
             return pointer
         node = bytearray(self._read(pointer, level))
         if level == 0:
-            for index in indexes:
+            for index in filter(chunks.__contains__, indexes):
                 ref, at = chunks[index], index % FANOUT * ENTRY_BYTES
                 node[at : at + ENTRY_BYTES] = _NO_CHUNK if ref is None else ref.pack()
         else:

@@ -6,9 +6,11 @@ nothing that others would have to undo.
 
 from __future__ import annotations
 
+import logging
 import time
 import uuid
-from collections.abc import Callable
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from functools import lru_cache
 
@@ -19,7 +21,7 @@ from lucos.images.blobs.chunks import ChunkRef, digest
 from lucos.images.blobs.headers import HEADER_BYTES, Version
 from lucos.images.blobs.intents import Intents
 from lucos.images.blobs.shelves import Shelf
-from lucos.images.blobs.tree import Growth, Tree, height
+from lucos.images.blobs.tree import FANOUT, Growth, Tree, height
 from lucos.images.stores.base import Data, NoObject, StoreFailed
 
 NODES_CACHED = 1024
@@ -28,6 +30,10 @@ TRIES_MAX = 1000
 """Tries at publishing. Each one lost is a version that another writer published."""
 BACK_MAX = 64
 """So many versions before a new one are searched for those that it replaces; checkpoints lie between."""
+COMPACTED_MAX = 1024
+"""So many leaves of earlier versions a new one takes over at most: 4.7 MB."""
+
+log = logging.getLogger("lucos.images")
 
 
 class Versions:
@@ -107,18 +113,29 @@ class Versions:
     ) -> Version | None:
         """Create the version after `base` (or the first of another blob); None when its number is taken."""
         number = base.number + 1 if fields.blob == base.blob else 1
-        growth = Growth(fields.blob, number, HEADER_BYTES, self._node)
+
+        def grow(copied: Iterable[int]) -> tuple[bytes, Data]:
+            growth = Growth(fields.blob, number, HEADER_BYTES, self._node)
+            return growth.update(self.tree(base), height(fields.chunks), chunks, copied), growth.nodes
+
+        grown = None
+        if interim and chunks:  # one that changes nothing is known by its root
+            try:
+                grown = grow(self._to_compact(base, chunks))
+            except StoreFailed as error:  # of a part of the tree that this version may not need to read
+                log.warning("the tree of blob %s is not compacted: %s", base.blob, error.message)
+        root, nodes = grown or grow(())
         version = msgspec.structs.replace(
             fields,
             number=number,
             parent=(base.blob, base.number) if base.number else None,
-            root=growth.update(self.tree(base), height(fields.chunks), chunks),
-            nodes=digest(growth.nodes),
+            root=root,
+            nodes=digest(nodes),
             time_s=time.time(),
             writer=writer + uuid.uuid4().bytes,
             interim=interim,
         )
-        return version if self._create(version, growth.nodes) else None
+        return version if self._create(version, nodes) else None
 
     def succeed(self, blob: str, source: Version, note: str, after: int = 0) -> Version:
         """Publish what a version of another blob has as the next one of `blob`, under a new epoch."""
@@ -183,6 +200,25 @@ class Versions:
                 found.append(at)
                 at += step
         return found
+
+    def _to_compact(self, base: Version, changed: Iterable[int]) -> list[int]:
+        """A chunk of each leaf that the version after `base` copies, so that those which hold them can go.
+
+        A version stays, with all its nodes, while one of them is in use. So every 2nd version copies what is
+        left of the one before, every 4th of the 3 before, and so on: a tree lies in few versions.
+        """
+        number, written = base.number + 1, {index // FANOUT for index in changed}
+
+        def left() -> Iterator[tuple[int, int]]:
+            leaves = self.tree(base).leaves_after(base.blob, number & (number - 1))
+            return (leaf for leaf in leaves if leaf[1] // FANOUT not in written)
+
+        # Whole versions, as a part frees nothing; first those of which least is left.
+        freed, room = set(), COMPACTED_MAX
+        for holder, size in reversed(Counter(holder for holder, _ in left()).most_common()):
+            if (room := room - size) >= 0:
+                freed.add(holder)
+        return [first for holder, first in left() if holder in freed] if freed else []
 
     def _create(self, version: Version, nodes: Data) -> bool:
         self._intents.check()

@@ -6,9 +6,10 @@ decides what it means; a store only keeps bytes.
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
-from typing import NamedTuple, Protocol, runtime_checkable
+from typing import NamedTuple, Protocol
 
 from lucos.errors import OperationFailed
 
@@ -80,12 +81,13 @@ class ChunkStore(Protocol):
         """End connections and threads."""
 
 
-@runtime_checkable
-class RecordLister(Protocol):
+class RecordLister(ABC):
     """A store of small objects that answers `keys_in` and `objects_in` with one request each."""
 
+    @abstractmethod
     def list_keys(self, prefix: str) -> list[str]: ...
 
+    @abstractmethod
     def list_objects(self, prefix: str) -> dict[str, bytes]: ...
 
 

@@ -10,7 +10,7 @@ from queue import LifoQueue
 from typing import TYPE_CHECKING
 
 from lucos.actors.ports import Record, RegistryDelete, RegistryGet, RegistryPut, RegistryReply
-from lucos.images.stores.base import Data, Entry, NoObject, StoreAway
+from lucos.images.stores.base import Data, Entry, NoObject, RecordLister, StoreAway
 
 if TYPE_CHECKING:
     from lucos.actors.real.workers import Connection
@@ -28,7 +28,7 @@ _END = "/"
 """Ends each key, as the registry is asked for all that begin with one."""
 
 
-class RegistryStore:
+class RegistryStore(RecordLister):
     """A `ChunkStore` for objects of some kB, reached by connections that `connect` makes.
 
     What is written while another host writes the same object counts as written before, and is replaced.
