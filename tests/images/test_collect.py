@@ -22,7 +22,7 @@ from lucos.images.blobs.collect import collect
 from lucos.images.blobs.headers import TOMBSTONE_BYTES
 from lucos.images.blobs.reach import Reach
 from lucos.images.blobs.repair import repair
-from lucos.images.stores import StoreFailed
+from lucos.images.stores import Entry, StoreFailed
 from lucos.images.stores.base import Data
 from support.memory_store import FaultyStore, HookedStore, MemoryStore, Stopped
 
@@ -298,6 +298,27 @@ def test_an_image_that_gets_another_name_meanwhile_can_be_opened(moment: int) ->
         assert collect(Blobs([HookedStore(store, rename)])).waiting_for
         if "names/a" in store.objects:
             assert catalogue.resolve("a").version.blob == blob
+
+
+@pytest.mark.parametrize("apart", [False, True])
+def test_a_disk_that_is_saved_faster_than_a_collection_looks_keeps_its_data(apart: bool) -> None:
+    home, others = MemoryStore(), [MemoryStore("chunks")] if apart else []
+
+    class Slow(MemoryStore):
+        def list(self, prefix: str = "") -> Iterator[Entry]:
+            if prefix == "intents/":  # comes after each list of all versions
+                blobs.drop(blob, blobs.write(blob, SMALL, b"later") - 1)
+            return super().list(prefix)
+
+    def user(home: MemoryStore) -> Blobs:
+        return Blobs(others, records=home) if apart else Blobs([home])
+
+    blobs = user(home)
+    with blobs.keeping():
+        blob = blobs.create(SMALL, chunk_bytes=SMALL, chunks=[(0, b"x" * SMALL)])
+        Catalogue(blobs).add("disk", blob)
+    collect(user(Slow(objects=home.objects)))
+    assert user(home).open(blob).read(0, 2 * SMALL) == b"x" * SMALL + b"later"
 
 
 def test_writers_of_other_machines_are_waited_for_but_not_for_ever(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sized
+from collections.abc import Callable, Iterator, Sized
 from contextlib import suppress
 
 from lucos.images.blobs.blobs import Blobs
@@ -48,9 +48,7 @@ class Reach:
         pinned = self.find_live()
         self.dropped = set()
         for blob in self.live:
-            numbers = [number for number in self.found.get(blob, ()) if (blob, number) not in self.versions]
-            header = self.headers(blob, numbers)
-            for number in numbers:
+            for number, header in self._unvisited(blob):
                 try:
                     self._visit(header(number), (blob, number) in pinned)
                 except (NoObject, StoreFailed) as error:
@@ -59,6 +57,20 @@ class Reach:
                     if blob in self._needed or isinstance(error, StoreAway):
                         raise self._unreadable(blob, number, error) from error
                     self._nodes.clear()  # other versions may share those that were not walked to their end
+
+    def _unvisited(self, blob: str) -> Iterator[tuple[int, Callable[[int], Version]]]:
+        """The numbers of a blob's versions that are to be visited, each with what reads its header."""
+        found = self.found.get(blob, [])
+        numbers = [number for number in found if (blob, number) not in self.versions]
+        while numbers:
+            header = self.headers(blob, numbers)
+            yield from ((number, header) for number in numbers)
+            if (blob, found[-1]) not in self.dropped:
+                break
+            # It was the latest when it was listed: its data is in versions that came since.
+            now = self._blobs.versions.shelf.at_home(blob).get(blob, [])
+            numbers = [number for number in now if number > found[-1]]
+            found += numbers
 
     def headers(self, blob: str, numbers: Sized) -> Callable[[int], Version]:
         """What reads the headers of these versions of a blob, with few requests. It raises as `header`."""
@@ -73,7 +85,7 @@ class Reach:
         # The home alone knows: of what a copy has not heard, too much would be deleted.
         home = self._blobs.records.home
         # In this order: who makes a blob has an intent before, and gives it a name before the intent ends.
-        self.found = self._blobs.versions.shelf.all_numbers()
+        self.found = self._blobs.versions.shelf.at_home()
         writing = {
             name for name, intent in intents_in(home).items() if intent.alive(self._blobs.node) is not False
         }

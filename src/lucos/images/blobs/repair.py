@@ -57,7 +57,7 @@ def take_in(blobs: Blobs) -> None:
 def stand_alone(blobs: Blobs, store: ChunkStore) -> None:
     """Have a store that has all chunks keep names and versions, too, so that it can be used by itself."""
     home = blobs.records.home
-    for blob, numbers in blobs.versions.shelf.all_numbers().items():
+    for blob, numbers in blobs.versions.shelf.at_home().items():
         known, latest = {*numbers}, blobs.versions.header(blob, numbers[-1])
         # There, numbers have no gaps.
         for number in range(1, latest.number + 1):

@@ -43,8 +43,8 @@ class Shelf(Protocol):
     def numbers(self, blob: str) -> list[int]:
         """The versions of a blob that were not stripped, in order."""
 
-    def all_numbers(self) -> dict[str, list[int]]:
-        """The same for all blobs, as the home alone knows them. Some that were stripped may be among them."""
+    def at_home(self, blob: str = "") -> dict[str, list[int]]:
+        """The same by blob, of one or of all, and never from a copy. Stripped ones may be among them."""
 
     def replace(self, version: Version) -> None:
         """Have a version, which is there, say something else."""
@@ -97,9 +97,9 @@ class WholeVersions:
         entries = self._records.list(f"blobs/{blob}/")
         return versions_in(key for key, size in entries if size != TOMBSTONE_BYTES).get(blob, [])
 
-    def all_numbers(self) -> dict[str, list[int]]:
+    def at_home(self, blob: str = "") -> dict[str, list[int]]:
         # The first version says who made the blob.
-        entries = self._records.home.list("blobs/")
+        entries = self._records.home.list(_prefix(blob))
         return versions_in(key for key, size in entries if size != TOMBSTONE_BYTES or key[-8:] == "00000001")
 
     def replace(self, version: Version) -> None:
@@ -186,8 +186,8 @@ class SmallVersions:
     def numbers(self, blob: str) -> list[int]:
         return versions_in(self._records.keys(f"blobs/{blob}/")).get(blob, [])
 
-    def all_numbers(self) -> dict[str, list[int]]:
-        return versions_in(keys_in(self._records.home, "blobs/"))
+    def at_home(self, blob: str = "") -> dict[str, list[int]]:
+        return versions_in(keys_in(self._records.home, _prefix(blob)))
 
     def replace(self, version: Version) -> None:
         self._records.put(version_key(version.blob, version.number), _small(version))
@@ -234,6 +234,10 @@ class SmallVersions:
 
     def _read(self, key: str, prefix: str = "") -> Version:
         return self._records.read(prefix + key, 0, None, partial(_unpack, key))
+
+
+def _prefix(blob: str) -> str:
+    return f"blobs/{blob}/" if blob else "blobs/"
 
 
 def _small(version: Version) -> bytes:
