@@ -6,6 +6,7 @@ of the tree in use. Somebody writes during each collection. Chunks have 4 KiB, a
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from itertools import count
@@ -28,6 +29,8 @@ SMALL = 4096
 CHUNKS = 65_536
 """A disk of 16 GiB."""
 HOT = 4
+COLLECTED_DAYS = 7
+"""So rarely, as collections take most of this benchmark's time."""
 VM = "shop.db"
 
 
@@ -72,7 +75,8 @@ class Store(RecordLister):
         return {key for key in keys if key in self._of(key)}
 
     def list_keys(self, prefix: str) -> list[str]:
-        return sorted(key for key in self._of(prefix) if key.startswith(prefix))
+        keys = sorted(self._of(prefix))
+        return keys[bisect_left(keys, prefix) : bisect_left(keys, prefix + "~")]
 
     def list_objects(self, prefix: str) -> dict[str, bytes]:
         return {key: data for key, data in sorted(self._of(prefix).items()) if key.startswith(prefix)}
@@ -114,7 +118,7 @@ class Disk:
         self.registry, self.store = Store("registry"), Store("store")
         self.blobs = Blobs([self.store], records=self.registry)
         self._images = VmImages(self.blobs, Lives(self.blobs))
-        self._random, self._values = Random(1), count(1)
+        self._random, self._values, self._days = Random(1), count(1), count(1)
         self._now: dict[int, int] = {}
         self.kept: dict[int, dict[int, int]] = {}
         with self.blobs.keeping():
@@ -146,7 +150,8 @@ class Disk:
         for number in sorted(self.kept)[: -self._keep]:
             self._images.forget([f"{VM}@{number}"])
             del self.kept[number]
-        for _ in range(2 if measure else 1):  # the second deletes what the first has put into the trash
+        # A second one deletes what the first has put into the trash.
+        for _ in range(2 if measure else next(self._days) % COLLECTED_DAYS == 0):
             with self.blobs.keeping():
                 collect(self.blobs)
         if not measure:

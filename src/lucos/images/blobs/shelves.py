@@ -203,7 +203,9 @@ class SmallVersions:
 
     def latest(self, blob: str) -> int:
         """Some numbers may be gone, but never the latest."""
-        return max(self.numbers(blob), default=0)
+        keys = reversed(self._records.keys(f"blobs/{blob}/"))
+        # A store's copies may have the hint of `WholeVersions` among them.
+        return next((int(key[-8:]) for key in keys if key[-8:].isdecimal()), 0)
 
     def chunk(self, blob: str, number: int) -> str:
         nodes = self._nodes(blob, number)
