@@ -5,7 +5,7 @@ They write some GB below the folder that TMPDIR names, and remove them.
 
 from __future__ import annotations
 
-from benchmarks.images import deploy, durability, mounted, moves, nbd, store, streams, years
+from benchmarks.images import deploy, durability, mounted, moves, nbd, store, streams, terabytes, years
 from benchmarks.parts import Part, run_parts
 
 PARTS: dict[str, Part] = {
@@ -22,6 +22,7 @@ PARTS: dict[str, Part] = {
     "durability": durability.show_durability,
     "powercuts": durability.show_power_cuts,
     "year": years.show_year,
+    "terabytes": terabytes.show_terabytes,
 }
 
 

@@ -19,6 +19,8 @@ CHUNK_BYTES = 256 * 1024
 CHUNK_BYTES_MIN = 4 * 1024
 CHUNK_BYTES_MAX = 16 * 1024 * 1024
 ENTRY_BYTES = 36
+ID_BYTES = 33
+"""Those of a packed `ChunkRef` that say which chunk it is."""
 
 
 class ChunkRef(NamedTuple):

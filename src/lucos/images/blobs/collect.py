@@ -4,6 +4,8 @@ What is unreferenced is first moved to `trash/`, where readers still find it. Wh
 whether a chunk exists had an intent by then. Once all those intents are gone, all that came of them is
 published: what turned out to be needed moves back, the rest is deleted. While some still write, that is left
 to the next collection.
+
+Which chunks are in use is kept in a Bloom filter, so a few that are not stay until a later collection.
 """
 
 from __future__ import annotations
@@ -11,30 +13,42 @@ from __future__ import annotations
 import os
 import time
 import uuid
-from collections.abc import Callable, Container, Iterable, Mapping
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from contextlib import suppress
-from itertools import groupby
+from itertools import groupby, islice
+from threading import Event
 from typing import NamedTuple
 
 import msgspec
 
 from lucos.errors import Refused
 from lucos.images.blobs.blobs import Blobs
+from lucos.images.blobs.bloom import ChunkFilter
 from lucos.images.blobs.headers import version_key
 from lucos.images.blobs.intents import WRITE_MAX_S, Intent, intents_in
 from lucos.images.blobs.providers import TRASH, Provider
-from lucos.images.blobs.reach import Reach
-from lucos.images.stores.base import ChunkStore, NoObject, StoreFailed
+from lucos.images.blobs.reach import Traversal
+from lucos.images.stores.base import ChunkStore, Entry, NoObject, RecordLister, StoreFailed
 from lucos.model.ready import ready
 
 LOST_S = 2 * WRITE_MAX_S
 """A writer of another machine whose intent was seen for so long is taken for lost. No clock decides more."""
 
+LISTED_MAX = 32_768
+"""Where a list has more objects to be moved or deleted, the rest is listed folder by folder."""
+ASKED_MAX = 1024
+"""Keys in one request."""
 RANGES_MAX = 8192
 """So many ranges of unused versions fit into a record; the longest are taken."""
 
 Range = tuple[str, int, int]
 """Versions of a blob: the first number and the last."""
+
+_CHUNKS = tuple(f"chunks/{byte:02x}/" for byte in range(256))
+_FOLDERS = {
+    "chunks/": _CHUNKS,
+    TRASH: tuple(TRASH + folder for folder in ("blobs/", *_CHUNKS, "nvram/", "tags/")),
+}
 
 _running: set[str] = set()
 """The collections of this process."""
@@ -54,7 +68,8 @@ class _Record(msgspec.Struct):
 
     Once it is done, `waiting` are the intents that began before its last move, and since when they are known.
     `unused` are the dropped versions that nothing referred to then: they go with the trash.
-    `took_s` is how long the last one took that went through the store.
+    `took_s` is how long the last one took that went through the store, and `chunks` about how many it
+    found in use.
     """
 
     by: Intent
@@ -63,6 +78,7 @@ class _Record(msgspec.Struct):
     waiting: dict[str, float] = {}
     took_s: float = 0.0
     unused: list[Range] = []
+    chunks: int = 0
 
 
 class LastCollection(NamedTuple):
@@ -122,36 +138,45 @@ class _Collection:
         self._name = name
         self._home = blobs.records.home
         self._node = blobs.node
-        self._reach = Reach(blobs)
-        self._deleted: list[int] = []
+        self._reach = Traversal(blobs)
+        self._deleted: list[tuple[int, int]] = []
+        """How many objects, and how many bytes; from several threads."""
 
     def run(self) -> Collected:
         key, before = self._begin()
         # What a collection that died moved last is not known: then everybody who writes now counts.
         waiting = self._writers(before.waiting if before.done else None, before.waiting)
         began_s, took_s, unused = time.monotonic(), before.took_s, before.unused
+        chunks = before.chunks
         if not waiting:
-            self._settle()
+            used = ChunkFilter(chunks)
+            self._settle(used)
             # Where somebody always writes, no collection gets to the end of its own.
             self._strip(unused)
             dropped = self._reach.dropped
-            self._move()
+            self._move(used)
             waiting = self._writers(None, before.waiting)
-            self._settle(delete=not waiting)
+            self._settle(used, delete=not waiting)
             unused = _ranges(dropped & self._unused())
             if not waiting:
                 self._strip(unused)
                 unused = []
-            took_s = time.monotonic() - began_s
+            took_s, chunks = time.monotonic() - began_s, used.chunks
         self._drop_stale_ends()
         since_s = {name: since_s for name, (_, since_s) in waiting.items()}
         own = Intent.own(self._node)
         record = _Record(
-            own, self._name, done=True, waiting=since_s, took_s=took_s, unused=unused[:RANGES_MAX]
+            own,
+            self._name,
+            done=True,
+            waiting=since_s,
+            took_s=took_s,
+            unused=unused[:RANGES_MAX],
+            chunks=chunks,
         )
         self._home.put([(key, msgspec.json.encode(record))])
         writers = tuple(intent for intent, _ in waiting.values())
-        return Collected(len(self._deleted), sum(self._deleted), writers)
+        return Collected(sum(lot[0] for lot in self._deleted), sum(lot[1] for lot in self._deleted), writers)
 
     def _begin(self) -> tuple[str, _Record]:
         """Take the next number; its key, and the record of the collection before."""
@@ -163,7 +188,13 @@ class _Collection:
                 hint=f"try again later; if {host} is down, start it, or luc node remove {host}",
             )
         key = f"collections/{_number(keys) + 1:08d}"
-        record = _Record(Intent.own(self._node), self._name, waiting=before.waiting, took_s=before.took_s)
+        record = _Record(
+            Intent.own(self._node),
+            self._name,
+            waiting=before.waiting,
+            took_s=before.took_s,
+            chunks=before.chunks,
+        )
         created = self._home.create(key, msgspec.json.encode(record))
         # The highest number always stays, so whoever was late finds it.
         if not created or [entry.key for entry in self._home.list("collections/")][-1] != key:
@@ -186,24 +217,23 @@ class _Collection:
                 found[name] = intent, since_s
         return found
 
-    def _move(self) -> None:
+    def _move(self, used: ChunkFilter) -> None:
         """Put out of the way what is not referred to."""
         reach, versions = self._reach, self._blobs.versions
         records = []
         for prefix in ("blobs/", "tags/", "nvram/"):
-            for entry in self._home.list(prefix):
-                blob = _blob(entry.key)
+            for key in _keys(self._home, prefix):
+                blob = _blob(key)
                 new = blob not in reach.found and self._home.has([version_key(blob, 1)])
                 if new or blob in reach.live:
                     continue
-                if entry.key not in reach.records:
-                    records.append(entry.key)
+                if key not in reach.records:
+                    records.append(key)
                     continue
                 # Others refer to nodes in it: those stay, but nobody can open it any more.
-                number = int(entry.key[-8:])
-                version = versions.header(blob, number)
+                version = versions.header(blob, int(key[-8:]))
                 if not version.dropped:
-                    self._blobs.records.put(TRASH + entry.key, self._home.get(entry.key))
+                    self._blobs.records.put(TRASH + key, self._home.get(key))
                     versions.mark(version, dropped=True)
 
         def move(provider: Provider) -> None:
@@ -212,36 +242,46 @@ class _Collection:
             provider.store.delete(
                 [key for key in learnt if f"blobs/{key.removeprefix('learnt/')}" not in reach.records]
             )
-            unused = (entry.key for entry in provider.store.list("chunks/") if entry.key not in reach.chunks)
-            self._rename(provider.store, ((key, TRASH + key) for key in [*records, *unused]))
+            self._rename(provider.store, ((key, TRASH + key) for key in records))
+            for lot in _lots(provider.store, "chunks/", lambda key: key not in used):
+                self._rename(provider.store, ((entry.key, TRASH + entry.key) for entry in lot))
 
         self._everywhere(move)
 
-    def _settle(self, *, delete: bool = True) -> None:
-        """Take back from the trash what is referred to, and delete the rest."""
+    def _settle(self, used: ChunkFilter, *, delete: bool = True) -> None:
+        """Add to the `used` chunks; take back from the trash what is referred to, and delete the rest."""
         reach = self._reach
-        revived = []
+        revived = Event()
+
+        def grow() -> None:
+            for entries in reach.walk():
+                used.add(entries)
+
+        def needed(key: str) -> bool:
+            name = key.removeprefix(TRASH)
+            return name in reach.records or name in used
 
         def revive(provider: Provider) -> None:
-            names = [entry.key.removeprefix(TRASH) for entry in provider.store.list(TRASH)]
-            back = [(TRASH + name, name) for name in names if _blob(name) in reach.live]
-            self._rename(provider.store, back)
-            revived.extend(back)
+            for lot in _lots(provider.store, TRASH, lambda key: _blob(key.removeprefix(TRASH)) in reach.live):
+                revived.set()
+                self._rename(provider.store, ((key, key.removeprefix(TRASH)) for key, _ in lot))
 
         def settle(provider: Provider) -> None:
             store = provider.store
-            left = {entry.key.removeprefix(TRASH): entry.size_bytes for entry in store.list(TRASH)}
-            needed = {key for key in left if key in reach.records or key in reach.chunks}
-            back = needed - store.has(needed)
-            self._rename(store, ((TRASH + key, key) for key in back))
-            if delete:
-                store.delete(TRASH + key for key in left if key not in back)
-                self._deleted += [size_bytes for key, size_bytes in left.items() if key not in needed]
+            for lot in _lots(store, TRASH, lambda key: delete or needed(key)):
+                left = {key.removeprefix(TRASH): size_bytes for key, size_bytes in lot}
+                keep = {key for key in left if needed(key)}
+                back = keep - store.has(keep) if keep else keep
+                self._rename(store, ((TRASH + key, key) for key in back))
+                if delete:
+                    store.delete(TRASH + key for key in left if key not in back)
+                    gone = [size_bytes for key, size_bytes in left.items() if key not in keep]
+                    self._deleted.append((len(gone), sum(gone)))
 
-        reach.grow()
+        grow()
         self._everywhere(revive)
-        if revived:
-            reach.grow()
+        if revived.is_set():
+            grow()
         self._everywhere(settle)
 
     def _unused(self) -> set[tuple[str, int]]:
@@ -294,6 +334,33 @@ class _Collection:
                 store.rename(*move)
 
         self._blobs.spread(rename, moves)
+
+
+def _keys(home: ChunkStore, prefix: str) -> Iterable[str]:
+    """Not all at once, unless the home has small records only: there may be years of tombstones."""
+    return home.list_keys(prefix) if isinstance(home, RecordLister) else (key for key, _ in home.list(prefix))
+
+
+def _lots(store: ChunkStore, prefix: str, wanted: Callable[[str], bool]) -> Iterator[list[Entry]]:
+    """The objects under a prefix whose keys are `wanted`, some at a time.
+
+    No list is under way while the caller works: another host would not wait for that.
+    """
+
+    def listed(folder: str, after: str = "", most: int | None = None) -> list[Entry]:
+        return [*islice((each for each in store.list(folder) if each.key > after and wanted(each.key)), most)]
+
+    def in_lots(entries: list[Entry]) -> Iterator[list[Entry]]:
+        return (entries[at : at + ASKED_MAX] for at in range(0, len(entries), ASKED_MAX))
+
+    first = listed(prefix, most=LISTED_MAX)
+    yield from in_lots(first)
+    if len(first) == LISTED_MAX:
+        last = first.pop().key
+        first.clear()
+        for folder in _FOLDERS[prefix]:
+            if folder > last or last.startswith(folder):
+                yield from in_lots(listed(folder, after=last))
 
 
 def _ranges(versions: Iterable[tuple[str, int]]) -> list[Range]:

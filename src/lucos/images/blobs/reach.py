@@ -2,30 +2,31 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sized
+from collections.abc import Callable, Iterable, Iterator, Sized
 from contextlib import suppress
+from itertools import repeat
 
 from lucos.images.blobs.blobs import Blobs
 from lucos.images.blobs.catalogue import Catalogue, unpack_name
-from lucos.images.blobs.chunks import ChunkRef
+from lucos.images.blobs.chunks import ENTRY_BYTES, ChunkRef
 from lucos.images.blobs.headers import Version, version_key
 from lucos.images.blobs.intents import intents_in
 from lucos.images.blobs.pins import REMOVED, pins_of
-from lucos.images.blobs.tree import NOTHING, Tree, children, place
+from lucos.images.blobs.tree import NOTHING, NodeSet, Tree, children, height, place
 from lucos.images.stores.base import NoObject, StoreAway, StoreFailed, objects_in
 
+_NO_CHUNK = bytes(ENTRY_BYTES)
 
-class Reach:
-    """Grows by what was published since the last `grow`; each node is read once.
+
+class Traversal:
+    """Goes through what was published since the last `walk`; each node is visited once. It keeps no chunks.
 
     A blob is live when it, or an image it is a part of, has a name; when a version of it is pinned; or when
     who made it is still at it.
     """
 
     def __init__(self, blobs: Blobs, *, skip_broken: bool = False) -> None:
-        """With `skip_broken`, versions whose tree cannot be read are passed over: not for those who
-        delete.
-        """
+        """With `skip_broken`, what cannot be read is passed over: not for those who delete."""
         self._blobs = blobs
         self._skip_broken = skip_broken
         self.found: dict[str, list[int]] = {}
@@ -37,26 +38,37 @@ class Reach:
         """Versions of live blobs that were dropped."""
         self.records: set[str] = set()
         """Keys of versions that are live or hold nodes that live ones refer to."""
-        self.chunks: set[str] = set()
-        """Keys of chunks."""
-        self._nodes: set[bytes] = set()
+        self._nodes = NodeSet()
         self._needed: set[str] = set()
         """The blobs that are live not only for a removed host, which may have taken a part of them along."""
 
-    def grow(self) -> None:
-        """Find what is live now, and all it refers to."""
+    def walk(self, *, compare: bool = False) -> Iterator[set[bytes]]:
+        """Find what is live now, and yield the chunks that it refers to as packed `ChunkRef`s, leaf by leaf.
+
+        A chunk may come many times. With `compare`, not again for a version that has it in the same leaf as
+        the one before; that takes twice as many reads.
+        """
         pinned = self.find_live()
         self.dropped = set()
         for blob in self.live:
+            before = None
             for number, header in self._unvisited(blob):
                 try:
-                    self._visit(header(number), (blob, number) in pinned)
+                    version = header(number)
+                    if version.dropped and (blob, number) not in pinned:
+                        self.dropped.add((blob, number))
+                        continue
+                    self.versions.add((blob, number))
+                    yield from self.visit(version, before)
+                    before = version if compare else None
                 except (NoObject, StoreFailed) as error:
                     if self._skip_broken:
                         continue
                     if blob in self._needed or isinstance(error, StoreAway):
                         raise self._unreadable(blob, number, error) from error
-                    self._nodes.clear()  # other versions may share those that were not walked to their end
+                    self._nodes = (
+                        NodeSet()
+                    )  # other versions may share those that were not walked to their end
 
     def _unvisited(self, blob: str) -> Iterator[tuple[int, Callable[[int], Version]]]:
         """The numbers of a blob's versions that are to be visited, each with what reads its header."""
@@ -125,38 +137,66 @@ class Reach:
         why = error.message if isinstance(error, StoreFailed) else f"{error} is missing"
         return StoreFailed(f"{what} cannot be read: {why}", hint=f"bring back hosts that keep images; {cure}")
 
-    def _visit(self, version: Version, pinned: bool) -> None:
-        if version.dropped and not pinned:
-            self.dropped.add((version.blob, version.number))
-            return
-        self.versions.add((version.blob, version.number))
-        self.add(version)
-
-    def add(self, version: Version) -> None:
-        """All that a version refers to belongs to what was found."""
-        self.records.add(version_key(version.blob, version.number))
-        self._walk(self._blobs.versions.tree(version))
-
     def _maker(self, blob: str, number: int) -> str:
         try:
             return self._blobs.versions.header(blob, number).intent
         except NoObject:
             return ""
 
-    def _walk(self, tree: Tree) -> None:
-        waiting = [(tree.root, tree.level)]
+    def visit(self, version: Version, before: Version | None = None) -> Iterator[set[bytes]]:
+        """As `walk`, for one version, which is compared with the one `before`."""
+        self.records.add(version_key(version.blob, version.number))
+        tree = self._blobs.versions.tree(version)
+        comparable = before is not None and height(before.chunks) == tree.level
+        waiting = [(tree.root, before.root if before and comparable else NOTHING, tree.level)]
         while waiting:
-            pointer, level = waiting.pop()
+            pointer, other, level = waiting.pop()
             if pointer == NOTHING or pointer in self._nodes:
                 continue
+            try:
+                if not self._nodes.has_beside(pointer):
+                    yield self._hold(pointer)
+                inside = children(tree.load, pointer, level)
+            except StoreFailed:
+                if self._skip_broken:
+                    continue
+                raise
+            known = self._visited(tree, other, level)
             self._nodes.add(pointer)
-            home = place(pointer)
-            self.records.add(version_key(home.blob, home.number))
-            if chunk := self._blobs.versions.shelf.chunk(home.blob, home.number):
-                self.chunks.add(chunk)
             if level:
-                waiting += [(child, level - 1) for child in children(tree.load, pointer, level)]
+                waiting += zip(inside, known or repeat(NOTHING), repeat(level - 1), strict=False)
             else:
-                self.chunks |= {
-                    ChunkRef.unpack(entry).key for entry in children(tree.load, pointer, 0) if any(entry)
-                }
+                yield {*inside} - {*known, _NO_CHUNK}
+
+    def _hold(self, pointer: bytes) -> set[bytes]:
+        """The version that has this node is needed; returns the chunk with its nodes, if there is one."""
+        home = place(pointer)
+        self.records.add(version_key(home.blob, home.number))
+        key = self._blobs.versions.shelf.chunk(home.blob, home.number)
+        return {ChunkRef.of(key).pack()} if key else set()
+
+    def _visited(self, tree: Tree, pointer: bytes, level: int) -> list[bytes]:
+        """What a node holds, if it was visited."""
+        if pointer != NOTHING and pointer in self._nodes:
+            with suppress(StoreFailed):
+                return children(tree.load, pointer, level)
+        return []
+
+
+class Reach(Traversal):
+    """Also keeps the keys of all chunks, in some 165 bytes each."""
+
+    def __init__(self, blobs: Blobs, *, skip_broken: bool = False) -> None:
+        super().__init__(blobs, skip_broken=skip_broken)
+        self.chunks: set[str] = set()
+
+    def grow(self) -> None:
+        """Find what is live now, and all it refers to."""
+        self._keep(self.walk())
+
+    def add(self, version: Version) -> None:
+        """All that a version refers to belongs to what was found."""
+        self._keep(self.visit(version))
+
+    def _keep(self, leaves: Iterable[set[bytes]]) -> None:
+        self.chunks.update(ChunkRef.unpack(entry).key for entries in leaves for entry in entries)

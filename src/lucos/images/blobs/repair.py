@@ -7,6 +7,8 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
+from itertools import islice
+from threading import Lock
 
 import msgspec
 
@@ -14,7 +16,7 @@ from lucos.images.blobs.blobs import Blobs
 from lucos.images.blobs.chunks import ChunkRef, digest
 from lucos.images.blobs.headers import Version, pack_header, pack_tombstone, version_key
 from lucos.images.blobs.providers import PREFIXES, Provider
-from lucos.images.blobs.reach import Reach
+from lucos.images.blobs.reach import Traversal
 from lucos.images.blobs.verify import Damage, check_object
 from lucos.images.stores.base import ChunkStore, NoObject, StoreFailed
 
@@ -24,14 +26,22 @@ REFILLING = "refilling"
 """A record that is at home as long as not all others were brought back."""
 OWNER = "owner"
 """Names a home apart, and in a store the home whose records it has copies of."""
+ASKED_MAX = 256
+"""Chunks that a store is asked for at once; a hard disk has to answer within seconds."""
+LOST_MAX = 10_000
+"""So many lost objects are named."""
 
 
 class Repaired(msgspec.Struct, frozen=True):
-    """How many copies were made, and the objects of which no right copy was found."""
+    """How many copies were made, and the objects of which no right copy was found.
+
+    Beyond `LOST_MAX` these are only counted, in `more_lost`.
+    """
 
     records: int
     chunks: int
     lost: tuple[str, ...]
+    more_lost: int = 0
 
 
 def repair(
@@ -92,8 +102,9 @@ class _Repair:
         self._blobs = blobs
         self._pace = pace
         self._providers = blobs.providers
-        self._records = self._chunks = 0
-        self._lost: list[str] = []
+        self._records = self._chunks = self._more_lost = 0
+        self._lost: set[str] = set()
+        self._lock = Lock()
 
     def run(self, damages: Sequence[Damage]) -> Repaired:
         home, *others = self._blobs.records.everywhere
@@ -106,10 +117,11 @@ class _Repair:
             self._replace(provider, [damage.key for damage in damages if damage.provider == name])
         if self._blobs.records.copied:
             self._providers.each(others, partial(self._copy_records, home))
-        reach = Reach(self._blobs, skip_broken=True)
-        reach.grow()
-        self._copy_chunks(reach)
-        return Repaired(self._records, self._chunks, tuple(sorted(self._lost)))
+        leaves = Traversal(self._blobs, skip_broken=True).walk(compare=True)
+        keys = (ChunkRef.unpack(entry).key for entries in leaves for entry in entries)
+        while lot := {*islice(keys, ASKED_MAX)}:
+            self._blobs.spread(self._copy_chunk, self._lacking(lot - self._lost))
+        return Repaired(self._records, self._chunks, tuple(sorted(self._lost)), self._more_lost)
 
     def refill(self, home: Provider, others: list[Provider]) -> None:
         """Bring back versions that the home lost and, when it is empty, all records."""
@@ -155,7 +167,7 @@ class _Repair:
                 continue
             data = self._right(key)
             if data is None:
-                self._lost.append(key)
+                self._note_lost(key)
             else:
                 provider.store.put([(key, data)])
                 self._records += 1
@@ -178,27 +190,28 @@ class _Repair:
             still = {entry.key for entry in home.store.list(prefix)}
             other.store.delete((copies.keys() | present.keys()) - still)
 
-    def _copy_chunks(self, reach: Reach) -> None:
-        copies: Counter[str] = Counter()
+    def _lacking(self, keys: set[str]) -> list[str]:
+        """Those of these chunks that have too few copies. What a provider has that is away does not count."""
+        asked = [provider for provider in self._providers.all if not (provider.leaves or provider.silent)]
+        answers = self._providers.each(asked, lambda provider: provider.write(lambda store: store.has(keys)))
+        copies = Counter(key for there in answers.values() if isinstance(there, set) for key in there)
+        return [key for key in keys if copies[key] < self._providers.settings.replicas]
 
-        def look(provider: Provider) -> None:
-            copies.update(entry.key for entry in provider.store.list("chunks/") if entry.key in reach.chunks)
+    def _copy_chunk(self, key: str) -> None:
+        data = self._right(key)
+        if data is None:
+            self._note_lost(key)
+        else:
+            self._providers.store([(ChunkRef.of(key), data)])
+            self._chunks += 1
+            self._pace(len(data))
 
-        def copy(key: str) -> None:
-            data = self._right(key)
-            if data is None:
-                self._lost.append(key)
+    def _note_lost(self, key: str) -> None:
+        with self._lock:
+            if len(self._lost) < LOST_MAX:
+                self._lost.add(key)
             else:
-                self._providers.store([(ChunkRef.of(key), data)])
-                self._chunks += 1
-                self._pace(len(data))
-
-        for provider in self._providers.all:
-            with suppress(StoreFailed):  # it is away: its copies are made elsewhere
-                if not provider.leaves:
-                    look(provider)
-        lacking = (key for key in reach.chunks if copies[key] < self._providers.settings.replicas)
-        self._blobs.spread(copy, lacking)
+                self._more_lost += 1
 
     def _right(self, key: str) -> bytes | None:
         """An object as it should be, from any provider."""

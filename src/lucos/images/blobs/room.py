@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from lucos.images.blobs.blobs import Blobs
 from lucos.images.blobs.catalogue import Named
-from lucos.images.blobs.reach import Reach
+from lucos.images.blobs.reach import Traversal
 from lucos.images.blobs.tree import NOTHING, children, height
 from lucos.images.stores.base import NoObject, StoreFailed
 
@@ -49,7 +49,7 @@ def room_of(blobs: Blobs, images: Iterable[Named]) -> dict[str, Room]:
 
 def _roots(blobs: Blobs, bits: dict[str, int]) -> dict[int, dict[int, Users]]:
     """Size of chunks -> level -> the trees of all versions that begin there."""
-    reach = Reach(blobs)
+    reach = Traversal(blobs)
     reach.find_live()
     roots: dict[int, dict[int, Users]] = defaultdict(lambda: defaultdict(lambda: defaultdict(int)))
     for blob in reach.live:

@@ -12,11 +12,12 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import groupby
 from typing import NamedTuple
 
-from lucos.images.blobs.chunks import ENTRY_BYTES, ChunkRef, digest
+from lucos.images.blobs.chunks import ENTRY_BYTES, ID_BYTES, ChunkRef, digest
 
 FANOUT = 128
 _POINTER = struct.Struct(">QII")
 POINTER_BYTES = _POINTER.size
+_HOME_BYTES = POINTER_BYTES - 4
 LEAF_BYTES = FANOUT * ENTRY_BYTES
 INNER_BYTES = FANOUT * POINTER_BYTES
 NOTHING = bytes(POINTER_BYTES)
@@ -150,7 +151,7 @@ def _differences(
         # Where a chunk is kept may differ; which one it is does not.
         entries = zip(children(load, pointer_a, 0), children(load, pointer_b, 0), strict=True)
         index = first
-        for differs, run in groupby(entries, lambda pair: pair[0][:33] != pair[1][:33]):
+        for differs, run in groupby(entries, lambda pair: pair[0][:ID_BYTES] != pair[1][:ID_BYTES]):
             size = sum(1 for _ in run)
             if differs:
                 yield index, size
@@ -162,6 +163,34 @@ def children(load: Load, pointer: bytes, level: int) -> list[bytes]:
     size = POINTER_BYTES if level else ENTRY_BYTES
     node = bytes(size * FANOUT) if pointer == NOTHING else load(pointer, node_bytes(level))
     return [node[at : at + size] for at in range(0, len(node), size)]
+
+
+class NodeSet:
+    """A set of pointers that takes two or three bits for each node of the versions that they point into."""
+
+    def __init__(self) -> None:
+        self._bits: dict[bytes, bytearray] = {}
+
+    def add(self, pointer: bytes) -> None:
+        at, bit = _bit(pointer)
+        bits = self._bits.setdefault(pointer[:_HOME_BYTES], bytearray())
+        bits += bytes(max(0, at + 1 - len(bits)))
+        bits[at] |= bit
+
+    def __contains__(self, pointer: bytes) -> bool:
+        at, bit = _bit(pointer)
+        bits = self._bits.get(pointer[:_HOME_BYTES], b"")
+        return at < len(bits) and bool(bits[at] & bit)
+
+    def has_beside(self, pointer: bytes) -> bool:
+        """Whether it has any node of the version that holds this one."""
+        return pointer[:_HOME_BYTES] in self._bits
+
+
+def _bit(pointer: bytes) -> tuple[int, int]:
+    """No node is smaller than an inner one, so no two of a version get the same byte and bit."""
+    at, bit = divmod(_POINTER.unpack(pointer)[2] // INNER_BYTES, 8)
+    return at, 1 << bit
 
 
 class Growth:

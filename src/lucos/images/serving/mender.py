@@ -28,7 +28,7 @@ def main(text: str) -> None:
 
     with closing(settings.open_blobs()) as blobs:
         done = repair(blobs, pace=pace)
-    log.info("%d copies of chunks were made, %d are lost", done.chunks, len(done.lost))
+    log.info("%d copies of chunks were made, %d are lost", done.chunks, len(done.lost) + done.more_lost)
 
 
 if __name__ == "__main__":

@@ -264,15 +264,17 @@ class FileStore:
     def _walk(self, folder: str, prefix: str) -> Iterator[Entry]:
         try:
             with os.scandir(folder) as found:
-                entries = [(f"{e.name}/" if e.is_dir() else e.name, e) for e in found if e.name[0] != "."]
+                # Names alone: a folder of chunks has 16,000 for each TiB.
+                names = [f"{e.name}/" if e.is_dir() else e.name for e in found if e.name[0] != "."]
         except FileNotFoundError:
             return
-        for name, entry in sorted(entries, key=lambda named: named[0]):
+        names.sort()
+        for name in names:
             if name.endswith("/"):
-                yield from self._walk(entry.path, prefix + name)
+                yield from self._walk(f"{folder}/{name[:-1]}", prefix + name)
             else:
                 with suppress(FileNotFoundError):  # deleted meanwhile
-                    yield Entry(prefix + name, entry.stat().st_size)
+                    yield Entry(prefix + name, os.stat(f"{folder}/{name}").st_size)
 
     def _begin_file(self) -> tuple[str, int]:
         """A new file of no name yet: its path, and a descriptor to write to."""
