@@ -19,6 +19,8 @@ from lucos.images.blobs.headers import HEADER_BYTES, check_record, unpack_header
 from lucos.images.blobs.repair import stand_alone, take_in
 from lucos.images.blobs.standby import Standby
 from lucos.images.blobs.verify import verify
+from lucos.images.serving.lives import Lives
+from lucos.images.serving.vmimages import VmImages
 from lucos.images.stores import FileStore
 from lucos.images.stores.base import Data
 from lucos.images.stores.registry import RegistryStore
@@ -95,6 +97,19 @@ def test_a_store_by_itself_reads_no_version_that_was_collected() -> None:
             assert [version.number for version in other.log(blob)] == [saves + 1, 1]
             counts.append((calls(store, lambda: other.log(blob)), calls(store, lambda: collect(other))))  # noqa: B023
     assert counts[0] == counts[1]
+
+
+def test_the_room_of_a_disk_is_found_without_its_other_versions() -> None:
+    store = FaultyStore("memory")
+    with closing(Blobs([store])) as blobs:
+        blob, images, counts = image(blobs), VmImages(blobs, Lives(blobs)), []
+        for _ in range(2):
+            save(blobs, blob, 10)
+            counts.append(calls(store, lambda: images.room(["web"])))
+        assert counts[0] == counts[1]
+        blobs.drop(blob, 1)
+        assert blobs.versions.first(blob).number == 11
+        assert images.room(["web"]) == {"web": SMALL}
 
 
 def test_a_process_that_knew_an_old_version_finds_the_latest_at_once() -> None:

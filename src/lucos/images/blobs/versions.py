@@ -69,6 +69,13 @@ class Versions:
             raise UnknownObject(f"there is no blob {blob}")
         return self.get(blob, number)
 
+    def first(self, blob: str) -> Version:
+        """The earliest that was not dropped."""
+        try:
+            return self.get(blob, 1)
+        except UnknownObject:
+            return self.log(blob)[-1]
+
     def log(self, blob: str) -> list[Version]:
         """All versions that were not dropped, the latest first."""
         found = [self.latest(blob)]

@@ -1,6 +1,6 @@
 """Starts collections in the background, some time after room was freed.
 
-Each runs in a process of its own, as it takes memory and CPU time for all that the store has, and guests wait
+Each runs in a process of its own, as it takes CPU time for all that the store has, and guests wait
 for the disk service. That process is `gc`.
 """
 

@@ -284,7 +284,7 @@ def begin_background(text: str) -> ServiceSettings:
     """Start up a process beside the service, which gives way to guests. Returns its settings."""
     _begin_log()
     os.nice(19)
-    # It takes memory for all that the store has, and guests do not need it.
+    # Guests do not need it.
     Path("/proc/self/oom_score_adj").write_text("500")
     return read_settings(text)
 

@@ -70,8 +70,8 @@ class VmImages:
         found = {}
         for vm in vms:
             with suppress(UnknownObject):
-                *_, first = versions = self._blobs.log(self._catalogue.get(vm).blob)
-                before, after = self._blobs.snapshot(first), self._blobs.snapshot(versions[0])
+                blob = self._catalogue.get(vm).blob
+                before, after = self._blobs.snapshot(self._blobs.versions.first(blob)), self._blobs.open(blob)
                 found[vm] = sum(size_bytes for _, size_bytes in self._blobs.diff(before, after))
         return found
 
