@@ -67,6 +67,14 @@ def test_a_disk_that_begins_and_ends_during_a_collection_stays_ended(
     assert keys(blobs, "ended/") == [["ended/a", "ended/b"]] * 2
 
 
+def test_a_collection_deletes_copies_whose_deletion_a_store_has_missed(blobs: Blobs) -> None:
+    repair(blobs)
+    Lives(blobs).begin("shop.db", "a")
+    blobs.providers.all[0].store.put([("lives/shop.web", b"b"), ("journals/shop.web/c", b"h2 192.0.2.2:1")])
+    collect(blobs)
+    assert (keys(blobs, "lives/"), keys(blobs, "journals/")) == ([["lives/shop.db"]] * 2, [[], []])
+
+
 def test_a_repair_leaves_no_copy_of_what_is_deleted_meanwhile(
     blobs: Blobs, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -15,6 +15,7 @@ import time
 import uuid
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from contextlib import suppress
+from functools import partial
 from itertools import groupby, islice
 from threading import Event
 from typing import NamedTuple
@@ -28,6 +29,7 @@ from lucos.images.blobs.headers import version_key
 from lucos.images.blobs.intents import WRITE_MAX_S, Intent, intents_in
 from lucos.images.blobs.providers import TRASH, Provider
 from lucos.images.blobs.reach import Traversal
+from lucos.images.blobs.repair import drop_stale_copies
 from lucos.images.stores.base import ChunkStore, Entry, NoObject, RecordLister, StoreFailed
 from lucos.model.ready import ready
 
@@ -163,6 +165,8 @@ class _Collection:
                 unused = []
             took_s, chunks = time.monotonic() - began_s, used.chunks
         self._drop_stale_ends()
+        if self._blobs.records.apart:
+            self._blobs.providers.each(self._blobs.providers.all, partial(drop_stale_copies, self._home))
         since_s = {name: since_s for name, (_, since_s) in waiting.items()}
         own = Intent.own(self._node)
         record = _Record(

@@ -18,7 +18,7 @@ from lucos.images.blobs.headers import Version, pack_header, pack_tombstone, ver
 from lucos.images.blobs.providers import PREFIXES, Provider
 from lucos.images.blobs.reach import Traversal
 from lucos.images.blobs.verify import Damage, check_object
-from lucos.images.stores.base import ChunkStore, NoObject, StoreFailed
+from lucos.images.stores.base import ChunkStore, NoObject, StoreFailed, keys_in
 
 # Names and pins first: a collection deletes blobs that have none.
 RECORDS = ("names/", "pins/", "tags/", "lives/", "ended/", "journals/", "nvram/", "blobs/")
@@ -91,6 +91,14 @@ def _nodes(blobs: Blobs, version: Version) -> bytes:
         if version.dropped:  # nobody refers to them
             return b""
         raise
+
+
+def drop_stale_copies(home: ChunkStore, other: Provider) -> None:
+    """Delete a store's copies of pins and fences that went while it was silent for a moment."""
+    if home.has([OWNER, REFILLING]) == {OWNER} and _belongs(other, home.get(OWNER)):
+        for prefix in ("pins/", "lives/", "journals/"):
+            copies = {entry.key for entry in other.store.list(prefix)}  # first, as in a repair
+            other.store.delete(copies.difference(keys_in(home, prefix)))
 
 
 def _belongs(other: Provider, owner: bytes) -> bool:
