@@ -5,7 +5,7 @@ from __future__ import annotations
 import errno
 from collections.abc import Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 from threading import Event, Semaphore
 from types import SimpleNamespace
@@ -173,6 +173,43 @@ def test_a_disk_is_set_aside_whose_upload_a_removal_has_overtaken(hosts: Pair, b
         mirror.commit()
     assert h1.store(FIRST, ASIDE)
     assert first_byte(blobs, ASIDE) == 2
+
+
+@pytest.mark.parametrize("interrupted", [False, True])
+def test_an_upload_leaves_no_image_under_a_name_that_a_removal_has_just_freed(
+    hosts: Pair, blobs: Blobs, monkeypatch: pytest.MonkeyPatch, interrupted: bool
+) -> None:
+    h1, h2 = hosts
+    ended(h1, FIRST, 2)
+    add = Catalogue.add
+
+    def late(catalogue: Catalogue, *args: Any, **how: Any) -> None:
+        monkeypatch.undo()
+        h2.change(Verb.RENAME, ASIDE, VM, SECOND)
+        add(catalogue, *args, **how)
+        if interrupted:
+            raise StoreAway("the store is away")
+
+    monkeypatch.setattr(Catalogue, "add", late)
+    with suppress(StoreAway):
+        assert h1.store(FIRST, VM) == 0
+    assert Catalogue(blobs).has(VM) == interrupted
+    h1.store(FIRST, ASIDE)
+    h2.change(Verb.RENAME, VM, ASIDE, THIRD)
+    assert first_byte(blobs, VM) == 2
+
+
+def test_no_data_goes_when_the_registry_has_forgotten_a_removal(hosts: Pair, blobs: Blobs) -> None:
+    h1, _ = hosts
+    ended(h1, FIRST, 2)
+    version = h1.store(FIRST, VM)
+    h1.change(Verb.RENAME, ASIDE, VM, SECOND)
+    with pytest.raises(Refused, match="has lost the image"):
+        h1.disks.attach(THIRD, "base", VM, again=True, least=version)
+    ended(h1, THIRD, 3, again=True, least=version, force=True)
+    h1.store(THIRD, VM)
+    h1.change(Verb.RENAME, ASIDE, VM, FOURTH)
+    assert (first_byte(blobs, ASIDE), first_byte(blobs, "1-aside")) == (3, 2)
 
 
 def test_a_disk_that_is_revived_after_its_image_was_set_aside_leaves_that_alone(

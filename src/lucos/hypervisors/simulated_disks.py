@@ -202,12 +202,14 @@ class Disks:
             return _Beginning(how.disk, volume, former.data, former)
         if not store.answers(host):
             latest = self._copies.get((host, volume))
-            if latest is None or latest.number < how.least:
+            if latest is None or latest.number < how.least or not (how.least or how.force):
                 raise Unreachable(f"{host.name} has no copy of image {volume}, and the store is away")
         elif store.is_open(volume) and not how.force:
             raise Refused(f"a host has newer writes to {volume} than the store", hint="try again in a moment")
         else:
             latest = store.find(volume)
+            if latest is None and how.least and not how.force:
+                raise Refused(f"the store has lost the image of {volume}")
         return _Beginning(how.disk, volume, copy(latest.data) if latest else self._read(host, bare))
 
     def _attachment(self, host: Host, volume: str) -> Attachment:

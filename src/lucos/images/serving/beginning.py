@@ -9,13 +9,13 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 
-from lucos.errors import AlreadyExists, InputError, LucError, Refused
+from lucos.errors import AlreadyExists, InputError, LucError, Refused, UnknownObject
 from lucos.images.blobs import Blobs, Version
 from lucos.images.blobs.catalogue import Catalogue, Reference
 from lucos.images.mirrors import Mirror, MirrorSettings, Source
 from lucos.images.peers import Peers
 from lucos.images.serving.folders import BEGUN, FRESH, DiskFolder, Label
-from lucos.images.serving.lives import Lives
+from lucos.images.serving.lives import Lives, Superseded, said
 from lucos.images.serving.moving import Frozen
 from lucos.images.serving.vmimages import about_for
 from lucos.images.stores import StoreAway
@@ -23,6 +23,7 @@ from lucos.model.volume import OF_ASIDE
 
 Made = tuple[dict[str, str], Mirror]
 """What a new disk's image says of itself, and the disk."""
+_LOST = "after luc recover, luc image ls --all may list it as ID+aside; --from-store begins without it"
 
 
 class Beginnings:
@@ -80,6 +81,8 @@ class Beginnings:
                 self._recover(vm, folder.name)
             with self._blobs.records.surely():
                 image = vm if self._blobs.records.home.has([f"names/{vm}"]) else label.origin
+            if image != vm and least and not (force or label.fresh):
+                raise Refused(f"the store has lost the image of {said(vm)}", hint=_LOST)
             return self._make(folder, label, image, size_bytes)
         except StoreAway as away:
             if not alone or not (least or force):
@@ -148,6 +151,7 @@ class Beginnings:
                 with suppress(AlreadyExists):
                     self._catalogue.add(image, blob, about=about_for(image, self.about(*origins)))
                     base = self._blobs.versions.get(blob, 1)
+                    self._keep_if_writer(image, blob, check)
             with self._blobs.records.surely():
                 latest = self._blobs.latest(self._catalogue.get(image).blob)
                 # In this order: a life that begins after the check publishes a version after `latest`.
@@ -163,6 +167,16 @@ class Beginnings:
         mirror.settle()
         with self._blobs.keeping():
             mirror.rebase(in_image)
+
+    def _keep_if_writer(self, image: str, blob: str, check: Callable[[], None]) -> None:
+        """Take a new image back if its volume has given up the name meanwhile."""
+        try:
+            check()
+        except Superseded:
+            with suppress(UnknownObject):
+                if self._catalogue.get(image).blob == blob:
+                    self._catalogue.remove(image)
+            raise
 
     def _make(self, folder: DiskFolder, label: Label, image: str, size_bytes: int) -> Made:
         vm = label.volume

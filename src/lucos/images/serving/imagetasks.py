@@ -107,6 +107,8 @@ class ImageTasks:
         for name in volumes:
             self._lives.check(name, fence)
         old, new = self._named(source), self._named(image)
+        if new and old and new.blob != old.blob and self._make_way(new, fence, volumes):
+            new = None
         if new and old and old.about.get(_COPY_OF) == new.blob:
             self._revert(source, image, fence)
             self._remove(source)
@@ -124,8 +126,28 @@ class ImageTasks:
             self._lives.fence(name, fence)
             self._lives.drop_journals(name, fence)
             self._lives.end(name, fence, vacant=name == source)
+        if old is None and new is None:  # an upload may have made it just before the fence
+            old = self._named(source)
         if old:
             self._move(old, image, fence, volumes)
+
+    def _make_way(self, image: Named, fence: str, volumes: list[str]) -> bool:
+        """Free the new name of a volume's image. What no volume has there becomes an ordinary image.
+
+        An upload left that as its volume lost the name, or a task that `luc recover` has lost.
+        """
+        late = not any(is_later(fence, self._lives.writer(name)) for name in volumes)
+        if image.name.endswith(OF_ASIDE):
+            stray = _COPY_OF not in image.about
+        else:
+            stray = image.about.get("of") == "vm" and not self._lives.is_taken(image.name)
+            stray = stray and self._blobs.latest(image.blob).number == 1
+        if late or not stray:
+            return False
+        self._publish(image.name)
+        for named in (*self._memories(image.name).values(), image):
+            self._unname(named)
+        return True
 
     def _move(self, old: Named, image: str, fence: str, volumes: list[str]) -> None:
         def check() -> None:
