@@ -92,6 +92,9 @@ async def _keep_stopped(luc: Luc, vms: Sequence[VmSpec]) -> dict[str, str]:
     """Versions of those volumes of stopped VMs that are in the store."""
     names = [name for vm in vms for name in volumes_of([vm]) if name != vm.id or not vm.fresh]
     lineages, versions = await read_named(luc.calls, names), {}
+    if held := [each for each in lineages.values() if each.current and each.current.hosts]:
+        await check(luc.calls, held, luc.gone)  # the records may be behind
+        lineages = await read_named(luc.calls, names)
     for name in names:
         lineage = await finish_tasks(luc.calls, lineages[name]) if name in lineages else None
         volume = lineage.current if lineage else None

@@ -44,7 +44,7 @@ from lucos.model.datadisk import DISKS_MAX
 from lucos.resources.messages import HOST, Executed
 from lucos.resources.orders import SILENCE_S
 from lucos.resources.records import amended
-from lucos.volumes.lineage import Why
+from lucos.volumes.lineage import Lineage, Why
 from lucos.volumes.records import change, finish_tasks, read_named
 from lucos.volumes.records import look_up as look_up_images
 from lucos.volumes.transfers import wait_stored
@@ -225,6 +225,7 @@ async def _revert(luc: Luc, request: ManageDisk, record: DiskRecord) -> Outcome:
     await mark_busy(luc, disk.name, "revert")
     try:
         await _check_stored(luc, disk)
+        await change(luc.calls, disk.kept, Lineage.without_version)
         await _in_store(luc, partial(Revert, image=image))
     finally:
         await amended(luc.calls, DISKS + disk.name, DiskRecord, undone)

@@ -20,7 +20,7 @@ from lucos.errors import LucError
 from lucos.model.lifecycle import VolumeState
 from lucos.plain import lasted, listed
 from lucos.resources.records import amended
-from lucos.volumes.lineage import Lineage, Volume, said
+from lucos.volumes.lineage import Lineage, Volume, Why, said
 from lucos.volumes.records import change, finish_tasks, look_up, read_lineages, release_pins
 from lucos.volumes.settings import VolumeSettings
 from lucos.volumes.transfers import notify
@@ -37,7 +37,7 @@ class Expiry:
     def __init__(self, luc: Luc, settings: VolumeSettings) -> None:
         self._luc = luc
         self._settings = settings
-        self._seen: dict[str, tuple[float, float]] = {}  # id or key -> its `kept_s`, since when
+        self._seen: dict[str, tuple[float, float]] = {}  # `_stay` or key -> its `kept_s`, since when
         self._busy = False
 
     async def tend(self, full: str) -> None:
@@ -57,7 +57,7 @@ class Expiry:
         aside = [
             (name, v) for name, each in lineages.items() for v in each.aside if v.state is VolumeState.ASIDE
         ]
-        known = {*undos, *(volume.id for _, volume in aside)}
+        known = {*undos, *(_stay(volume) for _, volume in aside)}
         self._seen = {key: seen for key, seen in self._seen.items() if key in known}
         for lineage in (each for each in lineages.values() if each.tasks):
             with suppress(LucError):  # others must not wait for it
@@ -73,9 +73,12 @@ class Expiry:
         for name, volume in aside:
             if volume.id in needed or self._settings.limit_s(volume) == inf:
                 continue
+            current = lineages[name].current
+            if volume.why is Why.LOST and current and current.state is VolumeState.LOST:
+                continue  # it may be the best copy that is left
             if volume.undoable and (full in volume.hosts or (store_full and volume.stored)):
                 why = "to make room"
-            elif self._is_due(volume.id, volume.kept_s) and await self._age(name, volume):
+            elif self._is_due(_stay(volume), volume.kept_s) and await self._age(name, volume):
                 why = f"after {lasted(volume.kept_s + STEP_S)}"
             else:
                 continue
@@ -107,7 +110,7 @@ class Expiry:
             return lineage.put(replace(now, kept_s=kept_s, warned=warned)) if now and same else lineage
 
         await change(self._luc.calls, name, older)
-        self._is_due(volume.id, kept_s)
+        self._is_due(_stay(volume), kept_s)
         if warned and not volume.warned:
             left = lasted(max(limit_s - kept_s, STEP_S))
             back = f"if {listed(volume.removed)} joins again, " if volume.removed else ""
@@ -123,6 +126,11 @@ class Expiry:
         else:
             await amended(self._luc.calls, key, Undo, partial(_older, undo.kept_s, kept_s))
             self._is_due(key, kept_s)
+
+
+def _stay(volume: Volume) -> str:
+    """A volume that comes back and is set aside again begins with a new count."""
+    return f"{volume.id} {volume.undo}"
 
 
 def _older(seen_s: float, kept_s: float, undo: Undo | None) -> Undo | None:

@@ -26,7 +26,7 @@ from lucos.actors.keeping import (
     StoreDisk,
 )
 from lucos.actors.ports import HYPERVISOR, DomainChanged, Performed, Subscribe
-from lucos.errors import LucError, OperationFailed
+from lucos.errors import LucError, OperationFailed, Refused
 from lucos.model.lifecycle import VolumeState
 from lucos.resources.custody import end_here
 from lucos.resources.messages import (
@@ -396,6 +396,8 @@ def _measured(report: DisksListed) -> DriveMeasured:
 def _prepared(request: PrepareVolumes, node: str, lineage: Lineage) -> Lineage:
     """The record before its VM resumes here, or moves."""
     volume = lineage.current
+    if request.purpose is Purpose.RESUME and volume and volume.hosts and node not in volume.hosts:
+        raise Refused(f"{said(lineage.name)} is on {volume.hosts[-1]} by now", hint="luc disk ls shows it")
     if volume is None or volume.state is not VolumeState.OPEN:
         return lineage
     if request.purpose is Purpose.RESUME:

@@ -169,6 +169,10 @@ class Lineage(msgspec.Struct, frozen=True, omit_defaults=True):
         volume = lineage.current.off_hosts("revert", **changes)
         return lineage.put(volume).queue(Verb.REVERT, self.name, source)
 
+    def without_version(self) -> Lineage:
+        """Its image is about to change, so no host's copy of it will do while the store is away."""
+        return self.put(replace(self.current, version=0)) if self.current else self
+
     def retire(self, why: Why, undo: str = "") -> Lineage:
         """Set the volume aside with all its versions, which frees the name. No VM may run with it."""
         if (volume := self.current) is None:

@@ -151,7 +151,7 @@ def _unknown(
         return lineage
     if latest:
         return _adopted(lineage, node, disk)
-    if disk.vm and not epoch:
+    if disk.vm and not epoch and not (token_of(disk.disk) and holder and node not in holder):
         return lineage  # nothing proves that its VM must end. It is set aside when that has ended
     why = Why.LOST if epoch else Why.ORPHAN
     lineage = lineage.add(VolumeState.STRANDED, disk=disk.disk, hosts=(node,), why=why)
