@@ -70,6 +70,10 @@ def reported(
         elif known.hosts == (node,) and disk.disk in lasting:
             # The host that took it over is gone. This copy is as the disk was then.
             lineage = lineage.fork(Why.LOST).put(known.off_hosts("lose", disk=known.disk))
+    held = {volume.disk for volume in lineage.aside if node in volume.hosts}
+    for volume in lineage.aside:  # two may have waited for one disk of a removed host
+        if node in volume.removed and not volume.hosts and volume.disk in held:
+            lineage = lineage.put(replace(volume, removed=tuple(n for n in volume.removed if n != node)))
     return lineage
 
 
