@@ -73,7 +73,11 @@ class Machine:
         with suppress(OSError, ValueError):
             pid = int(self._pid_file.read_text())
             # It is a shell first, with the same words in its command.
-            if f"--machine={self._title}\0" in Path(f"/proc/{pid}/cmdline").read_text():
+            if f"--machine={self._title}\0" in (words := Path(f"/proc/{pid}/cmdline").read_text()):
+                return pid
+            state = Path(f"/proc/{pid}/stat").read_text()
+            # It has no words while it becomes the next program.
+            if not words and re.search(r"\((sh|nsenter|systemd-nspawn)\) [^Z]", state):
                 return pid
         return None
 
