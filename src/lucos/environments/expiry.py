@@ -73,9 +73,8 @@ class Expiry:
         for name, volume in aside:
             if volume.id in needed or self._settings.limit_s(volume) == inf:
                 continue
-            current = lineages[name].current
-            if volume.why is Why.LOST and current and current.state is VolumeState.LOST:
-                continue  # it may be the best copy that is left
+            if _is_needed(lineages[name], volume):
+                continue
             if volume.undoable and (full in volume.hosts or (store_full and volume.stored)):
                 why = "to make room"
             elif self._is_due(_stay(volume), volume.kept_s) and await self._age(name, volume):
@@ -126,6 +125,15 @@ class Expiry:
         else:
             await amended(self._luc.calls, key, Undo, partial(_older, undo.kept_s, kept_s))
             self._is_due(key, kept_s)
+
+
+def _is_needed(lineage: Lineage, volume: Volume) -> bool:
+    """Whether a disk that lost may be the best copy that is left, or have the rest of one that moved on."""
+    if volume.why is not Why.LOST:
+        return False
+    others = (v for v in lineage.volumes if v.partial and v.hosts and v.state is not VolumeState.DELETED)
+    moved_on = not volume.partial and any(other.disk == volume.disk for other in others)
+    return moved_on or (lineage.current is not None and lineage.current.state is VolumeState.LOST)
 
 
 def _stay(volume: Volume) -> str:

@@ -201,15 +201,18 @@ class VolumeLaws:
                 others = [
                     v for v in lineage.volumes if v not in doomed and v.state is not VolumeState.DELETED
                 ]
-                self._given_up |= self.writes_of(lineage, doomed) - self.writes_of(lineage, others)
+                self._given_up |= self.writes_of(lineage, doomed) - self.writes_of(lineage, others, own=True)
 
     def _may_go(self, volume: Volume) -> bool:
         kept_s = self._luc.simulation.now_s - self._aside_s.get(volume.id, inf)
         crowded = volume.undoable and self.crowded
         return volume.id in self._deleted or crowded or kept_s >= self._luc.volumes.limit_s(volume)
 
-    def writes_of(self, lineage: Lineage, volumes: Iterable[Volume]) -> set[int]:
-        """What these volumes have, on hosts and in the store."""
+    def writes_of(self, lineage: Lineage, volumes: Iterable[Volume], *, own: bool = False) -> set[int]:
+        """What these volumes have, on hosts and in the store.
+
+        The copies that a move leaves share a name. With `own`, only what is on their own hosts counts.
+        """
         found: set[int] = set()
         for volume in volumes:
             image = lineage.image_of(volume)
@@ -217,6 +220,10 @@ class VolumeLaws:
             for name in coming[-1:] if coming and not volume.why else (image, *coming):
                 version, journal = self._store.find(name), self._store.journals.get(name)
                 found.update(*(each.data.writes for each in (version, journal) if each))
-            for disks in self._disks.on.values():
-                found.update(*(disks[d].data.writes for d in (volume.disk, volume.former) if d in disks))
+            for host, disks in self._disks.on.items():
+                for disk in (disks[d] for d in (volume.disk, volume.former) if d in disks):
+                    if not own or host.name in volume.hosts:
+                        found |= disk.data.writes
+                    elif host.name in volume.removed and not volume.hosts:
+                        found |= disk.data.writes - disk.lacking
         return found
