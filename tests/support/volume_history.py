@@ -438,11 +438,11 @@ class History(Hosts):
     ) -> Answer:
         """Type a command that makes images of the disks of `vms`."""
         kept = self._settled([vm.id for vm in ve.vms if vm.id in vms and not vm.fresh] if ve else ())
-        before, began = set(self.store.published), dict(self.laws.began)
+        before, began = set(self.store.published), dict(self.laws.latest)
         answer = self.type(line, work, vms)
         for vm, writes in kept.items() if answer.ok else ():
             made = sorted(n for n in self.store.published - before if n.startswith(vm.replace(".", "-")))
-            if self.laws.began[vm] is began[vm] and made:
+            if self.laws.latest[vm] is began[vm] and made:
                 if missing := self.laws.latest[vm].writes - self.store.get(made[-1]).data.writes:
                     self.fail(9, f"the image {made[-1]} lacks the writes {sorted(missing)}")
                 self.counts["images checked"] += 1
@@ -518,7 +518,7 @@ class History(Hosts):
         names = volumes_of(
             life.spec if (life := next(iter(self.fleet.lives(vm.id)), None)) else vm for vm in ve.vms
         )
-        had, began, before = self._settled(names), dict(self.laws.began), self.checkpoints()
+        had, began, before = self._settled(names), dict(self.laws.latest), self.checkpoints()
         stored = {n for n in had if n in self.store.images and not self.store.is_open(n)}
         answer = self.type(
             f"checkpoint {ve.name}{' --memory' * memory}", requests.Checkpoint(ve.name, "", memory)
@@ -528,7 +528,7 @@ class History(Hosts):
             return
         writes = {name: self.store.get(version).data.writes for name, version in made[-1].disks.items()}
         fresh = {vm.id for vm in ve.vms if vm.fresh}
-        for name in (name for name in had if self.laws.began[name] is began[name] and name not in fresh):
+        for name in (name for name in had if self.laws.latest[name] is began[name] and name not in fresh):
             if (name in writes or name in stored) and (missing := had[name] - writes.get(name, frozenset())):
                 self.fail(9, f"the checkpoint lacks the writes {sorted(missing)} to {name}")
         self._kept[ve.name, made[-1].time_s] = Kept(frozenset(vm.id for vm in ve.vms), writes)
