@@ -143,7 +143,7 @@ def take_over(folder: Path, blobs: Blobs, certificates: Certificates, port: int,
 
 
 def nbdcopy(folder: Path, port: int) -> float:
-    uri = f"nbds://peer@{ADDRESS}:{port}/?tls-psk-file={folder / 'keys.psk'}"
+    uri = f"nbds://{ADDRESS}:{port}/?tls-certificates={folder}"
     began_s = time.monotonic()
     subprocess.run(["nbdcopy", "--flush", uri, folder / "copy"], check=True)
     took_s = time.monotonic() - began_s
@@ -152,7 +152,7 @@ def nbdcopy(folder: Path, port: int) -> float:
 
 
 def qemu_nbd(folder: Path, file: Path, port: int) -> None:
-    keys = f"tls-creds-psk,id=keys,endpoint=server,dir={folder}"
+    keys = f"tls-creds-x509,id=keys,endpoint=server,sanity-check=off,dir={folder}"
     options = f"--object {keys} --tls-creds keys -f raw -r -t -e 0 -b {ADDRESS} -p {port}"
     os.dup2(os.open(os.devnull, os.O_WRONLY), 2)  # it reports the look whether it listens
     os.execvp("qemu-nbd", ["qemu-nbd", *options.split(), file])
@@ -179,7 +179,10 @@ def show_moves(console: Console) -> None:
             for _ in range(COPY_BYTES // MIB):
                 disk.write(os.urandom(MIB))
             os.fsync(disk.fileno())
-        (folder / "keys.psk").write_text(f"peer:{os.urandom(32).hex()}\n")
+        (folder / "ca-cert.pem").symlink_to(certificates.ca)
+        for end in ("server", "client"):
+            (folder / f"{end}-cert.pem").symlink_to(certificates.certificate)
+            (folder / f"{end}-key.pem").symlink_to(certificates.key)
         with ExitStack() as servers:
             ours = servers.enter_context(former_host(here, blobs, certificates))
             peer = servers.enter_context(beside(lambda port: qemu_nbd(folder, here / DISK, port)))
