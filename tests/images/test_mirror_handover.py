@@ -17,6 +17,7 @@ import pytest
 from lucos.errors import OperationFailed
 from lucos.images.blobs import Blobs
 from lucos.images.mirrors import Handover, Mirror, mirror, transfer
+from lucos.images.mirrors.base import Base
 from lucos.images.mirrors.gate import Gate
 from lucos.images.mirrors.handover import pack, unpack
 from lucos.images.serving.chunkserver import ChunkServer
@@ -163,6 +164,16 @@ def test_a_brief_handover_has_all_modified_chunks_also_after_a_restart(
     with closing(Mirror.open(tmp_path / "there", blobs, QUIET, link)) as there:
         assert link.released.wait(600)
         assert (len(link.asked), read(there)) == (4, EXPECTED)
+
+
+def test_a_disk_grows_while_its_copy_goes_on(
+    tmp_path: Path, blobs: Blobs, source: Mirror, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(mirror, "LISTED_MAX", 2)
+    take(tmp_path / "there", blobs, source.freeze(brief=True), Link(source, left=0)).close()
+    Base(tmp_path / "there", blobs).grow(2 * SIZE)
+    with closing(Mirror.open(tmp_path / "there", blobs, QUIET, Link(source))) as there:
+        assert read(there) == EXPECTED + bytes(SIZE)
 
 
 @pytest.mark.parametrize("chunks", [1, 7, 8, 9, 1000])

@@ -10,7 +10,7 @@ from lucos.actors.durable import write_durably
 from lucos.errors import OperationFailed, Refused, UnknownObject
 from lucos.images.blobs import Blobs, Snapshot, Version
 from lucos.images.blobs.blobs import SAVE
-from lucos.images.mirrors.handover import unpack
+from lucos.images.mirrors.handover import pack, unpack
 from lucos.images.stores.base import Data
 from lucos.model.ready import ready
 
@@ -98,6 +98,8 @@ class Base:
         )
         if epoch is not None:
             after.epoch = epoch
+        if before.elsewhere_bitmap and after.size_bytes != before.size_bytes:
+            after.elsewhere_bitmap = pack(before.elsewhere_flags().ljust(snapshot.version.chunks, b"\0"))
         write_state(self._folder, after)
         self.state, self._snapshot = after, snapshot
         if before.own:

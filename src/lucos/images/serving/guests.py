@@ -161,6 +161,9 @@ class GuestDisks:
         if size_bytes == mirror.size_bytes:
             return
         mirror.settle()
+        if not mirror.whole:
+            with suppress(OSError):  # its former host has the last chunk at the former length
+                mirror.ready(mirror.size_bytes - 1, 1)
         with suppress(OSError):  # most of what has to be done before it is closed, while its guest goes on
             mirror.flush()
         with self.locks.held(disk):

@@ -145,8 +145,10 @@ class ImageTasks:
         if late or not stray:
             return False
         self._publish(image.name)
-        for named in (*self._memories(image.name).values(), image):
-            self._unname(named)
+        memories = self._memories(image.name).values()
+        if (now := self._named(image.name)) and now.blob == image.blob:  # else another host was quicker
+            for named in (*memories, image):
+                self._unname(named)
         return True
 
     def _move(self, old: Named, image: str, fence: str, volumes: list[str]) -> None:
