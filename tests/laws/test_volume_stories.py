@@ -7,6 +7,10 @@ from typing import Any
 import pytest
 
 from lucos.agent import requests
+from lucos.environments import aside, expiry
+from lucos.environments.messages import ENVIRONMENTS
+from lucos.volumes import settings
+from lucos.volumes.messages import TendVolumes
 from support.volume_history import KINDS, RESTART, History, described
 
 VM = "a.x"
@@ -154,6 +158,52 @@ def test_a_revert_whose_source_is_gone_blocks_nothing_and_starts_no_vm() -> None
     assert "--from-store" in story.type("start", requests.Start(VM)).error
     story.do(requests.Start(VM, from_store=True), VM)
     story.end()
+
+
+def upload_for_long(story: Story, size_mib: int) -> None:
+    """`VM` has written so much, and a checkpoint of it goes on."""
+    next(disk for _, disk in story.laws.in_use() if disk.volume == VM).data.written += size_mib
+    assert story.type("checkpoint", requests.Checkpoint("a"), host=story.home).error == "Ctrl-C"
+
+
+def test_a_vm_restarts_although_its_disk_was_to_grow_in_vain() -> None:
+    story = Story('durability = "host"', RESTART, disk="d")
+    upload_for_long(story, 200)
+    assert not story.type("disk resize", requests.Disk("resize", "d", size_gib=2)).ok
+    story.luc.crash_host(story.home)
+    story.laws.allow([VM, "d+disk"])
+    story.pass_time(120.0)
+    assert VM in story.fleet.running()
+
+
+def test_a_long_checkpoint_gives_way_to_a_restart() -> None:
+    story = Story('durability = "host"', RESTART, vms="xy")
+    upload_for_long(story, 1000)
+    story.laws.allow(["a.y"])
+    story.luc.crash_host(story.fleet.where("a.y"))
+    assert list(story.fleet.running()) == [VM]
+    story.pass_time(60.0)
+    assert "a.y" in story.fleet.running()
+
+
+def test_a_disk_does_not_expire_while_an_undo_fetches_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(settings, "HOUR_S", 1.0)
+    monkeypatch.setattr(expiry, "STEP_S", 1.0)
+    monkeypatch.setattr(aside, "RENEW_S", 0.2)
+    story = Story()
+    next(disk for _, disk in story.laws.in_use()).data.written += 100
+    story.do(requests.Delete("a"), VM)
+
+    def tend() -> None:
+        story.simulation.transmit("h1", ENVIRONMENTS, ENVIRONMENTS, TendVolumes())
+        story.simulation.schedule(1.1, tend)
+
+    tend()
+    while not any("volume.expiring" in line for line in story.lines):
+        story.pass_time(0.1)
+    story.type("undo", requests.Undo("a"), [VM])
+    story.pass_time(700.0)
+    assert VM in story.fleet.running()
 
 
 def test_a_host_that_waited_for_a_vm_in_vain_goes_on_keeping_its_volume() -> None:

@@ -6,7 +6,9 @@ from collections.abc import Collection, Mapping
 from contextlib import suppress
 from functools import partial
 
-from lucos.actors.conversation import together
+from msgspec.structs import replace
+
+from lucos.actors.conversation import perform, together
 from lucos.actors.keeping import ImageTask, Verb
 from lucos.environments import checkpoints
 from lucos.environments.diskclaims import DISKS, DiskRecord, create, mark_busy, read_disks, undone
@@ -18,7 +20,7 @@ from lucos.environments.removal import retire
 from lucos.environments.survey import find_ve, unknown, ve_of
 from lucos.environments.switching import switch
 from lucos.environments.termination import check_ended
-from lucos.environments.undolog import drop_undo, read_undos
+from lucos.environments.undolog import Undo, drop_undo, read_undos
 from lucos.errors import AlreadyExists, LucError, Refused, UnknownObject
 from lucos.model import DataDisk, Outcome, VeState
 from lucos.model.datadisk import OF_DISK
@@ -38,6 +40,8 @@ from lucos.volumes.records import (
     release_pins,
 )
 from lucos.volumes.transfers import check, notify, wait_stored
+
+RENEW_S = 600.0
 
 
 async def manage_aside(luc: Luc, request: ManageAside) -> tuple[Outcome, ...]:
@@ -169,10 +173,40 @@ async def fetch(luc: Luc, volumes: Mapping[str, Volume]) -> None:
     for lineage in (await read_named(luc.calls, volumes)).values():
         await finish_tasks(luc.calls, lineage)
     ids = {volume.id for volume in volumes.values()}
-    for obstacle in (await wait_stored(luc.calls, volumes, tell, luc.gone, ids)).values():
+    waiting = True
+
+    async def renew() -> None:
+        await luc.calls.pause(RENEW_S)
+        while waiting:
+            with suppress(LucError):
+                await _want(luc, volumes)
+            await luc.calls.pause(RENEW_S)
+
+    await _want(luc, volumes)
+    perform(renew())
+    try:
+        obstacles = await wait_stored(luc.calls, volumes, tell, luc.gone, ids)
+    finally:
+        waiting = False
+    for obstacle in obstacles.values():
         raise Refused(obstacle.text, hint="try again when luc doctor finds nothing wrong with that host")
     for name, lineage in (await read_named(luc.calls, volumes)).items():
         _stored(lineage, volumes[name].id)
+
+
+async def _want(luc: Luc, volumes: Mapping[str, Volume]) -> None:
+    """Begin the time of these volumes again, so that they do not go while they are fetched."""
+
+    def wanted(lineage: Lineage) -> Lineage:
+        volume = lineage.find(volumes[lineage.name].id)
+        if volume is None or not volume.why:
+            return lineage
+        return lineage.put(replace(volume, kept_s=0.0, warned=False, wanted=True))
+
+    for name in volumes:
+        await change(luc.calls, name, wanted)
+    for key in sorted({volume.undo for volume in volumes.values() if volume.undo}):
+        await amended(luc.calls, key, Undo, lambda undo: undo and replace(undo, kept_s=0.0))
 
 
 def _stored(lineage: Lineage, volume_id: str) -> Volume:

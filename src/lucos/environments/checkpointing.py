@@ -111,7 +111,11 @@ async def _keep(
 
     async def ask(order: Callable[..., Message], timeout_s: float) -> dict[str, Executed]:
         orders = {vm.id: partial(order, vm=vm.id) for vm in ve.vms}
-        answers = await luc.ask_hosts(orders, where, timeout_s)
+        # Uploads may take hours, and no VM of the VE restarts while this has its lock.
+        vital = sorted({where[vm.id] for vm in ve.vms if vm.leased})
+        answers = await luc.ask_hosts(orders, where, timeout_s, vital=vital)
+        if None in answers.values() and (lost := [host for host in vital if host in luc.gone]):
+            raise OperationFailed(f"{lost[0]} did not answer; no checkpoint was made", hint="try again")
         check_answers(answers, where, "{vm}: {why}; no checkpoint was made", "try again")
         return {vm: answer for vm, answer in answers.items() if answer}
 

@@ -51,6 +51,15 @@ async def claim(luc: Luc, ve: VirtualEnvironment) -> None:
             await claim_one(luc, disk, vm.id)
 
 
+async def claim_unowned(luc: Luc, vms: Iterable[VmSpec]) -> None:
+    """As `claim`, for the disks that are not on record as these VMs' own."""
+    for vm in vms:
+        for disk in vm.disks:
+            record = (await read_disks(luc, disk.name)).get(disk.name)
+            if record is None or record.vm != vm.id:
+                await claim_one(luc, replace(disk, size_gib=0, image="") if record else disk, vm.id)
+
+
 async def create(luc: Luc, disk: DataDisk, doing: str = "") -> bool:
     """Record a new disk. Returns False if the name is taken.
 

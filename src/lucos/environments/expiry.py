@@ -75,7 +75,8 @@ class Expiry:
                 continue
             if _is_needed(lineages[name], volume):
                 continue
-            if volume.undoable and (full in volume.hosts or (store_full and volume.stored)):
+            crowded = full in volume.hosts or (store_full and volume.stored)
+            if crowded and volume.undoable and not volume.wanted:
                 why = "to make room"
             elif self._is_due(_stay(volume), volume.kept_s) and await self._age(name, volume):
                 why = f"after {lasted(volume.kept_s + STEP_S)}"
@@ -106,7 +107,11 @@ class Expiry:
         def older(lineage: Lineage) -> Lineage:
             now = lineage.find(volume.id)
             same = now is not None and (now.state, now.kept_s) == (volume.state, volume.kept_s)
-            return lineage.put(replace(now, kept_s=kept_s, warned=warned)) if now and same else lineage
+            if not (now and same):
+                return lineage
+            return lineage.put(
+                replace(now, kept_s=kept_s, warned=warned, wanted=now.wanted and not now.kept_s)
+            )
 
         await change(self._luc.calls, name, older)
         self._is_due(_stay(volume), kept_s)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Iterable, Mapping
+from collections.abc import Callable, Collection, Container, Iterable, Mapping
 from functools import partial
 
 from msgspec.structs import replace
@@ -52,7 +52,7 @@ class Luc:
         self.surveyor = Surveyor(world, self.calls)
         self.deploying: set[str] = set()
         self._attended: tuple[str, ...] = ()
-        self._asked: dict[int, str] = {}
+        self._asked: dict[int, Collection[str]] = {}  # by call, the hosts whose death ends it
         self._executions: list[Execution] = []
 
     @property
@@ -208,14 +208,18 @@ class Luc:
         where: Mapping[str, str],
         timeout_s: float,
         again_s: float = 0.0,
+        vital: Collection[str] = (),
     ) -> dict[str, Executed | None]:
-        """Send each VM's host an order. The answer is None if the host dies or falls silent."""
+        """Send each VM's host an order. The answer is None if the host dies or falls silent.
+
+        So are all open answers when one of the `vital` hosts dies.
+        """
         questions = {vm: (address(where[vm], HOST), order) for vm, order in orders.items()}
         asked: dict[str, int] = {}
 
         def begin(then: Callable[[dict[str, Executed | None]], None]) -> None:
             asked.update(self.calls.ask_all(questions, timeout_s, then, again_s))
-            self._asked.update({call_id: where[vm] for vm, call_id in asked.items()})
+            self._asked.update({call_id: (where[vm], *vital) for vm, call_id in asked.items()})
             self._attend()
             self._give_up_on_the_dead()
 
@@ -262,14 +266,16 @@ class Luc:
 
     def _attend(self) -> None:
         """Ask membership to watch the hosts with pending orders, even those outside the view."""
-        busy = {*self._asked.values(), *(node for each in self._executions for node in each.nodes)}
+        busy = {
+            node for nodes in (*self._asked.values(), *(e.nodes for e in self._executions)) for node in nodes
+        }
         nodes = () if self.surveyor.whole else tuple(sorted(busy))[:ATTENDED_MAX]
         if nodes != self._attended:
             self._attended = nodes
             self.world.send(MEMBERSHIP, Attend(nodes))
 
     def _give_up_on_the_dead(self) -> None:
-        for call_id in [c for c, node in self._asked.items() if node in self.gone]:
+        for call_id in [c for c, nodes in self._asked.items() if any(node in self.gone for node in nodes)]:
             self.calls.give_up(call_id)
 
 

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from lucos.actors.ports import LAST, LEFT
 from lucos.environments.checkpointing import make_checkpoint
-from lucos.environments.diskclaims import claim
+from lucos.environments.diskclaims import claim_unowned
 from lucos.environments.luc import Luc
 from lucos.environments.machines import with_machines
 from lucos.environments.messages import CheckpointVe, Surveyed, SwitchVe
@@ -84,7 +84,7 @@ async def switch(luc: Luc, request: SwitchVe) -> tuple[Outcome, ...]:
             plan = await waking.plan(lost)
             ve = waking.as_placed()
             # The command that recorded the VE may have ended before it took the data disks.
-            await claim(luc, replace(ve, vms=tuple(vm for vm in ve.vms if vm.id in waking.images)))
+            await claim_unowned(luc, (vm for vm in ve.vms if vm.id in waking.images))
             images, whole = waking.images | waking.data, whole and waking.whole
             behind, endings = waking.behind, (*endings, *waking.waiting)
             if LEFT in images.values():

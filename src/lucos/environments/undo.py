@@ -67,13 +67,17 @@ async def _last(luc: Luc, name: str, now: VirtualEnvironment | None) -> tuple[st
         raise Refused(
             f"the last command on {name} has not ended yet", hint="luc events says what it waits for"
         )
-    for key, undo in reversed((await read_undos(luc.calls, name)).items()):
+    undos = await read_undos(luc.calls, name)
+    for key, undo in reversed(undos.items()):
         lineages = await read_named(luc.calls, undo.volumes)
         volumes = {n: volume for n, each in lineages.items() for volume in each.aside if volume.undo == key}
         untouched = now and {vm.id for vm in now.vms} >= {vm.id for vm in undo.ve.vms}
         if volumes or not untouched:
             return key, undo, volumes
         await drop_undo(luc.calls, key)
+        if len(undos) > 1:
+            why = f"the last luc {undo.command} of {name} has left nothing to take back"
+            raise Refused(why, hint=f"luc undo {name} once more takes back the command before it")
     raise UnknownObject(f"{name} has no luc rm or luc restore to take back", hint=_BY_HAND)
 
 

@@ -40,6 +40,7 @@ class Volume(msgspec.Struct, frozen=True, omit_defaults=True):
     `unsaved_bytes`: about what the store lacked when its host last reported.
     Of one that is set aside: `why`, the key of the command's `undo` record, and for how long it was `kept_s`.
     `stored`: it has an image. `warned`: an event has said that it goes soon.
+    `wanted`: a command has lately waited to bring it back.
     """
 
     id: str
@@ -62,6 +63,7 @@ class Volume(msgspec.Struct, frozen=True, omit_defaults=True):
     kept_s: float = 0.0
     stored: bool = False
     warned: bool = False
+    wanted: bool = False
 
     @property
     def image(self) -> str:
@@ -179,7 +181,7 @@ class Lineage(msgspec.Struct, frozen=True, omit_defaults=True):
             return self
         if volume.fresh:
             volume = volume.off_hosts("revert")
-        volume = volume.after("set aside", why=why, undo=undo, kept_s=0.0, warned=False)
+        volume = volume.after("set aside", why=why, undo=undo, kept_s=0.0, warned=False, wanted=False)
         lineage = replace(self, current=None, aside=(*self.aside, volume))
         return lineage.queue(Verb.RENAME, volume.image, self.name)
 
