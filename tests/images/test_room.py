@@ -112,6 +112,16 @@ def test_pins_without_a_name_go_when_no_member_can_need_them(tmp_path: Path) -> 
     assert sorted(orphans(h1, lambda: ["h1"]).values()) == ["", "h2"]
 
 
+def test_a_host_that_joins_again_releases_the_pins_of_disks_that_went_meanwhile(tmp_path: Path) -> None:
+    h2 = Blobs([MemoryStore()], node="h2")
+    closed_disk(h2, tmp_path / "dropped")
+    release(h2, "h2")
+    Mirror.delete(tmp_path / "dropped", h2)
+    assert pins_of(h2)
+    renew_pins(h2, [tmp_path])
+    assert not pins_of(h2)
+
+
 def test_a_host_that_joins_again_pins_what_is_left(tmp_path: Path) -> None:
     store = MemoryStore()
     h1, h2 = (Blobs([store], node=node) for node in ("h1", "h2"))

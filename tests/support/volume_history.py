@@ -516,7 +516,7 @@ class History(Hosts):
         ve, memory = self._some_ve(lambda ve: ve.on), self.random.random() < 0.3
         # After an attach that got no answer, the record may list a disk that the VM lacks.
         names = volumes_of(
-            life.spec if (life := next(iter(self.fleet.lives(vm.id)), None)) else vm for vm in ve.vms
+            life.spec if (life := next(reversed(self.fleet.lives(vm.id)), None)) else vm for vm in ve.vms
         )
         had, began, before = self._settled(names), dict(self.laws.latest), self.checkpoints()
         stored = {n for n in had if n in self.store.images and not self.store.is_open(n)}

@@ -137,7 +137,11 @@ def _is_needed(lineage: Lineage, volume: Volume) -> bool:
     if volume.why is not Why.LOST:
         return False
     others = (v for v in lineage.volumes if v.partial and v.hosts and v.state is not VolumeState.DELETED)
-    moved_on = not volume.partial and any(other.disk == volume.disk for other in others)
+    moved_on = (
+        bool(volume.hosts)
+        and not volume.partial
+        and any(volume.disk in (other.disk, other.former) for other in others)
+    )
     return moved_on or (lineage.current is not None and lineage.current.state is VolumeState.LOST)
 
 

@@ -14,7 +14,7 @@ import msgspec
 from lucos.errors import OperationFailed, UnknownObject
 from lucos.images.blobs import Blobs
 from lucos.images.blobs.blobs import pin_key
-from lucos.images.blobs.pins import REMOVED, all_named
+from lucos.images.blobs.pins import REMOVED, all_named, release_removed
 from lucos.images.mirrors.base import FILE, Base, MirrorState
 from lucos.images.stores.base import NoObject
 
@@ -49,7 +49,7 @@ def renew_pins(blobs: Blobs, roots: Sequence[Path]) -> None:
     A pin has no name after an upgrade, and is marked or gone after its host was removed.
     """
     seen: set[Path] = set()
-    whole = True
+    whole = pinned = True
     # Twice: a folder that is renamed meanwhile may be missed once.
     for _ in range(2):
         found = {Path(folder) for root in roots for folder, _, files in os.walk(root) if FILE in files}
@@ -58,12 +58,15 @@ def renew_pins(blobs: Blobs, roots: Sequence[Path]) -> None:
                 _renew(blobs, folder)
             except UnknownObject as error:
                 log.warning("the disk in %s has lost the version that it is based on: %s", folder, error)
+                pinned = False
             except (msgspec.MsgspecError, UnicodeError) as error:
                 log.error("%s is damaged, so its pin gets no name: %s", folder / FILE, error)
                 whole = False
         seen |= found
     if whole:
         all_named(blobs)
+    if whole and pinned:
+        release_removed(blobs, blobs.node)  # of mirrors that have gone, or went on from another version
 
 
 def _renew(blobs: Blobs, folder: Path) -> None:
