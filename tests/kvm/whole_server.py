@@ -16,6 +16,7 @@ import subprocess
 import time
 from collections.abc import Iterable
 from pathlib import Path
+from threading import Thread
 
 from support.stock_debian import inside, mounted, newest_package, run, with_package
 
@@ -70,6 +71,7 @@ class Server:
         with self._files.with_suffix(".log").open("ab") as log:
             self._qemu = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
         self._log_in(self._qemu)
+        Thread(target=_hang_up, args=(self._qemu, self._login), daemon=True).start()
         self.sh("systemctl is-system-running --wait || true")
 
     def _log_in(self, qemu: subprocess.Popen[bytes]) -> None:
@@ -93,7 +95,10 @@ class Server:
     def sh(self, script: str) -> str:
         """What a shell script says there; raises `RuntimeError` with that when it fails."""
         began_s = time.monotonic()
-        said = run(*self._ssh(), f"set -e; {script}", timeout=PATIENCE_S, stdin=subprocess.DEVNULL)
+        try:
+            said = run(*self._ssh(), f"set -e; {script}", timeout=PATIENCE_S, stdin=subprocess.DEVNULL)
+        finally:
+            assert self._qemu and self._qemu.poll() is None, self._files.with_suffix(".log").read_text()
         print(f"{self.name}# {script}   [{time.monotonic() - began_s:.0f} s]\n{said}", end="", flush=True)
         return said.strip()
 
@@ -102,6 +107,12 @@ class Server:
         for process in filter(None, (self._qemu, self._login)):
             process.kill()
             process.wait()
+
+
+def _hang_up(qemu: subprocess.Popen[bytes], login: subprocess.Popen[bytes]) -> None:
+    """QEMU's emulation of nested guests fails now and then, and ssh would wait for ever."""
+    qemu.wait()
+    login.kill()
 
 
 class Rack:
