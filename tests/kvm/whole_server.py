@@ -98,7 +98,8 @@ class Server:
         try:
             said = run(*self._ssh(), f"set -e; {script}", timeout=PATIENCE_S, stdin=subprocess.DEVNULL)
         finally:
-            assert self._qemu and self._qemu.poll() is None, self._files.with_suffix(".log").read_text()
+            assert self._qemu
+            assert self._qemu.poll() is None, self._files.with_suffix(".log").read_text()
         print(f"{self.name}# {script}   [{time.monotonic() - began_s:.0f} s]\n{said}", end="", flush=True)
         return said.strip()
 

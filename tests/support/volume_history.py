@@ -685,6 +685,10 @@ class History(Hosts):
         """The registry is away until all leases are over, and comes back without its last writes."""
         self._mend_all()
         self.pass_time(3.0)
+        for host in self.members:  # the manual wants silent hosts off; this one was still stopping its agent
+            if not self.simulation.nodes[host].up:
+                self._start_agent(host)
+                self.pass_time(3.0)
         values, mark = dict(self._values), max(len(self._journal) - self.random.randint(1, 6), 0)
         for key, before in reversed(self._journal[mark:]):
             values = {k: v for k, v in (values | {key: before}).items() if v is not None}

@@ -190,7 +190,9 @@ class VolumeLaws:
         for lineage in self.lineages.values():
             if any(v.image == image and v.state is not VolumeState.DELETED for v in lineage.aside):
                 return True
-            if any(task.verb in (Verb.RENAME, Verb.REVERT) and task.source == image for task in lineage.tasks):
+            if any(
+                task.verb in (Verb.RENAME, Verb.REVERT) and task.source == image for task in lineage.tasks
+            ):
                 return True
         return False
 
