@@ -133,7 +133,9 @@ class History:
         return self.random.choice([host for host in self.hosts if host not in self.away])
 
     def ask(self, request: requests.Request[Any]) -> Any:
-        return self.servers.client(next(h for h in self.hosts if h not in self.away)).call(request)
+        host = next(h for h in self.hosts if h not in self.away)
+        self.wait(lambda: self.servers.client(host).call(requests.Nodes()) is None)  # it may be starting
+        return self.servers.client(host).call(request)
 
     def luc(self, line: str, on: str = "") -> bool:
         """Type a command, which may fail in good order. If it ends before ctrl-C, the next gets that."""

@@ -130,9 +130,9 @@ class HostOperations(Operations):
 
     async def _check_empty(self) -> None:
         mine = (await self._survey()).snapshots.get(self._agent.node)
-        if mine is not None and mine.vms:
+        if mine is not None and (vms := _vms_here(mine)):
             raise Refused(
-                f"{self._agent.node} still runs {len(mine.vms)} VMs",
+                f"{self._agent.node} still runs {len(vms)} VMs",
                 hint=f"luc node drain {self._agent.node} moves them first",
             )
 
@@ -180,7 +180,8 @@ class HostOperations(Operations):
         try:
             await self._executed(node, lambda c: SetDraining(c, True), 5.0)
             deadline_s = time.monotonic() + (DRAIN_IDLE_S if timeout_s is None else timeout_s)
-            left = before
+            snapshot = (await self._survey()).snapshots.get(node) if wait else None
+            left = before | set(_vms_here(snapshot) if snapshot else ())
             while wait and left and time.monotonic() < deadline_s and not nowhere:
                 try:
                     event = await asyncio.wait_for(queue.get(), 1.0)
@@ -193,7 +194,7 @@ class HostOperations(Operations):
                 except TimeoutError:
                     pass
                 if snapshot := (await self._survey()).snapshots.get(node):
-                    told = {view.instance.spec.id: _why_here(view) for view in snapshot.vms}
+                    told = _vms_here(snapshot)
                     left = set(told)
                     if timeout_s is None and any(view.migrating_to for view in snapshot.vms):
                         deadline_s = time.monotonic() + DRAIN_IDLE_S
@@ -245,6 +246,12 @@ class HostOperations(Operations):
         for view in (await self._snapshot()).vms:
             if view.migrating_to:
                 self._agent.runtime.deliver(HYPERVISOR, AbortMigration(view.instance.spec.id), HOST)
+
+
+def _vms_here(snapshot: Snapshot) -> dict[str, str]:
+    """The VMs that keep a host from being empty, each with the reason if it is known."""
+    coming = dict.fromkeys((*snapshot.starting, *snapshot.incoming), "it is about to run there")
+    return coming | {view.instance.spec.id: _why_here(view) for view in snapshot.vms}
 
 
 def _why_here(view: VmView) -> str:
