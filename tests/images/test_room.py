@@ -21,7 +21,7 @@ from lucos.images.mirrors.pins import renew_pins
 from lucos.images.serving import collector
 from lucos.images.serving.collector import Collector
 from lucos.images.serving.upkeep import release
-from lucos.images.stores import StoreFailed
+from lucos.images.stores import StoreAway, StoreFailed
 from lucos.lab.processes import wait_until
 from support.memory_store import MemoryStore
 
@@ -110,6 +110,25 @@ def test_pins_without_a_name_go_when_no_member_can_need_them(tmp_path: Path) -> 
     renew_pins(h2, [tmp_path / "h2"])
     assert [*orphans(h1, lambda: ["h1", "h2"]).values()] == [""]
     assert sorted(orphans(h1, lambda: ["h1"]).values()) == ["", "h2"]
+
+
+def test_a_pin_that_a_commit_failed_to_release_goes_with_its_disk(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    blobs = Blobs([MemoryStore()], node="h1")
+    closed_disk(blobs, tmp_path / "disk")
+
+    def away(*_: object) -> None:
+        raise StoreAway("the store is away")
+
+    with closing(Mirror.open(tmp_path / "disk", blobs)) as mirror, monkeypatch.context() as patch:
+        mirror.write(0, memoryview(b"new"))
+        patch.setattr(blobs, "unpin", away)
+        with pytest.raises(StoreAway):
+            mirror.commit()
+    assert len(pins_of(blobs)) == 2
+    Mirror.delete(tmp_path / "disk", blobs)
+    assert not pins_of(blobs)
 
 
 def test_a_host_that_joins_again_releases_the_pins_of_disks_that_went_meanwhile(tmp_path: Path) -> None:

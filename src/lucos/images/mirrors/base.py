@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from pathlib import Path
 
 import msgspec
@@ -15,6 +16,8 @@ from lucos.images.stores.base import Data
 from lucos.model.ready import ready
 
 FILE = "state.json"
+STRAY_PINS = "stray-pins"
+"""An empty file: the mirror may have more pins than that of its base."""
 UNSURE = "unsure"
 """Instead of a boot: only what was flushed is to be believed, as after a crash of the machine."""
 
@@ -87,6 +90,8 @@ class Base:
         """
         before = self.state
         snapshot = self._blobs.open(version.blob, version.number)
+        stray = (self._folder / STRAY_PINS).exists()
+        note_stray_pins(self._folder)
         self._blobs.pin(before.id, version.blob, version.number)
         after = msgspec.structs.replace(
             before,
@@ -104,6 +109,8 @@ class Base:
         self.state, self._snapshot = after, snapshot
         if before.own:
             self._blobs.unpin(before.id, before.blob, before.number)
+        if not stray:
+            (self._folder / STRAY_PINS).unlink(missing_ok=True)
 
     def grow(self, size_bytes: int) -> None:
         """Have zeros after the end of the disk, of which the mirror is closed. Raises `LucError`."""
@@ -136,6 +143,11 @@ class Base:
                     hint=SAVE,
                 )
             self.move(version)
+
+
+def note_stray_pins(folder: Path) -> None:
+    with suppress(OSError):  # a full drive must not keep a disk from being stored
+        (folder / STRAY_PINS).touch()
 
 
 def write_state(folder: Path, state: MirrorState) -> None:

@@ -19,7 +19,7 @@ from lucos.actors.boot import boot_id
 from lucos.errors import AlreadyExists, InputError, LucError, OperationFailed, Refused
 from lucos.images.blobs import Blobs, Snapshot, Version
 from lucos.images.mirrors import learning
-from lucos.images.mirrors.base import FILE, UNSURE, Base, MirrorState, write_state
+from lucos.images.mirrors.base import FILE, UNSURE, Base, MirrorState, note_stray_pins, write_state
 from lucos.images.mirrors.committing import Instant
 from lucos.images.mirrors.fetching import RETRY_S, Plan
 from lucos.images.mirrors.handover import LISTED_MAX, Handover, Source, pack
@@ -465,6 +465,8 @@ class Mirror(LazyDisk):
         _lock(self.fd, self._folder)
         self._base = Base(self._folder, self._blobs)  # another process may have changed it until now
         state, boot = self._base.state, boot_id()
+        if state.boot:
+            note_stray_pins(self._folder)
         if state.boot not in ("", boot):
             self._masks.recover()
             # Before anything is read: what a commit published is newer than what a lost write leaves of it.

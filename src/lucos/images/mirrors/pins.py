@@ -15,8 +15,8 @@ from lucos.errors import OperationFailed, UnknownObject
 from lucos.images.blobs import Blobs
 from lucos.images.blobs.blobs import pin_key
 from lucos.images.blobs.pins import REMOVED, all_named, release_removed
-from lucos.images.mirrors.base import FILE, Base, MirrorState
-from lucos.images.stores.base import NoObject
+from lucos.images.mirrors.base import FILE, STRAY_PINS, Base, MirrorState
+from lucos.images.stores.base import NoObject, keys_in
 
 _HOLDER = "holder-"
 """With the mirror's id, an empty file. It tells which pins to release when the state is damaged."""
@@ -37,10 +37,16 @@ def pins_held(folder: Path, blobs: Blobs) -> list[str]:
         holders = {path.name.removeprefix(_HOLDER) for path in folder.glob(f"{_HOLDER}*")}
         if not holders:
             log.warning("nobody knows which version this disk has pinned, so that stays: %s", error)
-            return []
-        keys = [entry.key for entry in blobs.records.home.list("pins/")]
-        return [key for key in keys if key.rpartition("/")[2] in holders]
-    return [pin_key(state.id, state.blob, state.number)] if state.own else []
+        return _pins_by(holders, blobs)
+    found = [pin_key(state.id, state.blob, state.number)] if state.own else []
+    if found and (state.boot or (folder / STRAY_PINS).exists()):
+        return sorted({*found, *_pins_by({state.id}, blobs)})
+    return found
+
+
+def _pins_by(holders: set[str], blobs: Blobs) -> list[str]:
+    keys = keys_in(blobs.records.home, "pins/") if holders else []
+    return [key for key in keys if key.rpartition("/")[2] in holders]
 
 
 def renew_pins(blobs: Blobs, roots: Sequence[Path]) -> None:
