@@ -214,10 +214,9 @@ class Machine:
 
     def _remove_groups(self) -> None:
         for top in self._groups():
-            groups = sorted(top.rglob("*"), reverse=True) if top.exists() else []
-            for group in (*(g for g in groups if g.is_dir()), top):
+            for group, _, _ in os.walk(top, topdown=False):  # it passes over groups that go meanwhile
                 with suppress(OSError):
-                    group.rmdir()
+                    os.rmdir(group)
 
 
 class Bed:
