@@ -145,6 +145,9 @@ class Lineage(msgspec.Struct, frozen=True, omit_defaults=True):
         task = ImageTask(verb, image, source, self.disk_name(), unless)
         return replace(self, epoch=self.epoch + 1, tasks=(*self.tasks, task))
 
+    def _without(self, task: ImageTask) -> Lineage:
+        return replace(self, tasks=tuple(each for each in self.tasks if each != task))
+
     def tidy(self) -> Lineage:
         """Without the volumes of which nothing is left."""
         awaited = {task.image for task in self.tasks}
@@ -229,7 +232,7 @@ class Lineage(msgspec.Struct, frozen=True, omit_defaults=True):
         """The store has carried out a task, after which its image has this `version`."""
         if task not in self.tasks:
             return self
-        lineage = replace(self, tasks=tuple(each for each in self.tasks if each != task))
+        lineage = self._without(task)
         for volume in lineage.volumes:
             if lineage.image_of(volume) == task.image and volume.state is not VolumeState.DELETED:
                 lineage = lineage.put(replace(volume, version=version, stored=bool(version and volume.why)))
@@ -239,10 +242,7 @@ class Lineage(msgspec.Struct, frozen=True, omit_defaults=True):
         """The source of a revert is gone. No VM goes on unasked with what the image has instead."""
         if task not in self.tasks:
             return self
-        lineage, volume = (
-            replace(self, tasks=tuple(each for each in self.tasks if each != task)),
-            self.current,
-        )
+        lineage, volume = self._without(task), self.current
         if volume and volume.state is VolumeState.STORED and volume.origin == task.source:
             return lineage.put(volume.after("lose", origin="", begun=True, replicated=False))
         return lineage

@@ -30,7 +30,7 @@ from lucos.images.blobs.intents import WRITE_MAX_S, Intent, intents_in
 from lucos.images.blobs.providers import TRASH, Provider
 from lucos.images.blobs.reach import Traversal
 from lucos.images.blobs.repair import drop_stale_copies
-from lucos.images.stores.base import ChunkStore, Entry, NoObject, RecordLister, StoreFailed
+from lucos.images.stores.base import ChunkStore, Entry, NoObject, RecordLister, StoreFailed, objects_in
 from lucos.model.ready import ready
 
 LOST_S = 2 * WRITE_MAX_S
@@ -322,7 +322,7 @@ class _Collection:
             records.create(key, values[key])
 
     def _ends_of_writers(self) -> set[str]:
-        lives = _read(self._home, [entry.key for entry in self._home.list("lives/")])
+        lives = objects_in(self._home, "lives/")
         return {"ended/" + life.decode().partition(" ")[0] for life in lives.values()}
 
     def _everywhere(self, work: Callable[[Provider], None]) -> None:
