@@ -22,12 +22,16 @@ class Attachment(msgspec.Struct, frozen=True):
     of that name on this host is renamed. Else the new disk begins as the volume's image, and the port refuses
     while the store says that a host has newer writes, unless `force`. While the store is away, a local copy
     of the image will do if it has the version `least`.
+
+    With a `source`, `former` is an ended and whole disk on that host, which renames it. This host takes it
+    over as after a move. If `source` cannot hand it over, the port raises `Refused` and changes nothing.
     """
 
     disk: str
     former: str = ""
     force: bool = False
     least: int = 0
+    source: str = ""
 
 
 class LocalDisk(msgspec.Struct, frozen=True):
@@ -37,7 +41,9 @@ class LocalDisk(msgspec.Struct, frozen=True):
     `ended`: it takes no more writes, as its VM has ended. `served`: it is open in the disk service.
     `arriving`: a move has announced it, and has not taken it over yet. `left`: another host has done so.
     `whole`: none of it is on its former host any more. `untold`: it began while the store was away.
-    `replicated`: flushes wait for another host, which `replica` names if there is one now.
+    `replicated`: its VM's file asks for a replica. `replica`: the host whose copy is in step, if any; an
+    ended disk keeps it until it is stored. `replica_leaves`: that host is being emptied.
+    `at_risk`: a clause for people that says why a replicated disk is not as safe as its file asks; else "".
     `unsaved_bytes`: what the store lacks. `progress`: how far its `StoreDisk` is, for people.
     `local_bytes`: what a served disk takes of the drive, which is what its guest has written or read.
     """
@@ -60,6 +66,8 @@ class LocalDisk(msgspec.Struct, frozen=True):
     unsaved_bytes: int = 0
     progress: str = ""
     local_bytes: int = 0
+    at_risk: str = ""
+    replica_leaves: bool = False
 
     @property
     def moved_bytes(self) -> int:
@@ -164,14 +172,18 @@ class Verb(StrEnum):
     """What an `ImageTask` does. UEFI variables and the TPM go with each version.
 
     `copy`: make `image` of `source` (`NAME` or `NAME@N`), unless it exists, `source` does not, or `source`
-    has the same data as `unless`. It applies a journal of `NAME` first, if that can be read.
-    `rename`: give the image `source`, with its versions and saved memory, the name `image`. It applies a
-    journal first, as `copy` does. No disk that began before may commit to either name afterwards.
+    has the same data as `unless`. It commits a replica of `NAME` first, if that can be read.
+    `rename`: give the image `source`, with its versions and saved memory, the name `image`. It commits a
+    replica first, as `copy` does. No disk that began before may commit to either name afterwards.
     `revert`: make `source` the latest version of `image`, which it creates if need be. No disk that began
     before may commit to it afterwards.
     `remove`: delete the image of a volume that was set aside, with its saved memory.
     `forget`: delete what the store knows of the writers of `image`, unless that image exists.
-    `recover`: commit the journal that another host keeps of `image`; fails if it cannot be read.
+    `recover`: commit the replica that another host keeps of `image`; fails if it cannot be read.
+    `promote`: make the replica of `image` an ended disk called `fence` on its host, and the image's open
+    writer. It copies nothing. The answer's `images` has that host. It fails, and fences nothing, if the
+    replica is behind or its host does not answer. With `source` = `BEHIND`, one that is behind will do if it
+    is consistent and newer than the store. For a journal of an earlier release it is `recover`.
     `snapshot`: add a version with the same data to `image`, for one checkpoint.
     `publish`: make an image for users of `source`: `shop.db` becomes `shop-db`, or `shop-db-2`. The answer's
     `images` has its name, if `source` exists. This and `snapshot` refuse while a host has newer writes.
@@ -185,16 +197,20 @@ class Verb(StrEnum):
     REMOVE = "remove"
     FORGET = "forget"
     RECOVER = "recover"
+    PROMOTE = "promote"
     SNAPSHOT = "snapshot"
     PUBLISH = "publish"
     UNPIN = "unpin"
 
 
+BEHIND = "behind"
+
+
 class ImageTask(msgspec.Struct, frozen=True, omit_defaults=True):
     """A change to the store. Several hosts may carry it out, also at once or late.
 
-    `fence` is a disk's name (`model.volume.Token`). `rename`, `revert`, `forget` and `recover` change nothing
-    if the volume's writer is later than that. Else the first two and `recover` make it the writer, ended.
+    `fence` is a disk's name (`model.volume.Token`). `rename`, `revert`, `forget`, `recover` and `promote`
+    change nothing if the volume's writer is later than that. Else all but `forget` make it the writer, ended.
     """
 
     verb: Verb

@@ -341,4 +341,5 @@ class Disks:
 
 def _again(how: Attachment) -> dict[str, object]:
     """The arguments of `attach` for a volume that goes on as it was."""
-    return {"again": True, "former": how.former, "force": how.force, "least": how.least}
+    source = {"source": how.source} if how.source else {}
+    return {"again": True, "former": how.former, "force": how.force, "least": how.least, **source}

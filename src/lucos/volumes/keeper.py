@@ -378,7 +378,7 @@ class VolumeKeeper(Actor):
 def _state(disk: LocalDisk) -> object:
     """What a record depends on."""
     return replace(
-        disk, progress="", replica="", unsaved_bytes=disk.unsaved_bytes.bit_length(), local_bytes=0
+        disk, progress="", at_risk="", unsaved_bytes=disk.unsaved_bytes.bit_length(), local_bytes=0
     )
 
 

@@ -37,6 +37,7 @@ class Volume(msgspec.Struct, frozen=True, omit_defaults=True):
     `version`: the latest of its image that is known to have all of a disk.
     `origin`: the image or version that it last went back to. `begun`: a VM has started with it since.
     `fresh`, `leased`, `replicated`: as its VM is. `asleep`: its VM is suspended, and the store has all of it.
+    `replica`: the host whose copy was in step when its host last reported; it outlasts that host's removal.
     `unsaved_bytes`: about what the store lacked when its host last reported.
     Of one that is set aside: `why`, the key of the command's `undo` record, and for how long it was `kept_s`.
     `stored`: it has an image. `warned`: an event has said that it goes soon.
@@ -56,6 +57,7 @@ class Volume(msgspec.Struct, frozen=True, omit_defaults=True):
     fresh: bool = False
     leased: bool = False
     replicated: bool = False
+    replica: str = ""
     asleep: bool = False
     unsaved_bytes: int = 0
     why: Why | None = None
@@ -80,7 +82,7 @@ class Volume(msgspec.Struct, frozen=True, omit_defaults=True):
     def off_hosts(self, event: str, **fields: Any) -> Volume:
         """After an event by which no host has it any more."""
         gone: dict[str, Any] = {"disk": "", "former": "", "hosts": (), "partial": False, "unsaved_bytes": 0}
-        return self.after(event, **gone | fields)
+        return self.after(event, **gone | {"replica": self.replica if event == "lose" else ""} | fields)
 
 
 class Lineage(msgspec.Struct, frozen=True, omit_defaults=True):

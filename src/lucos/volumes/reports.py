@@ -119,7 +119,9 @@ def _held(volume: Volume, node: str, disk: LocalDisk) -> Volume:
         volume = replace(volume, unsaved_bytes=unsaved_bytes)
     # The copies that a move has left on other hosts keep the former name.
     former = volume.former if volume.former == disk.disk or not disk.whole else ""
-    volume = replace(volume, hosts=hosts, partial=partial, former=former)
+    volume = replace(
+        volume, hosts=hosts, partial=partial, former=former, replica="" if volume.why else disk.replica
+    )
     if volume.why:
         return volume.after("close") if disk.ended and volume.state is VolumeState.STRANDED else volume
     if disk.ended:
