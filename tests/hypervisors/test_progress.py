@@ -10,17 +10,28 @@ from typing import Any
 from unittest.mock import MagicMock
 
 import pytest
+from msgspec.structs import replace
 
 from lucos.actors.ports import Perform
-from lucos.errors import OperationFailed, Refused
+from lucos.errors import OperationFailed, Refused, Unreachable
 from lucos.hypervisors.migration import Migrations
 from lucos.hypervisors.pace import STANDSTILL_S, Headway, Step
 from lucos.hypervisors.progress import Gauges
-from lucos.model import Migrate, VmSpec
+from lucos.model import DataDisk, Migrate, VmSpec
 from support.virtual_time import in_virtual_time
 
 MEMORY_MIB, RATE_MIBPS = 512 * 1024, 200
 VM = VmSpec("shop.db", "shop", "debian", memory_mib=MEMORY_MIB)
+
+
+@pytest.fixture(autouse=True)
+def without_threads(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Virtual time does not wait for one."""
+
+    async def ask(_: Migrations, call: Callable[[], Any]) -> Any:
+        return call()
+
+    monkeypatch.setattr(Migrations, "_ask", ask)
 
 
 async def suspend(stalls_s: float, told: list[str], *, aborts: bool = True) -> tuple[str, bool]:
@@ -87,6 +98,7 @@ async def move_again(stalls_s: float, told: list[str]) -> tuple[str, int]:
     """A VM whose disk takes an hour to come. Why its move ended, and how often the disk was offered."""
     loop, disks = asyncio.get_running_loop(), MagicMock()
     disks.elsewhere_bytes = lambda *_: max(3600 - int(min(loop.time(), stalls_s)), 0) << 28 or None
+    disks.precopy.return_value = None
     disks.leave.side_effect = Refused("the destination is full")
 
     async def call(_vm: str, what: Callable[[Any], Any], _pool: object = None) -> Any:
@@ -109,3 +121,55 @@ def test_a_second_move_waits_for_the_disk_of_the_first() -> None:
 def test_a_second_move_is_given_up_when_that_disk_stalls() -> None:
     (why, offers), _ = in_virtual_time(move_again(100.0, []))
     assert (why.endswith("aborted before it began; it is still here"), offers) == (True, 0)
+
+
+async def move_large(trouble: Callable[[float], float], told: list[str]) -> tuple[str, MagicMock]:
+    """A VM with disks of half an hour and an hour. `trouble` turns the time into the time of copying."""
+    loop, disks = asyncio.get_running_loop(), MagicMock()
+    spec, needs_s = replace(VM, disks=(DataDisk("data", life="data"),)), {VM.id: 1800, "data": 3600}
+    disks.elsewhere_bytes.return_value = None
+    disks.precopy.side_effect = lambda name, *_: (
+        max(needs_s[name] - int(trouble(loop.time())), 0) << 28 or None
+    )
+    disks.leave.side_effect = Refused("the destination is full")
+
+    async def call(_vm: str, what: Callable[[Any], Any], _pool: object = None) -> Any:
+        return what(SimpleNamespace(job=lambda _: {}, abort=str, uuid=str, spec_of=lambda _: spec))
+
+    unused: Any = MagicMock()
+    migrations = Migrations(unused, call, unused, unused, disks)
+    order = Perform(1, Migrate(VM.id, "h2", "h3"), None, "there", 100.0, 60.0)
+    move = asyncio.create_task(migrations.run(VM.id, order))
+    await Gauges(unused, call, disks, unused, migrations).attend(move, VM.id, "migrate", 0, told.append)
+    return str(move.exception()), disks
+
+
+def test_all_disks_are_copied_before_the_memory_and_share_the_bandwidth() -> None:
+    def restart(now_s: float) -> float:
+        if 100 < now_s < 130:
+            raise Unreachable("the disk service restarts")
+        return now_s
+
+    told: list[str] = []
+    (why, disks), took_s = in_virtual_time(move_large(restart, told))
+    assert (why.endswith("the destination is full"), round(took_s)) == (True, 3600)
+    assert any(text.startswith("copying its disks: 50 % of 1350.0 GiB") for text in told)
+    asked = [each.args for each in disks.precopy.call_args_list]
+    assert asked[:2] == [(VM.id, "there", 50 << 20), ("data", "there", 50 << 20)]
+    assert asked[-2:] == [(VM.id, "there", 100 << 20), ("data", "there", 100 << 20)]
+    assert disks.keep.call_count == 1
+
+
+def broken(now_s: float) -> float:
+    if now_s > 100:
+        raise OperationFailed("h3 does not answer")
+    return now_s
+
+
+@pytest.mark.parametrize(
+    ("trouble", "cause"),
+    [(broken, "h3 does not answer"), (lambda now_s: min(now_s, 100), "it is still here")],
+)
+def test_a_copy_that_fails_or_stalls_is_cancelled(trouble: Callable[[float], float], cause: str) -> None:
+    (why, disks), _ = in_virtual_time(move_large(trouble, []))
+    assert (why.endswith(cause), disks.leave.call_count, disks.keep.call_count) == (True, 0, 1)

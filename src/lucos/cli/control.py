@@ -243,7 +243,7 @@ def migrate(
     output: Output = Format.TABLE,
     socket: Socket = "",
 ) -> None:
-    """Move a running VM to another host."""
+    """Move a running VM to another host. Naming its own host ends a move that is under way."""
     report([act(requests.Migrate(vm, node, force), f"moving {vm} to {node}", watch, socket)], output)
 
 

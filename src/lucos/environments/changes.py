@@ -11,13 +11,14 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from lucos.actors import Message
+from lucos.actors import Message, perform
 from lucos.actors.ports import LEFT, SetSpec, SetWorkload
 from lucos.environments.addressing import check_range, give_addresses, keep_addresses
 from lucos.environments.differences import Difference, difference
 from lucos.environments.diskclaims import has_disks, let_go
 from lucos.environments.luc import Luc, check_answers, outcome_of
 from lucos.environments.machines import keep_memory, with_boards
+from lucos.environments.managing import end_moves, moves_of
 from lucos.environments.messages import ApplyVe, PlanVe, Surveyed
 from lucos.environments.placing import (
     Pose,
@@ -45,7 +46,7 @@ from lucos.model import (
     VmSpec,
     VmState,
 )
-from lucos.model.moving import move_cost
+from lucos.model.moving import LARGE_MIB, move_cost
 from lucos.model.proposal import Proposal
 from lucos.placement.judging.checker import check
 from lucos.placement.live import CPU
@@ -57,6 +58,7 @@ from lucos.resources.messages import Executed
 from lucos.resources.repair import drain_problem, evacuees, repair_problem
 
 TELLING_TIMEOUT_S = 35.0
+WATCH_S = 5.0
 _MAKE_ROOM = "make room with luc migrate or luc stop, then run luc plan again"
 CHANGED = "the LUC has changed since the plan was made"
 
@@ -170,7 +172,14 @@ async def apply(luc: Luc, request: ApplyVe) -> tuple[Outcome, ...]:
             await overwrite(luc.calls, goal)
         own = {vm.id: LEFT for vm in known.vms if not vm.fresh} if known else {}
         if known or change.before:
-            outcomes = await _change(luc, ve, change, request.plan, locations(survey), own)
+            long = {vm for vm, mib in _copied(survey, request.plan).items() if mib >= LARGE_MIB}
+            if long:
+                leased = {vm.id for vm in ve.vms if vm.leased} & locations(survey).keys()
+                perform(_yield_to_restarts(luc, ve.name, leased, long))
+            try:
+                outcomes = await _change(luc, ve, change, request.plan, locations(survey), own)
+            finally:
+                long.clear()
         else:
             outcomes = await _start(luc, ve, request.plan)
         if all(outcome.ok for outcome in outcomes):
@@ -181,6 +190,25 @@ async def apply(luc: Luc, request: ApplyVe) -> tuple[Outcome, ...]:
             if leaving:
                 outcomes = _with_removals(outcomes, await finish_endings(luc, ve.name))
         return outcomes
+
+
+async def _yield_to_restarts(luc: Luc, ve: str, leased: set[str], long: set[str]) -> None:
+    """Abort the `long` moves once a `leased` VM is lost, as they hold the lock that its restart needs.
+
+    It ends when the caller empties `long`.
+    """
+    missed: set[str] = set()
+    while leased:
+        await luc.calls.pause(WATCH_S)
+        if not long:
+            return
+        survey = await luc.look(ve)
+        where = locations(survey)
+        # Twice in a row, as a VM that has just moved may be in no snapshot.
+        before, missed = missed, set() if survey.silent else leased - where.keys()
+        if lost := before & missed:
+            moving = {vm: where[vm] for vm in moves_of(survey) if vm in long}
+            await end_moves(luc, moving, f"{min(lost)} must start again first")
 
 
 def _with_removals(outcomes: tuple[Outcome, ...], removals: tuple[Outcome, ...]) -> tuple[Outcome, ...]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from contextlib import suppress
 from functools import partial
 
@@ -208,10 +208,28 @@ async def _cut_short(luc: Luc, survey: Surveyed, vms: Collection[str]) -> tuple[
     return tuple(Outcome(vm, True, VmState.KILLED, where[vm]) for vm, a in answers.items() if a and a.ok)
 
 
+def moves_of(survey: Surveyed) -> dict[str, str]:
+    """The VMs that are moving, and their destinations."""
+    views = (view for snapshot in survey.snapshots.values() for view in snapshot.vms)
+    return {view.instance.spec.id: view.migrating_to for view in views if view.migrating_to}
+
+
+async def end_moves(luc: Luc, where: Mapping[str, str], cause: str) -> None:
+    """Abort the moves of these VMs, by the order to go where they are."""
+    await luc.act({vm: Migrate(vm, node, node) for vm, node in where.items()}, where, cause)
+
+
 async def move(luc: Luc, request: MoveVm) -> tuple[Outcome]:
     survey = await luc.survey(ve_of(request.vm), (request.node,))
     vm, node = resolve_vm(survey, request.vm), request.node
     where = locations(survey)
+    if where.get(vm) == node and vm in moves_of(survey):
+        await end_moves(luc, {vm: node}, "asked to stay")
+        survey = await luc.look(ve_of(vm), (node,))
+        where = locations(survey)
+        if going := moves_of(survey).get(vm):
+            hint = f"luc events says why; luc node undrain {node} if that host is drained"
+            raise Refused(f"{vm} is on its way to {going} all the same", hint=hint)
     if where.get(vm) == node:
         return (Outcome(vm, True, VmState.RUNNING, node),)
     check_move(survey, vm, node)

@@ -248,8 +248,13 @@ def wake_problem(
     VMs avoid full drives, unless they are fenced `near` their disks. With `overload` that is only a wish.
     """
     configuration, rules = _known(survey, ve, any_trouble=True, overload=overload)
+    instances, moment = configuration.instances, moment_of(configuration)
+    # An unfinished `luc apply` leaves rules that running VMs break. They must not keep others from starting.
+    running = {vm for vm, instance in instances.items() if instance.node is not None} - {*asleep}
+    theirs = (rule for rule in judged(ve.constraints) if rule.members and running.issuperset(rule.members))
+    beyond_help = {rule for rule in theirs if broken(rule, moment)}
+    rules = [rule for rule in rules if rule not in beyond_help]
     rules += _off_full_drives(configuration, near, soft=overload)
-    instances = configuration.instances
     fixed = (vm for vm, instance in instances.items() if instance.node is not None)
     return problem_of(
         configuration, rules, fixed=fixed, resumed=asleep, objective=_objective(overload), overload=overload

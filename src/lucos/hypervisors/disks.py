@@ -27,6 +27,10 @@ Volumes = Mapping[str, Attachment]
 log = logging.getLogger(__name__)
 
 
+class _Older(Refused):
+    """The service lacks an operation, or an argument of one."""
+
+
 def names_of(disk: str, spec: VmSpec) -> dict[str, tuple[str, str]]:
     """Map each disk of the VM to (owner, origin image). `disk` is the UUID of the VM's domain."""
     if spec.adopted:
@@ -248,29 +252,34 @@ class Disks:
         """How much of a VM's disks has yet to come from its former host; None once they are whole."""
         try:
             return self._ask("elsewhere_bytes", int | None, disks=[*names_of(disk, spec)])  # type: ignore[arg-type]
-        except Refused:  # the service runs an older release, and VMs must move all the same
+        except _Older:  # VMs must move all the same
+            return None
+
+    def precopy(self, name: str, address: str, rate_bytes_s: float) -> int | None:
+        """Begin or go on to copy one disk to the host that its VM will move to. `keep` ends that.
+
+        Returns the bytes left, or None once the VM may move. A rate of 0 is no limit.
+        """
+        there = f"{address}:{self._port}"
+        try:
+            return self._ask("precopy", int | None, disk=name, address=there, rate_bytes_s=rate_bytes_s)  # type: ignore[arg-type]
+        except _Older:  # the destination fetches the disk after the move
             return None
 
     def leave(self, disk: str, address: str, spec: VmSpec) -> Way:
         """Before a migration, make the target host serve the disks too. Return the sockets to use."""
-        there, way = f"{address}:{self._port}", None
-        try:
-            for data in spec.disks:
-                self._ask("send", object, disk=data.life, address=there)
-            way = self._ask("leave", Way, disk=disk, address=there, vm=spec.id)
-        finally:
-            if way is None:
-                self.keep("", address, spec)
-        return way
+        there = f"{address}:{self._port}"
+        for data in spec.disks:
+            self._ask("send", object, disk=data.life, address=there)
+        return self._ask("leave", Way, disk=disk, address=there, vm=spec.id)
 
     def keep(self, disk: str, address: str, spec: VmSpec, way: Way | None = None) -> None:
-        """Undo `leave` after a migration that failed or never began."""
+        """Undo `precopy` and `leave` after a migration that failed or never began."""
         there = f"{address}:{self._port}"
-        with suppress(LucError):  # the target drops a disk by itself when it hears no more of it
-            for data in spec.disks:
-                self._ask("keep", object, disk=data.life, address=there)
-            if way:
-                self._ask("keep", object, disk=disk, address=there, meeting=Path(way.memory).name)
+        for name in (*(data.life for data in spec.disks), disk):
+            meeting = Path(way.memory).name if way and name == disk else ""
+            with suppress(LucError):  # the target drops a disk by itself when it hears no more of it
+                self._ask("keep", object, disk=name, address=there, meeting=meeting)
 
     @contextmanager
     def leaving(self, disk: str, spec: VmSpec) -> Iterator[None]:
@@ -333,7 +342,7 @@ class Disks:
         except LucError as error:
             if f"KeyError: '{op}'" not in error.message and "unexpected keyword" not in error.message:
                 raise
-            raise Refused(
+            raise _Older(
                 f"{self._node}'s disk service runs an older release than its agent",
                 hint="systemctl restart luc-disks; guests wait for it",
             ) from None

@@ -6,11 +6,12 @@ import asyncio
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from functools import partial
 from typing import Protocol, TypeVar
 
 from lucos.actors.ports import DomainChanged, Perform
 from lucos.errors import LucError, OperationFailed, Refused, Unreachable
-from lucos.hypervisors.disks import Disks
+from lucos.hypervisors.disks import Disks, names_of
 from lucos.hypervisors.domains import Domains
 from lucos.hypervisors.pace import MigrationProgress, Pace, Step
 from lucos.hypervisors.settings import HypervisorSettings
@@ -53,25 +54,26 @@ class Migrations:
         self._downtimes: dict[str, asyncio.Future[float]] = {}
         self._aborts: dict[str, asyncio.Future[None]] = {}
         self.waiting: dict[str, Step] = {}
-        """The VMs that wait for the rest of their disks before they leave, and how far that is."""
+        """The VMs whose disks are copied before they leave, and how far that is."""
 
     async def run(self, vm: str, request: Perform) -> float:
         """Migrate `vm` and return its downtime in ms. An error says where the VM is now."""
         disk, spec = await self._call(vm, lambda d: (d.uuid(vm), d.spec_of(vm)))
         with self._disks.leaving(disk, spec):
             downtime_ms = await self._move(vm, disk, spec, request)
-            await asyncio.get_running_loop().run_in_executor(self._movers, self._disks.gone, disk, spec)
+            await self._ask(partial(self._disks.gone, disk, spec))
         return downtime_ms
 
     async def _move(self, vm: str, disk: str, spec: VmSpec, request: Perform) -> float:
         address = request.destination_address
         cap_mibps = request.bandwidth_mibps or self._config.bandwidth_mibps
         try:
-            await self._wait_whole(vm, disk, spec)
-            way = await self._call(vm, lambda _: self._disks.leave(disk, address, spec))
+            await self._copy_disks(vm, disk, spec, address, cap_mibps)
+            way = await self._ask(partial(self._disks.leave, disk, address, spec))
         except LucError as error:
+            await self._ask(partial(self._disks.keep, disk, address, spec))
             raise type(error)(f"migration of {vm} to {address}: {error.message}", hint=error.hint) from None
-        # It begins only now: large disks may have taken long to reach the store.
+        # It begins only now: the copy of large disks may have taken hours.
         pace = Pace(_now_s(), min(request.timeout_s, self._config.migration_timeout_s or request.timeout_s))
         downtime = self._downtimes[vm] = asyncio.get_running_loop().create_future()
         copying = asyncio.ensure_future(
@@ -85,30 +87,55 @@ class Migrations:
             done, _ = await asyncio.wait({downtime}, timeout=_STATISTICS_S)
             return downtime.result() if done else 0.0
         except LucError as error:
-            with suppress(LucError):
-                await self._call(vm, lambda _: self._disks.keep(disk, address, spec, way))
+            await self._ask(partial(self._disks.keep, disk, address, spec, way))
             raise await self._failed(vm, address, error) from None
         finally:
             del self._downtimes[vm]
 
-    async def _wait_whole(self, vm: str, disk: str, spec: VmSpec) -> None:
-        """A disk is handed over only when it is whole, and its guest would stand still for the rest."""
+    async def _ask(self, call: Callable[[], T]) -> T:
+        """Call the disk service. That works without libvirtd, which may restart during a copy of hours."""
+        return await asyncio.get_running_loop().run_in_executor(self._movers, call)
+
+    async def _copy_disks(self, vm: str, disk: str, spec: VmSpec, address: str, cap_mibps: float) -> None:
+        """Return when the destination has the disks, so that the guest's pause does not grow with them."""
+        left_bytes: dict[str, int | None] = dict.fromkeys(names_of(disk, spec), 0)
+
+        def precopy() -> int | None:
+            unfinished = sum(each is not None for each in left_bytes.values())
+            # Also those that are in step: a copy that nobody asks about ends.
+            for name in left_bytes:
+                left_bytes[name] = self._disks.precopy(name, address, cap_mibps * 2**20 / max(unfinished, 1))
+            left = [each for each in left_bytes.values() if each is not None]
+            return sum(left) if left else None
+
         abort = self._aborts[vm] = asyncio.get_running_loop().create_future()
-        total_bytes = 0
         try:
-            while not abort.done():
-                left_bytes = await self._call(vm, lambda _: self._disks.elsewhere_bytes(disk, spec))
-                if left_bytes is None:
-                    break
-                total_bytes = max(total_bytes, left_bytes)
-                done_mib, total_mib = (total_bytes - left_bytes) / 2**20, total_bytes / 2**20
-                self.waiting[vm] = Step("fetching its disk from its former host", done_mib, total_mib)
-                await asyncio.wait({abort}, timeout=_LOOK_S)
+            # Only a whole disk can be handed on.
+            fetch = partial(self._disks.elsewhere_bytes, disk, spec)
+            await self._await_copy(vm, "fetching its disk from its former host", fetch, abort)
+            await self._await_copy(vm, "copying its disks", precopy, abort)
         finally:
             del self._aborts[vm]
             self.waiting.pop(vm, None)
-        if abort.done():
-            raise OperationFailed("aborted before it began; it is still here")
+
+    async def _await_copy(
+        self, vm: str, what: str, bytes_left: Callable[[], int | None], abort: asyncio.Future[None]
+    ) -> None:
+        """Poll until `bytes_left` is None. `progress.Gauges` aborts a copy that stands still."""
+        total_bytes = 0
+        while not abort.done():
+            try:
+                left_bytes = await self._ask(bytes_left)
+                if left_bytes is None and not abort.done():
+                    return
+                total_bytes = max(total_bytes, left_bytes := left_bytes or 0)
+                self.waiting[vm] = Step(what, (total_bytes - left_bytes) / 2**20, total_bytes / 2**20)
+                await self._call(vm, lambda d: d.uuid(vm))  # raises if the guest has ended
+            except Unreachable:  # the disk service or libvirtd restarts
+                if vm not in self.waiting:
+                    raise
+            await asyncio.wait({abort}, timeout=_LOOK_S)
+        raise OperationFailed("aborted before it began; it is still here")
 
     async def inherit(self, vm: str) -> None:
         """Watch a migration that a previous agent began, and abort it if it makes no progress."""

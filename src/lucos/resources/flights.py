@@ -14,13 +14,17 @@ Order = tuple[str, int]
 
 
 class Flight(msgspec.Struct, frozen=True):
-    """An action under way on a VM of this node. `partition` is "" if no partition ordered it."""
+    """An action under way on a VM of this node. `partition` is "" if no partition ordered it.
+
+    `long`: a move that copies large disks, which may take hours.
+    """
 
     what: str
     partition: str
     destination: str = ""
     order: Order = ("", 0)
     brings: bool = False
+    long: bool = False
 
 
 class Flights(dict[str, Flight]):

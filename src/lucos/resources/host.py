@@ -14,9 +14,10 @@ import msgspec
 
 from lucos.actors import Actor, Calls, Message, UnderWay, World, address
 from lucos.actors.keeping import Attachment
-from lucos.actors.message import actor_of
+from lucos.actors.message import actor_of, node_of
 from lucos.actors.ports import (
     HYPERVISOR,
+    AbortMigration,
     DomainChanged,
     LetGo,
     Perform,
@@ -64,6 +65,7 @@ from lucos.resources.messages import (
     Prolong,
     Purpose,
     RemindMe,
+    ReservationLapsed,
     Reserve,
     Reserved,
     SetDraining,
@@ -93,6 +95,8 @@ class Host(Actor):
         self._settings = settings
         self._calls = Calls(world)
         self._flights = Flights()
+        self._reservations: dict[str, Callable[[int], Reserve]] = {}  # granted to VMs that move away
+        self._urgent: dict[str, tuple[Execute, str]] = {}  # orders that wait for the abort of a move
         self._told: dict[str, int] | None = None
         node = Node(world.node, settings.capacity, settings.site, platform=settings.platform)
         self._inventory = Inventory(node, settings.room)
@@ -167,6 +171,10 @@ class Host(Actor):
             case Prolong(vm=vm, lease_s=lease_s) if vm in self._inventory.reservations:
                 kept = self._inventory.reservations
                 kept[vm] = msgspec.structs.replace(kept[vm], expires_s=self.world.now_s() + lease_s)
+            case Prolong(vm=vm) if self._inventory.get(vm) is None:
+                self.world.send(sender, ReservationLapsed(vm))
+            case ReservationLapsed(vm=vm):
+                self._reserve_again(vm, node_of(sender))
             case Unreserve(vm=vm):
                 if self._inventory.reservations.pop(vm, None):
                     self._custody.ended(vm)
@@ -256,6 +264,9 @@ class Host(Actor):
         if order.call_id and vm in self._flights and self._flights[vm].order == call:
             self.world.send(sender, UnderWay(order.call_id))
             return
+        if self._interrupts(order) and self._urgent.setdefault(vm, (order, sender)) == (order, sender):
+            self.world.send(HYPERVISOR, AbortMigration(vm))
+            return
         refusal = self._admission.objection(order)
         if refusal:
             absent = isinstance(order.action, Kill) and not (vm in self._flights or self._inventory.get(vm))
@@ -282,6 +293,14 @@ class Host(Actor):
                 self._platforms.settle(order.spec, claim)
             else:
                 claim(order.spec)
+
+    def _interrupts(self, order: Execute) -> bool:
+        """Whether the order ends its VM's move: it says that the VM is to stay, or cannot wait for hours."""
+        action, flight = order.action, self._flights.get(order.action.vm)
+        if flight is None or not flight.destination or order.partition:
+            return False
+        stays = isinstance(action, Migrate) and action.destination == self.world.node
+        return stays or (flight.long and isinstance(action, Kill | Shutdown | Pause))
 
     def _claimed(self, order: Execute, sender: str, then: Callable[[dict[str, Attachment]], None]) -> None:
         """Before a boot or resume: connect the VM's network, own it if it is leased, and open its volumes."""
@@ -320,6 +339,7 @@ class Host(Actor):
         assert sample is not None  # `Admission.objection` checked
         instance = self._inventory.instance(sample, self.world.now_s())
         cost = move_cost(instance, action.destination)
+        self._flights[action.vm] = msgspec.structs.replace(self._flights[action.vm], long=cost.large)
 
         def reserved(answer: Reserved | None) -> None:
             if answer and answer.ok and not answer.tracks:
@@ -341,6 +361,8 @@ class Host(Actor):
                     reason=order.cause,
                     partition=order.partition,
                 )
+                # The part of the disks that is there by then takes its room already.
+                self._reservations[action.vm] = partial(reserve, disk_mib=msgspec.UNSET)
                 cap_mibps = self._settings.bandwidth_mibps
                 limit_s = migration_limit_s(sample.spec.memory_mib, cap_mibps)
                 self._perform(order, sender, self._settings.migration_timeout_s or limit_s, answer)
@@ -348,21 +370,35 @@ class Host(Actor):
             self._finish(order, sender, Performed(order.call_id, False, refusal, "Refused"))
 
         spec = msgspec.structs.replace(sample.spec, vendor=self._inventory.node.platform.vendor)
-        self._calls.ask(
-            address(action.destination, HOST),
-            lambda call_id: Reserve(
-                call_id,
-                spec,
-                instance.demand,
-                self.world.node,
-                order.partition,
-                RESERVATION_S,
-                order.overbook,
-                cost.disk_mib or msgspec.UNSET,
-            ),
-            self._settings.reserve_timeout_s,
-            reserved,
+        reserve = partial(
+            Reserve,
+            spec=spec,
+            demand=instance.demand,
+            source=self.world.node,
+            partition=order.partition,
+            lease_s=RESERVATION_S,
+            overbook=order.overbook,
+            disk_mib=cost.disk_mib or msgspec.UNSET,
         )
+        there = address(action.destination, HOST)
+        self._calls.ask(there, reserve, self._settings.reserve_timeout_s, reserved)
+
+    def _reserve_again(self, vm: str, destination: str) -> None:
+        """The VM must not arrive where nobody expects it: that host would not own it, nor its volumes."""
+        flight = self._flights.get(vm)
+        if flight is None or flight.destination != destination or vm not in self._reservations:
+            return
+        reserve = self._reservations.pop(vm)
+
+        def reserved(answer: Reserved | None) -> None:
+            if self._flights.get(vm) is flight:
+                self._reservations[vm] = reserve
+                if not (answer and answer.ok):
+                    why = answer.error if answer else "it does not answer"
+                    self.world.emit("migration.progress", vm, f"{destination} has no place for it now: {why}")
+                    self.world.send(HYPERVISOR, AbortMigration(vm))
+
+        self._calls.ask(address(destination, HOST), reserve, self._settings.reserve_timeout_s, reserved)
 
     def _perform(
         self,
@@ -381,8 +417,10 @@ class Host(Actor):
         def told(progress: str) -> None:
             self.world.emit("migration.progress" if destination else "vm.progress", vm, progress)
             if destination and destination.prolongs and isinstance(order.action, Migrate):
-                # Large disks take long to reach the store, before any memory is sent.
+                # Large disks take hours to copy, before any memory is sent.
                 self.world.send(address(order.action.destination, HOST), Prolong(vm, RESERVATION_S))
+            if vm in self._urgent:  # the first abort may have come between two steps
+                self.world.send(HYPERVISOR, AbortMigration(vm))
 
         self._calls.ask(
             HYPERVISOR,
@@ -406,6 +444,7 @@ class Host(Actor):
     def _finish(self, order: Execute, sender: str, answer: Performed | None) -> None:
         vm, action, unsure = order.action.vm, order.action, answer is None or answer.unsure
         self._flights.pop(vm, None)
+        self._reservations.pop(vm, None)
         self._inventory.loading.pop(vm, None)
         if answer is None:
             answer = Performed(
@@ -474,6 +513,8 @@ class Host(Actor):
         self._flights.keep((sender, order.call_id), executed)
         self.world.send(sender, executed)
         self._tell_flights()
+        if urgent := self._urgent.pop(vm, None):
+            self._execute(*urgent)
 
     # --- requests from other actors --------------------------------------------------------------------
 

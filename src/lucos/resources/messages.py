@@ -93,6 +93,12 @@ class Prolong(Message, frozen=True):
     lease_s: float
 
 
+class ReservationLapsed(Message, frozen=True):
+    """The answer to a `Prolong` that came too late, or to an agent that has restarted."""
+
+    vm: str
+
+
 class Unreserve(Message, frozen=True):
     """The migration ended without the VM arriving."""
 

@@ -51,12 +51,14 @@ class PeerSettings(msgspec.Struct, frozen=True):
 
 @ready
 class Peer(msgspec.Struct, frozen=True):
-    """Another host: where its `ChunkServer` is, and how far away."""
+    """Another host: where its `ChunkServer` is, and how far away. One that `leaves` takes no replica."""
 
     name: str
     host: str
     port: int
     distance_s: float = 0.0
+    site: str = ""
+    leaves: bool = False
 
 
 @dataclass
