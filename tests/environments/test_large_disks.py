@@ -66,6 +66,7 @@ def test_a_host_counts_the_disks_that_are_still_on_their_way_to_it(
 ) -> None:
     slow = replace(story.luc.fleet.settings, disk_copy_mibps=100.0)
     monkeypatch.setattr(story.luc.fleet.disks, "_settings", slow)
+    story.luc.fleet.disks.late_share = 1.0
     story.started("more", "a", "b")
     there = next(n for n in ("h1", "h2", "h3") if n not in (story.where("more.a"), story.where("more.b")))
     write(story, "more.a", TIB)

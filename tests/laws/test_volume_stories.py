@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any
 
 import pytest
@@ -9,11 +10,14 @@ import pytest
 from lucos.agent import requests
 from lucos.environments import aside, expiry
 from lucos.environments.messages import ENVIRONMENTS
+from lucos.resources.claims import VMS, Claim
 from lucos.volumes import settings
+from lucos.volumes.keeper import QUIET_S
 from lucos.volumes.messages import TendVolumes
 from support.volume_history import KINDS, RESTART, History, described
 
 VM = "a.x"
+TIB = 1 << 20
 
 
 class Story(History):
@@ -21,6 +25,7 @@ class Story(History):
 
     def __init__(self, of_ve: str = "", reliability: str = "", vms: str = "x", disk: str = "") -> None:
         super().__init__(0, 4, calm=True)
+        self.fleet.disks.late_share = 1.0
         self.ve = described("a", vms, KINDS.index((of_ve, reliability)), disk)
         self.pass_time(1.0)
         self.do(requests.Run(self.ve))
@@ -231,3 +236,111 @@ def test_the_copies_of_two_moves_stay_when_the_vm_starts_again_before_its_disk_i
     story.pass_time(200.0)
     assert not story.aside()
     story.end()
+
+
+# --- Replicas -----------------------------------------------------------------------------------------
+
+
+class Replicated(Story):
+    """A terabyte of `VM` is only on its host and on that of its `replica`, and copies take their time."""
+
+    def __init__(self) -> None:
+        super().__init__("", RESTART)
+        self.fleet.disks.late_share = 0.0
+        self.laws.latest[VM].written += TIB
+        self.pass_time(QUIET_S)
+        self.replica = self.store.replicas[VM].host.name
+        self.third, self.fourth = (host for host in self.others if host != self.replica)
+
+    def lose(self, host: str) -> None:
+        self.note(f"! {host} is off")
+        self.luc.crash_host(host)
+        self.pass_time(60.0)
+
+    def said(self, text: str) -> bool:
+        return any(text in line for line in self.lines)
+
+
+def test_a_vm_restarts_on_its_replica_and_nothing_is_copied() -> None:
+    story = Replicated()
+    story.lose(story.home)
+    assert story.fleet.where(VM) == story.replica
+    assert story.laws.latest[VM].written > TIB
+    assert VM not in story.store.images
+    assert [volume.hosts for _, volume in story.aside()] == [(story.home,)]
+
+
+def test_a_vm_that_restarts_elsewhere_takes_its_disk_over_from_the_replica() -> None:
+    story = Replicated()
+    story.do(requests.Drain(story.replica, wait=False))
+    story.lose(story.home)
+    assert story.fleet.where(VM) in (story.third, story.fourth)
+    assert story.laws.latest[VM].written > TIB
+    assert story.laws.lineages[VM].current.hosts == (story.replica, story.fleet.where(VM))
+
+
+@pytest.mark.parametrize("step", ["promoted", "taken over"])
+def test_a_restart_goes_on_when_the_host_that_began_it_dies(step: str) -> None:
+    story = Replicated()
+    story.do(requests.Drain(story.replica, wait=False))
+    promote, died = story.store.promoted, list[str]()
+
+    def end_opener() -> None:
+        if not died:
+            died.append(story.records(VMS, Claim)[VM].nodes[-1])
+            story.simulation.schedule(0.0, partial(story.luc.crash_host, died[0]))
+
+    def written(_key: str) -> None:
+        if step == "taken over" and story.laws.lineages[VM].current.former:
+            end_opener()
+
+    if step == "promoted":
+        story.store.promoted = lambda *args: promote(*args) or end_opener()
+    story.luc.registry.on_write.append(written)
+    story.lose(story.home)
+    story.pass_time(60.0)
+    assert {story.fleet.where(VM), *died} == {story.third, story.fourth}
+    assert story.laws.latest[VM].written > TIB
+
+
+def test_a_vm_that_was_at_risk_waits_for_its_host() -> None:
+    story = Replicated()
+    story.lose(story.replica)
+    assert "at risk: copying it to" in story.do(requests.Disks(volumes=True))[0].safety
+    story.lose(story.home)
+    assert not story.fleet.running()
+    assert story.said("it had no replica in step; luc start a.x --from-store")
+    assert "no replica in step" in story.do(requests.Losses(story.home))[0]
+    story.luc.repair_host(story.home)
+    story.pass_time(60.0)
+    assert story.fleet.where(VM) == story.home
+
+
+def test_from_store_prefers_a_replica_that_is_behind() -> None:
+    story = Replicated()
+    older = story.laws.latest[VM].writes
+    story.lose(story.replica)
+    story.lose(story.home)
+    story.luc.repair_host(story.replica)
+    story.pass_time(60.0)
+    assert not story.fleet.running()
+    story.do(requests.Start(VM, from_store=True), VM)
+    assert story.laws.began[VM] == older
+    assert story.said(f"since its replica on {story.replica} fell behind")
+
+
+def test_the_losses_of_a_host_count_replicas() -> None:
+    story = Replicated()
+    assert not story.do(requests.Losses(story.home))
+    assert not story.do(requests.Losses(story.replica))
+    story.luc.crash_host(story.home)
+    story.lose(story.replica)
+    assert f"unless {story.replica} comes back" in story.do(requests.Losses(story.home))[0]
+    assert f"{story.replica} has its replica" in story.do(requests.Losses(story.replica))[0]
+
+
+def test_a_move_to_the_replica_copies_nothing_and_leaves_the_replica_behind_it() -> None:
+    story = Replicated()
+    story.do(requests.Migrate(VM, story.replica))
+    story.lose(story.replica)
+    assert story.fleet.where(VM) == story.home

@@ -110,6 +110,8 @@ class Hosts:
             keep_events=False,
         )
         self.simulation, self.fleet, self.store = self.luc.simulation, self.luc.fleet, self.luc.fleet.store
+        self.fleet.disks.late_share = 0.3
+        self.fleet.disks.drive_mib = dict.fromkeys(self.luc.names, 1 << 30)  # so all keepers go on looking
         self.laws = VolumeLaws(self.luc, self.fail)
         self.lines: list[str] = []
         self.counts: Counter[str] = Counter()
@@ -763,7 +765,7 @@ class History(Hosts):
             left += [f"the image {name}" for name in store.images if name not in store.published]
             left += [f"the memory {name}" for name in store.memories]
             left += [f"the writer of {name}" for name in store.writers]
-            left += [f"the journal of {name}" for name in store.journals]
+            left += [f"the replica of {name}" for name in store.replicas]
         return left
 
 

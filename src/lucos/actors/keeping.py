@@ -144,12 +144,14 @@ class StoredImage(msgspec.Struct, frozen=True):
 
     `age_s` is the age of the last version that changed data.
     `writer` is the disk that began last, and is `open` until the image has all of it.
+    `replica` is the host whose copy of that disk is in step; "" if none.
     """
 
     version: int = 0
     age_s: float = 0.0
     writer: str = ""
     open: bool = False
+    replica: str = ""
 
 
 class LookUpImages(Message, frozen=True):

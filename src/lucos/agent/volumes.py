@@ -16,7 +16,7 @@ from lucos.agent.operations import Operations
 from lucos.agent.parts import Parts
 from lucos.agent.protocol import DiskRow, Outcome
 from lucos.environments import checkpoints
-from lucos.environments.messages import ManageAside, UndoVe
+from lucos.environments.messages import ListLosses, ManageAside, UndoVe
 from lucos.environments.protection import volumes_of
 from lucos.environments.survey import ve_of
 from lucos.environments.undolog import UNDO, Undo
@@ -26,7 +26,7 @@ from lucos.model.datadisk import OF_DISK
 from lucos.model.lifecycle import VolumeState
 from lucos.model.names import spelled
 from lucos.volumes.lineage import Lineage, Volume
-from lucos.volumes.safety import REASONS, UNTRACKED, losses, safety
+from lucos.volumes.safety import REASONS, UNTRACKED, safety
 
 
 class VolumeRows:
@@ -137,8 +137,6 @@ class VolumeOperations(Operations):
         }
         return await self._placed(emit, partial(UndoVe, ve=name), about)
 
-    async def losses(self, request: requests.Losses) -> list[str]:
-        node = request.node or self._agent.node
-        lineages, survey = await lineages_of(self._agent), await self._survey()
-        absent = sorted({*survey.silent, *survey.lost} - {node})
-        return list(losses(lineages.values(), node, absent).values())
+    async def losses(self, request: requests.Losses, emit: Emit) -> list[str]:
+        question = partial(ListLosses, node=request.node or self._agent.node)
+        return [outcome.note for outcome in await self._managed(emit, question, set())]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 
 from lucos.environments.luc import ACTION_TIMEOUT_S, Luc, outcome_of
-from lucos.environments.messages import EmptyHost, Evacuate, ForgetHost, Surveyed
+from lucos.environments.messages import EmptyHost, Evacuate, ForgetHost, ListLosses, Surveyed
 from lucos.model import Migrate, Outcome, Plan, PlannedAction, Suspend, VirtualEnvironment, VmState
 from lucos.placement.problem import Problem
 from lucos.resources import claims
@@ -14,7 +14,8 @@ from lucos.resources.messages import HOST, KEEPER, Execute, SetDraining
 from lucos.resources.repair import drain_problem
 from lucos.volumes.lineage import Lineage, said
 from lucos.volumes.messages import StopKeeping
-from lucos.volumes.records import change, read_lineages
+from lucos.volumes.records import change, read_lineages, with_replicas
+from lucos.volumes.safety import losses
 from lucos.volumes.transfers import notify, wait_empty
 
 LOOK_S = 2.0
@@ -31,11 +32,21 @@ async def empty_host(luc: Luc, request: EmptyHost) -> tuple[Outcome, ...]:
     return tuple(Outcome(name, False, node=request.node, error=why) for name, why in stuck.items())
 
 
+async def list_losses(luc: Luc, request: ListLosses) -> tuple[Outcome, ...]:
+    survey, lineages = await luc.look(), await read_lineages(luc.calls)
+    silent = {
+        host for it in lineages.values() for v in it.volumes for host in v.hosts
+    } - survey.snapshots.keys()
+    lineages = await with_replicas(luc.calls, lineages, {*silent, request.node})
+    found = losses(lineages.values(), request.node, luc.absent(survey))
+    return tuple(Outcome(volume, True, note=text) for volume, text in found.items())
+
+
 async def forget_host(luc: Luc, request: ForgetHost) -> tuple[Outcome, ...]:
     if request.node == luc.world.node:
         luc.world.send(KEEPER, StopKeeping())
     for name, lineage in (await read_lineages(luc.calls)).items():
-        if any(request.node in volume.hosts for volume in lineage.volumes):
+        if any(request.node in (*volume.hosts, volume.replica) for volume in lineage.volumes):
             notify(luc.world, await change(luc.calls, name, partial(Lineage.without_host, node=request.node)))
     await claims.forget_host(luc.calls, request.node)
     return ()

@@ -207,6 +207,13 @@ class ForgetHost(Message, frozen=True):
     node: str
 
 
+class ListLosses(Message, frozen=True):
+    """What would be lost with a host; answered by `Managed`, with a `note` for each volume."""
+
+    call_id: int
+    node: str
+
+
 class PlanVe(Message, frozen=True):
     """Plan the changes that make `ve` match its file (None: end all violations); answered by `Planned`."""
 

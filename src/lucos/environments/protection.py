@@ -56,13 +56,22 @@ def may_go_back(ve: VirtualEnvironment, vm: VmSpec) -> bool:
 
 
 def out_of_reach(vm: VmSpec, lineages: Mapping[str, Lineage], absent: Container[str]) -> str:
-    """Why the newest data of a VM that runs nowhere cannot be had while these hosts are `absent`; or ""."""
+    """Why the newest data of a VM that runs nowhere cannot be had while these hosts are `absent`; or "".
+
+    The `lineages` are `with_replicas`.
+    """
     for name in volumes_of([vm]):
         volume = lineages[name].current if name in lineages else None
-        if volume is None or volume.fresh or volume.replicated or volume.asleep:
+        if volume is None or volume.fresh or volume.asleep:
             continue
+        if volume.replicated and volume.replica and volume.replica not in absent:
+            continue
+        risk = "; it had no replica in step" if volume.replicated else ""
+        if volume.replicated and volume.replica:
+            risk = f"; its replica is on {volume.replica}, which does not answer"
+        data = f"the newest data of {said(name)}"
         if volume.state is VolumeState.LOST:
-            return f"the newest data of {said(name)} was on {listed(volume.removed) or 'a host that is gone'}"
+            return f"{data} was on {listed(volume.removed) or 'a host that is gone'}{risk}"
         if volume.hosts and all(host in absent for host in volume.hosts):
-            return f"the newest data of {said(name)} is on {listed(volume.hosts)}, which does not answer"
+            return f"{data} is on {listed(volume.hosts)}, which does not answer{risk}"
     return ""

@@ -46,7 +46,7 @@ from lucos.plain import counted
 from lucos.resources.admission import NO_SLEEP
 from lucos.resources.execution import nodes_of
 from lucos.resources.messages import Executed
-from lucos.volumes.records import read_named
+from lucos.volumes.records import read_named, with_replicas
 
 _WANTED = {
     VeState.WAITING: VmState.RUNNING,
@@ -110,7 +110,9 @@ async def _start(
     missing = [vm for vm in ve.vms if vm.id in wanted and vm.id not in here]
     unleased = [vm.id for vm in missing if not vm.leased]
     await check_ended(luc, survey, ve, unleased, f"luc start {min(unleased, default='')} --from-store")
-    lineages = await read_named(luc.calls, volumes_of(missing))
+    lineages = await with_replicas(
+        luc.calls, await read_named(luc.calls, volumes_of(missing)), luc.absent(survey)
+    )
     for vm in missing:
         if vm.id not in request.lost and (why := out_of_reach(vm, lineages, luc.absent(survey))):
             raise Refused(

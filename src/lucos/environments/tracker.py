@@ -19,7 +19,7 @@ from lucos.environments.changes import apply, plan
 from lucos.environments.checkpointing import make_checkpoint, remove_checkpoint
 from lucos.environments.datadisks import manage_disk
 from lucos.environments.deploying import deploy
-from lucos.environments.evacuating import empty_host, evacuate, forget_host
+from lucos.environments.evacuating import empty_host, evacuate, forget_host, list_losses
 from lucos.environments.expiry import Expiry
 from lucos.environments.jobnetworks import AddressVjobs, address_vjobs
 from lucos.environments.locks import LocksBeat
@@ -35,6 +35,7 @@ from lucos.environments.messages import (
     Evacuate,
     ForgetHost,
     InterruptFleet,
+    ListLosses,
     ManageAside,
     Managed,
     ManageDisk,
@@ -73,6 +74,7 @@ _CONVERSATIONS: dict[type[Message], Conversation] = {
     EmptyHost: empty_host,
     Evacuate: evacuate,
     ForgetHost: forget_host,
+    ListLosses: list_losses,
     ManageAside: manage_aside,
     ManageDisk: manage_disk,
     ManageVms: manage,

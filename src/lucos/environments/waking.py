@@ -39,7 +39,7 @@ from lucos.resources import claims
 from lucos.resources.execution import nodes_of
 from lucos.resources.repair import why_not
 from lucos.volumes.lineage import Lineage, Volume
-from lucos.volumes.records import read_named
+from lucos.volumes.records import read_named, with_replicas
 
 WAITING = "waiting"
 """The state in the outcome of a VM that waits for the host with its newest data."""
@@ -132,7 +132,8 @@ class Waking:
     async def _choose_images(self, lost: Sequence[str]) -> None:
         ve = self._ve
         specs = [vm for vm in ve.vms if vm.id in lost]
-        self._lineages = await read_named(self._luc.calls, volumes_of(specs))
+        lineages = await read_named(self._luc.calls, volumes_of(specs))
+        self._lineages = await with_replicas(self._luc.calls, lineages, self._luc.absent(self._survey))
         # A VE that has not started yet uses the checkpoint that it was restored to.
         begins = ve.state is VeState.WAITING
         unreached = self._sort_out(specs)

@@ -9,6 +9,7 @@ from collections.abc import Callable, Mapping, Sequence
 from copy import copy
 from functools import partial
 from itertools import count
+from random import Random
 
 import msgspec
 from msgspec.structs import replace
@@ -19,7 +20,7 @@ from lucos.errors import AlreadyExists, LucError, OperationFailed, Refused, Unkn
 from lucos.hypervisors.simulated_guests import Guests
 from lucos.hypervisors.simulated_host import Disk, Domain, FleetSettings, Host
 from lucos.hypervisors.simulated_progress import Tell, Then
-from lucos.hypervisors.simulated_store import Instant, Journal, Store, Version, Writer
+from lucos.hypervisors.simulated_store import Instant, Replica, Store, Version, Writer
 from lucos.model import VmSpec, VmState
 from lucos.model.datadisk import DataDisk
 from lucos.model.durability import HOST, REPLICATED, every_s
@@ -34,11 +35,17 @@ class Superseded(Refused):
     """The store names another writer."""
 
 
+class _Rebuild(msgspec.Struct, eq=False):
+    host: Host
+    done_s: float
+
+
 class HostDisk(msgspec.Struct, eq=False):
     """A disk on `host`, with the fields of `LocalDisk`. `saved` is the data that it last had in the store.
 
     After a move, the part that was not saved is on the `source` until `lacking_mib` have come. `lacking` are
-    those writes. `turn` grows when its uploads are aborted.
+    those writes. `turn` grows when its uploads are aborted. `rebuild` is the copy for its next `replica`.
+    An `arriving` disk that is `precopied` is whole at the switch.
     """
 
     host: Host
@@ -61,6 +68,10 @@ class HostDisk(msgspec.Struct, eq=False):
     dropped: bool = False
     progress: str = ""
     turn: int = 0
+    replica: Replica | None = None
+    rebuild: _Rebuild | None = None
+    other_site: bool = False
+    precopied: bool = False
 
     @property
     def unsaved_mib(self) -> int:
@@ -88,7 +99,8 @@ class _Beginning(msgspec.Struct, frozen=True):
 class Disks:
     """`on` has each host's disks by name. Drives are nearly `full` on those hosts.
 
-    `drive_mib` has the sizes of drives. Other hosts do not report their room.
+    `drive_mib` has the sizes of drives. Other hosts do not report their room. Hosts that are `leaving` take
+    no replica. In a `late_share` of the moves the disks follow the switch, as after a broken link.
     """
 
     def __init__(self, guests: Guests, store: Store, settings: FleetSettings) -> None:
@@ -99,12 +111,16 @@ class Disks:
         self.on: dict[Host, dict[str, HostDisk]] = {}
         self.full: set[str] = set()
         self.drive_mib: dict[str, int] = {}
+        self.leaving: set[str] = set()
+        self.late_share = 0.0
+        self._random = Random(0)
         self._copies: dict[tuple[Host, str], Version] = {}  # of images, for when the store is away
         self._replicated: dict[HostDisk, None] = {}
         self._fetching: dict[HostDisk, None] = {}  # those whose copy waits for its source
         self._timed: set[HostDisk] = set()
         self._numbers, self._writes = count(1), count(1)
         guests.ended = self._end_vm
+        store.promoted = self._promote
         self._simulation.network.listeners.append(self.look)
 
     def of(self, domain: Domain) -> Sequence[HostDisk]:
@@ -116,7 +132,7 @@ class Disks:
         domain = disk.host.domains.get(disk.vm)
         if domain is None or domain.state is not VmState.RUNNING:
             return 0
-        if disk.replicated and not self._protect(disk):
+        if not (self._replica_takes_writes(disk) or self._fall_behind(disk)):
             return 0
         number = next(self._writes)
         disk.data.writes |= {number}
@@ -128,9 +144,10 @@ class Disks:
         """Lose all disks of a host, as when it is installed anew."""
         for disk in list(self.on.get(host, {}).values()):
             self._delete(disk)
+        self._store.drop_replicas(host.name)
 
     def look(self) -> None:
-        """Go on with copies and replace journals, after hosts or their links have failed or returned."""
+        """Go on with copies and replace replicas, after hosts or their links have failed or returned."""
         for disk in list(self._fetching):
             del self._fetching[disk]
             self._fetch(disk)
@@ -194,9 +211,12 @@ class Disks:
             named = source not in ("", LEFT, LAST)
             return _Beginning(how.disk, volume, self._read(host, source if named else bare, named=named))
         if how.former:
-            former = here.get(how.former)
-            if former is None or not former.ended or former.left:
-                raise Refused(f"{host.name} has no ended disk {how.former} of {volume}")
+            holder = self._guests.hosts[how.source] if how.source else host
+            former = self.on.get(holder, {}).get(how.former)
+            if not store.connects(host, holder):
+                raise Unreachable(f"{holder.name} has {volume}, and does not answer {host.name}")
+            if former is None or not former.ended or former.left or (how.source and former.source):
+                raise Refused(f"{holder.name} has no ended disk {how.former} of {volume}")
             if source_disk := self._missed(former):
                 raise Unreachable(f"a part of {volume} is on {source_disk.host.name}, out of reach")
             return _Beginning(how.disk, volume, former.data, former)
@@ -228,9 +248,12 @@ class Disks:
     def _begin(self, host: Host, spec: VmSpec, plan: _Beginning) -> HostDisk:
         store, here, volume = self._store, self.on.setdefault(host, {}), plan.volume
         if disk := plan.former:
-            del here[disk.name]
+            del self.on[disk.host][disk.name]
             disk.name, disk.ended, disk.served, disk.progress = plan.name, False, True, ""
             disk.turn += 1
+            if disk.host is not host:
+                self.on[disk.host][disk.name] = disk
+                disk = self._hand_over(disk, host, whole=False)
         else:
             disk = HostDisk(host, plan.name, volume, plan.data, copy(plan.data))
         here[disk.name] = disk
@@ -238,7 +261,7 @@ class Disks:
         if not disk.untold:
             store.writers[volume] = Writer(disk.name, open=not disk.fresh)
             if not plan.former:
-                store.journals.pop(volume, None)
+                store.replicas.pop(volume, None)
             if not plan.former and volume in store.images:
                 self._keep_copy(host, volume, store.commit(volume, disk.data, passing=True))
         self._describe(disk, spec)
@@ -248,12 +271,12 @@ class Disks:
         """Keep a disk as its VM's spec asks."""
         disk.leased, disk.durability = spec.leased, spec.durability
         self._store.changes += 1
-        journal = self._store.journals.get(disk.volume)
         if disk.replicated:
             self._replicated[disk] = None
             self._protect(disk)
-        elif journal and journal.data is disk.data:
-            self._store.journals[disk.volume] = Journal(journal.host, copy(disk.data))
+        elif disk.replica and self._fall_behind(disk):
+            disk.replica = None
+            self._store.replicas.pop(disk.volume, None)
         if disk not in self._timed:
             self._save_later(disk)
 
@@ -290,7 +313,7 @@ class Disks:
 
     def _described(self, disk: HostDisk) -> LocalDisk:
         domain = disk.host.domains.get(disk.vm)
-        journal = self._journal(disk)
+        replica = disk.replica if self._is_in_step(disk) else None
         return LocalDisk(
             disk.name,
             disk.volume,
@@ -305,11 +328,13 @@ class Disks:
             whole=disk.source is None,
             untold=disk.untold,
             replicated=disk.replicated,
-            replica=journal.host.name if journal else "",
+            replica=replica.host.name if replica else "",
             size_bytes=SIZE_BYTES,
             unsaved_bytes=disk.unsaved_mib << 20,
             progress=disk.progress,
             local_bytes=disk.local_mib << 20,
+            at_risk=self._risk(disk) if disk.replicated and not (disk.left or disk.arriving) else "",
+            replica_leaves=replica is not None and replica.host.name in self.leaving,
         )
 
     def _find(self, host: Host, name: str) -> HostDisk:
@@ -353,7 +378,8 @@ class Disks:
             else:
                 version = self.commit(disk, disk.data)
                 store.writers[image] = Writer(disk.name, open=False)
-                store.journals.pop(image, None)
+                store.replicas.pop(image, None)
+                disk.replica = None
             done(version.number, None)
 
         self.upload([disk], tell, uploaded)
@@ -404,8 +430,8 @@ class Disks:
         version = store.add(volume, data, instant) if instant else store.commit(volume, data, passing=passing)
         if store.writer(volume) != disk.name:
             store.writers[volume] = Writer(disk.name, open=not disk.fresh)
-        if volume in store.journals and store.journals[volume].data is not disk.data:
-            del store.journals[volume]
+        if volume in store.replicas and store.replicas[volume].data is not disk.data:
+            del store.replicas[volume]
         disk.saved, disk.untold = version.data, False
         store.changes += 1
         self._keep_copy(disk.host, volume, version)
@@ -435,25 +461,80 @@ class Disks:
 
         self.upload([disk] if disk.vm and disk.host.up else [], lambda _: None, uploaded)
 
-    def _journal(self, disk: HostDisk) -> Journal | None:
-        """The journal that takes the disk's writes now."""
-        journal = self._store.journals.get(disk.volume)
-        if journal is None or journal.data is not disk.data or journal.host is disk.host:
-            return None
-        return journal if self._store.connects(disk.host, journal.host) else None
+    # --- Replicas -------------------------------------------------------------------------------------
 
-    def _protect(self, disk: HostDisk) -> bool:
-        """Whether a replicated disk has a journal, or gets one now. A new one begins with a commit."""
-        if self._journal(disk):
+    def _is_in_step(self, disk: HostDisk) -> bool:
+        replica = disk.replica
+        return replica is not None and replica.in_step and self._store.replicas.get(disk.volume) is replica
+
+    def _replica_takes_writes(self, disk: HostDisk) -> bool:
+        """Whether a flush is done without a change of the store's record."""
+        if disk.replica is None or not disk.replica.in_step:
             return True
-        if not self._can_commit(disk):
+        return (
+            disk.replicated and self._is_in_step(disk) and self._store.connects(disk.host, disk.replica.host)
+        )
+
+    def _may_record(self, disk: HostDisk) -> bool:
+        return disk.host.up and self._store.answers(disk.host) and self._may_commit(disk)
+
+    def _fall_behind(self, disk: HostDisk) -> bool:
+        """Have the store's record say that the replica is behind, if that can be done."""
+        if not self._may_record(disk):
             return False
+        if disk.replica and disk.replica.in_step:
+            disk.replica.data, disk.replica.in_step = copy(disk.data), False
+            self._store.changes += 1
+        return True
+
+    def _risk(self, disk: HostDisk) -> str:
+        replica = disk.replica
+        if replica and self._is_in_step(disk) and self._store.connects(disk.host, replica.host):
+            near = disk.other_site and replica.host.site == disk.host.site
+            return "no host of another site answers" if near else ""
+        if disk.rebuild:
+            left_mib = (disk.rebuild.done_s - self._simulation.now_s) * self._settings.disk_copy_mibps
+            return f"copying it to {disk.rebuild.host.name}: {left_mib:.0f} MiB left"
+        return f"{replica.host.name} does not answer" if replica else "no other host answers"
+
+    def _protect(self, disk: HostDisk) -> None:
+        """Begin the copy for a replica, unless the best host for it has one in step."""
+        store, former = self._store, disk.replica
         others = (host for host in self._guests.hosts.values() if host is not disk.host)
-        replica = next((host for host in others if self._store.connects(disk.host, host)), None)
-        if replica:
-            self.commit(disk, disk.data, passing=True)
-            self._store.journals[disk.volume] = Journal(replica, disk.data)
-        return replica is not None
+        hosts = [host for host in others if host.name not in self.leaving and store.connects(disk.host, host)]
+        hosts = [host for host in hosts if not disk.other_site or host.site != disk.host.site] or hosts
+        if disk.rebuild and disk.rebuild.host in hosts:
+            return
+        disk.rebuild = None
+        if not hosts or disk.source or not self._may_record(disk):
+            return
+        host, mib = hosts[0], disk.unsaved_mib
+        if former and former.host in hosts and store.replicas.get(disk.volume) is former:
+            if former.in_step:
+                return
+            host, mib, former.consistent = former.host, abs(disk.data.written - former.data.written), False
+        pause_s = mib / self._settings.disk_copy_mibps if self._settings.disk_copy_mibps else 0.0
+        disk.rebuild = _Rebuild(host, self._simulation.now_s + pause_s)
+        if pause_s:
+            self._simulation.schedule(pause_s, partial(self._rebuilt, disk, disk.rebuild))
+        else:
+            self._rebuilt(disk, disk.rebuild)
+
+    def _rebuilt(self, disk: HostDisk, rebuild: _Rebuild) -> None:
+        store = self._store
+        if disk.rebuild is not rebuild:
+            return
+        disk.rebuild = None
+        if disk.vm and disk.replicated and self._may_record(disk) and store.connects(disk.host, rebuild.host):
+            store.writers[disk.volume], disk.untold = Writer(disk.name, open=True), False
+            disk.replica = store.replicas[disk.volume] = Replica(rebuild.host, disk.data)
+            store.changes += 1
+
+    def _promote(self, volume: str, replica: Replica, name: str) -> None:
+        latest = self._store.find(volume)
+        saved = latest.data if latest else Disk(replica.data.image)
+        disk = HostDisk(replica.host, name, volume, copy(replica.data), saved, ended=True)
+        self.on.setdefault(replica.host, {})[name] = disk
 
     # --- Moves ----------------------------------------------------------------------------------------
 
@@ -469,32 +550,49 @@ class Disks:
                 self._store.require(leaving.host)
                 self._store.require(destination)
 
-    def announce(self, leaving: Domain, destination: Host) -> None:
-        for disk in self.of(leaving):
+    def announce(self, leaving: Domain, destination: Host) -> float:
+        """Returns for how long the disks are copied before the memory is."""
+        disks, rate_mibps, total_mib = self.of(leaving), self._settings.disk_copy_mibps, 0
+        late = bool(disks and self.late_share) and self._random.random() < self.late_share
+        for disk in disks:
             there, empty = self.on.setdefault(destination, {}), Disk(disk.data.image)
             if disk.name in there:
                 self._delete(there[disk.name])
-            there[disk.name] = HostDisk(
+            new = HostDisk(
                 destination, disk.name, disk.volume, empty, empty, disk.vm, disk.leased, disk.fresh
             )
-            there[disk.name].arriving = True
+            there[disk.name] = new
+            new.arriving, new.precopied = True, not (late or disk.source)
+            if new.precopied and not self._has_replica(disk, destination):
+                total_mib += disk.unsaved_mib
             self._store.changes += 1
+        return total_mib / rate_mibps if rate_mibps else 0.0
 
     def take_over(self, leaving: Domain, arriving: Domain) -> None:
         """At the switch. From then on the source only serves what the destination lacks."""
         for old in self.of(leaving):
-            if old.replicated and self._can_commit(old):
-                self.commit(old, old.data, passing=True)
-            new = replace(old, host=arriving.host, source=old, progress="")
-            new.lacking, new.lacking_mib = old.data.writes - old.saved.writes, old.unsaved_mib
-            there = self.on[arriving.host]
-            if old.name in there:
-                self._delete(there[old.name])
-            there[old.name] = new
-            old.data, old.vm, old.left = copy(old.data), "", True
-            old.turn += 1
-            self._fetch(new)
+            announced = self.on[arriving.host].get(old.name)
+            if announced:
+                self._delete(announced)
+            new = self._hand_over(old, arriving.host, whole=announced is not None and announced.precopied)
             self._describe(new, arriving.spec)
+
+    def _has_replica(self, disk: HostDisk, host: Host) -> bool:
+        return disk.replica is not None and disk.replica.host is host and self._is_in_step(disk)
+
+    def _hand_over(self, old: HostDisk, host: Host, *, whole: bool) -> HostDisk:
+        new = self.on[host][old.name] = replace(old, host=host, source=old, progress="", rebuild=None)
+        if old.replica and self._has_replica(old, host) and not old.source:
+            old.replica.host, whole = old.host, True
+        old.data, old.vm, old.left, old.replica = copy(old.data), "", True, None
+        old.turn += 1
+        if whole:
+            new.source = None
+            self._delete(old)
+        else:
+            new.lacking, new.lacking_mib = old.data.writes - old.saved.writes, old.unsaved_mib
+            self._fetch(new)
+        return new
 
     def _missed(self, disk: HostDisk) -> HostDisk | None:
         """The former copy that keeps a disk from becoming whole now."""
@@ -519,3 +617,5 @@ class Disks:
             return
         disk.source, disk.lacking = None, frozenset()
         self._delete(source)
+        if disk.vm and disk.replicated:
+            self._protect(disk)

@@ -338,7 +338,7 @@ class SimulatedFleet:
         try:
             match request.action:
                 case Migrate():
-                    self._migrations.start(here, request, request.action, finish)
+                    self._migrations.start(here, request, request.action, finish, tell)
                 case BootNode() | ShutdownNode():
                     self._turn(here, request.action, finish)
                 case _:

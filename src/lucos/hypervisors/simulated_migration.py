@@ -15,9 +15,10 @@ from lucos.errors import LucError, OperationFailed, Unreachable
 from lucos.hypervisors.flows import Flow, Flows, Link
 from lucos.hypervisors.pace import MigrationProgress
 from lucos.hypervisors.precopy_rounds import PreCopy
-from lucos.hypervisors.simulated_disks import Disks
+from lucos.hypervisors.simulated_disks import STEP_S, Disks
 from lucos.hypervisors.simulated_guests import Guests
 from lucos.hypervisors.simulated_host import Domain, FleetSettings, Host
+from lucos.hypervisors.simulated_progress import Tell
 from lucos.hypervisors.simulated_work import SharedWork, cores_each
 from lucos.model import Migrate, VmState, after_vm_event
 from lucos.model.moving import COPIES_MAX
@@ -137,7 +138,7 @@ class Migrations:
 
     # --- Beginning and end ----------------------------------------------------------------------------
 
-    def start(self, host: Host, request: Perform, action: Migrate, finish: Finish) -> None:
+    def start(self, host: Host, request: Perform, action: Migrate, finish: Finish, tell: Tell) -> None:
         """Begin a migration. Raises a `LucError` if that is not possible."""
         leaving, vm = host.idle_domain(action.vm), action.vm
         after_vm_event(leaving.state, "migrate")
@@ -149,7 +150,7 @@ class Migrations:
         arriving.incoming = True
         self._disks.check_move(leaving, destination)
         self._guests.admit(arriving)
-        self._disks.announce(leaving, destination)
+        disks_s = self._disks.announce(leaving, destination)
         leaving.settle(self._simulation.now_s)
         m = _Migration(arriving, leaving, self._way(host, destination), request, finish)
         m.settled_s, m.connected = self._simulation.now_s, True
@@ -160,8 +161,21 @@ class Migrations:
         arriving.gone = lambda: self._missed(m)
         host.changed(leaving)
         destination.notify(arriving, "incoming", host.name)
-        m.deadline = self._simulation.schedule(request.timeout_s, lambda: self._late(m))
-        prepare = partial(self._cpu.start, destination, self._settings.setup_cpu_s, lambda: self._prepared(m))
+        self._copy_disks(m, disks_s, tell)
+
+    def _copy_disks(self, m: _Migration, left_s: float, tell: Tell) -> None:
+        """The memory follows, and only its time is limited."""
+        if self._under_way.get(m.leaving) is not m:
+            return
+        if left_s > 0.0:
+            tell(f"copying its disks: {left_s:.0f} s left")
+            pause_s = min(left_s, STEP_S)
+            self._simulation.schedule(pause_s, partial(self._copy_disks, m, left_s - pause_s, tell))
+            return
+        m.deadline = self._simulation.schedule(m.request.timeout_s, lambda: self._late(m))
+        prepare = partial(
+            self._cpu.start, m.destination, self._settings.setup_cpu_s, lambda: self._prepared(m)
+        )
         if self._settings.setup_s:
             self._simulation.schedule(self._settings.setup_s, prepare)
         else:

@@ -1,14 +1,14 @@
-"""The image store of the simulated fleet: images with versions, their writers, and journals on record."""
+"""The image store of the simulated fleet: images with versions, their writers, and replicas on record."""
 
 from __future__ import annotations
 
-from collections.abc import Container
+from collections.abc import Callable, Container
 from copy import copy
 from itertools import count
 
 import msgspec
 
-from lucos.actors.keeping import ImageTask, StoredImage, Verb
+from lucos.actors.keeping import BEHIND, ImageTask, StoredImage, Verb
 from lucos.actors.simulated import Simulation
 from lucos.errors import AlreadyExists, Refused, UnknownObject, Unreachable
 from lucos.hypervisors.simulated_host import Disk, Domain, Host
@@ -43,17 +43,23 @@ class Image(msgspec.Struct):
 
 
 class Writer(msgspec.Struct, frozen=True):
-    """The disk that began last. It is `open` until the image has all of it."""
+    """The disk that began last. It is `open` until the image has all of it. `promoted`: on that host."""
 
     disk: str
     open: bool
+    promoted: str = ""
 
 
-class Journal(msgspec.Struct, frozen=True):
-    """What `host` keeps of a replicated disk. While the two are in step, `data` is that disk's own."""
+class Replica(msgspec.Struct, eq=False):
+    """What `host` keeps of a replicated disk. While it is `in_step`, `data` is that disk's own.
+
+    One that is behind is no longer `consistent` once it is being sent what differs.
+    """
 
     host: Host
     data: Disk
+    in_step: bool = True
+    consistent: bool = True
 
 
 class Store:
@@ -67,7 +73,8 @@ class Store:
         self._simulation = simulation
         self.images: dict[str, Image] = {}
         self.writers: dict[str, Writer] = {}
-        self.journals: dict[str, Journal] = {}
+        self.replicas: dict[str, Replica] = {}
+        self.promoted: Callable[[str, Replica, str], None] = lambda _volume, _replica, _disk: None
         self.memories: dict[str, Domain] = {}
         self.published: set[str] = set()
         self.pinned: set[str] = set()
@@ -141,15 +148,19 @@ class Store:
         self.changes += 1
 
     def forget_host(self, node: str) -> None:
-        """Give up the journals on a host that is gone for good."""
+        """Give up the replicas on a host that is gone for good."""
         self.pinned.add(node)
-        for name in [name for name, journal in self.journals.items() if journal.host.name == node]:
-            del self.journals[name]
+        self.drop_replicas(node)
+
+    def drop_replicas(self, node: str) -> None:
+        self.replicas = {name: each for name, each in self.replicas.items() if each.host.name != node}
 
     def look_up(self, name: str) -> StoredImage:
         latest = self.find(name)
         number, age_s = (latest.number, self._simulation.now_s - latest.changed_s) if latest else (0, 0.0)
-        return StoredImage(number, age_s, self.writer(name), self.is_open(name))
+        replica = self.replicas.get(name)
+        in_step = replica.host.name if replica and replica.in_step else ""
+        return StoredImage(number, age_s, self.writer(name), self.is_open(name), in_step)
 
     # --- Tasks ----------------------------------------------------------------------------------------
 
@@ -175,6 +186,8 @@ class Store:
                     self.add(task.image, latest.data, Instant(now_s, now_s))
             case Verb.PUBLISH:
                 made = self._publish(task.source)
+            case Verb.PROMOTE if self.is_open(task.image):
+                made = self._promote(host, task)
             case _:
                 self._fenced(host, task)
         if (latest := self.find(task.image)) is None:
@@ -189,30 +202,43 @@ class Store:
         if task.verb is Verb.FORGET:
             if name not in self.images:
                 self.writers.pop(name, None)
-                self.journals.pop(name, None)
+                self.replicas.pop(name, None)
             return
         if task.verb is Verb.REVERT:
             self.commit(name, self.get(task.source).data)
         elif task.verb is Verb.RENAME:
-            self._apply_journal(host, task.source)
+            self._commit_replica(host, task.source)
             self._rename(task.source, task.image)
-        elif not self._apply_journal(host, name) and self.is_open(name):
-            where = self.journals[name].host.name if name in self.journals else "any other host"
-            raise Refused(f"the last writes to {name} cannot be read from {where}")
-        self.journals.pop(name, None)
+        elif not self._commit_replica(host, name) and self.is_open(name):
+            raise Refused(f"{name} has no replica in step that answers")
+        self.replicas.pop(name, None)
         self.writers[name] = Writer(task.fence, open=False)
 
-    def _apply_journal(self, host: Host, name: str) -> bool:
-        journal = self.journals.get(name)
-        if journal is None or not self.connects(host, journal.host):
+    def _promote(self, host: Host, task: ImageTask) -> tuple[str, ...]:
+        name, writer = task.image, self.writers[task.image]
+        if writer.disk == task.fence or is_later(writer.disk, task.fence):
+            return (writer.promoted,) if writer.disk == task.fence else ()
+        replica = self.replicas.get(name)
+        if replica is None or not (replica.in_step or (task.source == BEHIND and replica.consistent)):
+            raise Refused(f"{name} has no replica in step")
+        if not self.connects(host, replica.host):
+            raise Unreachable(f"{replica.host.name} has the replica of {name}, and does not answer")
+        del self.replicas[name]
+        self.writers[name] = Writer(task.fence, open=True, promoted=replica.host.name)
+        self.promoted(name, replica, task.fence)
+        return (replica.host.name,)
+
+    def _commit_replica(self, host: Host, name: str) -> bool:
+        replica = self.replicas.get(name)
+        if replica is None or not (replica.in_step and self.connects(host, replica.host)):
             return False
-        self.commit(name, journal.data, passing=True)
+        self.commit(name, replica.data, passing=True)
         return True
 
     def _copy(self, host: Host, task: ImageTask) -> None:
         if task.image in self.images:
             return
-        self._apply_journal(host, task.source.partition("@")[0])
+        self._commit_replica(host, task.source.partition("@")[0])
         source, unless = self.find(task.source), self.find(task.unless)
         if source and not (task.unless and source.data.same(unless.data if unless else Disk(task.unless))):
             self.add(task.image, source.data)

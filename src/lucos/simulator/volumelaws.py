@@ -172,8 +172,8 @@ class VolumeLaws:
         for disks in self._disks.on.values():  # also of hosts that are off, or lost for good
             for disk in disks.values():
                 missing -= disk.data.writes - disk.lacking
-        for journal in self._store.journals.values():
-            missing -= journal.data.writes
+        for replica in self._store.replicas.values():
+            missing -= replica.data.writes
         for name, image in self._store.images.items():
             if not missing.isdisjoint(image.latest.data.writes) and self._is_on_record(name):
                 missing -= image.latest.data.writes
@@ -220,8 +220,8 @@ class VolumeLaws:
             image = lineage.image_of(volume)
             coming = [task.source for task in lineage.tasks if task.image == image and task.source]
             for name in coming[-1:] if coming and not volume.why else (image, *coming):
-                version, journal = self._store.find(name), self._store.journals.get(name)
-                found.update(*(each.data.writes for each in (version, journal) if each))
+                version, replica = self._store.find(name), self._store.replicas.get(name)
+                found.update(*(each.data.writes for each in (version, replica) if each))
             for host, disks in self._disks.on.items():
                 for disk in (disks[d] for d in (volume.disk, volume.former) if d in disks):
                     if not own or host.name in volume.hosts:

@@ -209,7 +209,7 @@ class VolumeKeeper(Actor):
         again, self._looking = self._look_s == 0.0, False
         self._look_s = inf if again else self._look_s
         if again or error or self._due or disks or self._drive.room_mib is not None:
-            moving = error or self._due or self._doubts or not all(disk.whole for disk in disks)
+            moving = error or self._due or self._doubts or any(map(_is_changing, disks))
             self._look_in(0.0 if again else SOON_S if moving else QUIET_S)
 
     async def _compare(self, disks: Iterable[LocalDisk]) -> None:
@@ -316,6 +316,7 @@ class VolumeKeeper(Actor):
                 await self._order(partial(DropDisk, disk=disk.disk, left=task is Duty.RELEASE))
                 self._due.add(name)
             case Duty.ASK if volume:
+                self._due.add(name)
                 for host in volume.hosts[volume.hosts.index(node) + 1 :]:
                     self.world.send(address(host, KEEPER), CheckVolumes(0, (name,)))
             case Duty.STORE if volume and disk.disk not in self._storing:
@@ -359,8 +360,12 @@ class VolumeKeeper(Actor):
                 raise OperationFailed(answer.error if answer else "its disk service does not answer")
             await change(self._calls, name, step)
         except LucError as error:
-            # A VM that starts again with the disk ends its upload, too.
-            if disk not in self._aborted and not any(name in names for names in self._pinned.values()):
+            # A VM that starts again with the disk ends its upload, too, here or on another host.
+            ended = disk in self._aborted or any(name in names for names in self._pinned.values())
+            with suppress(LucError):
+                now = (await change(self._calls, name, lambda unchanged: unchanged)).find(volume.id)
+                ended |= now is not None and now.disk != volume.disk
+            if not ended:
                 if disk not in self._again_s and not volume.why:
                     text = f"{said(name)} is only on {node}: {error.message}"
                     self.world.emit("volume.unsaved", name, text)
@@ -380,6 +385,10 @@ def _state(disk: LocalDisk) -> object:
     return replace(
         disk, progress="", at_risk="", unsaved_bytes=disk.unsaved_bytes.bit_length(), local_bytes=0
     )
+
+
+def _is_changing(disk: LocalDisk) -> bool:
+    return not disk.whole or bool(disk.vm and disk.at_risk)
 
 
 def _measured(report: DisksListed) -> DriveMeasured:

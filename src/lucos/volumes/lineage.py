@@ -12,7 +12,7 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from lucos.actors.keeping import ImageTask, Verb
+from lucos.actors.keeping import ImageTask, LocalDisk, Verb
 from lucos.model.datadisk import OF_DISK
 from lucos.model.lifecycle import VolumeState, after_volume_event
 from lucos.model.volume import OF_ASIDE, Token
@@ -38,6 +38,7 @@ class Volume(msgspec.Struct, frozen=True, omit_defaults=True):
     `origin`: the image or version that it last went back to. `begun`: a VM has started with it since.
     `fresh`, `leased`, `replicated`: as its VM is. `asleep`: its VM is suspended, and the store has all of it.
     `replica`: the host whose copy was in step when its host last reported; it outlasts that host's removal.
+    `heir`: the name that this copy gets when it is promoted, once a start has tried that.
     `unsaved_bytes`: about what the store lacked when its host last reported.
     Of one that is set aside: `why`, the key of the command's `undo` record, and for how long it was `kept_s`.
     `stored`: it has an image. `warned`: an event has said that it goes soon.
@@ -58,6 +59,7 @@ class Volume(msgspec.Struct, frozen=True, omit_defaults=True):
     leased: bool = False
     replicated: bool = False
     replica: str = ""
+    heir: str = ""
     asleep: bool = False
     unsaved_bytes: int = 0
     why: Why | None = None
@@ -76,13 +78,26 @@ class Volume(msgspec.Struct, frozen=True, omit_defaults=True):
     def undoable(self) -> bool:
         return self.why in (Why.RM, Why.RESTORE)
 
+    @property
+    def is_closed(self) -> bool:
+        """Whether its VM has ended, and one host has all of its disk."""
+        return (
+            self.state is VolumeState.CLOSED and len(self.hosts) == 1 and not (self.partial or self.removed)
+        )
+
     def after(self, event: str, **fields: Any) -> Volume:
         return replace(self, state=after_volume_event(self.state, event), **fields)
 
     def off_hosts(self, event: str, **fields: Any) -> Volume:
         """After an event by which no host has it any more."""
         gone: dict[str, Any] = {"disk": "", "former": "", "hosts": (), "partial": False, "unsaved_bytes": 0}
-        return self.after(event, **gone | {"replica": self.replica if event == "lose" else ""} | fields)
+        replicas = {} if event in ("lose", "untrack") else {"replica": "", "heir": ""}
+        return self.after(event, **gone | replicas | fields)
+
+    def is_offered(self, node: str, disk: LocalDisk) -> bool:
+        """Whether a start on another host is on record with this disk, and has yet to take it over."""
+        untaken = disk.disk == self.former and disk.ended and not disk.left
+        return untaken and self.state is VolumeState.OPEN and node in self.hosts[:-1]
 
 
 class Lineage(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -176,6 +191,26 @@ class Lineage(msgspec.Struct, frozen=True, omit_defaults=True):
         volume = lineage.current.off_hosts("revert", **changes)
         return lineage.put(volume).queue(Verb.REVERT, self.name, source)
 
+    def with_heir(self) -> Lineage:
+        """Reserve a name for the replica before it is promoted. By it the replica's host knows that disk."""
+        lineage = self if self.current else self.add(VolumeState.UNTRACKED)
+        assert lineage.current
+        if lineage.current.heir:
+            return lineage
+        return replace(
+            lineage.put(replace(lineage.current, heir=lineage.disk_name())), epoch=lineage.epoch + 1
+        )
+
+    def promoted(self, heir: str, node: str) -> Lineage:
+        """The replica on `node` is the volume's disk now. The former one is set aside."""
+        volume = self.current
+        if volume is None or volume.heir != heir:
+            return self
+        lineage = self.fork(Why.LOST) if volume.hosts or volume.removed else self
+        unsaved_bytes = volume.unsaved_bytes
+        volume = volume.off_hosts("open", disk=heir, hosts=(node,), removed=(), begun=True, asleep=False)
+        return lineage.put(volume.after("close", unsaved_bytes=unsaved_bytes))
+
     def without_version(self) -> Lineage:
         """Its image is about to change, so no host's copy of it will do while the store is away."""
         return self.put(replace(self.current, version=0)) if self.current else self
@@ -221,7 +256,9 @@ class Lineage(msgspec.Struct, frozen=True, omit_defaults=True):
     def without_host(self, node: str) -> Lineage:
         """The host was removed. If it joins again with a disk, that disk is known by its name."""
         lineage = self
-        for volume in self.volumes:
+        if self.current and self.current.replica == node:
+            lineage = self.put(replace(self.current, replica=""))
+        for volume in lineage.volumes:
             if node in volume.hosts:
                 counts = not (volume.fresh or volume.state is VolumeState.DELETED)
                 marked = replace(volume, removed=(*volume.removed, node)) if counts else volume

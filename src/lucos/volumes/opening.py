@@ -10,7 +10,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from lucos.actors import Calls, World
-from lucos.actors.keeping import Attachment, DisksListed, ImageTask, ListDisks, LocalDisk, Verb
+from lucos.actors.keeping import BEHIND, Attachment, DisksListed, ImageTask, ListDisks, LocalDisk, Verb
 from lucos.actors.ports import HYPERVISOR, LAST, LEFT
 from lucos.errors import LucError, Refused, Unreachable
 from lucos.model import VmSpec
@@ -22,20 +22,21 @@ from lucos.resources.claims import HOSTS
 from lucos.resources.records import find_record
 from lucos.volumes.lineage import Lineage, Volume, Why, said
 from lucos.volumes.records import STORE_S, change, change_image, finish_tasks, look_up
-from lucos.volumes.transfers import Tell, wait_stored
+from lucos.volumes.transfers import Tell, check, wait_stored
 
 TRIES_MAX = 5
 NO_IMAGE = "@empty"
 
 
 class _Way(NamedTuple):
-    """How a volume that is as `seen` is opened: as the `former` disk here, or without what its hosts have."""
+    """How a volume that is as `seen` is opened: as the `former` disk, or without what its hosts have."""
 
     seen: Volume | None
     former: str = ""
     force: bool = False
     behind: bool = False  # the volume lacks something that its guest had flushed
     found: bool = False  # the store has an image that no record names
+    source: str = ""  # the host that has the `former` disk, unless that is this one
 
 
 class _Changed(Refused):
@@ -86,11 +87,11 @@ class Opening:
             await self._report(lineage, source, way)
             if lineage.busy:
                 await finish_tasks(self._calls, lineage)
-            return Attachment(volume.disk, way.former, way.force, volume.version)
+            return Attachment(volume.disk, way.former, way.force, volume.version, way.source)
         raise Refused(f"other hosts keep changing {said(name)}", hint="try again")
 
     def _opened(self, source: str, way: _Way, salt: int, lineage: Lineage) -> Lineage:
-        before, spec, name = lineage.current, self._spec, lineage.name
+        before, spec, name, here = lineage.current, self._spec, lineage.name, self._world.node
         if _holding(before) != _holding(way.seen) or lineage.busy:
             raise _Changed("")
         goes_on = source in (LEFT, LAST)
@@ -107,12 +108,15 @@ class Opening:
             lineage = lineage.fork(Why.LOST)
         volume = lineage.current
         assert volume
+        kept = volume.hosts[: volume.hosts.index(way.source or here) + 1] if way.former else ()
         volume = volume.off_hosts(
             "open",
             disk=lineage.disk_name(salt),
             former=way.former,
-            hosts=(*(volume.hosts[:-1] if way.former else ()), self._world.node),
+            hosts=(*(host for host in kept if host != here), here),
             removed=(),
+            unsaved_bytes=volume.unsaved_bytes if way.former else 0,
+            replica=volume.replica if way.former else "",
             version=volume.version if goes_on else 0,
             origin=volume.origin if goes_on else source,
             begun=True,
@@ -148,6 +152,8 @@ class Opening:
                 with suppress(Unreachable):  # then its versions stay in its image
                     found = bool((await look_up(self._calls, [name])).images[name].version)
             return await self._without_hosts(lineage, source) if source == LAST else _Way(None, found=found)
+        if await self._is_called_off(lineage):
+            return None
         if here in volume.hosts:
             disk = await self._local_disk(volume)
             if disk is None:
@@ -162,25 +168,55 @@ class Opening:
             if not disk.left or volume.hosts == (here,):
                 raise Refused(f"{said(name)} is still open on {here}", hint="try again in a moment")
         if not volume.hosts:
-            if volume.state is VolumeState.LOST or source == LAST:
+            if volume.state is VolumeState.LOST or source == LAST or volume.heir:
                 return await self._without_hosts(lineage, source)
             return _Way(volume)
-        others = [host for host in volume.hosts if host != here]
-        frozen = volume.state is VolumeState.OPEN and volume.leased and not await self._leases(others)
-        if not (frozen and (source != LEFT or volume.replicated or volume.asleep)):
-            obstacle = (await wait_stored(self._calls, [name], self._tell, [here])).get(name)
-            if obstacle is None:
-                return None
-            if obstacle.vm:
-                raise Refused(obstacle.text, hint="luc ps shows its state")
-            if volume.state is VolumeState.OPEN and not frozen:
-                hint = f"if it is off for good: luc node remove {others[-1]}"
-                raise Refused(f"{said(name)} may be in use on {listed(others)}: {obstacle.text}", hint=hint)
-            return await self._without_hosts(lineage, source, obstacle.text)
-        return await self._without_hosts(lineage, source)
+        return await self._way_from_others(lineage, volume, source)
 
-    async def _without_hosts(self, lineage: Lineage, source: str, why: str = "") -> _Way:
-        """Go on with what the store has, and a journal if there is one."""
+    async def _way_from_others(self, lineage: Lineage, volume: Volume, source: str) -> _Way | None:
+        name, here = lineage.name, self._world.node
+        others = [host for host in volume.hosts if host != here]
+        if (source != LEFT or volume.replicated or volume.asleep) and await self._is_frozen(volume, others):
+            return await self._without_hosts(lineage, source)
+        takes_over = source in (LEFT, LAST) and not self._is_fresh(name)
+        obstacles = await wait_stored(self._calls, [name], self._tell, [here], or_closed=takes_over)
+        if (obstacle := obstacles.get(name)) is None:
+            now = (await change(self._calls, name, lambda unchanged: unchanged)).current
+            if takes_over and now and now.is_closed and here not in now.hosts:
+                return _Way(now, now.former or now.disk, source=now.hosts[0])
+            return None
+        if obstacle.vm:
+            raise Refused(obstacle.text, hint="luc ps shows its state")
+        doubted = [host for host in obstacle.hosts if host != here] if obstacle.silent else others
+        if volume.state is VolumeState.OPEN and not await self._is_frozen(volume, doubted or others):
+            hint = f"if it is off for good: luc node remove {others[-1]}"
+            raise Refused(f"{said(name)} may be in use on {listed(others)}: {obstacle.text}", hint=hint)
+        return await self._without_hosts(lineage, source, obstacle.text)
+
+    async def _is_called_off(self, lineage: Lineage) -> bool:
+        """Take a start off the record that was to take the disk over, and has not. Raises if it still may."""
+        volume, name = lineage.current, lineage.name
+        if not (volume and volume.former and volume.hosts[1:] and volume.hosts[-1] != self._world.node):
+            return False
+        *_, giver, taker = volume.hosts
+        frozen = await self._is_frozen(volume, [taker])
+        answer = (await check(self._calls, [lineage], [taker] if frozen else [])).get(giver)
+        if not (answer and any(volume.is_offered(giver, disk) for disk in answer.disks)):
+            return False
+
+        def step(now: Lineage) -> Lineage:
+            if _holding(now.current) != _holding(volume):
+                return now
+            if not frozen:
+                hint = f"try again in a moment; if it is off for good: luc node remove {taker}"
+                raise Refused(f"{taker} is about to take {said(name)} over from {giver}", hint=hint)
+            return _left_by(taker, now)
+
+        await change(self._calls, name, step)
+        return True
+
+    async def _without_hosts(self, lineage: Lineage, source: str, why: str = "") -> _Way | None:
+        """Go on with the replica if there is one, else with what the store has."""
         volume, name = lineage.current, lineage.name
         if volume and (volume.fresh or volume.asleep):
             return _Way(volume, force=True)
@@ -188,15 +224,49 @@ class Opening:
         replicated = volume.replicated if volume and not untracked else self._spec.durability == REPLICATED
         if replicated and source in (LEFT, LAST):
             try:
-                await change_image(self._calls, ImageTask(Verb.RECOVER, name, fence=lineage.disk_name()))
-                return _Way(volume, force=True)
-            except LucError:
+                return await self._promote(lineage)
+            except LucError as error:
                 if source == LEFT:
-                    raise
+                    raise Refused(error.message, hint=way_back(name, self._spec.id)) from None
+            with suppress(LucError):
+                return await self._promote(lineage, BEHIND)
+            volume = (await change(self._calls, name, lambda unchanged: unchanged)).current
+            if lineage.current and _holding(volume) != _holding(lineage.current):
+                return None
         if source == LEFT and volume:
             lost = f"the newest data of {said(name)} was on {listed(volume.removed) or 'a host that is gone'}"
             raise Refused(why or lost, hint=way_back(name, self._spec.id))
         return _Way(volume, force=True, behind=not untracked)
+
+    async def _promote(self, seen: Lineage, how: str = "") -> _Way | None:
+        """Make the replica the volume's disk. Only a journal of an earlier release ends up in the store."""
+        name = seen.name
+
+        def reserve(lineage: Lineage) -> Lineage:
+            same = _holding(lineage.current) == _holding(seen.current) and not lineage.busy
+            if not (same or (seen.current is None and how)):
+                raise _Changed("")
+            return lineage.with_heir()
+
+        try:
+            volume = (await change(self._calls, name, reserve)).current
+        except _Changed:
+            return None
+        assert volume
+        answer = await change_image(self._calls, ImageTask(Verb.PROMOTE, name, how, volume.heir))
+        for node in answer.images:
+            lineage = await change(self._calls, name, partial(Lineage.promoted, heir=volume.heir, node=node))
+            if how:
+                lacks = f"all that was written since its replica on {node} fell behind"
+                self._say_behind(lineage, replace(volume, unsaved_bytes=0), lacks)
+            return None
+        if (await look_up(self._calls, [name])).images[name].writer != volume.heir:
+            raise Refused(f"{said(name)} began again elsewhere")
+        return _Way(volume, force=True)
+
+    async def _is_frozen(self, volume: Volume, hosts: list[str]) -> bool:
+        """Whether its VM is known to stand still on these hosts."""
+        return volume.state is VolumeState.OPEN and volume.leased and not await self._leases(hosts)
 
     async def _leases(self, hosts: list[str]) -> bool:
         """Whether one of these hosts may run leased VMs."""
@@ -226,13 +296,16 @@ class Opening:
                 lacks = f"all that was written {since}"
         if before.unsaved_bytes:
             lacks += f", about {amount(before.unsaved_bytes)}"
+        self._say_behind(lineage, before, lacks)
+
+    def _say_behind(self, lineage: Lineage, before: Volume, lacks: str) -> None:
         kept = next((volume.id for volume in lineage.aside if volume.disk == before.disk), "")
         rest = (
             f"; the newer disk on {listed(before.hosts or before.removed)} is set aside as {kept}"
             if kept
             else ""
         )
-        text = f"{said(name)} goes back in time: it lacks {lacks}{rest}"
+        text = f"{said(lineage.name)} goes back in time: it lacks {lacks}{rest}"
         self._world.emit("volume.behind", self._spec.id, text, id=kept, unsaved_bytes=before.unsaved_bytes)
 
 

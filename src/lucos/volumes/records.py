@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Container, Mapping
+from contextlib import suppress
 from functools import partial
 from hashlib import blake2b
+
+from msgspec.structs import replace
 
 from lucos.actors import Calls
 from lucos.actors.conversation import together
 from lucos.actors.keeping import ChangeImage, ImagesFound, ImageTask, LookUpImages, Verb
 from lucos.actors.ports import HYPERVISOR, Performed
 from lucos.errors import RegistryFailed, UnknownObject, Unreachable, from_wire
+from lucos.model.lifecycle import VolumeState
 from lucos.resources.records import TRIES_MAX, put, records, value_of
 from lucos.volumes.lineage import Lineage
 
@@ -103,4 +107,27 @@ async def look_up(calls: Calls, names: Collection[str]) -> ImagesFound:
     found: ImagesFound | None = await calls.reply(HYPERVISOR, question, STORE_S)
     if found is None or found.error:
         raise Unreachable(found.error if found else "the image store does not answer", hint="luc doctor")
+    return found
+
+
+async def with_replicas(
+    calls: Calls, lineages: Mapping[str, Lineage], absent: Container[str]
+) -> dict[str, Lineage]:
+    """These records, with the store's word on the replicas of volumes whose host is `absent` or removed.
+
+    A record is only as new as its host's last report. The result is for reading, and never written back.
+    """
+    found = dict(lineages)
+    volumes = {
+        name: volume
+        for name, lineage in lineages.items()
+        if (volume := lineage.current) and volume.replicated and not volume.fresh
+        if (volume.hosts[-1] in absent if volume.hosts else volume.state is VolumeState.LOST)
+    }
+    with suppress(Unreachable):
+        for name, image in (await look_up(calls, volumes)).images.items() if volumes else ():
+            volume = volumes[name]
+            needs_none = not image.open or (volume.heir and image.writer == volume.heir)
+            now = volume.off_hosts("revert") if needs_none else replace(volume, replica=image.replica)
+            found[name] = lineages[name].put(now)
     return found

@@ -50,12 +50,14 @@ def reported(
     The `lasting` ones were as doubtful in an earlier report. `image` is given if `needs_store`.
     """
     names = {disk.disk for disk in disks}
+    if lineage.current and lineage.current.heir in names:  # whoever promoted it has not written that down
+        lineage = lineage.promoted(lineage.current.heir, node)
     for volume in lineage.volumes:
         if node in volume.hosts and names.isdisjoint((volume.disk, volume.former)):
             lineage = lineage.left_by(volume, node)
     for disk in disks:
         known = lineage.of_disk(disk.disk, node)
-        if disk.arriving:
+        if disk.arriving or (known and known.is_offered(node, disk)):
             continue
         if known and disk.left and known.why is Why.LOST and node not in known.hosts:
             known = None  # another link of a chain of moves has this name, and may lack what this copy has
@@ -94,6 +96,8 @@ def duty(lineage: Lineage, node: str, disk: LocalDisk, *, lasting: bool, wanted:
         return Duty.NOTHING if not lasting else Duty.ASK if moves else Duty.CLOSE
     if volume.state is VolumeState.DELETED:
         return Duty.DROP
+    if volume.is_offered(node, disk):
+        return Duty.ASK
     if disk.left and volume.hosts != (node,):
         if node in volume.hosts:
             return Duty.ASK if lasting else Duty.NOTHING
@@ -114,9 +118,8 @@ def _held(volume: Volume, node: str, disk: LocalDisk) -> Volume:
     if disk.whole:
         volume, hosts = replace(volume, removed=()), hosts[hosts.index(node) :]
     # Only its order of magnitude is kept up to date, which takes few writes.
-    unsaved_bytes = 0 if disk.replicated and not volume.why else disk.unsaved_bytes
-    if unsaved_bytes.bit_length() != volume.unsaved_bytes.bit_length():
-        volume = replace(volume, unsaved_bytes=unsaved_bytes)
+    if disk.unsaved_bytes.bit_length() != volume.unsaved_bytes.bit_length():
+        volume = replace(volume, unsaved_bytes=disk.unsaved_bytes)
     # The copies that a move has left on other hosts keep the former name.
     former = volume.former if volume.former == disk.disk or not disk.whole else ""
     volume = replace(
@@ -129,7 +132,8 @@ def _held(volume: Volume, node: str, disk: LocalDisk) -> Volume:
     if not disk.vm:
         return volume.after("open")
     asleep = disk.asleep and (volume.asleep or not disk.unsaved_bytes)
-    return volume.after("open", leased=disk.leased, replicated=disk.replicated, asleep=asleep)
+    replicated = disk.replicated and not disk.untold  # else the store would seem to have all of it
+    return volume.after("open", leased=disk.leased, replicated=replicated, asleep=asleep)
 
 
 def _epoch(lineage: Lineage, disk: LocalDisk) -> int:

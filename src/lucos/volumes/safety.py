@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Container, Iterable
+from collections.abc import Container, Iterable
 
 from lucos.actors.keeping import LocalDisk
 from lucos.model.lifecycle import VolumeState
@@ -25,7 +25,11 @@ def safety(volume: Volume, disk: LocalDisk | None, absent: Container[str]) -> st
         return UNTRACKED
     if not volume.hosts:
         if volume.state is VolumeState.LOST or volume.removed:
-            rest = "its replica is left" if volume.replicated and not volume.why else "older data is left"
+            rest = (
+                f"its replica on {volume.replica} is left"
+                if volume.replica and not volume.why
+                else "older data is left"
+            )
             if volume.why and not volume.stored:
                 rest = "nothing of it is in the store"
             return f"its newest data was on {listed(volume.removed) or 'a host that is gone'}; {rest}"
@@ -34,37 +38,40 @@ def safety(volume: Volume, disk: LocalDisk | None, absent: Container[str]) -> st
     if volume.fresh:
         return "fresh: it goes with its VM"
     if host in absent:
-        copy = "; it has a replica" if volume.replicated and not volume.why else ""
+        copy = f"; it has a replica on {volume.replica}" if volume.replica and not volume.why else ""
         return f"on {host}, which does not answer{copy}"
     if former and not (disk and disk.whole and not disk.arriving):
         way = f"on its way from {listed(former)} to {host}"
         return f"{way}; {disk.progress}" if disk and disk.progress else way
     if disk and disk.progress:
         return disk.progress
-    if disk and disk.replicated and not disk.ended:
-        return f"replicated to {disk.replica}" if disk.replica else "no replica now, so flushes wait"
+    risk = f"; at risk: {disk.at_risk}" if disk and disk.at_risk and not disk.ended else ""
+    if disk and disk.replica and not volume.why:
+        return f"replicated to {disk.replica}{risk}"
     unsaved_bytes = disk.unsaved_bytes if disk else volume.unsaved_bytes
-    return f"{amount(unsaved_bytes)} only on {host}" if unsaved_bytes else "in the store; no writes since"
+    return (
+        f"{amount(unsaved_bytes)} only on {host}" if unsaved_bytes else "in the store; no writes since"
+    ) + risk
 
 
-def losses(lineages: Iterable[Lineage], node: str, absent: Collection[str] = ()) -> dict[str, str]:
-    """What only `node` may have, by the ids of the volumes. The `absent` hosts may have its replicas."""
+def losses(lineages: Iterable[Lineage], node: str, absent: Container[str] = ()) -> dict[str, str]:
+    """What would be out of reach without `node`, by the ids of the volumes. `absent` hosts do not answer."""
     found = {}
     for lineage in lineages:
         for volume in lineage.volumes:
-            if (
-                node not in volume.hosts
-                or volume.fresh
-                or volume.asleep
-                or volume.state is VolumeState.DELETED
-            ):
+            if volume.fresh or volume.asleep or volume.state is VolumeState.DELETED:
                 continue
             name = said(lineage.name)
             about = f" (about {amount(volume.unsaved_bytes)})" if volume.unsaved_bytes else ""
-            if volume.why:
+            unsaved = f"{name}: what was written since it was last stored{about}"
+            if node not in volume.hosts:
+                if volume.replica == node and not volume.why and all(host in absent for host in volume.hosts):
+                    away = listed(volume.hosts or volume.removed) or "its host"
+                    found[volume.id] = f"{unsaved}; {node} has its replica, and {away} is away"
+            elif volume.why:
                 found[volume.id] = f"{volume.id}, once {name}, which is set aside{about}"
-            elif not volume.replicated:
-                found[volume.id] = f"{name}: what was written since it was last stored{about}"
-            elif absent:
-                found[volume.id] = f"{name}: its newest writes, if its replica was on {' or '.join(absent)}"
+            elif not volume.replica:
+                found[volume.id] = unsaved + ("; it has no replica in step" if volume.replicated else "")
+            elif volume.replica in absent:
+                found[volume.id] = f"{unsaved}, unless {volume.replica} comes back with its replica"
     return found

@@ -55,11 +55,18 @@ async def check(
 
 
 async def wait_stored(
-    calls: Calls, names: Collection[str], tell: Tell, gone: Iterable[str] = (), aside: Collection[str] = ()
+    calls: Calls,
+    names: Collection[str],
+    tell: Tell,
+    gone: Iterable[str] = (),
+    aside: Collection[str] = (),
+    *,
+    or_closed: bool = False,
 ) -> dict[str, Obstacle]:
-    """Wait for as long as hosts bring these volumes to the store. Returns what keeps the others from it.
+    """Have hosts bring these volumes to the store, and wait for it. Returns what keeps others from it.
 
     With the ids in `aside`, it concerns those volumes instead of the ones that have the names.
+    With `or_closed`, it is enough if one host answers that it has all of the ended disk.
     """
     obstacles: dict[str, Obstacle] = {}
     silent, pause_s = set(gone), 0.0
@@ -71,6 +78,9 @@ async def wait_stored(
             wanted = (v for v in lineage.volumes if (v.id in aside if aside else not v.why))
             if (volume := next(wanted, None)) is None or not volume.hosts:
                 continue
+            answer = answers.get(volume.hosts[0])
+            if or_closed and volume.is_closed and answer and _disk_of(volume, answer.disks):
+                continue
             if obstacle := _obstacle(name, volume, answers, silent, tell):
                 obstacles[name] = obstacle
             else:
@@ -79,7 +89,8 @@ async def wait_stored(
             return obstacles
         await calls.pause(pause_s)
         pause_s = min(1.5 * pause_s or PAUSE_FIRST_S, PAUSE_MAX_S)
-        answers = await check(calls, waiting, silent, aside)
+        ids = [] if or_closed and not answers else [v.id for each in waiting for v in each.volumes]
+        answers = await check(calls, waiting, silent, ids)
         silent |= {host for host, answer in answers.items() if answer is None}
 
 
@@ -98,7 +109,7 @@ def _obstacle(
         if why := answer.error or answer.failed.get(name):
             return Obstacle(f"{said(name)} is only on {host}, which cannot store it now: {why}", (host,))
         # A disk that is not ended waits for word from the host to which it may have moved.
-        working |= not quiet or bool(disk and disk.ended and not disk.left)
+        working |= not quiet or bool(disk and disk.ended and not (disk.left or volume.is_offered(host, disk)))
         if disk and disk.progress:
             tell(name, disk.progress)
     if working:
@@ -145,15 +156,16 @@ async def _on_their_way(
         raise Unreachable(f"{node} cannot list its disks: {answer.error if answer else 'no answer'}")
     disks = [disk for disk in answer.disks if disk.left or not disk.vm]
     lineages = await read_named(calls, {disk.volume for disk in disks})
-    moved = [lineages[disk.volume] for disk in disks if not disk.ended and disk.volume in lineages]
+    volumes = {d.disk: lineages[d.volume].of_disk(d.disk, node) for d in disks if d.volume in lineages}
+    leaving = [d for d in disks if (v := volumes.get(d.disk)) and (not d.ended or v.is_offered(node, d))]
+    moved = [lineages[disk.volume] for disk in leaving]
     others = await check(calls, moved, {node})
     waits = False
     for disk in disks:
-        name = disk.volume
-        volume = lineages[name].of_disk(disk.disk, node) if name in lineages else None
+        name, volume = disk.volume, volumes.get(disk.disk)
         if volume and volume.why and disk.ended and not (evacuate or disk.left):
             continue
-        host = volume.hosts[-1] if volume and volume.hosts and not disk.ended else node
+        host = volume.hosts[-1] if volume and volume.hosts and disk in leaving else node
         there = others.get(host, answer)
         if why := answer.failed.get(name):
             stuck[name] = f"{said(name)} is only on {node}, which cannot store it now: {why}"
