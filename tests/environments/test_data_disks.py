@@ -178,12 +178,6 @@ def test_a_replicated_vm_does_not_go_back_to_the_memory_of_a_checkpoint(story: S
     assert "@" not in story.luc.fleet.lives("shop.a")[0].image
 
 
-def test_one_host_cannot_replicate() -> None:
-    story = Story(nodes=1)
-    assert "needs a second host" in story.run(environment("shop", "a", durability="replicated")).error
-    assert story.nothing_remains()
-
-
 @pytest.mark.parametrize("seed", range(4))
 def test_no_disk_is_with_two_vms_whatever_fails(seed: int) -> None:
     story, chance = Story(nodes=4, seed=seed), Random(seed)

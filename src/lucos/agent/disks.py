@@ -10,8 +10,10 @@ import os
 import subprocess
 import sys
 import time
-from collections.abc import Mapping
+from collections import Counter
+from collections.abc import Iterable, Mapping
 from contextlib import closing, suppress
+from functools import partial
 from pathlib import Path
 from threading import Event, Thread
 
@@ -36,13 +38,15 @@ UNIT_VARIABLE = "LUC_DISKS_UNIT"
 """Names the systemd unit of the disk service in the agent's environment; without it the agent starts one."""
 START_TIMEOUT_S = 20.0
 RESTART_S = 1.0
-PEERS_MAX = 32
+PEERS_MAX, SITE_PEERS = 32, 4
 IMAGES, SHARED_IMAGES = "store", "images"
 """The folders of images: this machine's own store, and the store that hosts share."""
 GUESTS = "guests"
 """The folder of disks."""
 STORAGE_TAG = "storage"
 """A member's tag with its address for image traffic, if that differs from its main address."""
+LEAVES_TAG = "leaves"
+"""The tag of a member in `luc leave`: the replicas that it keeps must go to other hosts."""
 
 log = logging.getLogger("lucos.disks")
 
@@ -125,6 +129,31 @@ def open_images(config: AgentConfig) -> Library:
     return Library(Path(config.agent.state_dir), service_settings(config).open_blobs())
 
 
+def peers_of(me: Member, members: Iterable[Member], port: int) -> list[Peer]:
+    """The nearest present hosts, the nearest few of each site however far it is, and all that leave."""
+    peers = [
+        Peer(
+            other.node,
+            other.tags.get(STORAGE_TAG, other.address),
+            port,
+            distance_s(me.coordinate, other.coordinate)
+            if me.coordinate and other.coordinate
+            else other.rtt_s,
+            other.site,
+            LEAVES_TAG in other.tags,
+        )
+        for other in members
+        if other.present and other.node != me.node
+    ]
+    chosen: list[Peer] = []
+    by_site = Counter[str]()
+    for peer in sorted(peers, key=lambda peer: peer.distance_s):
+        if len(chosen) < PEERS_MAX or by_site[peer.site] < SITE_PEERS or peer.leaves:
+            chosen.append(peer)
+            by_site[peer.site] += not peer.leaves
+    return chosen
+
+
 class DiskService:
     """Keeps the disk service running; `close` leaves it running."""
 
@@ -148,21 +177,16 @@ class DiskService:
         self._watch.start()
 
     def introduce(self, members: list[Member]) -> None:
-        """Send the service the nearest present hosts, so that it can read images from them; blocks."""
-        here = next((member.coordinate for member in members if member.node == self._node), None)
-        peers = [
-            Peer(
-                other.node,
-                other.tags.get(STORAGE_TAG, other.address),
-                self._port,
-                distance_s(here, other.coordinate) if here and other.coordinate else other.rtt_s,
-            )
-            for other in members
-            if other.present and other.node != self._node
-        ]
-        nearest = sorted(peers, key=lambda peer: peer.distance_s)[:PEERS_MAX]
-        with suppress(LucError):  # the service is restarting
-            control.ask(self._folder, "know", object, others=msgspec.to_builtins(nearest))
+        """Tell the service of other hosts, which serve it images and keep its replicas; blocks."""
+        if (me := next((member for member in members if member.node == self._node), None)) is None:
+            return
+        others = msgspec.to_builtins(peers_of(me, members, self._port))
+        know = partial(control.ask, self._folder, "know", object, others=others)
+        try:
+            know(site=me.site, leaves=LEAVES_TAG in me.tags)
+        except LucError:  # the service is restarting, or runs an older release
+            with suppress(LucError):
+                know()
 
     def hold(self, images: list[str]) -> None:
         """Make the service keep local copies of these images, for restarting VMs; blocks."""

@@ -27,6 +27,7 @@ from lucos.agent.asking import (
     warn_of_overloads,
 )
 from lucos.agent.description import AGENT, Describe, Description
+from lucos.agent.doctor.replicas import examine_replicas
 from lucos.agent.executing import run_in_guests
 from lucos.agent.history import tell_events
 from lucos.agent.media import check_images, warn_of_firmware, with_memory
@@ -266,6 +267,10 @@ class Operations:
         await self._check_name(ve.name)
         if emit:
             await warn_of_firmware(self._agent, ve.vms, emit)
+            for lack in examine_replicas(self._agent, ve.vms):
+                await emit(
+                    Event(time.time(), self._agent.node, WARNING, ve.name, f"{lack.text} ({lack.fix})")
+                )
         return replace(ve, vms=await with_memory(self._agent, ve.vms))
 
     async def _check_name(self, ve: str) -> None:

@@ -31,7 +31,7 @@ from lucos.environments.protection import with_durability
 from lucos.environments.records import amend, create, overwrite
 from lucos.environments.removal import finish_endings
 from lucos.environments.starting import boot, check_not_ending, new_volumes, reserve, running, undo
-from lucos.environments.survey import check_durability, check_placeable, find_ve, locations, ve_of
+from lucos.environments.survey import check_placeable, find_ve, locations, ve_of
 from lucos.errors import AlreadyExists, LucError, Refused
 from lucos.model import (
     Constraint,
@@ -302,7 +302,6 @@ UNSURE = "unsure"
 def _checked_difference(survey: Surveyed, ve: VirtualEnvironment) -> Difference:
     if known := find_ve(survey, ve.name):
         check_not_ending(known)
-    check_durability(survey, ve)
     change = difference(survey, ve)
     added = tuple(vm for vm in ve.vms if vm.id in change.added)
     if added:

@@ -110,7 +110,11 @@ def _settings(
         for field, when in VM_FIELDS.items():
             if getattr(was, field) == getattr(now, field):
                 continue
-            if when in (Changes.LIVE, Changes.GROWS):
+            if field == "other_site":
+                changed.append(
+                    f"replica of {vm}: {'near -> other-site' if now.other_site else 'other-site -> near'}"
+                )
+            elif when in (Changes.LIVE, Changes.GROWS):
                 changed.append(
                     f"{field} of {vm}: {_said(getattr(was, field))} -> {_said(getattr(now, field))}"
                 )

@@ -19,7 +19,6 @@ from lucos.errors import (
     Unreachable,
 )
 from lucos.model import Instance, Platform, VirtualEnvironment, VmState
-from lucos.model.durability import REPLICATED
 from lucos.model.names import spelled
 from lucos.resources.claims import HOSTS, read_note
 
@@ -201,7 +200,6 @@ def check_placeable(survey: Surveyed, ve: VirtualEnvironment) -> None:
         for node in rule.nodes:
             if node not in nodes and node not in survey.silent:
                 raise unknown(f"node (in {rule})", node, nodes)
-    check_durability(survey, ve)
     _check_platforms(ve, [node.platform for node in nodes.values()])
     largest_mib = max((n.capacity.memory_mib for n in nodes.values()), default=inf)
     for vm in ve.vms:
@@ -210,16 +208,6 @@ def check_placeable(survey: Surveyed, ve: VirtualEnvironment) -> None:
                 f"{vm.id} asks for {vm.memory_mib} MiB of memory; the largest host has {largest_mib:.0f} MiB"
             )
             raise Refused(text, hint="lower its memory_mib, or add a larger host")
-
-
-def check_durability(survey: Surveyed, ve: VirtualEnvironment) -> None:
-    """Raise `Refused` when a VM is to be replicated and no second host is alive."""
-    vm = next((vm.id for vm in ve.vms if vm.durability == REPLICATED), "")
-    if vm and not survey.partial and len(survey.snapshots) + len(survey.silent) < 2:
-        raise Refused(
-            f'{vm} has durability = "replicated", which needs a second host, and only one is alive',
-            hint='luc join adds a host; durability = "host" needs no other',
-        )
 
 
 def _check_platforms(ve: VirtualEnvironment, platforms: Sequence[Platform]) -> None:

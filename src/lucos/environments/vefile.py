@@ -43,7 +43,7 @@ from lucos.model import (
 from lucos.model.access import Allow
 from lucos.model.checked import LanName, Uuid
 from lucos.model.datadisk import DISKS_MAX, DiskGib, DiskName
-from lucos.model.durability import HOST, Durability
+from lucos.model.durability import HOST, OTHER_SITE, REPLICATED, Durability, Replica
 from lucos.model.fleet import Fleet, Rollout
 from lucos.model.hardware import CD_DRIVES
 from lucos.model.limits import Limits
@@ -95,6 +95,7 @@ class _Ve(Hardware, frozen=True, forbid_unknown_fields=True):
     cpu_model: CpuModel | None = None
     disk: DiskLife = DiskLife.KEPT
     durability: Durability | None = None
+    replica: Replica | None = None
 
 
 class _Limits(Limits, frozen=True, forbid_unknown_fields=True):
@@ -108,6 +109,7 @@ class _Group(VmTable, frozen=True, forbid_unknown_fields=True):
     disk: DiskLife | None = None
     address: str = ""
     durability: Durability | None = None
+    replica: Replica | None = None
     lan: LanName | None = None
     gateway: str = ""
     allow: list[Allow] | None = None
@@ -218,10 +220,12 @@ def _described(content: _File, places: Places, text: str, file: str, reading: Re
     cards = Cards([group.cards() for group in content.vm], ids, places, network=table is not None)
     disks = _data_disks(content, ids, places)
     machines = [_machine(content, number, places) for number in range(len(content.vm))]
+    durabilities = [_durability(content, number, places) for number in range(len(content.vm))]
     specs = []
     waits = content.reliability.restart is not Restart.NEVER and content.reliability.restart_from is None
     for full, number in ids.items():
         group, (hardware, cdroms) = content.vm[number], machines[number]
+        durability, other_site = durabilities[number]
         specs.append(
             VmSpec(
                 id=full,
@@ -235,8 +239,9 @@ def _described(content: _File, places: Places, text: str, file: str, reading: Re
                 fresh=(group.disk or content.ve.disk) is DiskLife.FRESH,
                 lan=cards.lan.get(full),
                 disks=tuple(disks.get(full, ())),
-                durability=group.durability or content.ve.durability or HOST,
-                waits_for_host=waits and not (group.durability or content.ve.durability),
+                durability=durability or HOST,
+                waits_for_host=waits and not durability,
+                other_site=other_site,
                 hardware=hardware,
                 cdroms=cdroms,
                 cards=tuple(cards.further.get(full, ())),
@@ -263,6 +268,27 @@ def _described(content: _File, places: Places, text: str, file: str, reading: Re
         network=network and replace(network, macs=cards.macs),
         publish=read_publish(content.publish, ids, [group.name for group in content.vm], network, places),
     )
+
+
+def _durability(content: _File, number: int, places: Places) -> tuple[str, bool]:
+    """The durability that the file names for one [[vm]], if any, and whether its replica is on another site.
+
+    What a [[vm]] says overrides both keys of [ve].
+    """
+    group = content.vm[number]
+    tables: tuple[tuple[_Ve | _Group, str, int], ...] = (content.ve, "ve", 0), (group, "vm", number)
+    durability, replica = "", ""
+    for table, name, index in tables:
+        if table.replica and table.durability not in (None, REPLICATED):
+            why = f'replica = "{table.replica}" needs durability = "replicated", not "{table.durability}"'
+            raise places.error(why, name, index, "replica", hint="leave one of the two out")
+        durability = REPLICATED if table.replica else table.durability or durability
+        replica = table.replica or replica
+    fresh = (group.disk or content.ve.disk) is DiskLife.FRESH
+    if group.replica and fresh and not any(disk.vm in group.names() for disk in content.disk):
+        why = f"{group.name} has a fresh disk, which has no replica"
+        raise places.error(why, "vm", number, "replica", hint='leave replica out, or write disk = "kept"')
+    return durability, durability == REPLICATED and replica == OTHER_SITE
 
 
 def _machine(content: _File, number: int, places: Places) -> tuple[Hardware, tuple[str, ...]]:

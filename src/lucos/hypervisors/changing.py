@@ -106,8 +106,9 @@ class Changing:
         if spec.disk_gib > known.disk_gib:
             disk = await self._call(vm, lambda d: d.uuid(vm))
             await self._grow(vm, disk, FIRST_DISK, spec.disk_gib)
-        if spec.durability != known.durability and REPLICATED in (spec.durability, known.durability):
-            known = await self._replicate(known, spec.durability)
+        differs = (spec.durability, spec.other_site) != (known.durability, known.other_site)
+        if differs and REPLICATED in (spec.durability, known.durability):
+            known = await self._replicate(known, spec)
         if disks.keys() != wanted:
             await self._check_runs(vm, "its disks change")
 
@@ -122,7 +123,7 @@ class Changing:
             name = data.name
             if name not in disks:
                 with self._disks.promise(known, request.volumes, [data.kept]) as volumes:
-                    disks[name] = await self._plug(vm, data, volumes[data.kept], spec.durability)
+                    disks[name] = await self._plug(vm, data, volumes[data.kept], spec)
                     await note()
             elif data.size_gib > disks[name].size_gib:
                 device = device_of((await self._devices(vm))[name])
@@ -158,9 +159,10 @@ class Changing:
     async def _devices(self, vm: str) -> dict[str, ElementTree.Element]:
         return data_devices(await self._call(vm, lambda d: d.xml(vm)))
 
-    async def _replicate(self, known: VmSpec, durability: str) -> VmSpec:
+    async def _replicate(self, known: VmSpec, wanted: VmSpec) -> VmSpec:
         """Change the durability of all disks of a VM. On failure, change it back for all."""
-        vm, spec = known.id, msgspec.structs.replace(known, durability=durability)
+        vm = known.id
+        spec = msgspec.structs.replace(known, durability=wanted.durability, other_site=wanted.other_site)
         try:
             await self._call(vm, lambda d: self._disks.replicate(d.uuid(vm), spec))
             await self._call(vm, lambda d: d.set_spec(vm, spec))
@@ -169,9 +171,9 @@ class Changing:
             raise
         return spec
 
-    async def _plug(self, vm: str, disk: DataDisk, how: Attachment, durability: str) -> DataDisk:
+    async def _plug(self, vm: str, disk: DataDisk, how: Attachment, spec: VmSpec) -> DataDisk:
         """Attach a data disk, or raise without having done so."""
-        here = await self._call(vm, lambda _: self._disks.plug(disk, how, durability))
+        here = await self._call(vm, lambda _: self._disks.plug(disk, how, spec))
 
         def attach(domains: Domains) -> None:
             domain, live = domains.find(vm), libvirt().VIR_DOMAIN_AFFECT_LIVE

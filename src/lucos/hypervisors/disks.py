@@ -73,6 +73,7 @@ class Disks:
         vm: str,
         seed: Mapping[str, str] | None = None,
         durability: str = "",
+        other_site: bool = False,
         **how: object,
     ) -> dict[str, str]:
         """Create the boot disk of `vm` from `image`, and return the image's metadata.
@@ -80,11 +81,11 @@ class Disks:
         The files of a `seed` are served beside it as the disk `DISK.seed`.
         """
         if replicated := durability == REPLICATED and not how.get("fresh"):
-            how["replicated"] = True
+            how |= {"replicated": True, **_where(other_site)}
         about = self._ask("attach", dict[str, str], disk=disk, image=image, vm=vm, seed=seed, **how)
         try:
             if replicated:
-                self._ask("replicate", object, disk=disk, vm=vm, image=image, on=True)
+                self._ask("replicate", object, disk=disk, vm=vm, image=image, on=True, **_where(other_site))
         except LucError:
             self._follow(disk, "stopped", vm, image)
             raise
@@ -92,8 +93,9 @@ class Disks:
 
     def replicate(self, disk: str, spec: VmSpec) -> None:
         """Begin or end the replication of all disks of the VM with that domain, as `spec` says."""
+        on = spec.durability == REPLICATED
         for name, (vm, image) in lasting(disk, spec).items():
-            self._ask("replicate", object, disk=name, vm=vm, image=image, on=spec.durability == REPLICATED)
+            self._ask("replicate", object, disk=name, vm=vm, image=image, on=on, **_where(spec.other_site))
 
     def replicas(self, disks: list[str]) -> str:
         """A text for users: which hosts have copies of the writes to these disks, or why none has."""
@@ -128,10 +130,18 @@ class Disks:
         data: list[DataDisk] = []
         try:
             # Each is kept at once, for the cleanup.
-            data.extend(self.plug(each, volumes[each.kept], spec.durability) for each in spec.disks)
+            data.extend(self.plug(each, volumes[each.kept], spec) for each in spec.disks)
             again = _again(how) if own else {}
             about = self.attach(
-                disk, image, spec.id, seed, spec.durability, fresh=spec.fresh, **again, **size
+                disk,
+                image,
+                spec.id,
+                seed,
+                spec.durability,
+                spec.other_site,
+                fresh=spec.fresh,
+                **again,
+                **size,
             )
             attached, hardware = disk, spec.hardware.settled(about)
             if hardware == spec.hardware.settled():  # the image adds nothing
@@ -158,13 +168,14 @@ class Disks:
         """Copy a VM's UEFI variables and TPM to the store if they have changed."""
         self._ask("save_nvram", object, disk=disk, vm=spec.id, origin=spec.image)
 
-    def plug(self, disk: DataDisk, how: Attachment, durability: str = "") -> DataDisk:
+    def plug(self, disk: DataDisk, how: Attachment, spec: VmSpec) -> DataDisk:
         """Serve a data disk as it was last detached, or in the version that its `life` names."""
         size, version = disk.size_gib << 30, disk.life if disk.life.find("@") > 0 else ""
         if version or not how.former:
             self._ask("make", object, disk=disk.kept, size_bytes=size, image=version or disk.image)
         again = {} if version else _again(how)
-        self.attach(how.disk, version or disk.kept, disk.kept, None, durability, size_bytes=size, **again)
+        image, durability = version or disk.kept, spec.durability
+        self.attach(how.disk, image, disk.kept, None, durability, spec.other_site, size_bytes=size, **again)
         return msgspec.structs.replace(disk, life=how.disk)
 
     def resize(self, disk: str, size_bytes: int) -> None:
@@ -346,6 +357,11 @@ class Disks:
                 f"{self._node}'s disk service runs an older release than its agent",
                 hint="systemctl restart luc-disks; guests wait for it",
             ) from None
+
+
+def _where(other_site: bool) -> dict[str, object]:
+    """Left out unless it is needed, as older services do not know it."""
+    return {"other_site": True} if other_site else {}
 
 
 def _again(how: Attachment) -> dict[str, object]:

@@ -32,6 +32,7 @@ class Savings:
         self._threads = ThreadPoolExecutor(_AT_ONCE, "saving")
         self._due_s: dict[str, float] = {}
         self._shares: dict[str, int] | None = None
+        self._sited: set[str] = set()  # the domains of which the service knows `other_site`
         self._tasks: list[asyncio.Task[None]] = []
 
     def start(self) -> None:
@@ -72,12 +73,22 @@ class Savings:
                 self._disks.share(shares)
                 self._shares = shares
 
+    def _site(self, here: list[tuple[str, VmSpec]]) -> None:
+        """A disk that came from an older service does not know that its replica belongs on another site."""
+        wanted = {uuid: spec for uuid, spec in here if spec.other_site}
+        self._sited &= wanted.keys()
+        for uuid in wanted.keys() - self._sited:
+            with suppress(LucError):  # it is still arriving
+                self._disks.replicate(uuid, wanted[uuid])
+                self._sited.add(uuid)
+
     async def _tend(self) -> None:
         """Update shares and NVRAM in a loop of its own, since disk uploads may take long."""
 
         def save(domains: Domains) -> None:
             here = domains.machines(asleep=False)
             self._share(here)
+            self._site(here)
             for uuid, spec in here:
                 if spec.hardware.has_nvram and not spec.fresh:
                     with suppress(LucError):  # moving, or the store is down: the next round retries

@@ -21,6 +21,10 @@ Durability = Annotated[
         description="host, replicated, or a time as in: every 5 min",
     ),
 ]
+OTHER_SITE = "other-site"
+Replica = Annotated[
+    str, msgspec.Meta(pattern=rf"^(near|{OTHER_SITE})\Z", description=f"near or {OTHER_SITE}")
+]
 
 
 def every_s(durability: str) -> float:

@@ -110,6 +110,7 @@ class VmSpec(msgspec.Struct, frozen=True):
     `vendor`: who made the processor that its memory comes from. Empty for a VM that boots.
     `unset`: the fields that its file leaves open, so that their values here are not the user's.
     `waits_for_host`: its file does not let it restart with older data, if its host is lost.
+    `other_site`: the replicas of its disks belong on another site than its host's.
     """
 
     id: VmId
@@ -144,6 +145,7 @@ class VmSpec(msgspec.Struct, frozen=True):
     unset: tuple[str, ...] = ()
     shutdown_timeout_s: Annotated[float, msgspec.Meta(gt=0)] = 600.0
     waits_for_host: bool = False
+    other_site: bool = False
 
     @property
     def links(self) -> tuple[LanLink, ...]:

@@ -81,4 +81,5 @@ VM_FIELDS = {
     "vendor": Changes.ELSEWHERE,
     "unset": Changes.ELSEWHERE,
     "waits_for_host": Changes.LIVE,
+    "other_site": Changes.LIVE,
 }

@@ -18,6 +18,7 @@ class Luc:
     up: set[str] = field(default_factory=set)
     gone: set[str] = field(default_factory=set)
     seats: dict[str, Seat] = field(default_factory=dict)
+    sites: dict[str, str] = field(default_factory=dict)
 
     def begin(self, *hosts: str) -> Luc:
         self.up = set(hosts)
@@ -26,7 +27,7 @@ class Luc:
 
     def step(self) -> MemberChange | None:
         seats = [replace_answer(seat, seat.host in self.up) for seat in self.seats.values()]
-        step = next_step(self.up - self.gone, seats, self.gone)
+        step = next_step(self.up - self.gone, seats, self.gone, self.sites)
         match step:
             case MemberChange(do=Do.ADD, host=host):
                 assert not any(seat.learns for seat in seats), "etcd has one learner at most"
@@ -129,16 +130,27 @@ def test_a_host_that_fails_as_it_learns_is_given_up(lost: bool) -> None:
     assert luc.voters == ["h1", "h3", "h4"]
 
 
+@pytest.mark.parametrize(
+    ("sites", "seats"), [("aaaaaaa", "aaaaa"), ("aaaaabb", "aaabb"), ("aaaaabbc", "aabbc"), ("aaab", "aab")]
+)
+def test_members_spread_over_the_sites_that_join_later(sites: str, seats: str) -> None:
+    luc = Luc(sites={f"h{number}": site for number, site in enumerate(sites, 1)}).begin("h1")
+    for host in luc.sites:
+        luc.up.add(host)
+        luc.settle()
+    assert "".join(luc.sites[host] for host in luc.voters) == seats
+
+
 HOSTS = [f"h{number}" for number in range(1, 8)]
 EVENTS = st.tuples(
     st.sampled_from(["up", "down", "remove", "leave", "step", "step", "step"]), st.sampled_from(HOSTS)
 )
 
 
-@given(st.lists(EVENTS, max_size=60))
-def test_no_step_ever_costs_the_registry(events: list[tuple[str, str]]) -> None:
+@given(st.lists(EVENTS, max_size=60), st.text("abc", min_size=len(HOSTS), max_size=len(HOSTS)))
+def test_no_step_ever_costs_the_registry(events: list[tuple[str, str]], sites: str) -> None:
     """Whatever hosts do: after each step the majority that was there before is there still."""
-    luc = Luc().begin("h1")
+    luc = Luc(sites=dict(zip(HOSTS, sites, strict=True))).begin("h1")
     for event, host in events:
         match event:
             case "up" if host not in luc.gone:

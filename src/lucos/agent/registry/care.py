@@ -51,7 +51,8 @@ class Care:
         now_s = time.monotonic()
         old = too_old(releases_of(self._agent.members()), [s.host for s in states if s.member.name])
         able = {host for host in hosts if host not in old and self._unable_until_s.get(host, 0.0) < now_s}
-        step = next_step(able, [state.seat for state in states], gone)
+        sites = {member.node: member.site for member in self._agent.members()}
+        step = next_step(able, [state.seat for state in states], gone, sites)
         if step is None or step.do is Do.START:
             self._watch_learner(states, now_s)
         if step is None:

@@ -3,12 +3,13 @@
 etcd works while a majority of its voting members does. So one member changes at a time, only while that
 majority answers, and a new member catches up before it votes. An even number of members survives no more
 failures than the odd number below it, so there are one, three or five. A single member gets a learner, so
-that the records exist twice.
+that the records exist twice. Members spread over the sites, so that the loss of one takes the fewest.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections import Counter
+from collections.abc import Collection, Mapping, Sequence
 from enum import StrEnum
 
 import msgspec
@@ -47,12 +48,15 @@ def majority(members: int) -> int:
 
 
 def next_step(
-    present: Collection[str], seats: Sequence[Seat], gone: Collection[str] = ()
+    present: Collection[str],
+    seats: Sequence[Seat],
+    gone: Collection[str] = (),
+    sites: Mapping[str, str] | None = None,
 ) -> MemberChange | None:
     """What to do next, None when all is well or nothing can be done now.
 
     `present` are the hosts that run and could keep the registry, `gone` those that left for good, whether
-    they still run or not. A host that is only away keeps its seat.
+    they still run or not. A host that is only away keeps its seat. `sites` has the site of each host.
     """
     voters = [seat for seat in seats if not seat.learns]
     running = sum(seat.answers for seat in voters)
@@ -64,24 +68,35 @@ def next_step(
     all_run = running == len(voters)
     staying = {seat.host for seat in voters if seat.host not in gone}
     wanted = seats_wanted(len(staying.union(present).difference(gone)))
-    spare = sorted(set(present).difference(gone, (seat.host for seat in seats)))
+    site_of = sites if sites and sites.keys() >= {*present, *(seat.host for seat in seats)} else {}
+    by_site = Counter(site_of.get(host) for host in staying)
+
+    def crowd(host: str) -> int:
+        return by_site[site_of.get(host)]
+
+    def spreads(host: str) -> bool:
+        """Whether it should replace a member of a site that has a majority."""
+        most = max(by_site.values(), default=0)
+        return len(staying) == len(voters) == wanted and most >= majority(wanted) and crowd(host) + 1 < most
+
+    spare = sorted(sorted(set(present).difference(gone, (seat.host for seat in seats))), key=crowd)
     for seat in seats:
         if seat.learns:
-            needed = len(staying) < wanted
+            needed = len(staying) < wanted or spreads(seat.host)
             if seat.host in gone or (len(voters) > 1 and not needed):
                 return MemberChange(Do.REMOVE, seat.host)
             if seat.host not in present:
                 return MemberChange(Do.REMOVE, seat.host) if spare or len(voters) > 1 else None
             return _teach(seat, needed and all_run)
-    if spare and all_run and (len(staying) < wanted or len(voters) == 1):
+    if spare and all_run and (len(staying) < wanted or len(voters) == 1 or spreads(spare[0])):
         return MemberChange(Do.ADD, spare[0])
     leaving = [seat for seat in voters if seat.host in gone]
     surplus = leaving or (voters if len(staying) > wanted and all_run else [])
     if not staying or not surplus or running - 1 < majority(len(voters) - 1):
         return None
-    # Without its oldest member etcd moves on to a release that this member cannot join again. Among equals
-    # the leader goes last, as its removal forces an election.
-    first = max(surplus, key=lambda seat: (seat.release, not seat.leads, seat.host))
+    # The fullest site gives one up. Without its oldest member etcd moves on to a release that this member
+    # cannot join again. Among equals the leader goes last, as its removal forces an election.
+    first = max(surplus, key=lambda seat: (crowd(seat.host), seat.release, not seat.leads, seat.host))
     return MemberChange(Do.REMOVE, first.host)
 
 

@@ -1,0 +1,49 @@
+"""What a LUC lacks to keep the replicas that a VE asks for, and to restart its VMs on another site."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Iterator, Mapping
+
+from lucos.agent.protocol import Finding, Status
+from lucos.agent.registry import known
+from lucos.agent.registry.steps import majority
+from lucos.agent.surroundings import Surroundings
+from lucos.environments.protection import has_kept_disks
+from lucos.model import VmSpec
+from lucos.model.durability import REPLICATED
+from lucos.overlay.members import Status as MemberStatus
+from lucos.plain import listed
+
+CHECK = "replicas"
+
+
+def examine_replicas(agent: Surroundings, vms: Collection[VmSpec]) -> list[Finding]:
+    sites = {m.node: m.site for m in agent.members() if m.status is not MemberStatus.LEFT}
+    keepers = known(agent.config).members if agent.config.registry.managed else ()
+    return [*judge_replicas(agent.node, vms, sites, keepers)]
+
+
+def judge_replicas(
+    node: str, vms: Collection[VmSpec], sites: Mapping[str, str], keepers: Collection[str]
+) -> Iterator[Finding]:
+    """`sites` has the site of each host, and `keepers` are the hosts that keep the registry."""
+
+    def warning(ids: list[str], text: str, fix: str) -> Finding:
+        return Finding(node, CHECK, Status.WARNING, f"{listed(ids, 3)}: {text}", fix)
+
+    replicated = [vm for vm in vms if vm.durability == REPLICATED and has_kept_disks(vm)]
+    apart = [vm.id for vm in replicated if vm.other_site]
+    if replicated and len(sites) < 2:
+        text = "at risk, as the LUC has no other host for a replica"
+        yield warning([vm.id for vm in replicated], text, "luc invite adds a host, which then gets one")
+    elif apart and len({*sites.values()}) < 2:
+        fix = "luc invite, and add --site NAME to the command that it prints"
+        yield warning(apart, "at risk, as the LUC has no other site for a replica", fix)
+    elif apart and (counted := Counter(sites[host] for host in keepers if host in sites).most_common(1)):
+        site, seats = counted[0]
+        if len(keepers) - seats < majority(len(keepers)):
+            there = f"the site {site}" if site else "the hosts without a site"
+            text = f"no VM restarts by itself after the loss of {there}, as most of the registry is there"
+            fix = "add hosts of a third site until no site has most of it; or luc recover after the loss"
+            yield warning(apart, text, fix)
