@@ -37,6 +37,7 @@ from lucos.environments.survey import left_behind
 from lucos.errors import AlreadyExists, InputError, LucError, Refused, Unreachable
 from lucos.images.mirrors.base import FILE as MIRROR_STATE
 from lucos.images.stores import FileStore
+from lucos.images.stores.packs import begin_packs
 from lucos.overlay import Member
 
 H1 = "127.0.0.1"
@@ -133,9 +134,10 @@ def test_a_host_joins_with_what_was_printed(tmp_path: Path) -> None:
 
 def test_a_host_that_left_by_force_brings_its_chunks_and_none_of_its_names(tmp_path: Path) -> None:
     """Hosts that begin a new LUC together have the data of their images only together."""
-    images = tmp_path / "h2/state/images"
+    images, packed = tmp_path / "h2/state/images", f"chunks/c3/{'c3' * 32}"
     with closing(FileStore(images)) as store:
-        store.put([("chunks/c3/c344", b"data"), ("names/shop.db", b"blob")])
+        begin_packs(images)
+        store.put([(packed, b"more"), ("chunks/c3/c344", b"data"), ("names/shop.db", b"blob")])
 
     async def story() -> None:
         async with inviting(tmp_path) as h1:
@@ -144,6 +146,7 @@ def test_a_host_that_left_by_force_brings_its_chunks_and_none_of_its_names(tmp_p
     asyncio.run(story())
     with closing(FileStore(images)) as store, closing(FileStore(images.with_suffix(".1"))) as former:
         assert store.get("chunks/c3/c344") == former.get("chunks/c3/c344") == b"data"
+        assert store.get(packed) == former.get(packed) == b"more"
         assert not [*store.list("names/")]
 
 

@@ -95,18 +95,42 @@ def renames_replace(driver: Driver) -> None:
     assert store.get("trash/chunks/00/a") == b"new"
 
 
+def chunks_go_to_the_trash_and_back(driver: Driver) -> None:
+    store, other = driver.connect(), driver.connect()
+    keys = [f"chunks/{byte}/{byte * 32}{suffix}" for byte in ("00", "ff") for suffix in ("", ".lz4")]
+    store.put([("names/a", b""), *((key, key.encode()) for key in keys), ("tags/a", b"")])
+    assert [entry.key for entry in other.list()] == [*keys, "names/a", "tags/a"]
+    assert [*other.list("chunks/ff/")] == [Entry(key, len(key)) for key in keys[2:]]
+    assert (other.get(keys[0], 7, 2), other.get(keys[0], 1000)) == (b"00", b"")
+    assert not other.create(keys[0], b"other")
+    for key in keys[:2]:
+        store.rename(key, f"trash/{key}")
+    assert other.has(keys) == {*keys[2:]}
+    assert [entry.key for entry in other.list("trash/")] == [f"trash/{key}" for key in keys[:2]]
+    assert other.get(f"trash/{keys[0]}") == keys[0].encode()
+    store.put([(keys[0], b"again")])
+    store.delete([f"trash/{keys[0]}"])
+    store.rename(f"trash/{keys[1]}", keys[1])
+    store.rename(keys[2], "moved")
+    assert [other.get(key) for key in (*keys[:2], "moved")] == [b"again", keys[1].encode(), keys[2].encode()]
+    assert [*other.list("trash/")] == []
+    with pytest.raises(NoObject):
+        store.rename(keys[2], f"trash/{keys[2]}")
+
+
 def nobody_sees_half_an_object(driver: Driver) -> None:
     writer, reader = driver.connect(), driver.connect()
     versions = [bytes([number]) * 300_000 for number in range(8)]
-    writer.put([("object", versions[0])])
-    with ThreadPoolExecutor(1) as threads:
-        writing = threads.submit(lambda: [writer.put([("object", data)]) for data in versions])
-        seen = [reader.get("object")]
-        while not writing.done():
-            seen.append(reader.get("object"))
-        writing.result()
-    assert all(data in versions for data in seen)
-    assert reader.get("object") == versions[-1]
+    for key in ("object", f"chunks/ab/{'ab' * 32}"):
+        writer.put([(key, versions[0])])
+        with ThreadPoolExecutor(1) as threads:
+            writing = threads.submit(lambda key=key: [writer.put([(key, data)]) for data in versions])
+            seen = [reader.get(key)]
+            while not writing.done():
+                seen.append(reader.get(key))
+            writing.result()
+        assert all(data in versions for data in seen)
+        assert reader.get(key) == versions[-1]
 
 
 def room_is_a_number_or_unknown(driver: Driver) -> None:
@@ -123,6 +147,7 @@ SCENARIOS: tuple[Scenario, ...] = (
     one_of_many_creates_it,
     lists_are_by_key,
     renames_replace,
+    chunks_go_to_the_trash_and_back,
     nobody_sees_half_an_object,
     room_is_a_number_or_unknown,
 )

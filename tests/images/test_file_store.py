@@ -46,7 +46,10 @@ def driver(tmp_path: Path) -> Iterator[FileDriver]:
 
 
 @pytest.mark.parametrize("scenario", SCENARIOS, ids=lambda scenario: scenario.__name__)
-def test_conformance(driver: FileDriver, scenario: Scenario) -> None:
+@pytest.mark.parametrize("packs", [False, True], ids=["files", "packs"])
+def test_conformance(driver: FileDriver, scenario: Scenario, packs: bool, tmp_path: Path) -> None:
+    if packs:
+        (tmp_path / "store/packs").mkdir(parents=True)
     scenario(driver)
 
 
@@ -80,7 +83,9 @@ def test_a_full_disk_is_said_and_leaves_no_part(driver: FileDriver, monkeypatch:
     assert store.create("names/one", b"x")
 
 
-@pytest.mark.parametrize("key", ["", "../up", "a/../../b", "/etc/passwd", "a//b", ".tmp/x", "a\n", "ä"])
+@pytest.mark.parametrize(
+    "key", ["", "../up", "a/../../b", "/etc/passwd", "a//b", ".tmp/x", "packs/x", "a\n", "ä"]
+)
 def test_keys_stay_in_the_folder(driver: FileDriver, key: str) -> None:
     store = driver.connect()
     for ask in (lambda: store.put([(key, b"")]), lambda: store.get(key), lambda: store.delete([key])):

@@ -11,7 +11,7 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from functools import partial
 from math import inf
 from pathlib import Path
@@ -23,6 +23,7 @@ from campaign import ServersGround
 from lucos.agent import requests
 from lucos.agent.protocol import DiskRow
 from lucos.errors import LucError
+from lucos.images.stores.packs import Packs
 from lucos.lab.campaign.ledger import Blocks, Ledger, lacking, read_blocks
 from lucos.model.datadisk import OF_DISK
 from lucos.simulator.campaign import Kind
@@ -389,7 +390,9 @@ class History:
             state = machine.root / "var/lib/luc"
             with suppress(FileNotFoundError):
                 found |= {f"{machine.name}: {path.name}" for path in state.glob("guests/*-*-*")}
-                found |= {
-                    str(path.relative_to(state)) for path in state.glob("images/*/**/*") if path.is_file()
-                }
+                files = (path for path in state.glob("images/*/**/*") if path.parent.name != "packs")
+                found |= {str(path.relative_to(state)) for path in files if path.is_file()}
+            if (state / "images/packs/index.db").exists():
+                with closing(Packs(str(state / "images"))) as packs:
+                    found |= {f"images/{entry.key}" for entry in packs.list("")}
         return found

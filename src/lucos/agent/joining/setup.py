@@ -35,6 +35,7 @@ from lucos.agent.joining.token import Token, fingerprint
 from lucos.agent.joining.wire import Membership
 from lucos.errors import AlreadyExists, InputError, Refused
 from lucos.images.stores.opening import SHARED
+from lucos.images.stores.packs import link_packs
 from lucos.model.places import at_port
 
 Say = Callable[[str], None]
@@ -162,6 +163,8 @@ def _set_images_aside(state_dir: Path) -> None:
     if shared.exists():
         names = (shared.with_suffix(f".{number}") for number in count(1))
         shared.rename(next(name for name in names if not name.exists()))
+    for former in sorted(state_dir.glob(f"{SHARED_IMAGES}.*/"), key=os.path.getmtime, reverse=True):
+        link_packs(former, shared)
     for folder in state_dir.glob(f"{SHARED_IMAGES}.*/chunks/*/"):
         chunks = shared / "chunks"
         for place in (shared, chunks, chunks / folder.name):

@@ -16,6 +16,7 @@ import msgspec
 from lucos.errors import LucError, Refused
 from lucos.images.stores.base import NoObject, StoreFailed
 from lucos.images.stores.files import FileStore
+from lucos.images.stores.packs import index_key
 from lucos.images.stores.requests import Nonsense, check_request
 from lucos.images.stores.wire import Answer, Certificates, Connection, Frame, Op
 from lucos.model.places import at_port
@@ -211,6 +212,9 @@ def store_handlers(store: FileStore) -> dict[int, Handler]:
         connection.send(Answer.OK)
 
     def get(connection: Connection, frame: Frame) -> None:
+        if index_key(frame.key):  # a hole may be punched into a pack while it is sent
+            connection.send(Answer.OK, payload=store.get(frame.key, frame.offset, frame.size_bytes))
+            return
         file = store.open_file(frame.key)
         try:
             left = max(os.fstat(file).st_size - frame.offset, 0)

@@ -44,6 +44,7 @@ from lucos.images.serving.voided import Voided
 from lucos.images.stores import ChunkStore, StoreAway
 from lucos.images.stores.files import FileStore
 from lucos.images.stores.opening import SHARED, open_stores
+from lucos.images.stores.packs import begin_packs
 from lucos.images.stores.registry import RegistryStore
 from lucos.images.stores.remote import RemoteStore
 from lucos.images.stores.wire import Certificates, Dialler, Timeouts
@@ -246,6 +247,10 @@ def serve(settings: ServiceSettings, ended: Event) -> None:
             )
             for listen in settings.addresses
         ]
+        # This one has the port, so no service of an earlier release uses these folders any more.
+        for own in filter(None, (settings.offered, None if keepers else copies)):
+            with suppress(OSError):  # a full drive: the next start does it
+                begin_packs(own)
 
         def void(until: dict[str, float]) -> None:
             voided.replace(until)

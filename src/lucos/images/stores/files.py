@@ -4,6 +4,9 @@ A file is written whole under another name, brought to the medium, then renamed 
 see all of it or nothing. What a writer that died left behind goes when the next one starts or deletes; after
 `ABANDONED_S` if it was on another host, whose locks may not be seen here.
 
+Where the folder has `packs`, new chunks go there. A chunk may then be both packed and a file: packs are asked
+first, and both are renamed or deleted. Neither replaces the other.
+
 Other users cannot read any of it: it is the disks of VMs.
 
 A file also has a checksum, made in a third of the time of the hash that chunks are named by. Where it is
@@ -14,6 +17,7 @@ from __future__ import annotations
 
 import errno
 import fcntl
+import heapq
 import os
 import re
 import shutil
@@ -22,15 +26,16 @@ import uuid
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
-from itertools import count, islice
+from itertools import chain, count, groupby, islice
 from pathlib import Path
 from typing import TypeVar
-
-from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from lucos.actors.boot import boot_id
 from lucos.actors.private import close_to_others
 from lucos.images.stores.base import Data, Entry, NoObject, StoreFailed
+from lucos.images.stores.packfile import checksum, fill, read_range
+from lucos.images.stores.packindex import sync_folders
+from lucos.images.stores.packs import PACKS, Packs, Reader, index_key
 
 THREADS = 8
 LOT = 8
@@ -41,16 +46,14 @@ ABANDONED_S = 3600.0
 """Since another host's writer last began a file."""
 
 # No part of a key begins with a dot: `..` leads out of the folder, and `.tmp` is the adapter's own.
-_KEY = re.compile(r"\w[\w.+=@-]*(/\w[\w.+=@-]*)*", re.ASCII)
+_KEY = re.compile(rf"(?!{PACKS}(/|$))\w[\w.+=@-]*(/\w[\w.+=@-]*)*", re.ASCII)
 _TEMPORARY = ".tmp"
 
-_FOLDERS = ("blobs", "chunks", "names", "tags", "pins", "learnt", "intents", "trash", _TEMPORARY)
+_FOLDERS = ("blobs", "chunks", "names", "tags", "pins", "learnt", "intents", "trash", PACKS, _TEMPORARY)
 """Those of images, which earlier releases left open to other users."""
 
 _CHECKSUM = "user.luc.gmac"
 """The extended attribute that has it."""
-_GMAC = AESGCM(bytes(16))
-"""Made for speed in hardware; against chance and not against malice, so its key is no secret."""
 
 Item = TypeVar("Item")
 Result = TypeVar("Result")
@@ -69,6 +72,7 @@ class FileStore:
         """`name` is what other hosts call it, if they use it too."""
         self.name = name or f"file:{root}"
         self.root = str(root)
+        self._packs = Packs(self.root)
         self._numbers = count()
         self._threads = ThreadPoolExecutor(THREADS, thread_name_prefix="files")
         self._own: tuple[str, int] | None = None
@@ -76,27 +80,32 @@ class FileStore:
         with self._failures():
             os.makedirs(root, mode=0o700, exist_ok=True)
         for folder in _FOLDERS:
-            close_to_others(f"{root}/{folder}")
+            with suppress(OSError):  # a drive that takes no writes can still be read
+                close_to_others(f"{root}/{folder}")
 
     def put(self, objects: Iterable[tuple[str, Data]], *, vouch: bool = True) -> None:
         """`vouch` unless it may be that data and key do not belong together."""
+        others: list[tuple[str, Data]] = []
+
+        def chunks() -> Iterator[tuple[bytes, Data]]:
+            for key, data in chain([first], source):
+                if packed := index_key(key):
+                    yield packed, data
+                else:
+                    others.append((key, data))
+
+        source = iter(objects)
         with self._failures():
-            writes = []
-            try:
-                for lot in _lots(objects):  # whatever fails, the files of those before are removed
-                    writes.append(self._threads.submit(self._write, lot, vouch=vouch))  # noqa: PERF401
-                written = [file for write in writes for file in write.result()]
-                changed: set[str] = set()
-                for temporary, target in written:
-                    changed |= self._place(os.replace, temporary, target)
-            except BaseException:
-                for write in writes:
-                    if not write.cancel() and write.exception() is None:
-                        _remove(temporary for temporary, _ in write.result())
-                raise
-            list(self._threads.map(_sync, _lots(changed)))
+            for first in source:
+                if index_key(first[0]) and self._packs.exist():
+                    self._packs.put(chunks(), vouch=vouch)
+                    self._put_files(others, vouch=vouch)
+                else:
+                    self._put_files(chain([first], source), vouch=vouch)
 
     def create(self, key: str, data: Data) -> bool:
+        if index_key(key) and self.has([key]):
+            return False
         with self._failures():
             [(temporary, target)] = self._write([(key, data)], vouch=False)
             try:
@@ -105,37 +114,33 @@ class FileStore:
                 return False
             finally:
                 _remove([temporary])
-            _sync(changed)
+            sync_folders(changed)
             return True
 
     def get(self, key: str, offset: int = 0, size_bytes: int | None = None) -> bytes:
-        def read(fd: int) -> bytes:
-            left = max(os.fstat(fd).st_size - offset, 0)
+        def read(fd: int, begin: int, whole_bytes: int) -> bytes:
+            left = max(whole_bytes - offset, 0)
             wanted = left if size_bytes is None else min(size_bytes, left)
-            data = os.pread(fd, wanted, offset)
-            while len(data) < wanted and (more := os.pread(fd, wanted - len(data), offset + len(data))):
-                data += more
-            return data
+            return read_range(fd, begin + offset, wanted) if wanted else b""
 
-        return self._with_file(key, read)
+        return self._read(key, read)
 
     def read_into(self, key: str, buffer: memoryview) -> int:
-        def read(fd: int) -> int:
-            came = os.readv(fd, [buffer])
-            while 0 < came < len(buffer) and (more := os.readv(fd, [buffer[came:]])):
-                came += more
-            return came
-
-        return self._with_file(key, read)
+        return self._read(key, lambda fd, begin, size_bytes: fill(fd, begin, buffer[:size_bytes]))
 
     def vouches(self, key: str, data: Data) -> bool:
+        if (packed := index_key(key)) and self._packs.vouches(packed, data):
+            return True
         try:
             return os.getxattr(self._path(key), _CHECKSUM) == _checksum(key, data)
         except OSError:
             return False
 
     def open_file(self, key: str) -> int:
-        """The object's file, for `sendfile` and the like; the caller closes it. Raises `NoObject`."""
+        """The object's file, for `sendfile` and the like; the caller closes it.
+
+        Raises `NoObject`, also for a chunk in a pack.
+        """
         try:
             return os.open(self._path(key), os.O_RDONLY | os.O_CLOEXEC)
         except FileNotFoundError:
@@ -144,26 +149,45 @@ class FileStore:
             raise StoreFailed(f"store {self.name}: {key}: {error.strerror}") from error
 
     def has(self, keys: Iterable[str]) -> set[str]:
-        return {key for key in keys if os.path.exists(self._path(key))}
+        asked = {key: index_key(key) for key in keys}
+        chunks = [packed for packed in asked.values() if packed]
+        with self._failures():
+            there = self._packs.has(chunks) if chunks else ()
+        return {key for key, packed in asked.items() if packed in there or os.path.exists(self._path(key))}
 
     def list(self, prefix: str = "") -> Iterator[Entry]:
         with self._failures():
-            yield from self._walk(self._path(prefix.rstrip("/")) if prefix else self.root, prefix)
+            files = self._walk(self._path(prefix.rstrip("/")) if prefix else self.root, prefix)
+            for _, same in groupby(heapq.merge(self._packs.list(prefix), files, key=_key), _key):
+                yield next(same)
 
     def delete(self, keys: Iterable[str]) -> None:
         with self._failures():
-            paths = [self._path(key) for key in keys]
-            _remove(paths)
-            self._remove_empty(paths)
+            paths = {key: self._path(key) for key in keys}
+            _remove(paths.values())
+            self._remove_empty(paths.values())
             self._remove_abandoned()
+            if chunks := [*filter(None, map(index_key, paths))]:
+                self._packs.delete(chunks)
 
     def rename(self, key: str, to: str) -> None:
+        source, target = self._path(key), self._path(to)
+        old, new = index_key(key), index_key(to)
         with self._failures():
+            if old and new and old != new and old[1:] == new[1:]:
+                packed = self._packs.rename(old, new)
+            elif (old or new) and self._packs.exist():  # a record of a pack says which chunk it is
+                self.put([(to, self.get(key))], vouch=False)
+                self.delete({key} - {to})
+                return
+            else:
+                packed = False
             try:
-                self._place(os.replace, self._path(key), self._path(to))
-                self._remove_empty([self._path(key)])
+                self._place(os.replace, source, target)
+                self._remove_empty([source])
             except FileNotFoundError:
-                raise NoObject(key) from None
+                if not packed:
+                    raise NoObject(key) from None
 
     def free_bytes(self) -> int:
         with self._failures():
@@ -172,6 +196,7 @@ class FileStore:
 
     def close(self) -> None:
         self._threads.shutdown()
+        self._packs.close()
         with self._lock:
             if self._own is not None:
                 folder, fd = self._own
@@ -193,15 +218,34 @@ class FileStore:
             hint = "free some room there; `luc image gc` removes what no image needs" if full else ""
             raise StoreFailed(f"store {self.name}: {error.strerror}", hint=hint) from error
 
-    def _with_file(self, key: str, read: Callable[[int], Result]) -> Result:
-        """What `read` makes of an object's file. A context manager would cost 3 us, a chunk takes 40."""
-        fd = self.open_file(key)
+    def _read(self, key: str, read: Reader[Result]) -> Result:
+        """What `read` makes of an object. A context manager would cost 3 us, a chunk takes 40."""
         try:
-            return read(fd)
+            if (packed := index_key(key)) and (result := self._packs.read(packed, read)) is not None:
+                return result
+            fd = self.open_file(key)
+            try:
+                return read(fd, 0, os.fstat(fd).st_size)
+            finally:
+                os.close(fd)
         except OSError as error:
             raise StoreFailed(f"store {self.name}: {key}: {error.strerror}") from error
-        finally:
-            os.close(fd)
+
+    def _put_files(self, objects: Iterable[tuple[str, Data]], *, vouch: bool) -> None:
+        writes = []
+        try:
+            for lot in _lots(objects):  # whatever fails, the files of those before are removed
+                writes.append(self._threads.submit(self._write, lot, vouch=vouch))  # noqa: PERF401
+            written = [file for write in writes for file in write.result()]
+            changed: set[str] = set()
+            for temporary, target in written:
+                changed |= self._place(os.replace, temporary, target)
+        except BaseException:
+            for write in writes:
+                if not write.cancel() and write.exception() is None:
+                    _remove(temporary for temporary, _ in write.result())
+            raise
+        list(self._threads.map(sync_folders, _lots(changed)))
 
     def _write(self, objects: Sequence[tuple[str, Data]], *, vouch: bool) -> Sequence[tuple[str, str]]:
         """Write files of no name yet and bring them to the medium; where each is, and where it belongs.
@@ -270,6 +314,8 @@ class FileStore:
             return
         names.sort()
         for name in names:
+            if prefix + name == f"{PACKS}/":
+                continue
             if name.endswith("/"):
                 yield from self._walk(f"{folder}/{name[:-1]}", prefix + name)
             else:
@@ -320,8 +366,11 @@ class FileStore:
 
 
 def _checksum(key: str, data: Data) -> bytes:
-    """Of data and key, so that files which were mixed up are noticed."""
-    return _GMAC.encrypt(f"{key[-128:]:>8}".encode(), b"", data)
+    return checksum(f"{key[-128:]:>8}".encode(), data)
+
+
+def _key(entry: Entry) -> str:
+    return entry.key
 
 
 def _locked_folder(above: str) -> tuple[str, int]:
@@ -344,19 +393,6 @@ def _remove(paths: Iterable[str]) -> None:
     for path in paths:
         with suppress(FileNotFoundError):
             os.unlink(path)
-
-
-def _sync(folders: Iterable[str]) -> None:
-    """Bring the entries of folders to the medium."""
-    for folder in folders:
-        try:
-            fd = os.open(folder, os.O_RDONLY | os.O_CLOEXEC)
-        except FileNotFoundError:  # it was emptied and removed meanwhile
-            continue
-        try:
-            os.fsync(fd)
-        finally:
-            os.close(fd)
 
 
 def _lots(items: Iterable[Item]) -> Iterator[list[Item]]:

@@ -1,0 +1,398 @@
+"""The chunks of a folder in few large files, `packs/NUMBER.pack`, with an index.
+
+A writer locks a pack, appends, waits for the medium, and only then tells the index. A deletion leaves the
+index first, and then becomes a hole. So the index never names what a crash can take away. What a pack has
+beyond the part that the index knows is checked and taken in: that mends both a crash and a lost index.
+"""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import os
+import re
+import secrets
+import threading
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
+from itertools import chain, groupby, islice
+from pathlib import Path
+from typing import TypeVar
+
+from lucos.images.serving import plainfile
+from lucos.images.stores.base import Data, Entry
+from lucos.images.stores.packfile import (
+    HEADER_BYTES,
+    Header,
+    Place,
+    checksum,
+    header_at,
+    whole_blocks,
+    whole_records,
+    write_record,
+)
+from lucos.images.stores.packindex import Index, Tables, Unusable, sync_folders
+
+PACKS = "packs"
+PACK_BYTES = 1 << 30
+"""Nothing more is begun in a pack of this size."""
+ROWS = 500
+"""Of one query. None lasts long: the log of the index grows while one does."""
+
+_LOCAL = ("ext4", "xfs", "btrfs", "zfs", "f2fs", "bcachefs", "tmpfs", "overlay")
+"""File systems of one machine, as SQLite needs them, that can punch holes."""
+_MOUNTS = Path("/proc/self/mounts")
+_EXPORTS = Path("/var/lib/nfs/etab")
+
+_KEY = re.compile(r"(trash/)?chunks/([0-9a-f]{2})/(\2[0-9a-f]{62})(\.[a-z0-9]{1,8})?")
+_AREAS = ("chunks/", "trash/chunks/")
+"""A key in the index is the number of its area, and the chunk's name: its hash and suffix."""
+_PACK = re.compile(r"([0-7][0-9a-f]{15})\.pack")
+
+Result = TypeVar("Result")
+Reader = Callable[[int, int, int], Result]
+"""Gets a file, where an object begins in it, and its size."""
+
+
+def index_key(key: str) -> bytes | None:
+    """What the index calls an object; None unless it is a chunk."""
+    if match := _KEY.fullmatch(key):
+        return (b"\1" if match[1] else b"\0") + bytes.fromhex(match[3]) + (match[4] or "").encode()
+    return None
+
+
+def begin_packs(root: Path) -> None:
+    """Have all who use this store keep new chunks in packs, unless other machines may see its folder.
+
+    Earlier releases cannot read these, so none of their processes may use the folder any more.
+    """
+    if root.is_dir() and _is_local(root) and not _is_exported(root):
+        (root / PACKS).mkdir(0o700, exist_ok=True)
+
+
+def link_packs(source: Path, root: Path) -> None:
+    """Give the store at `root` the packs of another, without copying them."""
+    if packs := _packs_in(f"{source}/{PACKS}"):
+        for folder in (root, root / PACKS):
+            folder.mkdir(0o700, exist_ok=True)
+        for name in map(_file_name, packs):
+            with suppress(FileExistsError):
+                os.link(source / PACKS / name, root / PACKS / name)
+        sync_folders([f"{root}/{PACKS}"])
+        index = Index(f"{source}/{PACKS}")
+        with suppress(OSError):  # it only saves reading them all
+            index.copy_to(f"{root}/{PACKS}")
+        index.close()
+
+
+class Packs:
+    """Those of the store at `root`, if it has any, now or later. Keys are those of `index_key`.
+
+    Any number of threads and processes of one machine may use them. All that fails raises `OSError`.
+    """
+
+    def __init__(self, root: str) -> None:
+        self._folder = f"{root}/{PACKS}"
+        self._index = Index(self._folder)
+        self._opened = False
+        self._opening = threading.Lock()
+        self._last = threading.local()
+
+    def exist(self) -> bool:
+        return os.path.isdir(self._folder)
+
+    def close(self) -> None:
+        self._index.close()
+
+    def read(self, key: bytes, read: Reader[Result]) -> Result | None:
+        """What `read` makes of a chunk; None when it is not here."""
+        place = self._find(key)
+        while place:
+            result = None
+            with suppress(FileNotFoundError):
+                fd = os.open(self._path(place.pack), os.O_RDONLY | os.O_CLOEXEC)
+                try:
+                    result = read(fd, place.offset + HEADER_BYTES, place.size_bytes)
+                    # Afterwards: if it is still there, no hole was punched meanwhile.
+                    self._last.header = header = header_at(fd, key[1:], place)
+                finally:
+                    os.close(fd)
+                if header:
+                    return result
+            before, place = place, self._find(key)
+            if place == before:  # damage, maybe of the header alone: the hash decides
+                return result
+        return None
+
+    def vouches(self, key: bytes, data: Data) -> bool:
+        """Knows only the chunk that this thread read last."""
+        header: Header | None = getattr(self._last, "header", None)
+        if header is None or header.name != key[1:]:
+            return False
+        return header.vouched and header.checksum == checksum(header.name, data)
+
+    def has(self, keys: Sequence[bytes]) -> set[bytes]:
+        """Asks the packs, too: nobody may rely on a chunk whose file was lost."""
+        there = set()
+        for pack, records in groupby(self._find_all(keys), lambda record: record[1].pack):
+            with suppress(FileNotFoundError), self._open(pack, os.O_RDONLY) as fd:
+                size_bytes = os.fstat(fd).st_size
+                for key, place in records:
+                    with suppress(OSError):  # a bad sector
+                        if place.end <= size_bytes and header_at(fd, key[1:], place):
+                            there.add(key)
+        return there
+
+    def list(self, prefix: str) -> Iterator[Entry]:
+        for number, area in enumerate(_AREAS):
+            if area.startswith(prefix):
+                first = bytes([number])
+            elif re.fullmatch(f"{area}[0-9a-f]{{2}}/", prefix):
+                first = bytes([number, int(prefix[-3:-1], 16)])
+            else:
+                continue
+            after, before = first, first + b"\xff" * 64
+            while rows := self._ask(self._index.read, partial(_sizes, after, before)):
+                for key, size_bytes in rows:
+                    yield Entry(f"{area}{key[1]:02x}/{key[1:33].hex()}{key[33:].decode()}", size_bytes)
+                after = rows[-1][0]
+
+    def put(self, chunks: Iterable[tuple[bytes, Data]], *, vouch: bool) -> None:
+        self._ask(self._index.change, lambda _: None)  # it cannot be tried again once chunks were taken
+        self._index.keep_reserve()
+        try:
+            with self._index.held(), self._pack_with_room() as (pack, fd, end):
+                records, end = self._append(pack, fd, end, chunks, vouch=vouch)
+                replaced = self._index.change(lambda tables: tables.enter(pack, end, records))
+        except Unusable as fault:
+            self._index.rebuild(fault, self._take_in_all)
+            raise
+        if replaced:
+            with suppress(OSError):  # the next deletion does it
+                self._index.change(self._give_back)
+
+    def delete(self, keys: Sequence[bytes]) -> None:
+        def delete(tables: Tables) -> None:
+            for at in range(0, len(keys), ROWS):
+                tables.delete(keys[at : at + ROWS])
+            self._give_back(tables)
+
+        self._ask(self._index.change, delete)
+
+    def rename(self, key: bytes, to: bytes) -> bool:
+        """Into the trash or out of it; whether it was there. A new index has nothing in the trash."""
+        return bool(self._ask(self._index.change, lambda tables: tables.rename(key, to)))
+
+    def _find(self, key: bytes) -> Place | None:
+        return self._ask(self._index.read, lambda tables: tables.find(key))
+
+    def _find_all(self, keys: Sequence[bytes]) -> Sequence[tuple[bytes, Place]]:
+        """In the order of their places."""
+
+        def find(tables: Tables) -> Sequence[tuple[bytes, Place]]:
+            return [
+                each for at in range(0, len(keys), ROWS) for each in tables.find_all(keys[at : at + ROWS])
+            ]
+
+        return sorted(self._ask(self._index.read, find) or (), key=lambda record: record[1])
+
+    def _ask(
+        self, use: Callable[[Callable[[Tables], Result]], Result], work: Callable[[Tables], Result]
+    ) -> Result | None:
+        """What `work` makes of the index, which is made first if need be. None where there are no packs."""
+        if not self._opened and not self._begin():
+            return None
+        try:
+            try:
+                return use(work)
+            except Unusable as fault:
+                self._index.rebuild(fault, self._take_in_all)
+                return use(work)
+        except FileNotFoundError:
+            if self.exist():
+                raise
+            self._opened = False
+            return None
+
+    def _begin(self) -> bool:
+        if not self.exist():
+            return False
+        with self._opening:
+            if not self._opened:
+                if not _is_local(Path(self._folder)):
+                    why = "its packs can be used on a local file system only; name it as luc://HOST:PORT"
+                    raise OSError(errno.EREMOTE, why)
+                with suppress(OSError):  # what is indexed can be read all the same
+                    self._index.change(self._take_in_all)
+                self._opened = True
+        return True
+
+    def _append(
+        self, pack: int, fd: int, start: int, chunks: Iterable[tuple[bytes, Data]], *, vouch: bool
+    ) -> tuple[Sequence[tuple[bytes, Place]], int]:
+        """Bring chunks to the medium; where they are, and where the pack ends now."""
+        records, end = [], start
+        try:
+            for key, data in chunks:
+                place = write_record(fd, pack, end, key[1:], data, vouch=vouch)
+                # The system begins to write this one while the next are made.
+                os.posix_fadvise(fd, end, place.end - end, os.POSIX_FADV_DONTNEED)
+                records.append((key, place))
+                end = place.end
+            os.fdatasync(fd)
+            if not start:
+                sync_folders([self._folder])
+        except BaseException:
+            with suppress(OSError):
+                os.ftruncate(fd, start)
+                if not start:
+                    os.unlink(self._path(pack))
+            raise
+        return records, end
+
+    @contextmanager
+    def _pack_with_room(self) -> Iterator[tuple[int, int, int]]:
+        """One that nobody else writes to: its number, its file, and where it ends."""
+        begun = self._index.change(lambda tables: tables.packs(PACK_BYTES))
+        for pack in chain(begun, iter(partial(secrets.randbits, 63), None)):
+            with ExitStack() as stack:
+                try:
+                    fd = stack.enter_context(self._locked(pack, 0 if pack in begun else os.O_CREAT))
+                except BlockingIOError:
+                    continue
+                except (FileNotFoundError, PermissionError):
+                    if pack in begun:
+                        continue
+                    raise
+                end = self._index.change(partial(self._take_in, pack, fd))
+                file = os.fstat(fd)
+                # With a second name it is a part of another store, or of a backup.
+                if file.st_nlink == 1 and whole_blocks(file.st_size) == end < PACK_BYTES:
+                    yield pack, fd, end
+                    return
+
+    def _take_in_all(self, tables: Tables) -> None:
+        known = tables.packs()
+        for pack in _packs_in(self._folder):
+            with suppress(FileNotFoundError, BlockingIOError):  # removed, or its writer lives
+                if os.stat(self._path(pack)).st_size > known.get(pack, 0):
+                    with self._locked(pack) as fd:
+                        self._take_in(pack, fd, tables)
+
+    def _take_in(self, pack: int, fd: int, tables: Tables, *, again: bool = False) -> int:
+        """Index what a locked pack has beyond its known part, or all of it `again`; where it ends."""
+        start, end = 0 if again else tables.known_bytes(pack), whole_blocks(os.fstat(fd).st_size)
+        if end <= start:
+            return start
+        # Only the medium counts: after a write that failed, memory has what the medium has not.
+        os.fdatasync(fd)
+        plainfile.drop_cached(fd)
+        sync_folders([self._folder])
+        records = ((b"\0" + name, place) for name, place in whole_records(fd, pack, start))
+        while lot := [*islice(records, 8 * ROWS)]:
+            tables.enter(pack, lot[-1][1].end, lot)
+        tables.enter(pack, end, ())
+        return end
+
+    def _give_back(self, tables: Tables) -> None:
+        """Punch holes in place of dead records, and remove packs that have no others."""
+        pack: int | None = -1
+        while pack is not None and (pack := tables.next_with_dead(pack)) is not None:
+            try:
+                with self._open(pack, os.O_RDWR) as fd:
+                    shared = os.fstat(fd).st_nlink > 1
+                    while not shared and (dead := tables.dead(pack, ROWS)):
+                        _punch(fd, dead)
+                        tables.forget_dead(place for _, place in dead)
+                if tables.is_empty(pack):
+                    self._remove(pack, tables)
+            except FileNotFoundError:
+                tables.forget_pack(pack)
+            except BlockingIOError:  # it is being filled again
+                pass
+
+    def _remove(self, pack: int, tables: Tables) -> None:
+        with self._locked(pack) as fd:
+            if not tables.is_empty(pack):
+                return
+            if os.fstat(fd).st_nlink == 1:
+                if tables.dead(pack, 1):  # who deleted that comes here, too
+                    return
+                # No file goes on the word of the index alone. This one is all holes, and quickly read.
+                if any(whole_records(fd, pack, 0)):
+                    self._take_in(pack, fd, tables, again=True)
+                    return
+            os.unlink(self._path(pack))
+            tables.forget_pack(pack)
+
+    @contextmanager
+    def _locked(self, pack: int, flags: int = 0) -> Iterator[int]:
+        """Raises `BlockingIOError` while another one has it."""
+        with self._open(pack, os.O_RDWR | flags) as fd:
+            fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            os.stat(self._path(pack))  # who had it before may have removed it
+            yield fd
+
+    @contextmanager
+    def _open(self, pack: int, flags: int) -> Iterator[int]:
+        fd = os.open(self._path(pack), flags | os.O_CLOEXEC, 0o600)
+        try:
+            yield fd
+        finally:
+            os.close(fd)
+
+    def _path(self, pack: int) -> str:
+        return f"{self._folder}/{_file_name(pack)}"
+
+
+def _punch(fd: int, dead: Iterable[tuple[bytes, Place]]) -> None:
+    """Only where the pack agrees with the index about what is there."""
+    runs: list[list[int]] = []
+    for key, place in dead:
+        with suppress(OSError):  # a bad sector
+            if not header_at(fd, key[1:], place):
+                continue
+            if runs and runs[-1][1] == place.offset:
+                runs[-1][1] = place.end
+            else:
+                runs.append([place.offset, place.end])
+    for begin, end in runs:
+        plainfile.fallocate(fd, plainfile.KEEP_SIZE | plainfile.PUNCH_HOLE, begin, end - begin)
+    os.fsync(fd)
+
+
+def _sizes(after: bytes, before: bytes, tables: Tables) -> list[tuple[bytes, int]]:
+    return tables.sizes(after, before, ROWS)
+
+
+def _file_name(pack: int) -> str:
+    return f"{pack:016x}.pack"
+
+
+def _packs_in(folder: str) -> list[int]:
+    names = os.listdir(folder) if os.path.isdir(folder) else ()
+    return [int(match[1], 16) for match in map(_PACK.fullmatch, names) if match]
+
+
+def _is_local(folder: Path) -> bool:
+    real, depth, kind = folder.resolve(), 0, b""
+    for _, word, each, *_ in _table(_MOUNTS):
+        # Of several at one place the last one counts.
+        if real.is_relative_to(point := _unescaped(word)) and len(point.parts) >= depth:
+            depth, kind = len(point.parts), each
+    return kind.decode() in _LOCAL
+
+
+def _is_exported(folder: Path) -> bool:
+    return _EXPORTS.exists() and any(
+        folder.resolve().is_relative_to(_unescaped(words[0])) for words in _table(_EXPORTS)
+    )
+
+
+def _table(path: Path) -> list[list[bytes]]:
+    return [words for line in path.read_bytes().splitlines() if (words := line.split())]
+
+
+def _unescaped(word: bytes) -> Path:
+    return Path(os.fsdecode(re.sub(rb"\\([0-7]{3})", lambda match: bytes([int(match[1], 8)]), word)))
