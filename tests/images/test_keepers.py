@@ -17,6 +17,8 @@ import pytest
 from lucos.hypervisors.disks import Disks
 from lucos.images.blobs import Blobs
 from lucos.images.blobs.catalogue import Catalogue
+from lucos.images.blobs.chunks import ChunkRef, digest
+from lucos.images.blobs.repair import repair
 from lucos.images.blobs.verify import verify
 from lucos.images.jobfiles import JobFiles
 from lucos.images.library import Library
@@ -237,3 +239,46 @@ def test_copies_follow_the_number_of_hosts() -> None:
     ]  # fmt: skip
     assert copies_among(2, 1) == (1, 1)
     assert copies_among(5, 2) == (2, 2)
+
+
+def test_the_loss_of_a_site_leaves_all_images_readable() -> None:
+    """Also those from before the second site came, when five hosts kept images already."""
+    records = MemoryStore()
+    stores = {node: SilentStore(node) for node in ("a1", "a2", "a3", "a4", "a5", "a6", "b1", "b2", "b3")}
+    hosts = {node: Keepers(records, node, stores.__getitem__, node[0]) for node in stores}
+    mending = Mending(hosts["a1"], lambda: ["true"])
+
+    def mend() -> bool:
+        hosts["a1"].look()
+        mending.look()
+        if begun := mending.wait():
+            repair(hosts["a1"].open())
+            mending.look()
+        return begun
+
+    for node in [*stores][:6]:
+        hosts[node].begin(node)
+    make_image(hosts["a6"].open(), "before")
+    assert (mend(), mending.sites()) == (True, ["a"])
+    for node in [*stores][6:]:
+        hosts[node].begin(node)
+    assert hosts["b3"].staying == {*stores} - {"a6", "b3"}
+    assert (mend(), mend(), mending.sites()) == (True, False, ["a", "b"])
+    images = {"before": DATA}
+    for node, host in hosts.items():
+        host.look()
+        blobs, images[node] = host.open(), node.encode() * 100
+        Catalogue(blobs).add(node, blobs.create(200, chunks=[(0, images[node])]))
+        key = ChunkRef(digest(images[node]), 0).key
+        assert sum(key in store.objects for store in stores.values()) == 3
+    for left in "ab":
+        for node, store in stores.items():
+            store.away = node[0] != left
+        (host := hosts[f"{left}1"]).look()
+        blobs = host.open()
+        assert {each.store.name[0] for each in blobs.providers.all} == {left}
+        for name, data in images.items():
+            assert blobs.open(Catalogue(blobs).get(name).blob).read(0, len(data)) == data
+        make_image(blobs, f"after-{left}")
+        if left == "a":
+            assert mending.sites() == ["a"]

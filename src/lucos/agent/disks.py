@@ -116,6 +116,7 @@ def service_settings(config: AgentConfig) -> ServiceSettings:
         certificates=certificates(config),
         offered=store if config.images.offer else None,
         registry=registry,
+        site=config.agent.site,
         bandwidth_mibps=config.hypervisor.bandwidth_mibps,
     )
 

@@ -48,6 +48,9 @@ class BlobSettings(msgspec.Struct, frozen=True):
     Each chunk gets `replicas` copies; a write fails with fewer than `quorum` (0: the majority of `replicas`).
     `near` names providers on this host or site: they are read first, and the policy `locality` writes there
     first. `threads` read and write chunks at once.
+
+    `sites` says where providers are, by their names, and `site` where this host is. The copies of a chunk
+    are on two sites if a provider of another one takes it.
     """
 
     replicas: int = 1
@@ -55,6 +58,8 @@ class BlobSettings(msgspec.Struct, frozen=True):
     placement: Literal["round-robin", "least-used", "locality"] = "round-robin"
     near: tuple[str, ...] = ()
     threads: int = 8
+    sites: dict[str, str] = {}
+    site: str = ""
 
 
 def mark(name: str) -> int:
@@ -65,8 +70,9 @@ def mark(name: str) -> int:
 class Provider:
     """A store, and whether it is worth asking first."""
 
-    def __init__(self, store: ChunkStore, *, near: bool, alone: bool) -> None:
+    def __init__(self, store: ChunkStore, *, near: bool, alone: bool, site: str = "") -> None:
         self.store = store
+        self.site = site
         self.leaves = False
         """Whether it will be gone soon: it is read, and what it has does not count."""
         self._alone = alone
@@ -167,7 +173,8 @@ class Providers:
                 store.close()
             elif store not in self._stores:
                 self._stores.append(store)
-            provider = Provider(known, near=store.name in settings.near, alone=len(stores) == 1)
+            site = settings.sites.get(store.name, "")
+            provider = Provider(known, near=store.name in settings.near, alone=len(stores) == 1, site=site)
             provider.leaves = store.name in leaving
             providers.append(provider)
         self.settings, self.quorum, self.all = settings, quorum, providers
@@ -265,7 +272,9 @@ class Providers:
         """What `read` gets of a chunk from the first provider that has it, given what precedes the key."""
         order = self.all
         if len(order) > 1:
-            order = sorted(order, key=lambda p: (not p.good(), p.mark not in ref.providers, not p.near))
+            order = sorted(
+                order, key=lambda p: (not p.good(), p.mark not in ref.providers, self._distance(p))
+            )
         failures = []
         kind: type[StoreFailed] = StoreAway
         for prefix in PREFIXES:
@@ -319,17 +328,29 @@ class Providers:
         if self.settings.placement == "least-used":
             return sorted(turned, key=lambda provider: -provider.free_bytes())
         if self.settings.placement == "locality":
-            return sorted(turned, key=lambda provider: not provider.near)
+            return sorted(turned, key=self._distance)
         return turned
+
+    def _distance(self, provider: Provider) -> tuple[bool, bool]:
+        return not provider.near, provider.site != self.settings.site
+
+    def to_add(self, holders: Sequence[Provider], order: Sequence[Provider]) -> list[Provider]:
+        """Which of the providers in `order` should get a chunk of which the `holders` have copies."""
+        others = [provider for provider in order if provider not in holders]
+        chosen = others[: max(0, self.settings.replicas - len(holders))]
+        sites = {provider.site for provider in (*holders, *chosen)}
+        if len(sites) == 1 and self.settings.replicas > 1:
+            for provider in others:
+                if provider.site not in sites and not provider.silent:
+                    return [*chosen[:-1], provider]
+        return chosen
 
     def _lots(self, holders: dict[str, list[Provider]], order: list[Provider]) -> dict[Provider, list[str]]:
         """Which chunks each provider should get, so that all have enough copies if that can be."""
         lots: dict[Provider, list[str]] = {}
         for key, have in holders.items():
-            lacking = self.settings.replicas - len(have)
-            if lacking > 0:
-                for provider in [p for p in order if p not in have][:lacking]:
-                    lots.setdefault(provider, []).append(key)
+            for provider in self.to_add(have, order):
+                lots.setdefault(provider, []).append(key)
         return lots
 
 

@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import time
+from collections import Counter
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -19,6 +20,10 @@ from lucos.images.stores import ChunkStore, Entry, NoObject, StoreAway, StoreFai
 from lucos.model.ready import ready
 
 KEEPERS_MAX = 5
+ELSEWHERE_MIN = 2
+"""So many are outside the site that has most, even if that makes more: they are a quorum when it is lost."""
+REREAD_S = 300.0
+"""A record may change without changing its size."""
 LOST_S = 600.0
 """A host that is silent for so long is replaced."""
 
@@ -31,6 +36,7 @@ class Keeper(msgspec.Struct, frozen=True):
 
     address: str
     leaves: bool = False
+    site: str = ""
 
 
 def copies_among(hosts: int, used: int) -> tuple[int, int]:
@@ -40,11 +46,14 @@ def copies_among(hosts: int, used: int) -> tuple[int, int]:
 
 
 class Keepers:
-    """Those hosts, as `node` sees them; `open_store` has the store at an address."""
+    """Those hosts, as `node` at `site` sees them; `open_store` has the store at an address."""
 
-    def __init__(self, records: ChunkStore, node: str, open_store: Callable[[str], ChunkStore]) -> None:
+    def __init__(
+        self, records: ChunkStore, node: str, open_store: Callable[[str], ChunkStore], site: str = ""
+    ) -> None:
         self.records = records
         self.node = node
+        self._site = site
         self._open_store = open_store
         self._stores: dict[str, ChunkStore] = {}
         self._heard_s: dict[str, float] = {}
@@ -52,6 +61,7 @@ class Keepers:
         self.heard: set[str] = set()
         """The names of those that answered when they were last asked."""
         self._entries: list[Entry] = []
+        self._read_s = 0.0
         self._used: object = None
 
     @property
@@ -68,9 +78,10 @@ class Keepers:
         """Find out who keeps images, and who of them answers. Raises `StoreFailed`."""
         entries = [*self.records.list(_HOSTS)]
         # All hosts of a LUC look: mostly one question is enough. A host that moved does not answer.
-        if entries != self._entries or self.heard != self.listed.keys():
+        old = time.monotonic() - self._read_s > REREAD_S
+        if old or entries != self._entries or self.heard != self.listed.keys():
             self._read(entries)
-            self._entries = entries
+            self._entries, self._read_s = entries, time.monotonic()
         with ThreadPoolExecutor(len(self.listed) + 1) as threads:
             answers = [*threads.map(self._answers, self.listed)]
         self.heard = {node for node, answered in zip(self.listed, answers, strict=True) if answered}
@@ -100,11 +111,18 @@ class Keepers:
 
     def join(self, address: str) -> None:
         """Keep images here, too, at `address`, if there is one and too few others do."""
-        moved = self.node in self.staying and self.listed[self.node].address != address
-        few = self.node not in self.staying and len(self.staying - self.lost) < KEEPERS_MAX
-        if address and (moved or few):
-            self.records.put([(_HOSTS + self.node, msgspec.json.encode(Keeper(address)))])
+        own = Keeper(address, site=self._site)
+        if address and (self.listed[self.node] != own if self.node in self.staying else self._is_needed()):
+            self.records.put([(_HOSTS + self.node, msgspec.json.encode(own))])
+            self._entries = []
             self.look()
+
+    def _is_needed(self) -> bool:
+        sites = Counter(self.listed[node].site for node in self.staying - self.lost)
+        if sites.total() < KEEPERS_MAX:
+            return True
+        most = max(sites.values())
+        return sites[self._site] < most and sites.total() - most < ELSEWHERE_MIN
 
     def leave(self) -> None:
         """What this host has does not count any more, though it can still be read here."""
@@ -140,7 +158,8 @@ class Keepers:
             used = {*self.listed}
         replicas, quorum = copies_among(len(staying), len(used & staying))
         near = self._stores[self.node].name if self.node in used else ""
-        settings = BlobSettings(replicas=replicas, quorum=quorum, placement="locality", near=(near,))
+        sites = {self._stores[node].name: self.listed[node].site for node in used}
+        settings = BlobSettings(replicas, quorum, "locality", (near,), sites=sites, site=self._site)
         leaving = {self._stores[node].name for node in used - staying}
         return [self._stores[node] for node in sorted(used)], settings, leaving
 

@@ -25,10 +25,14 @@ log = logging.getLogger("lucos.images")
 
 @ready
 class Mended(msgspec.Struct, frozen=True):
-    """All copies were there `among` these hosts; those that are `behind` were silent since."""
+    """All copies were there `among` these hosts; those that are `behind` were silent since.
+
+    `sites` are where they were then, unless they had none.
+    """
 
     among: frozenset[str] = frozenset()
     behind: frozenset[str] = frozenset()
+    sites: dict[str, str] = {}
 
 
 class Mending:
@@ -38,7 +42,7 @@ class Mending:
         self._keepers = keepers
         self._command = command
         self._process: subprocess.Popen[bytes] | None = None
-        self._among: frozenset[str] = frozenset()
+        self._aim = Mended()
         self._replaced: set[str] = set()
         self._again_s = 0.0
         self._due_s = time.monotonic() + MISSED_S
@@ -50,7 +54,7 @@ class Mending:
             if self._process.poll() is None:
                 return
             if self._process.returncode == 0:
-                self._write(Mended(self._among))
+                self._write(self._aim)
             else:
                 self._again_s = time.monotonic() + AGAIN_S
             self._process = None
@@ -61,15 +65,26 @@ class Mending:
         mended = self._read()
         behind = mended.behind | (mended.among & keepers.listed.keys()) - here
         if behind != mended.behind:
-            self._write(Mended(mended.among, behind))
+            self._write(Mended(mended.among, behind, mended.sites))
         came = here & behind or here - mended.among
         went = mended.among - keepers.listed.keys() or keepers.lost - self._replaced
+        sites = {node: site for node in here if (site := keepers.listed[node].site)}
+        moved = any(sites.get(node) != mended.sites.get(node) for node in here)
         self._replaced &= keepers.lost
-        if came or went or time.monotonic() > self._due_s:
+        if came or went or moved or time.monotonic() > self._due_s:
             self._due_s = time.monotonic() + MISSED_S
             log.info("copies of images are made among %s", ", ".join(sorted(here)))
-            self._among, self._replaced = frozenset(here), keepers.lost
+            self._aim, self._replaced = Mended(frozenset(here), sites=sites), keepers.lost
             self._process = subprocess.Popen(self._command(), stdin=subprocess.DEVNULL)
+
+    def sites(self) -> list[str]:
+        """Those over which copies were last spread, and whose hosts have missed nothing since.
+
+        With fewer than two, the loss of a site takes images along. Raises `StoreFailed`.
+        """
+        mended = self._read()
+        nodes = (mended.among - mended.behind) & self._keepers.heard & self._keepers.staying
+        return sorted({mended.sites.get(node, "") for node in nodes})
 
     def run(self, timeout_s: float) -> bool:
         """Make good what is missing now; whether that was done in time. It goes on after that."""

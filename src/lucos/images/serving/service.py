@@ -82,6 +82,7 @@ class ServiceSettings(msgspec.Struct, frozen=True):
     libvirt: tuple[Path, ...] = ()
     registry: tuple[str, ...] = ()
     bandwidth_mibps: float = 0.0
+    site: str = ""
 
     @property
     def shared(self) -> bool:
@@ -125,7 +126,7 @@ class ServiceSettings(msgspec.Struct, frozen=True):
         records: ChunkStore = RegistryStore("of names and versions", partial(self.connect, registry))
         if copies:
             records = Standby(records, FileStore(copies))
-        return Keepers(records, self.node, self._open_store)
+        return Keepers(records, self.node, self._open_store, self.site)
 
     @property
     def own_store(self) -> str:
@@ -231,6 +232,7 @@ def serve(settings: ServiceSettings, ended: Event) -> None:
         operations["forget_host"] = upkeep.forget_host
         if isinstance(upkeep, SharedUpkeep):
             operations["hand_over"] = upkeep.hand_over
+        operations["store_sites"] = mending.sites if keepers else lambda: None
         if certificates is not None:
             tunnel = Tunnel(
                 disks,
