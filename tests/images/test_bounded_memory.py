@@ -1,4 +1,7 @@
-"""Collection and repair hold no list of all chunks. The benchmark `terabytes` measures the same at size."""
+"""Commit, collection, repair and verification hold no list of all chunks.
+
+The benchmark `terabytes` measures the same at size.
+"""
 
 from __future__ import annotations
 
@@ -12,6 +15,7 @@ from random import Random
 import pytest
 
 from lucos.images.blobs import Blobs, BlobSettings, ChunkRef, bloom, versions
+from lucos.images.blobs import blobs as writing
 from lucos.images.blobs import collect as collecting
 from lucos.images.blobs import repair as repairing
 from lucos.images.blobs.bloom import ChunkFilter
@@ -20,6 +24,7 @@ from lucos.images.blobs.chunks import digest
 from lucos.images.blobs.collect import collect
 from lucos.images.blobs.repair import repair
 from lucos.images.blobs.tree import FANOUT, LEAF_BYTES
+from lucos.images.blobs.verify import verify
 from lucos.images.serving.chunkserver import ChunkServer, store_handlers
 from lucos.images.stores import Entry, FileStore
 from lucos.images.stores.remote import RemoteStore
@@ -134,13 +139,14 @@ def filled(count: int) -> Blobs:
     return blobs
 
 
-@pytest.mark.parametrize("work", [collect, repair])
+@pytest.mark.parametrize("work", [collect, repair, verify])
 def test_memory_does_not_grow_with_the_chunks(
     work: Callable[[Blobs], object], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """What has a bound is made small. The filter's memory is not traced, and has a fixed size."""
     monkeypatch.setattr(versions, "NODES_CACHED", 4)
     monkeypatch.setattr(collecting, "LISTED_MAX", 100)
+    monkeypatch.setattr(writing, "SPREAD", 100)
     peaks = []
     for count in (500, 5000):
         with closing(filled(count)) as blobs:
@@ -152,6 +158,39 @@ def test_memory_does_not_grow_with_the_chunks(
                 tracemalloc.stop()
             assert blobs.records.home.left == (count if work is collect else 0)
     assert peaks[1] < 2 * peaks[0]
+
+
+@pytest.mark.parametrize("apart", [False, True])
+@pytest.mark.parametrize("bound", ["DRAFT_CHUNKS", "DRAFT_LEAVES"])
+def test_a_large_commit_is_one_version_of_small_objects(
+    apart: bool, bound: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Collections meanwhile and afterwards take nothing of it, and all once it is removed."""
+    monkeypatch.setattr(writing, "BATCH_BYTES", SMALL)
+    monkeypatch.setattr(writing, bound, 2)
+    store, records = MemoryStore(), MemoryStore("records") if apart else None
+    size_bytes, new = 12 * FANOUT * SMALL, chunks([*range(1, 12 * FANOUT, FANOUT), 2])
+
+    def slowly() -> Iterator[tuple[int, bytes]]:
+        for chunk in new:
+            collect(other)
+            yield chunk
+
+    with closing(Blobs([store], None, records)) as blobs, closing(Blobs([store], None, records)) as other:
+        blob = image(blobs, "large", range(2))
+        assert blobs.commit(blob, slowly(), base=1, size_bytes=size_bytes).parent == (blob, 1)
+        assert max(map(len, store.objects.values())) < 4 * LEAF_BYTES
+        assert [version.number for version in blobs.log(blob)] == [2, 1]
+        blobs.drop(blob, 1)
+        for _ in range(2):
+            collect(other)
+        with closing(Blobs([store], None, records)) as fresh:
+            assert verify(fresh).damages == ()
+            for index, data in (*chunks([0]), *new):
+                assert fresh.read(blob, 2, index * SMALL, SMALL) == data
+        Catalogue(blobs).remove("large")
+        collect(other)
+        assert not [key for key in store.objects if "blobs/" in key or "chunks/" in key]
 
 
 def test_repair_asks_once_for_what_versions_share() -> None:

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import uuid
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, closing
 from itertools import islice
 from typing import TypeVar
 
@@ -29,13 +29,15 @@ from lucos.images.blobs.providers import BlobSettings, Providers
 from lucos.images.blobs.records import Records
 from lucos.images.blobs.shelves import SmallVersions, WholeVersions
 from lucos.images.blobs.snapshot import Snapshot, byte_ranges
-from lucos.images.blobs.tree import NOTHING
+from lucos.images.blobs.tree import FANOUT, NOTHING
 from lucos.images.blobs.versions import Versions
 from lucos.images.stores.base import ChunkStore, Data
 
 BATCH_BYTES = 8 * 1024 * 1024
 BATCHES = 4
 """So many batches of chunks are on their way to a store at once."""
+DRAFT_CHUNKS, DRAFT_LEAVES = 65_536, 4096
+"""Changes of so many chunks, or in so many leaves, are published as a draft: either takes 20 MB."""
 
 SPREAD = 1024
 """Items that wait for a thread at most."""
@@ -155,9 +157,8 @@ class Blobs:
             if size < before.size_bytes:
                 raise InputError(f"blob {blob} has {before.size_bytes} bytes and cannot shrink to {size}")
             after = msgspec.structs.replace(before, size_bytes=size, epoch=epoch, note=note)
-            version = self.versions.create(
-                after, before, self._upload(after, chunks), writer, interim=interim
-            )
+            draft, rest = self._drafted(after, before, chunks)
+            version = self.versions.create(after, before, rest, writer, interim=interim, draft=draft)
             if version is None:
                 _check(self.versions.latest(blob), base, epoch)
                 raise Refused(f"blob {blob}: another version came first")
@@ -279,7 +280,8 @@ class Blobs:
         """Publish version 1 of a new blob: what `source` has, with `chunks` changed."""
         with self.intents.held() as intent:
             fields = msgspec.structs.replace(source, blob=blob, epoch=0, note=note, intent=intent)
-            if self.versions.create(fields, source, self._upload(fields, chunks)) is None:
+            draft, rest = self._drafted(fields, source, chunks)
+            if self.versions.create(fields, source, rest, draft=draft) is None:
                 raise Refused(f"there is a blob {blob} already")  # 64 random bits met twice
         return blob
 
@@ -304,7 +306,7 @@ class Blobs:
                         missing.append((index, view[at : at + size]))
                 else:
                     missing.append((index, self._merged(latest, index, view, at, size_bytes)))
-            new = self._upload(after, missing)
+            new = {index: ref for lot in self._upload(after, missing) for index, ref in lot.items()}
             kept.update({index * size - begin: ref for index, ref in new.items()})
             return after, chunks | new
 
@@ -322,28 +324,46 @@ class Blobs:
         chunk[begin : begin + len(piece)] = piece
         return chunk
 
-    def _upload(self, version: Version, chunks: Iterable[tuple[int, Data]]) -> Chunks:
+    def _drafted(
+        self, version: Version, base: Version, chunks: Iterable[tuple[int, Data]]
+    ) -> tuple[Version | None, Chunks]:
+        """Keep the chunks of a version in bounded memory: its last draft if it is large, and the rest.
+
+        Drafts are the versions of a blob without a name. As with the source of a clone, a collection keeps
+        of them the nodes that others refer to.
+        """
+        draft = None
+        rest: Chunks = {}
+        leaves: set[int] = set()
+        with self.intents.held() as intent, closing(self._upload(version, chunks)) as lots:
+            fields = msgspec.structs.replace(version, blob=uuid.uuid4().hex[:16], note="", intent=intent)
+            for lot in lots:
+                if len(rest) >= DRAFT_CHUNKS or len(leaves) >= DRAFT_LEAVES:
+                    if not (draft := self.versions.create(fields, draft or base, rest)):
+                        raise Refused(f"there is a blob {fields.blob} already")
+                    rest, leaves = {}, set()
+                rest |= lot
+                leaves.update(index // FANOUT for index in lot)
+        return draft, rest
+
+    def _upload(self, version: Version, chunks: Iterable[tuple[int, Data]]) -> Generator[Chunks]:
         """Keep chunks of a version, many at once, without taking more from the iterable than goes up."""
         codec = check_codec(version.codec)
         batch = max(1, BATCH_BYTES // version.chunk_bytes)
         waiting: deque[Future[Chunks]] = deque()
-        done: Chunks = {}
         source = iter(chunks)
         try:
             while pieces := list(islice(source, batch)):
                 for index, data in pieces:
                     _check_chunk(version, index, data)
                 if len(waiting) == BATCHES:
-                    done |= waiting.popleft().result()
+                    yield waiting.popleft().result()
                 waiting.append(self.threads.submit(self._keep, pieces, codec))
+            while waiting:
+                yield waiting.popleft().result()
         finally:
-            # Also after a failure: the caller's memory is his again when this returns.
-            results = [future.exception() or future.result() for future in waiting]
-        for result in results:
-            if isinstance(result, BaseException):
-                raise result
-            done |= result
-        return done
+            # Also after a failure: the caller's memory is his again when this ends.
+            wait(waiting)
 
     def _keep(self, pieces: list[tuple[int, Data]], codec: int) -> Chunks:
         chunks: Chunks = {}

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import uuid
-from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
@@ -17,7 +16,7 @@ from lucos.images.blobs.chunks import ChunkRef, digest
 from lucos.images.blobs.headers import Version, pack_header, pack_tombstone, version_key
 from lucos.images.blobs.providers import PREFIXES, Provider
 from lucos.images.blobs.reach import Traversal
-from lucos.images.blobs.verify import Damage, check_object
+from lucos.images.blobs.verify import ASKED_MAX, Damage, check_object
 from lucos.images.stores.base import ChunkStore, NoObject, StoreFailed, keys_in
 
 # Names and pins first: a collection deletes blobs that have none.
@@ -26,8 +25,6 @@ REFILLING = "refilling"
 """A record that is at home as long as not all others were brought back."""
 OWNER = "owner"
 """Names a home apart, and in a store the home whose records it has copies of."""
-ASKED_MAX = 256
-"""Chunks that a store is asked for at once; a hard disk has to answer within seconds."""
 LOST_MAX = 10_000
 """So many lost objects are named."""
 
@@ -199,11 +196,17 @@ class _Repair:
             other.store.delete((copies.keys() | present.keys()) - still)
 
     def _lacking(self, keys: set[str]) -> list[str]:
-        """Those of these chunks that have too few copies. What a provider has that is away does not count."""
+        """Those of these chunks with too few copies, or all on one site. What is away does not count."""
         asked = [provider for provider in self._providers.all if not (provider.leaves or provider.silent)]
         answers = self._providers.each(asked, lambda provider: provider.write(lambda store: store.has(keys)))
-        copies = Counter(key for there in answers.values() if isinstance(there, set) for key in there)
-        return [key for key in keys if copies[key] < self._providers.settings.replicas]
+        found = {provider: there for provider, there in answers.items() if isinstance(there, set)}
+
+        def lacks(key: str) -> bool:
+            holders = [provider for provider, there in found.items() if key in there]
+            few = len(holders) < self._providers.settings.replicas
+            return few or bool(self._providers.to_add(holders, [*found]))
+
+        return [*filter(lacks, keys)]
 
     def _copy_chunk(self, key: str) -> None:
         data = self._right(key)

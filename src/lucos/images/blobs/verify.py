@@ -2,16 +2,24 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
+from itertools import islice
+from threading import Lock
+
 import msgspec
 
 from lucos.images.blobs.blobs import Blobs
+from lucos.images.blobs.bloom import ChunkFilter
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.blobs.chunks import ChunkRef, check_packed
 from lucos.images.blobs.headers import version_key, versions_in
 from lucos.images.blobs.providers import Provider
-from lucos.images.blobs.reach import Reach
+from lucos.images.blobs.reach import Traversal
 from lucos.images.blobs.tree import NOTHING, Tree, children, place
-from lucos.images.stores.base import NoObject, StoreFailed, keys_in
+from lucos.images.stores.base import ChunkStore, NoObject, StoreFailed, keys_in
+
+ASKED_MAX = 256
+"""Chunks that a store is asked for at once; a hard disk has to answer within seconds."""
 
 
 class Damage(msgspec.Struct, frozen=True):
@@ -37,11 +45,15 @@ class Verified(msgspec.Struct, frozen=True):
 
 
 def verify(blobs: Blobs) -> Verified:
-    """Read every chunk and record that images refer to, each of its copies."""
+    """Read every chunk and record that images refer to, each of its copies.
+
+    It keeps no list of the chunks that are whole: stores list theirs, and a Bloom filter tells which to read.
+    """
     everywhere = blobs.records.everywhere
     lists = blobs.providers.each(everywhere, lambda provider: versions_in(keys_in(provider.store, "blobs/")))
-    reach = Reach(blobs, skip_broken=True)
-    reach.grow()
+    reach, used = Traversal(blobs, skip_broken=True), ChunkFilter()
+    for entries in reach.walk():
+        used.add(entries)
     if blobs.records.apart:
         numbers = {blob: reach.found.get(blob, []) for blob in reach.live}
     else:
@@ -49,42 +61,85 @@ def verify(blobs: Blobs) -> Verified:
         known = [found for found in lists.values() if isinstance(found, dict)]
         latest = {blob: max(max(found.get(blob, [0])) for found in known) for blob in reach.live}
         numbers = {blob: [*range(1, last + 1)] for blob, last in latest.items()}
-    published = {version_key(blob, number) for blob, found in numbers.items() for number in found}
-    needed = reach.chunks | reach.records | published
-    right: dict[str, set[str]] = {provider.store.name: set() for provider in everywhere}
-    wrong: list[tuple[str, str, str]] = []
-    sizes: list[int] = []
+    records = reach.records | {version_key(blob, each) for blob, found in numbers.items() for each in found}
+    check = _Check(blobs)
+    check.read(records, used)
+    check.judge_records(records)
+    leaves = Traversal(blobs, skip_broken=True).walk(compare=True)
+    keys = (ChunkRef.unpack(entry).key for entries in leaves for entry in entries)
+    while lot := {*islice(keys, ASKED_MAX)}:
+        check.judge_chunks(lot)
+    concerned = _concerned(blobs, numbers, {key for key, *_ in check.damages}) if check.damages else {}
+    damages = (Damage(*each, tuple(concerned.get(each[0], ()))) for each in sorted(check.damages))
+    away = tuple(provider.store.name for provider in everywhere if provider.store.name in check.away)
+    return Verified(check.objects, check.size_bytes, tuple(damages), away)
 
-    def read(provider: Provider) -> None:
-        def check(key: str) -> None:
-            try:
-                data = provider.store.get(key)
-                sizes.append(len(data))
-                check_object(blobs, key, data)
-                right[provider.store.name].add(key)
-            except NoObject:
-                pass
-            except ValueError as error:
-                wrong.append((key, provider.store.name, str(error)))
 
-        for prefix in ("blobs/", "chunks/"):
-            blobs.spread(check, (entry.key for entry in provider.store.list(prefix) if entry.key in needed))
+class _Check:
+    """What was found so far. Providers are known by their names."""
 
-    results = blobs.providers.each(everywhere, read)
-    away = tuple(provider.store.name for provider, result in results.items() if result is not None)
-    anywhere = set().union(*right.values())
-    home = blobs.records.home.name
-    known_wrong = {key for key, _, _ in wrong}
-    wrong += [(key, "", "it is missing") for key in needed - anywhere - known_wrong]
-    if home not in away:
-        lacking = (needed & anywhere) - right[home] - known_wrong
-        wrong += [(key, home, "it is missing") for key in lacking if key.startswith("blobs/")]
-    concerned = _concerned(blobs, numbers, {key for key, _, _ in wrong}) if wrong else {}
-    damages = (
-        Damage(key, provider, problem, key not in anywhere, tuple(concerned.get(key, ())))
-        for key, provider, problem in sorted(wrong)
-    )
-    return Verified(len(sizes), sum(sizes), tuple(damages), away)
+    def __init__(self, blobs: Blobs) -> None:
+        self._blobs = blobs
+        self.objects = self.size_bytes = 0
+        self.away: set[str] = set()
+        self.damages: set[tuple[str, str, str, bool]] = set()
+        """As the first fields of `Damage`."""
+        self._wrong: defaultdict[str, dict[str, str]] = defaultdict(dict)
+        """Key -> provider -> problem."""
+        self._records: dict[str, set[str]] = {}
+        """Provider -> the records that it has."""
+        self._lock = Lock()
+
+    def read(self, records: set[str], used: ChunkFilter) -> None:
+        def read(provider: Provider) -> None:
+            store = provider.store
+            self._records[store.name] = set()
+            for prefix, needed in (("blobs/", records), ("chunks/", used)):
+                keys = (entry.key for entry in store.list(prefix) if entry.key in needed)
+                self._blobs.spread(lambda key: self._read(store, key), keys)
+
+        results = self._blobs.providers.each(self._blobs.records.everywhere, read)
+        self.away |= {provider.store.name for provider, failure in results.items() if failure}
+
+    def judge_records(self, keys: set[str]) -> None:
+        home = self._blobs.records.home.name
+        for key in keys:
+            holders = {name for name, there in self._records.items() if key in there}
+            self._judge(key, holders)
+            if holders and home not in holders | self.away and key not in self._wrong:
+                self.damages.add((key, home, "it is missing", False))
+
+    def judge_chunks(self, keys: set[str]) -> None:
+        providers = self._blobs.providers
+        asked = [provider for provider in providers.all if provider.store.name not in self.away]
+        answers = providers.each(asked, lambda provider: provider.store.has(keys))
+        found = {provider.store.name: there for provider, there in answers.items() if isinstance(there, set)}
+        self.away |= {provider.store.name for provider in asked} - found.keys()
+        for key in keys:
+            self._judge(key, {name for name, there in found.items() if key in there})
+
+    def _judge(self, key: str, holders: set[str]) -> None:
+        wrong = self._wrong.get(key, {})
+        lost = not holders - wrong.keys()
+        self.damages.update((key, name, problem, lost) for name, problem in wrong.items())
+        if lost and not wrong:
+            self.damages.add((key, "", "it is missing", True))
+
+    def _read(self, store: ChunkStore, key: str) -> None:
+        try:
+            data = store.get(key)
+        except NoObject:
+            return
+        with self._lock:
+            self.objects += 1
+            self.size_bytes += len(data)
+            if key.startswith("blobs/"):
+                self._records[store.name].add(key)
+        try:
+            check_object(self._blobs, key, data)
+        except ValueError as error:
+            with self._lock:
+                self._wrong[key][store.name] = str(error)
 
 
 def check_object(blobs: Blobs, key: str, data: bytes) -> None:

@@ -117,16 +117,22 @@ class Versions:
         writer: bytes = b"",
         *,
         interim: bool = False,
+        draft: Version | None = None,
     ) -> Version | None:
-        """Create the version after `base` (or the first of another blob); None when its number is taken."""
+        """Create the version after `base` (or the first of another blob); None when its number is taken.
+
+        A `draft` is `base` with more changes, which become this version's, too.
+        """
         number = base.number + 1 if fields.blob == base.blob else 1
 
         def grow(copied: Iterable[int]) -> tuple[bytes, Data]:
             growth = Growth(fields.blob, number, HEADER_BYTES, self._node)
-            return growth.update(self.tree(base), height(fields.chunks), chunks, copied), growth.nodes
+            return growth.update(
+                self.tree(draft or base), height(fields.chunks), chunks, copied
+            ), growth.nodes
 
         grown = None
-        if interim and chunks:  # one that changes nothing is known by its root
+        if interim and chunks and not draft:  # one that changes nothing is known by its root
             try:
                 grown = grow(self._to_compact(base, chunks))
             except StoreFailed as error:  # of a part of the tree that this version may not need to read
