@@ -5,7 +5,18 @@ They write some GB below the folder that TMPDIR names, and remove them.
 
 from __future__ import annotations
 
-from benchmarks.images import deploy, durability, mounted, moves, nbd, store, streams, terabytes, years
+from benchmarks.images import (
+    checkpoint,
+    deploy,
+    durability,
+    mounted,
+    moves,
+    nbd,
+    store,
+    streams,
+    terabytes,
+    years,
+)
 from benchmarks.parts import Part, run_parts
 
 PARTS: dict[str, Part] = {
@@ -13,6 +24,7 @@ PARTS: dict[str, Part] = {
     "commit": store.show_commit,
     "versions": store.show_versions,
     "clone": store.show_clone,
+    "checkpoint": checkpoint.show_checkpoint,
     "checkpoints": store.show_checkpoints,
     "deploy": deploy.show_deploy,
     "fuse": mounted.show_fuse,

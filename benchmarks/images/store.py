@@ -9,7 +9,7 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 from statistics import median
 
@@ -19,6 +19,7 @@ from rich.table import Table
 
 from lucos.images.blobs import CHUNK_BYTES, Blobs, Snapshot
 from lucos.images.stores import FileStore
+from lucos.images.stores.packs import begin_packs
 
 ROUNDS = 7
 GIB = 1 << 30
@@ -27,9 +28,10 @@ MIB = 1 << 20
 
 @contextmanager
 def store() -> Iterator[tuple[Blobs, Path]]:
-    """An empty store, and a folder beside it for peers."""
+    """An empty store with packs, as a host has it, and a folder beside it for peers."""
     with tempfile.TemporaryDirectory(prefix="luc-bench-") as folder:
         blobs = Blobs([FileStore(Path(folder) / "store")])
+        begin_packs(Path(folder) / "store")
         yield blobs, Path(folder)
         blobs.close()
 
@@ -71,12 +73,15 @@ def random_chunks(count: int) -> Iterator[tuple[int, bytes]]:
 
 
 def show_read(console: Console) -> None:
-    """1 GiB in order, against its chunk files one after the other."""
-    with store() as (blobs, folder):
+    """1 GiB in order, against plain files of its chunks, and against a store of these."""
+    with store() as (blobs, folder), closing(Blobs([FileStore(folder / "loose")])) as loose:
         blob = blobs.create(GIB)
         blobs.commit(blob, random_chunks(GIB // CHUNK_BYTES), base=1)
         refs = blobs.open(blob).refs(0, GIB // CHUNK_BYTES)
-        files = [folder / "store" / ref.key for ref in refs if ref]
+        snapshot = blobs.open(blob)
+        chunks = ((at, snapshot.read(at * CHUNK_BYTES, CHUNK_BYTES)) for at in range(len(refs)))
+        copy = loose.create(GIB, chunks=chunks)
+        files = [folder / "loose" / ref.key for ref in refs if ref]
         buffer = memoryview(bytearray(8 * MIB))
 
         def read_files() -> None:
@@ -85,7 +90,7 @@ def show_read(console: Console) -> None:
                 with open(file, "rb", buffering=0) as chunk:
                     chunk.readinto(buffer[begin : begin + CHUNK_BYTES])
 
-        def read_blob() -> None:
+        def read_blob(blobs: Blobs = blobs, blob: str = blob) -> None:
             snapshot = blobs.open(blob)
             for offset in range(0, GIB, len(buffer)):
                 snapshot.read_into(offset, buffer)
@@ -93,6 +98,8 @@ def show_read(console: Console) -> None:
         ratio = compare(
             console, "1 GiB in order, page cache warm", ("chunk files", read_files), ("blob", read_blob)
         )
+        packed = compare(console, "the same", ("loose", lambda: read_blob(loose, copy)), ("packs", read_blob))
+    verdict(console, f"packs at least 0.90 of the speed of loose chunks: {packed:.2f}", packed >= 0.9)
     verdict(console, f"at least 0.70 of the speed of reading the files: {ratio:.2f}", ratio >= 0.7)
 
 

@@ -1,6 +1,7 @@
-"""The memory of a collection and of a repair, for a disk of 0.4 and of 4 TiB that is all written.
+"""The memory of commit, collection, repair and verification, for a full disk of 0.4 and of 4 TiB.
 
 Its tree is real, in files. Its chunks are only listed, a folder at a time as from files; each 64th is unused.
+The commit's chunks have 4 KiB, and are thrown away.
 """
 
 from __future__ import annotations
@@ -20,11 +21,13 @@ from lucos.images.blobs import CHUNK_BYTES, Blobs, ChunkRef
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.blobs.collect import collect
 from lucos.images.blobs.repair import repair
-from lucos.images.stores import Entry, FileStore
+from lucos.images.blobs.verify import verify
+from lucos.images.stores import Entry, FileStore, NoObject
 
 STEP = 65_536
 """Chunks of one commit, and of one folder at 4 TiB."""
 UNUSED = 64
+SMALL = 4096
 
 
 class Pretended(FileStore):
@@ -49,6 +52,11 @@ class Pretended(FileStore):
         asked = {*keys}
         return asked if all(key.startswith("chunks/") for key in asked) else super().has(asked)
 
+    def get(self, key: str, offset: int = 0, size_bytes: int | None = None) -> bytes:
+        if key.startswith("chunks/"):
+            raise NoObject(key)
+        return super().get(key, offset, size_bytes)
+
     def rename(self, key: str, _to: str) -> None:
         self.moved[int(key[-8:], 16) % UNUSED != 0] += 1
 
@@ -66,11 +74,20 @@ def fill(root: Path, chunks: int) -> None:
             blobs.versions.create(latest, latest, {index: ref(index) for index in indexes})
 
 
+def commit(root: Path, chunks: int) -> None:
+    with closing(Blobs([Pretended(root / "commit", 0)])) as blobs:
+        blob = blobs.create(chunks * SMALL, chunk_bytes=SMALL)
+        blobs.commit(blob, ((at, (at + 1).to_bytes(SMALL)) for at in range(chunks)), base=1)
+
+
 def measure(root: Path, chunks: int, what: str) -> tuple[float, float]:
     """The most MiB that this process had, and the share of the unused chunks that it found."""
-    store = Pretended(root, chunks)
+    store = Pretended(root / "store", chunks)
     with closing(Blobs([store])) as blobs:
-        (collect if what == "collection" else repair)(blobs)
+        if what == "commit":
+            commit(root, chunks)
+        else:
+            {"collection": collect, "repair": repair, "verify": verify}[what](blobs)
     if store.moved[1]:
         raise AssertionError(f"{store.moved[1]} chunks in use were collected")
     peak = re.search(r"VmHWM:\s*(\d+)", Path("/proc/self/status").read_text())
@@ -78,16 +95,15 @@ def measure(root: Path, chunks: int, what: str) -> tuple[float, float]:
     return int(peak[1]) / 1024, store.moved[0] / (256 * -(-chunks // 256 // UNUSED))
 
 
-def show_terabytes(console: Console) -> None:
-    table = Table(title="The most memory of a process", title_justify="left")
-    for column in ("TiB", "collection, MiB", "unused chunks found", "repair, MiB"):
-        table.add_column(column, justify="right")
-    for tib in (0.4, 4):
+def show_terabytes(console: Console, sizes_tib: Iterable[float] = (0.4, 4)) -> None:
+    parts = "collection", "repair", "verify", "commit"
+    table = Table("TiB", *parts, "unused chunks found", title="The most memory of a process, MiB")
+    for tib in sizes_tib:
         chunks, found = int(tib * 2**40) // CHUNK_BYTES // 256 * 256, []
         with tempfile.TemporaryDirectory(prefix="luc-bench-") as folder:
-            fill(Path(folder), chunks)
-            for what in ("collection", "repair"):
+            fill(Path(folder) / "store", chunks)
+            for what in parts:
                 with ProcessPoolExecutor(1, get_context("spawn")) as process:
                     found.append(process.submit(measure, Path(folder), chunks, what).result())
-        table.add_row(str(tib), f"{found[0][0]:.0f}", f"{found[0][1]:.2%}", f"{found[1][0]:.0f}")
+        table.add_row(str(tib), *(f"{mib:.0f}" for mib, _ in found), f"{found[0][1]:.2%}")
     console.print(table)

@@ -1,0 +1,68 @@
+"""A checkpoint of new data beside `cp` and `sync` of its two copies; LUC_BENCH_MIB says how much.
+
+The disk services are those of `durability`: one copy stays on the host, and one goes to another over TLS.
+"""
+
+from __future__ import annotations
+
+import os
+import subprocess
+from pathlib import Path
+from statistics import median
+
+from benchmarks.images.durability import Host, three_hosts
+from benchmarks.images.store import MIB, timed
+from benchmarks.sim.runs import verdict
+from rich.console import Console
+from rich.table import Table
+
+from lucos.model.durability import HOST
+
+ROUNDS = 3
+
+
+def one_round(host: Host, disk: str, size_mib: int, *, ours_first: bool) -> tuple[float, float]:
+    """Seconds of the copies, and of the checkpoint. Both read what was just written, and is on the medium."""
+    source, *copies = (host.settings.folder.with_name(name) for name in ("source", "first", "second"))
+    with source.open("wb") as file:
+        for _ in range(size_mib):
+            file.write(os.urandom(MIB))
+    uri = host.attach(disk, disk, size_mib * MIB, HOST)
+    subprocess.run(["qemu-img", "convert", "-n", "-t", "writeback", "-f", "raw", source, uri], check=True)
+    host.disks.prepare(disk, disk, disk)
+    subprocess.run(["sync", source], check=True)
+
+    def copy() -> None:
+        for target in copies:
+            subprocess.run(["cp", "--reflink=never", source, target], check=True)
+        subprocess.run(["sync", *copies], check=True)
+
+    def checkpoint() -> None:
+        host.disks.mark(disk, "")
+        host.disks.kept(disk)
+
+    took_s = {work: timed(work) for work in ((checkpoint, copy) if ours_first else (copy, checkpoint))}
+    for path in (source, *copies):
+        path.unlink()
+    subprocess.run(["sync", "--file-system", source.parent], check=True)
+    return took_s[copy], took_s[checkpoint]
+
+
+def stored_bytes(folder: Path) -> int:
+    return sum(path.stat().st_size for path in folder.glob("packs/*.pack"))
+
+
+def show_checkpoint(console: Console) -> None:
+    size_mib = int(os.environ.get("LUC_BENCH_MIB", "4096"))
+    table = Table("cp and sync, s", "checkpoint, s", "ratio", title=f"two copies of {size_mib} MiB")
+    ratios = []
+    for at in range(ROUNDS):
+        with three_hosts() as hosts:  # new ones, so that six times the size is all the room it takes
+            copy_s, ours_s = one_round(hosts[0], "disk", size_mib, ours_first=at % 2 == 1)
+            copies = sum(stored_bytes(host.settings.offered or Path()) for host in hosts) // (size_mib * MIB)
+        if copies != 2:
+            raise RuntimeError(f"the checkpoint has {copies} copies")
+        ratios.append(copy_s / ours_s)
+        table.add_row(f"{copy_s:.2f}", f"{ours_s:.2f}", f"{ratios[-1]:.2f}")
+    console.print(table)
+    verdict(console, f"at least 0.50 of the speed of the copies: {median(ratios):.2f}", median(ratios) >= 0.5)
