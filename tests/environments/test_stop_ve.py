@@ -11,6 +11,7 @@ from ve_stories import Story, environment
 from lucos.actors.ports import SWITCHED_OFF
 from lucos.environments.messages import ENVIRONMENTS, Managed, ManageVms, SwitchVe
 from lucos.model import Restart, RestartFrom, VeState, VirtualEnvironment
+from lucos.volumes.keeper import QUIET_S, REST_S
 
 WEB, DB = "shop.web", "shop.db"
 
@@ -42,6 +43,7 @@ def test_a_stopped_ve_goes_on_with_its_disks_on_other_hosts(shop: Story, verb: s
     home = shop.where(WEB)
     assert all(o.ok for o in shop.manage(verb, "shop").outcomes)
     assert shop.is_stopped()
+    shop.pass_time(REST_S + 2 * QUIET_S)
     shop.luc.crash_host(home)
     shop.pass_time(30.0)
     at = next(name for name in shop.luc.names if name != home)

@@ -40,7 +40,7 @@ def stop(lab: GuestLab, *options: str) -> dict[str, Any]:
 
 def test_a_guest_that_takes_three_minutes_to_shut_down_is_not_killed(lab: GuestLab) -> None:
     slow_to_shut_down(lab, 180)
-    assert stop(lab)["note"] == ""
+    assert "cut" not in stop(lab)["note"]
     lab.luc("start", lab.ve)
     assert lab.sh("cat /disk/end") == "clean"
 
@@ -48,7 +48,7 @@ def test_a_guest_that_takes_three_minutes_to_shut_down_is_not_killed(lab: GuestL
 def test_stop_says_that_it_has_cut_the_power(lab: GuestLab) -> None:
     slow_to_shut_down(lab, 9999)
     note = "its power was cut: it had not shut down after 8 s"
-    assert stop(lab, "--timeout", "8")["note"] == note
+    assert note in stop(lab, "--timeout", "8")["note"]
     assert note in lab.luc("events")
 
 
@@ -87,4 +87,4 @@ def test_a_suspend_and_a_resume_that_an_earlier_agent_began_are_finished(lab: Gu
 
 def test_a_guest_that_still_boots_shuts_down_when_it_is_up(lab: GuestLab) -> None:
     lab.run(image="mini")
-    assert stop(lab)["note"] == ""
+    assert "cut" not in stop(lab)["note"]

@@ -10,9 +10,10 @@ import pytest
 from lucos.agent import requests
 from lucos.environments import aside, expiry
 from lucos.environments.messages import ENVIRONMENTS
+from lucos.environments.vefile import parse_ve
 from lucos.resources.claims import VMS, Claim
 from lucos.volumes import settings
-from lucos.volumes.keeper import QUIET_S
+from lucos.volumes.keeper import QUIET_S, REST_S
 from lucos.volumes.messages import TendVolumes
 from support.volume_history import KINDS, RESTART, History, described
 
@@ -344,3 +345,95 @@ def test_a_move_to_the_replica_copies_nothing_and_leaves_the_replica_behind_it()
     story.do(requests.Migrate(VM, story.replica))
     story.lose(story.replica)
     assert story.fleet.where(VM) == story.home
+
+
+# --- Stop and start -----------------------------------------------------------------------------------
+
+
+def stopped(of_ve: str = "", vms: str = "x") -> Story:
+    story = Story(of_ve, vms=vms)
+    (outcome,) = story.do(requests.Stop(VM))
+    assert outcome.note == f"its disk stays on {story.home}"
+    return story
+
+
+def is_stored(story: Story) -> bool:
+    image = story.store.find(VM)
+    return image is not None and image.data.writes == story.laws.latest[VM].writes
+
+
+def test_stop_and_start_copy_nothing() -> None:
+    story = stopped()
+    story.pass_time(REST_S - 10.0)
+    story.do(requests.Start(VM))
+    assert story.fleet.where(VM) == story.home
+    story.pass_time(2 * REST_S)
+    assert VM not in story.store.images
+
+
+def test_apply_starts_a_vm_where_its_disk_lies() -> None:
+    story = Story()
+    story.do(requests.Migrate(VM, story.others[-1]))
+    story.do(requests.Stop(VM))
+    assert story.do(requests.Ves())[0].disk_mib
+    story.do(requests.Apply(story.ve, story.do(requests.Plan(story.ve)).plan))
+    assert story.fleet.where(VM) == story.others[-1]
+
+
+def test_a_start_elsewhere_takes_the_disk_over() -> None:
+    story = stopped()
+    story.laws.latest[VM].written += TIB
+    story.do(requests.Drain(story.home, wait=False))
+    story.do(requests.Start(VM))
+    assert story.fleet.where(VM) != story.home
+    assert VM not in story.store.images
+
+
+@pytest.mark.parametrize(
+    ("of_ve", "wait_s"), [("", REST_S + 2 * QUIET_S), ('durability = "every 10 s"', 30.0)]
+)
+def test_a_host_stores_the_disk_of_a_stopped_vm_by_itself(of_ve: str, wait_s: float) -> None:
+    story = stopped(of_ve)
+    story.pass_time(wait_s)
+    assert is_stored(story)
+    assert not story.fleet.disks.on[story.fleet.host(story.home)]
+
+
+def test_a_disk_does_not_rest_on_a_full_drive() -> None:
+    story = stopped()
+    story.fleet.disks.full.add(story.home)
+    story.pass_time(2 * QUIET_S)
+    assert is_stored(story)
+
+
+@pytest.mark.parametrize(
+    "command", [requests.Stop(VM, store=True), requests.Store(VM), requests.Checkpoint("a")]
+)
+def test_commands_that_need_the_image_have_it_stored(command: requests.Request[Any]) -> None:
+    story = stopped(vms="xy")
+    assert not is_stored(story)
+    story.do(command)
+    assert is_stored(story)
+
+
+def test_the_image_of_a_stopped_vm_is_refused_while_its_host_is_away() -> None:
+    story = stopped()
+    story.luc.crash_host(story.home)
+    assert "luc image log a.x" in story.type("export", requests.Store(VM)).error
+
+
+def test_a_vm_whose_image_is_a_stopped_vm_begins_with_its_newest_data() -> None:
+    story = stopped()
+    copy = parse_ve(
+        f'[ve]\nname = "b"\nimage = "{VM}"\ndisk = "fresh"\n[[vm]]\nname = "x"\nmemory_mib = 96\n'
+    )
+    story.do(requests.Run(copy))
+    assert story.laws.began["b.x"] == story.laws.latest[VM].writes
+    story.do(requests.Start(VM))
+    story.write()
+    story.do(requests.Stop(VM))
+    story.do(requests.Stop("b"))
+    for host in story.others:
+        story.do(requests.Drain(host))
+    story.do(requests.Start("b"))
+    assert story.laws.began["b.x"] == story.laws.latest[VM].writes

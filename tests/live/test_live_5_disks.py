@@ -118,7 +118,7 @@ def test_a_stopped_vm_goes_on_with_its_disk_on_another_host(luc: LiveLuc, tmp_pa
         assert ran.returncode == 0, ran.stderr
         luc.ask("copy.a", "write note first")
         home, began_s = luc.where()["copy.a"], time.monotonic()
-        ran = luc.luc("stop", "copy")
+        ran = luc.luc("stop", "copy", "--store")
         assert ran.returncode == 0, ran.stderr
         figure(f"stopped, and its disk in the store, in {time.monotonic() - began_s:.1f} s")
         (row,) = json.loads(luc.luc("ps", "copy", "--all", "-o", "json").stdout)

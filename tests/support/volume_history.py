@@ -35,7 +35,7 @@ from lucos.simulator.laws import LawBroken
 from lucos.simulator.platform import HostPlan, Platform, SitePlan
 from lucos.simulator.volumelaws import VolumeLaws, Writes
 from lucos.volumes import settings
-from lucos.volumes.lineage import Volume, Why
+from lucos.volumes.lineage import Lineage, Volume, Why
 from lucos.volumes.messages import TendVolumes
 from lucos.volumes.records import VOLUMES
 from lucos.volumes.settings import VolumeSettings
@@ -306,6 +306,7 @@ class History(Hosts):
             self.apply: 3,
             self.stop: 6 * runs,
             self.start: (10 if off else 1.5) * bool(ves),
+            self.export: 1.5 * off,
             self.remove: 3 * bool(ves),
             self.undo: 2 * bool(self.records(UNDO, Undo)),
             self.checkpoint: 5 * runs,
@@ -453,9 +454,29 @@ class History(Hosts):
         return answer
 
     def stop(self) -> None:
-        target, _ = self._target(self._some_ve(lambda ve: ve.on))
-        request = self.random.choice((requests.Stop, requests.Stop, requests.Kill))(target)
-        self.type(f"{request.op} {target}", request)
+        target, vms = self._target(self._some_ve(lambda ve: ve.on))
+        kind = self.random.choice(("stop", "stop", "stop --store", "kill", "kill"))
+        request = requests.Kill(target) if kind == "kill" else requests.Stop(target, store="--store" in kind)
+        answer = self.type(f"{kind} {target}", request)
+        if "--store" in kind:
+            self._check_stored(answer, vms)
+
+    def export(self) -> None:
+        """What `luc image export` does before it reads the image."""
+        ve = self._some_ve(lambda ve: ve.off)
+        vm = self.random.choice(ve.off or [vm.id for vm in ve.vms])
+        self._check_stored(self.type(f"image export {vm}", requests.Store(vm)), [vm] if vm in ve.off else [])
+
+    def _check_stored(self, answer: Answer, vms: Collection[str]) -> None:
+        kept = {vm.id for ve in self.ves().values() for vm in ve.vms if vm.id in ve.off and not vm.fresh}
+        for vm, writes in self._settled(sorted(kept & {*vms})).items() if answer.ok else ():
+            volume, image = self.laws.lineages.get(vm, Lineage(vm, "")).current, self.store.find(vm)
+            if volume and volume.state is VolumeState.STORED and not self.laws.records_lost:
+                self.counts["stops checked"] += 1
+                if missing := self.laws.owed(writes) - (image.data.writes if image else frozenset()):
+                    self.fail(9, f"the image {vm} lacks the writes {sorted(missing)}")
+            elif volume and volume.state is VolumeState.CLOSED:
+                self.fail(9, f"the image {vm} lacks what is on {', '.join(volume.hosts)}")
 
     def start(self) -> None:
         ve = self._some_ve(lambda ve: ve.off)

@@ -82,6 +82,7 @@ class DiskOperations(VolumeOperations):
 
     async def disk(self, request: requests.Disk, emit: Emit) -> Outcome:
         if request.image:
+            await self.store(requests.Store(request.image), emit)
             await self._agent.check_image(request.image)
         question = partial(
             ManageDisk,

@@ -4,17 +4,21 @@ from __future__ import annotations
 
 import shlex
 import time
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
+from functools import partial
 
 from msgspec.structs import replace
 
-from lucos.agent.asking import Emit
+from lucos.agent.asking import Emit, explained
 from lucos.agent.parts import Parts
 from lucos.agent.protocol import WARNING
+from lucos.environments.luc import ACTION_TIMEOUT_S
+from lucos.environments.messages import ENVIRONMENTS, Managed, StoreImages
 from lucos.errors import InputError, UnknownObject
 from lucos.images.booting import CD, lacks_loader
 from lucos.model import Event, VmSpec
 from lucos.model.vmfields import SMALL_MIB
+from lucos.model.volume import may_be_volume
 
 USUAL_MIB, WINDOWS_MIB = 1024, 4096
 
@@ -36,7 +40,17 @@ def _sized(vm: VmSpec, about: dict[str, str]) -> VmSpec:
     return replace(vm, memory_mib=min(memory_mib, vm.memory_max_mib or memory_mib))
 
 
+async def update_images(agent: Parts, images: Iterable[str]) -> None:
+    """Wait until the store has those that are the disks of stopped VMs. It may not know them before."""
+    if names := tuple(sorted(set(filter(may_be_volume, images)))):
+        answer = await agent.runtime.ask(ENVIRONMENTS, partial(StoreImages, images=names), ACTION_TIMEOUT_S)
+        assert isinstance(answer, Managed)
+        if answer.error:
+            raise await explained(agent, answer.kind, answer.error, answer.hint)
+
+
 async def check_images(agent: Parts, vms: Sequence[VmSpec]) -> None:
+    await update_images(agent, (vm.image for vm in vms))
     for image in dict.fromkeys(vm.image for vm in vms if vm.image):
         if CD in await agent.check_image(image):
             hint = f'in [[vm]] of a VE file, write cdrom = "{image}" and disk_gib = 20, and no image'

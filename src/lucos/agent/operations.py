@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import time
+from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
@@ -23,6 +24,7 @@ from lucos.agent.asking import (
     documents_of,
     explained,
     glance_at,
+    lineages_of,
     survey_of,
     warn_of_overloads,
 )
@@ -115,7 +117,10 @@ class Operations:
     async def ves(self, _: requests.Ves) -> list[VeRow]:
         survey = await self._survey()
         off = [vm for ve in survey.ves for vm in ve.off]
-        return ve_rows(survey, await self._agent.image_room(off) if off else {})
+        room = Counter(await self._agent.image_room(off) if off else {})
+        for name, lineage in (await lineages_of(self._agent)).items() if off else ():
+            room[name] += lineage.current.unsaved_bytes if lineage.current else 0
+        return ve_rows(survey, room)
 
     async def info(self, request: requests.Info) -> Info:
         name = request.name
@@ -263,7 +268,8 @@ class Operations:
 
     async def _checked(self, ve: VirtualEnvironment, emit: Emit | None = None) -> VirtualEnvironment:
         """The VE with its VMs' memory. Raises if an image is missing, or a batch job has its name."""
-        await check_images(self._agent, ve.vms)
+        checking = check_images(self._agent, ve.vms)
+        await (self._narrated(emit, checking, {vm.image for vm in ve.vms}) if emit else checking)
         await self._check_name(ve.name)
         if emit:
             await warn_of_firmware(self._agent, ve.vms, emit)
@@ -279,10 +285,17 @@ class Operations:
             raise AlreadyExists(f"a vjob called {vjob} is in the queue", hint=hint)
 
     async def _manage(
-        self, emit: Emit, verb: str, target: str, *, keep: bool = False, shutdown_s: float = 0.0
+        self,
+        emit: Emit,
+        verb: str,
+        target: str,
+        *,
+        keep: bool = False,
+        shutdown_s: float = 0.0,
+        store: bool = False,
     ) -> list[Outcome]:
         about = {target, f"{target}.*", f"*.{target}"}
-        return await self._managed(emit, lambda c: ManageVms(c, verb, target, keep, shutdown_s), about)
+        return await self._managed(emit, lambda c: ManageVms(c, verb, target, keep, shutdown_s, store), about)
 
     async def pause(self, request: requests.Pause, emit: Emit) -> list[Outcome]:
         return await self._manage(emit, "pause", request.target)
@@ -302,7 +315,9 @@ class Operations:
         return await self._placed(emit, lambda c: SwitchVe(c, ve, event), {ve, f"{ve}.*"})
 
     async def stop(self, request: requests.Stop, emit: Emit) -> list[Outcome]:
-        return await self._manage(emit, "shutdown", request.target, shutdown_s=request.timeout_s)
+        return await self._manage(
+            emit, "shutdown", request.target, shutdown_s=request.timeout_s, store=request.store
+        )
 
     async def kill(self, request: requests.Kill, emit: Emit) -> list[Outcome]:
         return await self._manage(emit, "kill", request.target)

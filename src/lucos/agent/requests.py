@@ -122,6 +122,12 @@ class Undo(Request[list[Outcome]], frozen=True):
     ve: str
 
 
+class Store(Request[None], frozen=True):
+    """If the `image` is the disk of a stopped VM, wait until it has all that the VM wrote."""
+
+    image: str
+
+
 class Losses(Request[list[str]], frozen=True):
     """What would be lost with a host, in words. Without `node`: with the asked one."""
 
@@ -191,10 +197,14 @@ class Resume(Request[list[Outcome]], frozen=True):
 
 
 class Stop(Request[list[Outcome]], frozen=True):
-    """Shut VMs down. Their power is cut after `timeout_s`; 0 means each VM's `shutdown_timeout_s`."""
+    """Shut VMs down. Their power is cut after `timeout_s`; 0 means each VM's `shutdown_timeout_s`.
+
+    Their disks stay on their hosts. With `store`, it ends when the image store has them.
+    """
 
     target: str
     timeout_s: Annotated[float, msgspec.Meta(ge=0, le=SHUTDOWN_MAX_S)] = 0.0
+    store: bool = False
 
 
 class Kill(Request[list[Outcome]], frozen=True):

@@ -73,7 +73,7 @@ from lucos.resources.host_settings import HostSettings
 from lucos.resources.messages import HOST, KEEPER, SCHEDULER, StepAside, SteppedAside
 from lucos.resources.records import TIMEOUT_S
 from lucos.resources.schedulers.strategies import make_scheduler
-from lucos.volumes.keeper import VolumeKeeper
+from lucos.volumes.keeper import VOLUMES_TAG, VolumeKeeper
 
 log = logging.getLogger("lucos.agent")
 
@@ -222,7 +222,7 @@ class Agent:
         runtime.spawn(MEMBERSHIP, self._make_membership)
         runtime.spawn(NETWORKS, Networks)
         runtime.spawn(PORTS, lambda world: Publisher(world, self.config.lease))
-        runtime.spawn(KEEPER, VolumeKeeper)
+        runtime.spawn(KEEPER, lambda world: VolumeKeeper(world, self._all_keep_volumes))
         runtime.spawn(HOST, lambda world: Host(world, self._host_settings()))
         runtime.spawn(SCHEDULER, lambda world: make_scheduler(world, self.config.scheduler))
         runtime.spawn(ENVIRONMENTS, lambda world: Environments(world, self.config.volumes))
@@ -315,6 +315,9 @@ class Agent:
         """Names of the members that are alive or only suspect, this node included."""
         return sorted({self.node, *(m.node for m in self.members() if m.present)})
 
+    def _all_keep_volumes(self) -> bool:
+        return all(VOLUMES_TAG in member.tags for member in self.members() if member.present)
+
     async def check_image(self, name: str) -> dict[str, str]:
         """The image's `about`. Raises `UnknownObject` naming the images there are."""
         return await asyncio.to_thread(self.hypervisor.disks.describe, name)
@@ -349,7 +352,7 @@ class Agent:
     def _make_membership(self, world: World) -> Membership:
         me = self.config.agent
         mtu = link_mtu(me.listen)
-        tags = {} if mtu == MTU_USUAL else {MTU_TAG: str(mtu)}
+        tags = {VOLUMES_TAG: "1"} | ({} if mtu == MTU_USUAL else {MTU_TAG: str(mtu)})
         if self.config.registry.managed and (etcd := installed_release()):
             tags[ETCD_TAG] = etcd
         if storage := self.config.images.address:

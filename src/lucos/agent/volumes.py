@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from lucos.actors.keeping import LocalDisk
 from lucos.agent import requests
 from lucos.agent.asking import Emit, documents_of, lineages_of, reports_of
+from lucos.agent.media import update_images
 from lucos.agent.operations import Operations
 from lucos.agent.parts import Parts
 from lucos.agent.protocol import DiskRow, Outcome
@@ -136,6 +137,9 @@ class VolumeOperations(Operations):
             *(volume for undo in undos if undo.ve.name == name for volume in undo.volumes),
         }
         return await self._placed(emit, partial(UndoVe, ve=name), about)
+
+    async def store(self, request: requests.Store, emit: Emit) -> None:
+        await self._narrated(emit, update_images(self._agent, [request.image]), {request.image})
 
     async def losses(self, request: requests.Losses, emit: Emit) -> list[str]:
         question = partial(ListLosses, node=request.node or self._agent.node)

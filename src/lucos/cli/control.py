@@ -91,12 +91,19 @@ def resume(target: Target, watch: Watch = False, output: Output = Format.TABLE, 
 
 @app.command(
     epilog=examples(
-        "luc stop shop", "luc stop shop.db2", "luc stop shop --keep", "luc stop shop --timeout 3600"
+        "luc stop shop",
+        "luc stop shop.db2",
+        "luc stop shop --keep",
+        "luc stop shop --store",
+        "luc stop shop --timeout 3600",
     )
 )
 def stop(
     target: Target,
     keep: Annotated[bool, typer.Option("--keep", help="Make a checkpoint first, for luc restore.")] = False,
+    store: Annotated[
+        bool, typer.Option("--store", help="Wait until the image store has their disks.")
+    ] = False,
     timeout_s: Annotated[
         float | None,
         typer.Option(
@@ -113,13 +120,14 @@ def stop(
 ) -> None:
     """Shut VMs down, as their power button would.
 
-    Their disks are kept for luc start, unless the VE file says disk = "fresh".
+    Their disks stay on their hosts for luc start, unless the VE file says disk = "fresh".
+    After ten minutes the hosts bring them to the image store.
     """
     if keep:
         kept = act(requests.Checkpoint(target), f"keeping {target}", watch, socket)
         if not all(outcome.ok for outcome in kept):
             report(kept, output)
-    report(act(requests.Stop(target, timeout_s or 0.0), f"stopping {target}", watch, socket), output)
+    report(act(requests.Stop(target, timeout_s or 0.0, store), f"stopping {target}", watch, socket), output)
 
 
 @app.command(epilog=examples("luc start shop", "luc start shop.db2"))

@@ -13,7 +13,8 @@ import typer
 from lucos.cli.options import CONFIG, confirm, examples
 from lucos.cli.render import byte_bar, say, working
 from lucos.cli.rows import size
-from lucos.errors import EnvironmentMissing, InputError
+from lucos.errors import EnvironmentMissing, InputError, LucError, Refused
+from lucos.model.volume import may_be_volume
 from lucos.plain import counted
 
 if TYPE_CHECKING:
@@ -24,8 +25,11 @@ Reference = Annotated[str, typer.Argument(help="NAME, NAME@VERSION or NAME@TAG."
 
 
 @contextmanager
-def library() -> Iterator[Library]:
-    """The images of this host's LUC; where there is none, or with `LUC_STATE`, those of this machine."""
+def library(*references: str, older_will_do: bool = False) -> Iterator[Library]:
+    """The images of this host's LUC; where there is none, or with `LUC_STATE`, those of this machine.
+
+    Those of the `references` that are the disks of stopped VMs are brought up to date first.
+    """
     from lucos.images.stores import StoreFailed
 
     try:
@@ -33,7 +37,24 @@ def library() -> Iterator[Library]:
     except StoreFailed as error:
         raise EnvironmentMissing(error.message, hint="LUC_STATE names another folder for images") from None
     with closing(images):
+        for reference in filter(may_be_volume, references if images.blobs.node else ()):
+            _bring_up_to_date(images, reference, older_will_do=older_will_do)
         yield images
+
+
+def _bring_up_to_date(images: Library, name: str, *, older_will_do: bool) -> None:
+    from lucos.agent import requests
+    from lucos.cli.control import act
+    from lucos.images.serving.lives import Lives
+
+    lives = Lives(images.blobs)
+    try:
+        act(requests.Store(name), f"bringing {name} to the store", False, "")
+    except LucError as error:
+        if not older_will_do and (isinstance(error, Refused) or lives.has_newer(name)):
+            raise
+    if lives.has_newer(name):
+        say(f"{name} is as it was last stored, without what its VM has written since")
 
 
 def _open_library() -> Library:
@@ -93,7 +114,7 @@ def serve(
     """
     if bool(nbd) == bool(fuse):
         raise InputError("an image is served in one way at a time", hint="give either --nbd or --fuse")
-    with library() as images, images.disk(reference, read_only=read_only) as (name, mirror):
+    with library(reference) as images, images.disk(reference, read_only=read_only) as (name, mirror):
         if fuse:
             _serve_file(images, name, mirror, fuse)
         else:
@@ -146,7 +167,7 @@ def commit(
     It may be served meanwhile, and its guest may run.
     The version is what the disk would be after a loss of power at that moment.
     """
-    with library() as images, working(f"committing {name}"):
+    with library(name) as images, working(f"committing {name}"):
         before = images.catalogue.resolve(name).version
         version = images.commit(name, note)
         if version.number == before.number:
@@ -158,6 +179,6 @@ def commit(
 
 def prefetch(reference: Reference) -> None:
     """Fetch all of an image now, so that its guest waits for nothing."""
-    with library() as images, byte_bar(reference) as progress:
+    with library(reference) as images, byte_bar(reference) as progress:
         images.prefetch(reference, progress)
     print(f"all of {reference} is on this machine")

@@ -133,7 +133,7 @@ def import_(
     from lucos.images.formats.fetching import name_in, opened
 
     title = name_in(file)
-    with library() as images, byte_bar(title) as progress, ExitStack() as held:
+    with library(*[name] * as_version) as images, byte_bar(title) as progress, ExitStack() as held:
         name = name or _name_of(Path(title))
         if as_version:
             images.catalogue.get(name)
@@ -187,7 +187,7 @@ def export(
     piped = str(file) == "-"
     if piped and sys.stdout.isatty():
         raise InputError("a terminal cannot show a disk", hint=f"luc image export {reference} - > FILE")
-    with library() as images, byte_bar(file.name) as progress:
+    with library(reference) as images, byte_bar(file.name) as progress:
         disk = images.open(reference)
         if piped:
             check_format(format or "raw")
@@ -243,7 +243,7 @@ def _image_row(images: Library, found: Named) -> dict[str, Any]:
 @image.command(epilog=examples("luc image info debian", "luc image info debian@2 -o json"))
 def info(reference: Reference, output: Output = Format.TABLE) -> None:
     """Show the details of an image or of one version."""
-    with library() as images:
+    with library(reference, older_will_do=True) as images:
         found, version = images.catalogue.resolve(reference)
         snapshot = images.blobs.open(version.blob, version.number)
         facts = {
@@ -285,7 +285,7 @@ def clone(
     name: Annotated[str, typer.Argument(help="The new image's name.")],
 ) -> None:
     """Copy an image instantly, without using more space."""
-    with library() as images:
+    with library(source) as images:
         found = images.clone(source, name)
         _say_what_is_left_out(images, source)
     print(f"cloned {found.image.name}@{found.version.number} as {name}")
@@ -298,7 +298,7 @@ def revert(reference: Reference, yes: Yes = False) -> None:
     Later versions stay: luc image log lists them.
     """
     name = reference.partition("@")[0]
-    with library() as images:
+    with library(name) as images:
         images.catalogue.resolve(reference)
         lost = "? uncommitted changes to its disk are lost" if images.has_disk(name) else "?"
         confirm(f"revert {name} to {reference}{lost}", yes)
@@ -312,7 +312,7 @@ def log(
     output: Output = Format.TABLE,
 ) -> None:
     """List an image's versions, the latest first."""
-    with library() as images:
+    with library(name, older_will_do=True) as images:
         found = images.catalogue.get(name)
         tags = images.catalogue.tags(found)
         rows = [
@@ -336,7 +336,7 @@ def diff(
     output: Output = Format.TABLE,
 ) -> None:
     """List where two versions differ."""
-    with library() as images:
+    with library(before, after) as images:
         found = images.diff(before, after)
         rows = [{"offset": offset, "size_bytes": size_bytes} for offset, size_bytes in found]
     show_rows(rows, _DIFF_COLUMNS, output, empty="they are the same")
@@ -353,7 +353,7 @@ def tag(
 
     A tag that another version has moves here; luc image rm NAME@TAG removes it.
     """
-    with library() as images:
+    with library(reference) as images:
         found = images.catalogue.resolve(reference)
         images.catalogue.tag(reference, tag)
     print(f"{found.image.name}@{tag} is version {found.version.number}")

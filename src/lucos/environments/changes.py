@@ -27,7 +27,7 @@ from lucos.environments.placing import (
     solution_of,
     with_rules,
 )
-from lucos.environments.protection import with_durability
+from lucos.environments.protection import holder, volumes_of, with_durability
 from lucos.environments.records import amend, create, overwrite
 from lucos.environments.removal import finish_endings
 from lucos.environments.starting import boot, check_not_ending, new_volumes, reserve, running, undo
@@ -55,7 +55,8 @@ from lucos.placement.problem import Problem
 from lucos.plain import counted
 from lucos.resources.execution import beyond_hosts, nodes_of
 from lucos.resources.messages import Executed
-from lucos.resources.repair import drain_problem, evacuees, repair_problem
+from lucos.resources.repair import drain_problem, evacuees, repair_problem, why_not
+from lucos.volumes.records import read_named
 
 TELLING_TIMEOUT_S = 35.0
 WATCH_S = 5.0
@@ -65,18 +66,22 @@ CHANGED = "the LUC has changed since the plan was made"
 
 async def plan(luc: Luc, request: PlanVe) -> Proposal:
     """Propose a plan from a partial survey, or from a full one if that is refused."""
+    near: dict[str, str] = {}
     if request.ve:
-        survey = await luc.survey_for(request.ve)
+        lineages = await read_named(luc.calls, volumes_of(request.ve.vms))
+        near = {vm.id: host for vm in request.ve.vms if (host := holder(vm, lineages, luc.gone))}
+        survey = await luc.survey_for(request.ve, near.values())
         try:
-            return await _propose(luc, request, survey)
+            return await _propose(luc, request, survey, near)
         except Refused:
             if not survey.partial or survey.silent:  # more hosts would not help
                 raise
-    return await _propose(luc, request, await luc.survey())
+    return await _propose(luc, request, await luc.survey(), near)
 
 
-async def _propose(luc: Luc, request: PlanVe, survey: Surveyed) -> Proposal:
-    ve, change = request.ve, None
+async def _propose(luc: Luc, request: PlanVe, survey: Surveyed, near: Mapping[str, str]) -> Proposal:
+    """Stopped VMs start `near` their disks, if all of them can."""
+    ve, change, posed = request.ve, None, None
     pose: Pose
     overload: Pose | None
     if ve is None:
@@ -88,7 +93,14 @@ async def _propose(luc: Luc, request: PlanVe, survey: Surveyed) -> Proposal:
         change = _checked_difference(survey, ve)
         pose, what = partial(change_problem, ve=ve, removed=change.removed), f"{ve.name} cannot be placed"
         overload = partial(change_problem, ve=ve, removed=change.removed, overload=True)
-    answer, problem = await ask_solver(luc.calls, survey, pose, ve, overload=overload)
+        starting = sorted(vm for vm in near.keys() - locations(survey) if near[vm] in survey.snapshots)
+        if fences := [Constraint("fence", (vm,), (near[vm],)) for vm in starting]:
+            fenced = replace(ve, constraints=(*ve.constraints, *fences))
+            at_home = partial(change_problem, ve=fenced, removed=change.removed)
+            posed = await ask_solver(luc.calls, survey, at_home, ve)
+    if posed is None or why_not(posed.answer):
+        posed = await ask_solver(luc.calls, survey, pose, ve, overload=overload)
+    answer, problem = posed
     solution = solution_of(answer, problem, what)
     if beyond := beyond_hosts(solution.plan):
         raise Refused(f"{what}: hosts cannot carry out the plan, in which {beyond}", hint=_MAKE_ROOM)

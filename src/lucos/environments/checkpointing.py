@@ -21,13 +21,16 @@ from lucos.environments.luc import Luc, check_answers
 from lucos.environments.machines import with_machines
 from lucos.environments.messages import CheckpointVe, RemoveCheckpoint
 from lucos.environments.protection import volumes_of
+from lucos.environments.records import PREFIX
 from lucos.environments.survey import find_ve, locations, resolve_ve
+from lucos.environments.termination import unstored
 from lucos.errors import LucError, OperationFailed, Refused, from_wire
 from lucos.model import Outcome, VeCheckpoint, VeState, VirtualEnvironment, VmSpec
 from lucos.model.lifecycle import VolumeState
 from lucos.plain import counted
 from lucos.resources.messages import HOST, Executed
 from lucos.resources.orders import SILENCE_S
+from lucos.resources.records import find_record, value_of
 from lucos.volumes.records import change_image, finish_tasks, read_named
 from lucos.volumes.transfers import check
 
@@ -43,6 +46,10 @@ T = TypeVar("T")
 
 async def make_checkpoint(luc: Luc, request: CheckpointVe) -> tuple[Outcome, ...]:
     name = request.ve
+    # Before the lock, under which no VM restarts: the disks of stopped VMs may take hours.
+    if record := await find_record(luc.calls, PREFIX + name):
+        ve = value_of(record, VirtualEnvironment)
+        await unstored(luc, [vm for vm in ve.vms if vm.id in ve.off and ve.on])
     async with luc.lock(name):
         # Choose the number first. A restart of VMs takes the same number, which fails this checkpoint.
         found = await read(luc.calls, name)
@@ -89,12 +96,10 @@ async def make_checkpoint(luc: Luc, request: CheckpointVe) -> tuple[Outcome, ...
 
 
 async def _keep_stopped(luc: Luc, vms: Sequence[VmSpec]) -> dict[str, str]:
-    """Versions of those volumes of stopped VMs that are in the store."""
+    """Versions of those volumes of stopped VMs that their hosts can bring to the store."""
     names = [name for vm in vms for name in volumes_of([vm]) if name != vm.id or not vm.fresh]
+    await unstored(luc, vms)
     lineages, versions = await read_named(luc.calls, names), {}
-    if held := [each for each in lineages.values() if each.current and each.current.hosts]:
-        await check(luc.calls, held, luc.gone)  # the records may be behind
-        lineages = await read_named(luc.calls, names)
     for name in names:
         lineage = await finish_tasks(luc.calls, lineages[name]) if name in lineages else None
         volume = lineage.current if lineage else None

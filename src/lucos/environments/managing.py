@@ -11,7 +11,8 @@ from msgspec.structs import replace
 from lucos.actors.ports import CutPower
 from lucos.environments.luc import ACTION_TIMEOUT_S, LOST, Luc, outcome_of
 from lucos.environments.machines import keep_boards
-from lucos.environments.messages import ManageVms, MoveVm, Surveyed
+from lucos.environments.messages import ManageVms, MoveVm, StoreImages, Surveyed
+from lucos.environments.protection import may_go_back
 from lucos.environments.records import Gone, amend
 from lucos.environments.removal import gather_disks, make_images, remove_vms, take_off_record
 from lucos.environments.survey import (
@@ -32,6 +33,7 @@ from lucos.environments.termination import (
     has_ended,
     stop_vms,
     unstored,
+    whereabouts,
 )
 from lucos.environments.undolog import Undo, drop_undo, note_undo
 from lucos.errors import InputError, LucError, Refused
@@ -47,7 +49,9 @@ from lucos.model import (
     VmState,
     after_ve_event,
 )
+from lucos.model.durability import HOST
 from lucos.volumes.lineage import Why
+from lucos.volumes.transfers import store_images
 
 # Time for a returning host to drop VMs that other hosts have taken over.
 DROPPING_S, AGAIN_S = 15.0, 0.5
@@ -88,13 +92,24 @@ async def manage(luc: Luc, request: ManageVms) -> tuple[Outcome, ...]:
         outcomes = await _stop(luc, survey, ve, vms, request)
     if verb == "finish":
         return outcomes
-    # Without the lock: the disks may take hours, and their VMs may start again meanwhile.
     ended = {outcome.vm for outcome in outcomes if has_ended(outcome)}
-    unsafe = await unstored(luc, [vm for vm in ve.vms if vm.id in ended])
+    off = [vm for vm in ve.vms if vm.id in ended]
+    # A VM that may restart from the store is promised what it had at its last start.
+    stored = [vm for vm in off if request.store or (vm.durability == HOST and may_go_back(ve, vm))]
+    # Without the lock: the disks may take hours, and their VMs may start again meanwhile.
+    unsafe = await unstored(luc, stored)
+    notes = await whereabouts(luc, [vm for vm in off if vm not in stored])
     return tuple(
-        replace(o, ok=False, error=f"it is off, but {unsafe[o.vm]}") if o.vm in unsafe else o
+        replace(o, ok=False, error=f"it is off, but {unsafe[o.vm]}")
+        if o.vm in unsafe
+        else replace(o, note="; ".join(filter(None, (o.note, notes.get(o.vm)))))
         for o in outcomes
     )
+
+
+async def update_images(luc: Luc, request: StoreImages) -> tuple[Outcome, ...]:
+    await store_images(luc.calls, request.images, partial(luc.world.emit, "vm.progress"), luc.gone)
+    return ()
 
 
 async def _hold(

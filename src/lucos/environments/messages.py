@@ -41,6 +41,7 @@ class ManageVms(Message, frozen=True):
     VMs that are shut down or killed stay on record, with their disks. Removing sets the disks aside. With
     `keep` the disks become images; all VMs must then be off already. `shutdown_s` replaces the VMs' own times
     to shut down. The verb finish completes a stop: it shuts down the VMs that run, and kills the others.
+    With `store`, a stop ends when the store has the disks.
     """
 
     call_id: int
@@ -48,6 +49,14 @@ class ManageVms(Message, frozen=True):
     target: str
     keep: bool = False
     shutdown_s: float = 0.0
+    store: bool = False
+
+
+class StoreImages(Message, frozen=True):
+    """Bring those of these images up to date that are the disks of stopped VMs; answered by `Managed`."""
+
+    call_id: int
+    images: tuple[str, ...]
 
 
 class MoveVm(Message, frozen=True):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Container, Iterable, Mapping
 
 from msgspec.structs import replace
@@ -53,6 +54,17 @@ def may_go_back(ve: VirtualEnvironment, vm: VmSpec) -> bool:
     """Whether the VM may restart by itself with older data than it had flushed."""
     asked = vm.durability != REPLICATED and not vm.waits_for_host
     return vm.leased and (asked or ve.reliability.restart_from is RestartFrom.IMAGE)
+
+
+def holder(vm: VmSpec, lineages: Mapping[str, Lineage], absent: Container[str]) -> str:
+    """The host on which a VM that runs nowhere starts with the least to copy; "" if all are alike."""
+    unsaved_bytes = Counter[str]()
+    for name in volumes_of([vm]):
+        if (volume := lineages[name].current if name in lineages else None) and not volume.fresh:
+            hosts = (host for host in (*volume.hosts[-1:], volume.replica) if host and host not in absent)
+            if host := next(hosts, ""):
+                unsaved_bytes[host] += volume.unsaved_bytes
+    return max(unsaved_bytes, key=unsaved_bytes.__getitem__, default="")
 
 
 def out_of_reach(vm: VmSpec, lineages: Mapping[str, Lineage], absent: Container[str]) -> str:

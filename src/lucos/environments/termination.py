@@ -3,26 +3,30 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from functools import partial
 
 from msgspec.structs import replace
 
+from lucos.actors import address
 from lucos.actors.conversation import together
 from lucos.environments.luc import LOST, Luc, outcome_of
 from lucos.environments.messages import Surveyed
 from lucos.environments.protection import volumes_of
 from lucos.environments.records import Gone, amend
 from lucos.environments.survey import find_ve, hidden, instances_of, locations
-from lucos.errors import Refused
+from lucos.errors import LucError, Refused
 from lucos.model import AnyAction, Kill, Outcome, Shutdown, VeState, VirtualEnvironment, VmSpec, VmState
+from lucos.model.durability import every_s
 from lucos.model.lifecycle import VolumeState
 from lucos.plain import listed
 from lucos.resources import claims
+from lucos.resources.messages import KEEPER
 from lucos.volumes.lineage import Volume
+from lucos.volumes.messages import CheckVolumes
 from lucos.volumes.records import AT_ONCE, read_named
-from lucos.volumes.transfers import wait_stored
+from lucos.volumes.transfers import check, wait_stored
 
 UNCONFIRMED = "unconfirmed"
 """The state in the outcome of a VM that may still run."""
@@ -152,6 +156,10 @@ async def stop_vms(
             await amend(
                 luc.calls, ve.name, partial(_off, luc, ended), f"{ve.name}: done on its hosts, but ", AGAIN
             )
+    saved_often = {vm.id: vm for vm in ve.vms if every_s(vm.durability)}
+    for outcome in (each for each in outcomes if each.ok and each.node and each.vm in saved_often):
+        names = tuple(volumes_of([saved_often[outcome.vm]]))
+        luc.world.send(address(outcome.node, KEEPER), CheckVolumes(0, names, store=names))
     fresh, note = {vm.id for vm in ve.vms if vm.fresh}, 'its disk is deleted, as its file says disk = "fresh"'
     return tuple(
         replace(o, note=f"{o.note}; {note}".removeprefix("; ")) if o.ok and o.vm in fresh else o
@@ -175,11 +183,29 @@ def _off(luc: Luc, ended: set[str], ve: VirtualEnvironment) -> VirtualEnvironmen
     return replace(ve, state=VeState.STOPPED, settled=True, sleep=0)
 
 
-async def unstored(luc: Luc, vms: Collection[VmSpec]) -> dict[str, str]:
-    """Wait while the volumes of ended VMs go to the store. Returns by VM why some are not there."""
-    owners: Mapping[str, str] = {
-        name: vm.id for vm in vms for name in volumes_of([vm]) if name != vm.id or not vm.fresh
+def _kept_volumes(vms: Collection[VmSpec]) -> dict[str, str]:
+    """The volumes that outlast these VMs, each with its VM."""
+    return {name: vm.id for vm in vms for name in volumes_of([vm]) if name != vm.id or not vm.fresh}
+
+
+async def whereabouts(luc: Luc, vms: Collection[VmSpec]) -> dict[str, str]:
+    """Have the hosts record that these VMs have ended. Returns by VM where its disks lie, unless stored."""
+    owners, hosts = _kept_volumes(vms), dict[str, list[str]]()
+    with suppress(LucError):  # the VMs are off all the same
+        lineages = await read_named(luc.calls, owners)
+        await check(luc.calls, lineages.values(), luc.gone)
+        for name, lineage in lineages.items():
+            hosts.setdefault(owners[name], []).extend(lineage.current.hosts[-1:] if lineage.current else ())
+    return {
+        vm: f"its {'disks stay' if len(mine) > 1 else 'disk stays'} on {listed(sorted({*mine}))}"
+        for vm, mine in hosts.items()
+        if mine
     }
+
+
+async def unstored(luc: Luc, vms: Collection[VmSpec]) -> dict[str, str]:
+    """Have the volumes of ended VMs brought to the store. Returns by VM why some are not there."""
+    owners = _kept_volumes(vms)
 
     def tell(name: str, progress: str) -> None:
         luc.world.emit("vm.progress", owners[name], progress)

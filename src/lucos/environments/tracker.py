@@ -24,7 +24,7 @@ from lucos.environments.expiry import Expiry
 from lucos.environments.jobnetworks import AddressVjobs, address_vjobs
 from lucos.environments.locks import LocksBeat
 from lucos.environments.luc import Luc
-from lucos.environments.managing import manage, move
+from lucos.environments.managing import manage, move, update_images
 from lucos.environments.messages import (
     AdoptVm,
     ApplyVe,
@@ -47,6 +47,7 @@ from lucos.environments.messages import (
     RemoveCheckpoint,
     RestoreVe,
     RunVe,
+    StoreImages,
     Survey,
     SurveyPart,
     SwitchVe,
@@ -84,6 +85,7 @@ _CONVERSATIONS: dict[type[Message], Conversation] = {
     RemoveCheckpoint: remove_checkpoint,
     RestoreVe: restore,
     RunVe: run,
+    StoreImages: update_images,
     SwitchVe: switch,
     UndoVe: undo_command,
     WakeVms: wake,

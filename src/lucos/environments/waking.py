@@ -13,7 +13,7 @@ from lucos.environments.luc import Luc, check_answers
 from lucos.environments.machines import cold, with_board, with_machine_of
 from lucos.environments.messages import Surveyed, SwitchVe
 from lucos.environments.placing import Posed, solution_of, wake_problem
-from lucos.environments.protection import may_go_back, out_of_reach, volumes_of
+from lucos.environments.protection import holder, may_go_back, out_of_reach, volumes_of
 from lucos.environments.survey import without
 from lucos.errors import LucError, Refused
 from lucos.model import (
@@ -153,7 +153,7 @@ class Waking:
         waiting = {vm: why for vm, why in unreached.items() if vm not in images}
         self.images = {vm.id: images.get(vm.id) or self._own(vm) for vm in specs if vm.id not in waiting}
         self.whole = not waiting
-        self._near = {vm.id: host for vm in specs if (host := self._holder(vm))}
+        await self._find_holders(specs)
         self.waiting = tuple(
             Outcome(vm, False, WAITING, error=f"{why}; luc start {vm} --from-store goes on with older data")
             for vm, why in waiting.items()
@@ -171,13 +171,13 @@ class Waking:
                 unreached[vm.id] = why
         return unreached
 
-    def _holder(self, vm: VmSpec) -> str:
-        """The host on which a VM can go on with its disks without waiting for the store; "" if none."""
-        if self.images.get(vm.id) not in (LEFT, LAST):
-            return ""
-        volumes = (volume for name in volumes_of([vm]) if (volume := self._volume(name)) and volume.hosts)
-        largest = max(volumes, key=lambda volume: volume.unsaved_bytes, default=None)
-        return largest.hosts[-1] if largest and largest.hosts[-1] in self._survey.snapshots else ""
+    async def _find_holders(self, specs: Sequence[VmSpec]) -> None:
+        absent = self._luc.absent(self._survey)
+        own = (vm for vm in specs if self.images.get(vm.id) in (LEFT, LAST))
+        near = {vm.id: host for vm in own if (host := holder(vm, self._lineages, absent))}
+        if self._survey.partial and (others := {*near.values()} - self._survey.snapshots.keys()):
+            self._survey = await self._luc.survey(self._ve.name, sorted(others), room=True)
+        self._near = {vm: host for vm, host in near.items() if host in self._survey.snapshots}
 
     def _volume(self, vm: str) -> Volume | None:
         volume = self._lineages[vm].current if vm in self._lineages else None

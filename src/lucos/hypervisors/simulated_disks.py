@@ -269,7 +269,7 @@ class Disks:
 
     def _describe(self, disk: HostDisk, spec: VmSpec) -> None:
         """Keep a disk as its VM's spec asks."""
-        disk.leased, disk.durability = spec.leased, spec.durability
+        disk.leased, disk.durability, disk.other_site = spec.leased, spec.durability, spec.other_site
         self._store.changes += 1
         if disk.replicated:
             self._replicated[disk] = None

@@ -10,6 +10,7 @@ OF_ASIDE = "+aside"
 NAMELESS = "lost+found"
 """The volume name of a disk whose VM nobody knows."""
 
+_VOLUME = re.compile(r"[\w-]+((\.[\w-]+)+|\+disk)")
 _TOKEN = re.compile(r"([0-9a-f]{8})-[0-9a-f]{4}-8[0-9a-f]{3}-8[0-9a-f]{3}-([0-9a-f]{12})")
 
 
@@ -26,6 +27,11 @@ class Token(NamedTuple):
     def name(self, salt: int) -> str:
         digits = f"{salt % 16**10:010x}"
         return f"{self.epoch:08x}-{digits[:4]}-8{digits[4:7]}-8{digits[7:]}-{self.seed}"
+
+
+def may_be_volume(image: str) -> bool:
+    """Whether this may mean the latest data of a VM's disk, or of a data disk."""
+    return bool(_VOLUME.fullmatch(image))
 
 
 def token_of(disk: str) -> Token | None:

@@ -98,6 +98,9 @@ class VolumeLaws:
         """Whether the volume must go on with its `latest` data."""
         return name in self.latest and name not in self._allowed
 
+    def owed(self, writes: Writes) -> Writes:
+        return writes.intersection(self._owed)
+
     def promise(self, name: str, writes: Writes) -> None:
         """The volume's next writer must begin with exactly these writes."""
         self._promised[name] = writes

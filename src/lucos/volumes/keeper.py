@@ -50,7 +50,11 @@ from lucos.volumes.reports import Duty, duty, is_doubtful, needs_store, reported
 SOON_S, QUIET_S = 5.0, 60.0
 # The records of disks that have not changed are read so often, in case a `CheckVolumes` was lost.
 REREAD_S = 900.0
+# The disk of a stopped VM stays so long for its next start, and then goes to the store.
+REST_S = 600.0
 UNDER_WAY_S = 10.0
+VOLUMES_TAG = "volumes"
+"""The tag of members that have a keeper."""
 _CHANGES = ("stopped", "crashed", "left", "arrived", "suspended", "resumed", "migration-failed")
 
 
@@ -70,8 +74,12 @@ class _Outdated(LucError):
 
 
 class VolumeKeeper(Actor):
-    def __init__(self, world: World) -> None:
+    """Disks rest only while `may_rest`: hosts of earlier releases read the store without asking for them."""
+
+    def __init__(self, world: World, may_rest: Callable[[], bool] = lambda: True) -> None:
         super().__init__(world)
+        self._may_rest = may_rest
+        self._rest_s: dict[str, float] = {}  # disk without a VM -> until when it rests; 0: no longer
         self._calls = Calls(world)
         self._pinned: dict[str, set[str]] = {}  # VM -> the volumes of its action
         self._touched: set[str] = set()  # volumes whose action began or ended since the disks were listed
@@ -96,7 +104,8 @@ class VolumeKeeper(Actor):
         self._look_in(0.0)
 
     def receive(self, message: Message, sender: str) -> None:
-        if self._stopped or self._calls.settle(message):
+        # An opening may ask this very keeper, and its question is no answer.
+        if self._stopped or (not isinstance(message, CheckVolumes) and self._calls.settle(message)):
             return
         match message:
             case _Look():
@@ -192,9 +201,11 @@ class VolumeKeeper(Actor):
         # An old reading of a full drive must not keep VMs away.
         self._drive = _measured(report) if report and not error else replace(self._drive, room_mib=None)
         self.world.send(HOST, self._drive)
+        if report and not error:
+            self._time_rests(report, [question for _, question in asking])
         for _, question in asking:
             self._due.update(question.names, (disk.volume for disk in disks if question.evacuate))
-            self._wanted.update(question.store)
+            self._wanted.update({*question.store} - {*question.names})
             self._evacuating.update(disk.disk for disk in disks if question.evacuate)
         if not error:
             await self._compare(disks)
@@ -211,6 +222,18 @@ class VolumeKeeper(Actor):
         if again or error or self._due or disks or self._drive.room_mib is not None:
             moving = error or self._due or self._doubts or any(map(_is_changing, disks))
             self._look_in(0.0 if again else SOON_S if moving else QUIET_S)
+
+    def _time_rests(self, report: DisksListed, questions: list[CheckVolumes]) -> None:
+        now_s, idle = self.world.now_s(), [disk for disk in report.disks if not disk.vm]
+        self._rest_s = {disk.disk: self._rest_s.get(disk.disk, now_s + REST_S) for disk in idle}
+        everything = report.full or any(question.stopped for question in questions) or not self._may_rest()
+        named = {name for question in questions for name in question.store}
+        for disk in idle:
+            if self._rest_s[disk.disk] and (
+                everything or disk.volume in named or now_s >= self._rest_s[disk.disk]
+            ):
+                self._rest_s[disk.disk] = 0.0
+                self._due.add(disk.volume)
 
     async def _compare(self, disks: Iterable[LocalDisk]) -> None:
         now_s, by_name = self.world.now_s(), dict[str, list[LocalDisk]]()
@@ -300,6 +323,7 @@ class VolumeKeeper(Actor):
         self._check_untouched(name)
         volume = lineage.of_disk(disk.disk, node)
         wanted = disk.disk in self._evacuating or (volume is not None and volume.id in self._wanted)
+        wanted |= volume is not None and not volume.why and not self._rest_s.get(disk.disk, inf)
         task = duty(lineage, node, disk, lasting=lasting, wanted=wanted)
         if task is not Duty.STORE:
             self._again_s.pop(disk.disk, None)

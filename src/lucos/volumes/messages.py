@@ -9,14 +9,16 @@ from lucos.actors.keeping import LocalDisk
 class CheckVolumes(Message, frozen=True):
     """Compare these volumes' records with this host's disks now. With a `call_id`, `VolumesChecked` answers.
 
-    With `everything` the answer has all disks of the host. The host brings those that are set aside to the
-    store if their ids are in `store`, or all of them with `evacuate`.
+    With `everything` the answer has all disks of the host. The host brings the ended disks to the store
+    now whose volumes are in `store`: by name, or by id if they are set aside. `stopped` means all that are
+    not set aside, and `evacuate` all.
     """
 
     call_id: int
     names: tuple[str, ...] = ()
     store: tuple[str, ...] = ()
     everything: bool = False
+    stopped: bool = False
     evacuate: bool = False
 
 

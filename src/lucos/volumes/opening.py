@@ -22,7 +22,7 @@ from lucos.resources.claims import HOSTS
 from lucos.resources.records import find_record
 from lucos.volumes.lineage import Lineage, Volume, Why, said
 from lucos.volumes.records import STORE_S, change, change_image, finish_tasks, look_up
-from lucos.volumes.transfers import Tell, check, wait_stored
+from lucos.volumes.transfers import Tell, check, store_images, wait_stored
 
 TRIES_MAX = 5
 NO_IMAGE = "@empty"
@@ -70,7 +70,17 @@ class Opening:
     async def open(self, sources: Mapping[str, str]) -> dict[str, Attachment]:
         # All volumes first, so that none goes back in time for a VM that cannot start.
         ways = {name: await self._find_way(name, source) for name, source in sources.items()}
+        bases = {self._base(name, source, ways[name].seen) for name, source in sources.items()}
+        await store_images(self._calls, bases - sources.keys(), self._tell)
         return {name: await self._open(name, source, ways[name]) for name, source in sources.items()}
+
+    def _base(self, name: str, source: str, volume: Volume | None) -> str:
+        """The image that a volume begins as, unless it goes on with its own data."""
+        if source not in (LEFT, LAST):
+            return source
+        if volume and volume.begun and not self._is_fresh(name):
+            return ""
+        return next((disk.image for disk in self._spec.disks if disk.kept == name), self._spec.image)
 
     async def _open(self, name: str, source: str, way: _Way) -> Attachment:
         for _ in range(TRIES_MAX):

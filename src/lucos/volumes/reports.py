@@ -19,6 +19,7 @@ class Duty(Enum):
     NOTHING = "nothing"
     END_VM = "end the VM that has it"
     CLOSE = "close it"
+    REST = "keep it for its VM's next start"
     STORE = "bring it to the store"
     DROP = "delete it"
     RELEASE = "delete it, as long as it is left"
@@ -80,7 +81,7 @@ def reported(
 
 
 def duty(lineage: Lineage, node: str, disk: LocalDisk, *, lasting: bool, wanted: bool) -> Duty:
-    """What the record asks of a disk. One that is set aside goes to the store only if that is `wanted`."""
+    """What the record asks of a disk. It goes to the store only if that is `wanted`."""
     volume = lineage.of_disk(disk.disk, node)
     if disk.arriving:
         return Duty.DROP if lasting and not disk.vm else Duty.NOTHING
@@ -104,7 +105,9 @@ def duty(lineage: Lineage, node: str, disk: LocalDisk, *, lasting: bool, wanted:
         return Duty.RELEASE if volume.hosts and not volume.partial else Duty.NOTHING
     if volume.why and not wanted:
         return Duty.CLOSE if disk.served and disk.whole and not disk.left else Duty.NOTHING
-    return Duty.NOTHING if disk.fresh or (disk.left and not volume.why) else Duty.STORE
+    if disk.fresh or (disk.left and not volume.why):
+        return Duty.NOTHING
+    return Duty.STORE if wanted else Duty.REST
 
 
 def _held(volume: Volume, node: str, disk: LocalDisk) -> Volume:

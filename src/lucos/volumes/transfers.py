@@ -1,4 +1,4 @@
-"""Waits until hosts have brought volumes to the store."""
+"""Has hosts bring volumes to the store, and waits for that."""
 
 from __future__ import annotations
 
@@ -8,7 +8,9 @@ from typing import NamedTuple
 
 from lucos.actors import Calls, World, address
 from lucos.actors.keeping import LocalDisk
-from lucos.errors import LucError, Unreachable
+from lucos.errors import LucError, Refused, Unreachable
+from lucos.model.lifecycle import VolumeState
+from lucos.model.volume import may_be_volume
 from lucos.plain import listed
 from lucos.resources.messages import KEEPER
 from lucos.volumes.lineage import Lineage, Volume, said
@@ -47,8 +49,13 @@ async def check(
     for lineage in lineages:
         for host in (host for volume in lineage.volumes for host in volume.hosts if host not in gone):
             names.setdefault(host, {})[lineage.name] = None
+    ids = {*store} - {name for mine in names.values() for name in mine}
+
+    def wanted(host: str) -> tuple[str, ...]:
+        return tuple(each for each in store if each in ids or each in names[host])
+
     questions = {
-        host: (address(host, KEEPER), partial(CheckVolumes, names=tuple(mine), store=tuple(store)))
+        host: (address(host, KEEPER), partial(CheckVolumes, names=tuple(mine), store=wanted(host)))
         for host, mine in names.items()
     }
     return await calls.replies(questions, ANSWER_S)
@@ -89,9 +96,25 @@ async def wait_stored(
             return obstacles
         await calls.pause(pause_s)
         pause_s = min(1.5 * pause_s or PAUSE_FIRST_S, PAUSE_MAX_S)
-        ids = [] if or_closed and not answers else [v.id for each in waiting for v in each.volumes]
-        answers = await check(calls, waiting, silent, ids)
+        wanted_now = aside or [each.name for each in waiting if answers or not or_closed]
+        answers = await check(calls, waiting, silent, wanted_now)
         silent |= {host for host, answer in answers.items() if answer is None}
+
+
+async def store_images(calls: Calls, images: Iterable[str], tell: Tell, gone: Iterable[str] = ()) -> None:
+    """Before images are read: have those brought up to date that are the disks of stopped VMs.
+
+    Raises `Refused` if that cannot be. The image of a VM that runs is as it was last stored.
+    """
+    if not (names := sorted(set(filter(may_be_volume, images)))):
+        return
+    obstacles = await wait_stored(calls, names, tell, gone)
+    for name, lineage in (await read_named(calls, names)).items():
+        volume, older = lineage.current, f"{name}@VERSION is older data, and luc image log {name} lists them"
+        if volume and volume.state is VolumeState.CLOSED and name in obstacles:
+            raise Refused(obstacles[name].text, hint=f"try again when that is mended; {older}")
+        if volume and volume.state is VolumeState.LOST and volume.removed:
+            raise Refused(f"the newest data of {said(name)} was on {listed(volume.removed)}", hint=older)
 
 
 def _obstacle(
@@ -150,7 +173,7 @@ async def _on_their_way(
 ) -> tuple[bool, dict[str, str]]:
     """Whether a disk is leaving `node` now, and by volume why others are not."""
     stuck = dict[str, str]()
-    question = partial(CheckVolumes, everything=True, evacuate=evacuate)
+    question = partial(CheckVolumes, everything=True, stopped=True, evacuate=evacuate)
     answer: VolumesChecked | None = await calls.reply(address(node, KEEPER), question, ANSWER_S)
     if answer is None or answer.error:
         raise Unreachable(f"{node} cannot list its disks: {answer.error if answer else 'no answer'}")
