@@ -126,6 +126,50 @@ def test_large_disks_move_only_for_an_overload_that_has_lasted_as_long(large: St
     large.check()
 
 
+@pytest.fixture(params=[*sorted(STRATEGIES.keys() - {"none"}), "snooze-greedy"])
+def replicated(request: pytest.FixtureRequest) -> Story:
+    """The three VMs of h2 take hours to move, except to h5, which no scheduler would choose otherwise."""
+    told = under(request.param, 6)
+    told.boot({"h2": 3, "h5": 1, "h3": 2})
+    told.luc.fleet.disks.leaving = {*told.luc.names} - {"h5"}
+    for vm in ("ve.h2a", "ve.h2b", "ve.h2c"):
+        (domain,) = told.luc.fleet.lives(vm)
+        order = SetSpec(0, replace(domain.spec, durability="replicated"))
+        told.simulation.transmit("h2", "test", address("h2", HOST), order)
+    give_disks(told, 1 << 20, "ve.h2a", "ve.h2b", "ve.h2c")
+    return told
+
+
+def destinations(story: Story) -> list[object]:
+    assert not any("copies" in event.text for event in story.events("migration.start"))
+    return [event.data["destination"] for event in story.events("migration.start")]
+
+
+def test_an_overload_moves_a_large_disk_to_its_replica_at_once(replicated: Story) -> None:
+    replicated.load("h2", 75, 75, 75)
+    replicated.pass_time(60.0)
+    assert {*destinations(replicated)} == {"h5"}
+    replicated.check()
+
+
+def test_a_large_disk_waits_while_the_host_of_its_replica_takes_no_vm(replicated: Story) -> None:
+    drain(replicated, "h5")
+    replicated.pass_time(40.0)
+    replicated.load("h2", 75, 75, 75)
+    replicated.pass_time(120.0)
+    assert moved(replicated) == ["ve.h5a"]
+    assert "stays until that has lasted" in replicated.events("violation.deferred")[-1].text
+    replicated.simulation.transmit("h5", "test", address("h5", HOST), SetDraining(0, False))
+    replicated.pass_time(560.0)
+    assert {*destinations(replicated)[1:]} == {"h5"}
+
+
+def test_a_drain_moves_large_disks_to_their_replicas(replicated: Story) -> None:
+    drain(replicated, "h2")
+    replicated.pass_time(60.0)
+    assert destinations(replicated) == ["h5"] * 3
+
+
 def test_large_disks_leave_a_draining_host_at_once(large: Story) -> None:
     drain(large, "h2")
     large.pass_time(60.0)

@@ -18,18 +18,16 @@ from lucos.agent.disks import shares_images
 from lucos.agent.joining.door import VALID_S
 from lucos.agent.operations import Operations
 from lucos.agent.protocol import WARNING, DrainReport, Invitation, Outcome
+from lucos.agent.replicas import FORCE, check_primaries, hand_replicas_over, warn_of_replicas
 from lucos.environments.messages import EmptyHost, Evacuate, ForgetHost
 from lucos.environments.survey import locations, unknown
 from lucos.errors import LucError, Refused, Unreachable
 from lucos.model import Event, Instance, VmState
-from lucos.model.durability import REPLICATED
-from lucos.model.lifecycle import VolumeState
 from lucos.model.moving import move_cost
 from lucos.model.places import at_port
 from lucos.networks.messages import NETWORKS, PORTS, TakePorts
 from lucos.overlay.messages import MEMBERSHIP, Remove, Removed
 from lucos.resources.messages import ENVIRONMENTS, HOST, SetDraining, Snapshot, TakeSnapshot, VmView
-from lucos.volumes.lineage import said
 from lucos.volumes.messages import TendVolumes
 
 REMOVAL_TIMEOUT_S = 10.0
@@ -65,12 +63,16 @@ class HostOperations(Operations):
                 f"{me} keeps the images of this LUC: {', '.join(others)} could start no VM",
                 hint="luc image export saves them; luc leave --force leaves anyway",
             )
-        if not request.force:
-            await self._hand_disks_over(emit)
-            if shares_images(self._agent.config):
-                await asyncio.to_thread(images.hand_over, alone=not others)
-            await self._check_empty()
-        await self._agent.keeper.leave()
+        try:
+            if not request.force:
+                await self._hand_disks_over(emit)
+                if shares_images(self._agent.config):
+                    await asyncio.to_thread(images.hand_over, alone=not others)
+                await self._check_empty()
+            await self._agent.keeper.leave()
+        except LucError:
+            self._agent.mark_leaving(False)
+            raise
         if others:
             with suppress(LucError):  # luc node remove does the same
                 await self._managed(emit, partial(ForgetHost, node=me), {me})
@@ -81,28 +83,17 @@ class HostOperations(Operations):
         await self._agent.roster.remove(me, me, time.time())
 
     async def _hand_disks_over(self, emit: Emit) -> None:
-        """Wait until this host has no disk. Raises `Refused` if it cannot go without a loss."""
-        me, survey = self._agent.node, await self._survey()
-        others = survey.snapshots.keys() - {me}
-        force = "luc leave --force leaves anyway"
-        replicated = [vm.id for ve in survey.ves for vm in ve.on if vm.durability == REPLICATED]
-        if replicated and len(others) == 1:
-            hint = f'write durability = "host" into its file and luc apply that, or add a host; {force}'
-            raise Refused(f"{replicated[0]} is replicated, and would pause without a second host", hint=hint)
-        for name, lineage in (await lineages_of(self._agent)).items():
-            volume = lineage.current
-            silent = volume and (
-                volume.state is VolumeState.LOST
-                or (volume.hosts and survey.snapshots.keys().isdisjoint(volume.hosts))
-            )
-            if volume and silent and volume.replicated and not volume.fresh:
-                hint = f"start its VM, or bring its host back; {force}"
-                raise Refused(
-                    f"{me} may have the only replica of {said(name)}, whose host is away", hint=hint
-                )
+        """Wait until this host has no disk and no replica. Raises `Refused` if it cannot go safely."""
+        me = self._agent.node
+        check_primaries(me, await self._survey(), await lineages_of(self._agent))
         await self._executed(me, lambda c: SetDraining(c, True), 5.0)
+        try:
+            await hand_replicas_over(self._agent, emit)
+        except Refused as error:
+            error.hint = f"{me} stays drained; {error.hint}"
+            raise
         for stuck in await self._managed(emit, partial(EmptyHost, node=me, evacuate=True), {me}):
-            raise Refused(stuck.error, hint=f"{me} stays drained; repeat this later, or: {force}")
+            raise Refused(stuck.error, hint=f"{me} stays drained; repeat this later, or: {FORCE}")
 
     async def remove(self, request: requests.Remove, emit: Emit) -> None:
         node = request.node
@@ -153,8 +144,10 @@ class HostOperations(Operations):
             report = DrainReport(
                 report.node, tuple(vm for vm in report.moved if vm not in stuck), stuck | report.stuck
             )
+        survey = await self._survey()
+        await warn_of_replicas(self._agent, survey, request.node, emit)
         if report.moved:
-            where = locations(await self._survey())
+            where = locations(survey)
             await warn_of_overloads(self._agent, (where[vm] for vm in report.moved if vm in where), emit)
             copied = {vm: move_cost(before[vm], where.get(vm, "")).disk_mib for vm in report.moved}
             report = replace(report, disk_mib={vm: mib for vm, mib in copied.items() if mib})
@@ -233,6 +226,8 @@ class HostOperations(Operations):
             await emit(Event(time.time(), me, WARNING, outcome.vm, outcome.error))
         moved = (outcome.node for outcome in found.values() if outcome.state == VmState.RUNNING)
         await warn_of_overloads(self._agent, moved, emit)
+        with suppress(LucError):  # all hosts may be shutting down
+            await warn_of_replicas(self._agent, await self._survey(), me, emit)
         return list(found.values())
 
     async def _snapshot(self) -> Snapshot:

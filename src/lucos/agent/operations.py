@@ -57,7 +57,7 @@ from lucos.environments.messages import (
     SwitchVe,
 )
 from lucos.environments.placing import SOLVE_TIMEOUT_S
-from lucos.environments.protection import REPLICATING_HOSTS, has_kept_disks
+from lucos.environments.protection import has_kept_disks
 from lucos.environments.survey import (
     find_ve,
     host_of,
@@ -261,7 +261,7 @@ class Operations:
                 if vm.waits_for_host and has_kept_disks(vm) and vm.durability != REPLICATED
             ]:
                 text = (
-                    f"{listed(waiting, 3)}: not replicated, as that needs {REPLICATING_HOSTS} hosts. "
+                    f"{listed(waiting, 3)}: not replicated, as the LUC has too few hosts. "
                     'A VM whose host is lost waits for it; durability = "host" restarts it with older data'
                 )
                 await emit(Event(time.time(), self._agent.node, WARNING, ve.name, text))

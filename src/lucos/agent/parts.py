@@ -35,4 +35,7 @@ class Parts(Surroundings, Protocol):
 
     async def image_room(self, images: list[str]) -> dict[str, int]: ...
 
+    def mark_leaving(self, leaving: bool) -> None:
+        """Tell all hosts whether their replicas must leave this one."""
+
     def stop_soon(self) -> None: ...

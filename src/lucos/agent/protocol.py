@@ -46,6 +46,7 @@ class VmRow(msgspec.Struct, frozen=True, tag="vm"):
     `trouble`: why a `stuck` guest does not come up, or why a VM is `paused` for its disk.
     `no_heartbeat`: why a VM with `heartbeat_s` has no heartbeat.
     `doing`: the action under way, such as `shutdown`, `reboot` or `suspend`.
+    `at_risk`: why a replicated VM is not as safe as its file asks.
     """
 
     id: str
@@ -63,6 +64,7 @@ class VmRow(msgspec.Struct, frozen=True, tag="vm"):
     trouble: str = ""
     no_heartbeat: str = ""
     doing: str = ""
+    at_risk: str = ""
 
 
 @ready

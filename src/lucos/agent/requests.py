@@ -290,8 +290,10 @@ class Release(Request[Outcome], frozen=True):
 
 
 class Migrate(Request[Outcome], frozen=True):
+    """Without a `node`, to the host of its replica, or else to the least loaded one that takes it."""
+
     vm: str
-    node: str
+    node: str = ""
     force: bool = False
 
 

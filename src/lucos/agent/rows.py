@@ -59,6 +59,7 @@ def _present_row(view: VmView, node: str) -> VmRow:
         trouble=trouble,
         no_heartbeat=view.no_heartbeat,
         doing=view.doing,
+        at_risk=view.at_risk,
     )
 
 

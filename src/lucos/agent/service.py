@@ -32,7 +32,15 @@ from lucos.agent.capacity import capacity, machine
 from lucos.agent.config import AgentConfig
 from lucos.agent.console import join, open_line
 from lucos.agent.description import AGENT, Describe, Description
-from lucos.agent.disks import STORAGE_TAG, DiskService, disks_dir, disks_socket, guard_file, open_images
+from lucos.agent.disks import (
+    LEAVES_TAG,
+    STORAGE_TAG,
+    DiskService,
+    disks_dir,
+    disks_socket,
+    guard_file,
+    open_images,
+)
 from lucos.agent.doctor.messages import DOCTOR
 from lucos.agent.doctor.visits import Doctor
 from lucos.agent.events import COPIED, EVENTS, FOLLOW_LEASE_S, EventLog
@@ -48,6 +56,7 @@ from lucos.agent.private import keep_private
 from lucos.agent.registry.keeper import Keeper
 from lucos.agent.registry.opening import open_registry
 from lucos.agent.registry.releases import ETCD_TAG, installed_release
+from lucos.agent.replicas import stay_if_undrained
 from lucos.agent.risk import AskRisk, risk_of
 from lucos.agent.security import read_keyring
 from lucos.environments.messages import ENVIRONMENTS
@@ -68,9 +77,10 @@ from lucos.networks.messages import NETWORKS, PORTS
 from lucos.networks.tracker import Networks
 from lucos.networks.underlay import MTU_TAG, MTU_USUAL
 from lucos.overlay import MEMBERSHIP, Leave, Lookup, Member, Membership, MembershipSettings
+from lucos.overlay.messages import SetTags
 from lucos.resources.host import Host
 from lucos.resources.host_settings import HostSettings
-from lucos.resources.messages import HOST, KEEPER, SCHEDULER, StepAside, SteppedAside
+from lucos.resources.messages import HOST, KEEPER, SCHEDULER, StepAside, SteppedAside, VolumesChanged
 from lucos.resources.records import TIMEOUT_S
 from lucos.resources.schedulers.strategies import make_scheduler
 from lucos.volumes.keeper import VOLUMES_TAG, VolumeKeeper
@@ -82,6 +92,8 @@ FIND_TIMEOUT_S = 3.0
 ASIDE_TIMEOUT_S = 6.0
 # How often a host with a partial view reads the addresses of all hosts.
 MEET_S = 600.0
+# For so long after a host has come or gone, the keeper looks often whether disks are at risk.
+RISK_S = 30.0
 
 
 def _read(path: str, what: str) -> bytes:
@@ -236,7 +248,8 @@ class Agent:
 
     async def _keep_following(self) -> None:
         """Renew event subscriptions, and pass changes of membership on to the agent's parts."""
-        met_s = float("-inf")
+        met_s = changed_s = float("-inf")
+        present: list[str] = []
         while True:
             await asyncio.sleep(FOLLOW_LEASE_S / 3)
             if not self.whole and self.runtime.loop.time() > met_s + MEET_S:
@@ -246,10 +259,19 @@ class Agent:
             if self.events.followed:
                 self.events.ask_peers((await all_hosts(self))[0])
             await asyncio.to_thread(self.disk_service.introduce, self.members())
+            if present != (present := self.present()):
+                changed_s = self.runtime.loop.time()
+            if self.runtime.loop.time() < changed_s + RISK_S:
+                self.runtime.deliver(KEEPER, VolumesChanged(), AGENT)
+            with suppress(Unreachable):
+                await stay_if_undrained(self)
             await asyncio.to_thread(self.disk_service.reach_registry, [*self.keeper.endpoints])
             if (voided := self.exclusion.voided()) is not None:
                 await asyncio.to_thread(self.disk_service.void, voided)
                 await self.keeper.revoke(self.exclusion.serials())
+
+    def mark_leaving(self, leaving: bool) -> None:
+        self.runtime.deliver(MEMBERSHIP, SetTags({LEAVES_TAG: "1" if leaving else ""}), AGENT)
 
     def stop_soon(self) -> None:
         self.stopped.set()

@@ -240,10 +240,12 @@ def checkpoint(
             print(f"checkpoint {number}: luc restore {target} --checkpoint {number} goes back to it")
 
 
-@app.command(epilog=examples("luc migrate shop.web1 h3"))
+@app.command(epilog=examples("luc migrate shop.web1 h3", "luc migrate shop.db"))
 def migrate(
     vm: Vm,
-    node: Annotated[str, typer.Argument(help="The destination host.")],
+    node: Annotated[
+        str, typer.Argument(help="The destination; else the host of its replica, or the least loaded.")
+    ] = "",
     force: Annotated[
         bool, typer.Option("--force", help="Migrate even if QEMU is too old to be safe.")
     ] = False,
@@ -252,7 +254,10 @@ def migrate(
     socket: Socket = "",
 ) -> None:
     """Move a running VM to another host. Naming its own host ends a move that is under way."""
-    report([act(requests.Migrate(vm, node, force), f"moving {vm} to {node}", watch, socket)], output)
+    report(
+        [act(requests.Migrate(vm, node, force), f"moving {vm} to {node or 'another host'}", watch, socket)],
+        output,
+    )
 
 
 @app.command(

@@ -59,6 +59,8 @@ def ps(
     if output is Format.TABLE:
         for why in sorted({row.no_heartbeat for row in rows} - {""}):
             print(one_line(f"no heartbeat of {named([r.id for r in rows if r.no_heartbeat == why])}: {why}"))
+        for why in sorted({row.at_risk for row in rows} - {""}):
+            print(one_line(f"{named([r.id for r in rows if r.at_risk == why])} at risk: {why}"))
 
 
 @app.command(epilog=examples("luc info shop.web1", "luc info shop --file > shop.luc", "luc info h2 -o yaml"))
@@ -96,6 +98,7 @@ def _info_lines(found: Info) -> list[str]:
         pairs = {"image": found.spec.image, "workload": found.spec.workload}
     if isinstance(row, VmRow):
         pairs["trouble"] = row.trouble
+        pairs["at risk"] = row.at_risk
         pairs["heartbeat"] = row.no_heartbeat and f"none: {row.no_heartbeat}"
     if found.spec:
         hardware = found.spec.hardware

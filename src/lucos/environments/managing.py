@@ -19,6 +19,8 @@ from lucos.environments.survey import (
     check_move,
     find_ve,
     hidden,
+    host_of,
+    instances_of,
     locations,
     resolve_target,
     resolve_vm,
@@ -50,6 +52,8 @@ from lucos.model import (
     after_ve_event,
 )
 from lucos.model.durability import HOST
+from lucos.model.moving import move_cost
+from lucos.resources.repair import holding
 from lucos.volumes.lineage import Why
 from lucos.volumes.transfers import store_images
 
@@ -234,7 +238,40 @@ async def end_moves(luc: Luc, where: Mapping[str, str], cause: str) -> None:
     await luc.act({vm: Migrate(vm, node, node) for vm, node in where.items()}, where, cause)
 
 
+async def _move_anywhere(luc: Luc, request: MoveVm) -> tuple[Outcome]:
+    """Offer the VM to hosts, first those to which it copies the least. Each checks its room and the rules."""
+    survey = await luc.survey(ve_of(request.vm), room=True)
+    vm = resolve_vm(survey, request.vm)
+    here, instance = host_of(survey, vm), instances_of(survey)[vm]
+    if survey.partial and instance.replica and instance.replica not in survey.snapshots:
+        survey = await luc.survey(ve_of(vm), (instance.replica,), room=True)
+
+    def rank(name: str) -> tuple[int, bool, float]:
+        there = survey.snapshots[name]
+        load_pct = (holding(there.instances) + there.reserved + instance.demand).cpu_pct
+        share = load_pct / max(there.node.capacity.cpu_pct, 1.0)
+        return move_cost(instance, name).disk_mib, name != instance.replica, share
+
+    refusals: dict[str, None] = {}
+    for node in sorted(sorted(survey.snapshots.keys() - {here}), key=rank):
+        try:
+            check_move(survey, vm, node)
+        except Refused as lack:
+            refusals[lack.message] = None
+            continue
+        action = {vm: Migrate(vm, here, node)}
+        answer = (await luc.act(action, {vm: here}, "asked to migrate", force=request.force))[vm]
+        if answer is None or answer.ok or answer.kind != Refused.__name__:
+            outcome = outcome_of(vm, node, answer, VmState.RUNNING)
+            return (outcome if outcome.ok else replace(outcome, node=here),)
+        refusals[answer.error] = None
+    why = "; ".join([*refusals][:3]) or "no other host answers"
+    raise Refused(f"no host takes {vm}: {why}", hint=f"luc migrate {vm} HOST also takes one that lacks CPU")
+
+
 async def move(luc: Luc, request: MoveVm) -> tuple[Outcome]:
+    if not request.node:
+        return await _move_anywhere(luc, request)
     survey = await luc.survey(ve_of(request.vm), (request.node,))
     vm, node = resolve_vm(survey, request.vm), request.node
     where = locations(survey)

@@ -15,8 +15,8 @@ from lucos.model.lifecycle import VolumeState
 from lucos.plain import listed
 from lucos.volumes.lineage import Lineage, said
 
-REPLICATING_HOSTS = 3
-"""With fewer, a replicated VM pauses whenever another host is away."""
+REPLICATING_HOSTS = 2
+"""With fewer, a replicated VM would be at risk all the time."""
 
 
 def volumes_of(vms: Iterable[VmSpec]) -> list[str]:
@@ -32,20 +32,17 @@ def with_durability(survey: Surveyed, ve: VirtualEnvironment) -> VirtualEnvironm
     """The VE of a file. VMs for which that names no durability are replicated, if there are hosts for it."""
     record = find_ve(survey, ve.name)
     already = {vm.id for vm in record.vms if vm.durability == REPLICATED} if record else set()
-    alive = len(survey.snapshots) + len(survey.silent)
+    # On a host of an earlier release, a replicated VM pauses while no other host answers.
+    spare = int(not all(snapshot.tracks for snapshot in survey.snapshots.values()))
     hosts = len(
         {*survey.snapshots, *survey.silent, *survey.lost, *(node for node, _ in survey.away.values())}
     )
-    enough = survey.partial or (hosts >= REPLICATING_HOSTS and alive > 1)
+    enough = survey.partial or hosts >= REPLICATING_HOSTS + spare
 
     def chosen(vm: VmSpec) -> VmSpec:
         unnamed = vm.waits_for_host and vm.durability == HOST and has_kept_disks(vm)
         # Membership forgets a host that is away for long. That must not take the replicas away.
-        return (
-            replace(vm, durability=REPLICATED)
-            if unnamed and (enough or (vm.id in already and alive > 1))
-            else vm
-        )
+        return replace(vm, durability=REPLICATED) if unnamed and (enough or vm.id in already) else vm
 
     return replace(ve, vms=tuple(map(chosen, ve.vms)))
 

@@ -35,6 +35,8 @@ from lucos.model import (
 )
 from lucos.model.durability import HOST, REPLICATED
 from lucos.model.lifecycle import VolumeState
+from lucos.model.moving import LARGE_MIB
+from lucos.placement.live import copy_wish, with_lesser
 from lucos.resources import claims
 from lucos.resources.execution import nodes_of
 from lucos.resources.repair import why_not
@@ -79,6 +81,7 @@ class Waking:
         self._seed = luc.calls.number()
         self._leaving: dict[str, str] | None = None  # VMs that resume elsewhere -> present host
         self._near: dict[str, str] = {}  # VM -> the host that has not yet stored its disks
+        self._fenced = True  # else the VMs only wish to be `_near`
 
     async def plan(self, lost: Sequence[str]) -> Plan:
         """Place all VMs, free their ownership records, and return the plan that starts them."""
@@ -179,6 +182,9 @@ class Waking:
             self._survey = await self._luc.survey(self._ve.name, sorted(others), room=True)
         self._near = {vm: host for vm, host in near.items() if host in self._survey.snapshots}
 
+    def _unsaved_mib(self, vm: VmSpec) -> int:
+        return sum(volume.unsaved_bytes for volume in map(self._volume, volumes_of([vm])) if volume) >> 20
+
     def _volume(self, vm: str) -> Volume | None:
         volume = self._lineages[vm].current if vm in self._lineages else None
         return None if volume and volume.state is VolumeState.UNTRACKED else volume
@@ -215,8 +221,8 @@ class Waking:
         while why_not((posed := await self._place()).answer):
             if self._survey.partial:
                 self._survey = await self._luc.survey()
-            elif self._near:
-                self._near = {}
+            elif self._near and self._fenced:
+                self._fenced = False
             elif self._leaving is None and self._suspended:
                 await self._let_leave()  # not all fit on their present hosts
             elif self._leaving:
@@ -268,16 +274,21 @@ class Waking:
         asleep = [vm for vm in self._suspended if vm not in self.images]
         part = tuple(vm for vm in self.as_placed().vms if vm.id in self._here or vm.id in self.images)
         ve = replace(self._ve, vms=part)
-        fences = (Constraint("fence", (vm,), (host,)) for vm, host in self._near.items() if vm in self.images)
-        pose = partial(
-            wake_problem,
-            ve=replace(ve, constraints=(*ve.constraints, *fences)),
-            asleep=asleep,
-            near=tuple(self._near),
-        )
-        # VMs rather go to other hosts than overload the ones that have their memory or disks.
-        bound = self._near or (self._suspended and self._leaving is None)
-        overload = None if bound else partial(pose, overload=True)
+        sizes_mib = {
+            vm.id: self._unsaved_mib(vm) for vm in part if vm.id in self._near and vm.id in self.images
+        }
+        fences = [Constraint("fence", (vm,), (self._near[vm],)) for vm in sizes_mib]
+        if self._fenced:
+            ve = replace(ve, constraints=(*ve.constraints, *fences))
+        else:
+            wishes = [copy_wish(vm, (self._near[vm],), mib) for vm, mib in sizes_mib.items()]
+            ve = replace(ve, constraints=with_lesser(ve.constraints, wishes))
+        pose = partial(wake_problem, ve=ve, asleep=asleep, near=tuple(self._near) if self._fenced else ())
+        # VMs rather go to other hosts than overload the ones that have their memory or small disks.
+        sleeps = self._suspended and self._leaving is None
+        overload = None if sleeps or (fences and self._fenced) else partial(pose, overload=True)
+        if not sleeps and max(sizes_mib.values(), default=0) >= LARGE_MIB:
+            pose, overload = partial(pose, overload=True), None
         return await self._luc.placer.place(without(self._survey, self._leaving or ()), pose, ve, overload)
 
     async def _free(self, vm: str) -> None:

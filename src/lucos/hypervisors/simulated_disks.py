@@ -145,6 +145,7 @@ class Disks:
         for disk in list(self.on.get(host, {}).values()):
             self._delete(disk)
         self._store.drop_replicas(host.name)
+        self.leaving.discard(host.name)
 
     def look(self) -> None:
         """Go on with copies and replace replicas, after hosts or their links have failed or returned."""

@@ -188,6 +188,8 @@ class Instance(msgspec.Struct, frozen=True, omit_defaults=True):
 
     `disk_mib`: how much of its disks its host has; 0 if unknown. `moving.move_cost` says what a move copies.
     `anchored`: its disks are large, and no overload of its host has lasted as long as their copy would.
+    `replica`: the host that has the most of its disks in step, which is `replica_mib`; "" if none has any.
+    `tethered`: it is anchored, but may move to `replica`, as that copies little.
     """
 
     spec: VmSpec
@@ -196,6 +198,14 @@ class Instance(msgspec.Struct, frozen=True, omit_defaults=True):
     demand: Resources
     disk_mib: int = 0
     anchored: bool = False
+    replica: str = ""
+    replica_mib: int = 0
+    tethered: bool = False
+
+    @property
+    def stays(self) -> bool:
+        """Whether no load is a reason to move it now."""
+        return self.anchored and not self.tethered
 
 
 class Configuration(msgspec.Struct, frozen=True):

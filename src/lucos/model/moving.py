@@ -55,7 +55,13 @@ def move_cost(vm: Instance, destination: str = "") -> MoveCost:
     """The cost of bringing a VM to `destination`, or without one, to a host that has nothing of it."""
     if destination == vm.node:
         return MoveCost(0.0, 0)
-    return MoveCost(vm.demand.memory_mib, vm.disk_mib)
+    there_mib = vm.replica_mib if destination == vm.replica else 0
+    return MoveCost(vm.demand.memory_mib, vm.disk_mib - there_mib)
+
+
+def favours_replica(vm: Instance) -> bool:
+    """Whether a move to the host of its replica saves enough to go out of one's way for."""
+    return vm.replica_mib >= LARGE_MIB
 
 
 def migration_limit_s(memory_mib: float, bandwidth_mibps: float = 0.0) -> float:

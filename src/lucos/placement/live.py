@@ -6,13 +6,13 @@ VMs and nodes outside the configuration.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 
 from msgspec.structs import replace
 
 from lucos.model import HOST_CPU, Configuration, Constraint, Instance, Resources
 from lucos.model.lifecycle import HOLDING
-from lucos.model.moving import MOVE_MIBPS, SETUP_S, move_cost
+from lucos.model.moving import MOVE_MIBPS, SETUP_S, MoveCost, favours_replica, move_cost
 from lucos.model.signature import Role
 from lucos.placement.cluster import Cluster, Node, Quantities, Vm
 from lucos.placement.constraints import KINDS, meaning_of
@@ -142,13 +142,43 @@ def _with_disks(problem: Problem, configuration: Configuration) -> Problem:
         if instance.disk_mib and instance.state in HOLDING and vm not in pinned
     }
     vms, objective = dict(problem.cluster.vms), problem.objective
-    for vm, cost in costs.items():
+    takers = {name for name, node in configuration.nodes.items() if not node.draining}
+    instances = configuration.instances
+    favoured = {vm for vm in costs if favours_replica(instances[vm]) and instances[vm].replica in takers}
+    for vm, full in costs.items():
+        cost = move_cost(instances[vm], instances[vm].replica) if vm in favoured else full
         vms[vm] = replace(vms[vm], durations_s={"migrate": cost.duration_s}, disk=cost.disk_mib)
+    if favoured:
+        problem = _with_replicas(problem, configuration, costs, favoured)
     if objective[:1] == (Objective.MIGRATIONS,) and any(cost.large for cost in costs.values()):
         # To prove the fewest moves as well takes long. They matter only to keep VMs from moving for balance.
         objective = (Objective.MIGRATED_MEMORY, *(objective if len(objective) > 1 else ()))
     problem = replace(problem, cluster=replace(problem.cluster, vms=vms), objective=objective)
     return _with_drives(problem, configuration, {vm: cost.drive_mib for vm, cost in costs.items()})
+
+
+def _with_replicas(
+    problem: Problem, configuration: Configuration, costs: Mapping[str, MoveCost], favoured: Container[str]
+) -> Problem:
+    """`problem` in which each move that copies large disks breaks a wish. Objectives ignore destinations."""
+    wishes = []
+    for vm in (configuration.instances[name] for name, cost in costs.items() if cost.large):
+        free = (vm.node or "", vm.replica if vm.spec.id in favoured else "")
+        if hosts := tuple(host for host in free if host and not configuration.nodes[host].draining):
+            wishes.append(copy_wish(vm.spec.id, hosts, vm.disk_mib))
+    return replace(problem, constraints=with_lesser(problem.constraints, wishes))
+
+
+def copy_wish(vm: str, hosts: tuple[str, ...], disk_mib: int) -> Constraint:
+    """The soft rule that a VM ends up on a host that has its disks. It weighs more the larger they are."""
+    weight = 1 + (disk_mib >> 10).bit_length()
+    return Constraint("fence", (vm,), hosts, continuous=False, weight=weight, label=UNNAMED)
+
+
+def with_lesser(rules: Iterable[Constraint], wishes: Sequence[Constraint]) -> tuple[Constraint, ...]:
+    """`rules` and `wishes`, weighted so that any soft one of `rules` counts more than all `wishes`."""
+    scale = 1 + sum(wish.weight for wish in wishes)
+    return (*(replace(rule, weight=rule.weight * scale) for rule in rules), *wishes)
 
 
 def _with_drives(problem: Problem, configuration: Configuration, needs_mib: Mapping[str, int]) -> Problem:
@@ -161,7 +191,7 @@ def _with_drives(problem: Problem, configuration: Configuration, needs_mib: Mapp
     bans, scarce = [], False
     for name, node in configuration.nodes.items():
         if (room_mib := node.drive_room_mib) < total_mib and not node.draining:
-            others = {vm: mib for vm, mib in needs_mib.items() if vms[vm].node != name}
+            others = {vm: move_cost(configuration.instances[vm], name).drive_mib for vm in needs_mib}
             if banned := tuple(vm for vm, mib in others.items() if mib > room_mib):
                 label = f"{name}{NO_DRIVE}, which takes {amount(room_mib * 2**20)} more"
                 bans.append(Constraint("ban", banned, (name,), label=label))
@@ -171,6 +201,8 @@ def _with_drives(problem: Problem, configuration: Configuration, needs_mib: Mapp
         for vm, mib in needs_mib.items():
             vms[vm] = replace(vms[vm], demand={**vms[vm].demand, DRIVE: mib})
             offered[vms[vm].node or ""] += mib
+            if (instance := configuration.instances[vm]).replica in offered:
+                offered[instance.replica] += mib - move_cost(instance, instance.replica).drive_mib
         nodes = {name: replace(n, capacity={**n.capacity, DRIVE: offered[name]}) for name, n in nodes.items()}
     cluster = replace(problem.cluster, nodes=nodes, vms=vms)
     return replace(problem, cluster=cluster, constraints=(*problem.constraints, *bans))

@@ -12,6 +12,16 @@ from lucos.resources.demand import IDLE_CPU_PCT, OVERLOAD_END
 
 PAUSE_S = 60.0
 """An overload that returns within this time is the same one."""
+TETHER_S, TETHER_EVERY_S = 60.0, 600.0
+
+
+def is_tethered(vm: Instance, overloaded_s: float) -> bool:
+    """Whether an anchored VM is offered to the host of its replica now.
+
+    That host may have no room, and plans that count on this move then fail. So the offer stands only now and
+    then. In between, other VMs leave instead.
+    """
+    return not move_cost(vm, vm.replica).large and overloaded_s % TETHER_EVERY_S < TETHER_S
 
 
 class OverloadClock:
@@ -35,8 +45,8 @@ class OverloadClock:
 
 def kept_pct(vms: Sequence[Instance], capacity_pct: float) -> float:
     """The load that a host keeps while VMs are anchored. Idle VMs stay, too, unless they end the overload."""
-    waits = any(vm.anchored and _busy(vm) for vm in vms)
-    stays = {vm.spec.id for vm in vms if vm.anchored or (waits and _tied(vm))}
+    waits = any(vm.stays and _busy(vm) for vm in vms)
+    stays = {vm.spec.id for vm in vms if vm.stays or (waits and _tied(vm))}
     staying_pct = load_pct(vm for vm in vms if vm.spec.id in stays)
     if staying_pct <= OVERLOAD_END * capacity_pct:
         return staying_pct
@@ -55,7 +65,7 @@ def load_pct(vms: Iterable[Instance]) -> float:
 
 def why_anchored(vms: Iterable[Instance]) -> str:
     """Of the anchored VMs that matter, names the one that may move first; "" if there is none."""
-    anchored = [vm for vm in vms if vm.anchored and _busy(vm)]
+    anchored = [vm for vm in vms if vm.stays and _busy(vm)]
     if not anchored:
         return ""
     vm = min(anchored, key=lambda vm: move_cost(vm).worth_after_s)

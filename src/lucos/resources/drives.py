@@ -1,4 +1,4 @@
-"""What the disks of VMs take of their hosts' drives."""
+"""What the disks of VMs take of their hosts' drives, and where their replicas are."""
 
 from __future__ import annotations
 
@@ -32,6 +32,13 @@ class Drive:
     @property
     def has_large(self) -> bool:
         return max((0, *self._measured.disk_mib.values(), *self._arrived_mib.values())) >= LARGE_MIB
+
+    def replicas_mib(self, vm: str) -> dict[str, int]:
+        """By host, how much of the VM's disks is in step there."""
+        return self._measured.replica_mib.get(vm, {})
+
+    def at_risk(self, vm: str) -> str:
+        return self._measured.at_risk.get(vm, "")
 
     def disk_mib(self, vm: str) -> int:
         return self._measured.disk_mib.get(vm) or self._arrived_mib.get(vm, 0)

@@ -50,7 +50,7 @@ from lucos.resources.custody import Beat, Custody
 from lucos.resources.flights import Flight, Flights
 from lucos.resources.heartbeat import Heartbeats, Pulse
 from lucos.resources.host_settings import HostSettings
-from lucos.resources.incidents import tell_change
+from lucos.resources.incidents import Risks, tell_change
 from lucos.resources.inventory import Inventory
 from lucos.resources.messages import (
     ENVIRONMENTS,
@@ -116,6 +116,7 @@ class Host(Actor):
         self._snapshots = Snapshots(
             self._inventory, self._flights, self._monitor, self._custody, self._heartbeats, settings.volumes
         )
+        self._risks = Risks(world)
         self._asked = Sample(0)
         self._reading = False
         world.send(HYPERVISOR, Subscribe())
@@ -152,6 +153,7 @@ class Host(Actor):
                 self._domain_changed(message)
             case DriveMeasured():
                 self._inventory.drive.measured(message)
+                self._risks.tell(message, self._inventory)
             case CheckClaim(vm=vm):
                 self._custody.check(vm)
             case Pulse(vm=vm):

@@ -4,6 +4,26 @@ from __future__ import annotations
 
 from lucos.actors import World
 from lucos.actors.ports import DISK_FAILED, DISK_RECOVERED, SWITCHED_OFF, DomainChanged
+from lucos.resources.inventory import Inventory
+from lucos.resources.messages import DriveMeasured
+
+
+class Risks:
+    """Emits an event when a VM of this host comes to be at risk, and when it is safe again."""
+
+    def __init__(self, world: World) -> None:
+        self._world = world
+        self._told: set[str] = set()
+
+    def tell(self, reading: DriveMeasured, inventory: Inventory) -> None:
+        # A VM that is starting may be about to get its replica.
+        at_risk = {vm for vm in reading.at_risk if inventory.get(vm)}
+        for vm in sorted(at_risk - self._told):
+            self._world.emit("vm.at-risk", vm, f"at risk: {reading.at_risk[vm]}")
+        for vm in sorted(self._told - at_risk):
+            if inventory.get(vm) and (hosts := reading.replica_mib.get(vm)):
+                self._world.emit("vm.safe", vm, f"replicated to {', '.join(sorted(hosts))}")
+        self._told = at_risk
 
 
 def tell_change(world: World, message: DomainChanged, *, here: bool, asked: bool) -> None:

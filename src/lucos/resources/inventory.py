@@ -17,6 +17,7 @@ from lucos.placement.judging.instants import broken, speaks_of
 from lucos.placement.live import CPU, judged, moment_of, overbooked
 from lucos.placement.overload import forbids_overload
 from lucos.plain import amount
+from lucos.resources.anchors import is_tethered
 from lucos.resources.demand import IDLE_CPU_PCT, DemandTracker, expected_cpu_pct
 from lucos.resources.drives import Drive
 from lucos.resources.others import Others
@@ -85,8 +86,11 @@ class Inventory:
             wanted = min(wanted * self.outlook, max(wanted, 100.0 * sample.spec.cpu))
         demand = Resources(wanted, sample.spec.memory_mib)
         vm = Instance(sample.spec, self.node.name, sample.state, demand, self.drive.disk_mib(sample.spec.id))
+        if replicas := self.drive.replicas_mib(sample.spec.id):
+            host = max(replicas, key=replicas.__getitem__)
+            vm = msgspec.structs.replace(vm, replica=host, replica_mib=replicas[host])
         if vm.disk_mib and not self.node.draining and self.overloaded_s < move_cost(vm).worth_after_s:
-            return msgspec.structs.replace(vm, anchored=True)
+            return msgspec.structs.replace(vm, anchored=True, tethered=is_tethered(vm, self.overloaded_s))
         return vm
 
     def load(self, now_s: float) -> Resources:

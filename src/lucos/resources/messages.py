@@ -118,10 +118,11 @@ class TakeSnapshot(Message, frozen=True):
 
 
 class VmView(msgspec.Struct, frozen=True):
-    """A VM as listings show it. `VmSample` describes `trouble`, and `VmRow` `no_heartbeat`.
+    """A VM as listings show it. `VmSample` describes `trouble`, `VmRow` `no_heartbeat` and `at_risk`.
 
     `parked`: a plan suspended the VM, and this plan or the next must resume it. `frozen`: the host may not
     run the VM now, since another host may have taken it over. `doing`: the action under way, if any.
+    `replicas`: the hosts that have a replica of one of its disks in step.
     """
 
     instance: Instance
@@ -133,6 +134,8 @@ class VmView(msgspec.Struct, frozen=True):
     trouble: str = ""
     doing: str = ""
     no_heartbeat: str = ""
+    at_risk: str = ""
+    replicas: tuple[str, ...] = ()
 
 
 class Snapshot(Message, frozen=True):
@@ -238,10 +241,13 @@ class DriveMeasured(Message, frozen=True):
     """From the keeper: `Instance.disk_mib` of each VM whose disks this host has taken over.
 
     `room_mib` is what the drive takes besides, once these disks are whole; None if that is not known.
+    `replica_mib`: by VM and host, how much of that is in step there. `at_risk`: by VM, as in `LocalDisk`.
     """
 
     disk_mib: dict[str, int]
     room_mib: int | None = None
+    replica_mib: dict[str, dict[str, int]] = {}
+    at_risk: dict[str, str] = {}
 
 
 # --- from the host actor to the scheduler of its node ----------------------------------------------

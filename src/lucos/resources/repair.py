@@ -90,7 +90,12 @@ def repair_problem(
             )
             nodes[name] = msgspec.structs.replace(nodes[name], capacity=room)
     elif anchored:
-        known[Constraint("root", tuple(anchored), label=ANCHORED)] = None
+        for vm in [vm for vm in anchored if instances[vm].tethered and instances[vm].replica in nodes]:
+            known[Constraint("fence", (vm,), (anchored.pop(vm), instances[vm].replica), label=ANCHORED)] = (
+                None
+            )
+        if anchored:
+            known[Constraint("root", tuple(anchored), label=ANCHORED)] = None
     for vm, instance in instances.items():
         if instance.demand.cpu_pct > most_pct and vm not in anchored:
             demand = Resources(most_pct, instance.demand.memory_mib)
@@ -175,7 +180,7 @@ def breaks_rule(snapshot: Snapshot) -> bool:
 
 
 def _anchors(snapshot: Snapshot) -> bool:
-    return any(view.instance.anchored for view in snapshot.vms)
+    return any(view.instance.stays for view in snapshot.vms)
 
 
 def _with_anchored(snapshot: Snapshot, room: Resources) -> Resources:

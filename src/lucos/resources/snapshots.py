@@ -65,6 +65,8 @@ class Snapshots:
                     sample.trouble,
                     flights.doing(spec.id) if flights or flights.orders else "",
                     no_heartbeat=self._heartbeats.note(spec.id),
+                    at_risk=inventory.drive.at_risk(spec.id),
+                    replicas=tuple(inventory.drive.replicas_mib(spec.id)),
                 )
                 views.append(view)
         return Snapshot(

@@ -141,6 +141,11 @@ class SimulatedAgent:
     def deliver(self, to: str, message: Message, sender: str) -> None:
         self.luc.simulation.transmit(self.node, sender, to, message)
 
+    def mark_leaving(self, leaving: bool) -> None:
+        disks = self.luc.fleet.disks
+        disks.leaving = disks.leaving | {self.node} if leaving else disks.leaving - {self.node}
+        disks.look()
+
     def members(self) -> list[Member]:
         return [Member(h.name, h.name, 7410, MEMBERSHIP_PORT, h.site) for h in self.luc.platform.hosts]
 

@@ -417,13 +417,20 @@ def _is_changing(disk: LocalDisk) -> bool:
 
 def _measured(report: DisksListed) -> DriveMeasured:
     disk_mib: dict[str, int] = {}
+    replica_mib: dict[str, dict[str, int]] = {}
+    at_risk: dict[str, str] = {}
     coming_bytes = 0
     for disk in report.disks:
         if disk.vm and not (disk.arriving or disk.left):
             disk_mib[disk.vm] = disk_mib.get(disk.vm, 0) + (disk.moved_bytes >> 20)
+            if disk.replica:
+                there = replica_mib.setdefault(disk.vm, {})
+                there[disk.replica] = there.get(disk.replica, 0) + (disk.moved_bytes >> 20)
+            if disk.at_risk:
+                at_risk.setdefault(disk.vm, disk.at_risk)
             coming_bytes += 0 if disk.whole else disk.moved_bytes - disk.local_bytes
     room_mib = None if report.room_bytes is None else max(report.room_bytes - coming_bytes, 0) >> 20
-    return DriveMeasured(disk_mib, room_mib)
+    return DriveMeasured(disk_mib, room_mib, replica_mib, at_risk)
 
 
 def _prepared(request: PrepareVolumes, node: str, lineage: Lineage) -> Lineage:

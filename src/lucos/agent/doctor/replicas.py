@@ -14,6 +14,7 @@ from lucos.model import VmSpec
 from lucos.model.durability import REPLICATED
 from lucos.overlay.members import Status as MemberStatus
 from lucos.plain import listed
+from lucos.resources.messages import Snapshot
 
 CHECK = "replicas"
 
@@ -22,6 +23,15 @@ def examine_replicas(agent: Surroundings, vms: Collection[VmSpec]) -> list[Findi
     sites = {m.node: m.site for m in agent.members() if m.status is not MemberStatus.LEFT}
     keepers = known(agent.config).members if agent.config.registry.managed else ()
     return [*judge_replicas(agent.node, vms, sites, keepers)]
+
+
+def judge_risks(snapshots: Mapping[str, Snapshot]) -> Iterator[Finding]:
+    """The VMs that are at risk now, by host and cause."""
+    fix = "luc disk ls shows how far a new replica is; if none is being made: luc doctor --all"
+    for host, snapshot in sorted(snapshots.items()):
+        for why in sorted({view.at_risk for view in snapshot.vms} - {""}):
+            vms = [view.instance.spec.id for view in snapshot.vms if view.at_risk == why]
+            yield Finding(host, CHECK, Status.WARNING, f"{listed(vms, 3)}: at risk: {why}", fix)
 
 
 def judge_replicas(

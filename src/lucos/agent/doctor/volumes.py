@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 
 from lucos.agent.asking import lineages_of, reports_of, survey_of
-from lucos.agent.doctor.replicas import examine_replicas
+from lucos.agent.doctor.replicas import examine_replicas, judge_risks
 from lucos.agent.protocol import Finding, Status
 from lucos.agent.surroundings import Surroundings
 from lucos.environments.protection import REPLICATING_HOSTS, has_kept_disks, may_go_back
@@ -35,6 +35,7 @@ async def examine_volumes(agent: Surroundings) -> list[Finding]:
     found = [
         *judge_volumes(agent.node, lineages.values(), reports, hosts - reports.keys()),
         *examine_replicas(agent, [vm for ve in survey.ves for vm in ve.on]),
+        *judge_risks(survey.snapshots),
         *judge_ves(agent.node, survey.ves, len(survey.snapshots)),
     ]
     if rest := found[NAMED_MAX:]:

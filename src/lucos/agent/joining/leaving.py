@@ -10,7 +10,7 @@ from pathlib import Path
 from lucos.agent import registry, requests
 from lucos.agent.client import Client
 from lucos.agent.config import AgentConfig
-from lucos.agent.disks import GUESTS, IMAGES, SHARED_IMAGES
+from lucos.agent.disks import GUESTS, IMAGES, REPLICAS, SHARED_IMAGES
 from lucos.agent.ending import clear_ending, read_ending
 from lucos.agent.joining import files, machine, services, setup
 from lucos.agent.joining.former import kept_disks, note_former
@@ -50,7 +50,7 @@ def leave(directory: Path, say: Callable[[str], None], *, force: bool, images: b
     write_names({})
     state_dir = Path(config.agent.state_dir)
     kept = len(kept_disks(state_dir))
-    _clear(state_dir, images and not kept, {GUESTS, JOURNALS} if kept or force else set())
+    _clear(state_dir, images and not kept, {GUESTS, JOURNALS, REPLICAS} if kept or force else set())
     if kept or force:
         note_former(state_dir, setup.authority_of(config))
     if kept:

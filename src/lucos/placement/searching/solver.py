@@ -104,8 +104,9 @@ def _soft_rules_to_keep(search: Search) -> frozenset[int]:
     broken = broken_rules(arrays, search.start.place, search.start.online)
     kept = frozenset(weights) - broken.keys()
     if not _can_keep(search, kept):
-        return frozenset()
-    for rule in sorted(broken, key=lambda rule: (-weights[rule], rule))[:SOFT_RULES_TRIED]:
+        # Rules on VMs that have yet to start hold now, whatever they ask.
+        kept = frozenset()
+    for rule in sorted(weights.keys() - kept, key=lambda rule: (-weights[rule], rule))[:SOFT_RULES_TRIED]:
         if _can_keep(search, kept | {rule}):
             kept |= {rule}
     return kept

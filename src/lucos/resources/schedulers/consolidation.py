@@ -50,6 +50,7 @@ class VmLoad(msgspec.Struct, frozen=True):
     """A VM that runs on `host`: it wants `cpu` now, and `cpu_max` at most.
 
     It moves only once the reason has lasted `worth_after_s`, and to a host with `drive_mib` for its disks.
+    It goes to the host of its `replica` if it fits there.
     """
 
     name: str
@@ -59,6 +60,7 @@ class VmLoad(msgspec.Struct, frozen=True):
     memory_mib: float = 0.0
     worth_after_s: float = 0.0
     drive_mib: float = 0.0
+    replica: str = ""
 
 
 class Move(msgspec.Struct, frozen=True):
@@ -196,6 +198,8 @@ class _Round:
         self._vm_memory_mib = [vm.memory_mib for vm in vms]
         self._drive_mib = np.array([host.drive_mib for host in hosts], float)
         self._vm_drive_mib = [vm.drive_mib for vm in vms]
+        index = {host.name: n for n, host in enumerate(hosts)}
+        self._vm_replica = [index.get(vm.replica, -1) for vm in vms]
         self._vms_of: list[list[int]] = [[] for _ in hosts]
         for vm, host in enumerate(where):
             self._vms_of[host].append(vm)
@@ -297,6 +301,8 @@ class _Round:
         margin = np.sqrt(self.squares[hosts] + self._vm_squares[vm])
         room = self.cpu[hosts] - self.mean[hosts] - self._vm_mean[vm] - margin
         hosts, room = hosts[room >= 0], room[room >= 0]
+        if self._vm_replica[vm] >= 0 and self._vm_replica[vm] in hosts:
+            return self._vm_replica[vm]
         return int(hosts[np.lexsort((room, self._watts_per_cpu[hosts]))[0]]) if len(hosts) else None
 
     def _shift(self, vm: int, source: int, to: int) -> None:

@@ -107,10 +107,10 @@ class _Moves:
     def relieve(self) -> None:
         """Move VMs off hosts above the upper threshold, those with the least to copy first."""
         for host in sorted(self._capacity, key=self.share, reverse=True):
-            for vm in sorted(self._vms[host], key=lambda i: (move_cost(i).copied_mib, i.spec.id)):
+            for vm in sorted(self._vms[host], key=lambda i: (move_cost(i, i.replica).copied_mib, i.spec.id)):
                 if self.share(host) <= self._settings.upper:
                     break
-                if self._worth(vm, host) and (to := self._best(vm, self._capacity.keys() - {host})):
+                if to := self._best(vm, self._worth(vm, host, self._capacity.keys() - {host})):
                     self._move(vm, host, to, f"{host} is above {self._settings.upper:.0%} of its CPU")
 
     def empty(self) -> None:
@@ -123,7 +123,7 @@ class _Moves:
             before = len(self._actions), dict(self._held), dict(self._cpu_pct), set(self._touched)
             drive_mib = dict(self._drive_mib)
             for vm in sorted(self._vms[host], key=lambda i: (-i.demand.cpu_pct, i.spec.id)):
-                if not (self._worth(vm, host) and (to := self._best(vm, others))):
+                if not (to := self._best(vm, self._worth(vm, host, others))):
                     del self._actions[before[0] :]
                     self._held, self._cpu_pct, self._touched = before[1:]
                     self._drive_mib = drive_mib
@@ -132,25 +132,27 @@ class _Moves:
             else:
                 used = others
 
-    def _worth(self, vm: Instance, host: str) -> bool:
+    def _worth(self, vm: Instance, host: str, others: set[str]) -> set[str]:
+        """Those of `others` to which the load of `host` is worth a move of this VM."""
         if not vm.anchored:
-            return host not in self._deferred
-        if move_cost(vm).worth_after_s <= self._lasted_s.get(host, 0.0):
-            return True
+            return set() if host in self._deferred else others
+        lasted_s = self._lasted_s.get(host, 0.0)
+        if move_cost(vm).worth_after_s <= lasted_s:
+            return others
         self.waiting.add(host)
-        return False
+        return others & {vm.replica} if move_cost(vm, vm.replica).worth_after_s <= lasted_s else set()
 
     def _best(self, vm: Instance, hosts: Iterable[str]) -> str:
-        """The host that is fullest with the VM, and not beyond the threshold; "" if there is none."""
+        """Of the hosts that stay within the threshold, that of its replica, or else the fullest; or ""."""
         fitting = []
         for host in hosts:
             room, after = self._capacity[host], self._held[host] + vm.demand
             if after.fits(Resources(room.cpu_pct * self._settings.upper, room.memory_mib)):
                 if move_cost(vm, host).drive_mib <= self._drive_mib[host]:
-                    fitting.append((after.cpu_pct - room.cpu_pct, host))
+                    fitting.append((host == vm.replica, after.cpu_pct - room.cpu_pct, host))
                 else:
                     self.drive_lacked = True
-        return max(fitting, default=(0.0, ""))[1]
+        return max(fitting, default=(False, 0.0, ""))[2]
 
     def _move(self, vm: Instance, source: str, to: str, why: str) -> None:
         self._touched |= {source, to}

@@ -47,7 +47,7 @@ class _Host:
         self.bound = False  # some of its VMs move only by the solver
         ruled = False
         for view in snapshot.vms:
-            vm, movable = view.instance, not view.instance.anchored
+            vm, movable = view.instance, not view.instance.stays
             for rule in vm.spec.constraints:
                 kind, ruled = meaning_of(rule), True
                 movable &= kind.direct
@@ -83,6 +83,8 @@ class _Host:
 
     def suits(self, vm: Instance, source: _Host) -> bool:
         spec, there = vm.spec, source.node.platform
+        if vm.tethered and self.node.name != vm.replica:
+            return False
         fits = vm.demand.memory_mib <= self.free_mib and self.drive_needed_mib(vm) <= self.drive_mib
         fits = fits and all(
             meaning_of(rule).admits(rule, self.node.name, self.guests) for rule in spec.constraints

@@ -14,6 +14,7 @@ from lucos.actors import Message, address
 from lucos.actors.ports import SOLVER, Solve, Solved
 from lucos.actors.world import Timer
 from lucos.model import Plan
+from lucos.model.moving import favours_replica
 from lucos.plain import counted
 from lucos.resources.execution import Execution, beyond_hosts, nodes_of
 from lucos.resources.messages import SCHEDULER, Snapshot
@@ -56,6 +57,7 @@ class Leading:
         self._route = Route(tracker.neighbours, visit)
         self._replans = visit.replans
         self._target = ""
+        self._detour = False  # the target has a replica, and the members may well do without it
         self._turn = 0
         self._waits = 0
         self._tried = Attempts(self._settings)
@@ -81,6 +83,11 @@ class Leading:
 
     def advance(self) -> None:
         """Visit the next node. If none is left, wait for the blocking partitions or give up."""
+        if self._detour:
+            self._detour = False
+            self.version += 1
+            self.collect()
+            return
         self.step = Step.VISITING
         relieving = self.purpose is Purpose.RELIEVE
         most = self._settings.members_max if relieving else self._settings.empty_members_max
@@ -198,7 +205,7 @@ class Leading:
     def collect(self, absorbed: Isp | None = None) -> None:
         """Announce this leader to all members, and collect their snapshots."""
         self.step = Step.COLLECTING
-        self._tried, self._route.needed_pct = Attempts(self._settings), 0.0
+        self._tried, self._route.needed_pct, self._detour = Attempts(self._settings), 0.0, False
         self._tracker.regrant(self)
         self._tracker.attend(self.members)
         self._tell(self.members, Joined(self.isp, self.version, self._world.node, self.members, absorbed))
@@ -229,6 +236,18 @@ class Leading:
         relieving = self.purpose is Purpose.RELIEVE
         # Where room is scarce, any move that helps is better than a longer search.
         scarce = self._asked >= FEW
+        replicas = (
+            vm.replica for vm in snapshots[initiator].instances if favours_replica(vm) and not vm.stays
+        )
+        if (
+            relieving
+            and self._asked < min(FEW, self._settings.members_max)
+            and (host := self._route.first(replicas, self.members))
+        ):
+            # One more visit may save the copy of a large disk.
+            self.step, self._detour = Step.VISITING, True
+            self._visit(host)
+            return
         direct = direct_moves(snapshots, policy, initiator, partly=scarce) if relieving else None
         self._tried.direct = direct is not None
         if direct is not None and direct.needed_pct and not (direct.plan.actions and scarce):

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 import msgspec
 
 from lucos.resources.schedulers.dvms.messages import Busy, Isp, Visit
@@ -23,8 +25,12 @@ class Route:
 
     def next(self, members: tuple[str, ...]) -> str | None:
         """The next node to visit; None if none is left."""
+        return self.first(self._neighbours.outwards(self._spiral), members)
+
+    def first(self, nodes: Iterable[str], members: tuple[str, ...]) -> str | None:
+        """The first of `nodes` that has not been asked."""
         asked = {*members, *self.visited, *self.full}
-        return next((node for node in self._neighbours.outwards(self._spiral) if node not in asked), None)
+        return next((node for node in nodes if node not in asked), None)
 
     def written_into(self, visit: Visit) -> Visit:
         return msgspec.structs.replace(

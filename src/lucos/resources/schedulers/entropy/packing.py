@@ -45,9 +45,8 @@ class Packing:
 
 def _load(vm: Instance, host: str) -> VmLoad:
     spec, demand, cost = vm.spec, vm.demand, move_cost(vm)
-    return VmLoad(
-        spec.id, host, demand.cpu_pct, 100.0 * spec.cpu, demand.memory_mib, cost.worth_after_s, cost.drive_mib
-    )
+    disks = cost.worth_after_s, cost.drive_mib, vm.replica
+    return VmLoad(spec.id, host, demand.cpu_pct, 100.0 * spec.cpu, demand.memory_mib, *disks)
 
 
 def _is_free(snapshot: Snapshot) -> bool:

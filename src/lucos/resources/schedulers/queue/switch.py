@@ -90,7 +90,12 @@ def switch_problem(survey: Survey, target: Target) -> Problem:
             suspended += job.awake
     if any(vm.anchored for vm in instances.values()):
         awake = [instances[vm] for vm in instances if vm not in suspended]
-        fixed += _leave_overloads(nodes, awake, {*fixed})
+        staying = _leave_overloads(nodes, awake, {*fixed})
+        for vm in (instances[name] for name in staying):
+            if vm.tethered and vm.node and vm.replica in nodes:
+                rules.append(Constraint("fence", (vm.spec.id,), (vm.node, vm.replica), label=UNNAMED))
+            else:
+                fixed.append(vm.spec.id)
     places = target.places.items()
     rules += [Constraint("fence", (vm,), (node,), continuous=False, label=UNNAMED) for vm, node in places]
     if draining and running:
@@ -115,7 +120,10 @@ def _leave_overloads(nodes: dict[str, Node], vms: list[Instance], fixed: set[str
         node, here = nodes[name], [vm for vm in vms if vm.node == name]
         if anchors.load_pct(here) > (capacity_pct := node.capacity.cpu_pct) and not node.draining:
             staying += [vm.spec.id for vm in here if vm.anchored]
-            here = [msgspec.structs.replace(vm, anchored=True) if vm.spec.id in fixed else vm for vm in here]
+            here = [
+                msgspec.structs.replace(vm, anchored=True, tethered=False) if vm.spec.id in fixed else vm
+                for vm in here
+            ]
             kept_pct = max(capacity_pct, anchors.kept_pct(here, capacity_pct) + 0.1)
             nodes[name] = msgspec.structs.replace(
                 node, capacity=Resources(kept_pct, node.capacity.memory_mib)

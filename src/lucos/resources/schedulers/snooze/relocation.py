@@ -36,8 +36,11 @@ class _Loads:
         )
 
     def move(self, vm: Instance, source: str, destinations: Iterable[str], reason: str) -> bool:
-        """Plan a move to the first of `destinations` that stays within `mid_share`; False if none does."""
-        for node in destinations:
+        """Plan a move to the first of `destinations` that stays within `mid_share`; False if none does.
+
+        The host of its replica comes first.
+        """
+        for node in sorted(destinations, key=lambda node: node != vm.replica):
             capacity = self._snapshots[node].node.capacity
             after = self.of[node] + vm.demand
             room = Resources(self._mid_share * capacity.cpu_pct, self._mid_share * capacity.memory_mib)
@@ -66,11 +69,12 @@ def relieve(snapshots: Mapping[str, Snapshot], mid_share: float, max_share: floa
         if snapshots[node].node.draining:
             chosen, reason = vms, f"{node} is draining"
         else:
-            vms = [] if deferred(snapshots[node]) else [vm for vm in vms if not vm.anchored]
+            vms = [] if deferred(snapshots[node]) else [vm for vm in vms if not vm.stays]
             vms.sort(key=lambda vm: move_cost(vm).worth_after_s)
             chosen, reason = _sufficient(vms, loads.above(node, mid_share)), f"{node} is overloaded"
         for vm in chosen:
-            loads.move(vm, node, sorted(others, key=loads.share), reason)
+            allowed = (other for other in others if other == vm.replica or not vm.tethered)
+            loads.move(vm, node, sorted(allowed, key=loads.share), reason)
     return Plan(tuple(loads.moves))
 
 
