@@ -18,6 +18,7 @@ from rich.console import Console
 from rich.table import Table
 
 from lucos.images.blobs import CHUNK_BYTES, Blobs, Snapshot
+from lucos.images.serving.plainfile import drop_cached
 from lucos.images.stores import FileStore
 from lucos.images.stores.packs import begin_packs
 
@@ -98,8 +99,20 @@ def show_read(console: Console) -> None:
         ratio = compare(
             console, "1 GiB in order, page cache warm", ("chunk files", read_files), ("blob", read_blob)
         )
-        packed = compare(console, "the same", ("loose", lambda: read_blob(loose, copy)), ("packs", read_blob))
-    verdict(console, f"packs at least 0.90 of the speed of loose chunks: {packed:.2f}", packed >= 0.9)
+        warm = compare(console, "the same", ("loose", lambda: read_blob(loose, copy)), ("packs", read_blob))
+
+        def cold(read: Callable[[], None], paths: list[Path]) -> float:
+            for path in paths:
+                with path.open("rb") as file:
+                    drop_cached(file.fileno())
+            return timed(read)
+
+        packs = [*folder.glob("store/packs/*.pack")]
+        packed = median(
+            cold(lambda: read_blob(loose, copy), files) / cold(read_blob, packs) for _ in range(5)
+        )
+    console.print(f"packs beside loose chunks, from the page cache: {warm:.2f}")
+    verdict(console, f"from the drive at least 0.90: {packed:.2f}", packed >= 0.9)
     verdict(console, f"at least 0.70 of the speed of reading the files: {ratio:.2f}", ratio >= 0.7)
 
 

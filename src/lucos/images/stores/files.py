@@ -126,7 +126,9 @@ class FileStore:
         return self._read(key, read)
 
     def read_into(self, key: str, buffer: memoryview) -> int:
-        return self._read(key, lambda fd, begin, size_bytes: fill(fd, begin, buffer[:size_bytes]))
+        return self._read(
+            key, lambda fd, begin, size_bytes: fill(fd, begin, buffer[:size_bytes]), len(buffer)
+        )
 
     def vouches(self, key: str, data: Data) -> bool:
         if (packed := index_key(key)) and self._packs.vouches(packed, data):
@@ -218,14 +220,17 @@ class FileStore:
             hint = "free some room there; `luc image gc` removes what no image needs" if full else ""
             raise StoreFailed(f"store {self.name}: {error.strerror}", hint=hint) from error
 
-    def _read(self, key: str, read: Reader[Result]) -> Result:
-        """What `read` makes of an object. A context manager would cost 3 us, a chunk takes 40."""
+    def _read(self, key: str, read: Reader[Result], most_bytes: int = 0) -> Result:
+        """What `read` makes of an object. With `most_bytes`, a file counts as so large, which saves asking.
+
+        A context manager would cost 3 us, a chunk takes 40.
+        """
         try:
             if (packed := index_key(key)) and (result := self._packs.read(packed, read)) is not None:
                 return result
             fd = self.open_file(key)
             try:
-                return read(fd, 0, os.fstat(fd).st_size)
+                return read(fd, 0, most_bytes or os.fstat(fd).st_size)
             finally:
                 os.close(fd)
         except OSError as error:

@@ -21,7 +21,9 @@ from urllib.parse import quote
 from lucos.images.stores.packfile import Place
 
 KEPT = 8
-"""Idle connections, with 2 MB of cache each."""
+"""Idle connections."""
+CACHE_KIB = 256
+"""Of each. The page cache has the rest."""
 WRITER_S = 30.0
 """How long to wait for another process to end its transaction."""
 REBUILD_S = 10.0
@@ -84,7 +86,7 @@ class Tables:
         return int(self._rows("PRAGMA user_version")[0][0])
 
     def find(self, key: bytes) -> Place | None:
-        rows = self._rows("SELECT pack, offset, size_bytes FROM chunks WHERE key = ?", key)
+        rows = self.db.execute("SELECT pack, offset, size_bytes FROM chunks WHERE key = ?", (key,)).fetchall()
         return Place(*rows[0]) if rows else None
 
     def find_all(self, keys: Sequence[bytes]) -> list[tuple[bytes, Place]]:
@@ -204,6 +206,19 @@ class Index:
                     return work(tables)
             raise
 
+    def guess(self, key: bytes) -> Place | None:
+        """Where a chunk is or was, in half the time: the index may have been replaced. None says nothing."""
+        try:
+            tables = self._idle.pop()
+        except IndexError:
+            return None
+        try:
+            return tables.find(key)
+        except (sqlite3.Error, UnicodeDecodeError):
+            return None
+        finally:
+            self._idle.append(tables)
+
     def change(self, work: Callable[[Tables], Result]) -> Result:
         with self.held():
             return self._use(work)
@@ -308,6 +323,7 @@ class Index:
             if tables.state() != _COMPLETE:
                 raise Unusable
             tables.db.execute(f"PRAGMA journal_size_limit = {RESERVE_BYTES}")
+            tables.db.execute(f"PRAGMA cache_size = -{CACHE_KIB}")
             stack.pop_all()
             return tables
 

@@ -15,7 +15,7 @@ import secrets
 import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
-from functools import partial
+from functools import lru_cache, partial
 from itertools import chain, groupby, islice
 from pathlib import Path
 from typing import TypeVar
@@ -55,6 +55,7 @@ Reader = Callable[[int, int, int], Result]
 """Gets a file, where an object begins in it, and its size."""
 
 
+@lru_cache(maxsize=256)  # who reads a chunk asks twice
 def index_key(key: str) -> bytes | None:
     """What the index calls an object; None unless it is a chunk."""
     if match := _KEY.fullmatch(key):
@@ -100,18 +101,23 @@ class Packs:
         self._last = threading.local()
 
     def exist(self) -> bool:
-        return os.path.isdir(self._folder)
+        return os.access(self._folder, os.F_OK)
 
     def close(self) -> None:
         self._index.close()
 
     def read(self, key: bytes, read: Reader[Result]) -> Result | None:
         """What `read` makes of a chunk; None when it is not here."""
-        place = self._find(key)
+        if not (self._opened or self.exist()):
+            return None
+        place = self._index.guess(key) or self._find(key)
         while place:
             result = None
-            with suppress(FileNotFoundError):
+            try:
                 fd = os.open(self._path(place.pack), os.O_RDONLY | os.O_CLOEXEC)
+            except FileNotFoundError:
+                pass
+            else:
                 try:
                     result = read(fd, place.offset + HEADER_BYTES, place.size_bytes)
                     # Afterwards: if it is still there, no hole was punched meanwhile.
