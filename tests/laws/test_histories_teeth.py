@@ -51,6 +51,17 @@ FAULTS = {
             (Opening._without_hosts, "if replicated and", "if False and"),
         ),
     ),
+    "a VM restarts from a replica that is behind": Fault(
+        "lacks the writes",
+        0,
+        (
+            (protection.out_of_reach, " and volume.replica and volume.replica not in absent:", ":"),
+            (Opening._without_hosts, 'for how in ("", BEHIND):', "for how in (BEHIND,):"),
+        ),
+    ),
+    "the image of a stopped VM is read while its disk rests": Fault(
+        "lacks what is on", 0, ((transfers.store_images, "if not (names :=", "if True or not (names :="),)
+    ),
     "a host that returns deletes its disk": Fault(
         "is nowhere",
         2,
@@ -64,7 +75,7 @@ FAULTS = {
         35,
         (
             (termination.may_run, "if text}", "if False}"),
-            (Opening._way, "if volume.state is VolumeState.OPEN and not frozen:", "if False:"),
+            (Opening._way_from_others, "if volume.state is VolumeState.OPEN and not", "if False and not"),
         ),
     ),
     "--keep-disks does not wait for the upload": Fault(

@@ -11,6 +11,8 @@ from lucos.agent import requests
 from lucos.environments import aside, expiry
 from lucos.environments.messages import ENVIRONMENTS
 from lucos.environments.vefile import parse_ve
+from lucos.errors import Refused
+from lucos.hypervisors.simulated_host import Disk
 from lucos.resources.claims import VMS, Claim
 from lucos.volumes import settings
 from lucos.volumes.keeper import QUIET_S, REST_S
@@ -396,7 +398,43 @@ def test_a_host_stores_the_disk_of_a_stopped_vm_by_itself(of_ve: str, wait_s: fl
     story = stopped(of_ve)
     story.pass_time(wait_s)
     assert is_stored(story)
-    assert not story.fleet.disks.on[story.fleet.host(story.home)]
+
+
+def test_a_host_keeps_a_stored_disk_for_the_next_start() -> None:
+    story = Story()
+    story.do(requests.Migrate(VM, story.others[-1]))
+    data = story.laws.latest[VM]
+    story.do(requests.Stop(VM, store=True))
+    story.pass_time(3 * REST_S)
+    story.do(requests.Start(VM))
+    assert story.laws.latest[VM] is data
+    story.end()
+
+
+def test_a_stored_disk_is_not_used_again_after_its_image_has_changed() -> None:
+    story = stopped()
+    story.do(requests.Store(VM))
+    story.store.add(VM, Disk("mini", 1234, story.laws.latest[VM].writes))
+    story.do(requests.Start(VM))
+    assert story.laws.latest[VM].written >= 1234
+    story.pass_time(10.0)
+    assert len(story.fleet.disks.on[story.fleet.host(story.home)]) == 1
+
+
+def test_a_disk_that_cannot_be_taken_over_goes_through_the_store() -> None:
+    story = stopped()
+    story.do(requests.Drain(story.home, wait=False))
+    begin = story.fleet.disks.begin
+
+    def refuse_sources(*args: Any) -> None:
+        if any(attachment.source for attachment in args[-1].values()):
+            raise Refused("its disk service runs an earlier release")
+        begin(*args)
+
+    story.fleet.disks.begin = refuse_sources
+    story.type("start", requests.Start(VM))
+    story.pass_time(120.0)
+    assert VM in story.fleet.running()
 
 
 def test_a_disk_does_not_rest_on_a_full_drive() -> None:
@@ -404,6 +442,7 @@ def test_a_disk_does_not_rest_on_a_full_drive() -> None:
     story.fleet.disks.full.add(story.home)
     story.pass_time(2 * QUIET_S)
     assert is_stored(story)
+    assert not story.fleet.disks.on[story.fleet.host(story.home)]
 
 
 @pytest.mark.parametrize(

@@ -58,7 +58,9 @@ def holder(vm: VmSpec, lineages: Mapping[str, Lineage], absent: Container[str]) 
     unsaved_bytes = Counter[str]()
     for name in volumes_of([vm]):
         if (volume := lineages[name].current if name in lineages else None) and not volume.fresh:
-            hosts = (host for host in (*volume.hosts[-1:], volume.replica) if host and host not in absent)
+            spare = lineages[name].spare
+            copies = (*volume.hosts[-1:], volume.replica, *(spare.hosts if spare else ()))
+            hosts = (host for host in copies if host and host not in absent)
             if host := next(hosts, ""):
                 unsaved_bytes[host] += volume.unsaved_bytes
     return max(unsaved_bytes, key=unsaved_bytes.__getitem__, default="")

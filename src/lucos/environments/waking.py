@@ -191,9 +191,12 @@ class Waking:
 
     def _has_slept(self, vm: str) -> bool:
         """Whether the VM has not run since its VE was suspended."""
-        if self._request.event == "resume":
+        volume = self._volume(vm)
+        # Only a host that has reported the end of the disk has surely said whether it slept until then.
+        ended = volume is not None and volume.state in (VolumeState.CLOSED, VolumeState.STORED)
+        if self._request.event == "resume" and not ended:
             return True
-        if volume := self._volume(vm):
+        if volume:
             return volume.asleep
         return not any(spec.id == vm and spec.durability == REPLICATED for spec in self._ve.vms)
 

@@ -38,7 +38,7 @@ class FleetSettings(msgspec.Struct, frozen=True):
 
     Saving or loading a VM's memory takes its size over `save_mibps` more, and the way to or from the store
     its size over `store_mibps`; 0 means no time. What a guest wrote to its disks goes to the store at
-    `upload_mibps`, and follows a move at `disk_copy_mibps`, likewise.
+    `upload_mibps`, and to other hosts at `disk_copy_mibps`, likewise.
 
     The terms from `setup_s` on change nothing by default. docs/simulator.md explains them.
     """

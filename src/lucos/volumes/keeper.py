@@ -84,6 +84,7 @@ class VolumeKeeper(Actor):
         self._pinned: dict[str, set[str]] = {}  # VM -> the volumes of its action
         self._touched: set[str] = set()  # volumes whose action began or ended since the disks were listed
         self._slept: dict[str, dict[str, str]] = {}  # VM -> `Opening.slept`
+        self._givers: dict[str, dict[str, str]] = {}  # VM -> volume -> the host whose disk it takes over
         self._at_work: dict[_StillAtWork, Timer] = {}
         self._seen: dict[str, tuple[object, float]] = {}  # volume -> its disks, when to read it again
         self._due: set[str] = set()
@@ -96,7 +97,7 @@ class VolumeKeeper(Actor):
         self._failed: dict[str, str] = {}
         self._again_s: dict[str, float] = {}  # disk -> when to try to store it again
         self._asking: list[tuple[str, CheckVolumes]] = []
-        self._looking = self._stopped = False
+        self._looking = self._stopped = self._full = False
         self._drive = DriveMeasured({})
         self._look_s = inf
         self._timer: Timer | None = None
@@ -164,6 +165,7 @@ class VolumeKeeper(Actor):
                 )
                 self._slept[spec.id] = opening.slept
                 volumes = await opening.open(sources)
+                self._givers[spec.id] = {name: how.source for name, how in volumes.items() if how.source}
             else:
                 for name in sources:
                     await change(self._calls, name, partial(_prepared, request, self.world.node))
@@ -178,6 +180,9 @@ class VolumeKeeper(Actor):
         if failed:
             self._due |= names
         self._look_in(0.0 if failed else SOON_S)
+        givers = self._givers.pop(vm, {})
+        for name, giver in givers.items() if failed else ():  # then the way through the store remains
+            self.world.send(address(giver, KEEPER), CheckVolumes(0, (name,), store=(name,)))
         for name, disk in slept.items() if failed else ():
             with suppress(LucError):  # then its VM boots
                 await change(self._calls, name, partial(_still_asleep, disk))
@@ -226,7 +231,10 @@ class VolumeKeeper(Actor):
     def _time_rests(self, report: DisksListed, questions: list[CheckVolumes]) -> None:
         now_s, idle = self.world.now_s(), [disk for disk in report.disks if not disk.vm]
         self._rest_s = {disk.disk: self._rest_s.get(disk.disk, now_s + REST_S) for disk in idle}
-        everything = report.full or any(question.stopped for question in questions) or not self._may_rest()
+        if report.full and not self._full:
+            self._due.update(disk.volume for disk in idle)
+        self._full = report.full
+        everything = self._full or any(question.stopped for question in questions) or not self._may_rest()
         named = {name for question in questions for name in question.store}
         for disk in idle:
             if self._rest_s[disk.disk] and (
@@ -323,7 +331,10 @@ class VolumeKeeper(Actor):
         self._check_untouched(name)
         volume = lineage.of_disk(disk.disk, node)
         wanted = disk.disk in self._evacuating or (volume is not None and volume.id in self._wanted)
-        wanted |= volume is not None and not volume.why and not self._rest_s.get(disk.disk, inf)
+        if volume and volume is lineage.spare:
+            wanted |= self._full
+        elif volume and not volume.why:
+            wanted |= not self._rest_s.get(disk.disk, inf)
         task = duty(lineage, node, disk, lasting=lasting, wanted=wanted)
         if task is not Duty.STORE:
             self._again_s.pop(disk.disk, None)

@@ -39,6 +39,7 @@ class Volume(msgspec.Struct, frozen=True, omit_defaults=True):
     `fresh`, `leased`, `replicated`: as its VM is. `asleep`: its VM is suspended, and the store has all of it.
     `replica`: the host whose copy was in step when its host last reported; it outlasts that host's removal.
     `heir`: the name that this copy gets when it is promoted, once a start has tried that.
+    `spare`: the disk that was stored last. Its host keeps it for the next start, while there is room.
     `unsaved_bytes`: about what the store lacked when its host last reported.
     Of one that is set aside: `why`, the key of the command's `undo` record, and for how long it was `kept_s`.
     `stored`: it has an image. `warned`: an event has said that it goes soon.
@@ -60,6 +61,7 @@ class Volume(msgspec.Struct, frozen=True, omit_defaults=True):
     replicated: bool = False
     replica: str = ""
     heir: str = ""
+    spare: str = ""
     asleep: bool = False
     unsaved_bytes: int = 0
     why: Why | None = None
@@ -91,8 +93,10 @@ class Volume(msgspec.Struct, frozen=True, omit_defaults=True):
     def off_hosts(self, event: str, **fields: Any) -> Volume:
         """After an event by which no host has it any more."""
         gone: dict[str, Any] = {"disk": "", "former": "", "hosts": (), "partial": False, "unsaved_bytes": 0}
-        replicas = {} if event in ("lose", "untrack") else {"replica": "", "heir": ""}
-        return self.after(event, **gone | replicas | fields)
+        # A replica outlasts a host that is lost, and may have been promoted meanwhile.
+        gone["replica"] = self.replica if event == "lose" else ""
+        gone["heir"] = self.heir if event in ("lose", "untrack") else ""
+        return self.after(event, **gone | {"spare": ""} | fields)
 
     def is_offered(self, node: str, disk: LocalDisk) -> bool:
         """Whether a start on another host is on record with this disk, and has yet to take it over."""
@@ -125,6 +129,14 @@ class Lineage(msgspec.Struct, frozen=True, omit_defaults=True):
             task.verb is not Verb.REMOVE and not (task.verb is Verb.COPY and "@" in task.source)
             for task in self.tasks
         )
+
+    @property
+    def spare(self) -> Volume | None:
+        """The deleted volume that stands for the `spare` disk of the current one."""
+        if self.current is None or not self.current.spare:
+            return None
+        deleted = (volume for volume in self.aside if volume.state is VolumeState.DELETED)
+        return next((volume for volume in deleted if volume.disk == self.current.spare), None)
 
     def find(self, volume_id: str) -> Volume | None:
         return next((volume for volume in self.volumes if volume.id == volume_id), None)
@@ -213,7 +225,7 @@ class Lineage(msgspec.Struct, frozen=True, omit_defaults=True):
 
     def without_version(self) -> Lineage:
         """Its image is about to change, so no host's copy of it will do while the store is away."""
-        return self.put(replace(self.current, version=0)) if self.current else self
+        return self.put(replace(self.current, version=0, spare="")) if self.current else self
 
     def retire(self, why: Why, undo: str = "") -> Lineage:
         """Set the volume aside with all its versions, which frees the name. No VM may run with it."""
@@ -237,7 +249,8 @@ class Lineage(msgspec.Struct, frozen=True, omit_defaults=True):
 
     def stored(self, volume: Volume, disk: str, version: int) -> Lineage:
         """The store has all of a volume's disk. Its hosts may drop that."""
-        safe = volume.off_hosts("store", version=version, stored=bool(volume.why), removed=())
+        spare = disk if volume.is_closed else ""
+        safe = volume.off_hosts("store", version=version, stored=bool(volume.why), removed=(), spare=spare)
         return self.put(safe).add(VolumeState.DELETED, disk=disk, hosts=volume.hosts, why=Why.REPLACED)
 
     def delete(self, volume: Volume) -> Lineage:

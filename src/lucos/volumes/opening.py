@@ -118,7 +118,11 @@ class Opening:
             lineage = lineage.fork(Why.LOST)
         volume = lineage.current
         assert volume
-        kept = volume.hosts[: volume.hosts.index(way.source or here) + 1] if way.former else ()
+        kept: tuple[str, ...] = ()
+        if way.former and volume.hosts:
+            kept = volume.hosts[: volume.hosts.index(way.source or here) + 1]
+        elif way.former and lineage.spare:
+            lineage = lineage.left_by(lineage.spare, here)
         volume = volume.off_hosts(
             "open",
             disk=lineage.disk_name(salt),
@@ -178,7 +182,10 @@ class Opening:
             if not disk.left or volume.hosts == (here,):
                 raise Refused(f"{said(name)} is still open on {here}", hint="try again in a moment")
         if not volume.hosts:
-            if volume.state is VolumeState.LOST or source == LAST or volume.heir:
+            if source in (LEFT, LAST) and not self._is_fresh(name) and await self._spare_is_here(lineage):
+                return _Way(volume, volume.spare)
+            promoting = volume.heir and self._spec.durability == REPLICATED
+            if volume.state is VolumeState.LOST or source == LAST or promoting:
                 return await self._without_hosts(lineage, source)
             return _Way(volume)
         return await self._way_from_others(lineage, volume, source)
@@ -186,7 +193,9 @@ class Opening:
     async def _way_from_others(self, lineage: Lineage, volume: Volume, source: str) -> _Way | None:
         name, here = lineage.name, self._world.node
         others = [host for host in volume.hosts if host != here]
-        if (source != LEFT or volume.replicated or volume.asleep) and await self._is_frozen(volume, others):
+        # With a `former` name the start may have failed, and then its host has no lease although it is well.
+        needs_no_host = (source != LEFT or volume.replicated or volume.asleep) and not volume.former
+        if needs_no_host and await self._is_frozen(volume, others):
             return await self._without_hosts(lineage, source)
         takes_over = source in (LEFT, LAST) and not self._is_fresh(name)
         obstacles = await wait_stored(self._calls, [name], self._tell, [here], or_closed=takes_over)
@@ -233,46 +242,50 @@ class Opening:
         untracked = volume is None or not (volume.hosts or volume.state is VolumeState.LOST)
         replicated = volume.replicated if volume and not untracked else self._spec.durability == REPLICATED
         if replicated and source in (LEFT, LAST):
+            seen = _holding(volume)
             try:
-                return await self._promote(lineage)
-            except LucError as error:
-                if source == LEFT:
-                    raise Refused(error.message, hint=way_back(name, self._spec.id)) from None
-            with suppress(LucError):
-                return await self._promote(lineage, BEHIND)
-            volume = (await change(self._calls, name, lambda unchanged: unchanged)).current
-            if lineage.current and _holding(volume) != _holding(lineage.current):
+                volume = (await change(self._calls, name, partial(_with_heir, seen))).current
+            except _Changed:
                 return None
+            assert volume
+            for how in ("", BEHIND):
+                task = ImageTask(Verb.PROMOTE, name, how, volume.heir)
+                try:
+                    hosts = (await change_image(self._calls, task)).images
+                except LucError as error:
+                    if source == LEFT:
+                        raise Refused(error.message, hint=way_back(name, self._spec.id)) from None
+                else:
+                    return await self._promoted(name, volume, hosts, behind=bool(how))
         if source == LEFT and volume:
             lost = f"the newest data of {said(name)} was on {listed(volume.removed) or 'a host that is gone'}"
             raise Refused(why or lost, hint=way_back(name, self._spec.id))
         return _Way(volume, force=True, behind=not untracked)
 
-    async def _promote(self, seen: Lineage, how: str = "") -> _Way | None:
-        """Make the replica the volume's disk. Only a journal of an earlier release ends up in the store."""
-        name = seen.name
+    async def _promoted(
+        self, name: str, volume: Volume, hosts: tuple[str, ...], *, behind: bool
+    ) -> _Way | None:
+        """Put a promoted replica on record. Without `hosts`, the store has all that it had."""
+        if not hosts:
+            if (await look_up(self._calls, [name])).images[name].writer != volume.heir:
+                raise Refused(f"{said(name)} began again elsewhere", hint="luc disk ls shows where it is")
+            return _Way(volume, force=True)
+        lineage = await change(self._calls, name, partial(Lineage.promoted, heir=volume.heir, node=hosts[0]))
+        if behind:
+            lacks = f"all that was written since its replica on {hosts[0]} fell behind"
+            self._say_behind(lineage, replace(volume, unsaved_bytes=0), lacks)
+        return None
 
-        def reserve(lineage: Lineage) -> Lineage:
-            same = _holding(lineage.current) == _holding(seen.current) and not lineage.busy
-            if not (same or (seen.current is None and how)):
-                raise _Changed("")
-            return lineage.with_heir()
-
-        try:
-            volume = (await change(self._calls, name, reserve)).current
-        except _Changed:
-            return None
-        assert volume
-        answer = await change_image(self._calls, ImageTask(Verb.PROMOTE, name, how, volume.heir))
-        for node in answer.images:
-            lineage = await change(self._calls, name, partial(Lineage.promoted, heir=volume.heir, node=node))
-            if how:
-                lacks = f"all that was written since its replica on {node} fell behind"
-                self._say_behind(lineage, replace(volume, unsaved_bytes=0), lacks)
-            return None
-        if (await look_up(self._calls, [name])).images[name].writer != volume.heir:
-            raise Refused(f"{said(name)} began again elsewhere")
-        return _Way(volume, force=True)
+    async def _spare_is_here(self, lineage: Lineage) -> bool:
+        """Whether this host still has the disk that it stored, and the image has not changed since."""
+        volume, spare = lineage.current, lineage.spare
+        if not (volume and spare and self._world.node in spare.hosts):
+            return False
+        with suppress(Unreachable):
+            image = (await look_up(self._calls, [lineage.name])).images[lineage.name]
+            same = (image.writer, image.version, image.open) == (spare.disk, volume.version, False)
+            return same and await self._local_disk(spare) is not None
+        return False
 
     async def _is_frozen(self, volume: Volume, hosts: list[str]) -> bool:
         """Whether its VM is known to stand still on these hosts."""
@@ -321,7 +334,15 @@ class Opening:
 
 def _holding(volume: Volume | None) -> object:
     """What a way depends on."""
-    return volume and (volume.id, volume.state, volume.disk, volume.hosts, volume.origin, volume.asleep)
+    if volume is None:
+        return None
+    return volume.id, volume.state, volume.disk, volume.hosts, volume.origin, volume.asleep, volume.spare
+
+
+def _with_heir(seen: object, lineage: Lineage) -> Lineage:
+    if _holding(lineage.current) != seen or lineage.busy:
+        raise _Changed("")
+    return lineage.with_heir()
 
 
 def _left_by(node: str, lineage: Lineage) -> Lineage:

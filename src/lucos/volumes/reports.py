@@ -81,7 +81,7 @@ def reported(
 
 
 def duty(lineage: Lineage, node: str, disk: LocalDisk, *, lasting: bool, wanted: bool) -> Duty:
-    """What the record asks of a disk. It goes to the store only if that is `wanted`."""
+    """What the record asks of a disk. An idle one leaves the host only if that is `wanted`."""
     volume = lineage.of_disk(disk.disk, node)
     if disk.arriving:
         return Duty.DROP if lasting and not disk.vm else Duty.NOTHING
@@ -95,6 +95,8 @@ def duty(lineage: Lineage, node: str, disk: LocalDisk, *, lasting: bool, wanted:
     if not (disk.ended or disk.left):
         moves = node in volume.hosts[:-1] and not volume.why
         return Duty.NOTHING if not lasting else Duty.ASK if moves else Duty.CLOSE
+    if volume is lineage.spare and not wanted:
+        return Duty.CLOSE if disk.served else Duty.REST
     if volume.state is VolumeState.DELETED:
         return Duty.DROP
     if volume.is_offered(node, disk):
