@@ -10,11 +10,9 @@ from pathlib import Path
 import pytest
 from test_nbd import SlowDisk
 
-from lucos.errors import Unreachable
 from lucos.images.blobs import Blobs
 from lucos.images.mirrors import Mirror, MirrorSettings, lazydisk
 from lucos.images.serving import nbdwire as wire
-from lucos.images.serving import replicated
 from lucos.images.serving.faults import fault_of
 from lucos.images.serving.moving import RemoteDisk
 from lucos.images.serving.nbd import Export, NbdServer
@@ -88,9 +86,3 @@ def test_a_former_host_that_is_away(monkeypatch: pytest.MonkeyPatch) -> None:
     source = RemoteDisk(Dialler("127.0.0.1", 0, None, Timeouts()), "disk", 4096)
     with pytest.raises(StoreFailed, match=r"still on its former host: .* does not answer"):
         source.read_chunk(0, memoryview(bytearray(4096)))
-
-
-def test_a_journal_that_nobody_keeps() -> None:
-    with pytest.raises(OSError, match="no other host") as failed, replicated._as_io_error():
-        raise Unreachable("no other host keeps a copy", hint="luc node ls")
-    assert fault_of(failed.value).hint == "luc node ls"

@@ -219,9 +219,9 @@ def test_several_connections_copy_a_disk_while_its_guest_writes(
         here = stack.enter_context(closing(Mirror.create(tmp_path / "here", blobs, snapshot, QUIET)))
         here.write(0, memoryview(content))
         former = SimpleNamespace(
-            freeze=lambda _, brief: Frozen(here.freeze(brief=brief), 0),
+            freeze=lambda _, brief, _replica: Frozen(here.freeze(brief=brief), 0),
             read=lambda _, *part: here.read_surely(*part),
-            release=lambda _: released.set(),
+            release=lambda *_: released.set(),
         )
         server = stack.enter_context(closing(ChunkServer("127.0.0.1", 0, disk_handlers(former))))
         dialler = stack.enter_context(closing(Dialler("127.0.0.1", server.port, None, Timeouts())))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import shutil
 from contextlib import ExitStack, closing, suppress
 from itertools import count
@@ -10,13 +11,13 @@ from random import Random
 
 import pytest
 
-from lucos.errors import LucError
+from lucos.actors.keeping import ImageTask, Verb
+from lucos.errors import LucError, Refused
 from lucos.images.blobs import Blobs
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.disk import Disk
-from lucos.images.mirrors import mirror
 from lucos.images.peers import Peer, Peers
-from lucos.images.serving import journals, replicated
+from lucos.images.replicas import link, primary
 from lucos.images.serving.chunkserver import ChunkServer, Handler
 from lucos.images.serving.durability import Durability
 from lucos.images.serving.guests import GuestDisks
@@ -46,7 +47,10 @@ ACTIONS = {
     "change_durability": 2,
     "restart_service": 3,
     "crash": 2,
+    "crash_other_host": 3,
+    "write_at_risk": 2,
     "lose_other_host": 3,
+    "stop_and_take_over": 2,
     "lose_host": 4,
 }
 
@@ -70,9 +74,11 @@ class Host:
         self.disks = GuestDisks(self.disks_dir, self.blobs, nbd, self.address, dial, self.peers)
         stack.callback(self.disks.close)
         stack.callback(server.close)
+        stack.callback(self.disks.replication.secondaries.hang_up)
         handlers |= {
             **disk_handlers(self.disks),
             **self.disks.replication.journals.handlers,
+            **self.disks.replication.secondaries.handlers,
             **self.peers.handlers,
         }
         self.durability = Durability(self.disks, self.blobs)
@@ -83,7 +89,24 @@ class Host:
         self._stack.close()
 
     def served(self, disk: str) -> Disk:
-        return self.disks.exports.replicated.get(disk) or self.disks.mirror(disk)
+        return self.disks.mirror(disk)
+
+    def replica(self, disk: str) -> str:
+        """Wait until a replicated disk is as safe as it should be; the host of its replica."""
+        found = self.disks.replication.primaries[disk]
+
+        def is_safe() -> bool:
+            found.look()
+            return not found.risk
+
+        wait_until(is_safe, 30.0, f"a replica of {disk}")
+        return found.replica
+
+
+def hurry(patch: pytest.MonkeyPatch) -> None:
+    """No flush waits for a replica that is away, and the search for another never rests."""
+    patch.setattr(primary, "PATIENCE_S", 0.0)
+    patch.setattr(primary, "SEARCH_S", 0.0)
 
 
 class Model:
@@ -101,12 +124,8 @@ class VmHistory:
 
     def __init__(self, chance: Random, folder: Path, patch: pytest.MonkeyPatch) -> None:
         self.chance, self.patch, self.medium = chance, patch, Medium(patch, chance)
-        patch.setattr(replicated, "PATIENCE_S", 0.0)
-        patch.setattr(replicated, "LOOK_S", 3600.0)  # same seed, same run
-        for module in (journals, replicated):
-            patch.setattr(module, "BATCH_BYTES", chance.choice((CELL, 1 << 20)))
-        patch.setattr(replicated, "JOURNAL_BYTES", CHUNK)
-        patch.setattr(replicated, "JOURNAL_BYTES_MAX", chance.choice((CHUNK, 1 << 20)))
+        hurry(patch)
+        patch.setattr(link, "BATCH_BYTES", chance.choice((CELL, 1 << 16)))
         self.blobs = Blobs([MemoryStore()])
         blob = self.blobs.create(chunk_bytes=CHUNK)
         self.blobs.write(blob, 0, b"\xff" * (CELLS * CELL))
@@ -137,18 +156,34 @@ class VmHistory:
     def other(self) -> Host:
         return self.chance.choice([host for host in self.hosts if host is not self.host])
 
-    def attach(self, vm: str, *, force: bool = False, former: str = "") -> None:
+    def attach(self, vm: str, *, force: bool = False, former: str = "", source: str = "") -> None:
         name = f"disk{next(self._numbers)}"
-        if former:
-            self.host.disks.shut(former)
-            self.medium.renamed(self.host.folder / "disks" / former, self.host.folder / "disks" / name)
         self.host.disks.attach(
-            name, "base", vm, again=True, force=force, former=former, replicated=self.replicated
+            name,
+            "base",
+            vm,
+            again=True,
+            force=force,
+            former=former,
+            source=source,
+            replicated=self.replicated,
         )
         self.host.durability.replicate(name, vm, "base", self.replicated)
         self.names[vm], model = name, self.models[vm]
-        model.crash, model.loss = model.copy(), model.copy()
         self.look(vm)
+        self.wait_whole(name)
+        model.crash, model.loss = model.copy(), model.copy()
+        self.protect()
+
+    def wait_whole(self, name: str) -> None:
+        others = [host.folder / "disks" / name for host in self.hosts if host is not self.host]
+        wait_until(lambda: not any(folder.exists() for folder in others), 30.0, "the release")
+
+    def protect(self) -> None:
+        """Wait until the disks that are replicated have their replicas."""
+        for name in self.names.values():
+            if self.replicated and name in self.host.disks.replication.primaries:
+                self.host.replica(name)
 
     def end(self, host: Host, vm: str, name: str) -> int:
         """The version in which the store has the disk; 0 if it is superseded, or never came."""
@@ -162,6 +197,7 @@ class VmHistory:
         assert len(data) == len(now) * CELL
         for at, cell in enumerate(now):
             assert {*data[at * CELL : (at + 1) * CELL]} <= cell, f"cell {at} of {vm}"
+            now[at] = {*data[at * CELL : (at + 1) * CELL]}  # the guest has seen it
 
     def write(self) -> None:
         vm, name = self.chance.choice([*self.names.items()])
@@ -192,6 +228,8 @@ class VmHistory:
         with suppress(OSError):
             self.write()
         self.medium.full = False
+        self.flush()
+        self.protect()
 
     def flush_on_a_broken_disk(self) -> None:
         self.medium.broken = True
@@ -199,6 +237,7 @@ class VmHistory:
             self.flush()
         self.medium.broken = False
         self.flush()
+        self.protect()
 
     def checkpoint(self) -> None:
         for vm, name in self.names.items():
@@ -212,6 +251,7 @@ class VmHistory:
         for may in (model.now, model.crash, model.loss):
             may.extend({0} for _ in range(more))
         self.host.disks.resize(name, len(model.now) * CELL)
+        self.protect()
         self.look(vm)
 
     def detach_or_attach(self) -> None:
@@ -228,54 +268,126 @@ class VmHistory:
             self.attach(vm)
 
     def stop_and_revive(self) -> None:
-        for vm, name in self.names.items():
+        self._stop_and_go_on(self.host)
+
+    def stop_and_take_over(self) -> None:
+        self._stop_and_go_on(self.other())
+
+    def _stop_and_go_on(self, host: Host) -> None:
+        before, self.host, names, self.names = self.host, host, self.names, {}
+        for vm, name in names.items():
             model = self.models[vm]
             loss = [a | b for a, b in zip(model.loss, model.now, strict=True)]
-            self.host.disks.end(name, vm, "base")
-            self.attach(vm, former=name)
+            before.disks.end(name, vm, "base")
+            if self.chance.random() < 0.5:
+                before.disks.shut(name)
+            self.attach(vm, former=name, source="" if host is before else before.name)
             if not self.replicated:  # the store has not got it
                 model.loss = loss
 
-    def migrate(self) -> None:
-        source, target = self.host, self.other()
+    def migrate(self, target: Host | None = None) -> None:
+        source, target = self.host, target or self.other()
         for name in self.names.values():
             self.medium.deleted(target.folder / "disks" / name)
+            if self.chance.random() < 0.8:
+                self.precopy(name, target)
             source.disks.send(name, target.address)
         self.write()
+        if self.chance.random() < 0.2:  # the copy breaks off
+            target.disks.replication.secondaries.hang_up()
+            self.write()
         self.host = target
-        for vm, name in self.names.items():
+        for name in self.names.values():
             target.disks.take(name)
-            wait_until(lambda n=name: not (source.folder / "disks" / n).exists(), 30.0, "the release")  # type: ignore[misc]
+        self.write()
+        for vm, name in self.names.items():
+            self.wait_whole(name)
             self.look(vm)
+        self.protect()
+
+    def precopy(self, name: str, target: Host) -> None:
+        def is_done() -> bool:
+            self.write()
+            return self.host.disks.precopy(name, target.address) is None
+
+        wait_until(is_done, 30.0, "the copy")
 
     def change_durability(self) -> None:
         self.replicated = not self.replicated
         for vm, name in self.names.items():
             self.host.durability.replicate(name, vm, "base", self.replicated)
-            self.models[vm].loss = self.models[vm].copy()
+        self.protect()
+        self.checkpoint()
+        self.flush()
 
     def restart_service(self) -> None:
         host = self.chance.choice(self.hosts)
         host.stop()
         host.start()
         self.introduce()
+        self.protect()
+
+    def cut_power(self, host: Host) -> None:
+        """Its mirrors keep what was flushed, and some of the rest."""
+        with ExitStack() as still:
+            for each in host.disks.replication.primaries.values():
+                still.enter_context(each._looking)
+            folders = [path.parent for path in host.folder.glob("*/*/state.json")]
+            for number, folder in enumerate(folders):
+                self.medium.crash(folder, host.folder / f"crashed{number}")
+        host.stop()
+        for number, folder in enumerate(folders):
+            if folder.exists():
+                self.medium.replace(folder, host.folder / f"crashed{number}")
+            shutil.rmtree(host.folder / f"crashed{number}", ignore_errors=True)
+            with suppress(FileNotFoundError):
+                state = json.loads((folder / "state.json").read_text())
+                (folder / "state.json").write_text(json.dumps(state | {"boot": state["boot"] and "earlier"}))
 
     def crash(self) -> None:
         """The VM's host loses its power for a moment."""
-        folders = {vm: self.host.folder / "disks" / name for vm, name in self.names.items()}
-        for folder in folders.values():
-            self.medium.crash(folder, folder.with_suffix(".crashed"))
-        self.host.stop()
-        for folder in folders.values():
-            self.medium.replace(folder, folder.with_suffix(".crashed"))
-        self.patch.setattr(mirror, "boot_id", str(next(self._numbers)).lower)
+        self.cut_power(self.host)
         self.host.start()
         self.introduce()
-        for vm in folders:
+        for vm in self.names:
             model = self.models[vm]
             model.now = [set(cell) for cell in model.crash]
             model.loss = [a | b for a, b in zip(model.loss, model.now, strict=True)]
             self.look(vm)
+        self.protect()
+
+    def crash_other_host(self) -> None:
+        host = self.other()
+        with ExitStack() as still:
+            for each in self.host.disks.replication.primaries.values():
+                still.enter_context(each._looking)  # or it would take the third host
+            host.disks.replication.secondaries.hang_up()
+            self.cut_power(host)
+            self.write()
+            host.start()
+            self.introduce()
+        self.write()
+        self.protect()
+
+    def write_at_risk(self) -> None:
+        """No other host answers. Nobody may go on with a replica that lacks what is flushed meanwhile."""
+        others = [host for host in self.hosts if host is not self.host]
+        with ExitStack() as still:
+            for each in self.host.disks.replication.primaries.values():
+                still.enter_context(each._looking)
+            for host in others:
+                host.stop()
+            self.write()
+            self.flush()
+            if self.chance.random() < 0.3:
+                self.checkpoint()
+            for host in others:
+                host.start()
+            self.introduce()
+            for vm in self.names:
+                with pytest.raises(Refused, match="no replica was in step"):
+                    others[0].tasks.change(ImageTask(Verb.PROMOTE, vm, fence="fence"))
+        self.protect()
 
     def burn(self, host: Host) -> None:
         """An empty host takes its place."""
@@ -287,8 +399,14 @@ class VmHistory:
 
     def lose_other_host(self) -> None:
         self.burn(self.other())
-        for disk in self.host.disks.exports.replicated.values():
-            disk.look()
+        self.protect()
+
+    def promote(self, vm: str, how: str = "") -> None:
+        """Go on with the replica, wherever it is."""
+        fence = f"disk{next(self._numbers)}"
+        for _ in range(self.chance.choice((1, 2))):
+            _, (node,) = self.host.tasks.change(ImageTask(Verb.PROMOTE, vm, how, fence))
+        self.attach(vm, former=fence, source="" if node == self.host.name else node)
 
     def lose_host(self, *, cut_off: bool | None = None) -> None:
         """The VM starts elsewhere. On a host that is only `cut_off` it writes on, and ends later."""
@@ -296,9 +414,13 @@ class VmHistory:
         cut_off = self.chance.random() < 0.5 if cut_off is None else cut_off
         if not cut_off:
             self.burn(lost)
+        self.names = {}
         for vm, name in names.items():
             self.models[vm].now = self.models[vm].loss
-            self.attach(vm, force=not self.replicated)
+            if self.replicated and self.chance.random() < 0.8:
+                self.promote(vm)
+            else:
+                self.attach(vm, force=not self.replicated)
             if cut_off:
                 with pytest.raises(OSError) if self.replicated else ExitStack():
                     lost.served(name).write(0, memoryview(bytes(range(256))))

@@ -16,13 +16,15 @@ from threading import RLock
 
 import pytest
 
+from lucos.images.mirrors import activity
 from lucos.images.serving import plainfile
 
 PAGE = 512
+FILES = ("disk", "flushed", "masks", "states", "activity")
 
 
 class Medium:
-    """What of the files called `disk`, `masks`, `states` and `flushed` has reached it; others are safe."""
+    """What of the `FILES` of mirrors has reached it; others are safe."""
 
     def __init__(self, patch: pytest.MonkeyPatch, chance: random.Random) -> None:
         self.chance = chance
@@ -32,7 +34,11 @@ class Medium:
         self._kept: dict[Path, bytearray] = {}
         self._unwritten: dict[Path, set[int]] = {}
         """Pages that count as written and are not."""
-        self._pwrite, self._fallocate = os.pwrite, plainfile.fallocate
+        self._pwrite, self._fallocate, self._os_rename = os.pwrite, plainfile.fallocate, os.rename
+        patch.setattr(os, "rename", self._rename)
+        # So that regions of the activity log cool within a test.
+        patch.setattr(activity, "REGION_BYTES", 4096)
+        patch.setattr(activity, "REST_S", 0.0)
         patch.setattr(os, "pwrite", self._write)
         patch.setattr(os, "fdatasync", self._sync)
         patch.setattr(os, "fsync", lambda _fd: None)
@@ -57,7 +63,9 @@ class Medium:
     def crash(self, folder: Path, to: Path) -> None:
         """What is left of a folder after the machine went down: of each page not flushed, either state."""
         to.mkdir()
-        (to / "state.json").write_bytes((folder / "state.json").read_bytes())
+        for path in folder.iterdir():
+            if path.is_file() and path.name not in FILES:
+                shutil.copy(path, to)
         for path in self._files(folder):
             content = self._written(path, half=True)
             (to / path.name).write_bytes(content)
@@ -68,13 +76,13 @@ class Medium:
         shutil.rmtree(folder)
         self.deleted(folder)
         by.rename(folder)
-        for path in self._files(folder):
-            self._kept[path] = self._kept.pop(by / path.name)
 
-    def renamed(self, folder: Path, to: Path) -> None:
-        for path in self._files(folder):
-            self._kept[to / path.name] = self._kept.pop(path, bytearray())
-            self._unwritten[to / path.name] = self._unwritten.pop(path, set())
+    def _rename(self, folder: Path, to: Path) -> None:
+        with self._one_at_a_time:
+            self._os_rename(folder, to)
+            for path in self._files(Path(folder)) if os.path.isdir(to) else ():
+                self._kept[Path(to, path.name)] = self._kept.pop(path, bytearray())
+                self._unwritten[Path(to, path.name)] = self._unwritten.pop(path, set())
 
     def deleted(self, folder: Path) -> None:
         """A later folder of that name has nothing of this one."""
@@ -83,7 +91,7 @@ class Medium:
             self._unwritten.pop(path, None)
 
     def _files(self, folder: Path) -> list[Path]:
-        return [folder / name for name in ("disk", "flushed", "masks", "states")]
+        return [folder / name for name in FILES]
 
     def _written(self, path: Path, *, half: bool = False) -> bytearray:
         """The medium once all that waits is written, or about `half` of it."""
@@ -106,7 +114,7 @@ class Medium:
 
     def _sync(self, fd: int) -> None:
         path = self._path(fd)
-        if path.name not in ("disk", "flushed", "masks", "states"):
+        if path.name not in FILES or not path.exists():
             return
         with self._one_at_a_time:
             if self.broken:

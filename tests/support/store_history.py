@@ -33,13 +33,12 @@ from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.blobs.collect import clear_dead, collect
 from lucos.images.library import Library
 from lucos.images.mirrors.pins import renew_pins
-from lucos.images.serving import replicated
 from lucos.images.serving.upkeep import release
 from lucos.images.stores import StoreFailed
 from lucos.model.datadisk import OF_DISK
 from lucos.model.volume import OF_ASIDE, Token
 from lucos.simulator.laws import LawBroken
-from support.disk_hosts import Host
+from support.disk_hosts import Host, hurry
 from support.memory_store import HookedStore, MemoryStore
 from support.mirrors import read
 
@@ -82,8 +81,7 @@ class StoreHistory:
         # As after `luc init`, names and versions may be apart from the chunks.
         self._stores = [MemoryStore(name) for name in self.random.choice(("a", "rabc"))]
         self._folder = folder
-        patch.setattr(replicated, "PATIENCE_S", 0.0)
-        patch.setattr(replicated, "LOOK_S", 3600.0)  # same seed, same run
+        hurry(patch)
         self.hosts = [Host(folder / n, self._open(n), GUESTS) for n in ("h1", "h2", "h3")]
         self._introduce()
 
@@ -196,6 +194,8 @@ class StoreHistory:
         host, name, origin = self.some_host(), self._token(), self.origins[volume]
         host.disks.attach(name, origin, volume, again=again, force=force, replicated=replicate)
         host.durability.replicate(name, volume, origin, replicate)
+        if replicate:
+            host.replica(name)
         self.promised.pop(volume, None)
         stored = again or replicate or volume == DATA
         self.running[volume] = Disk(name, volume, origin, host, replicate, data, data if stored else None)
@@ -440,8 +440,8 @@ class StoreHistory:
             self.running.pop(name) for name, disk in [*self.running.items()] if disk.host is host
         ]
         for disk in self.running.values():
-            if disk.replicated:  # its journal may have been there
-                disk.host.disks.exports.replicated[disk.name].look()
+            if disk.replicated:  # its replica may have been there
+                disk.host.replica(disk.name)
                 self._write(disk)
                 disk.host.durability.save(disk.name, disk.volume, disk.origin)
                 disk.saved = disk.data

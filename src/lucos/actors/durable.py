@@ -17,8 +17,18 @@ def write_durably(path: Path, content: bytes, mode: int = 0o600) -> None:
         file.write(content)
         file.flush()
         os.fdatasync(file.fileno())
-    draft.rename(path)
-    directory = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY)
+    rename_durably(draft, path)
+
+
+def rename_durably(path: Path, to: Path) -> None:
+    """Rename a file or folder; it has the new name on the medium when this returns."""
+    path.rename(to)
+    sync_folder(to.parent)
+
+
+def sync_folder(path: Path) -> None:
+    """Bring the names in a folder to the medium."""
+    directory = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
     try:
         os.fsync(directory)
     finally:

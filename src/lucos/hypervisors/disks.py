@@ -73,7 +73,7 @@ class Disks:
         vm: str,
         seed: Mapping[str, str] | None = None,
         durability: str = "",
-        other_site: bool = False,
+        policy: Mapping[str, object] | None = None,
         **how: object,
     ) -> dict[str, str]:
         """Create the boot disk of `vm` from `image`, and return the image's metadata.
@@ -81,11 +81,11 @@ class Disks:
         The files of a `seed` are served beside it as the disk `DISK.seed`.
         """
         if replicated := durability == REPLICATED and not how.get("fresh"):
-            how |= {"replicated": True, **_where(other_site)}
+            how |= {"replicated": True, **(policy or {})}
         about = self._ask("attach", dict[str, str], disk=disk, image=image, vm=vm, seed=seed, **how)
         try:
             if replicated:
-                self._ask("replicate", object, disk=disk, vm=vm, image=image, on=True, **_where(other_site))
+                self._ask("replicate", object, disk=disk, vm=vm, image=image, on=True, **(policy or {}))
         except LucError:
             self._follow(disk, "stopped", vm, image)
             raise
@@ -95,7 +95,7 @@ class Disks:
         """Begin or end the replication of all disks of the VM with that domain, as `spec` says."""
         on = spec.durability == REPLICATED
         for name, (vm, image) in lasting(disk, spec).items():
-            self._ask("replicate", object, disk=name, vm=vm, image=image, on=on, **_where(spec.other_site))
+            self._ask("replicate", object, disk=name, vm=vm, image=image, on=on, **_policy(spec))
 
     def replicas(self, disks: list[str]) -> str:
         """A text for users: which hosts have copies of the writes to these disks, or why none has."""
@@ -138,7 +138,7 @@ class Disks:
                 spec.id,
                 seed,
                 spec.durability,
-                spec.other_site,
+                _policy(spec),
                 fresh=spec.fresh,
                 **again,
                 **size,
@@ -175,7 +175,7 @@ class Disks:
             self._ask("make", object, disk=disk.kept, size_bytes=size, image=version or disk.image)
         again = {} if version else _again(how)
         image, durability = version or disk.kept, spec.durability
-        self.attach(how.disk, image, disk.kept, None, durability, spec.other_site, size_bytes=size, **again)
+        self.attach(how.disk, image, disk.kept, None, durability, _policy(spec), size_bytes=size, **again)
         return msgspec.structs.replace(disk, life=how.disk)
 
     def resize(self, disk: str, size_bytes: int) -> None:
@@ -359,9 +359,9 @@ class Disks:
             ) from None
 
 
-def _where(other_site: bool) -> dict[str, object]:
-    """Left out unless it is needed, as older services do not know it."""
-    return {"other_site": True} if other_site else {}
+def _policy(spec: VmSpec) -> dict[str, object]:
+    """How the VM's disks choose the host of their replicas."""
+    return {"other_site": spec.other_site, "group": spec.id}
 
 
 def _again(how: Attachment) -> dict[str, object]:

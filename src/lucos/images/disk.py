@@ -28,8 +28,8 @@ class Disk(Protocol):
     def has(self, offset: int, size_bytes: int) -> bool:
         """Whether `ready` would return at once. Asked before each read: it has to be cheap."""
 
-    def ready(self, offset: int, size_bytes: int) -> None:
-        """Return when the local file holds this range; fetches what is missing."""
+    def ready(self, offset: int, size_bytes: int) -> bytes | None:
+        """Return when the local file holds this range, or with its bytes; fetches what is missing."""
 
     def write(self, offset: int, data: memoryview) -> None:
         """Write; survives the end of this process from here on, and the machine's from the next `flush`."""

@@ -20,7 +20,7 @@ from lucos.images.blobs.verify import ASKED_MAX, Damage, check_object
 from lucos.images.stores.base import ChunkStore, NoObject, StoreFailed, keys_in
 
 # Names and pins first: a collection deletes blobs that have none.
-RECORDS = ("names/", "pins/", "tags/", "lives/", "ended/", "journals/", "nvram/", "blobs/")
+RECORDS = ("names/", "pins/", "tags/", "lives/", "ended/", "verdicts/", "journals/", "nvram/", "blobs/")
 REFILLING = "refilling"
 """A record that is at home as long as not all others were brought back."""
 OWNER = "owner"
@@ -93,7 +93,7 @@ def _nodes(blobs: Blobs, version: Version) -> bytes:
 def drop_stale_copies(home: ChunkStore, other: Provider) -> None:
     """Delete a store's copies of pins and fences that went while it was silent for a moment."""
     if home.has([OWNER, REFILLING]) == {OWNER} and _belongs(other, home.get(OWNER)):
-        for prefix in ("pins/", "lives/", "journals/"):
+        for prefix in ("pins/", "lives/", "journals/", "verdicts/"):
             copies = {entry.key for entry in other.store.list(prefix)}  # first, as in a repair
             other.store.delete(copies.difference(keys_in(home, prefix)))
 

@@ -43,6 +43,8 @@ class MirrorState(msgspec.Struct, kw_only=True):
     """The version itself, so that the store need not be asked; mirrors of earlier releases have none."""
     own: bool = True
     """False while the blob is somebody else's, as the store was away when the mirror was made."""
+    logged: bool = False
+    """Whether it keeps an activity log. Earlier releases do not."""
 
     def elsewhere_flags(self) -> bytes:
         """A byte for each chunk, 1 for those; empty if there are none. Raises `OperationFailed`."""
@@ -62,7 +64,7 @@ class Base:
     """The store is asked only when it is needed, so that a mirror that has all of its disk works without."""
 
     def __init__(self, folder: Path, blobs: Blobs) -> None:
-        self._folder = folder
+        self.folder = folder
         self._blobs = blobs
         self._snapshot: Snapshot | None = None
         try:
@@ -81,7 +83,7 @@ class Base:
         return self._snapshot
 
     def save(self) -> None:
-        write_state(self._folder, self.state)
+        write_state(self.folder, self.state)
 
     def move(self, version: Version, epoch: int | None = None) -> None:
         """Be based on another version from now on, one that has the same where the mirror is not modified.
@@ -90,8 +92,8 @@ class Base:
         """
         before = self.state
         snapshot = self._blobs.open(version.blob, version.number)
-        stray = (self._folder / STRAY_PINS).exists()
-        note_stray_pins(self._folder)
+        stray = (self.folder / STRAY_PINS).exists()
+        note_stray_pins(self.folder)
         self._blobs.pin(before.id, version.blob, version.number)
         after = msgspec.structs.replace(
             before,
@@ -105,12 +107,20 @@ class Base:
             after.epoch = epoch
         if before.elsewhere_bitmap and after.size_bytes != before.size_bytes:
             after.elsewhere_bitmap = pack(before.elsewhere_flags().ljust(snapshot.version.chunks, b"\0"))
-        write_state(self._folder, after)
+        write_state(self.folder, after)
         self.state, self._snapshot = after, snapshot
         if before.own:
             self._blobs.unpin(before.id, before.blob, before.number)
         if not stray:
-            (self._folder / STRAY_PINS).unlink(missing_ok=True)
+            (self.folder / STRAY_PINS).unlink(missing_ok=True)
+
+    def follow(self, version: Version, epoch: int | None = None) -> None:
+        """Like `move`, for a mirror that has no blob of its own. The store is not asked."""
+        after = msgspec.structs.replace(self.state, blob=version.blob, number=version.number, version=version)
+        if epoch is not None:
+            after.epoch = epoch
+        write_state(self.folder, after)
+        self.state, self._snapshot = after, None
 
     def grow(self, size_bytes: int) -> None:
         """Have zeros after the end of the disk, of which the mirror is closed. Raises `LucError`."""

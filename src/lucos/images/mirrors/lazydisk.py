@@ -7,17 +7,20 @@ import logging
 import os
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Container, Iterator
+from contextlib import contextmanager, suppress
 from itertools import groupby
 from threading import Event
 from time import monotonic
+from typing import Protocol
 
 from lucos.errors import OperationFailed
 from lucos.images.disk import Extent
+from lucos.images.mirrors.blocks import PAGE_CHUNKS, PAGE_SHIFT
 from lucos.images.mirrors.committing import Instant
 from lucos.images.mirrors.fetching import RETRY_S, Fetcher
 from lucos.images.mirrors.gate import Gate
 from lucos.images.mirrors.local import LocalCopy
-from lucos.images.mirrors.masks import CLEAN, DIRTY, ELSEWHERE, FROZEN, LOST, PAGE_CHUNKS, WHOLE
+from lucos.images.mirrors.masks import CLEAN, DIRTY, ELSEWHERE, FROZEN, LOST, WHOLE
 from lucos.images.mirrors.unflushed import NOTES_MAX, Unflushed
 from lucos.images.serving.plainfile import file_extents, splice_all, write_all, zero_range
 from lucos.images.stores import StoreAway
@@ -32,6 +35,17 @@ AWAY_S = 30.0
 log = logging.getLogger(__name__)
 
 
+class Tap(Protocol):
+    """Hears of each change right after it was made. Offsets and sizes are as the guest gave them."""
+
+    def write(self, offset: int, data: memoryview) -> None: ...
+
+    def zero(self, offset: int, size_bytes: int, punch: bool) -> None: ...
+
+    def flush(self, local: Callable[[], None]) -> bool:
+        """Do the guest's flush, of which `local` is this host's part. Whether no replica lacks anything."""
+
+
 class LazyDisk(ABC):
     """Reads fetch whole chunks; writes fetch only a chunk of which they change a part of a block that is
     missing."""
@@ -42,7 +56,11 @@ class LazyDisk(ABC):
         self._local = local
         self._masks = local.masks
         self._blocks, self._touched = local.masks.blocks, local.masks.touched
+        self._pages = local.masks.blocks.pages
         self._states = local.masks.states_map
+        self._activity = local.activity
+        self._used, self._region_shift = local.activity.used, local.activity.shift
+        self._tap: Tap | None = None
         self._shift = local.chunk_bytes.bit_length() - 1
         self._run_max = 2 * max(1, AHEAD_BYTES // local.chunk_bytes)
         self._gate = Gate()
@@ -77,7 +95,8 @@ class LazyDisk(ABC):
     def has(self, offset: int, size_bytes: int) -> bool:
         """Whether `ready` would return at once."""
         chunk = offset >> self._shift
-        if (offset + size_bytes - 1) >> self._shift == chunk and self._blocks[chunk] == WHOLE:
+        whole = self._pages[chunk >> PAGE_SHIFT][chunk % PAGE_CHUNKS] == WHOLE
+        if whole and (offset + size_bytes - 1) >> self._shift == chunk:
             if not self._touched[chunk]:
                 self._first_read(chunk)
             self._touched[chunk] = monotonic()
@@ -90,11 +109,16 @@ class LazyDisk(ABC):
 
     def read_surely(self, offset: int, size_bytes: int) -> bytes:
         """For another host: what was written, or an `OSError`, also when the kernel has lost it just now."""
+        with self.surely():
+            self.ready(offset, size_bytes)
+            return os.pread(self.fd, size_bytes, offset)
+
+    @contextmanager
+    def surely(self) -> Iterator[None]:
+        """Raise `OSError` at the end if what was read of the file within may not be what was written."""
         failures = self._unflushed.failures
-        self.ready(offset, size_bytes)
-        data = os.pread(self.fd, size_bytes, offset)
+        yield
         self._unflushed.check(failures)
-        return data
 
     def fetch(self, chunk: int) -> None:
         """Return when a chunk is here, though no guest asks for it. Raises `OSError`."""
@@ -109,29 +133,48 @@ class LazyDisk(ABC):
         try:
             # Nearly always: one chunk that is modified already, and no commit begins.
             if not gate.shut and (
-                (first == last and self._states[first] == DIRTY and self._blocks[first] == WHOLE)
+                (
+                    first == last
+                    and self._states[first] == DIRTY
+                    and self._pages[first >> PAGE_SHIFT][first % PAGE_CHUNKS] == WHOLE
+                    and self._used[first >> self._region_shift]
+                )
                 or self._changed(first, last)
             ):
                 write_all(self.fd, offset, data)
                 self._note((offset, end))
+                if self._tap:
+                    self._tap.write(offset, data)
                 self._touched[first] = self._touched[last] = monotonic()
                 if len(self._notes) > NOTES_MAX:
                     self._unflushed.shorten()
                 return
+        except OSError:
+            if not self._tap:  # else it has to hear what is left of the write
+                raise
         finally:
             gate.leave()
-        self._modify(offset, end, lambda at, to: write_all(self.fd, at, data[at - offset : to - offset]))
+        self._write_slowly(offset, data)
+
+    def _write_slowly(self, offset: int, data: memoryview) -> None:
+        def change(at: int, to: int) -> None:
+            write_all(self.fd, at, data[at - offset : to - offset])
+            if self._tap:
+                self._tap.write(at, data[at - offset : to - offset])
+
+        self._modify(offset, offset + len(data), change)
 
     def _changed(self, first: int, last: int) -> bool:
-        """Whether all of these chunks are here and were modified since the last commit."""
-        return self._masks.whole(first, last) and self._masks.dirty(first, last)
+        """Whether all of these chunks are here and were modified since the last commit, and lately."""
+        hot = 0 not in self._used[first >> self._region_shift : (last >> self._region_shift) + 1]
+        return hot and self._blocks.whole(first, last) and self._masks.dirty(first, last)
 
     def splice(self, offset: int, size_bytes: int, pipe: int) -> bool:
         end = offset + size_bytes
         first, last = offset >> self._shift, (end - 1) >> self._shift
         self._gate.enter(None)
         try:
-            if self._gate.shut or not self._changed(first, last):
+            if self._gate.shut or self._tap or not self._changed(first, last):
                 return False
             splice_all(self.fd, offset, size_bytes, pipe)
             self._note((offset, end))
@@ -142,20 +185,43 @@ class LazyDisk(ABC):
             self._gate.leave()
 
     def zero(self, offset: int, size_bytes: int, *, punch: bool = True) -> None:
-        def clear(at: int, to: int) -> None:
-            zero_range(self.fd, at, to - at, punch=punch)
-
         if size_bytes < self._local.chunk_bytes:  # not worth a look at what is there
-            self._modify(offset, offset + size_bytes, clear)
+            self.clear(offset, size_bytes, punch=punch)
             return
         # What reads as zeros stays untouched, or discarding a whole empty disk would modify all of it.
         for extent in self.extents(offset, size_bytes):
             if not extent.hole:
-                self._modify(offset, offset + extent.size_bytes, clear)
+                self.clear(offset, extent.size_bytes, punch=punch)
             offset += extent.size_bytes
 
+    def clear(self, offset: int, size_bytes: int, *, punch: bool) -> None:
+        """Like `zero`, whatever the base has there."""
+
+        def change(at: int, to: int) -> None:
+            zero_range(self.fd, at, to - at, punch=punch)
+            if self._tap:
+                self._tap.zero(at, to - at, punch)
+
+        self._modify(offset, offset + size_bytes, change)
+
     def flush(self) -> None:
-        self._unflushed.flush()
+        rested = self._rested() if monotonic() >= self._activity.due_s else []
+        if self._tap is None:
+            self._unflushed.flush()
+        elif not self._tap.flush(self._unflushed.flush):
+            return
+        if rested and self._masks.sync():
+            with suppress(OSError):  # then they stay hot
+                self._activity.cool(rested)
+
+    def tap(self, tap: Tap | None) -> None:
+        """Tell `tap` of all changes from now on."""
+        with self._gate.closed():
+            self._tap = tap
+
+    def _rested(self) -> list[int]:
+        with self._gate.closed():
+            return self._activity.rested()
 
     def extents(self, offset: int, size_bytes: int) -> Iterator[Extent]:
         pieces = self._pieces(offset, offset + size_bytes)
@@ -223,6 +289,8 @@ class LazyDisk(ABC):
         with self._gate.writing(), self._local.lock(chunk):
             if self._needs_fetch(chunk, offset, end):
                 return False
+            if not self._used[chunk >> self._region_shift]:
+                self._activity.heat(chunk, chunk)
             if self._states[chunk] == FROZEN and self._instant is not None:
                 self._instant.preserve(chunk)
             elif self._states[chunk] == CLEAN and self._blocks[chunk] == WHOLE:
@@ -232,11 +300,22 @@ class LazyDisk(ABC):
                 self._masks.mark(chunk, DIRTY)
             start = chunk << self._shift
             begin, until = max(offset, start), min(end, start + self._local.chunk_bytes)
-            change(begin, until)
+            try:
+                change(begin, until)
+            except OSError:
+                self._tell_remains(chunk, begin, until)
+                raise
             self._note((begin, until))
             if self._blocks[chunk] != WHOLE:
                 self._local.add(chunk, self._local.covered(chunk, offset, end))
             return True
+
+    def _tell_remains(self, chunk: int, begin: int, end: int) -> None:
+        """A change has failed, and may have been made in part."""
+        local, start = self._local, chunk << self._shift
+        for at, to in local.runs(chunk, self._blocks[chunk] & local.touched(chunk, begin, end)):
+            if self._tap:
+                self._tap.write(start + at, memoryview(os.pread(self.fd, to - at, start + at)))
 
     def _fetch(self, chunk: int, buffer: memoryview) -> bool:
         """Complete a chunk, if it still needs it; whether that took data from elsewhere.
@@ -251,6 +330,8 @@ class LazyDisk(ABC):
             try:
                 found = self._patiently(chunk, data)
             except Exception as error:  # a guest understands only I/O errors
+                if self._blocks[chunk] == WHOLE:  # a copy has brought it, and has let go of its source
+                    return False
                 log.error("chunk %d cannot be had: %s", chunk, error)
                 raise OSError(errno.EIO, os.strerror(errno.EIO)) from error
             with self._local.lock(chunk):
@@ -293,5 +374,5 @@ class LazyDisk(ABC):
         """All chunks of which something is missing, by index."""
         for page in range(0, self._local.chunks, PAGE_CHUNKS):
             last = min(page + PAGE_CHUNKS, self._local.chunks) - 1
-            if not self._masks.whole(page, last):
+            if not self._blocks.whole(page, last):
                 yield from (chunk for chunk in range(page, last + 1) if self._blocks[chunk] != WHOLE)

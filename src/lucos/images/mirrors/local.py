@@ -10,6 +10,9 @@ from itertools import compress, count
 from pathlib import Path
 from threading import Lock
 
+from blake3 import blake3
+
+from lucos.images.mirrors.activity import ActivityLog
 from lucos.images.mirrors.masks import (
     BLOCKS,
     CLEAN,
@@ -25,6 +28,8 @@ from lucos.images.serving.plainfile import write_all, zero_range
 
 DISK = "disk"
 """The sparse file; whoever has the mirror open has its lock."""
+
+ABSENT = bytes(16)
 
 LOCKS = 64
 """Chunks share locks; they are held for as long as a chunk is written or copied, never while one is
@@ -44,6 +49,7 @@ class LocalCopy:
         if os.fstat(self.fd).st_size != size_bytes:
             os.ftruncate(self.fd, size_bytes)
         self.masks = Masks(folder, self.chunks)
+        self.activity = ActivityLog(folder, self.chunks, chunk_bytes)
         self._locks = [Lock() for _ in range(LOCKS)]
         self.fetched: deque[tuple[int, int, bool]] = deque()
         """Blocks of chunks that came since the last flush, and whether from the host that the disk left."""
@@ -111,6 +117,19 @@ class LocalCopy:
             if at * self.block_bytes < size:
                 yield at * self.block_bytes, min((at + ones) * self.block_bytes, size)
             at += ones
+
+    def allocated_bytes(self) -> int:
+        return os.fstat(self.fd).st_blocks * 512
+
+    def digest(self, chunk: int) -> bytes:
+        """Of what is here of a chunk, and where; `ABSENT` for nothing."""
+        with self.lock(chunk):
+            if not (mask := self.masks.blocks[chunk]):
+                return ABSENT
+            hasher = blake3(mask.to_bytes(8))
+            for begin, end in self.runs(chunk, mask):
+                hasher.update(os.pread(self.fd, end - begin, chunk * self.chunk_bytes + begin))
+            return hasher.digest(len(ABSENT))
 
     def fill(self, chunk: int, data: memoryview | None) -> None:
         """Complete a chunk with what it was before it was modified, None for zeros; the caller has its
@@ -182,6 +201,7 @@ class LocalCopy:
 
     def close(self) -> None:
         self.masks.close()
+        self.activity.close()
         os.close(self.fd)
 
 

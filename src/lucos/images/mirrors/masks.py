@@ -6,24 +6,24 @@ import errno
 import mmap
 import os
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from itertools import compress, count
 from pathlib import Path
 
-from lucos.images.serving.plainfile import drop_cached, write_all
-
-BLOCKS = 64
-"""Blocks of a chunk, one bit each."""
-WHOLE = (1 << BLOCKS) - 1
+from lucos.images.mirrors.blocks import BLOCKS as BLOCKS
+from lucos.images.mirrors.blocks import PAGE_BYTES, PAGE_CHUNKS, Blocks
+from lucos.images.mirrors.blocks import WHOLE as WHOLE
+from lucos.images.serving.plainfile import drop_cached, reserved, write_all
 
 CLEAN, DIRTY, FROZEN, TAKEN, ELSEWHERE, LOST = range(6)
 """What a chunk is to the next version: as in the base, modified, part of the commit that runs, read by it and
 not modified since, modified on the host the disk came from, which still has the blocks missing here, or
 modified here and lost in part on its way to the medium."""
 
-PAGE_CHUNKS = mmap.PAGESIZE // 8
 _SEARCHED = 4096
+_SLICE = 1 << 18
+"""States are gone through in slices, so that no copy of all is made."""
 
 Words = list[tuple[int, bytes]]
 """Pages of `Masks.blocks` by their offset."""
@@ -48,20 +48,20 @@ class Masks:
         """Whether there were no files before."""
         # A file of states that is empty stays so until `lose_all`, whatever ends this process before.
         sizes = {"masks": 8 * chunks, "states": 0 if self.void else chunks, "flushed": 8 * chunks}
-        self._fds = [_reserved(folder / name, size) for name, size in sizes.items()]
+        self._fds = [reserved(folder / name, size) for name, size in sizes.items()]
         self._masks, self._states, self._flushed = self._fds
-        self.blocks_map = _zeros(8 * chunks) if self.new else _loaded(self._masks, 8 * chunks)
-        self.blocks: memoryview[int] = memoryview(self.blocks_map).cast("Q")
+        self.blocks = Blocks(chunks)
+        if not self.new:
+            self.blocks.load(self._masks)
         self.states_map = _zeros(chunks) if self.new else _loaded(self._states, chunks)
         self._touched_map = _zeros(8 * chunks)
         self.touched: memoryview[float] = memoryview(self._touched_map).cast("d")
         self._changed: set[int] = set()
-        self._failed = False
+        self._failed = self._unsynced = False
 
     def distrust(self) -> None:
         """Nobody knows what of `blocks` was recorded: the next flush does it with all."""
-        size = mmap.PAGESIZE
-        self._changed.update(range(-(-len(self.blocks_map) // size)))
+        self._changed.update(range(len(self.blocks.pages)))
 
     def add(self, chunk: int, blocks: int) -> None:
         """These blocks of a chunk are in the local file now."""
@@ -76,10 +76,6 @@ class Masks:
             os.pwrite(self._states, bytes((state,)), chunk)
         self.states_map[chunk] = state
 
-    def whole(self, first: int, last: int) -> bool:
-        """Whether all of these chunks are in the local file."""
-        return not self.blocks_map[8 * first : 8 * last + 8].strip(b"\xff")
-
     def dirty(self, first: int, last: int) -> bool:
         """Whether all of these chunks are modified already, and no commit is interested in them."""
         return not self.states_map[first : last + 1].strip(b"\x01")
@@ -93,7 +89,7 @@ class Masks:
 
     def count(self, state: int) -> int:
         """How many chunks are in this state now."""
-        return self.states_map[:].count(state)
+        return sum(self.states_map[part].count(state) for part in self._slices())
 
     def flags(self, *states: int) -> bytes:
         """A byte for each chunk: 1 if it is in one of these states, else 0."""
@@ -114,25 +110,47 @@ class Masks:
     def replace(self, table: dict[int, int]) -> None:
         """Change all chunks of some states to others, in memory; nobody may write meanwhile."""
         translation = bytes(table.get(state, state) for state in range(256))
-        self.states_map[:] = self.states_map[:].translate(translation)
+        for part in self._slices():
+            states = self.states_map[part]
+            if any(state in states for state in table):
+                self.states_map[part] = states.translate(translation)
+
+    def set_modified(self, flags: bytes) -> None:
+        """Have those chunks be clean whose byte is 0, in memory; nobody may write meanwhile."""
+        for part in self._slices():
+            kept = int.from_bytes(flags[part]) * 0xFF
+            states = self.states_map[part]
+            self.states_map[part] = (int.from_bytes(states) & kept).to_bytes(len(states))
+
+    def suspect(self, ranges: Iterable[range]) -> None:
+        """Count all that is here of these chunks as modified, in memory. A commit finds out what is not."""
+        for chunks in ranges:
+            self.states_map[chunks.start : chunks.stop] = self.blocks.flags(chunks.start, chunks.stop)
+
+    def _slices(self) -> Iterator[slice]:
+        return (slice(first, first + _SLICE) for first in range(0, len(self.states_map), _SLICE))
 
     def save(self) -> None:
         """Have the files say what is in memory; nothing may change meanwhile."""
         for fd in (self._masks, self._states):
             drop_cached(fd)
-        write_all(self._masks, 0, memoryview(self.blocks_map[:]))
+        self._save_blocks(range(len(self.blocks.pages)))
         self.save_states()
 
-    def save_states(self) -> None:
-        write_all(self._states, 0, memoryview(self.states_map[:]))
+    def _save_blocks(self, pages: Iterable[int]) -> None:
+        for page in pages:
+            write_all(self._masks, page * PAGE_BYTES, memoryview(self.blocks.page_bytes(page)))
+
+    def save_states(self, ranges: Iterable[range] | None = None) -> None:
+        for part in self._slices() if ranges is None else ranges:
+            write_all(self._states, part.start, memoryview(self.states_map[part.start : part.stop]))
 
     def unrecorded(self) -> Words:
         """What `record` is to be given once the data of all blocks there are now is on the medium."""
         # Each of these two steps is one to other threads; a page that comes back in between is copied below.
         pages = list(self._changed)
         self._changed.difference_update(pages)
-        size = mmap.PAGESIZE
-        return [(page * size, self.blocks_map[page * size : (page + 1) * size]) for page in pages]
+        return [(page * PAGE_BYTES, self.blocks.page_bytes(page)) for page in pages]
 
     def record(self, words: Words) -> None:
         """Bring word of flushed blocks to the medium; after a failure the next flush writes it again."""
@@ -158,11 +176,11 @@ class Masks:
         self._failed = False
 
     def not_recorded(self, words: Words) -> None:
-        self._changed.update(offset // mmap.PAGESIZE for offset, _ in words)
+        self._changed.update(offset // PAGE_BYTES for offset, _ in words)
 
     def lose_all(self) -> None:
         """Begin from files that are `void`: all may have been modified, and nothing is known to be here."""
-        self.blocks_map[:] = bytes(len(self.blocks_map))
+        self.blocks.clear()
         self.states_map[:] = bytes((LOST,)) * len(self.states_map)
         try:
             self.save()
@@ -178,14 +196,16 @@ class Masks:
         os.dup2(nowhere, self._states, inheritable=False)
         os.close(nowhere)
 
-    def recover(self) -> None:
-        """Believe only what was flushed. All of it counts as modified: the next commit finds out what is
-        not."""
-        size = len(self.blocks_map)
-        self.blocks_map[:] = os.pread(self._flushed, size, 0).ljust(size, b"\0")
-        for chunk, mask in enumerate(self.blocks):
-            self.states_map[chunk] = DIRTY if mask else CLEAN
-        self.save()
+    def recover(self, hot: list[range] | None) -> None:
+        """Believe only the blocks that were flushed, and the states outside the `hot` chunks, if known."""
+        changed = self.blocks.load(self._flushed)
+        if hot is None or self.void or next(self.having(LOST), None) is not None:
+            self.suspect([range(len(self.states_map))])
+            self.save()
+        else:
+            self.suspect(hot)
+            self._save_blocks(changed)
+            self.save_states(hot)
 
     def sync(self) -> bool:
         """Bring the files to the medium; whether they can be believed later, if there was a flush before."""
@@ -193,13 +213,12 @@ class Masks:
             os.fdatasync(self._masks)
             os.fdatasync(self._states)
         except OSError:
-            return False
-        return True
+            self._unsynced = True  # the kernel says so only once
+        return not self._unsynced
 
     def close(self) -> None:
-        self.blocks.release()
         self.touched.release()
-        for mapped in (self.blocks_map, self.states_map, self._touched_map):
+        for mapped in (self.states_map, self._touched_map):
             mapped.close()
         for fd in self._fds:
             os.close(fd)
@@ -207,18 +226,6 @@ class Masks:
 
 def _size(path: Path) -> int:
     return path.stat().st_size if path.exists() else 0
-
-
-def _reserved(path: Path, size_bytes: int) -> int:
-    """A file whose room is taken now, so that a full disk seldom fails a change of it."""
-    fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-    try:
-        if size_bytes:
-            os.posix_fallocate(fd, 0, size_bytes)
-    except BaseException:
-        os.close(fd)
-        raise
-    return fd
 
 
 def _zeros(size_bytes: int) -> mmap.mmap:

@@ -9,9 +9,10 @@ import shutil
 import uuid
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from itertools import chain, islice
+from itertools import chain, islice, takewhile
 from pathlib import Path
 from threading import Event, Lock, Thread
+from typing import Self
 
 import msgspec
 
@@ -19,6 +20,7 @@ from lucos.actors.boot import boot_id
 from lucos.errors import AlreadyExists, InputError, LucError, OperationFailed, Refused
 from lucos.images.blobs import Blobs, Snapshot, Version
 from lucos.images.mirrors import learning
+from lucos.images.mirrors.activity import HOT
 from lucos.images.mirrors.base import FILE, UNSURE, Base, MirrorState, note_stray_pins, write_state
 from lucos.images.mirrors.committing import Instant
 from lucos.images.mirrors.fetching import RETRY_S, Plan
@@ -95,7 +97,7 @@ class Mirror(LazyDisk):
         settings: MirrorSettings = DEFAULTS,
         source: Source | None = None,
         peers: Peers | None = None,
-    ) -> Mirror:
+    ) -> Self:
         """The mirror in `folder`, however the process or the machine that had it open ended.
 
         `source` is the host it was taken over from, if that still has something of it. With `peers` it reads
@@ -119,7 +121,7 @@ class Mirror(LazyDisk):
         source: Source | None = None,
         peers: Peers | None = None,
         own: bool = True,
-    ) -> Mirror:
+    ) -> Self:
         """A new mirror of a version, which is kept from being collected until `delete`.
 
         Without `own` the store is not told, as it is away, and the blob is another's: see `settle`.
@@ -176,6 +178,32 @@ class Mirror(LazyDisk):
             with suppress(StoreFailed):  # `renew_pins` may have come between
                 blobs.records.delete(pins)
             blobs.freed()
+
+    @staticmethod
+    def disown(folder: Path, blobs: Blobs, size_bytes: int) -> None:
+        """Have a closed mirror pin nothing, and be so large at least."""
+        state = Base(folder, blobs).state
+        if pins := pins_held(folder, blobs):
+            blobs.records.delete(pins)
+            blobs.freed()
+        if state.own or state.size_bytes < size_bytes:
+            state.own, state.size_bytes = False, max(state.size_bytes, size_bytes)
+            write_state(folder, state)
+
+    @property
+    def local(self) -> LocalCopy:
+        """For those who copy it to other hosts."""
+        return self._local
+
+    @contextmanager
+    def steady(self) -> Iterator[bool]:
+        """Whether no commit runs. If so, none begins within."""
+        free = self._changing.acquire(blocking=False)
+        try:
+            yield free
+        finally:
+            if free:
+                self._changing.release()
 
     @property
     def modified_bytes(self) -> int:
@@ -301,16 +329,36 @@ class Mirror(LazyDisk):
                 chain(filter(flags.__getitem__, recent), islice(others, LISTED_MAX if brief else None))
             )
             modified = [*islice(listed, LISTED_MAX if brief else None)]
-            present = (chunk for chunk in recent if not flags[chunk] and self._blocks[chunk] == WHOLE)
             return Handover(
                 blob=state.blob,
                 number=state.number,
                 size_bytes=state.size_bytes,
                 chunk_bytes=state.chunk_bytes,
                 modified=modified,
-                present=[*islice(present, LISTED_MAX)],
+                present=self.used(recent),
                 bitmap=pack(flags) if len(modified) < flags.count(1) else b"",
             )
+
+    def freeze_unlisted(self) -> Handover:
+        """Like `freeze`, for a host that has all of it already. Its time does not grow with the disk."""
+        with self._changing:
+            self._bring_modified()
+            self._gate.end()
+            state = self._base.state
+            sizes = {"size_bytes": state.size_bytes, "chunk_bytes": state.chunk_bytes}
+            return Handover(
+                blob=state.blob, number=state.number, modified=[], present=[], bitmap=b"", **sizes
+            )
+
+    def refuse_writes(self) -> None:
+        """Have them fail with ESHUTDOWN from here on."""
+        self._gate.end()
+
+    def used(self, recent: list[int] | None = None) -> list[int]:
+        """Chunks of the base that the guest has used, the latest first."""
+        recent = self._masks.recent(4 * LISTED_MAX) if recent is None else recent
+        found = (chunk for chunk in recent if self._states[chunk] == CLEAN and self._blocks[chunk] == WHOLE)
+        return [*islice(found, LISTED_MAX)]
 
     def thaw(self) -> None:
         """Take writes again: the other host did not take the disk over."""
@@ -341,7 +389,7 @@ class Mirror(LazyDisk):
             self._peers.leave(self)
         with self._changing:
             try:
-                self.flush()
+                self._unflushed.flush()
                 self._base.state.boot = "" if self._masks.sync() else UNSURE
                 self._base.save()
             finally:
@@ -406,8 +454,10 @@ class Mirror(LazyDisk):
             raise OperationFailed("the upload of the disk was aborted")
 
     def _note_whole(self) -> None:
-        self.flush()
+        self._unflushed.flush()
         self._check_copied()  # a flush that fails once succeeds without what was fetched
+        if not self._masks.sync():  # after a crash, only the states will tell that these chunks are modified
+            self._activity.heat(0, self._local.chunks - 1)
         after = msgspec.structs.replace(self._base.state, elsewhere=[], elsewhere_bitmap=b"")
         write_state(self._folder, after)
         self._base.state = after
@@ -445,11 +495,8 @@ class Mirror(LazyDisk):
         except (LucError, OSError) as error:
             log.warning("what is here is not offered to other hosts: %s", error)
             return
-        here = (
-            chunk
-            for chunk in range(self._local.chunks)
-            if self._blocks[chunk] == WHOLE and self._states[chunk] == CLEAN and not self._closing.is_set()
-        )
+        clean = takewhile(lambda _: not self._closing.is_set(), self._masks.having(CLEAN))
+        here = (chunk for chunk in clean if self._blocks[chunk] == WHOLE)
         self._peers.offer(self, base, here)
 
     def _before_change(self, chunk: int) -> None:
@@ -467,8 +514,13 @@ class Mirror(LazyDisk):
         state, boot = self._base.state, boot_id()
         if state.boot:
             note_stray_pins(self._folder)
+        logged = state.logged and self._activity.found and state.boot != UNSURE
+        if state.boot and not logged:
+            self._activity.heat(0, self._local.chunks - 1)
+        if state.boot:
+            self._activity.crashed()
         if state.boot not in ("", boot):
-            self._masks.recover()
+            self._masks.recover([*self._activity.having(HOT)] if logged else None)
             # Before anything is read: what a commit published is newer than what a lost write leaves of it.
             with suppress(Refused):  # the next commit tells who else wrote
                 self._base.catch_up()
@@ -476,7 +528,7 @@ class Mirror(LazyDisk):
             self._unflushed.distrust()
         self._local.resume(state.elsewhere_flags())
         state = self._base.state
-        state.boot = boot
+        state.boot, state.logged = boot, True
         note_holder(self._folder, state.id)
         self._base.save()
 
@@ -491,7 +543,7 @@ class Mirror(LazyDisk):
 
     def _bring_modified(self) -> None:
         """Wait for what was modified on the host this disk came from."""
-        if next(self._masks.having(ELSEWHERE), None) is None:
+        if self.whole or next(self._masks.having(ELSEWHERE), None) is None:
             return
         while not self._copying.acquire(timeout=PAUSE_S):  # `_pull` is at it
             self._check_wanted()
@@ -507,7 +559,7 @@ class Mirror(LazyDisk):
     def _copy(self, check: Callable[[], None]) -> None:
         """The caller has `_copying`."""
         if self._source is not None:
-            transfer = Transfer(self._local, self._source, self._copy_bytes_s, self.flush, check)
+            transfer = Transfer(self._local, self._source, self._copy_bytes_s, self._unflushed.flush, check)
             transfer.run(self._base.state.elsewhere)
         self._check_copied()
 
@@ -524,14 +576,15 @@ class Mirror(LazyDisk):
 
         while not self._closing.is_set():
             try:
-                with self._copying:
-                    self._copy(going_on)
-                self.pull_error = None
-                if self._base.state.elsewhere:
-                    self.flush()
+                if not self.whole:
+                    with self._copying:
+                        self._copy(going_on)
+                    self.pull_error = None
+                    self._unflushed.flush()
                     with self._changing:
                         self._note_whole()
                 source.release()
+                self.pull_error = None
                 return
             except (OSError, LucError) as error:
                 if not self._closing.is_set():

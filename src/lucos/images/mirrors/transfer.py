@@ -24,6 +24,22 @@ PAUSE_S = 0.1
 """A copy that rests looks so often whether it has to end."""
 
 
+class Throttle:
+    """Keeps the streams of one copy within a rate; 0 for no limit."""
+
+    def __init__(self, rate_bytes_s: float) -> None:
+        self._rate_bytes_s = rate_bytes_s
+        self._lock = Lock()
+        self._due_s = monotonic()
+
+    def due_s(self, size_bytes: int) -> float:
+        """Until when (monotonic) a stream has to rest that has just copied so much."""
+        with self._lock:
+            if self._rate_bytes_s:
+                self._due_s = max(self._due_s, monotonic() - PAUSE_S) + size_bytes / self._rate_bytes_s
+            return self._due_s
+
+
 class Transfer:
     """One pass over the chunks that are `ELSEWHERE`. `check` raises when it has to end."""
 
@@ -37,14 +53,13 @@ class Transfer:
     ) -> None:
         self._local = local
         self._source = source
-        self._rate_bytes_s = rate_bytes_s
+        self._throttle = Throttle(rate_bytes_s)
         self._flush = flush
         self._check = check
         self._zeros = bytes(local.chunk_bytes)
         self._lock = Lock()
         self._failed = Event()
         self._unflushed_bytes = 0
-        self._due_s = monotonic()
 
     def run(self, first: Sequence[int]) -> None:
         """Copy the chunks `first`, then all others. Raises `OSError` or `LucError`."""
@@ -97,9 +112,7 @@ class Transfer:
         """Flush and rest as it is due after so much."""
         with self._lock:
             flush, self._unflushed_bytes = divmod(self._unflushed_bytes + size_bytes, FLUSH_BYTES)
-            if self._rate_bytes_s:
-                self._due_s = max(self._due_s, monotonic() - PAUSE_S) + size_bytes / self._rate_bytes_s
-            due_s = self._due_s
+        due_s = self._throttle.due_s(size_bytes)
         if flush:
             with suppress(OSError):  # what that loses is `ELSEWHERE` again
                 self._flush()

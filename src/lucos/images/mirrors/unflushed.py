@@ -188,7 +188,7 @@ class Unflushed:
     def _lose(self, again: dict[int, int]) -> None:
         local = self._local
         if self._unknown:
-            self._older = {chunk: blocks for chunk, blocks in enumerate(local.masks.blocks) if blocks}
+            self._older = dict(local.masks.blocks.present())
         for chunk, blocks, elsewhere in local.fetched:
             blocks &= ~self._older.get(chunk, 0) & ~again.get(chunk, 0)
             local.lose_fetched(chunk, blocks, elsewhere=elsewhere)

@@ -83,6 +83,9 @@ class Peers:
         folder: Path | None = None,
     ) -> None:
         self.name = name
+        self.site = ""
+        self.informed = False
+        """Whether it was told who the other hosts are."""
         self.handlers: dict[int, Callable[[Connection, Frame], None]] = {
             Op.PEER_READ: self._serve_read,
             Op.PEER_NEWS: self._serve_news,
@@ -107,7 +110,7 @@ class Peers:
         """The other hosts, the nearest first."""
         return sorted((link.peer for link in self._links.values()), key=lambda peer: peer.distance_s)
 
-    def know(self, peers: Iterable[Peer]) -> None:
+    def know(self, peers: Iterable[Peer], site: str = "") -> None:
         """These are the other hosts there are, from now on; some tens of the nearest are enough."""
         links = {}
         for peer in peers:
@@ -118,7 +121,7 @@ class Peers:
             link.peer = peer
             links[peer.name] = link
         gone = [link for link in self._links.values() if link not in links.values()]
-        self._links = links
+        self._links, self.site, self.informed = links, site, True
         for link in gone:
             link.dialler.close()
 

@@ -25,16 +25,22 @@ Read = Callable[[int, int], bytes]
 class ArrivingDisk:
     """A `Disk` that goes on as the mirror which `take_over` makes in the same `folder`, around the same file.
 
-    That file gets what is read before, too: a read under way while the disk is taken over finds it there, and
-    it is still right, as nobody writes at that moment. The mirror knows nothing of it and fetches what it
-    needs.
+    That is the file of the `replica` which a copy before the switch has made here, if there is one.
     """
 
     def __init__(
-        self, folder: Path, size_bytes: int, read: Read, take_over: Callable[[], Mirror], meeting: str = ""
+        self,
+        folder: Path,
+        size_bytes: int,
+        read: Read,
+        take_over: Callable[[], Mirror],
+        meeting: str = "",
+        replica: Path | None = None,
     ) -> None:
         """`meeting` is where the guest's memory is to arrive."""
         folder.mkdir(parents=True)
+        if replica:
+            (folder / DISK).hardlink_to(replica)
         self.meeting = meeting
         self.size_bytes = size_bytes
         self.fd = os.open(folder / DISK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
@@ -54,15 +60,18 @@ class ArrivingDisk:
     def has(self, offset: int, size_bytes: int) -> bool:
         return self.mirror is not None and self.mirror.has(offset, size_bytes)
 
-    def ready(self, offset: int, size_bytes: int) -> None:
+    def ready(self, offset: int, size_bytes: int) -> bytes | None:
         with self._taking:
             if self.mirror is None:
                 try:
-                    os.pwrite(self.fd, self._read(offset, size_bytes), offset)
+                    data = self._read(offset, size_bytes)
                 except LucError as error:
                     raise OSError(errno.EIO, error.message) from error
-                return
+                if len(data) != size_bytes:
+                    raise OSError(errno.EIO, "the other host sent something else than it was asked for")
+                return data
         self.mirror.ready(offset, size_bytes)
+        return None
 
     def write(self, offset: int, data: memoryview) -> None:
         self._mine().write(offset, data)

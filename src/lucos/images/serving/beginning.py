@@ -27,7 +27,7 @@ _LOST = "after luc recover, luc image ls --all may list it as ID+aside; --from-s
 
 
 class Beginnings:
-    """`recover(vm, fence)` commits a journal."""
+    """`recover(vm, fence)` commits a replica."""
 
     def __init__(
         self, blobs: Blobs, lives: Lives, peers: Peers | None, recover: Callable[[str, str], None]
@@ -94,10 +94,8 @@ class Beginnings:
                 raise _no_copy(f"{vm}@{least}", away) from None
             return self._make_alone(folder, label, found or self.find(label.origin), size_bytes, away)
 
-    def take_over(
-        self, folder: DiskFolder, frozen: Frozen, source: Source, settings: MirrorSettings
-    ) -> Mirror:
-        """The disk that another host has just frozen."""
+    def succeed(self, folder: DiskFolder, frozen: Frozen) -> tuple[Version, int, bool]:
+        """Fence a disk that another host has just frozen. Its base and epoch here, and if it is `own`."""
         epoch, base, own = frozen.epoch + 1, frozen.base, frozen.own
         if own:
             try:
@@ -109,6 +107,13 @@ class Beginnings:
         assert base is not None
         if frozen.begun:
             folder.write(BEGUN, frozen.begun)
+        return base, epoch, own
+
+    def take_over(
+        self, folder: DiskFolder, frozen: Frozen, source: Source, settings: MirrorSettings
+    ) -> Mirror:
+        """Such a disk, whose changes have yet to come."""
+        base, epoch, own = self.succeed(folder, frozen)
         return Mirror.create(
             folder.path,
             self._blobs,

@@ -19,7 +19,11 @@ BEGUN = ".begun"
 """Names its VM until the store knows that this disk began. `FRESH` may follow."""
 SOURCE = ".source"
 """It came from another host. Says where the rest of it is."""
-MARKS = (BEGUN, SOURCE, ENDED, LABEL)
+REPLICATED = ".replicated"
+"""It is replicated. Two lines name its volume and the image that it began with: its *owner*."""
+POLICY = ".policy"
+"""Holds the `Policy` by which it chooses the host of its replica."""
+MARKS = (BEGUN, SOURCE, ENDED, LABEL, REPLICATED, POLICY)
 FRESH = " fresh"
 LEFT = "left"
 """A file in the folder of a disk that another host took over: it takes no writes, and goes once copied."""

@@ -7,34 +7,51 @@ from __future__ import annotations
 
 import logging
 import shutil
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import closing, suppress
 from functools import partial
 from pathlib import Path
 from threading import Event, Lock
 
+import msgspec
+
 from lucos.actors.durable import write_durably
 from lucos.errors import AlreadyExists, LucError, OperationFailed, Refused, UnknownObject
 from lucos.images.blobs import Blobs, Version
 from lucos.images.mirrors import Mirror, MirrorSettings
 from lucos.images.mirrors.base import Base
+from lucos.images.mirrors.local import DISK
 from lucos.images.peers import Peers
+from lucos.images.replicas.choice import Policy
+from lucos.images.replicas.protocol import Probe, Promotion
+from lucos.images.replicas.records import Holder
+from lucos.images.replicas.state import State, write_state
 from lucos.images.serving.arriving import ArrivingDisk, mirror_of
 from lucos.images.serving.beginning import Beginnings
-from lucos.images.serving.exports import REPLICATED, Exports
+from lucos.images.serving.exports import Exports
 from lucos.images.serving.faults import cause_of
-from lucos.images.serving.folders import BEGUN, ENDED, LEFT, MARKS, SOURCE, DiskFolder, Label
+from lucos.images.serving.folders import (
+    BEGUN,
+    ENDED,
+    LEFT,
+    MARKS,
+    POLICY,
+    REPLICATED,
+    SOURCE,
+    DiskFolder,
+    Label,
+)
 from lucos.images.serving.lives import Lives, said
 from lucos.images.serving.locks import DiskLocks
 from lucos.images.serving.moving import Expected, Frozen, Hosts, RemoteDisk
 from lucos.images.serving.nbd import NbdServer
 from lucos.images.serving.nvram import Files
-from lucos.images.serving.replication import Holder, Replication
+from lucos.images.serving.replication import Replication
 from lucos.images.serving.saving import Saving
 from lucos.images.serving.seeds import SEED, seed_disk
 from lucos.images.serving.vmimages import VmImages
-from lucos.images.stores import StoreAway
+from lucos.images.stores import NoObject, StoreAway
 from lucos.images.stores.wire import Dialler
 from lucos.model.volume import may_commit, token_of
 
@@ -71,12 +88,12 @@ class GuestDisks:
         self._lives = Lives(blobs)
         self._hosts = Hosts(dial)
         self.reach = self._hosts.reach
-        self.replication = Replication(folder, blobs, self._hosts, address, peers)
+        self.replication = Replication(folder, blobs, self._hosts, address, peers, copy_bytes_s)
         self.images = VmImages(blobs, self._lives)
         self._nvram = self.images.nvram
         self._saving = Saving(self.images, blobs)
-        self.beginnings = Beginnings(blobs, self._lives, peers, self.replication.recover)
-        self.exports = Exports(folder, server, self._holder)
+        self.beginnings = Beginnings(blobs, self._lives, peers, self.replication.recovery.recover)
+        self.exports = Exports(folder, server)
         self._address = address
         self._settings = MirrorSettings(copy_bytes_s=copy_bytes_s)
         self._peers = peers
@@ -92,6 +109,8 @@ class GuestDisks:
         """Fresh disks that have ended, and of which the store has yet to hear."""
         self._sent: set[str] = set()
         """Disks that were announced to another host, and have not come back since."""
+        self._frozen: dict[str, tuple[str, State]] = {}
+        """What `Primary.hand_over` said of the disks that are left, as its answer may get lost."""
         self._gathering: dict[str, tuple[Mirror, int]] = {}
         """By VM, the disks that its start waits for, and how many bytes were still on their former hosts."""
         self._marking = Lock()
@@ -121,6 +140,9 @@ class GuestDisks:
         former: str = "",
         force: bool = False,
         least: int = 0,
+        source: str = "",
+        other_site: bool = False,
+        group: str = "",
     ) -> dict[str, str]:
         """Make and serve the disk of `vm`, which boots from `image`; what that image says of itself.
 
@@ -135,7 +157,11 @@ class GuestDisks:
         with self.locks.held(disk):
             self._check_new(folder)
             try:
-                if again and former:
+                self._mark_replicated(folder, owner, Policy(other_site, group))
+                if again and former and source:
+                    about = self.beginnings.about(vm, image)
+                    mirror = self._fetch(source, former, folder, label, size_bytes)
+                elif again and former:
                     about = self.beginnings.about(vm, image)
                     mirror = self._revive(self.folder(former), folder, label, size_bytes, alone=alone)
                 else:
@@ -150,8 +176,20 @@ class GuestDisks:
                 else:
                     self._forget(folder)
                 raise
-            self._serve(disk, mirror, cidata, owner)
+            self._serve(disk, mirror, cidata)
             return about
+
+    def replicate(self, disk: str, owner: str, policy: Policy) -> None:
+        """Have a disk be replicated from now on, or not if it has no `owner`; see `REPLICATED`."""
+        folder = self.folder(disk)
+        with self.locks.held(disk):
+            mirror = self.mirror(disk)
+            if owner and not folder.read(REPLICATED):
+                self.beginnings.claim(folder, owner.partition("\n")[0])
+            elif not owner:
+                self.replication.replicate(disk, mirror, None, policy)
+            self._mark_replicated(folder, owner, policy)
+            self._replicate(folder, mirror)
 
     def resize(self, disk: str, size_bytes: int) -> None:
         """Have a disk be so large; its guest waits meanwhile, and connects again."""
@@ -229,9 +267,7 @@ class GuestDisks:
         `origin` is the image that the VM booted from, which tells how to boot its checkpoints. Raises
         `Refused` when the VM was started again since.
         """
-        # It would take the image from the new host. A replicated disk is committed before that gets it.
-        replicated = self.exports.replicated.get(disk)
-        if self.folder(disk).left and (replicated is None or replicated.retired):
+        if self.folder(disk).left:  # it would take the image from the new host
             raise UnknownObject(f"the disk {disk} has left this host")
         self.beginnings.prepare(self.folder(disk), mirror or self.mirror(disk), vm, origin)
 
@@ -290,23 +326,43 @@ class GuestDisks:
         here = (self.folder(name) for name, disk in [*self._disks.items()] if mirror_of(disk))
         return sorted(folder.name for folder in here if not folder.left and not folder.ended)
 
+    def precopy(self, disk: str, address: str, rate_bytes_s: float = 0.0) -> int | None:
+        """Copy the disk to the host at `address`, ahead of its VM; see `Primary.precopy`."""
+        with self.locks.held(disk):
+            primary = self.replication.mover(disk, self.mirror(disk))
+        return primary.precopy(address, rate_bytes_s)
+
     def send(self, disk: str, address: str, meeting: str = "") -> None:
         """Have the host at `address` (host:port) serve the disk too, for a VM that will move there.
 
         Its memory will arrive at the socket called `meeting`.
         """
         mirror = self.mirror(disk)
-        seed, owner = self.exports.seed(disk), self.exports.owner(disk)
-        if owner:  # `freeze` commits it: that is short if most is done now
-            self._holder(disk, *owner.split("\n")).commit(mirror)
-        nvram, label, base = self._nvram.read(disk), self.folder(disk).label, mirror.known_base
-        expected = Expected(self._address, mirror.size_bytes, seed, base, meeting, owner, nvram, label)
+        folder, primary = self.folder(disk), self.replication.primaries.get(disk)
+        replica = primary.announce(address) if primary else ""
+        expected = Expected(
+            self._address,
+            mirror.size_bytes,
+            self.exports.seed(disk),
+            mirror.known_base,
+            meeting,
+            folder.read(REPLICATED),
+            self._nvram.read(disk),
+            folder.label,
+            _policy(folder),
+            replica,
+            mirror.used() if replica else [],
+        )
         RemoteDisk(self.reach(address), disk).expect(expected)
         self._sent.add(disk)
 
     def keep(self, disk: str, address: str, meeting: str = "") -> None:
         """The VM did not move after all."""
-        RemoteDisk(self.reach(address), disk).cancel(meeting)
+        try:
+            RemoteDisk(self.reach(address), disk).cancel(meeting)
+        finally:
+            with self.locks.held(disk):
+                self.replication.stay(disk)
 
     def gone(self, disk: str) -> None:
         """The VM has moved, so the disk is left, even if the new host has yet to take it over."""
@@ -321,10 +377,6 @@ class GuestDisks:
         arriving = self._disks.get(disk)
         if isinstance(arriving, ArrivingDisk):
             arriving.take()
-            if replicated := self.exports.replicated.get(disk):
-                # At once: without a journal on record, its VM would wait for this host if that failed.
-                with suppress(LucError, OSError):
-                    replicated.look()
 
     def close(self) -> None:
         self.locks.close()
@@ -377,16 +429,23 @@ class GuestDisks:
             there = RemoteDisk(self.reach(expected.source), disk)
 
             def take_over() -> Mirror:
-                frozen = there.freeze()
-                folder.write(SOURCE, expected.source)
-                return self.beginnings.take_over(folder, frozen, there, self._settings)
+                mirror, inherited = self._take_over(folder, there, expected.source, replica, expected.used)
+                self._replicate(folder, mirror, inherited)
+                return mirror
 
             folder.unmark(*MARKS)
             if expected.label:
                 folder.write_label(expected.label)
             self._nvram.write(disk, expected.nvram)
-            arriving = ArrivingDisk(folder.path, expected.size_bytes, there.read, take_over, expected.meeting)
-            self._serve(disk, arriving, expected.seed, expected.owner)
+            self._mark_replicated(folder, expected.owner, expected.policy)
+            replica, file = "", None
+            with suppress(NoObject):
+                file = self.replication.secondaries.file(expected.replica) if expected.replica else None
+                replica = expected.replica
+            arriving = ArrivingDisk(
+                folder.path, expected.size_bytes, there.read, take_over, expected.meeting, file
+            )
+            self._serve(disk, arriving, expected.seed)
 
     def meeting(self, disk: str) -> str:
         """The socket's name at which the memory of the VM with that disk arrives; `Refused` for any other."""
@@ -417,26 +476,79 @@ class GuestDisks:
         except OSError as error:
             raise OperationFailed(f"disk {disk} cannot be read: {error.strerror}") from error
 
-    def freeze(self, disk: str, brief: bool = False) -> Frozen:
-        """Another host takes the disk over; from now on it alone writes to it."""
+    def freeze(self, disk: str, brief: bool = False, replica: str = "") -> Frozen:
+        """Another host takes the disk over, which may have that `replica`; from now on it alone writes."""
         folder = self.folder(disk)
         with self.locks.held(disk):
             mirror = self._opened(disk)
-            if disk in self.exports.replicated:  # nothing of it may depend on this host afterwards
-                mirror.freeze(brief=True)
-                self.exports.retire(disk)
-            handover = mirror.freeze(brief=brief)
+            handover = mirror.freeze_unlisted()
+            if disk not in self._frozen:
+                self._frozen[disk] = self.replication.hand_over(disk, mirror, replica)
+            whole, replicas = self._frozen[disk]
+            if not (in_step := bool(replica) and replica == whole):
+                handover = mirror.freeze(brief=brief)
             write_durably(folder.path / LEFT, b"")
-            return Frozen(handover, mirror.epoch, mirror.known_base, own=mirror.own, begun=folder.read(BEGUN))
+            base, begun, node = mirror.known_base, folder.read(BEGUN), self.replication.node
+            return Frozen(handover, mirror.epoch, base, mirror.own, begun, in_step, replicas, node)
 
-    def release(self, disk: str) -> None:
-        """The other host has all of it. The QEMU that the guest left must end first: it flushes its disk, and
-        would long try to reach one that is gone, with libvirt and all who ask it waiting.
+    def release(self, disk: str, replica: str = "") -> None:
+        """The other host has all of it. It is deleted, or stays as that `replica`.
+
+        The QEMU that the guest left must end first: it flushes its disk, and would long try to reach one that
+        is gone, with libvirt and all who ask it waiting.
         """
-        if self.folder(disk).left:
-            self.exports.wait_left(disk, LEAVING_S)
-            with suppress(Refused):  # it has come back meanwhile
+        folder = self.folder(disk)
+        if not folder.left:
+            return
+        self.exports.wait_left(disk, LEAVING_S)
+        with suppress(Refused), self.locks.held(disk):  # refused: it has come back meanwhile
+            if replica and folder.left and self._is_whole(folder):
+                self._stop(disk)
+                self.replication.secondaries.demote(folder.path, replica)
+                self._forget(folder)
+            else:
                 self.drop(disk, left=True)
+
+    def rename(self, former: str, disk: str, label: Label) -> Files:
+        """Another host will go on with an ended disk under a new name. Returns its UEFI variables and TPM."""
+        old, folder = self.folder(former), self.folder(disk)
+        with self.locks.held(disk):
+            if not folder.exists or old.exists:  # else it asks again
+                self._check_new(folder)
+                self.check_over(old)
+                if not self._is_whole(old):
+                    raise Refused(f"a part of the disk of {label.volume} is still on the host it came from")
+                self._check_latest(old, disk, label.volume)
+                try:
+                    folder.write(ENDED, f"{label.volume}\n{label.origin}")
+                    self._mark_replicated(folder, old.read(REPLICATED), _policy(old))
+                    self._rename(old, folder, label)
+                finally:
+                    if not folder.exists:
+                        self._forget(folder)
+            return self._nvram.read(disk)
+
+    def probe(self, replica: str, probe: Probe) -> None:
+        if not (probe.disk and self.folder(probe.disk).exists):
+            self.replication.secondaries.probe(replica, probe.over)
+
+    def promote(self, replica: str, promotion: Promotion) -> None:
+        """Make a replica an ended disk of this host."""
+        folder, label, base = self.folder(promotion.disk), promotion.label, promotion.base
+        with self.locks.held(folder.name):
+            if folder.exists:
+                return
+            self._check_new(folder)
+            try:
+                folder.write_label(label)
+                folder.write(ENDED, owner := f"{label.volume}\n{label.origin}")
+                folder.write(REPLICATED, owner)
+                self.replication.secondaries.promote(replica, folder.path, base, base.epoch).close()
+            except OSError as error:
+                raise OperationFailed(f"its drive fails: {error.strerror}") from error
+            finally:
+                if not folder.exists:
+                    self._forget(folder)
 
     # --- The rest of the service ------------------------------------------------------------------------
 
@@ -454,11 +566,10 @@ class GuestDisks:
             raise Refused(f"the disk {folder.name} is in use", hint="luc disk ls shows which VM has it")
 
     def at_rest(self, disk: str) -> Mirror:
-        """A disk that is over, open, and without a replica that would commit it. Its journal stays."""
+        """A disk that is over, open, and no longer replicated. The replica that it has stays."""
         with self.locks.held(disk):
             mirror = self._opened(disk)
-            if disk in self.exports.replicated:
-                self.exports.replace(disk, mirror, "")
+            self.replication.end(disk)
             return mirror
 
     # --- Within -----------------------------------------------------------------------------------------
@@ -469,7 +580,7 @@ class GuestDisks:
 
     def _take_stock(self, folder: DiskFolder) -> None:
         """Go on with a disk as the last process left it."""
-        if folder.label is None and (owner := self.exports.owner(folder.name)):
+        if folder.label is None and (owner := folder.read(REPLICATED)):
             vm, _, origin = owner.partition("\n")
             with suppress(OSError):
                 folder.write_label(Label(vm, origin))
@@ -493,15 +604,82 @@ class GuestDisks:
         vm, stored = label.volume, True
         self.check_over(former)
         try:
-            writer = self._lives.check(vm, folder.name)
-            # A host of an earlier release may have run the VM meanwhile, and no record shows that.
-            if not token_of(writer) and not may_commit(former.name, writer, untold=former.untold):
-                hint = "try again in a minute, when that is set aside"
-                raise Refused(f"{said(vm)} began again elsewhere: this host has older data", hint=hint)
+            self._check_latest(former, folder.name, vm)
         except StoreAway:
             if not alone:
                 raise
             stored = False
+        self._rename(former, folder, label)
+        try:
+            if stored:
+                # A replicated disk replaces the records of its replicas by itself.
+                self._lives.begin(vm, folder.name, fresh=label.fresh, same=not alone)
+                folder.unmark(BEGUN)
+        except StoreAway:
+            if not alone:
+                raise
+        return self._open_grown(folder, label, size_bytes)
+
+    def _fetch(self, node: str, former: str, folder: DiskFolder, label: Label, size_bytes: int) -> Mirror:
+        """Take over the ended disk `former` of another host."""
+        vm, address = label.volume, self.replication.address_of(node)
+        self._lives.check(vm, folder.name)
+        files = RemoteDisk(self.reach(address), former).rename(folder.name, label)
+        folder.write_label(label)
+        self._nvram.write(folder.name, files)
+        replicated = bool(folder.read(REPLICATED))
+        self._lives.begin(vm, folder.name, fresh=label.fresh, same=replicated)
+        mirror, inherited = self._take_over(folder, RemoteDisk(self.reach(address), folder.name), address)
+        try:
+            folder.unmark(BEGUN)
+            if size_bytes <= mirror.size_bytes:
+                self._replicate(folder, mirror, inherited)
+                return mirror
+            if replicated:
+                write_state(folder.path, inherited)
+        except BaseException:
+            mirror.close()
+            raise
+        mirror.close()
+        return self._open_grown(folder, label, size_bytes)
+
+    def _take_over(
+        self, folder: DiskFolder, there: RemoteDisk, address: str, replica: str = "", used: Sequence[int] = ()
+    ) -> tuple[Mirror, State]:
+        """The disk that `there` is, and its replicas. One on this host that has all is promoted."""
+        secondaries, frozen = self.replication.secondaries, there.freeze(replica)
+        folder.write(SOURCE, address)
+        inherited, keep_as = self.replication.inherit(frozen, address, _policy(folder))
+        there.keep_as = keep_as if folder.read(REPLICATED) else ""
+        here = replica if frozen.in_step else ""
+        if not folder.path.exists():  # else a guest has its file open
+            here = next((it.id for it in frozen.replicas.replicas if it.node == self.replication.node), "")
+        if here and (frozen.in_step or secondaries.has(here)):
+            base, epoch, own = self.beginnings.succeed(folder, frozen)
+            (folder.path / DISK).unlink(missing_ok=True)
+            try:
+                mirror = secondaries.promote(here, folder.path, base, epoch, own=own)
+            except NoObject as error:
+                raise OperationFailed("the copy of the disk on this host has gone") from error
+            mirror.join(self._peers, there, used or frozen.handover.present)
+            return mirror, inherited
+        if replica:
+            if not (folder.path / DISK).exists():
+                (folder.path / DISK).hardlink_to(secondaries.file(replica))
+            secondaries.drop(replica)  # its file goes on as that of the disk
+        return self.beginnings.take_over(folder, frozen, there, self._settings), inherited
+
+    def _check_latest(self, former: DiskFolder, disk: str, vm: str) -> None:
+        """Raise unless an ended disk may go on as `disk`."""
+        writer = self._lives.check(vm, disk)
+        # A host of an earlier release may have run the VM meanwhile, and no record shows that.
+        if not token_of(writer) and not may_commit(former.name, writer, untold=former.untold):
+            hint = "try again in a minute, when that is set aside"
+            raise Refused(f"{said(vm)} began again elsewhere: this host has older data", hint=hint)
+
+    def _rename(self, former: DiskFolder, folder: DiskFolder, label: Label) -> None:
+        """Close an ended disk, and give it another name."""
+        vm = label.volume
         with self.locks.held(former.name):
             self.check_over(former)
             if former.left:
@@ -520,17 +698,11 @@ class GuestDisks:
                 former.path.rename(folder.path)
             folder.write_label(label)  # brings the new name to the medium
             self._forget(former)
-        try:
-            if stored:
-                # A replicated disk replaces the journals when it has a new one.
-                self._lives.begin(vm, folder.name, fresh=label.fresh, same=not alone)
-                folder.unmark(BEGUN)
-        except StoreAway:
-            if not alone:
-                raise
+
+    def _open_grown(self, folder: DiskFolder, label: Label, size_bytes: int) -> Mirror:
         if size_bytes > Base(folder.path, self._blobs).state.size_bytes:
             with closing(self._open(folder)) as mirror:
-                self.beginnings.prepare(folder, mirror, vm, label.origin)
+                self.beginnings.prepare(folder, mirror, label.volume, label.origin)
             Base(folder.path, self._blobs).grow(size_bytes)
         return self._open(folder)
 
@@ -571,6 +743,7 @@ class GuestDisks:
     def _forget(self, folder: DiskFolder) -> None:
         """Remove what is left of a disk that has no mirror."""
         self._sent.discard(folder.name)
+        self._frozen.pop(folder.name, None)
         shutil.rmtree(folder.path, ignore_errors=True)
         self.exports.forget(folder.name)
         self._nvram.delete(folder.name)
@@ -586,8 +759,22 @@ class GuestDisks:
 
             self._commits.submit(release)
 
-    def _holder(self, disk: str, vm: str, origin: str) -> Holder:
-        return Holder(self.replication, vm, disk, partial(self.save, disk, vm, origin))
+    def _mark_replicated(self, folder: DiskFolder, owner: str, policy: Policy) -> None:
+        if not owner:
+            folder.unmark(REPLICATED, POLICY)
+            return
+        if policy != _policy(folder):
+            folder.write(POLICY, msgspec.json.encode(policy).decode())
+        if owner != folder.read(REPLICATED):
+            folder.write(REPLICATED, owner)
+
+    def _replicate(self, folder: DiskFolder, mirror: Mirror, inherited: State | None = None) -> None:
+        """Send the writes to a disk to its replicas, if it is marked so and takes any."""
+        if folder.ended or folder.left:
+            return
+        vm, _, origin = folder.read(REPLICATED).partition("\n")
+        holder = Holder(self._lives, vm, folder.name, partial(self.prepare, folder.name, vm, origin))
+        self.replication.replicate(folder.name, mirror, holder if vm else None, _policy(folder), inherited)
 
     def _open(self, folder: DiskFolder) -> Mirror:
         there = None
@@ -606,9 +793,7 @@ class GuestDisks:
                 if disk not in self._disks and folder.exists:
                     mirror = self._open(folder)
                     if folder.left:
-                        mirror.freeze(brief=True)
-                    if folder.left or folder.ended:
-                        folder.unmark(REPLICATED)
+                        mirror.refuse_writes()
                     self._serve(disk, mirror)
         return self.mirror(disk)
 
@@ -620,9 +805,16 @@ class GuestDisks:
             if isinstance(error, StoreAway):
                 self._unread.add(folder.name)
 
-    def _serve(self, name: str, disk: Mirror | ArrivingDisk, seed: bytes = b"", owner: str = "") -> None:
+    def _serve(self, name: str, disk: Mirror | ArrivingDisk, seed: bytes = b"") -> None:
+        if isinstance(disk, Mirror):
+            try:
+                self._replicate(self.folder(name), disk)
+            except BaseException:
+                with suppress(OSError):
+                    disk.close()
+                raise
         self._disks[name] = disk
-        self.exports.add(name, disk, seed, owner)
+        self.exports.add(name, disk, seed)
 
     def _stop(self, name: str) -> None:
         """End serving a disk, whose lock the caller has."""
@@ -630,6 +822,7 @@ class GuestDisks:
         if disk is None:
             return
         self.exports.remove(name)
+        self.replication.end(name)
         try:
             disk.close()
         except OSError as error:  # its guest got an error, and other disks are not held up
@@ -642,6 +835,13 @@ class GuestDisks:
         return mirror
 
 
+def _policy(folder: DiskFolder) -> Policy:
+    try:
+        return msgspec.json.decode(folder.read(POLICY), type=Policy)
+    except msgspec.MsgspecError:
+        return Policy()
+
+
 def _is_ours(path: Path) -> bool:
     """Whether it is the folder of a disk, or a file beside one."""
-    return path.is_dir() or path.suffix in (*MARKS, SEED, REPLICATED)
+    return path.is_dir() or path.suffix in (*MARKS, SEED)

@@ -14,7 +14,7 @@ from math import inf
 
 import msgspec
 
-from lucos.actors.keeping import ImageTask, StoredImage, Verb
+from lucos.actors.keeping import BEHIND, ImageTask, StoredImage, Verb
 from lucos.errors import AlreadyExists, Refused, UnknownObject
 from lucos.images.blobs import Blobs, Version
 from lucos.images.blobs.catalogue import Catalogue, Named, unpack_name
@@ -41,7 +41,7 @@ class ImageTasks:
         self._catalogue = Catalogue(blobs)
         self._lives = Lives(blobs)
         self._nvram = Nvram(blobs)
-        self._replication = replication
+        self._recovery = replication.recovery
         self._full, self._full_until_s = False, -inf
 
     def look_up(self, names: list[str]) -> tuple[dict[str, StoredImage], bool]:
@@ -54,11 +54,12 @@ class ImageTasks:
                 writer, is_open = self._lives.writer(name), self._lives.has_newer(name)
                 latest = self._latest(name)
                 age_s = max(time.time() - self._changed_s(latest), 0.0) if latest else 0.0
-                found[name] = StoredImage(latest.number if latest else 0, age_s, writer, is_open)
+                replica = self._lives.replica(name) if is_open else ""
+                found[name] = StoredImage(latest.number if latest else 0, age_s, writer, is_open, replica)
         return found, self._is_full()
 
     def change(self, task: ImageTask | Mapping[str, object]) -> tuple[int, tuple[str, ...]]:
-        """Carry out a task. Returns the latest version of its image, and the images that it published."""
+        """Carry out a task. Returns the latest version of its image, and what `Verb` says of `images`."""
         task, published = msgspec.convert(task, ImageTask), ""
         if task.verb is Verb.UNPIN:  # needs no intent, which would be a write at each look
             return 0, release_removed(self._blobs, task.source)
@@ -77,7 +78,9 @@ class ImageTasks:
                     if not self._named(task.image):
                         self._lives.forget(task.image)
                 case Verb.RECOVER:
-                    self._replication.recover(task.image, task.fence)
+                    self._recovery.recover(task.image, task.fence)
+                case Verb.PROMOTE:
+                    published = self._recovery.promote(task.image, task.fence, behind=task.source == BEHIND)
                 case Verb.SNAPSHOT:
                     return self._snapshot(task.image), ()
                 case Verb.PUBLISH:
@@ -89,14 +92,14 @@ class ImageTasks:
         name, at, _ = source.partition("@")
         if self._named(image):
             return
-        # The journal goes into the copy, so a late task does not take the volume from its writer.
-        journals = [] if at else self._replication.sealed(name)
+        # The replica goes into the copy, so a late task does not take the volume from its writer.
+        journals = [] if at else self._recovery.sealed(name)
         if (found := self._find(source)) is None:
             return
         named, version = found
         copy = self._clone(named, version)
         if journals:
-            copy = self._replication.replay(copy, journals)
+            copy = self._recovery.replay(copy, journals)
         if (other := unless and self._find(unless)) and self._same(copy, other[1]):
             return
         self._nvram.adopt(self._nvram.of(source, version), copy)
@@ -120,8 +123,8 @@ class ImageTasks:
                 raise AlreadyExists(f"there is an image {image} already", hint=f"luc image rm {image}")
             if late:
                 return
-        if old and not new and source in volumes and self._replication.sealed(source):
-            self._replication.recover(source, fence)
+        if old and not new and source in volumes and self._recovery.sealed(source):
+            self._recovery.recover(source, fence)
         for name in volumes:
             self._lives.fence(name, fence)
             self._lives.drop_journals(name, fence)
@@ -189,7 +192,7 @@ class ImageTasks:
             return
         files = self._nvram.of(source, version)
         self._lives.fence(image, fence)
-        # First: on top of the new version a journal would make a mixture of both.
+        # First: on top of the new version a replica would make a mixture of both.
         self._lives.drop_journals(image, fence)
         if latest is None:
             self._add(image, self._clone(named, version).blob, about_for(image, _bare(named)))

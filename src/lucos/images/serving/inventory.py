@@ -23,10 +23,10 @@ from lucos.images.mirrors.base import FILE as MIRROR_STATE
 from lucos.images.mirrors.base import Base
 from lucos.images.mirrors.local import DISK
 from lucos.images.mirrors.masks import CLEAN
+from lucos.images.replicas.state import read_state
 from lucos.images.serving.arriving import mirror_of
-from lucos.images.serving.exports import REPLICATED
 from lucos.images.serving.faults import cause_of
-from lucos.images.serving.folders import BEGUN, ENDED, FRESH, DiskFolder, Label
+from lucos.images.serving.folders import BEGUN, ENDED, FRESH, REPLICATED, DiskFolder, Label
 from lucos.images.serving.guests import GuestDisks
 from lucos.images.serving.lives import Lives
 from lucos.images.stores import StoreFailed
@@ -116,8 +116,15 @@ class Inventory:
         elif served:
             content = _Content(served.size_bytes, 0, whole=False)
         content = content or self._closed_content(folder)
-        replicated = self._disks.exports.replicated.get(name)
-        journal, left = replicated.journal if replicated else None, folder.left
+        left, replicated = folder.left, name + REPLICATED in files
+        replica, at_risk, replica_leaves, progress = "", "", False, _progress(uploading, mirror)
+        if not left and (primary := self._disks.replication.primaries.get(name)):
+            replica, at_risk, replica_leaves = primary.replica, primary.risk, primary.replica_leaves
+            progress = progress or (primary.progress if replica else "")
+        elif not left and replicated and name + ENDED in files and content.unsaved_bytes:
+            replica = state.in_step if (state := read_state(folder.path)) else ""
+            at_risk = "" if replica else "it has had no replica since its VM ended"
+            replica_leaves = any(it.leaves and it.name == replica for it in self._disks.replication.nearest())
         # Last: the copy that a move left would look like the VM's disk if it was deleted meanwhile.
         if (mirror or not served) and not folder.exists:
             raise UnknownObject(f"no disk {name} is on this host")
@@ -130,9 +137,11 @@ class Inventory:
             arriving=served is not None and mirror is None,
             left=left,
             untold=name + BEGUN in files,
-            replicated=name + REPLICATED in files,
-            replica=journal.node if journal else "",
-            progress=_progress(uploading, mirror),
+            replicated=replicated,
+            replica=replica,
+            at_risk=at_risk,
+            replica_leaves=replica_leaves,
+            progress=progress,
             local_bytes=_allocated_bytes(folder) if mirror else 0,
             **content._asdict(),
         )

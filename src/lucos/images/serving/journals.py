@@ -1,4 +1,4 @@
-"""Journals: the writes to a replicated disk since its last commit, kept in order on another host.
+"""Journals, which hosts of b20ff81 have in place of replicas: the writes to a disk since its last commit.
 
 A journal is an SQLite file of numbered batches. It takes batches until somebody reads it or the disk service
 ends, and never after that. So a reader gets every batch that the writer got an answer for.
@@ -17,7 +17,6 @@ from threading import Lock
 from lucos.images.disk import Disk
 from lucos.images.serving.chunkserver import Handler
 from lucos.images.stores import StoreFailed
-from lucos.images.stores.base import Data
 from lucos.images.stores.wire import Answer, Connection, Dialler, Frame, Op
 
 CHANGE = Struct(">QQ?")
@@ -120,41 +119,6 @@ class Journals:
                 yield
         except (sqlite3.Error, OverflowError) as error:
             raise StoreFailed(f"the journal failed: {error}") from error
-
-
-class JournalWriter:
-    """A new journal on the host `node`. It is of no use after a call raised `OSError` or `StoreFailed`."""
-
-    def __init__(self, dialler: Dialler, node: str, name: str) -> None:
-        self.node = node
-        self.sent = self.committed = self._deleted = (0, 0)
-        """How many batches and bytes were sent, and how many of them the store has."""
-        self._name = name
-        self._connection = dialler.connect()
-        try:
-            self._connection.send(Op.JOURNAL_CREATE, name)
-            self.wait()
-        except BaseException:
-            self.close()
-            raise
-
-    @property
-    def size_bytes(self) -> int:
-        return self.sent[1] - self.committed[1]
-
-    def send(self, changes: Data) -> None:
-        """Send a batch; `wait` has to follow."""
-        self.sent = self.sent[0] + 1, self.sent[1] + len(changes)
-        before, self._deleted = self._deleted, self.committed
-        delete = 0 if self._deleted == before else self._deleted[0]
-        self._connection.send(Op.JOURNAL_APPEND, self._name, self.sent[0], delete, changes)
-
-    def wait(self) -> None:
-        """Return when the batch is on the medium there."""
-        self._connection.answer()
-
-    def close(self) -> None:
-        self._connection.close()
 
 
 def read_journal(dialler: Dialler, name: str) -> Iterator[memoryview]:

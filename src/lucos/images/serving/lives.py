@@ -1,8 +1,8 @@
 """The store's fence against former writers of a volume, which hosts of earlier releases heed and set, too.
 
 `lives/VM` names the disk that began last, followed by `fresh` if nothing of it is to be kept. `ended/DISK` is
-there once the volume's image has all of it. `journals/VM/NAME` says which host keeps a journal of a
-replicated disk. A data disk counts as a VM here.
+there once the volume's image has all of it. `journals/VM/NAME` says which host keeps a replica of a
+disk, or a journal, and `verdicts/NAME` ends that; see `replicas.records`. A data disk counts as a VM here.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 from typing import NamedTuple
 
+from lucos.actors.keeping import BEHIND
 from lucos.errors import Refused
 from lucos.images.blobs import Blobs
 from lucos.images.serving.folders import FRESH, Label
@@ -18,7 +19,7 @@ from lucos.images.stores.base import NoObject
 from lucos.model.datadisk import OF_DISK
 from lucos.model.volume import is_later, may_commit
 
-_LIVES, _ENDED, _JOURNALS = "lives/", "ended/", "journals/"
+_LIVES, _ENDED, _JOURNALS, _VERDICTS = "lives/", "ended/", "journals/", "verdicts/"
 _VACANT = b"vacant"
 """In `ended/`, of a writer that only fences a name which no volume has any more."""
 
@@ -33,12 +34,24 @@ def said(owner: str) -> str:
 
 
 class Journal(NamedTuple):
-    """A journal of the disk of `vm`, on the host `node` at `address` (host:port)."""
+    """The record of a replica of the disk of `vm`, or of a journal, on `node` at `address` (host:port).
+
+    Hosts of b20ff81 take both for journals. They cannot read a replica, so they do not go on without it.
+    """
 
     vm: str
     name: str
     node: str
     address: str
+
+    @staticmethod
+    def name_for(replica: str, salt: str) -> str:
+        return f"r{replica}-{salt}"
+
+    @property
+    def replica(self) -> str:
+        """Its id; "" for a journal."""
+        return self.name[1:].partition("-")[0] if self.name.startswith("r") else ""
 
     @property
     def key(self) -> str:
@@ -64,7 +77,7 @@ class Lives:
     def check(self, vm: str, disk: str) -> str:
         """The writer. Raises `Superseded` if that began after `disk`."""
         if is_later(writer := self.writer(vm), disk):
-            raise _superseded(vm)
+            raise superseded(vm)
         return writer
 
     def begin(self, vm: str, disk: str, *, fresh: bool = False, same: bool = False) -> None:
@@ -85,7 +98,7 @@ class Lives:
         """Return when a disk is the writer. Raises `Superseded` if it may not commit."""
         writer = self.writer(vm)
         if not may_commit(disk, writer, untold=untold):
-            raise _superseded(vm)
+            raise superseded(vm)
         if writer != disk:
             self.begin(vm, disk, fresh=fresh)
 
@@ -97,12 +110,26 @@ class Lives:
                 found.append(Journal(*entry.key.split("/")[1:], *home.get(entry.key).decode().split()))
         return found
 
+    def replica(self, vm: str) -> str:
+        """The host whose replica is in step, or that keeps a journal; "" for none."""
+        return next((it.node for it in self.journals(vm) if self.verdict(it.name) != BEHIND), "")
+
     def note(self, journal: Journal) -> None:
         self._records.put(journal.key, f"{journal.node} {journal.address}".encode())
 
     def drop(self, journals: Iterable[Journal]) -> None:
-        if keys := [journal.key for journal in journals]:
-            self._records.delete(keys)
+        records = [*journals]
+        # In this order: without its verdict, a record says that its replica is in step.
+        for keys in ([it.key for it in records], [_VERDICTS + it.name for it in records if it.replica]):
+            if keys:
+                self._records.delete(keys)
+
+    def judge(self, name: str, verdict: str) -> str:
+        """Give the record of a replica a verdict, unless it has one. Returns the one that it has."""
+        return verdict if self._records.create(_VERDICTS + name, verdict.encode()) else self.verdict(name)
+
+    def verdict(self, name: str) -> str:
+        return (self._get(_VERDICTS + name) or b"").decode()
 
     def drop_journals(self, vm: str, writer: str) -> None:
         """Drop those that there are while `writer` is the writer: later ones are its successor's."""
@@ -110,9 +137,9 @@ class Lives:
             self.drop(journals)
 
     def require(self, vm: str, disk: str) -> None:
-        """Raise `Refused` unless the disk is the VM's now, and to be kept."""
+        """Raise `Superseded` unless the disk is the VM's now, and to be kept."""
         if self._record(vm) != disk:
-            raise Refused(f"{said(vm)} began again elsewhere, or was deleted")
+            raise Superseded(f"{said(vm)} began again elsewhere, or was deleted")
 
     def end(self, vm: str, disk: str, *, vacant: bool = False) -> None:
         """The store has what is to be kept of a disk. With `vacant`, the volume has given up its name."""
@@ -156,5 +183,5 @@ class Lives:
                 return None
 
 
-def _superseded(vm: str) -> Superseded:
+def superseded(vm: str) -> Superseded:
     return Superseded(f"{said(vm)} began again elsewhere: this is what it was before")

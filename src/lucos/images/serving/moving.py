@@ -11,12 +11,16 @@ from typing import Annotated, Protocol
 
 import msgspec
 
-from lucos.errors import LucError
+from lucos.errors import LucError, Refused
 from lucos.images.blobs import Version
-from lucos.images.mirrors.handover import Handover
+from lucos.images.mirrors.handover import LISTED_MAX, Handover
+from lucos.images.replicas.choice import Policy
+from lucos.images.replicas.protocol import Probe, Promotion, id_of, number_of
+from lucos.images.replicas.state import State
 from lucos.images.serving.chunkserver import Handler, handler
 from lucos.images.serving.folders import Label
 from lucos.images.stores.base import StoreFailed
+from lucos.images.stores.requests import DISK_NAME
 from lucos.images.stores.wire import Dialler, Frame, Op
 from lucos.model.ready import ready
 
@@ -35,8 +39,9 @@ class Expected(msgspec.Struct, frozen=True):
 
     `seed` comes with it: the disk that the guest's cloud-init reads. `base` is the version it is based on.
     `meeting` names the socket at which QEMU will wait for the guest's memory. A replicated disk has an
-    `owner`: see `exports.REPLICATED`. `nvram` comes ahead, so libvirt makes no new TPM or UEFI variables.
-    Hosts of earlier releases send no `label`.
+    `owner`: see `folders.REPLICATED`. `nvram` comes ahead, so libvirt makes no new TPM or UEFI variables.
+    Hosts of earlier releases send none of the rest. `replica` is the one that was copied to the new host, and
+    `used` are chunks of the base that the guest has used lately.
     """
 
     source: _Address
@@ -47,6 +52,9 @@ class Expected(msgspec.Struct, frozen=True):
     owner: Annotated[str, msgspec.Meta(max_length=1024)] = ""
     nvram: dict[str, bytes] = {}
     label: Label | None = None
+    policy: Policy = Policy()
+    replica: Annotated[str, msgspec.Meta(pattern=r"^([0-9a-f]{16})?\Z")] = ""
+    used: Annotated[list[int], msgspec.Meta(max_length=LISTED_MAX)] = []
 
 
 @ready
@@ -54,7 +62,8 @@ class Frozen(msgspec.Struct, frozen=True):
     """A disk that takes no more writes where it was, under `epoch`.
 
     It was based on `base`, in a blob of its `own`. `begun` names its VM if the store has not heard yet that
-    this life of it began.
+    this life of it began. `in_step`: the replica that was asked about has all, so the handover lists nothing.
+    `replicas` are the others that have all. `node` names its host, which can keep its copy as a replica.
     """
 
     handover: Handover
@@ -62,6 +71,9 @@ class Frozen(msgspec.Struct, frozen=True):
     base: Version | None = None
     own: bool = True
     begun: str = ""
+    in_step: bool = False
+    replicas: State = State()
+    node: str = ""
 
 
 class DiskSource(Protocol):
@@ -70,8 +82,11 @@ class DiskSource(Protocol):
     def expect(self, disk: str, expected: Expected) -> None: ...
     def cancel(self, disk: str, meeting: str) -> None: ...
     def read(self, disk: str, offset: int, size_bytes: int) -> bytes: ...
-    def freeze(self, disk: str, brief: bool) -> Frozen: ...
-    def release(self, disk: str) -> None: ...
+    def freeze(self, disk: str, brief: bool, replica: str) -> Frozen: ...
+    def release(self, disk: str, replica: str) -> None: ...
+    def rename(self, former: str, disk: str, label: Label) -> dict[str, bytes]: ...
+    def probe(self, replica: str, probe: Probe) -> None: ...
+    def promote(self, replica: str, promotion: Promotion) -> None: ...
 
 
 class Hosts:
@@ -101,6 +116,8 @@ class RemoteDisk:
         self._dialler = dialler
         self._disk = disk
         self._chunk_bytes = chunk_bytes
+        self.keep_as = ""
+        """The id of the replica that it becomes when it is released, if it is not to be deleted."""
 
     def expect(self, expected: Expected) -> None:
         """Tell that host that the disk is to come."""
@@ -113,9 +130,21 @@ class RemoteDisk:
     def read(self, offset: int, size_bytes: int) -> bytes:
         return bytes(self._ask(Op.DISK_READ, offset, size_bytes))
 
-    def freeze(self) -> Frozen:
+    def rename(self, disk: str, label: Label) -> dict[str, bytes]:
+        """Give an ended disk another name. Returns its UEFI variables and TPM."""
+        with _answering(), closing(self._dialler.connect()) as connection:
+            connection.set_timeout(None)  # it is flushed first
+            connection.send(Op.DISK_RENAME, self._disk, payload=msgspec.msgpack.encode((disk, label)))
+            try:
+                return msgspec.msgpack.decode(connection.answer(), type=dict[str, bytes])
+            except ConnectionError:
+                raise Refused("the host that has the disk runs an earlier release") from None
+            except StoreFailed as error:
+                raise Refused(error.message, hint=error.hint) from None
+
+    def freeze(self, replica: str = "") -> Frozen:
         try:
-            frozen = msgspec.json.decode(self._ask(Op.DISK_FREEZE, _BRIEF), type=Frozen)
+            frozen = msgspec.json.decode(self._ask(Op.DISK_FREEZE, _BRIEF, number_of(replica)), type=Frozen)
         except msgspec.MsgspecError as error:
             raise StoreFailed(f"the other host sent an invalid handover: {error}") from None
         self._chunk_bytes = frozen.handover.chunk_bytes
@@ -157,7 +186,7 @@ class RemoteDisk:
                 yield index
 
     def release(self) -> None:
-        self._ask(Op.DISK_RELEASE)
+        self._ask(Op.DISK_RELEASE, 0, number_of(self.keep_as))
 
     def _ask(self, op: Op, offset: int = 0, size_bytes: int = 0, payload: bytes = b"") -> bytearray:
         with _answering(), self._dialler.connection() as connection:
@@ -179,12 +208,35 @@ def disk_handlers(keeper: DiskSource) -> Mapping[int, Handler]:
         keeper.expect(frame.key, msgspec.json.decode(payload, type=Expected))
 
     def freeze(frame: Frame, _: bytearray) -> bytes:
-        return msgspec.json.encode(keeper.freeze(frame.key, frame.offset == _BRIEF))
+        return msgspec.json.encode(keeper.freeze(frame.key, frame.offset == _BRIEF, id_of(frame.size_bytes)))
+
+    def rename(frame: Frame, payload: bytearray) -> bytes:
+        disk, label = msgspec.msgpack.decode(payload, type=tuple[str, Label])
+        return msgspec.msgpack.encode(keeper.rename(frame.key, _checked(disk), label))
+
+    def probe(frame: Frame, payload: bytearray) -> None:
+        asked = msgspec.msgpack.decode(payload, type=Probe)
+        _checked(asked.disk or "none")
+        keeper.probe(frame.key, asked)
+
+    def promote(frame: Frame, payload: bytearray) -> None:
+        promotion = msgspec.msgpack.decode(payload, type=Promotion)
+        _checked(promotion.disk)
+        keeper.promote(frame.key, promotion)
 
     return {
         Op.DISK_EXPECT: handler(expect),
         Op.DISK_CANCEL: handler(lambda frame, meeting: keeper.cancel(frame.key, meeting.decode())),
         Op.DISK_READ: handler(lambda frame, _: keeper.read(frame.key, frame.offset, frame.size_bytes)),
         Op.DISK_FREEZE: handler(freeze),
-        Op.DISK_RELEASE: handler(lambda frame, _: keeper.release(frame.key)),
+        Op.DISK_RELEASE: handler(lambda frame, _: keeper.release(frame.key, id_of(frame.size_bytes))),
+        Op.DISK_RENAME: handler(rename),
+        Op.REPLICA_PROBE: handler(probe),
+        Op.REPLICA_PROMOTE: handler(promote),
     }
+
+
+def _checked(disk: str) -> str:
+    if not DISK_NAME.fullmatch(disk):
+        raise Refused(f"{disk[:200]!r} is not the name of a disk")
+    return disk

@@ -27,6 +27,18 @@ def fallocate(fd: int, mode: int, offset: int, size_bytes: int) -> None:
         raise OSError(number, os.strerror(number))
 
 
+def reserved(path: Path, size_bytes: int) -> int:
+    """Open a file whose room is taken now, so that a full disk seldom fails a change of it."""
+    fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+    try:
+        if size_bytes:
+            os.posix_fallocate(fd, 0, size_bytes)
+    except BaseException:
+        os.close(fd)
+        raise
+    return fd
+
+
 def check_written(fd: int) -> None:
     """Raise `OSError` if the kernel has failed to write something of a file since it last reported that.
 

@@ -189,7 +189,7 @@ def serve(settings: ServiceSettings, ended: Event) -> None:
         )
         stack.enter_context(closing(disks))
         handlers: dict[int, Handler] = {**disk_handlers(disks), **peers.handlers}
-        handlers |= disks.replication.journals.handlers
+        handlers |= {**disks.replication.journals.handlers, **disks.replication.secondaries.handlers}
         offered = stack.enter_context(closing(FileStore(settings.offered))) if settings.offered else None
         upkeep: Upkeep | SharedUpkeep
         if keepers:
@@ -207,6 +207,7 @@ def serve(settings: ServiceSettings, ended: Event) -> None:
             for name in (
                 *("describe", "attach", "end", "shut", "drop", "names", "send", "keep", "gone", "take"),
                 *("prepare", "mark", "kept", "resize", "save_nvram", "transfers", "elsewhere_bytes"),
+                "precopy",
             )
         }
         operations |= {
@@ -254,6 +255,12 @@ def serve(settings: ServiceSettings, ended: Event) -> None:
             with suppress(OSError):  # a full drive: the next start does it
                 begin_packs(own)
 
+        stack.callback(disks.replication.secondaries.hang_up)
+
+        def know(others: object, site: str = "", leaves: bool = False) -> None:
+            peers.know(msgspec.convert(others, list[Peer]), site)
+            disks.replication.secondaries.leaves = leaves
+
         def void(until: dict[str, float]) -> None:
             voided.replace(until)
             for server in servers:
@@ -264,7 +271,7 @@ def serve(settings: ServiceSettings, ended: Event) -> None:
 
         operations["void"] = void
         operations["reach_registry"] = reach_registry
-        operations["know"] = lambda others: peers.know(msgspec.convert(others, list[Peer]))
+        operations["know"] = know
         # Who waits for this answer learns at once when this process ends.
         operations["last"] = ended.wait
         stack.enter_context(control.answering(settings.folder, operations))

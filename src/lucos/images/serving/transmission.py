@@ -338,7 +338,7 @@ class Transmission:
         sendfile would spare this side a copy, but leave fetching all from the page cache to the client.
         """
         try:
-            self._disk.ready(offset, length)
+            data = self._disk.ready(offset, length)
         except OSError as error:
             self._answer(command, cookie, self._failed(error))
             return
@@ -346,6 +346,9 @@ class Transmission:
             head = wire.DATA.pack(CHUNK_MAGIC, DONE_DATA, cookie, length + 8, offset)
         else:
             head = wire.SIMPLE.pack(SIMPLE_MAGIC, 0, cookie)
+        if data is not None:
+            self._send(head + data)
+            return
         piece, begin = self._piece, len(head)
         with self._sending:
             piece[:begin] = head

@@ -6,6 +6,7 @@ from lucos.errors import Refused
 from lucos.images.blobs import Blobs
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.mirrors import Mirror
+from lucos.images.replicas.state import forget_state
 from lucos.images.serving.folders import DiskFolder, Label
 from lucos.images.serving.guests import GuestDisks
 from lucos.images.serving.lives import Lives, Superseded
@@ -61,6 +62,7 @@ class Uploads:
             raise
         journals = self._lives.journals(vm)
         beginnings.claim(folder, vm)  # so these are not the journals of a later disk
+        forget_state(folder.path)
         self._lives.drop(journals)
         self._lives.end(vm, disk)
         return version

@@ -11,8 +11,12 @@ EXPECTED_BYTES = 8 * 1024 * 1024
 """With the seed of a guest, which is a floppy in text."""
 READ_BYTES = 64 * 1024 * 1024
 
+_OF_REPLICAS = frozenset(op for op in Op if op.name.startswith("REPLICA_"))
 _PAYLOAD_BYTES: dict[int, int] = {
     **dict.fromkeys(Op, 0),
+    **dict.fromkeys(_OF_REPLICAS, WORDS_BYTES),
+    Op.REPLICA_WRITE: READ_BYTES,
+    Op.DISK_RENAME: WORDS_BYTES,
     Op.PUT: FRAME_BYTES_MAX,
     Op.CREATE: FRAME_BYTES_MAX,
     Op.HAS: FRAME_BYTES_MAX,
@@ -27,9 +31,9 @@ _PAYLOAD_BYTES: dict[int, int] = {
 """The most that may come with each request."""
 _OF_DISKS = frozenset(
     (Op.DISK_EXPECT, Op.DISK_CANCEL, Op.DISK_READ, Op.DISK_FREEZE, Op.DISK_RELEASE, Op.LIBVIRT, Op.MEMORY)
-) | {Op.JOURNAL_CREATE, Op.JOURNAL_APPEND, Op.JOURNAL_READ}
+) | {Op.JOURNAL_CREATE, Op.JOURNAL_APPEND, Op.JOURNAL_READ, Op.DISK_RENAME, *_OF_REPLICAS}
 # They name folders here. A dot would lead to the files beside another disk.
-_DISK = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,127}")
+DISK_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,127}")
 
 
 class Nonsense(ConnectionError):
@@ -43,7 +47,7 @@ def check_request(frame: Frame) -> None:
         raise Nonsense(f"there is no operation {frame.code}")
     if frame.payload_bytes > most:
         raise Nonsense(f"{Op(frame.code).name} with {frame.payload_bytes} bytes")
-    if frame.code in _OF_DISKS and not _DISK.fullmatch(frame.key):
+    if frame.code in _OF_DISKS and not DISK_NAME.fullmatch(frame.key):
         raise Nonsense(f"{frame.key[:200]!r} is not the name of a disk")
     if frame.code == Op.DISK_READ and (frame.size_bytes > READ_BYTES or frame.offset >= 2**62):
         raise Nonsense(f"{frame.size_bytes} bytes of a disk from {frame.offset} on")

@@ -1,0 +1,93 @@
+"""Which blocks of each chunk are in a mirror's file, in memory that grows only where chunks differ."""
+
+from __future__ import annotations
+
+import os
+from array import array
+from collections.abc import Iterator
+from threading import Lock
+
+BLOCKS = 64
+"""Blocks of a chunk, one bit each."""
+WHOLE = (1 << BLOCKS) - 1
+
+PAGE_SHIFT = 9
+PAGE_CHUNKS = 1 << PAGE_SHIFT
+PAGE_BYTES = 8 * PAGE_CHUNKS
+_READ_BYTES = 64 * PAGE_BYTES
+
+_NONE, _ALL = array("Q", [0] * PAGE_CHUNKS), array("Q", [WHOLE] * PAGE_CHUNKS)
+_NONE_BYTES, _ALL_BYTES = _NONE.tobytes(), _ALL.tobytes()
+
+
+class Blocks:
+    """A mask for each chunk. Pages whose chunks are all missing, or all whole, are shared."""
+
+    def __init__(self, chunks: int) -> None:
+        self._chunks = chunks
+        self.pages = [_NONE] * -(-chunks // PAGE_CHUNKS)
+        self._lock = Lock()
+
+    def __getitem__(self, chunk: int) -> int:
+        return self.pages[chunk >> PAGE_SHIFT][chunk % PAGE_CHUNKS]
+
+    def __setitem__(self, chunk: int, mask: int) -> None:
+        number = chunk >> PAGE_SHIFT
+        with self._lock:
+            page = self.pages[number]
+            if page is _NONE or page is _ALL:
+                page = page[:]
+            page[chunk % PAGE_CHUNKS] = mask
+            self.pages[number] = _ALL if mask == WHOLE and page == _ALL else page
+
+    def whole(self, first: int, last: int) -> bool:
+        """Whether all blocks of these chunks are there."""
+        for number in range(first >> PAGE_SHIFT, (last >> PAGE_SHIFT) + 1):
+            if (page := self.pages[number]) is not _ALL:
+                start = number << PAGE_SHIFT
+                part = page[max(first - start, 0) : last - start + 1]
+                if part != _ALL[: len(part)]:
+                    return False
+        return True
+
+    def present(self) -> Iterator[tuple[int, int]]:
+        """The chunks of which something is there, with their masks."""
+        for number, page in enumerate(self.pages):
+            if page is not _NONE:
+                yield from ((chunk, mask) for chunk, mask in enumerate(page, number << PAGE_SHIFT) if mask)
+
+    def flags(self, first: int, end: int) -> bytes:
+        """A byte for each chunk from `first` up to `end`: 1 if something of it is there."""
+        found = bytearray()
+        for number in range(first >> PAGE_SHIFT, -(-end // PAGE_CHUNKS)):
+            page = self.pages[number]
+            shared = page is _NONE or page is _ALL
+            found += bytes((page is _ALL,)) * PAGE_CHUNKS if shared else bytes(map(bool, page))
+        return bytes(found[first % PAGE_CHUNKS :][: end - first])
+
+    def page_bytes(self, number: int) -> bytes:
+        """A page as files have it."""
+        page = self.pages[number]
+        data = _NONE_BYTES if page is _NONE else _ALL_BYTES if page is _ALL else page.tobytes()
+        return data[: 8 * self._chunks - number * PAGE_BYTES]
+
+    def load(self, fd: int) -> list[int]:
+        """Be as a file says. Returns the numbers of the pages that this changes."""
+        changed = []
+        for begin in range(0, 8 * self._chunks, _READ_BYTES):
+            data = os.pread(fd, min(_READ_BYTES, 8 * self._chunks - begin), begin)
+            for at in range(0, len(data), PAGE_BYTES):
+                if data.startswith(_NONE_BYTES, at):
+                    page = _NONE
+                elif data.startswith(_ALL_BYTES, at):
+                    page = _ALL
+                else:
+                    page = array("Q", data[at : at + PAGE_BYTES].ljust(PAGE_BYTES, b"\0"))
+                number = (begin + at) // PAGE_BYTES
+                if page is not self.pages[number] and page != self.pages[number]:
+                    self.pages[number] = page
+                    changed.append(number)
+        return changed
+
+    def clear(self) -> None:
+        self.pages[:] = [_NONE] * len(self.pages)

@@ -1,0 +1,56 @@
+"""Which host should keep a disk's replica. Pure functions."""
+
+from __future__ import annotations
+
+from collections.abc import Container, Sequence
+from enum import IntEnum
+from hashlib import blake2b
+
+import msgspec
+
+from lucos.images.peers import Peer
+
+NEAR_S, NEAR_FACTOR = 0.002, 2.0
+"""A host is as good as the nearest if it is no further than that many times as far, and so much more."""
+
+
+class Policy(msgspec.Struct, frozen=True):
+    """Disks of one `group` (their VM) choose the same host, so that it can run that VM without a copy."""
+
+    other_site: bool = False
+    group: str = ""
+
+
+class Rank(IntEnum):
+    """Lower is better."""
+
+    GOOD = 0
+    WRONG_SITE = 1
+    LEAVING = 2
+    NONE = 3
+
+
+def rank(peer: Peer | None, site: str, policy: Policy) -> Rank:
+    """Of a host for a disk at `site`. Nothing speaks against one that is not known now."""
+    if peer is None:
+        return Rank.GOOD
+    if peer.leaves:
+        return Rank.LEAVING
+    return Rank.WRONG_SITE if (peer.site == site) == policy.other_site else Rank.GOOD
+
+
+def candidates(
+    nearest: Sequence[Peer], site: str, policy: Policy, better_than: Rank, failed: Container[str]
+) -> list[Peer]:
+    """The hosts to ask, in order. The groups of one host spread over its near hosts."""
+    limit = min(better_than, Rank.LEAVING)
+    ranks = {peer.name: found for peer in nearest if (found := rank(peer, site, policy)) < limit}
+    usable = [peer for peer in nearest if peer.name in ranks]
+
+    def order(peer: Peer) -> tuple[bool, Rank, float, bytes]:
+        least_s = min(other.distance_s for other in usable if ranks[other.name] == ranks[peer.name])
+        far_s = peer.distance_s if peer.distance_s > NEAR_FACTOR * least_s + NEAR_S else 0.0
+        lot = blake2b(f"{policy.group} {peer.name}".encode(), digest_size=8).digest() if policy.group else b""
+        return peer.name in failed, ranks[peer.name], far_s, lot
+
+    return sorted(usable, key=order)
