@@ -66,7 +66,7 @@ def test_version(luc: Luc) -> None:
         (["image", "import", "ftp://127.0.0.1/disk.qcow2"], "begins with https: or http:"),
         (["ps", "--nope"], "--nope"),
         (["ps", "-o", "xml"], "'yaml'"),
-        (["migrate", "web1"], "luc migrate --help"),
+        (["migrate"], "luc migrate --help"),
         (["node", "lss"], "luc node --help"),
         (["events", "--since", "soon"], "30s, 10m, 2h or 1d"),
         (["stop", "shop", "--timeout", "5m"], "'5m' is not a number of seconds"),

@@ -8,11 +8,12 @@ import pytest
 from msgspec.structs import replace
 from ve_stories import Story, environment
 
-from lucos.actors import Message, UnderWay
+from lucos.actors import Message, UnderWay, address
 from lucos.actors.ports import AbortMigration, Perform, Performed
 from lucos.environments.messages import ENVIRONMENTS, ApplyVe, MoveVm, PlanVe
 from lucos.hypervisors.simulated import SimulatedHypervisor
 from lucos.model import Constraint, Migrate, Restart, VirtualEnvironment
+from lucos.resources.messages import KEEPER, VolumesChanged
 from lucos.volumes.keeper import QUIET_S
 
 COPY_S = 300.0
@@ -77,6 +78,16 @@ def test_a_destination_whose_agent_restarts_expects_the_vm_again(story: Story) -
     assert (story.where("shop.db"), story.volume("shop.db").hosts) == ("h4", ("h4",))
     assert not {"vm.fenced", "vm.lost"} & {*story.kinds("shop.db")}
     story.check()
+
+
+def test_the_part_of_a_disk_that_has_come_counts_once(story: Story) -> None:
+    drives_mib = story.luc.fleet.disks.drive_mib
+    drives_mib["h4"] = 3000
+    story.luc.simulation.transmit("h4", "test", address("h4", KEEPER), VolumesChanged())
+    begin_move(story)
+    drives_mib["h4"] -= 1500
+    story.pass_time(QUIET_S)
+    assert story.survey().snapshots["h4"].node.drive_mib == 3000 - 2048
 
 
 def test_a_move_ends_when_its_vm_is_told_to_stay(story: Story) -> None:

@@ -12,8 +12,11 @@ class Drive:
     def __init__(self) -> None:
         self._measured = DriveMeasured({})
         self._arrived_mib: dict[str, int] = {}
+        self._before: tuple[dict[str, int], int | None] = {}, None  # the disks that come, and the room then
 
-    def measured(self, reading: DriveMeasured) -> None:
+    def measured(self, reading: DriveMeasured, coming_mib: dict[str, int]) -> None:
+        if coming_mib != self._before[0]:
+            self._before = coming_mib, self.room_mib
         self._measured = reading
         self._arrived_mib = {vm: mib for vm, mib in self._arrived_mib.items() if vm not in reading.disk_mib}
 
@@ -28,6 +31,14 @@ class Drive:
     def room_mib(self) -> int | None:
         room_mib = self._measured.room_mib
         return None if room_mib is None else room_mib - sum(self._arrived_mib.values())
+
+    def room_besides_mib(self, coming_mib: dict[str, int]) -> int | None:
+        """The room once these disks have come. What the drive has lost since they began counts as theirs."""
+        if (room_mib := self.room_mib) is None:
+            return None
+        coming, before_mib = self._before
+        there_mib = max(before_mib - room_mib, 0) if coming == coming_mib and before_mib is not None else 0
+        return max(room_mib - max(sum(coming_mib.values()) - there_mib, 0), 0)
 
     @property
     def has_large(self) -> bool:

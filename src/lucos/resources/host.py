@@ -152,7 +152,7 @@ class Host(Actor):
             case DomainChanged():
                 self._domain_changed(message)
             case DriveMeasured():
-                self._inventory.drive.measured(message)
+                self._inventory.drive.measured(message, self._inventory.coming_mib())
                 self._risks.tell(message, self._inventory)
             case CheckClaim(vm=vm):
                 self._custody.check(vm)

@@ -132,10 +132,12 @@ class Inventory:
 
     def reported_node(self) -> Node:
         """The node, with the room that the disks of incoming VMs leave on its drive."""
-        if (room_mib := self.drive.room_mib) is None:
-            return self.node
-        room_mib -= sum(reservation.disk_mib for reservation in self.reservations.values())
-        return msgspec.structs.replace(self.node, drive_mib=max(room_mib, 0))
+        room_mib = self.drive.room_besides_mib(self.coming_mib())
+        return self.node if room_mib is None else msgspec.structs.replace(self.node, drive_mib=room_mib)
+
+    def coming_mib(self) -> dict[str, int]:
+        """What the moves of incoming VMs copy of disks."""
+        return {vm: each.disk_mib for vm, each in self.reservations.items() if each.disk_mib}
 
     def _coming(self) -> dict[str, Reservation]:
         """The reservations, and the memory of the VMs that are being resumed."""
