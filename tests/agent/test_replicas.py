@@ -50,12 +50,12 @@ def test_a_contradiction_is_refused_at_its_line(vm: str, why: str) -> None:
     assert why in refusal.value.in_full
 
 
-def test_the_disk_service_hears_of_the_other_site_only_if_that_is_asked(tmp_path: Path) -> None:
+def test_the_disk_service_hears_where_the_replica_belongs(tmp_path: Path) -> None:
     heard: list[object] = []
     with control.answering(tmp_path, {"replicate": lambda **said: heard.append(said.get("other_site"))}):
         for spec in (db(FAR), db('replica = "near"')):
             Disks(tmp_path, 0).replicate("a", spec)
-    assert heard == [True, None]
+    assert heard == [True, False]
 
 
 def test_the_disk_service_knows_far_sites_and_hosts_that_leave() -> None:

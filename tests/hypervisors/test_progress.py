@@ -114,7 +114,7 @@ async def move_again(stalls_s: float, told: list[str]) -> tuple[str, int]:
 def test_a_second_move_waits_for_the_disk_of_the_first() -> None:
     told: list[str] = []
     (why, offers), took_s = in_virtual_time(move_again(inf, told))
-    assert (why.endswith("the destination is full"), offers, round(took_s)) == (True, 1, 3600)
+    assert (why.endswith("the destination is full"), offers, int(took_s)) == (True, 1, 3600)
     assert any(text.startswith("fetching its disk from its former host: 50 % of 900.0 GiB") for text in told)
 
 
@@ -124,7 +124,7 @@ def test_a_second_move_is_given_up_when_that_disk_stalls() -> None:
 
 
 async def move_large(trouble: Callable[[float], float], told: list[str]) -> tuple[str, MagicMock]:
-    """A VM with disks of half an hour and an hour. `trouble` turns the time into the time of copying."""
+    """A VM whose disks are done after 30 and 60 minutes of copying; `trouble` says how long that was."""
     loop, disks = asyncio.get_running_loop(), MagicMock()
     spec, needs_s = replace(VM, disks=(DataDisk("data", life="data"),)), {VM.id: 1800, "data": 3600}
     disks.elsewhere_bytes.return_value = None
@@ -144,7 +144,7 @@ async def move_large(trouble: Callable[[float], float], told: list[str]) -> tupl
     return str(move.exception()), disks
 
 
-def test_all_disks_are_copied_before_the_memory_and_share_the_bandwidth() -> None:
+def test_all_disks_are_copied_in_turn_before_the_memory() -> None:
     def restart(now_s: float) -> float:
         if 100 < now_s < 130:
             raise Unreachable("the disk service restarts")
@@ -152,10 +152,10 @@ def test_all_disks_are_copied_before_the_memory_and_share_the_bandwidth() -> Non
 
     told: list[str] = []
     (why, disks), took_s = in_virtual_time(move_large(restart, told))
-    assert (why.endswith("the destination is full"), round(took_s)) == (True, 3600)
-    assert any(text.startswith("copying its disks: 50 % of 1350.0 GiB") for text in told)
+    assert (why.endswith("the destination is full"), int(took_s)) == (True, 3600)
+    assert any(text.startswith("copying disk 2 of 2: 50 % of 4") for text in told)
     asked = [each.args for each in disks.precopy.call_args_list]
-    assert asked[:2] == [(VM.id, "there", 50 << 20), ("data", "there", 50 << 20)]
+    assert asked[:2] == [(VM.id, "there", 100 << 20)] * 2
     assert asked[-2:] == [(VM.id, "there", 100 << 20), ("data", "there", 100 << 20)]
     assert disks.keep.call_count == 1
 

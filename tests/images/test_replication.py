@@ -12,16 +12,19 @@ from msgspec.structs import replace
 
 from lucos.actors.keeping import BEHIND, ImageTask, Verb
 from lucos.errors import OperationFailed, Refused
+from lucos.hypervisors.disks import Disks
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.peers import Peer
 from lucos.images.replicas import primary
 from lucos.images.replicas.choice import Policy, Rank, candidates
 from lucos.images.replicas.resync import Resync
+from lucos.images.serving import control
 from lucos.images.serving import nbdwire as wire
 from lucos.images.serving.journals import CHANGE
 from lucos.images.serving.lives import Journal
 from lucos.images.stores.wire import Op
 from lucos.lab.processes import wait_until
+from lucos.model import VmSpec
 from support.disk_hosts import CELL, CHUNK, ROOT, VmHistory
 from support.mirrors import read
 from support.nbd_client import Client
@@ -322,6 +325,16 @@ def test_a_move_that_is_called_off_leaves_no_copy(vm: VmHistory) -> None:
         h1.disks.precopy(name, h3.address)
     vm.hosts[2].start()
     vm.lose_host(cut_off=False)
+
+
+def test_the_agent_copies_a_disk_ahead_and_calls_that_off(vm: VmHistory) -> None:
+    h1, _, h3 = vm.hosts
+    agent, name = Disks(h1.folder, h3.peer.port), vm.names[ROOT]
+    with control.answering(h1.folder, {"precopy": h1.disks.precopy, "keep": h1.disks.keep}):
+        wait_until(lambda: agent.precopy(name, h3.peer.host, 2.0**20) is None, 30.0, "the copy")
+        assert [*h3.folder.glob("replicas/*")]
+        agent.keep(name, h3.peer.host, VmSpec(ROOT, "shop", "base"))
+    assert not [*h3.folder.glob("replicas/*")]
 
 
 def test_a_host_is_lost_before_it_hands_a_disk_over(vm: VmHistory) -> None:

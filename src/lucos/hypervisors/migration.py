@@ -98,14 +98,12 @@ class Migrations:
 
     async def _copy_disks(self, vm: str, disk: str, spec: VmSpec, address: str, cap_mibps: float) -> None:
         """Return when the destination has the disks, so that the guest's pause does not grow with them."""
-        left_bytes: dict[str, int | None] = dict.fromkeys(names_of(disk, spec), 0)
+        names = [*names_of(disk, spec)]
 
-        def precopy() -> int | None:
-            unfinished = sum(each is not None for each in left_bytes.values())
+        def precopy(count: int) -> int | None:
             # Also those that are in step: a copy that nobody asks about ends.
-            for name in left_bytes:
-                left_bytes[name] = self._disks.precopy(name, address, cap_mibps * 2**20 / max(unfinished, 1))
-            left = [each for each in left_bytes.values() if each is not None]
+            found = (self._disks.precopy(name, address, cap_mibps * 2**20) for name in names[:count])
+            left = [each for each in found if each is not None]
             return sum(left) if left else None
 
         abort = self._aborts[vm] = asyncio.get_running_loop().create_future()
@@ -113,7 +111,9 @@ class Migrations:
             # Only a whole disk can be handed on.
             fetch = partial(self._disks.elsewhere_bytes, disk, spec)
             await self._await_copy(vm, "fetching its disk from its former host", fetch, abort)
-            await self._await_copy(vm, "copying its disks", precopy, abort)
+            for count in range(1, len(names) + 1):  # in turn, so that each has all of the bandwidth
+                what = f"copying disk {count} of {len(names)}" if len(names) > 1 else "copying its disk"
+                await self._await_copy(vm, what, partial(precopy, count), abort)
         finally:
             del self._aborts[vm]
             self.waiting.pop(vm, None)
@@ -122,7 +122,7 @@ class Migrations:
         self, vm: str, what: str, bytes_left: Callable[[], int | None], abort: asyncio.Future[None]
     ) -> None:
         """Poll until `bytes_left` is None. `progress.Gauges` aborts a copy that stands still."""
-        total_bytes = 0
+        total_bytes, pause_s = 0, _LOOK_S / 16
         while not abort.done():
             try:
                 left_bytes = await self._ask(bytes_left)
@@ -134,7 +134,8 @@ class Migrations:
             except Unreachable:  # the disk service or libvirtd restarts
                 if vm not in self.waiting:
                     raise
-            await asyncio.wait({abort}, timeout=_LOOK_S)
+            await asyncio.wait({abort}, timeout=pause_s)
+            pause_s = min(2 * pause_s, _LOOK_S)
         raise OperationFailed("aborted before it began; it is still here")
 
     async def inherit(self, vm: str) -> None:

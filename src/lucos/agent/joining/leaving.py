@@ -10,7 +10,7 @@ from pathlib import Path
 from lucos.agent import registry, requests
 from lucos.agent.client import Client
 from lucos.agent.config import AgentConfig
-from lucos.agent.disks import GUESTS, IMAGES, REPLICAS, SHARED_IMAGES
+from lucos.agent.disks import GUESTS, IMAGES, SHARED_IMAGES
 from lucos.agent.ending import clear_ending, read_ending
 from lucos.agent.joining import files, machine, services, setup
 from lucos.agent.joining.former import kept_disks, note_former
@@ -19,7 +19,7 @@ from lucos.errors import Refused, Unreachable
 from lucos.hypervisors.connection import libvirt
 from lucos.hypervisors.domain_xml import METADATA_URI
 from lucos.hypervisors.names import write_names
-from lucos.images.serving.replication import JOURNALS
+from lucos.images.serving.replication import JOURNALS, REPLICAS
 from lucos.images.serving.upkeep import GIVEN, WHOLE
 from lucos.plain import counted
 
