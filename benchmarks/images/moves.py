@@ -1,200 +1,228 @@
-"""A disk that moves: the guest's pause, and the copy beside `nbdcopy`. Two processes talk TLS."""
+"""A disk that moves: the copy beside `nbdcopy`, and what its guest feels of a size of terabytes.
+
+The disk services are those of `durability`. LUC_BENCH_ROUNDS says how many runs of each kind are taken.
+"""
 
 from __future__ import annotations
 
 import os
-import shutil
 import socket
 import subprocess
 import time
+from collections import deque
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, closing, contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
 from multiprocessing import get_context
 from pathlib import Path
-from queue import Queue
+from queue import SimpleQueue
 from statistics import median
-from threading import Event, Thread
+from threading import Thread
 
-from benchmarks.images.store import MIB, store
+from benchmarks.images.durability import ADDRESS, Host, free_port, keys_for_peers, three_hosts
+from benchmarks.images.nbd import by_turns, installed, rounds, serving
+from benchmarks.images.store import MIB, timed
+from benchmarks.sim.runs import verdict
 from rich.console import Console
 from rich.table import Table
 
-from lucos.agent.security import create_authority, issue_certificate
-from lucos.images.blobs import Blobs
-from lucos.images.mirrors import Mirror, MirrorSettings
-from lucos.images.mirrors.local import DISK
 from lucos.images.mirrors.masks import DIRTY
-from lucos.images.serving.chunkserver import ChunkServer
-from lucos.images.serving.moving import Frozen, RemoteDisk, disk_handlers
-from lucos.images.stores.wire import Certificates, Dialler, Timeouts
-from lucos.lab.processes import wait_until
+from lucos.images.serving import control
+from lucos.model.durability import HOST, REPLICATED
 
-ADDRESS = "127.0.0.1"
 COPY_BYTES = 1024 * MIB
-ROUNDS = 3
-PIECE_BYTES, PIECES = 256 * 1024, 8
-"""A delayed link holds so much each way. With the acknowledgements' way back that is Linux's 4 MiB."""
-QUIET = MirrorSettings(learn=False)
+ROUNDS = 5
+SIZES_TIB = 0.4, 4
+WINDOW_BYTES = 2 * MIB
+"""A delayed connection holds so much each way. With the acknowledgements' way back that is Linux's 4 MiB."""
 
 
-class Former:
-    """The disk service of the host that has the disk."""
+def carry(source: socket.socket, sink: socket.socket, delay_s: float) -> None:
+    line: SimpleQueue[tuple[float, bytes]] = SimpleQueue()
 
-    def __init__(self, mirror: Mirror) -> None:
-        self._mirror = mirror
-
-    def freeze(self, _disk: str, brief: bool) -> Frozen:
-        return Frozen(self._mirror.freeze(brief=brief), 0)
-
-    def read(self, _disk: str, offset: int, size_bytes: int) -> bytes:
-        return self._mirror.read_surely(offset, size_bytes)
-
-    def release(self, _disk: str) -> None:
-        pass
-
-
-class Watched(RemoteDisk):
-    released = Event()
-
-    def release(self) -> None:
-        self.released.set()
-
-
-@contextmanager
-def beside(serve: Callable[[int], object]) -> Iterator[int]:
-    """A process that listens on the port that it is given."""
-    with socket.create_server((ADDRESS, 0)) as probe:
-        port = probe.getsockname()[1]
-
-    def listens() -> bool:
-        with socket.socket() as client:
-            return client.connect_ex((ADDRESS, port)) == 0
-
-    process = get_context("fork").Process(target=serve, args=(port,))
-    process.start()
-    try:
-        wait_until(listens, 120.0, "a server")
-        yield port
-    finally:
-        process.kill()
-        process.join()
-
-
-def delay(port: int, to: int, round_trip_s: float) -> None:
-    def read(source: socket.socket, line: Queue[tuple[float, bytes]]) -> None:
-        with suppress(OSError):
-            while data := source.recv(PIECE_BYTES):
-                line.put((time.monotonic() + round_trip_s / 2, data))
-        line.put((0.0, b""))
-
-    def write(sink: socket.socket, line: Queue[tuple[float, bytes]]) -> None:
+    def write() -> None:
         with suppress(OSError):
             for due_s, data in iter(line.get, (0.0, b"")):
                 time.sleep(max(0.0, due_s - time.monotonic()))
                 sink.sendall(data)
             sink.shutdown(socket.SHUT_WR)
 
-    listener = socket.create_server((ADDRESS, port))
-    while True:
-        near, far = listener.accept()[0], socket.create_connection((ADDRESS, to))
-        # Requests are small, and must not be limited by their number.
-        for source, sink, pieces in ((near, far, 0), (far, near, PIECES)):
-            sink.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            line: Queue[tuple[float, bytes]] = Queue(pieces)
-            Thread(target=read, args=(source, line)).start()
-            Thread(target=write, args=(sink, line)).start()
+    sink.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    Thread(target=write).start()
+    flying: deque[tuple[float, int]] = deque()
+    flying_bytes = 0
+    with suppress(OSError):
+        while data := source.recv(256 << 10):
+            line.put((due_s := time.monotonic() + delay_s, data))
+            flying.append((due_s, len(data)))
+            flying_bytes += len(data)
+            while flying_bytes > WINDOW_BYTES:
+                due_s, size_bytes = flying.popleft()
+                time.sleep(max(0.0, due_s - time.monotonic()))
+                flying_bytes -= size_bytes
+    line.put((0.0, b""))
 
 
-def written(folder: Path, blobs: Blobs, size_bytes: int) -> None:
-    """A closed mirror whose maps say that all is written. Its file is sparse."""
-    snapshot = blobs.open(blobs.create(size_bytes))
-    Mirror.create(folder, blobs, snapshot, QUIET).close()
-    chunks = -(-size_bytes // snapshot.chunk_bytes)
+@contextmanager
+def delayed(port: int, round_trip_s: float) -> Iterator[int]:
+    """A port that leads to another over a long link."""
+
+    def serve() -> None:
+        while True:
+            near, far = listener.accept()[0], socket.create_connection((ADDRESS, port))
+            for ends in ((near, far), (far, near)):
+                Thread(target=carry, args=(*ends, round_trip_s / 2)).start()
+
+    with socket.create_server((ADDRESS, 0)) as listener:
+        process = get_context("fork").Process(target=serve)
+        process.start()
+        try:
+            yield listener.getsockname()[1]
+        finally:
+            process.kill()
+            process.join()
+
+
+def precopy(host: Host, port: int) -> None:
+    there = f"{ADDRESS}:{port}"
+    while control.ask(host.folder, "precopy", object, disk="disk", address=there) is not None:
+        time.sleep(0.02)
+
+
+def our_copy_s(host: Host, port: int) -> float:
+    took_s = timed(partial(precopy, host, port))
+    control.ask(host.folder, "keep", object, disk="disk", address=f"{ADDRESS}:{port}")
+    return took_s
+
+
+def nbdcopy_s(source: Path, target: Path, keys: Path, port: int) -> float:
+    """With as many connections as ours, into a new file."""
+    os.truncate(target, COPY_BYTES)
+    uri = f"nbds://{ADDRESS}:{port}/?tls-certificates={keys}"
+    command = ["nbdcopy", "--flush", "--connections=4", "--threads=4", str(source), uri]
+    took_s = timed(partial(subprocess.run, command, check=True))
+    os.truncate(target, 0)
+    return took_s
+
+
+def show_copies(console: Console) -> None:
+    table = Table(
+        "round trip, ms", "MiB/s", "nbdcopy to nbdkit, MiB/s", title=f"{COPY_BYTES // MIB} MiB in TLS"
+    )
+    ratios = {}
+    with three_hosts() as (host, other, _), ExitStack() as servers:
+        keys, port = keys_for_peers(host), free_port()
+        source, target, sign = map(keys.with_name, ("source", "target", "nbdkit.pid"))
+        target.touch()
+        with source.open("wb") as file:
+            for _ in range(COPY_BYTES // MIB):
+                file.write(os.urandom(MIB))
+        subprocess.run(
+            ["nbdcopy", "--flush", source, host.attach("disk", "db", COPY_BYTES, HOST)], check=True
+        )
+        os.sync()
+        tls = "--tls=require", f"--tls-certificates={keys}", "--tls-verify-peer"
+        kit = "nbdkit", "-f", "-P", sign, "-i", ADDRESS, "-p", str(port), *tls, "file", target
+        servers.enter_context(serving(sign, *kit))
+        near = other.settings.port, port
+        far = [servers.enter_context(delayed(each, 0.04)) for each in near]
+        for round_trip_ms, (ours, peer) in ((0, near), (40, far)):
+            copies = {
+                "ours": partial(our_copy_s, host, ours),
+                "peer": partial(nbdcopy_s, source, target, keys, peer),
+            }
+            runs = [
+                {name: copies[name]() for name in by_turns(copies, turn)} for turn in range(rounds(ROUNDS))
+            ]
+            speeds = (f"{COPY_BYTES / MIB / median(run[name] for run in runs):.0f}" for name in copies)
+            table.add_row(str(round_trip_ms), *speeds)
+            ratios[round_trip_ms] = median(run["peer"] / run["ours"] for run in runs)
+    console.print(table)
+    for round_trip_ms, ratio in ratios.items():
+        verdict(
+            console, f"round trips of {round_trip_ms} ms: {ratio:.2f} of nbdcopy, at least 0.8", ratio >= 0.8
+        )
+
+
+def fill_maps(folder: Path) -> None:
+    """Have the maps of a closed mirror say that all is written. Its file stays sparse."""
+    chunks = (folder / "states").stat().st_size
     (folder / "states").write_bytes(bytes((DIRTY,)) * chunks)
     for name in ("masks", "flushed"):
         (folder / name).write_bytes(b"\xff" * 8 * chunks)
 
 
 @contextmanager
-def former_host(folder: Path, blobs: Blobs, certificates: Certificates) -> Iterator[int]:
-    def serve(port: int) -> None:
-        ChunkServer(ADDRESS, port, disk_handlers(Former(Mirror.open(folder, blobs, QUIET))), certificates)  # type: ignore[arg-type]
-        Event().wait()
+def guest(host: Host) -> Iterator[Callable[[], None]]:
+    """Connect to the disk. What is given writes a block and flushes it."""
+    command = ["stdbuf", "-oL", "qemu-io", "-f", "raw", host.uri("disk")]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
 
-    with beside(serve) as port:
-        yield port
+        def do(order: str, answer: str) -> None:
+            assert process.stdin
+            assert process.stdout
+            print(order, file=process.stdin, flush=True)
+            if answer not in (line := process.stdout.readline()):
+                raise RuntimeError(f"{order}: {line}")
+            process.stdout.readline()  # its speed
 
-
-def take_over(folder: Path, blobs: Blobs, certificates: Certificates, port: int, *, whole: bool) -> float:
-    """Seconds until the guest can write here, or until the disk is `whole` on the drive."""
-    with closing(Dialler(ADDRESS, port, certificates, Timeouts())) as dialler:
-        there = Watched(dialler, "disk")
-        there.released.clear()
-        there.read(0, 512)  # as QEMU does before its guest pauses
-        began_s = time.monotonic()
-        handover = there.freeze().handover
-        snapshot = blobs.open(handover.blob, handover.number)
-        with closing(Mirror.create(folder, blobs, snapshot, QUIET, handover=handover, source=there)):
-            if whole:
-                there.released.wait()
-            took_s = time.monotonic() - began_s
-    Mirror.delete(folder, blobs)
-    return took_s
+        do("read 0 4k", "read 4096")
+        yield partial(do, "write -f 0 4k", "wrote 4096")
 
 
-def nbdcopy(folder: Path, port: int) -> float:
-    uri = f"nbds://{ADDRESS}:{port}/?tls-certificates={folder}"
-    began_s = time.monotonic()
-    subprocess.run(["nbdcopy", "--flush", uri, folder / "copy"], check=True)
-    took_s = time.monotonic() - began_s
-    (folder / "copy").unlink()
-    return took_s
+def peak_mib(host: Host) -> float:
+    return int(Path(f"/proc/{host.pid}/status").read_text().partition("VmHWM:")[2].split()[0]) / 1024
 
 
-def qemu_nbd(folder: Path, file: Path, port: int) -> None:
-    keys = f"tls-creds-x509,id=keys,endpoint=server,sanity-check=off,dir={folder}"
-    options = f"--object {keys} --tls-creds keys -f raw -r -t -e 0 -b {ADDRESS} -p {port}"
-    os.dup2(os.open(os.devnull, os.O_WRONLY), 2)  # it reports the look whether it listens
-    os.execvp("qemu-nbd", ["qemu-nbd", *options.split(), file])
+def move_and_cut(host: Host, other: Host, hosts: list[Host]) -> dict[str, float]:
+    """The disk moves to the host of its replica, which then loses its power."""
+    found, there = {}, f"{ADDRESS}:{other.settings.port}"
+    with guest(host) as write:
+        write()
+    precopy(host, other.settings.port)
+    control.ask(host.folder, "send", object, disk="disk", address=there)
+    with guest(other) as write:
+        found["a move: the new host takes the disk, ms"] = 1000 * timed(partial(other.disks.take, "disk"))
+        found["a move: the first flush, ms"] = 1000 * timed(write)
+    if other.protected("disk", hosts) is not host:
+        raise RuntimeError("the former host does not keep the replica")
+    found["the most memory of a disk service, MiB"] = max(map(peak_mib, hosts))
+    other.cut()
+    found["a power cut: the disk service starts, ms"] = 1000 * timed(partial(other.start, hosts))
+    with guest(other) as write:
+        found["a power cut: the first flush, ms"] = 1000 * timed(write)
+    return found
+
+
+def large_disk(size_tib: float) -> dict[str, float]:
+    with three_hosts() as hosts:
+        host = hosts[0]
+        host.attach("disk", "db", int(size_tib * 2**20) * MIB, REPLICATED)
+        other = host.protected("disk", hosts)
+        for each in (host, other):
+            each.stop()
+        for folder in (host.folder / "disk", *other.replicas.iterdir()):
+            fill_maps(folder)
+        os.sync()
+        for each in (other, host):
+            each.start(hosts)
+        runs = []
+        for _ in range(rounds(ROUNDS)):
+            host.protected("disk", hosts)
+            runs.append(move_and_cut(host, other, hosts))
+            host, other = other, host
+    return {what: median(run[what] for run in runs) for what in runs[0]}
+
+
+def show_large_disks(console: Console) -> None:
+    small, large = map(large_disk, SIZES_TIB)
+    for what in small:
+        growth = large[what] / small[what]
+        sizes = f"{small[what]:.0f} with {SIZES_TIB[0]} TiB, {large[what]:.0f} with {SIZES_TIB[1]} TiB"
+        verdict(console, f"{what}: {sizes}; {growth:.2f} times, less than 2", growth < 2)
 
 
 def show_moves(console: Console) -> None:
-    if missing := [program for program in ("nbdcopy", "qemu-nbd") if shutil.which(program) is None]:
-        console.print(f"left out: {' and '.join(missing)} not installed")
-        return
-    pauses = Table("all is written, TiB", "the guest waits, ms")
-    copies = Table("round trip, ms", "MiB/s", "nbdcopy, MiB/s", "ratio")
-    with store() as (blobs, folder):
-        create_authority(folder)
-        certificates = Certificates(folder / "ca.pem", *issue_certificate(folder, "h1", [ADDRESS]))
-        here, there = folder / "here", folder / "there"
-        for size_tib in (0.4, 4):
-            written(here, blobs, int(size_tib * 2**20) * MIB)
-            with former_host(here, blobs, certificates) as port:
-                took_s = [take_over(there, blobs, certificates, port, whole=False) for _ in range(ROUNDS)]
-            pauses.add_row(f"{size_tib:g}", f"{1000 * median(took_s):.0f}")
-            Mirror.delete(here, blobs)
-        written(here, blobs, COPY_BYTES)
-        with (here / DISK).open("r+b") as disk:
-            for _ in range(COPY_BYTES // MIB):
-                disk.write(os.urandom(MIB))
-            os.fsync(disk.fileno())
-        (folder / "ca-cert.pem").symlink_to(certificates.ca)
-        for end in ("server", "client"):
-            (folder / f"{end}-cert.pem").symlink_to(certificates.certificate)
-            (folder / f"{end}-key.pem").symlink_to(certificates.key)
-        with ExitStack() as servers:
-            ours = servers.enter_context(former_host(here, blobs, certificates))
-            peer = servers.enter_context(beside(lambda port: qemu_nbd(folder, here / DISK, port)))
-            far = [
-                servers.enter_context(beside(lambda port, to=to: delay(port, to, 0.04)))
-                for to in (ours, peer)
-            ]
-            for round_trip_ms, (mine, other) in ((0, (ours, peer)), (40, far)):
-                turns = [
-                    (take_over(there, blobs, certificates, mine, whole=True), nbdcopy(folder, other))
-                    for _ in range(ROUNDS)
-                ]
-                speeds = (f"{COPY_BYTES / MIB / median(times):.0f}" for times in zip(*turns, strict=True))
-                copies.add_row(str(round_trip_ms), *speeds, f"{median(b / a for a, b in turns):.2f}")
-    console.print(pauses, copies)
+    if installed(console, "nbdcopy", "nbdkit", "qemu-io"):
+        show_copies(console)
+        show_large_disks(console)

@@ -1,16 +1,18 @@
 """Disks served by NBD, beside qemu-nbd and nbdkit on the same file, all to the same client (fio).
 
-`python -m benchmarks.images.nbd STORE MIRROR SOCKET` serves a mirror, and its local file as it is.
+`python -m benchmarks.images.nbd STORE SOCKET MIRROR...` serves mirrors, and their local files as they are.
+One process serves all, as on a host; the peers have a process for each. LUC_BENCH_ROUNDS: how many runs.
 """
 
 from __future__ import annotations
 
 import json
+import os
 import shutil
 import subprocess
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from statistics import median
@@ -29,34 +31,54 @@ from lucos.images.serving.plainfile import PlainFile
 from lucos.images.stores import FileStore
 
 SIZE_BYTES = 512 * MIB
-ROUNDS = 15
+DISKS = 16
+ROUNDS = 9
 RUN_MS = 500
 CASES = {
-    "sequential read": ("read", 256, 4),
-    "sequential write": ("write", 256, 4),
-    "random read": ("randread", 4, 1),
-    "random read, depth 16": ("randread", 4, 16),
-    "random write": ("randwrite", 4, 1),
-    "random write, depth 16": ("randwrite", 4, 16),
+    "sequential read": ("read", 256, 4, 1),
+    "sequential write": ("write", 256, 4, 1),
+    "random read": ("randread", 4, 1, 1),
+    "random read, depth 32": ("randread", 4, 32, 1),
+    "random write": ("randwrite", 4, 1, 1),
+    "random write, depth 32": ("randwrite", 4, 32, 1),
+    f"{DISKS} disks, sequential write": ("write", 256, 4, DISKS),
+    f"{DISKS} disks, random read": ("randread", 4, 1, DISKS),
+    f"{DISKS} disks, random write, depth 32": ("randwrite", 4, 32, DISKS),
 }
-"""fio's pattern, KiB per request, requests in flight."""
+"""fio's pattern, KiB per request, requests in flight on each disk, busy disks."""
 PEERS = ("nbdkit", "qemu-nbd")
 
 
+def rounds(usual: int) -> int:
+    return int(os.environ.get("LUC_BENCH_ROUNDS", usual))
+
+
+def by_turns(names: Iterable[str], turn: int) -> list[str]:
+    """Another one is the first each turn."""
+    ring = [*names]
+    return ring[turn % len(ring) :] + ring[: turn % len(ring)]
+
+
+def installed(console: Console, *programs: str) -> bool:
+    if missing := [program for program in programs if shutil.which(program) is None]:
+        console.print(f"left out: {' and '.join(missing)} not installed")
+    return not missing
+
+
 @contextmanager
-def serving(socket: Path, *command: str | Path) -> Iterator[None]:
-    """Run a server until it is no longer wanted; begins once its socket is there.
+def serving(sign: Path, *command: str | Path) -> Iterator[int]:
+    """Run a server until it is no longer wanted. Gives its process id once the file `sign` is there.
 
     As a daemon it has a session of its own: Linux shares CPU time out among sessions.
     """
     with subprocess.Popen([str(part) for part in command], start_new_session=True) as server:
         try:
             until_s = time.monotonic() + 30
-            while not socket.is_socket():
+            while not sign.exists():
                 if server.poll() is not None or time.monotonic() > until_s:
                     raise RuntimeError(f"{command[0]} does not serve")
                 time.sleep(0.01)
-            yield
+            yield server.pid
         finally:
             server.terminate()
 
@@ -70,46 +92,47 @@ class Speed(NamedTuple):
     undisturbed_s: float
 
 
-def speed(uri: str, pattern: str, kib: int, depth: int) -> Speed:
-    command = ["fio", "--name=nbd", "--ioengine=nbd", f"--uri={uri}", f"--rw={pattern}", f"--bs={kib}k"]
-    command += [f"--iodepth={depth}", f"--size={SIZE_BYTES}", "--time_based", f"--runtime={RUN_MS}ms"]
-    shown = subprocess.run(
-        [*command, "--output-format=json"], check=True, capture_output=True, text=True
-    ).stdout
+def speed(uris: list[str], pattern: str, kib: int, depth: int, disks: int) -> Speed:
+    command = ["fio", "--output-format=json", "--group_reporting", "--thread", "--ioengine=nbd"]
+    command += [f"--rw={pattern}", f"--bs={kib}k", f"--iodepth={depth}", f"--size={SIZE_BYTES // disks}"]
+    command += ["--time_based", f"--runtime={RUN_MS}ms"]
+    command += [word for uri in uris[:disks] for word in ("--name=nbd", f"--uri={uri}")]
+    shown = subprocess.run(command, check=True, capture_output=True, text=True).stdout
     (job,) = json.loads(shown[shown.index("{") :])["jobs"]
     done = job["write" if "write" in pattern else "read"]
-    return Speed(done["iops"], depth * 1e9 / done["clat_ns"]["percentile"]["50.000000"])
+    return Speed(done["iops"], disks * depth * 1e9 / done["clat_ns"]["percentile"]["50.000000"])
+
+
+def warm(folder: Path, blobs: Blobs, size_bytes: int) -> None:
+    blob = blobs.create(size_bytes)
+    blobs.commit(blob, random_chunks(size_bytes // CHUNK_BYTES), base=1)
+    mirror = Mirror.create(folder, blobs, blobs.open(blob), MirrorSettings(learn=False))
+    mirror.ready(0, size_bytes)
+    for offset in range(0, size_bytes, CHUNK_BYTES):  # the first write to a chunk costs more than others
+        mirror.write(offset, memoryview(b"warm"))
+    mirror.close()
 
 
 def show_nbd(console: Console) -> None:
     """A warm mirror, and the same file without one, beside the faster of two servers written in C."""
-    missing = [program for program in ("fio", *PEERS) if shutil.which(program) is None]
-    if missing:
-        console.print(f"left out: {' and '.join(missing)} not installed")
+    if not installed(console, "fio", *PEERS):
         return
     with store() as (blobs, folder), ExitStack() as servers:
-        blob = blobs.create(SIZE_BYTES)
-        blobs.commit(blob, random_chunks(SIZE_BYTES // CHUNK_BYTES), base=1)
-        mirror = Mirror.create(folder / "mirror", blobs, blobs.open(blob), MirrorSettings(learn=False))
-        mirror.ready(0, SIZE_BYTES)
-        for offset in range(0, SIZE_BYTES, CHUNK_BYTES):  # the first write to a chunk costs more than others
-            mirror.write(offset, memoryview(b"warm"))
-        mirror.close()
-        file = folder / "mirror" / "disk"
-        kit, qemu, ours = (folder / name for name in ("kit", "qemu", "ours"))
-        own = (sys.executable, "-m", "benchmarks.images.nbd", folder / "store", folder / "mirror", ours)
+        mirrors, ours = [folder / f"mirror{number}" for number in range(DISKS)], folder / "ours"
+        uris: dict[str, list[str]] = {name: [] for name in (*PEERS, "plain file", "warm mirror")}
+        for mirror in mirrors:
+            warm(mirror, blobs, SIZE_BYTES if mirror == mirrors[0] else SIZE_BYTES // DISKS)
+            file, kit, qemu = mirror / "disk", mirror.with_suffix(".kit"), mirror.with_suffix(".qemu")
+            servers.enter_context(serving(kit, "nbdkit", "-f", "-U", kit, "file", file))
+            servers.enter_context(serving(qemu, "qemu-nbd", "-f", "raw", "-t", "-k", qemu, file))
+            places = ("", kit), ("", qemu), (f"{mirror.name}.plain", ours), (mirror.name, ours)
+            for server, (export, socket) in zip(uris.values(), places, strict=True):
+                server.append(f"nbd+unix:///{export}?socket={socket}")
+        own = (sys.executable, "-m", "benchmarks.images.nbd", folder / "store", ours, *mirrors)
         servers.enter_context(serving(ours, *own))
-        servers.enter_context(serving(kit, "nbdkit", "-f", "-U", kit, "file", file))
-        servers.enter_context(serving(qemu, "qemu-nbd", "-f", "raw", "-t", "-k", qemu, file))
-        uris = {
-            "nbdkit": f"nbd+unix:///?socket={kit}",
-            "qemu-nbd": f"nbd+unix:///?socket={qemu}",
-            "plain file": f"nbd+unix:///plain?socket={ours}",
-            "warm mirror": f"nbd+unix:///mirror?socket={ours}",
-        }
-        rounds = {case: [measure(uris, case, turn) for turn in range(ROUNDS)] for case in CASES}
-    console.print(table(rounds))
-    for case, rates in rounds.items():
+        found = {case: [measure(uris, case, turn) for turn in range(rounds(ROUNDS))] for case in CASES}
+    console.print(table(found))
+    for case, rates in found.items():
         ratio, undisturbed = (
             median(each["warm mirror"][field] / max(each[peer][field] for peer in PEERS) for each in rates)
             for field in range(2)
@@ -118,14 +141,11 @@ def show_nbd(console: Console) -> None:
         verdict(console, text, ratio >= 1)
 
 
-def measure(uris: dict[str, str], case: str, turn: int) -> dict[str, Speed]:
-    """Each server once, the first one another each turn."""
-    names = list(uris)
-    turn %= len(names)
-    return {name: speed(uris[name], *CASES[case]) for name in names[turn:] + names[:turn]}
+def measure(uris: dict[str, list[str]], case: str, turn: int) -> dict[str, Speed]:
+    return {name: speed(uris[name], *CASES[case]) for name in by_turns(uris, turn)}
 
 
-def table(rounds: dict[str, list[dict[str, Speed]]]) -> Table:
+def table(found: dict[str, list[dict[str, Speed]]]) -> Table:
     shown = Table(
         title="requests per second, and as if undisturbed: medians; 256 KiB in order, 4 KiB at random",
         title_justify="left",
@@ -133,17 +153,17 @@ def table(rounds: dict[str, list[dict[str, Speed]]]) -> Table:
     servers = (*PEERS, "plain file", "warm mirror")
     for column in ("", *servers):
         shown.add_column(column, justify="right" if column else "left")
-    for case, rates in rounds.items():
+    for case, rates in found.items():
         cells = [[median(each[server][field] for each in rates) for field in range(2)] for server in servers]
         shown.add_row(case, *(f"{rate:,.0f} {undisturbed:9,.0f}" for rate, undisturbed in cells))
     return shown
 
 
 def main() -> None:
-    stored, folder, socket = sys.argv[1:]
-    blobs = Blobs([FileStore(Path(stored))])
-    mirror = Mirror.open(Path(folder), blobs)
-    exports = [Export("mirror", mirror), Export("plain", PlainFile(Path(folder) / "disk"))]
+    stored, socket, *folders = map(Path, sys.argv[1:])
+    blobs = Blobs([FileStore(stored)])
+    exports = [Export(folder.name, Mirror.open(folder, blobs)) for folder in folders]
+    exports += [Export(f"{folder.name}.plain", PlainFile(folder / "disk")) for folder in folders]
     NbdServer(exports, f"unix:{socket}")
     Event().wait()
 
