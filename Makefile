@@ -5,7 +5,7 @@ DEBIAN ?= 13
 # On Debian 13, /tmp is memory, and the tests write gigabytes.
 export TMPDIR ?= /var/tmp
 
-.PHONY: help setup image demo deb check test fuzz test-guests test-servers test-servers-debian test-servers-mixed test-upgrade histories-servers test-kvm test-readme campaign campaign-servers lint docs explore bench-placement bench-sim bench-images clean
+.PHONY: help setup image demo deb check test fuzz test-guests test-servers test-servers-debian test-servers-mixed test-upgrade histories-servers test-kvm test-power-cuts test-readme campaign campaign-servers lint docs explore bench-placement bench-sim bench-images clean
 
 help:  ## this list
 	@sed -n 's/^\([a-z-]*\):.*## /  make \1\t/p' Makefile
@@ -48,8 +48,11 @@ test-upgrade: deb  ## three stock servers go from the previous release to this o
 histories-servers: deb  ## commands and faults on four stock servers, whose guests lose nothing (as root); HISTORIES=20, SEED=N
 	@$(BIN)/python tests/servers/histories.py --histories $(or $(HISTORIES),20) --seed $(or $(SEED),1) $(if $(ONLY),--only $(ONLY))
 
-test-kvm: deb  ## the package on whole servers with KVM and AppArmor, in QEMU (as root, 40 minutes)
+test-kvm: deb  ## the package on whole servers with KVM and AppArmor, in QEMU (as root, 30 minutes)
 	@$(BIN)/pytest -x -s tests/kvm </dev/null
+
+test-power-cuts: deb  ## a replicated disk on two whole servers, whose power is cut (as root)
+	@$(BIN)/pytest -x -s tests/kvm/power_cuts.py </dev/null
 
 test-readme:  ## make demo and make test on a fresh Debian that has only make (as root); DEBIAN=12: not 13
 	@python3 tests/servers/readme.py --debian $(DEBIAN)

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import os
-import tempfile
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
@@ -13,7 +11,7 @@ from whole_server import Rack, Server
 
 from guests.debian_disk import bios_disk, quick_disks
 from lucos.images.mini import build_mini
-from support.stock_debian import CACHE, run
+from support.stock_debian import run
 
 
 def guest_disks(folder: Path) -> list[Path]:
@@ -27,10 +25,7 @@ def guest_disks(folder: Path) -> list[Path]:
 
 @pytest.fixture(scope="session")
 def rack() -> Iterator[Rack]:
-    if os.geteuid() != 0:
-        pytest.fail("servers need root: sudo make test-kvm")
-    CACHE.mkdir(parents=True, exist_ok=True)
-    with closing(Rack(Path(tempfile.mkdtemp(prefix="rack-", dir=CACHE)))) as rack:
+    with closing(Rack.in_cache()) as rack:
         rack.build(guest_disks(rack.folder))
         yield rack
 

@@ -13,12 +13,13 @@ from __future__ import annotations
 import os
 import shutil
 import subprocess
+import tempfile
 import time
 from collections.abc import Iterable
 from pathlib import Path
 from threading import Thread
 
-from support.stock_debian import inside, mounted, newest_package, run, with_package
+from support.stock_debian import CACHE, inside, mounted, newest_package, run, with_package
 
 NETWORK = "10.78.0"
 PACKAGES = ("linux-image-amd64", "udev", "apparmor", "openssh-server", "e2fsprogs")
@@ -103,6 +104,11 @@ class Server:
         print(f"{self.name}# {script}   [{time.monotonic() - began_s:.0f} s]\n{said}", end="", flush=True)
         return said.strip()
 
+    def forward(self, near: Path, far: Path) -> None:
+        """Have a socket of this machine lead to one of the server, until its power is cut."""
+        near.unlink(missing_ok=True)
+        run(*self._ssh("-O", "forward", "-L", f"{near}:{far}"))
+
     def cut(self) -> None:
         """Power cut."""
         for process in filter(None, (self._qemu, self._login)):
@@ -123,12 +129,19 @@ class Rack:
         self.folder, self.network = folder, f"luc-kvm{os.getpid()}"
         self.servers = [Server(self, number) for number in (1, 2)]
 
+    @classmethod
+    def in_cache(cls) -> Rack:
+        assert os.geteuid() == 0, "whole servers need root"
+        CACHE.mkdir(parents=True, exist_ok=True)
+        return cls(Path(tempfile.mkdtemp(prefix="rack-", dir=CACHE)))
+
     def build(self, files: Iterable[Path]) -> None:
         """Debian 13 with the package installed, and `files` in root's home."""
         run("ssh-keygen", "-qt", "ed25519", "-N", "", "-f", self.folder / "key")
         with mounted(with_package(newest_package(), 13, PACKAGES), self.folder / "own") as root:
             home = root / "root"
-            run("cp", "--sparse=always", *files, home)
+            for file in files:
+                run("cp", "--sparse=always", file, home)
             run("install", "-Dm600", self.folder / "key.pub", home / ".ssh/authorized_keys")
             for server in self.servers:
                 cable = _CABLE.format(mac=server.mac, address=server.address, network=NETWORK)
