@@ -275,3 +275,15 @@ def test_a_gate_closes_behind_the_last_writer() -> None:
 
     run(writer, closer)
     assert events == ["written", "closed", "written again"]
+
+
+def test_nothing_is_fetched_for_another_host_into_a_mirror_that_is_closed(
+    tmp_path: Path, blobs: Blobs
+) -> None:
+    """Its file's number may be another disk's by then."""
+    blob = blobs.create(CHUNK, chunk_bytes=CHUNK, chunks=[(0, b"x" * CHUNK)])
+    here = Mirror.create(tmp_path / "here", blobs, blobs.open(blob), QUIET)
+    here.close()
+    for late in (lambda: here.fetch(0), lambda: here.read_surely(0, CHUNK)):
+        with pytest.raises(OSError, match=os.strerror(errno.ESHUTDOWN)):
+            late()

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
 from random import Random
+from threading import Thread
 
 import pytest
 from msgspec.structs import replace
@@ -302,6 +303,74 @@ def test_a_disk_that_moves_to_a_third_host_keeps_its_replica(vm: VmHistory, sent
     assert (vm.host.replica(vm.names[ROOT]), sent) == ("h2", [0])
     assert vm.host.disks.replication.lives.journals() == before
     assert not [*vm.hosts[0].folder.glob("replicas/*")]
+
+
+def test_the_last_flush_of_a_guests_former_qemu_leaves_the_replica_on_record(vm: VmHistory) -> None:
+    h1, _, h3 = vm.hosts
+    name = vm.names[ROOT]
+    vm.precopy(name, h3)
+    h1.disks.send(name, h3.address)
+    former = h1.served(name)
+    vm.patch.setattr(h1.disks, "release", lambda *_: None)
+    h3.disks.take(name)
+    former.flush()
+    assert h3.disks.replication.lives.replica(ROOT) == "h2"
+
+
+def test_a_link_that_breaks_before_the_switch_costs_only_what_it_missed(vm: VmHistory) -> None:
+    h1, h2, _ = vm.hosts
+    name = vm.names[ROOT]
+    assert h1.disks.precopy(name, h2.address) is None
+    h1.disks.send(name, h2.address)
+    asked, read_there = [], h1.disks.read
+    vm.patch.setattr(h1.disks, "read", lambda *what: asked.append(what[1]) or read_there(*what))
+    vm.patch.setattr(primary_of(vm), "look", lambda: None)
+    h2.disks.replication.secondaries.hang_up()
+    pay(vm, 9)
+    h2.disks.take(name)
+    vm.host = h2
+    vm.wait_whole(name)
+    vm.look(ROOT)
+    assert asked == [CHUNK]
+
+
+def test_a_promotion_that_broke_off_does_not_vouch_for_the_replica_later(vm: VmHistory) -> None:
+    h1, h2, h3 = vm.hosts
+    former = vm.names[ROOT]
+    h1.stop()
+    vm.patch.setattr(h2.disks, "promote", lambda *_: h2.disks.replication.secondaries.file("0" * 16))
+    with pytest.raises(Refused, match="cannot be read from h2"):
+        h3.tasks.change(ImageTask(Verb.PROMOTE, ROOT, fence="fence"))
+    h2.stop()
+    h1.start()
+    h1.disks.end(former, ROOT, "base")
+    vm.patch.setattr("lucos.images.serving.guests.may_commit", lambda *_, **__: True)  # as its name would say
+    h1.disks.attach("again", "base", ROOT, again=True, former=former, replicated=True)
+    h1.served("again").flush()
+    h1.stop()
+    h2.start()
+    h3.peers.know([h2.peer])
+    with pytest.raises(Refused, match="no replica was in step"):
+        h3.tasks.change(ImageTask(Verb.PROMOTE, ROOT, fence="later"))
+
+
+def test_a_save_does_not_hold_up_a_move(vm: VmHistory) -> None:
+    h1, h2, _ = vm.hosts
+    name, commit = vm.names[ROOT], vm.blobs.commit
+    h1.disks.send(name, h2.address)
+
+    def slow(*args, **options):
+        taking.start()
+        assert h1.disks._leaving[name].wait(30.0)
+        return commit(*args, **options)
+
+    taking = Thread(target=h2.disks.take, args=(name,))
+    vm.patch.setattr(vm.blobs, "commit", slow)
+    with pytest.raises(OperationFailed, match="aborted"):
+        vm.checkpoint()
+    taking.join()
+    vm.host = h2
+    vm.look(ROOT)
 
 
 def test_a_local_disk_is_copied_before_the_switch(vm: VmHistory, sent: list[int]) -> None:

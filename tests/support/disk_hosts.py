@@ -196,7 +196,9 @@ class VmHistory:
         data, now = read(self.host.disks.mirror(self.names[vm])), self.models[vm].now
         assert len(data) == len(now) * CELL
         for at, cell in enumerate(now):
-            assert {*data[at * CELL : (at + 1) * CELL]} <= cell, f"cell {at} of {vm}: {data[at * CELL]}, not {cell}"
+            assert {*data[at * CELL : (at + 1) * CELL]} <= cell, (
+                f"cell {at} of {vm}: {data[at * CELL]}, not {cell}"
+            )
             now[at] = {*data[at * CELL : (at + 1) * CELL]}  # the guest has seen it
 
     def write(self) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Generator, Iterator
+from itertools import compress, count, islice
 from typing import Protocol, runtime_checkable
 
 import msgspec
@@ -34,12 +35,19 @@ class Handover(msgspec.Struct, frozen=True, kw_only=True):
     def __post_init__(self) -> None:
         if self.size_bytes <= 0 or self.chunk_bytes <= 0:
             raise ValueError("a disk has a size, and so have its chunks")
-        count = -(-self.size_bytes // self.chunk_bytes)
+        total = -(-self.size_bytes // self.chunk_bytes)
         for chunks in (self.modified, self.present):
-            if chunks and not 0 <= min(chunks) <= max(chunks) < count:
+            if chunks and not 0 <= min(chunks) <= max(chunks) < total:
                 raise ValueError("a chunk is not in the disk")
-        if self.bitmap and not (self.modified and _number(self.bitmap, count)):
+        if self.bitmap and not (self.modified and _number(self.bitmap, total)):
             raise ValueError("the list of modified chunks is empty, or their bitmap")
+
+
+def listing(handover: Handover, flags: bytes) -> Handover:
+    """A handover with other `modified` chunks: those whose byte is 1."""
+    modified = [*islice(compress(count(), flags), LISTED_MAX)]
+    bitmap = pack(flags) if len(modified) < flags.count(1) else b""
+    return msgspec.structs.replace(handover, modified=modified, bitmap=bitmap)
 
 
 class Source(Protocol):

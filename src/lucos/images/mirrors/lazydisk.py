@@ -7,7 +7,8 @@ import logging
 import os
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Container, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
+from functools import partial
 from itertools import groupby
 from threading import Event
 from time import monotonic
@@ -64,6 +65,8 @@ class LazyDisk(ABC):
         self._shift = local.chunk_bytes.bit_length() - 1
         self._run_max = 2 * max(1, AHEAD_BYTES // local.chunk_bytes)
         self._gate = Gate()
+        self._visitors = Gate()
+        """For calls on behalf of other hosts, which may come while the disk is closed."""
         self._unflushed = Unflushed(local, self._gate)
         self._notes = self._unflushed.notes
         self._note = self._notes.append
@@ -109,21 +112,22 @@ class LazyDisk(ABC):
 
     def read_surely(self, offset: int, size_bytes: int) -> bytes:
         """For another host: what was written, or an `OSError`, also when the kernel has lost it just now."""
-        with self.surely():
+        with self._visitors.writing():
+            check = self.reading()
             self.ready(offset, size_bytes)
-            return os.pread(self.fd, size_bytes, offset)
+            data = os.pread(self.fd, size_bytes, offset)
+            check()
+            return data
 
-    @contextmanager
-    def surely(self) -> Iterator[None]:
-        """Raise `OSError` at the end if what was read of the file within may not be what was written."""
-        failures = self._unflushed.failures
-        yield
-        self._unflushed.check(failures)
+    def reading(self) -> Callable[[], None]:
+        """A call that raises `OSError` if what was read of the file since now may not be what was written."""
+        return partial(self._unflushed.check, self._unflushed.failures)
 
     def fetch(self, chunk: int) -> None:
         """Return when a chunk is here, though no guest asks for it. Raises `OSError`."""
         if self._blocks[chunk] != WHOLE:
-            self._fetcher.demand([chunk])
+            with self._visitors.writing():
+                self._fetcher.demand([chunk])
 
     def write(self, offset: int, data: memoryview) -> None:
         end = offset + len(data)

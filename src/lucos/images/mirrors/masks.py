@@ -70,6 +70,12 @@ class Masks:
         self.blocks[chunk] = blocks
         self._changed.add(chunk // PAGE_CHUNKS)
 
+    def remove(self, chunk: int) -> None:
+        """No block of a chunk counts any more."""
+        write_all(self._masks, 8 * chunk, memoryview(bytes(8)))
+        self.blocks[chunk] = 0
+        self._changed.add(chunk // PAGE_CHUNKS)
+
     def mark(self, chunk: int, state: int) -> None:
         # For whoever opens the files later, what a commit is about to read is modified like any other.
         if state != DIRTY or self.states_map[chunk] not in (FROZEN, TAKEN):

@@ -382,6 +382,7 @@ class Mirror(LazyDisk):
         for thread in (self._puller, self._offering):
             if thread.ident:
                 thread.join()
+        self._visitors.end()
         self._fetcher.close()
         if self._watch is not None:
             self._watch.end()

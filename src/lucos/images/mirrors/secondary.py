@@ -10,14 +10,15 @@ import errno
 import os
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from itertools import compress, count
 from pathlib import Path
 from threading import Thread
 
 from lucos.actors.durable import rename_durably
 from lucos.images.blobs import Snapshot, Version
 from lucos.images.mirrors.fetching import Plan
-from lucos.images.mirrors.handover import Source
-from lucos.images.mirrors.masks import CLEAN, WHOLE
+from lucos.images.mirrors.handover import Handover, Source
+from lucos.images.mirrors.masks import CLEAN, ELSEWHERE, WHOLE
 from lucos.images.mirrors.mirror import Mirror
 from lucos.images.peers import Peers
 from lucos.images.stores.base import Data
@@ -36,17 +37,30 @@ class Secondary(Mirror):
         with suppress(OSError):  # whoever reads the file then takes more for modified than is
             self._masks.save_states()
 
-    def promote(self, folder: Path, version: Version, epoch: int, *, own: bool = True) -> None:
+    def promote(
+        self, folder: Path, version: Version, epoch: int, *, own: bool = True, lacking: Handover | None = None
+    ) -> None:
         """Be an ordinary mirror of `version` in `folder`, which is empty or missing; see `Mirror.create`.
 
-        Raises `OSError` or `LucError`, and may be tried again.
+        The chunks that `lacking` names are to come from the other host. Raises `OSError` or `LucError`, and
+        may be tried again.
         """
+        state = self._base.state
+        if lacking and lacking.modified:
+            state.elsewhere, state.elsewhere_bitmap = lacking.modified, lacking.bitmap
+            self._base.save()
+        elsewhere = [*compress(count(), state.elsewhere_flags())]
+        for chunk in elsewhere:
+            self._masks.remove(chunk)
+            self._local.lost.pop(chunk, None)
         self.flush()
         if not self.is_based_on(version):
             self._masks.suspect([range(self._local.chunks)])
             self._masks.save_states()
             if not self._masks.sync():
                 raise OSError(errno.EIO, os.strerror(errno.EIO))
+        for chunk in elsewhere:
+            self._masks.mark(chunk, ELSEWHERE)
         if own:
             self._base.move(version, epoch)
         else:
@@ -56,7 +70,7 @@ class Secondary(Mirror):
 
     def join(self, peers: Peers | None, source: Source, used: Sequence[int]) -> None:
         """A guest runs on it now, which has `used` these chunks lately on the host `source`."""
-        self._peers = peers
+        self._peers, self._source = peers, source
         self._puller = Thread(target=self._pull, args=(source,), name="pull", daemon=True)
         self._puller.start()
         self._fetcher.plan(Plan(chunk for chunk in used if 0 <= chunk < self._local.chunks))

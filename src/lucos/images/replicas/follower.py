@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
-from threading import Lock
+from threading import Lock, Thread
 from time import monotonic
 
 import msgspec
@@ -14,7 +14,7 @@ from lucos.images.mirrors import Mirror
 from lucos.images.mirrors.handover import pack
 from lucos.images.replicas.bitmap import Bitmap
 from lucos.images.replicas.link import Link
-from lucos.images.replicas.protocol import CHANGE, After, Kind, Rebase, RemoteReplica
+from lucos.images.replicas.protocol import CHANGE, FLUSH_MAX_S, STALLED_S, After, Kind, Rebase, RemoteReplica
 from lucos.images.stores.base import Data, NoObject
 
 FAILURES = (OSError, LucError, NoObject)
@@ -52,6 +52,7 @@ class Follower:
         self.failures = 0
         """Of sessions, since it last made progress."""
         self.heard_s = monotonic()
+        self._flusher = Thread()
 
     @property
     def in_step(self) -> bool:
@@ -97,10 +98,24 @@ class Follower:
         link = self.link
         return self.request(link, After.FLUSH) if link and link.in_step else _unanswered
 
-    def request(self, link: Link, after: After, more: Callable[[], bytes] | None = None) -> Receipt:
-        """Send the changes that wait, and `more`, which is made while there is no other."""
+    def flush_aside(self, link: Link) -> None:
+        """Begin a flush that no guest waits for, unless one runs."""
+        if not self._flusher.is_alive():
+            receipt = self.request(link, After.FLUSH, patient=True)
+            self._flusher = Thread(target=receipt, name="replica-flush", daemon=True)
+            self._flusher.start()
+
+    def request(
+        self, link: Link, after: After, more: Callable[[], bytes] | None = None, *, patient: bool = False
+    ) -> Receipt:
+        """Send the changes that wait, and `more`, which is made while there is no other.
+
+        One that is `patient` waits for a slow drive, too.
+        """
         try:
             connection = link.borrow()
+            if patient:
+                connection.set_timeout(FLUSH_MAX_S)
         except OSError as error:
             self.lose(link, error)
             return _unanswered
@@ -115,6 +130,8 @@ class Follower:
                 connection.answer()
             except FAILURES as error:
                 return fail(error)
+            if patient:
+                connection.set_timeout(STALLED_S)
             link.give_back(connection)
             if after >= After.FLUSH:
                 link.confirmed, link.flushed_s = max(link.confirmed, count), monotonic()

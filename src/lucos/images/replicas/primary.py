@@ -14,7 +14,7 @@ from contextlib import suppress
 from math import inf
 from threading import Condition, Event, Lock, RLock, Thread
 from time import monotonic
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from lucos.errors import LucError, OperationFailed
 from lucos.images.mirrors import Mirror
@@ -68,6 +68,14 @@ class Neighbours(Protocol):
     def reach(self, address: str) -> Dialler: ...
 
 
+class Parting(NamedTuple):
+    """The `replicas` of a disk that is handed over. `replica`, on the next host, lacks the flagged chunks."""
+
+    replicas: State
+    replica: str = ""
+    lacking: bytes = b""
+
+
 class Primary:
     """The `Tap` of a mirror, from now until `close`. Without a `holder` it only copies the disk for a move.
 
@@ -92,6 +100,7 @@ class Primary:
         self._resyncs: list[Resync] = []
         self._looking = RLock()  # for changes of these
         self._recording = Lock()  # for changes of records
+        self._reading = Lock()  # so that a block which was read later is sent later
         self._changed = Condition()
         self._wake, self._closing = Event(), Event()
         self._strays = holder is not None
@@ -130,9 +139,10 @@ class Primary:
         if begin < end and self._followers:
             end = min(end + -end % self._block_bytes, self.mirror.size_bytes)
             for at in range(begin - begin % self._block_bytes, end, PIECE_BYTES):
-                data = os.pread(self.mirror.fd, min(PIECE_BYTES, end - at), at)
-                for follower in self._followers:
-                    follower.change(_DATA, at, len(data), data)
+                with self._reading:
+                    data = os.pread(self.mirror.fd, min(PIECE_BYTES, end - at), at)
+                    for follower in self._followers:
+                        follower.change(_DATA, at, len(data), data)
 
     def flush(self, local: Callable[[], None]) -> bool:
         if self.holder is None:
@@ -282,17 +292,22 @@ class Primary:
             if follower and follower not in self._replicas:
                 self._remove(follower)
 
-    def hand_over(self, replica: str) -> tuple[str, State]:
-        """End, as writes have. Returns `replica` if it has all, and what is to be known of the others."""
+    def hand_over(self, replica: str) -> Parting:
+        """End, as writes have. The records are the next host's from here on, which has that `replica`."""
         answered = self._end()
         with self._recording:
             rest = [each for each in self._replicas if each.remote.id != replica and each in answered]
             kept = [follower for follower in rest if follower.noted][:1]
             strays = self._strays or self.holder is None
             strays |= any(each.record for each in self._replicas if each not in kept)
-            known = tuple(self._known(follower, behind=False) for follower in kept)
-        whole = any(follower.remote.id == replica for follower in answered)
-        return replica if whole else "", State(known, strays, closed=True)
+            state = State(
+                tuple(self._known(follower, behind=False) for follower in kept), strays, closed=True
+            )
+            self.holder = None  # the guest's former QEMU flushes once more
+        for follower in (each for each in self._followers if each.remote.id == replica):
+            with follower.lock:
+                return Parting(state, replica, follower.behind.flags() if follower.behind.count else b"")
+        return Parting(state)
 
     def close(self) -> None:
         """The disk takes no more writes."""
@@ -418,8 +433,9 @@ class Primary:
         if not link.in_step:
             return
         long = monotonic() - link.flushed_s > FLUSH_S or len(link.pending) > PENDING_MAX
-        flush = link.pending and (long or follower is self._destination)
-        if follower.request(link, After.FLUSH if flush else After.ANSWER)():
+        if link.pending and (long or follower is self._destination):
+            follower.flush_aside(link)
+        if follower.request(link, After.ANSWER)():
             with suppress(LucError):  # the base of a mirror of an earlier release is known only to the store
                 follower.rebase(link)
             if follower.noted:

@@ -18,8 +18,10 @@ from lucos.model.ready import ready
 
 CHANGE = Struct(">BQI")
 """Begins each change in a batch: its `Kind`, an offset and a size. Both are whole blocks."""
-STALLED_S, DEAD_S = 20.0, 8.0
-"""How long the other host's drive may make no progress, and how long that host may be silent."""
+STALLED_S, FLUSH_MAX_S = 20.0, 600.0
+"""How long a guest waits for the other host's drive, and how long any other flush may take."""
+DEAD_S = 8.0
+"""How long that host may be silent."""
 
 
 class Kind(IntEnum):

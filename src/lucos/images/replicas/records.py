@@ -36,10 +36,8 @@ class Holder:
         self._lives.require(self._vm, self._disk)
 
     def prepare(self, mirror: Mirror) -> None:
-        with mirror.steady() as steady:
-            if self._prepared or not steady:  # a commit, which may take hours, comes after this
-                return
-        self._prepare(mirror)
+        if not (self._prepared or mirror.upload):  # a commit, which may take hours, has done it
+            self._prepare(mirror)
         self._prepared = True
 
     def name(self, replica: str, last: str) -> str:
@@ -68,8 +66,10 @@ class Holder:
         journals = [journal for journal in self._lives.journals(self._vm) if journal.name not in kept]
         self.check()  # so these are not the records of a later disk
         for name in {*others, *(journal.name for journal in journals if journal.replica)}:
-            if self._lives.judge(name, BEHIND) == taken(self._disk):
+            if (verdict := self._lives.judge(name, BEHIND)) == taken(self._disk):
                 raise superseded(self._vm)
+            if verdict != BEHIND:  # somebody began to take it from a former disk, and this one went on
+                self._lives.overrule(name, BEHIND)
         self._lives.drop(journal for journal in journals if not journal.replica)
         self.check()
 

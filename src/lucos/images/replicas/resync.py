@@ -34,6 +34,7 @@ class Resync(Thread):
         self._marked = follower.behind.marked()
         self._zeros = bytes(self._local.chunk_bytes)
         self._unflushed_bytes = 0
+        self._has_read, self._check_read = bool(follower.left_bytes), self._mirror.reading()
 
     def run(self) -> None:
         follower, link = self._follower, self._link
@@ -42,7 +43,7 @@ class Resync(Thread):
             with ThreadPoolExecutor(streams, "resync") as threads:
                 for stream in [threads.submit(self._stream) for _ in range(streams)]:
                     stream.result()
-        if not link.broken and follower.request(link, After.IN_STEP)():
+        if not link.broken and self._flush(After.IN_STEP):
             link.in_step = True
             if link.broken:
                 link.in_step = False
@@ -93,8 +94,7 @@ class Resync(Thread):
         for chunk in chunks:
             self._mirror.fetch(chunk)
         before = link.changes
-        with self._mirror.surely():
-            used = self._read(chunks, buffer)
+        used = self._read(chunks, buffer)
         with self._follower.lock:
             if link.pruned > before or any(link.pending.get(chunk, 0) > before for chunk in chunks):
                 used = self._read(chunks, buffer)
@@ -130,7 +130,16 @@ class Resync(Thread):
         with self._follower.lock:
             due, self._unflushed_bytes = divmod(self._unflushed_bytes + size_bytes, FLUSH_BYTES)
         if due:
-            self._follower.request(self._link, After.FLUSH)()
+            self._flush(After.FLUSH)
+
+    def _flush(self, after: After) -> bool:
+        try:
+            if self._has_read:
+                self._check_read()
+        except OSError as error:
+            self._follower.lose(self._link, error)
+            return False
+        return self._follower.request(self._link, after, patient=True)()
 
     def _rest(self, size_bytes: int) -> None:
         due_s = self._throttle.due_s(size_bytes)

@@ -18,7 +18,7 @@ from lucos.images.blobs import Blobs, Version
 from lucos.images.mirrors import Mirror, MirrorSettings
 from lucos.images.mirrors.base import FILE as MIRROR_STATE
 from lucos.images.mirrors.base import Base
-from lucos.images.mirrors.handover import unpack
+from lucos.images.mirrors.handover import Handover, unpack
 from lucos.images.mirrors.local import DISK
 from lucos.images.mirrors.secondary import Secondary
 from lucos.images.replicas.protocol import CHANGE, STALLED_S, After, Kind, Opening, Rebase
@@ -158,9 +158,10 @@ class Secondaries:
     def probe(self, replica: str, over: Version | None) -> None:
         """See `Probe`."""
         folder = self._existing(replica)
-        if over and (folder / PARTIAL).exists():
+        state = Base(folder, self._blobs).state
+        if state.elsewhere or (over and (folder / PARTIAL).exists()):
             raise Refused("it was catching up, so it is not the disk as it was at any one time")
-        if over and (not (base := Base(folder, self._blobs).state.version) or base.root != over.root):
+        if over and (state.version is None or state.version.root != over.root):
             raise Refused("the store has newer data")
 
     def has(self, replica: str) -> bool:
@@ -170,11 +171,18 @@ class Secondaries:
         return self._existing(replica) / DISK
 
     def promote(
-        self, replica: str, folder: Path, base: Version, epoch: int, *, own: bool = True
+        self,
+        replica: str,
+        folder: Path,
+        base: Version,
+        epoch: int,
+        *,
+        own: bool = True,
+        lacking: Handover | None = None,
     ) -> Secondary:
         """Make a replica the mirror in `folder`; see `Secondary.promote`."""
         with self._alone(replica, base.size_bytes) as mirror:
-            mirror.promote(folder, base, epoch, own=own)
+            mirror.promote(folder, base, epoch, own=own, lacking=lacking)
             del self._mirrors[replica]
             for mark in (PARTIAL, SEALED):
                 (folder / mark).unlink(missing_ok=True)

@@ -21,9 +21,11 @@ from lucos.errors import AlreadyExists, LucError, OperationFailed, Refused, Unkn
 from lucos.images.blobs import Blobs, Version
 from lucos.images.mirrors import Mirror, MirrorSettings
 from lucos.images.mirrors.base import Base
+from lucos.images.mirrors.handover import listing
 from lucos.images.mirrors.local import DISK
 from lucos.images.peers import Peers
 from lucos.images.replicas.choice import Policy
+from lucos.images.replicas.primary import Parting
 from lucos.images.replicas.protocol import Probe, Promotion
 from lucos.images.replicas.records import Holder
 from lucos.images.replicas.state import State, write_state
@@ -109,8 +111,10 @@ class GuestDisks:
         """Fresh disks that have ended, and of which the store has yet to hear."""
         self._sent: set[str] = set()
         """Disks that were announced to another host, and have not come back since."""
-        self._frozen: dict[str, tuple[str, State]] = {}
+        self._frozen: dict[str, Parting] = {}
         """What `Primary.hand_over` said of the disks that are left, as its answer may get lost."""
+        self._leaving: dict[str, Event] = {}
+        """By disk: another host takes it over."""
         self._gathering: dict[str, tuple[Mirror, int]] = {}
         """By VM, the disks that its start waits for, and how many bytes were still on their former hosts."""
         self._marking = Lock()
@@ -273,8 +277,9 @@ class GuestDisks:
 
     def save(self, disk: str, vm: str, origin: str, mirror: Mirror) -> None:
         """Prepare and commit a disk whose guest runs on."""
-        self.prepare(disk, vm, origin, mirror)
-        self._saving.save(mirror, vm)
+        with mirror.abortable(self._leaving.setdefault(disk, Event())):
+            self.prepare(disk, vm, origin, mirror)
+            self._saving.save(mirror, vm)
 
     def save_nvram(self, disk: str, vm: str, origin: str) -> None:
         if not self.folder(disk).left:
@@ -481,12 +486,13 @@ class GuestDisks:
         folder = self.folder(disk)
         with self.locks.held(disk):
             mirror = self._opened(disk)
+            self._leaving.setdefault(disk, Event()).set()  # its guest would wait for a save
             handover = mirror.freeze_unlisted()
             if disk not in self._frozen:
                 self._frozen[disk] = self.replication.hand_over(disk, mirror, replica)
-            whole, replicas = self._frozen[disk]
-            if not (in_step := bool(replica) and replica == whole):
-                handover = mirror.freeze(brief=brief)
+            replicas, known, lacking = self._frozen[disk]
+            in_step = bool(replica) and replica == known
+            handover = listing(handover, lacking) if in_step else mirror.freeze(brief=brief)
             write_durably(folder.path / LEFT, b"")
             base, begun, node = mirror.known_base, folder.read(BEGUN), self.replication.node
             return Frozen(handover, mirror.epoch, base, mirror.own, begun, in_step, replicas, node)
@@ -646,19 +652,22 @@ class GuestDisks:
     def _take_over(
         self, folder: DiskFolder, there: RemoteDisk, address: str, replica: str = "", used: Sequence[int] = ()
     ) -> tuple[Mirror, State]:
-        """The disk that `there` is, and its replicas. One on this host that has all is promoted."""
-        secondaries, frozen = self.replication.secondaries, there.freeze(replica)
+        """The disk that `there` is, and its replicas. One on this host is promoted, if it can be."""
+        secondaries = self.replication.secondaries
+        replica = replica if replica and secondaries.has(replica) else ""
+        frozen = there.freeze(replica)
         folder.write(SOURCE, address)
         inherited, keep_as = self.replication.inherit(frozen, address, _policy(folder))
         there.keep_as = keep_as if folder.read(REPLICATED) else ""
         here = replica if frozen.in_step else ""
         if not folder.path.exists():  # else a guest has its file open
             here = next((it.id for it in frozen.replicas.replicas if it.node == self.replication.node), "")
-        if here and (frozen.in_step or secondaries.has(here)):
+        if here and secondaries.has(here):
             base, epoch, own = self.beginnings.succeed(folder, frozen)
             (folder.path / DISK).unlink(missing_ok=True)
             try:
-                mirror = secondaries.promote(here, folder.path, base, epoch, own=own)
+                lacking = frozen.handover if frozen.in_step else None
+                mirror = secondaries.promote(here, folder.path, base, epoch, own=own, lacking=lacking)
             except NoObject as error:
                 raise OperationFailed("the copy of the disk on this host has gone") from error
             mirror.join(self._peers, there, used or frozen.handover.present)
@@ -744,6 +753,7 @@ class GuestDisks:
         """Remove what is left of a disk that has no mirror."""
         self._sent.discard(folder.name)
         self._frozen.pop(folder.name, None)
+        self._leaving.pop(folder.name, None)
         shutil.rmtree(folder.path, ignore_errors=True)
         self.exports.forget(folder.name)
         self._nvram.delete(folder.name)

@@ -128,6 +128,9 @@ class Lives:
         """Give the record of a replica a verdict, unless it has one. Returns the one that it has."""
         return verdict if self._records.create(_VERDICTS + name, verdict.encode()) else self.verdict(name)
 
+    def overrule(self, name: str, verdict: str) -> None:
+        self._records.put(_VERDICTS + name, verdict.encode())
+
     def verdict(self, name: str) -> str:
         return (self._get(_VERDICTS + name) or b"").decode()
 

@@ -62,7 +62,7 @@ class Frozen(msgspec.Struct, frozen=True):
     """A disk that takes no more writes where it was, under `epoch`.
 
     It was based on `base`, in a blob of its `own`. `begun` names its VM if the store has not heard yet that
-    this life of it began. `in_step`: the replica that was asked about has all, so the handover lists nothing.
+    this life of it began. `in_step`: the handover lists only what the next host's replica lacks.
     `replicas` are the others that have all. `node` names its host, which can keep its copy as a replica.
     """
 

@@ -12,7 +12,7 @@ from lucos.images.mirrors import Mirror
 from lucos.images.mirrors.activity import UNSURE
 from lucos.images.peers import Peer, Peers
 from lucos.images.replicas.choice import Policy, Rank, rank
-from lucos.images.replicas.primary import Primary
+from lucos.images.replicas.primary import Parting, Primary
 from lucos.images.replicas.protocol import new_id
 from lucos.images.replicas.records import Holder
 from lucos.images.replicas.recovery import Recovery
@@ -104,14 +104,14 @@ class Replication:
             primary.cancel()
             self._end_if_idle(disk)
 
-    def hand_over(self, disk: str, mirror: Mirror, replica: str) -> tuple[str, State]:
+    def hand_over(self, disk: str, mirror: Mirror, replica: str) -> Parting:
         """See `Primary.hand_over`. A disk that has ended goes by what its folder says."""
         if primary := self.primaries.get(disk):
             return primary.hand_over(replica)
         state = read_state(mirror.local.folder) or State()
         sure = state.closed and next(mirror.local.activity.having(UNSURE), None) is None
         kept = tuple(known for known in state.replicas if sure and known.noted and not known.behind)
-        return "", State(kept, state.strays or kept != state.replicas, closed=True)
+        return Parting(State(kept, state.strays or kept != state.replicas, closed=True))
 
     def inherit(self, frozen: Frozen, address: str, policy: Policy) -> tuple[State, str]:
         """The replicas of a disk that comes from `address`, and the id for its copy there, if it stays."""
