@@ -27,6 +27,8 @@ PATIENCE_S = 3600.0
 """In real time, for any one step."""
 
 _SLOW_CLOCK = ("env", "LD_PRELOAD=/usr/$LIB/faketime/libfaketimeMT.so.1", "FAKETIME=+0 x0.125")
+# On a busy machine the kernel would take its timer for broken. A panic ends QEMU, so that nobody waits.
+_KERNEL_OPTIONS = "root=/dev/vda console=ttyS0 mitigations=off no_timer_check panic=-1"
 _CABLE = """[Match]
 MACAddress={mac}
 [Network]
@@ -59,7 +61,8 @@ class Server:
             "uuid": f"00000000-0000-4000-8000-{self.number:012}",
             "kernel": folder / "vmlinuz",
             "initrd": folder / "initrd.img",
-            "append": f"root=/dev/vda console=ttyS0 mitigations=off systemd.hostname={self.name}",
+            "append": f"{_KERNEL_OPTIONS} systemd.hostname={self.name}",
+            "action": "reboot=shutdown",
             # This machine's page cache stands for the drive: it outlasts the end of QEMU.
             "drive": f"file={disk},if=virtio,cache=unsafe",
             "netdev": f"tap,id=cable,ifname={self.name},script=no,downscript=no",
