@@ -42,10 +42,23 @@ def in_store(said: str, seed: int, *change: Any) -> Fault:
     return Fault(said, seed, (change,), store_history.lived)
 
 
+class _Forgetful(volume_history.History):
+    """Its registry often goes back in time, which leaves disks that no record names."""
+
+    def _choices(self) -> dict[Callable[[], None], float]:
+        return super()._choices() | {self.recover_registry: 6}
+
+
+def _forgetful(seed: int) -> None:
+    history = _Forgetful(seed)
+    history.live()
+    history.end()
+
+
 FAULTS = {
     "a VM restarts without its disk": Fault(
         "lacks the writes",
-        3,
+        12,
         (
             (protection.may_go_back, "vm.leased and (asked or", "vm.leased and (True or"),
             (Opening._without_hosts, "if replicated and", "if False and"),
@@ -53,26 +66,26 @@ FAULTS = {
     ),
     "a VM restarts from a replica that is behind": Fault(
         "lacks the writes",
-        0,
+        12,
         (
             (protection.out_of_reach, " and volume.replica and volume.replica not in absent:", ":"),
             (Opening._without_hosts, 'for how in ("", BEHIND):', "for how in (BEHIND,):"),
         ),
     ),
     "the image of a stopped VM is read while its disk rests": Fault(
-        "lacks what is on", 0, ((transfers.store_images, "if not (names :=", "if True or not (names :="),)
+        "lacks what is on", 6, ((transfers.store_images, "if not (names :=", "if True or not (names :="),)
     ),
     "a host that returns deletes its disk": Fault(
         "is nowhere",
-        2,
+        3,
         ((reports.duty, "volume.state is VolumeState.DELETED:", "volume.why in (Why.LOST, Why.REPLACED):"),),
     ),
     "drain and leave do not wait for disks": Fault(
-        "is nowhere", 27, ((transfers._on_their_way, "return waits, stuck", "return False, {}"),)
+        "is nowhere", 72, ((transfers._on_their_way, "return waits, stuck", "return False, {}"),)
     ),
     "a VM on a silent host counts as stopped": Fault(
         "law 10",
-        35,
+        51,
         (
             (termination.may_run, "if text}", "if False}"),
             (Opening._way_from_others, "if volume.state is VolumeState.OPEN and not", "if False and not"),
@@ -88,7 +101,7 @@ FAULTS = {
     ),
     "a stale disk becomes the current one, and the live one is deleted": Fault(
         "is nowhere",
-        2,
+        3,
         (
             (
                 reports.reported,
@@ -103,19 +116,22 @@ FAULTS = {
         ),
     ),
     "a restore drops VMs that were stopped": Fault(
-        "has dropped", 116, ((checkpointing.make_checkpoint, " or vm in off)", ")"),)
+        "has dropped", 137, ((checkpointing.make_checkpoint, " or vm in off)", ")"),)
     ),
     "checkpoints know a volume only by its name": Fault(
-        "law 9", 35, ((checkpoints.locate, "if name not in checkpoint.volumes:", "if True:"),)
+        "law 9", 65, ((checkpoints.locate, "if name not in checkpoint.volumes:", "if True:"),)
     ),
     "disks that no record names are deleted as stale": Fault(
-        "is nowhere", 111, ((reports._unknown, "add(VolumeState.STRANDED,", "add(VolumeState.DELETED,"),)
+        "is nowhere",
+        49,
+        ((reports._unknown, "add(VolumeState.STRANDED,", "add(VolumeState.DELETED,"),),
+        _forgetful,
     ),
     "what is set aside ages at each look": Fault(
-        "is nowhere", 1, ((Expiry._is_due, "now_s >= self._seen[key][1] + STEP_S", "True"),)
+        "is nowhere", 7, ((Expiry._is_due, "now_s >= self._seen[key][1] + STEP_S", "True"),)
     ),
     "a disk expires that a checkpoint needs": Fault(
-        "not whole", 70, ((Expiry._tend, "volume.id in needed or ", ""),)
+        "not whole", 73, ((Expiry._tend, "volume.id in needed or ", ""),)
     ),
     "saves drop what a data disk held before a restore": in_store(
         "is lost: image data+disk has no version",

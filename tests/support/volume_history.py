@@ -193,9 +193,9 @@ class Hosts:
         if not self.troubles:
             self.laws.troubled_s = self.simulation.now_s
 
-    def fault(self, host: str = "", kind: str = "") -> None:
+    def fault(self, host: str = "", kind: str = "", lasts_s: float = 0.0) -> None:
         luc, host = self.luc, host or self.some_host()
-        lasts_s = self.random.choice((1.0, 8.0, 25.0, 25.0, 60.0))
+        lasts_s = lasts_s or self.random.choice((1.0, 8.0, 25.0, 25.0, 60.0))
         kind = kind or self.random.choice(
             ("off", "off", "cut", "cut", "agent", "upgrade", "store", "store", "vm")
         )
@@ -217,6 +217,17 @@ class Hosts:
         elif kind != "vm" and self.simulation.nodes[host].up:
             end = partial(luc.stop_agent if kind == "upgrade" else self._kill_agent, host)
             self.trouble(f"{host} has no agent", end, partial(self._start_agent, host), min(lasts_s, 25.0))
+
+    def lose_replica_then_host(self) -> None:
+        """The host of a replicated disk goes off soon after its replica's, which may be back by then."""
+        disk = self.random.choice([disk for _, disk in self.laws.in_use() if disk.replica])
+        assert disk.replica
+        first, second = disk.replica.host.name, disk.host.name
+        self.fault(first, self.random.choice(("off", "cut")), self.random.choice((1.0, 3.0)))
+        self.write()
+        self.pass_time(self.random.choice((0.5, 2.0, 6.0)))
+        self.fault(second, "off", self.random.choice((25.0, 60.0)))
+        self.pass_time(15.0)
 
     def _power_on(self, host: str) -> None:
         if host not in self.out:
@@ -300,7 +311,7 @@ class History(Hosts):
         runs, kept = bool(self.fleet.running()), bool(self.checkpoints())
         asleep, off = any(ve.state is VeState.SLEEPING for ve in ves), any(ve.off for ve in ves)
         free, down = any(not disk.vm for disk in disks), any(not self.fleet.host(h).up for h in self.members)
-        spare = len(self.members) > 2
+        spare, replicated = len(self.members) > 2, any(disk.replica for _, disk in self.laws.in_use())
         weights = {
             self.run: 1.5 if ves else 40,
             self.apply: 3,
@@ -328,6 +339,7 @@ class History(Hosts):
             self.remove_host: 8 * (spare and down),
             self.join: 3 * bool(self.out),
             self.recover_registry: 0.2,
+            self.lose_replica_then_host: 2 * bool(self._fault_share and replicated),
         }
         return {command: weight for command, weight in weights.items() if weight}
 

@@ -227,8 +227,10 @@ async def _revert(luc: Luc, request: ManageDisk, record: DiskRecord) -> Outcome:
         await _check_stored(luc, disk)
         await change(luc.calls, disk.kept, Lineage.without_version)
         await _in_store(luc, partial(Revert, image=image))
-    finally:
+    except LucError:  # not `finally`: a conversation that is closed with its actor must not await
         await amended(luc.calls, DISKS + disk.name, DiskRecord, undone)
+        raise
+    await amended(luc.calls, DISKS + disk.name, DiskRecord, undone)
     return Outcome(disk.name, True)
 
 
