@@ -9,6 +9,7 @@ from pathlib import Path
 from random import Random
 from threading import Timer
 
+import pytest
 from blake3 import blake3
 
 from lucos.images.blobs import Blobs
@@ -16,6 +17,7 @@ from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.blobs.collect import collect
 from lucos.images.blobs.verify import verify
 from lucos.images.stores import FileStore
+from lucos.images.stores.packs import begin_packs
 
 USER = Path(__file__).with_name("store_user.py")
 
@@ -77,9 +79,12 @@ def shared_store(folder: Path) -> None:
     blobs.close()
 
 
-def test_killed_at_any_moment(tmp_path: Path) -> None:
+@pytest.mark.parametrize("packs", [False, True], ids=["files", "packs"])
+def test_killed_at_any_moment(tmp_path: Path, packs: bool) -> None:
     random = Random(5)
     shared_store(tmp_path)
+    if packs:
+        begin_packs(tmp_path)
     promises = []
     with ThreadPoolExecutor(2) as threads:
         runs = [
