@@ -6,6 +6,7 @@ import errno
 import os
 import random
 import threading
+import zlib
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
 from pathlib import Path
@@ -183,6 +184,15 @@ def test_a_bitmap_fits_only_its_own_disk(chunks: int) -> None:
     for bitmap in (pack(flags)[:-1], pack(b"\1" + flags), pack(flags * 1000), b"nonsense"):
         with pytest.raises(ValueError, match="bitmap"):
             unpack(bitmap, chunks)
+
+
+@pytest.mark.parametrize("more", [0, 5, 8])
+def test_a_large_bitmap_is_one_number_with_a_bit_for_each_chunk(more: int) -> None:
+    mixed = bytes(random.Random(more).choices((0, 1), k=2**17))
+    flags = b"\1" * (2**17 + more) + mixed + bytes(2**17)
+    number = int("".join(map(str, flags)), 2)
+    assert zlib.decompress(pack(flags)) == number.to_bytes(-(-len(flags) // 8))
+    assert unpack(pack(flags.replace(b"\1", b"\2")), len(flags)) == flags
 
 
 def test_the_former_host_keeps_the_disk_when_a_flush_loses_the_copy(

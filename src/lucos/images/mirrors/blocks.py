@@ -52,9 +52,12 @@ class Blocks:
 
     def present(self) -> Iterator[tuple[int, int]]:
         """The chunks of which something is there, with their masks."""
-        for number, page in enumerate(self.pages):
-            if page is not _NONE:
-                yield from ((chunk, mask) for chunk, mask in enumerate(page, number << PAGE_SHIFT) if mask)
+        for number, page in self.filled():
+            yield from ((chunk, mask) for chunk, mask in enumerate(page, number << PAGE_SHIFT) if mask)
+
+    def filled(self) -> Iterator[tuple[int, array[int]]]:
+        """The pages that may have something, with their numbers."""
+        return ((number, page) for number, page in enumerate(self.pages) if page is not _NONE)
 
     def flags(self, first: int, end: int) -> bytes:
         """A byte for each chunk from `first` up to `end`: 1 if something of it is there."""

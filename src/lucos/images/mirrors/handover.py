@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Generator, Iterator
+from io import BytesIO
 from itertools import compress, count, islice
+from mmap import mmap
 from typing import Protocol, runtime_checkable
 
 import msgspec
@@ -12,7 +14,10 @@ import msgspec
 LISTED_MAX = 16384
 """So many chunks are named one by one. More would make a guest's pause grow with its disk."""
 
-_DIGITS = bytes.maketrans(b"\0\1", b"01")
+_SLICE = 1 << 16
+"""Chunks that are converted at a time, so that no copy of all is made. Most slices are all alike."""
+_ZEROS, _ONES = bytes(_SLICE), b"\xff" * (_SLICE // 8)
+_DIGITS = b"0".ljust(256, b"1")
 _FLAGS = bytes.maketrans(b"01", b"\0\1")
 
 
@@ -39,7 +44,7 @@ class Handover(msgspec.Struct, frozen=True, kw_only=True):
         for chunks in (self.modified, self.present):
             if chunks and not 0 <= min(chunks) <= max(chunks) < total:
                 raise ValueError("a chunk is not in the disk")
-        if self.bitmap and not (self.modified and _number(self.bitmap, total)):
+        if self.bitmap and not (self.modified and _bits(self.bitmap, total).lstrip(b"\0")):
             raise ValueError("the list of modified chunks is empty, or their bitmap")
 
 
@@ -68,22 +73,39 @@ class StreamSource(Source, Protocol):
         """Read chunks, given by index and size. Yields each index when `into` begins with the chunk."""
 
 
-def pack(flags: bytes) -> bytes:
-    """A byte for each chunk, 0 or 1, as a compressed bitmap."""
-    return zlib.compress(int(flags.translate(_DIGITS), 2).to_bytes(-(-len(flags) // 8)), 1)
+def pack(flags: bytes | bytearray | mmap) -> bytes:
+    """A byte for each chunk as a compressed bitmap: 1 for those that are not 0."""
+    deflater, packed = zlib.compressobj(1), []
+    for end in range(len(flags) % _SLICE or _SLICE, len(flags) + 1, _SLICE):  # the first bits are padding
+        part = flags[max(end - _SLICE, 0) : end]
+        if len(part) == _SLICE and 0 not in part:
+            bits = _ONES
+        else:
+            number = 0 if _ZEROS.startswith(part) else int(part.translate(_DIGITS), 2)
+            bits = number.to_bytes(-(-len(part) // 8))
+        packed.append(deflater.compress(bits))
+    return b"".join(packed) + deflater.flush()
 
 
 def unpack(bitmap: bytes, chunks: int) -> bytes:
-    """What `pack` was given. Raises `ValueError` unless that were so many `chunks`."""
-    return f"{_number(bitmap, chunks):0{chunks}b}".encode().translate(_FLAGS)
+    """A byte for each chunk, 0 or 1. Raises `ValueError` unless `pack` was given so many `chunks`."""
+    bits, flags = _bits(bitmap, chunks), BytesIO()
+    for end in range(chunks % _SLICE or _SLICE, chunks + 1, _SLICE):
+        size = min(end, _SLICE)
+        part = bits[-(-(end - size) // 8) : -(-end // 8)]
+        if part == _ONES or _ZEROS.startswith(part):
+            flags.write(bytes((bool(part[0]),)) * size)
+        else:
+            flags.write(f"{int.from_bytes(part):0{size}b}".encode().translate(_FLAGS))
+    return flags.getvalue()
 
 
-def _number(bitmap: bytes, chunks: int) -> int:
+def _bits(bitmap: bytes, chunks: int) -> bytes:
     size_bytes, inflater = -(-chunks // 8), zlib.decompressobj()
     try:
         bits = inflater.decompress(bitmap, size_bytes + 1)
     except zlib.error as error:
         raise ValueError(f"the bitmap of modified chunks is damaged: {error}") from None
-    if len(bits) != size_bytes or not inflater.eof or (number := int.from_bytes(bits)) >> chunks:
+    if len(bits) != size_bytes or not inflater.eof or bits[0] >> (chunks % 8 or 8):
         raise ValueError("the bitmap of modified chunks is not of this disk")
-    return number
+    return bits

@@ -247,6 +247,7 @@ class LazyDisk(ABC):
 
     def _first_read(self, chunk: int) -> None:
         """Read ahead, half as far as the guest has come in one go: no more than that can be in vain."""
+        self._masks.visit(chunk)
         self._noticed(chunk)
         since = monotonic() - AHEAD_S
         if not chunk or self._touched[chunk - 1] <= since:
@@ -295,6 +296,7 @@ class LazyDisk(ABC):
                 return False
             if not self._used[chunk >> self._region_shift]:
                 self._activity.heat(chunk, chunk)
+                self._masks.visit(chunk)
             if self._states[chunk] == FROZEN and self._instant is not None:
                 self._instant.preserve(chunk)
             elif self._states[chunk] == CLEAN and self._blocks[chunk] == WHOLE:

@@ -56,6 +56,7 @@ class Masks:
         self.states_map = _zeros(chunks) if self.new else _loaded(self._states, chunks)
         self._touched_map = _zeros(8 * chunks)
         self.touched: memoryview[float] = memoryview(self._touched_map).cast("d")
+        self._visited: set[int] = set()
         self._changed: set[int] = set()
         self._failed = self._unsynced = False
 
@@ -93,24 +94,38 @@ class Masks:
             yield first
             first += 1
 
+    def kept_clean(self) -> Iterator[int]:
+        """Chunks that are whole here, and as in the base."""
+        for number, page in self.blocks.filled():
+            states = self.states_map[number * PAGE_CHUNKS : (number + 1) * PAGE_CHUNKS]
+            if CLEAN in states:
+                chunks = compress(count(number * PAGE_CHUNKS), page)
+                yield from (it for it in chunks if self._is_kept_clean(it))
+
+    def _is_kept_clean(self, chunk: int) -> bool:
+        return self.blocks[chunk] == WHOLE and self.states_map[chunk] == CLEAN
+
     def count(self, state: int) -> int:
         """How many chunks are in this state now."""
-        return sum(self.states_map[part].count(state) for part in self._slices())
+        alike = bytes((state,)) * min(_SLICE, len(self.states_map))
+        parts = (part for part in map(self.states_map.__getitem__, self._slices()) if state in part)
+        return sum(len(part) if alike.startswith(part) else part.count(state) for part in parts)
 
     def flags(self, *states: int) -> bytes:
         """A byte for each chunk: 1 if it is in one of these states, else 0."""
         return self.states_map[:].translate(bytes(state in states for state in range(256)))
 
+    def visit(self, chunk: int) -> None:
+        """The guest may be the first to touch something near this chunk."""
+        self._visited.add(chunk - chunk % _SEARCHED)
+
     def recent(self, most: int) -> list[int]:
         """Chunks that the guest has touched, the latest first. It stops looking when it has `most`."""
         found: list[int] = []
-        untouched = bytes(8 * _SEARCHED)
-        for first in range(0, len(self.touched), _SEARCHED):
+        for first in sorted(self._visited.copy()):
             if len(found) >= most:
                 break
-            if not untouched.startswith(self._touched_map[8 * first : 8 * (first + _SEARCHED)]):
-                times = self.touched[first : first + _SEARCHED].tolist()
-                found += compress(count(first), times)
+            found += compress(count(first), self.touched[first : first + _SEARCHED].tolist())
         return sorted(found, key=self.touched.__getitem__, reverse=True)
 
     def replace(self, table: dict[int, int]) -> None:

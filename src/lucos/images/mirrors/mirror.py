@@ -496,8 +496,7 @@ class Mirror(LazyDisk):
         except (LucError, OSError) as error:
             log.warning("what is here is not offered to other hosts: %s", error)
             return
-        clean = takewhile(lambda _: not self._closing.is_set(), self._masks.having(CLEAN))
-        here = (chunk for chunk in clean if self._blocks[chunk] == WHOLE)
+        here = takewhile(lambda _: not self._closing.is_set(), self._masks.kept_clean())
         self._peers.offer(self, base, here)
 
     def _before_change(self, chunk: int) -> None:

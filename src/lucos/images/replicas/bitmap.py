@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
+
+from lucos.images.mirrors.handover import pack, unpack
 
 DIFFERS, SUSPECT = 1, 2
 """A chunk that differs is sent. One that is suspect is compared first."""
@@ -31,10 +33,20 @@ class Bitmap:
         """Mark the chunks whose byte is 1."""
         for number, first in enumerate(range(0, len(flags), _PAGE)):
             if flags.find(1, first, first + _PAGE) >= 0:
-                page, new = self._page(number), flags[first : first + _PAGE].ljust(_PAGE, b"\0")
-                fresh = int.from_bytes(new) & ~int.from_bytes(page.translate(_FLAGS))
-                page[:] = (int.from_bytes(page) | fresh * how).to_bytes(_PAGE)
-                self.count += fresh.bit_count()
+                self._load_page(number, flags[first : first + _PAGE].ljust(_PAGE, b"\0"), how)
+
+    def copy(self) -> Bitmap:
+        other = Bitmap(self._chunks)
+        other._pages, other.count = {number: page[:] for number, page in self._pages.items()}, self.count
+        return other
+
+    def saved(self) -> dict[int, bytes]:
+        """For `restore`. Its size and time depend on what is marked, and not on the disk."""
+        return {number: pack(page) for number, page in self._pages.items()}
+
+    def restore(self, saved: Mapping[int, bytes], how: int) -> None:
+        for number, page in saved.items():
+            self._load_page(number, unpack(page, _PAGE), how)
 
     def clear(self, chunk: int) -> None:
         number, at = divmod(chunk, _PAGE)
@@ -54,6 +66,12 @@ class Bitmap:
         empty = bytearray(_PAGE)
         pages = (self._pages.get(number, empty) for number in range(-(-self._chunks // _PAGE)))
         return b"".join(page.translate(_FLAGS) for page in pages)[: self._chunks]
+
+    def _load_page(self, number: int, flags: bytes, how: int) -> None:
+        page = self._page(number)
+        fresh = int.from_bytes(flags) & ~int.from_bytes(page.translate(_FLAGS))
+        page[:] = (int.from_bytes(page) | fresh * how).to_bytes(_PAGE)
+        self.count += fresh.bit_count()
 
     def _page(self, number: int) -> bytearray:
         return self._pages.get(number) or self._pages.setdefault(number, bytearray(_PAGE))

@@ -18,7 +18,6 @@ from lucos.images.replicas.protocol import CHANGE, FLUSH_MAX_S, STALLED_S, After
 from lucos.images.stores.base import Data, NoObject
 
 FAILURES = (OSError, LucError, NoObject)
-_FLAGS = bytes(bool(state) for state in range(256))
 
 log = logging.getLogger(__name__)
 
@@ -160,7 +159,7 @@ class Follower:
                 return
 
             def change() -> bytes:
-                modified = pack(mirror.local.masks.states_map[:].translate(_FLAGS))
+                modified = pack(mirror.local.masks.states_map)
                 data = msgspec.msgpack.encode(Rebase(base, modified))
                 return CHANGE.pack(Kind.REBASE, 0, len(data)) + data
 

@@ -19,7 +19,6 @@ from typing import NamedTuple, Protocol
 from lucos.errors import LucError, OperationFailed
 from lucos.images.mirrors import Mirror
 from lucos.images.mirrors.activity import HOT, UNSURE
-from lucos.images.mirrors.handover import pack, unpack
 from lucos.images.mirrors.masks import DIRTY, ELSEWHERE, FROZEN, LOST, TAKEN
 from lucos.images.peers import Peer
 from lucos.images.replicas.bitmap import DIFFERS, SUSPECT
@@ -30,6 +29,7 @@ from lucos.images.replicas.protocol import After, Kind, Probe, RemoteReplica, Un
 from lucos.images.replicas.records import Holder
 from lucos.images.replicas.resync import Resync
 from lucos.images.replicas.state import Known, State, read_state, write_state
+from lucos.images.replicas.writeback import LONG_BYTES, WriteBack
 from lucos.images.serving.lives import Superseded
 from lucos.images.stores.base import NoObject
 from lucos.images.stores.wire import Dialler
@@ -93,6 +93,7 @@ class Primary:
         self.mirror, self.holder, self.policy = mirror, holder, policy
         self._neighbours = neighbours
         self._block_bytes = mirror.local.block_bytes
+        self._write_back = WriteBack(mirror.fd)
         self._followers: tuple[Follower, ...] = ()
         self._replicas: tuple[Follower, ...] = ()  # those of them that are not only for a move
         self._destination: Follower | None = None
@@ -124,6 +125,8 @@ class Primary:
             return
         for follower in self._followers:
             follower.change(_DATA, offset, size_bytes, data)
+        if size_bytes >= LONG_BYTES:
+            self._write_back.note(offset, size_bytes)
 
     def zero(self, offset: int, size_bytes: int, punch: bool) -> None:
         end = offset + size_bytes
@@ -557,8 +560,7 @@ class Primary:
             follower = self._new(known.id, known.node, known.address)
             follower.record, follower.noted = known.record, known.noted and inherited
             follower.worth_keeping, follower.awaited = known.worth_keeping, known.awaited
-            if known.behind:
-                follower.behind.load(unpack(known.behind, known.chunks), DIFFERS if state.closed else SUSPECT)
+            follower.behind.restore(known.behind, DIFFERS if state.closed else SUSPECT)
             for chunks in doubted:
                 follower.behind.mark(chunks.start, chunks.stop, SUSPECT)
             self._replicas += (follower,)
@@ -580,12 +582,11 @@ class Primary:
     def _known(self, it: Follower, *, behind: bool) -> Known:
         with it.lock:
             pending = [*it.link.pending] if it.link and not it.in_step else []
-            flags = bytearray(it.behind.flags() if behind and (it.behind.count or pending) else b"")
-        for chunk in pending if flags else ():
-            flags[chunk] = 1
-        bitmap = pack(bytes(flags)) if flags else b""
+            lacking = it.behind.copy()
+        for chunk in pending:
+            lacking.mark(chunk, chunk + 1)
         marks = it.noted, it.worth_keeping, it.awaited
-        return Known(it.remote.id, it.node, it.address, it.record, *marks, bitmap, len(flags))
+        return Known(it.remote.id, it.node, it.address, it.record, *marks, lacking.saved() if behind else {})
 
 
 def _trouble(error: LucError | OSError) -> str:

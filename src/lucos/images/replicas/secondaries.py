@@ -23,6 +23,7 @@ from lucos.images.mirrors.local import DISK
 from lucos.images.mirrors.secondary import Secondary
 from lucos.images.replicas.protocol import CHANGE, STALLED_S, After, Kind, Opening, Rebase
 from lucos.images.replicas.state import forget_state
+from lucos.images.replicas.writeback import LONG_BYTES, WriteBack
 from lucos.images.serving.chunkserver import Handler, handler
 from lucos.images.serving.folders import LEFT
 from lucos.images.serving.locks import DiskLocks
@@ -53,6 +54,7 @@ class Session:
         self.name = name
         self.mirror = mirror
         self.used_s = monotonic()
+        self._write_back = WriteBack(mirror.fd)
         self._changed = Condition()
         self._applied = self._users = 0
         self._ended = ""
@@ -127,6 +129,8 @@ class Session:
                 raise ValueError("a change is not in the disk, or not in its batch")
             elif kind == _DATA:
                 write(offset, changes[at : at + size_bytes])
+                if size_bytes >= LONG_BYTES:
+                    self._write_back.note(offset, size_bytes)
             else:
                 mirror.clear(offset, size_bytes, punch=kind == _HOLE)
                 continue

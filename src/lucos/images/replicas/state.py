@@ -14,7 +14,7 @@ FILE = "replicas.json"
 
 @ready
 class Known(msgspec.Struct, frozen=True):
-    """A `Follower`. It may differ in the chunks `behind` (a bitmap of so many `chunks`)."""
+    """A `Follower`. It may differ in the chunks `behind` (see `Bitmap.saved`)."""
 
     id: str
     node: str
@@ -23,8 +23,7 @@ class Known(msgspec.Struct, frozen=True):
     noted: bool = False
     worth_keeping: bool = False
     awaited: bool = False
-    behind: bytes = b""
-    chunks: int = 0
+    behind: dict[int, bytes] = {}
 
 
 @ready

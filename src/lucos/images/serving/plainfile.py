@@ -15,8 +15,8 @@ KEEP_SIZE, PUNCH_HOLE, ZERO_RANGE = 0x01, 0x02, 0x10
 _ZEROS = memoryview(bytes(1 << 20))
 _SMALL_BYTES = 64 << 10
 """Up to here writing zeros is quicker than fallocate."""
-_WAIT_BEFORE = 1
-"""SYNC_FILE_RANGE_WAIT_BEFORE of sync_file_range(2)."""
+_WAIT_BEFORE, _WRITE = 1, 2
+"""Flags of sync_file_range(2)."""
 _libc = ctypes.CDLL(None, use_errno=True)
 
 
@@ -49,6 +49,11 @@ def check_written(fd: int) -> None:
     if _libc.sync_file_range(fd, ctypes.c_int64(0), ctypes.c_int64(1), ctypes.c_uint(_WAIT_BEFORE)):
         number = ctypes.get_errno()
         raise OSError(number, os.strerror(number))
+
+
+def begin_writing(fd: int, offset: int, size_bytes: int) -> None:
+    """Have the kernel write a range out now. It does not wait, so the next flush still hears of a failure."""
+    _libc.sync_file_range(fd, ctypes.c_int64(offset), ctypes.c_int64(size_bytes), ctypes.c_uint(_WRITE))
 
 
 def drop_cached(fd: int) -> None:
