@@ -9,11 +9,13 @@ from hashlib import blake2b
 import msgspec
 
 from lucos.images.peers import Peer
+from lucos.model.ready import ready
 
 NEAR_S, NEAR_FACTOR = 0.002, 2.0
 """A host is as good as the nearest if it is no further than that many times as far, and so much more."""
 
 
+@ready
 class Policy(msgspec.Struct, frozen=True):
     """Disks of one `group` (their VM) choose the same host, so that it can run that VM without a copy."""
 
