@@ -14,7 +14,8 @@ WHOLE = (1 << BLOCKS) - 1
 PAGE_SHIFT = 9
 PAGE_CHUNKS = 1 << PAGE_SHIFT
 PAGE_BYTES = 8 * PAGE_CHUNKS
-_READ_BYTES = 64 * PAGE_BYTES
+_READ_PAGES = 64
+_READ_BYTES = _READ_PAGES * PAGE_BYTES
 
 _NONE, _ALL = array("Q", [0] * PAGE_CHUNKS), array("Q", [WHOLE] * PAGE_CHUNKS)
 _NONE_BYTES, _ALL_BYTES = _NONE.tobytes(), _ALL.tobytes()
@@ -75,10 +76,17 @@ class Blocks:
         return data[: 8 * self._chunks - number * PAGE_BYTES]
 
     def load(self, fd: int) -> list[int]:
-        """Be as a file says. Returns the numbers of the pages that this changes."""
-        changed = []
+        """Be as a file says. Returns the numbers of the pages that this may have changed."""
+        changed, data = [], bytearray(_READ_BYTES)
+        alike = [(page.tobytes() * _READ_PAGES, [page] * _READ_PAGES) for page in (_NONE, _ALL)]
         for begin in range(0, 8 * self._chunks, _READ_BYTES):
-            data = os.pread(fd, min(_READ_BYTES, 8 * self._chunks - begin), begin)
+            del data[min(os.preadv(fd, [data], begin), 8 * self._chunks - begin) :]
+            numbers = slice(begin // PAGE_BYTES, (begin + _READ_BYTES) // PAGE_BYTES)
+            if pages := next((pages for content, pages in alike if data == content), None):
+                if self.pages[numbers] != pages:
+                    changed += range(numbers.start, numbers.stop)
+                    self.pages[numbers] = pages
+                continue
             for at in range(0, len(data), PAGE_BYTES):
                 if data.startswith(_NONE_BYTES, at):
                     page = _NONE

@@ -453,7 +453,9 @@ class Primary:
             if any(follower.failures for follower in self._followers):  # which may have woken it at once
                 self._closing.wait(min(pause_s, SOON_S * 10))
             self._wake.clear()
-            pause_s = min(2 * pause_s, LOOK_S) if failing else SOON_S
+            # After a move, the guest's flushes wait until its former host has made a replica of its copy.
+            urgent = self._patience_s() > 0.0 and any(follower.awaited for follower in self._replicas)
+            pause_s = min(2 * pause_s, LOOK_S) if failing and not urgent else SOON_S
 
     # --- Followers --------------------------------------------------------------------------------------
 
