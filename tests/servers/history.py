@@ -378,10 +378,10 @@ class History:
 
         self.wait(left)
 
-    def journals(self) -> list[str]:
+    def replicas(self) -> list[str]:
         """Hosts delete those that nobody needs within minutes, which is too late for each history."""
         machines = self.servers.machines.values()
-        return [f"{m.name}: {path.name}" for m in machines for path in m.root.glob("var/lib/luc/journals/*")]
+        return [f"{m.name}: {path.name}" for m in machines for path in m.root.glob("var/lib/luc/replicas/*")]
 
     def files(self) -> set[str]:
         """The disks of all hosts, and the objects of their stores."""
