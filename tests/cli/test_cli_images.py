@@ -23,6 +23,7 @@ from lucos.actors.real.registry import SqliteRecords
 from lucos.agent.config import AgentConfig, Identity, Images, RegistryConfig, dump_config
 from lucos.agent.protocol import CheckpointRow
 from lucos.cli import disks, images
+from lucos.errors import Refused
 from lucos.images.library import Library
 from lucos.images.mirrors.pins import renew_pins
 from lucos.images.serving.chunkserver import ChunkServer, store_handlers
@@ -372,6 +373,29 @@ def test_a_version_that_a_checkpoint_needs_stays(
     assert "luc checkpoints shop --rm 4" in refused(luc("image", "rm", "shop.db@1", "--yes"), 5)
     agent.answers["checkpoints"] = []
     assert "removed shop.db@1" in said(luc("image", "rm", "shop.db@1", "--yes"))
+
+
+def test_the_image_of_a_vm_is_brought_up_to_date_before_it_is_read(
+    luc: Luc, agent: Any, disk: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    said(luc("image", "import", disk, "--name", "shop.db"))
+    me = Identity(node="h1", listen="127.0.0.1", state_dir=str(tmp_path / "state"))
+    (tmp_path / "h1.toml").write_text(dump_config(AgentConfig(agent=me)))
+    monkeypatch.delenv("LUC_STATE")
+    monkeypatch.setattr(disks, "CONFIG", tmp_path / "h1.toml")
+    with disks.library() as library:
+        Lives(library.blobs).begin("shop.db", "disk")
+    agent.answers["store"] = Refused("the disk of shop.db is on h2, which does not answer")
+    for command in (("export", "shop.db", tmp_path / "db.raw"), ("clone", "shop.db", "copy")):
+        assert "is on h2" in refused(luc("image", *command), 5)
+    assert "as it was last stored" in luc("image", "log", "shop.db").err
+    said(luc("image", "clone", "shop.db@1", "older"))
+    agent.answers["store"] = None
+    assert "as it was last stored" in luc("image", "clone", "shop.db", "running").err
+    with disks.library() as library:
+        Lives(library.blobs).end("shop.db", "disk")
+    said(luc("image", "clone", "shop.db", "stopped"))
+    assert [request.image for request in agent.requests] == ["shop.db"] * 5
 
 
 def test_every_host_of_a_luc_uses_the_same_images(

@@ -118,6 +118,22 @@ def test_an_ended_disk_stays_closed_and_whole_until_it_is_stored(hosts: Pair, bl
     assert blobs.read(Catalogue(blobs).get(VM).blob, version, CHUNK - 1, 2) == b"\2\1"
 
 
+def test_a_disk_that_was_stored_and_closed_goes_on_where_it_lies(hosts: Pair, blobs: Blobs) -> None:
+    h1, _ = hosts
+    ended(h1, FIRST, 2)
+    version = h1.store(FIRST, VM)
+    h1.disks.shut(FIRST)
+    image = h1.tasks.look_up([VM])[0][VM]
+    assert (image.writer, image.version, image.open) == (FIRST, version, False)
+    h1.disks.attach(SECOND, "base", VM, again=True, former=FIRST, least=version)
+    assert h1.tasks.look_up([VM])[0][VM].open
+    assert h1.listed()[SECOND].local_bytes
+    assert h1.has(SECOND, 2, 0)
+    h1.write(SECOND, 3)
+    h1.end(SECOND, VM)
+    assert first_byte(blobs, VM) == 3
+
+
 def test_a_disk_that_is_in_use_is_not_taken_away(hosts: Pair) -> None:
     h1, _ = hosts
     h1.disks.attach("a", "base", VM)
