@@ -77,7 +77,8 @@ class Blocks:
 
     def load(self, fd: int) -> list[int]:
         """Be as a file says. Returns the numbers of the pages that this may have changed."""
-        changed, data = [], bytearray(_READ_BYTES)
+        changed: list[int] = []
+        data = bytearray(_READ_BYTES)
         alike = [(page.tobytes() * _READ_PAGES, [page] * _READ_PAGES) for page in (_NONE, _ALL)]
         for begin in range(0, 8 * self._chunks, _READ_BYTES):
             del data[min(os.preadv(fd, [data], begin), 8 * self._chunks - begin) :]
