@@ -104,6 +104,7 @@ def test_the_copy_that_a_move_leaves_goes_only_when_the_new_host_has_all() -> No
     hosts = Fleet(1.0)
     hosts.start("h1", Attachment(named(1)))
     hosts.write("h1", 20)
+    hosts.fleet.disks.late_share = 1.0
     assert hosts.migrate().ok
     hosts.simulation.network.cut(["h1"], ["h2"])
     hosts.pass_time(60.0)
@@ -118,7 +119,7 @@ def test_the_copy_that_a_move_leaves_goes_only_when_the_new_host_has_all() -> No
 
 
 @pytest.mark.parametrize("lost", [("h1",), ("h1", "h2")])
-def test_a_replicated_disk_is_recovered_while_its_journal_can_be_read(lost: tuple[str, ...]) -> None:
+def test_a_replicated_disk_is_recovered_while_its_replica_can_be_read(lost: tuple[str, ...]) -> None:
     hosts = Fleet()
     hosts.start("h1", Attachment(named(1)), durability="replicated")
     written = hosts.write("h1")
@@ -126,7 +127,8 @@ def test_a_replicated_disk_is_recovered_while_its_journal_can_be_read(lost: tupl
     for host in lost:
         hosts.fleet.crash_host(host)
     assert hosts.change("h3", Verb.RECOVER, VM, epoch=2).ok is (len(lost) == 1)
-    assert hosts.store.get(VM).data.writes == (written if len(lost) == 1 else set())
+    stored = hosts.store.find(VM)
+    assert (stored and stored.data.writes) == (written if len(lost) == 1 else None)
 
 
 def test_versions_go_with_a_renamed_image_and_a_late_task_changes_nothing() -> None:
