@@ -39,7 +39,7 @@ def run(servers: Servers, seed: int, numbers: list[int], counts: Counter[str]) -
             print(servers.machines[history.desk()].sh(f"exec 2>&1; {_STATE}"))
             raise Broken(f"{error}\nonce more: make histories-servers SEED={seed} ONLY={number}") from None
         counts["histories"] += 1
-    earlier.wait(earlier.replicas)
+    earlier.wait(earlier.replicas, calm_s=900.0)
 
 
 def main() -> None:

@@ -112,16 +112,16 @@ class History:
         if not condition:
             raise Broken(otherwise)
 
-    def wait(self, wrong: Callable[[], object]) -> None:
+    def wait(self, wrong: Callable[[], object], calm_s: float = CALM_S) -> None:
         """Wait until nothing is `wrong`."""
-        deadline_s, tell_s = time.monotonic() + CALM_S, time.monotonic() + 15.0
+        deadline_s, tell_s = time.monotonic() + calm_s, time.monotonic() + 15.0
         while True:
             try:
                 if not (found := wrong()):
                     return
             except LucError as error:
                 found = error.message
-            self.check(time.monotonic() < deadline_s, f"after {CALM_S:g} s: {found}")
+            self.check(time.monotonic() < deadline_s, f"after {calm_s:g} s: {found}")
             if time.monotonic() > tell_s:
                 tell_s += 15.0
                 self.note(f"waiting: {str(found)[:500]}")
