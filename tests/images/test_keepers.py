@@ -241,6 +241,26 @@ def test_copies_follow_the_number_of_hosts() -> None:
     assert copies_among(5, 2) == (2, 2)
 
 
+def test_upgraded_hosts_are_no_second_site() -> None:
+    """Else the first one would get a copy of every chunk."""
+    records = MemoryStore()
+    stores = {node: SilentStore(node) for node in ("h1", "h2", "h3", "h4", "h5", "h6")}
+    records.put((f"hosts/{node}", msgspec.json.encode({"address": node})) for node in [*stores][:5])
+    first, other = (Keepers(records, node, stores.__getitem__, "a") for node in ("h1", "h6"))
+    other.look()
+    for number in range(10):
+        blobs = other.open()
+        for _ in range(number):
+            blobs.providers.store([])  # the next providers have their turn
+        Catalogue(blobs).add(str(number), blobs.create(200, chunks=[(0, bytes([number + 1]) * 200)]))
+    first.begin("h1")
+    other.begin("h6")
+    assert "h6" not in other.staying
+    before = {key for key in stores["h1"].objects if key.startswith("chunks/")}
+    repair(first.open())
+    assert {key for key in stores["h1"].objects if key.startswith("chunks/")} == before
+
+
 def test_the_loss_of_a_site_leaves_all_images_readable() -> None:
     """Also those from before the second site came, when five hosts kept images already."""
     records = MemoryStore()

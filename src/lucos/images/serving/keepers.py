@@ -32,11 +32,14 @@ _HOSTS = "hosts/"
 
 @ready
 class Keeper(msgspec.Struct, frozen=True):
-    """The `address` (host:port) of a host's store. One that `leaves` takes nothing more."""
+    """The `address` (host:port) of a host's store. One that `leaves` takes nothing more.
+
+    Hosts of earlier releases do not tell their `site`.
+    """
 
     address: str
     leaves: bool = False
-    site: str = ""
+    site: str | None = None
 
 
 def copies_among(hosts: int, used: int) -> tuple[int, int]:
@@ -73,6 +76,11 @@ class Keepers:
         """The names of those that are silent for long."""
         now_s = time.monotonic()
         return {node for node in self.listed if now_s - self._heard_s[node] > LOST_S}
+
+    def sites_of(self, nodes: Iterable[str]) -> dict[str, str]:
+        """Where these are; empty until all have told that, as the upgraded ones would seem a second site."""
+        sites = {node: self.listed[node].site for node in nodes}
+        return {} if None in sites.values() else {node: site or "" for node, site in sites.items()}
 
     def look(self) -> None:
         """Find out who keeps images, and who of them answers. Raises `StoreFailed`."""
@@ -118,10 +126,10 @@ class Keepers:
             self.look()
 
     def _is_needed(self) -> bool:
-        sites = Counter(self.listed[node].site for node in self.staying - self.lost)
-        if sites.total() < KEEPERS_MAX:
+        if len(nodes := self.staying - self.lost) < KEEPERS_MAX:
             return True
-        most = max(sites.values())
+        sites = Counter(self.sites_of(nodes).values())
+        most = max(sites.values(), default=0)
         return sites[self._site] < most and sites.total() - most < ELSEWHERE_MIN
 
     def leave(self) -> None:
@@ -158,7 +166,7 @@ class Keepers:
             used = {*self.listed}
         replicas, quorum = copies_among(len(staying), len(used & staying))
         near = self._stores[self.node].name if self.node in used else ""
-        sites = {self._stores[node].name: self.listed[node].site for node in used}
+        sites = {self._stores[node].name: site for node, site in self.sites_of(used).items()}
         settings = BlobSettings(replicas, quorum, "locality", (near,), sites=sites, site=self._site)
         leaving = {self._stores[node].name for node in used - staying}
         return [self._stores[node] for node in sorted(used)], settings, leaving

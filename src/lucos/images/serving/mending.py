@@ -68,7 +68,7 @@ class Mending:
             self._write(Mended(mended.among, behind, mended.sites))
         came = here & behind or here - mended.among
         went = mended.among - keepers.listed.keys() or keepers.lost - self._replaced
-        sites = {node: site for node in here if (site := keepers.listed[node].site)}
+        sites = {node: site for node, site in keepers.sites_of(here).items() if site}
         moved = any(sites.get(node) != mended.sites.get(node) for node in here)
         self._replaced &= keepers.lost
         if came or went or moved or time.monotonic() > self._due_s:
