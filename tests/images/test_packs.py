@@ -484,6 +484,19 @@ def test_a_full_drive_is_read_and_collected(tmp_path: Path) -> None:
             assert blobs.read(kept, 1, 0, CHUNK_BYTES) == data[0]
 
 
+def test_loose_chunks_are_read_on_a_drive_without_room_for_a_first_index(tmp_path: Path) -> None:
+    loose = chunks(1, 3)
+    with drive(tmp_path, 8) as folder:
+        with closing(FileStore(folder / "store")) as store:
+            store.put(loose.items())
+        begin_packs(folder / "store")
+        fill_up(folder)
+        with closing(FileStore(folder / "store")) as store:
+            assert content(store) == loose
+            store.delete(loose)
+            assert not store.has(loose)
+
+
 WRITER = """
 import sys
 from pathlib import Path

@@ -215,11 +215,12 @@ class Packs:
             except Unusable as fault:
                 self._index.rebuild(fault, self._take_in_all)
                 return use(work)
-        except FileNotFoundError:
-            if self.exist():
+        except OSError as error:
+            if isinstance(error, FileNotFoundError) and not self.exist():
+                self._opened = False
+            elif error.errno not in (errno.ENOSPC, errno.EDQUOT, errno.EROFS) or _packs_in(self._folder):
                 raise
-            self._opened = False
-            return None
+            return None  # a drive without room for a first index may have chunks that are files
 
     def _begin(self) -> bool:
         if not self.exist():
