@@ -448,6 +448,12 @@ def test_a_disk_that_is_set_aside_has_what_its_replica_had(vm: VmHistory, verb: 
     assert vm.blobs.open(Catalogue(vm.blobs).get("1+aside").blob).read(0, CELL) == PAID
 
 
+@pytest.mark.parametrize("verb", [Verb.COPY, Verb.RENAME])
+def test_a_disk_that_its_host_holds_is_set_aside_without_a_copy(vm: VmHistory, verb: Verb) -> None:
+    vm.hosts[2].tasks.change(ImageTask(verb, "1+aside", ROOT, "fence", held=True))
+    assert vm.blobs.open(Catalogue(vm.blobs).get("1+aside").blob).read(0, CELL) != PAID
+
+
 def test_a_late_copy_leaves_a_running_vm_its_disk(vm: VmHistory) -> None:
     vm.hosts[2].tasks.change(ImageTask(Verb.COPY, "1+aside", ROOT))
     pay(vm, 9)

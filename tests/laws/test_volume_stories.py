@@ -6,17 +6,23 @@ from functools import partial
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
+from lucos.actors.keeping import LocalDisk
 from lucos.agent import requests
 from lucos.environments import aside, expiry
-from lucos.environments.messages import ENVIRONMENTS
+from lucos.environments.luc import Luc
+from lucos.environments.messages import ENVIRONMENTS, Surveyed
 from lucos.environments.vefile import parse_ve
 from lucos.errors import Refused
 from lucos.hypervisors.simulated_host import Disk
+from lucos.model.lifecycle import VolumeState
 from lucos.resources.claims import VMS, Claim
 from lucos.volumes import settings
 from lucos.volumes.keeper import QUIET_S, REST_S
+from lucos.volumes.lineage import Lineage
 from lucos.volumes.messages import TendVolumes
+from lucos.volumes.reports import Duty, duty, reported
 from support.volume_history import KINDS, RESTART, History, described
 
 VM = "a.x"
@@ -306,6 +312,20 @@ def test_a_restart_goes_on_when_the_host_that_began_it_dies(step: str) -> None:
     assert story.laws.latest[VM].written > TIB
 
 
+@pytest.mark.parametrize("command", [requests.Delete("a"), requests.Restore("a")])
+def test_a_replicated_disk_is_set_aside_without_a_copy(command: requests.Request[Any]) -> None:
+    story = Story("", RESTART)
+    story.type("checkpoint", requests.Checkpoint("a"))
+    story.pass_time(120.0)
+    for _ in range(5):
+        story.write()
+    written = story.laws.latest[VM].writes
+    story.do(command, VM)
+    assert not any(written <= image.latest.data.writes for image in story.store.images.values())
+    story.do(requests.Undo("a"), VM)
+    assert written <= story.laws.began[VM]
+
+
 def test_a_vm_that_was_at_risk_waits_for_its_host() -> None:
     story = Replicated()
     story.lose(story.replica)
@@ -371,6 +391,30 @@ def test_stop_and_start_copy_nothing() -> None:
     assert story.fleet.where(VM) == story.home
     story.pass_time(2 * REST_S)
     assert VM not in story.store.images
+
+
+def test_a_stop_waits_for_the_store_beside_hosts_of_an_earlier_release(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    story, survey = Story(), Luc.survey
+
+    async def mixed(*args: Any, **how: Any) -> Surveyed:
+        found = await survey(*args, **how)
+        older = {node: replace(each, tracks=node == story.home) for node, each in found.snapshots.items()}
+        return replace(found, snapshots=older)
+
+    monkeypatch.setattr(Luc, "survey", mixed)
+    story.do(requests.Stop(VM))
+    assert is_stored(story)
+
+
+@pytest.mark.parametrize("name", ["former", "next"])
+def test_a_host_leaves_a_disk_alone_that_is_about_to_be_taken_over(name: str) -> None:
+    """Also once it is renamed. Were it stored, the next host would end its VM and drop the disk."""
+    lineage = Lineage(VM, "0" * 12).add(VolumeState.OPEN, disk="next", former="former", hosts=("h1", "h2"))
+    disk = LocalDisk(name, VM, ended=True)
+    assert reported(lineage, "h1", [disk], (), None) == lineage
+    assert duty(lineage, "h1", disk, lasting=False, wanted=True) is Duty.ASK
 
 
 def test_apply_starts_a_vm_where_its_disk_lies() -> None:

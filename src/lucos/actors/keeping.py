@@ -213,6 +213,7 @@ class ImageTask(msgspec.Struct, frozen=True, omit_defaults=True):
 
     `fence` is a disk's name (`model.volume.Token`). `rename`, `revert`, `forget`, `recover` and `promote`
     change nothing if the volume's writer is later than that. Else all but `forget` make it the writer, ended.
+    `held`: a host has all of the volume's disk, so `copy` and `rename` commit no replica.
     """
 
     verb: Verb
@@ -220,6 +221,7 @@ class ImageTask(msgspec.Struct, frozen=True, omit_defaults=True):
     source: str = ""
     fence: str = ""
     unless: str = ""
+    held: bool = False
 
 
 class ChangeImage(Message, frozen=True):

@@ -98,8 +98,10 @@ async def manage(luc: Luc, request: ManageVms) -> tuple[Outcome, ...]:
         return outcomes
     ended = {outcome.vm for outcome in outcomes if has_ended(outcome)}
     off = [vm for vm in ve.vms if vm.id in ended]
+    # Hosts of earlier releases read the store without asking for the disks.
+    everything = request.store or not all(snapshot.tracks for snapshot in survey.snapshots.values())
     # A VM that may restart from the store is promised what it had at its last start.
-    stored = [vm for vm in off if request.store or (vm.durability == HOST and may_go_back(ve, vm))]
+    stored = [vm for vm in off if everything or (vm.durability == HOST and may_go_back(ve, vm))]
     # Without the lock: the disks may take hours, and their VMs may start again meanwhile.
     unsafe = await unstored(luc, stored)
     notes = await whereabouts(luc, [vm for vm in off if vm not in stored])

@@ -25,7 +25,7 @@ from lucos.model.datadisk import OF_DISK
 from lucos.model.lifecycle import VolumeState
 from lucos.volumes.lineage import Lineage, Why, said
 from lucos.volumes.records import AT_ONCE, change, change_image, finish_tasks, look_up, read_named
-from lucos.volumes.transfers import notify, wait_stored
+from lucos.volumes.transfers import held_disks, notify, wait_stored
 
 
 async def retire(luc: Luc, names: Collection[str], why: Why, undo: str = "") -> None:
@@ -40,13 +40,15 @@ async def retire(luc: Luc, names: Collection[str], why: Why, undo: str = "") -> 
         name for name, image in images.items() if not image.version and (name in current or not image.open)
     }
 
+    held = await held_disks(calls, lineages.values(), luc.gone)
+
     async def identify(name: str) -> tuple[str, str]:
         """An earlier release has left no record."""
         lineage = await change(calls, name, lambda it: it if it.current else it.add(VolumeState.UNTRACKED))
         return name, lineage.current.id if lineage.current else ""
 
     async def one(name: str) -> None:
-        step = partial(Lineage.retire, why=why, undo=undo)
+        step = partial(Lineage.retire, why=why, undo=undo, held=held)
         if name in empty:
             step = partial(_without_current, written=bool(images[name].writer))
         lineage = await change(calls, name, step)

@@ -6,7 +6,7 @@ restore, then, once no VM runs, that the VE waits to start. After a failure the 
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 from functools import partial
 
 from msgspec.structs import replace
@@ -31,8 +31,8 @@ from lucos.errors import LucError, Refused
 from lucos.model import Outcome, VeCheckpoint, VeState, VirtualEnvironment, VmState, after_ve_event
 from lucos.model.datadisk import OF_DISK
 from lucos.volumes.lineage import Lineage, Why, said
-from lucos.volumes.records import AT_ONCE, change, finish_tasks
-from lucos.volumes.transfers import notify
+from lucos.volumes.records import AT_ONCE, change, finish_tasks, read_named
+from lucos.volumes.transfers import held_disks, notify
 
 
 async def restore(luc: Luc, request: RestoreVe) -> tuple[Outcome, ...]:
@@ -88,7 +88,8 @@ async def restore(luc: Luc, request: RestoreVe) -> tuple[Outcome, ...]:
         luc.world.emit("ve.restoring", name, f"to checkpoint {checkpoint.number}")
         await kill_vms(luc, ending, "its VE is restored")
         undo = max((await undo_key_of(luc.calls, name, versions, Why.RESTORE)).values(), default="")
-        await together([partial(_revert, luc, *each, undo) for each in versions.items()], AT_ONCE)
+        held = await held_disks(luc.calls, (await read_named(luc.calls, versions)).values(), luc.gone)
+        await together([partial(_revert, luc, *each, undo, held) for each in versions.items()], AT_ONCE)
         # A checkpoint of an earlier release lacks the VMs that were stopped, so their disks do not expire.
         await retire(luc, dropped, Why.ORPHAN, undo)
         await overwrite(luc.calls, ve, GOES_ON)
@@ -112,14 +113,14 @@ async def _versions(luc: Luc, checkpoint: VeCheckpoint) -> dict[str, str]:
     }
 
 
-async def _revert(luc: Luc, name: str, version: str, undo: str) -> None:
+async def _revert(luc: Luc, name: str, version: str, undo: str, held: Container[str]) -> None:
     def step(lineage: Lineage) -> Lineage:
         volume = lineage.current
         if volume and volume.origin == version and not volume.begun:
             return lineage  # an interrupted restore has done it
         # Only what the volume held before the first try is what luc undo brings back.
         first = not any(each.undo == undo for each in lineage.aside)
-        return lineage.revert(version, Why.RESTORE, undo if first else "")
+        return lineage.revert(version, Why.RESTORE, undo if first else "", held)
 
     lineage = await change(luc.calls, name, step)
     notify(luc.world, lineage)

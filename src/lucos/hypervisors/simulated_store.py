@@ -207,7 +207,8 @@ class Store:
         if task.verb is Verb.REVERT:
             self.commit(name, self.get(task.source).data)
         elif task.verb is Verb.RENAME:
-            self._commit_replica(host, task.source)
+            if not task.held:
+                self._commit_replica(host, task.source)
             self._rename(task.source, task.image)
         elif not self._commit_replica(host, name) and self.is_open(name):
             raise Refused(f"{name} has no replica in step that answers")
@@ -238,7 +239,8 @@ class Store:
     def _copy(self, host: Host, task: ImageTask) -> None:
         if task.image in self.images:
             return
-        self._commit_replica(host, task.source.partition("@")[0])
+        if not task.held:
+            self._commit_replica(host, task.source.partition("@")[0])
         source, unless = self.find(task.source), self.find(task.unless)
         if source and not (task.unless and source.data.same(unless.data if unless else Disk(task.unless))):
             self.add(task.image, source.data)

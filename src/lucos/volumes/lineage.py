@@ -5,6 +5,7 @@ They share a record because the registry swaps only one at a time. All changes h
 
 from __future__ import annotations
 
+from collections.abc import Container
 from enum import StrEnum
 from hashlib import blake2b
 from typing import Any
@@ -87,6 +88,9 @@ class Volume(msgspec.Struct, frozen=True, omit_defaults=True):
             self.state is VolumeState.CLOSED and len(self.hosts) == 1 and not (self.partial or self.removed)
         )
 
+    def is_among(self, disks: Container[str]) -> bool:
+        return bool(self.hosts) and self.disk in disks
+
     def after(self, event: str, **fields: Any) -> Volume:
         return replace(self, state=after_volume_event(self.state, event), **fields)
 
@@ -99,8 +103,11 @@ class Volume(msgspec.Struct, frozen=True, omit_defaults=True):
         return self.after(event, **gone | {"spare": ""} | fields)
 
     def is_offered(self, node: str, disk: LocalDisk) -> bool:
-        """Whether a start on another host is on record with this disk, and has yet to take it over."""
-        untaken = disk.disk == self.former and disk.ended and not disk.left
+        """Whether a start on another host is on record with this disk, and has yet to take it over.
+
+        That host has it renamed first, and takes it in a second request.
+        """
+        untaken = bool(self.former) and disk.disk in (self.former, self.disk) and disk.ended and not disk.left
         return untaken and self.state is VolumeState.OPEN and node in self.hosts[:-1]
 
 
@@ -170,8 +177,10 @@ class Lineage(msgspec.Struct, frozen=True, omit_defaults=True):
             return replace(self, epoch=epoch, aside=(*self.aside, volume))
         return replace(self, epoch=epoch, current=volume)
 
-    def queue(self, verb: Verb, image: str, source: str = "", unless: str = "") -> Lineage:
-        task = ImageTask(verb, image, source, self.disk_name(), unless)
+    def queue(
+        self, verb: Verb, image: str, source: str = "", unless: str = "", held: bool = False
+    ) -> Lineage:
+        task = ImageTask(verb, image, source, self.disk_name(), unless, held)
         return replace(self, epoch=self.epoch + 1, tasks=(*self.tasks, task))
 
     def _without(self, task: ImageTask) -> Lineage:
@@ -185,19 +194,26 @@ class Lineage(msgspec.Struct, frozen=True, omit_defaults=True):
 
     # --- Events of the volume that has the name ---------------------------------------------------------
 
-    def fork(self, why: Why, source: str = "", undo: str = "", unless: str = "") -> Lineage:
-        """Set aside what the volume holds now: the disk on its hosts, and a copy of the image `source`."""
+    def fork(
+        self, why: Why, source: str = "", undo: str = "", unless: str = "", held: Container[str] = ()
+    ) -> Lineage:
+        """Set aside what the volume holds now: the disk on its hosts, and a copy of the image `source`.
+
+        The `held` disks were just seen whole on their hosts, so the store need not take their replicas.
+        """
         volume = self.current
         if volume is None or volume.fresh:
             return self
         kept = ("disk", "former", "hosts", "partial", "removed", "unsaved_bytes")
         fields = {field: getattr(volume, field) for field in kept if volume.hosts or volume.removed}
         lineage = self.add(after_volume_event(volume.state, "set aside"), why=why, undo=undo, **fields)
-        return lineage.queue(Verb.COPY, lineage.aside[-1].image, source, unless) if source else lineage
+        if not source:
+            return lineage
+        return lineage.queue(Verb.COPY, lineage.aside[-1].image, source, unless, volume.is_among(held))
 
-    def revert(self, source: str, why: Why, undo: str = "") -> Lineage:
+    def revert(self, source: str, why: Why, undo: str = "", held: Container[str] = ()) -> Lineage:
         """Make `source` the volume's content, and set aside what it was. No VM may run with it."""
-        lineage = self.fork(why, self.name, undo) if self.current else self.add(VolumeState.STORED)
+        lineage = self.fork(why, self.name, undo, held=held) if self.current else self.add(VolumeState.STORED)
         assert lineage.current
         changes = {"origin": source, "begun": False, "asleep": False, "removed": (), "version": 0}
         volume = lineage.current.off_hosts("revert", **changes)
@@ -227,7 +243,7 @@ class Lineage(msgspec.Struct, frozen=True, omit_defaults=True):
         """Its image is about to change, so no host's copy of it will do while the store is away."""
         return self.put(replace(self.current, version=0, spare="")) if self.current else self
 
-    def retire(self, why: Why, undo: str = "") -> Lineage:
+    def retire(self, why: Why, undo: str = "", held: Container[str] = ()) -> Lineage:
         """Set the volume aside with all its versions, which frees the name. No VM may run with it."""
         if (volume := self.current) is None:
             return self
@@ -235,7 +251,7 @@ class Lineage(msgspec.Struct, frozen=True, omit_defaults=True):
             volume = volume.off_hosts("revert")
         volume = volume.after("set aside", why=why, undo=undo, kept_s=0.0, warned=False, wanted=False)
         lineage = replace(self, current=None, aside=(*self.aside, volume))
-        return lineage.queue(Verb.RENAME, volume.image, self.name)
+        return lineage.queue(Verb.RENAME, volume.image, self.name, held=volume.is_among(held))
 
     # --- Events of any volume ---------------------------------------------------------------------------
 

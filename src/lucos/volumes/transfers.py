@@ -61,6 +61,18 @@ async def check(
     return await calls.replies(questions, ANSWER_S)
 
 
+async def held_disks(calls: Calls, lineages: Iterable[Lineage], gone: Container[str]) -> set[str]:
+    """The disks of the replicated ones of these volumes that no VM has, and their hosts have whole now."""
+    asked = [each for each in lineages if each.current and each.current.replicated and each.current.hosts]
+    answers, held = await check(calls, asked, gone), set()
+    for volume in (each.current for each in asked if each.current):
+        answer = answers.get(volume.hosts[-1])
+        disk = _disk_of(volume, answer.disks) if answer else None
+        if disk and disk.whole and not (disk.vm or disk.left):
+            held.add(volume.disk)
+    return held
+
+
 async def wait_stored(
     calls: Calls,
     names: Collection[str],

@@ -66,9 +66,9 @@ class ImageTasks:
         with self._blobs.keeping(), suppress(Superseded):
             match task.verb:
                 case Verb.COPY:
-                    self._copy(task.source, task.image, task.unless)
+                    self._copy(task.source, task.image, task.unless, held=task.held)
                 case Verb.RENAME:
-                    self._rename(task.source, task.image, task.fence)
+                    self._rename(task.source, task.image, task.fence, held=task.held)
                 case Verb.REVERT:
                     self._revert(task.source, task.image, task.fence)
                 case Verb.REMOVE:
@@ -88,12 +88,12 @@ class ImageTasks:
         latest = self._latest(task.image) if task.image else None
         return latest.number if latest else 0, (published,) if published else ()
 
-    def _copy(self, source: str, image: str, unless: str) -> None:
+    def _copy(self, source: str, image: str, unless: str, *, held: bool) -> None:
         name, at, _ = source.partition("@")
         if self._named(image):
             return
         # The replica goes into the copy, so a late task does not take the volume from its writer.
-        journals = [] if at else self._recovery.sealed(name)
+        journals = [] if at or held else self._recovery.sealed(name)
         if (found := self._find(source)) is None:
             return
         named, version = found
@@ -105,7 +105,7 @@ class ImageTasks:
         self._nvram.adopt(self._nvram.of(source, version), copy)
         self._add(image, copy.blob, about_for(image, _bare(named)))
 
-    def _rename(self, source: str, image: str, fence: str) -> None:
+    def _rename(self, source: str, image: str, fence: str, *, held: bool) -> None:
         volumes = [name for name in (source, image) if not name.endswith(OF_ASIDE)]
         for name in volumes:
             self._lives.check(name, fence)
@@ -123,7 +123,7 @@ class ImageTasks:
                 raise AlreadyExists(f"there is an image {image} already", hint=f"luc image rm {image}")
             if late:
                 return
-        if old and not new and source in volumes and self._recovery.sealed(source):
+        if old and not (new or held) and source in volumes and self._recovery.sealed(source):
             self._recovery.recover(source, fence)
         for name in volumes:
             self._lives.fence(name, fence)
