@@ -354,6 +354,21 @@ def test_a_promotion_that_broke_off_does_not_vouch_for_the_replica_later(vm: VmH
         h3.tasks.change(ImageTask(Verb.PROMOTE, ROOT, fence="later"))
 
 
+def test_a_start_that_fails_to_take_a_disk_over_leaves_it_where_it_was(vm: VmHistory) -> None:
+    def fail(*_: object, **__: object) -> None:
+        raise OperationFailed("the drive is full")
+
+    h1, _, h3 = vm.hosts
+    h1.disks.end(vm.names[ROOT], ROOT, "base")
+    with vm.patch.context() as patch:
+        patch.setattr("lucos.images.mirrors.Mirror.create", fail)
+        with pytest.raises(OperationFailed, match="full"):
+            h3.disks.attach("failed", "base", ROOT, again=True, former=vm.names[ROOT], source="h1")
+    vm.attach(ROOT, former="failed")
+    pay(vm, 9)
+    vm.checkpoint()
+
+
 def test_a_save_does_not_hold_up_a_move(vm: VmHistory) -> None:
     h1, h2, _ = vm.hosts
     name, commit = vm.names[ROOT], vm.blobs.commit

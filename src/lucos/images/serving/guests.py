@@ -16,7 +16,7 @@ from threading import Event, Lock
 
 import msgspec
 
-from lucos.actors.durable import write_durably
+from lucos.actors.durable import sync_folder, write_durably
 from lucos.errors import AlreadyExists, LucError, OperationFailed, Refused, UnknownObject
 from lucos.images.blobs import Blobs, Version
 from lucos.images.mirrors import Mirror, MirrorSettings
@@ -534,6 +534,17 @@ class GuestDisks:
                         self._forget(folder)
             return self._nvram.read(disk)
 
+    def thaw(self, disk: str) -> None:
+        """An ended disk is this host's again, as the other one has not taken it over."""
+        folder = self.folder(disk)
+        with self.locks.held(disk):
+            if folder.ended and folder.left:
+                self._stop(disk)
+                (folder.path / LEFT).unlink()
+                sync_folder(folder.path)
+                self._frozen.pop(disk, None)
+                self._leaving.pop(disk, None)
+
     def probe(self, replica: str, probe: Probe) -> None:
         if not (probe.disk and self.folder(probe.disk).exists):
             self.replication.secondaries.probe(replica, probe.over)
@@ -635,7 +646,14 @@ class GuestDisks:
         self._nvram.write(folder.name, files)
         replicated = bool(folder.read(REPLICATED))
         self._lives.begin(vm, folder.name, fresh=label.fresh, same=replicated)
-        mirror, inherited = self._take_over(folder, RemoteDisk(self.reach(address), folder.name), address)
+        there = RemoteDisk(self.reach(address), folder.name)
+        try:
+            mirror, inherited = self._take_over(folder, there, address)
+        except BaseException:
+            if not folder.exists:
+                with suppress(LucError):  # then its copy is set aside
+                    there.thaw()
+            raise
         try:
             folder.unmark(BEGUN)
             if size_bytes <= mirror.size_bytes:

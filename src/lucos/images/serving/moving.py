@@ -85,6 +85,7 @@ class DiskSource(Protocol):
     def freeze(self, disk: str, brief: bool, replica: str) -> Frozen: ...
     def release(self, disk: str, replica: str) -> None: ...
     def rename(self, former: str, disk: str, label: Label) -> dict[str, bytes]: ...
+    def thaw(self, disk: str) -> None: ...
     def probe(self, replica: str, probe: Probe) -> None: ...
     def promote(self, replica: str, promotion: Promotion) -> None: ...
 
@@ -185,6 +186,10 @@ class RemoteDisk:
                     connection.read_into(into[:size_bytes])
                 yield index
 
+    def thaw(self) -> None:
+        """This host has failed to take the ended disk over, and will not try again under that name."""
+        self._ask(Op.DISK_THAW)
+
     def release(self) -> None:
         self._ask(Op.DISK_RELEASE, 0, number_of(self.keep_as))
 
@@ -230,6 +235,7 @@ def disk_handlers(keeper: DiskSource) -> Mapping[int, Handler]:
         Op.DISK_READ: handler(lambda frame, _: keeper.read(frame.key, frame.offset, frame.size_bytes)),
         Op.DISK_FREEZE: handler(freeze),
         Op.DISK_RELEASE: handler(lambda frame, _: keeper.release(frame.key, id_of(frame.size_bytes))),
+        Op.DISK_THAW: handler(lambda frame, _: keeper.thaw(frame.key)),
         Op.DISK_RENAME: handler(rename),
         Op.REPLICA_PROBE: handler(probe),
         Op.REPLICA_PROMOTE: handler(promote),

@@ -31,7 +31,7 @@ _PAYLOAD_BYTES: dict[int, int] = {
 """The most that may come with each request."""
 _OF_DISKS = frozenset(
     (Op.DISK_EXPECT, Op.DISK_CANCEL, Op.DISK_READ, Op.DISK_FREEZE, Op.DISK_RELEASE, Op.LIBVIRT, Op.MEMORY)
-) | {Op.JOURNAL_CREATE, Op.JOURNAL_APPEND, Op.JOURNAL_READ, Op.DISK_RENAME, *_OF_REPLICAS}
+) | {Op.JOURNAL_CREATE, Op.JOURNAL_APPEND, Op.JOURNAL_READ, Op.DISK_RENAME, Op.DISK_THAW, *_OF_REPLICAS}
 # They name folders here. A dot would lead to the files beside another disk.
 DISK_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,127}")
 

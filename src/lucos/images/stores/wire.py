@@ -54,6 +54,7 @@ class Op(IntEnum):
     DISK_FREEZE = 33
     DISK_RELEASE = 34
     DISK_RENAME = 35
+    DISK_THAW = 36
     LIBVIRT = 40
     MEMORY = 41
     JOURNAL_CREATE = 50
