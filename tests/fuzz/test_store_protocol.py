@@ -17,12 +17,14 @@ from seeded import damaged, seeded
 
 from lucos.images.peers import Peers
 from lucos.images.peers.messages import Ask, Read
+from lucos.images.replicas.protocol import Probe, Promotion
 from lucos.images.serving.chunkserver import ChunkServer, store_handlers
+from lucos.images.serving.folders import Label
 from lucos.images.serving.moving import Expected, Frozen, disk_handlers
 from lucos.images.stores import FileStore, StoreFailed
 from lucos.images.stores.base import NoObject
 from lucos.images.stores.remote import RemoteStore
-from lucos.images.stores.requests import _DISK
+from lucos.images.stores.requests import DISK_NAME
 from lucos.images.stores.wire import Connection, Op
 
 LOCALHOST = "127.0.0.1"
@@ -33,20 +35,32 @@ class Disks:
     """A `Keeper` that believes only in names of disks."""
 
     def expect(self, disk: str, expected: Expected) -> None:
-        assert _DISK.fullmatch(disk)
+        assert DISK_NAME.fullmatch(disk)
 
     def cancel(self, disk: str, meeting: str) -> None:
-        assert _DISK.fullmatch(disk)
+        assert DISK_NAME.fullmatch(disk)
 
     def read(self, disk: str, offset: int, size_bytes: int) -> bytes:
-        assert _DISK.fullmatch(disk)
+        assert DISK_NAME.fullmatch(disk)
         return b"data"
 
-    def freeze(self, disk: str, brief: bool) -> Frozen:
+    def freeze(self, disk: str, brief: bool, replica: str) -> Frozen:
         raise StoreFailed(f"no disk {disk}")
 
-    def release(self, disk: str) -> None:
-        assert _DISK.fullmatch(disk)
+    def release(self, disk: str, replica: str = "") -> None:
+        assert DISK_NAME.fullmatch(disk)
+
+    thaw = release
+
+    def rename(self, former: str, disk: str, label: Label) -> dict[str, bytes]:
+        assert DISK_NAME.fullmatch(former)
+        assert DISK_NAME.fullmatch(disk)
+        return {}
+
+    def probe(self, replica: str, request: Probe | Promotion) -> None:
+        assert DISK_NAME.fullmatch(request.disk or "none")
+
+    promote = probe
 
 
 class Complaints(logging.Handler):
@@ -88,7 +102,7 @@ class Running:
 
 
 def a_payload(random: Random) -> bytes:
-    kind = random.choice((None, Expected, Ask, Read))
+    kind = random.choice((None, Expected, Ask, Read, Probe, Promotion))
     if kind is None:
         return " ".join(random.choices(KEYS, k=3)).encode()
     value = any_of(random, kind)
