@@ -38,7 +38,7 @@ GOLDEN = """\
 "vms":["web.1"],"nodes":["&lt;h&amp;1&gt;"]}],"leased":false,"heartbeat_s":0.0,"interface":null,"cloud_init":null,\
 "cpu_model":"","machine":"","adopted":null,"fresh":false,"disk_gib":0,"lan":null,"disks":[],"durability":"host",\
 "hardware":{},"cdroms":[],"cards":[],"leases":[],"cpu_max":0,"memory_max_mib":0,"limits":{},\
-"lan_allow":null,"uuid":"","vendor":"","unset":[],"shutdown_timeout_s":600.0,"waits_for_host":false}}</vm></metadata>
+"lan_allow":null,"uuid":"","vendor":"","unset":[],"shutdown_timeout_s":600.0,"waits_for_host":false,"other_site":false}}</vm></metadata>
   <memory unit='MiB'>128</memory>
   <vcpu>2</vcpu>
   <iothreads>1</iothreads>

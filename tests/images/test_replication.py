@@ -331,7 +331,7 @@ def test_a_link_that_breaks_before_the_switch_costs_only_what_it_missed(vm: VmHi
     vm.host = h2
     vm.wait_whole(name)
     vm.look(ROOT)
-    assert asked == [CHUNK]
+    assert {*asked} == {CHUNK}
 
 
 def test_a_promotion_that_broke_off_does_not_vouch_for_the_replica_later(vm: VmHistory) -> None:

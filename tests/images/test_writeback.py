@@ -1,3 +1,5 @@
+"""A replica begins to write out what arrives in order, before the flush."""
+
 import pytest
 
 from lucos.images.replicas import writeback
