@@ -12,7 +12,7 @@ import pytest
 from msgspec.structs import replace
 
 from lucos.actors.keeping import BEHIND, ImageTask, Verb
-from lucos.errors import OperationFailed, Refused
+from lucos.errors import OperationFailed, Refused, Unreachable
 from lucos.hypervisors.disks import Disks
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.peers import Peer
@@ -405,7 +405,7 @@ def test_a_move_that_is_called_off_leaves_no_copy(vm: VmHistory) -> None:
     h1.disks.keep(name, h3.address)
     assert not [*h3.folder.glob("replicas/*"), *h3.disks_dir.iterdir()]
     h3.stop()
-    with pytest.raises(OperationFailed, match="that host does not answer"):
+    with pytest.raises(Unreachable, match="that host does not answer"):
         h1.disks.precopy(name, h3.address)
     vm.hosts[2].start()
     vm.lose_host(cut_off=False)

@@ -345,7 +345,7 @@ class Disks:
     def _ask(self, op: str, result: type[T], **args: object) -> T:
         try:
             return control.ask(self._folder, op, result, **args)
-        except Unreachable:
+        except control.NoAnswer:
             raise Unreachable(
                 f"{self._node}'s disk service does not answer",
                 hint="it starts again by itself; if not: systemctl status luc-disks",

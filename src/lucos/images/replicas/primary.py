@@ -16,7 +16,7 @@ from threading import Condition, Event, Lock, RLock, Thread
 from time import monotonic
 from typing import NamedTuple, Protocol
 
-from lucos.errors import LucError, OperationFailed
+from lucos.errors import LucError, OperationFailed, Unreachable
 from lucos.images.mirrors import Mirror
 from lucos.images.mirrors.activity import HOT, UNSURE
 from lucos.images.mirrors.masks import DIRTY, ELSEWHERE, FROZEN, LOST, TAKEN
@@ -258,7 +258,7 @@ class Primary:
     def precopy(self, address: str, rate_bytes_s: float) -> int | None:
         """Have the host at `address` in step. How many bytes are left; None for none, or if it cannot be.
 
-        Raises `OperationFailed` when the copy has failed.
+        Raises `LucError` when the copy has failed.
         """
         with self._looking:
             if self._closing.is_set():
@@ -271,14 +271,14 @@ class Primary:
             except Unheard:
                 return None
             except FAILURES as error:
-                raise OperationFailed(f"its disk cannot be copied: that host {_failure(error)}") from None
+                raise _not_copied(error) from None
             if follower.link is None:
                 self._connect(follower, rate_bytes_s)
             if follower.awaited and not self._is_overdue(follower):
                 return follower.left_bytes
             if follower.link is None or follower.failures >= FAILURES_MAX:
                 self.cancel()
-                raise OperationFailed(f"its disk cannot be copied: that host {_failure(follower.error)}")
+                raise _not_copied(follower.error)
             return None if follower.in_step else follower.left_bytes
 
     def announce(self, address: str) -> str:
@@ -589,6 +589,13 @@ class Primary:
             lacking.mark(chunk, chunk + 1)
         marks = it.noted, it.worth_keeping, it.awaited
         return Known(it.remote.id, it.node, it.address, it.record, *marks, lacking.saved() if behind else {})
+
+
+def _not_copied(error: BaseException | None) -> LucError:
+    kind = Unreachable if isinstance(error, OSError) else OperationFailed
+    return kind(
+        f"its disk cannot be copied: that host {_failure(error)}", hint="luc doctor --all checks all hosts"
+    )
 
 
 def _trouble(error: LucError | OSError) -> str:

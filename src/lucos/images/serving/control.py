@@ -26,6 +26,10 @@ T = TypeVar("T")
 Operations = Mapping[str, Callable[..., object]]
 
 
+class NoAnswer(Unreachable):
+    """Of the process that was asked, and not of a host that this one asked in turn."""
+
+
 @ready
 class _Request(msgspec.Struct):
     op: str
@@ -72,7 +76,7 @@ def ask_within(silence_s: float | None, folder: Path, op: str, result: type[T], 
             with connection.makefile("rb") as lines:
                 answer = msgspec.json.decode(lines.readline(), type=_Answer)
     except (OSError, msgspec.DecodeError):
-        raise Unreachable(f"no process serves the disk in {folder}") from None
+        raise NoAnswer(f"no process serves the disk in {folder}") from None
     if answer.error:
         raise from_wire(*answer.error)
     return msgspec.json.decode(answer.result, type=result)
