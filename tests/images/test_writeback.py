@@ -1,8 +1,4 @@
-<<<<<<< Updated upstream
 """A replica begins to write out what arrives in order, before the flush."""
-=======
-"""Which writes of a replicated disk go to the drive before a flush."""
->>>>>>> Stashed changes
 
 import pytest
 
