@@ -81,6 +81,19 @@ class Link:
         connection.send(Op.REPLICA_DIGESTS, self._key, payload=b"".join(c.to_bytes(8) for c in chunks))
         return connection.answer()
 
+    def round_trip_s(self) -> float:
+        connection = self.borrow()
+        try:
+            self.digests(connection, [])  # it waits for the end of the handshake, too
+            began_s = monotonic()
+            self.digests(connection, [])
+        except BaseException:
+            self.discard(connection)
+            raise
+        took_s = monotonic() - began_s
+        self.give_back(connection)
+        return took_s
+
     def prune(self) -> None:
         self.pruned = confirmed = self.confirmed
         self.pending = {chunk: count for chunk, count in self.pending.items() if count > confirmed}

@@ -21,6 +21,8 @@ from lucos.images.stores.wire import Connection
 BATCH_BYTES = 512 << 10
 TURN_BYTES = 4 << 20
 """A stream takes so much at a time, and compares what is suspect of it with one request."""
+STREAM_S = 0.004
+"""So much of a round trip is worth another stream. On a short link they only get in each other's way."""
 
 
 class Resync(Thread):
@@ -39,7 +41,7 @@ class Resync(Thread):
     def run(self) -> None:
         follower, link = self._follower, self._link
         if left_bytes := follower.left_bytes:
-            streams = min(STREAMS_MAX, 1 + left_bytes // STREAM_BYTES)
+            streams = self._streams() if left_bytes >= STREAM_BYTES else 1
             with ThreadPoolExecutor(streams, "resync") as threads:
                 for stream in [threads.submit(self._stream) for _ in range(streams)]:
                     stream.result()
@@ -48,6 +50,12 @@ class Resync(Thread):
             if link.broken:
                 link.in_step = False
             self._done()
+
+    def _streams(self) -> int:
+        try:
+            return min(STREAMS_MAX, 1 + int(self._link.round_trip_s() / STREAM_S))
+        except FAILURES:  # a stream will meet it, too
+            return 1
 
     def _stream(self) -> None:
         link, connection = self._link, None
