@@ -522,8 +522,10 @@ class Primary:
     def _is_overdue(self, follower: Follower) -> bool:
         if follower.in_step or (follower.link and follower.failures < FAILURES_MAX):
             return False
-        wait_s = min(self.mirror.unsaved_bytes / COPY_BYTES_S, WAIT_MAX_S)
-        return monotonic() - follower.heard_s >= (max(wait_s, PATIENCE_S) if follower.awaited else wait_s)
+        silent_s = monotonic() - follower.heard_s
+        if follower.awaited and silent_s < PATIENCE_S:
+            return False
+        return silent_s >= min(self.mirror.unsaved_bytes / COPY_BYTES_S, WAIT_MAX_S)
 
     def _peer(self, node: str) -> Peer | None:
         return next((peer for peer in self._neighbours.nearest() if peer.name == node), None)
