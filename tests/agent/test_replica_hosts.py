@@ -17,6 +17,7 @@ from lucos.resources.messages import KEEPER, VolumesChanged
 from lucos.simulator import SimulatedLuc
 from lucos.simulator.agent import SimulatedAgent
 from lucos.volumes.keeper import QUIET_S
+from lucos.volumes.transfers import ANSWER_S
 
 DB, GIB = "shop.db", 1024
 
@@ -117,7 +118,7 @@ def test_apply_moves_the_replica_to_another_site_where_the_vm_then_restarts() ->
     story.move_replicas(next(host for host in near if host != story.home()))
     far = shop('replica = "other-site"')
     proposal = story.do(requests.Plan(far))
-    assert f"replica of {DB}: near -> other-site" in proposal.settings
+    assert proposal.settings == (f"replica of {DB}: near -> other-site",)
     story.do(requests.Apply(far, proposal.plan))
     story.pass_time(300.0)
     write = story.disks.write(story.disks.of(story.luc.fleet.lives(DB)[0])[0])
@@ -160,3 +161,22 @@ def test_a_host_leaves_with_the_replica_of_a_stopped_vm_once_that_is_stored() ->
     story.do(requests.Stop(DB))
     story.do(requests.Depart(), leaver)
     assert DB not in story.luc.fleet.store.replicas
+
+
+def test_a_start_waits_only_once_for_the_lost_host_of_all_its_disks() -> None:
+    disks = "".join(f'[[disk]]\nname = "d{n}"\nvm = "db"\nsize_gib = 1\n' for n in range(3))
+    story = Story(3, shop(vm=disks))
+    home, replica = story.home(), story.replica()
+    story.do(requests.Stop("shop"))
+    story.luc.crash_host(home)
+    story.pass_time(20.0)
+    began_s = story.luc.simulation.now_s
+    story.do(requests.Start("shop"))
+    assert story.home() == replica
+    assert story.luc.simulation.now_s - began_s < 2 * ANSWER_S
+
+
+def test_the_plan_says_that_a_vm_may_restart_with_older_data() -> None:
+    story = Story(3, shop())
+    proposal = story.do(requests.Plan(shop('durability = "host"')))
+    assert f"if its host is lost, {DB} may restart with older data" in proposal.settings

@@ -8,9 +8,11 @@ import msgspec
 from msgspec.structs import replace
 
 from lucos.environments.messages import Surveyed
+from lucos.environments.protection import may_go_back
 from lucos.environments.survey import check_seen, find_ve, instances_of
 from lucos.errors import Refused
 from lucos.model import Constraint, Reliability, VirtualEnvironment, VmSpec
+from lucos.model.durability import REPLICATED
 from lucos.model.limits import MEMORY_STEP_MIB
 from lucos.model.vmfields import VM_FIELDS, Changes
 
@@ -114,6 +116,10 @@ def _settings(
                 changed.append(
                     f"replica of {vm}: {'near -> other-site' if now.other_site else 'other-site -> near'}"
                 )
+            elif field == "waits_for_host":
+                if now.durability != REPLICATED:  # a replica leaves nothing to choose
+                    then = "may restart with older data" if may_go_back(ve, now) else "waits for it"
+                    changed.append(f"if its host is lost, {vm} {then}")
             elif when in (Changes.LIVE, Changes.GROWS):
                 changed.append(
                     f"{field} of {vm}: {_said(getattr(was, field))} -> {_said(getattr(now, field))}"

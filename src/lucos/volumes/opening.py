@@ -64,6 +64,7 @@ class Opening:
         self._calls = calls
         self._spec = spec
         self._tell = tell
+        self._silent: set[str] = set()  # hosts that have not answered: one wait is enough for all volumes
         self.slept: dict[str, str] = {}
         """The new disks of the volumes that were `asleep`."""
 
@@ -198,7 +199,8 @@ class Opening:
         if needs_no_host and await self._is_frozen(volume, others):
             return await self._without_hosts(lineage, source)
         takes_over = source in (LEFT, LAST) and not self._is_fresh(name)
-        obstacles = await wait_stored(self._calls, [name], self._tell, [here], or_closed=takes_over)
+        unasked = {here, *self._silent}
+        obstacles = await wait_stored(self._calls, [name], self._tell, unasked, or_closed=takes_over)
         if (obstacle := obstacles.get(name)) is None:
             now = (await change(self._calls, name, lambda unchanged: unchanged)).current
             if takes_over and now and now.is_closed and here not in now.hosts:
@@ -206,6 +208,8 @@ class Opening:
             return None
         if obstacle.vm:
             raise Refused(obstacle.text, hint="luc ps shows its state")
+        if obstacle.silent:
+            self._silent.update(obstacle.hosts)
         doubted = [host for host in obstacle.hosts if host != here] if obstacle.silent else others
         if volume.state is VolumeState.OPEN and not await self._is_frozen(volume, doubted or others):
             hint = f"if it is off for good: luc node remove {others[-1]}"
