@@ -42,7 +42,7 @@ class Identity(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     `node`: the host's name in the LUC.
     `listen`: the address at which other hosts reach it.
-    `site`: its site, as `luc node ls` shows it.
+    `site`: its site. Copies of images, the registry and replicas with `other-site` spread over sites.
     `transport_port`: TCP port of the agents.
     `membership_port`: UDP port of membership.
     `seeds`: `ADDRESS:PORT` (membership) of some other hosts; the agent finds the rest through them.

@@ -168,7 +168,7 @@ DISK_COLUMNS = (
     Column("DISK", lambda r: r.name, keep=True),
     Column("SIZE", lambda r: mib(r.size_mib) if r.size_mib else "", right=True),
     Column("VM", lambda r: r.vm or "-", keep=True),
-    Column("NODE", lambda r: r.node),
+    Column("NODE", lambda r: r.hosts[-1] if r.hosts else r.node),
     Column("DATA", lambda r: r.safety, keep=True),
     Column("IN STORE", lambda r: mib(r.room_mib) if r.kind == "data" else "", right=True),
     Column("IMAGE", lambda r: r.image),

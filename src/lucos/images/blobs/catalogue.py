@@ -13,6 +13,7 @@ from lucos.errors import AlreadyExists, InputError, OperationFailed, Refused, Un
 from lucos.images.blobs.blobs import Blobs
 from lucos.images.blobs.headers import Version
 from lucos.images.stores.base import NoObject
+from lucos.model.datadisk import OF_DISK
 from lucos.model.ready import ready
 
 NAMED_MAX = 20
@@ -81,6 +82,8 @@ class Catalogue:
         """What to do when there is no image of that name."""
         if name == "mini":
             return "luc image build mini makes it"
+        if self.has(name + OF_DISK):
+            return f"the image of the data disk {name} is {name}{OF_DISK}"
         names = [image.name for image in self.all() if "of" not in image.about]
         more = f" and {len(names) - NAMED_MAX} more: luc image ls" if len(names) > NAMED_MAX else ""
         present = ", ".join(names[:NAMED_MAX]) + more
