@@ -135,7 +135,7 @@ def operations() -> str:
         ]
         kind = request.result_type()
         result = re.sub(r"\w+\.", "", str(kind) if get_args(kind) else kind.__name__)
-        about = inspect.cleandoc(vars(request)["__doc__"] or "")
+        about = " ".join((vars(request)["__doc__"] or "").split())  # a table's row is one line
         rows.append(f"| `{op}` | {', '.join(f'`{field}`' for field in fields)} | `{result}` | {about} |")
     return "\n".join(rows).replace("`NoneType`", "null") + "\n"
 
