@@ -67,7 +67,7 @@ def installed(console: Console, *programs: str) -> bool:
 
 @contextmanager
 def serving(sign: Path, *command: str | Path) -> Iterator[int]:
-    """Run a server until it is no longer wanted. Gives its process id once the file `sign` is there.
+    """Run a server until the block ends. Gives its process id once the file `sign` is there.
 
     As a daemon it has a session of its own: Linux shares CPU time out among sessions.
     """

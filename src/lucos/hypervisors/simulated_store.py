@@ -53,7 +53,7 @@ class Writer(msgspec.Struct, frozen=True):
 class Replica(msgspec.Struct, eq=False):
     """What `host` keeps of a replicated disk. While it is `in_step`, `data` is that disk's own.
 
-    One that is behind is no longer `consistent` once it is being sent what differs.
+    One that is behind is not `consistent` while it gets what differs.
     """
 
     host: Host

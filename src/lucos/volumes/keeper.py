@@ -79,7 +79,7 @@ class VolumeKeeper(Actor):
     def __init__(self, world: World, may_rest: Callable[[], bool] = lambda: True) -> None:
         super().__init__(world)
         self._may_rest = may_rest
-        self._rest_s: dict[str, float] = {}  # disk without a VM -> until when it rests; 0: no longer
+        self._rest_s: dict[str, float] = {}  # disk without a VM -> until when it rests; 0: it has rested
         self._calls = Calls(world)
         self._pinned: dict[str, set[str]] = {}  # VM -> the volumes of its action
         self._touched: set[str] = set()  # volumes whose action began or ended since the disks were listed

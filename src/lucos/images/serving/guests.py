@@ -583,7 +583,7 @@ class GuestDisks:
             raise Refused(f"the disk {folder.name} is in use", hint="luc disk ls shows which VM has it")
 
     def at_rest(self, disk: str) -> Mirror:
-        """A disk that is over, open, and no longer replicated. The replica that it has stays."""
+        """Open a disk that is over, and end its replication. The replica that it has stays."""
         with self.locks.held(disk):
             mirror = self._opened(disk)
             self.replication.end(disk)
