@@ -60,6 +60,10 @@ class Peer(msgspec.Struct, frozen=True):
     site: str = ""
     leaves: bool = False
 
+    @property
+    def address(self) -> str:
+        return f"{self.host}:{self.port}"
+
 
 @dataclass
 class _Link:

@@ -412,9 +412,7 @@ class Primary:
             holder.check()
         for peer in found[:HOSTS_TRIED]:
             try:
-                self._create(
-                    peer.name, f"{peer.host}:{peer.port}", self._neighbours.copy_bytes_s, replica=True
-                )
+                self._create(peer.name, peer.address, self._neighbours.copy_bytes_s, replica=True)
                 self._trouble = ""
                 return
             except FAILURES as error:
@@ -466,7 +464,7 @@ class Primary:
     def _create(self, node: str, address: str, rate_bytes_s: float, *, replica: bool) -> Follower:
         """A follower with a new replica, which gets all that the store lacks."""
         follower = self._new(new_id(), node, address)
-        self._followers += (follower,)  # first, so that each change is in the states, or is told to it
+        self._followers += (follower,)  # first, so that it gets each change that the states lack
         flags = self.mirror.local.masks.flags(DIRTY, FROZEN, TAKEN, ELSEWHERE, LOST)
         with follower.lock:
             follower.behind.load(flags)
@@ -485,7 +483,7 @@ class Primary:
             follower.heard_s = monotonic()
             return
         if peer := self._peer(follower.node) if follower.error else None:
-            follower.address = f"{peer.host}:{peer.port}"
+            follower.address = peer.address
             follower.remote = RemoteReplica(self._neighbours.reach(follower.address), follower.remote.id)
         with suppress(*FAILURES):
             self._resync(follower, follower.connect(), rate_bytes_s)

@@ -22,6 +22,8 @@ STALLED_S, FLUSH_MAX_S = 20.0, 600.0
 """How long a guest waits for the other host's drive, and how long any other flush may take."""
 DEAD_S = 8.0
 """How long that host may be silent."""
+RECOVERED_NOTE = "as the VM flushed it on a lost host"
+"""The note of a version that was made of a replica or a journal."""
 
 
 class Kind(IntEnum):

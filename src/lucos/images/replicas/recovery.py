@@ -19,7 +19,7 @@ from lucos.errors import LucError, OperationFailed, Refused, UnknownObject
 from lucos.images.blobs import Blobs, Version
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.mirrors import Mirror, MirrorSettings
-from lucos.images.replicas.protocol import Probe, Promotion, RemoteReplica
+from lucos.images.replicas.protocol import RECOVERED_NOTE, Probe, Promotion, RemoteReplica
 from lucos.images.replicas.records import taken
 from lucos.images.serving.folders import Label
 from lucos.images.serving.journals import read_journal, replay
@@ -92,7 +92,7 @@ class Recovery:
                 for journal in records:
                     for changes in self._read(journal):
                         replay(changes, mirror)
-                return mirror.commit("as the VM flushed it on a lost host")
+                return mirror.commit(RECOVERED_NOTE)
         except OSError as error:
             why = f"the journal of {said(records[0].vm)} cannot be applied on this host: {error.strerror}"
             raise OperationFailed(why, hint="luc doctor shows whether its disk is full") from error

@@ -21,10 +21,11 @@ from lucos.images.mirrors.base import Base
 from lucos.images.mirrors.handover import Handover, unpack
 from lucos.images.mirrors.local import DISK
 from lucos.images.mirrors.secondary import Secondary
-from lucos.images.replicas.protocol import CHANGE, STALLED_S, After, Kind, Opening, Rebase
+from lucos.images.replicas.protocol import CHANGE, RECOVERED_NOTE, STALLED_S, After, Kind, Opening, Rebase
 from lucos.images.replicas.state import forget_state
 from lucos.images.replicas.writeback import LONG_BYTES, WriteBack
 from lucos.images.serving.chunkserver import Handler, handler
+from lucos.images.serving.drive import measure_drive
 from lucos.images.serving.folders import LEFT
 from lucos.images.serving.locks import DiskLocks
 from lucos.images.stores.base import NoObject, StoreFailed
@@ -39,8 +40,6 @@ SILENT_S = 60.0
 """A session without a request for so long has ended."""
 PARTIAL_S = 600.0
 """A first copy is kept for so long without a session, as its disk's host may go on with it."""
-SPARE_SHARE, SPARE_BYTES = 0.05, 1 << 30
-"""A new replica leaves the less of both free."""
 BUFFER_BYTES = 1 << 20
 _SETTINGS = MirrorSettings(learn=False)
 _ID = re.compile(r"[0-9a-f]{16}")
@@ -247,8 +246,7 @@ class Secondaries:
     def _create(self, replica: str, base: Version, size_bytes: int) -> None:
         if self.leaves:
             raise Refused("it leaves the LUC")
-        room = shutil.disk_usage(self._root)
-        free_bytes = max(room.free - min(int(SPARE_SHARE * room.total), SPARE_BYTES), 0)
+        free_bytes = measure_drive(self._root).room_bytes
         if size_bytes >= free_bytes:
             raise Refused(f"its drive has room for {amount(free_bytes)}, not for {amount(size_bytes)}")
         with self._locks.held(replica), _failing():
@@ -287,9 +285,8 @@ class Secondaries:
             mirror.flush()
             write_durably(mirror.local.folder / SEALED, b"")
             changes = mirror.changes(self._blobs.snapshot(latest))
-            note = "as the VM flushed it on a lost host"
             version = self._blobs.commit(
-                latest.blob, changes, base=latest.number, epoch=latest.epoch, note=note
+                latest.blob, changes, base=latest.number, epoch=latest.epoch, note=RECOVERED_NOTE
             )
         return msgspec.msgpack.encode(version)
 

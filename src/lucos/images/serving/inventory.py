@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shutil
 from array import array
 from collections.abc import Callable, Mapping
 from contextlib import suppress
@@ -25,17 +24,13 @@ from lucos.images.mirrors.local import DISK
 from lucos.images.mirrors.masks import CLEAN
 from lucos.images.replicas.state import read_state
 from lucos.images.serving.arriving import mirror_of
+from lucos.images.serving.drive import measure_drive
 from lucos.images.serving.faults import cause_of
 from lucos.images.serving.folders import BEGUN, ENDED, FRESH, REPLICATED, DiskFolder, Label
 from lucos.images.serving.guests import GuestDisks
 from lucos.images.serving.lives import Lives
 from lucos.images.stores import StoreFailed
 from lucos.model.volume import NAMELESS
-
-FULL_SHARE, FULL_BYTES = 0.05, 50 << 30
-"""A drive is nearly full when less than both is free."""
-SPARE_BYTES = 1 << 30
-"""Placement leaves so much of a drive free, or `FULL_SHARE` of a small one."""
 
 Writers = Callable[[], Mapping[str, Label] | StoreFailed]
 
@@ -75,10 +70,8 @@ class Inventory:
             self._labels = {name: self._labels[name] for name in names if name in self._labels}
             self._closed = {name: self._closed[name] for name in names if name in self._closed}
         self._disks.sweep_soon()
-        room = shutil.disk_usage(self._root)
-        share_bytes = int(FULL_SHARE * room.total)
-        room_bytes = max(room.free - min(share_bytes, SPARE_BYTES), 0)
-        return tuple(found), room.free < min(share_bytes, FULL_BYTES), room_bytes
+        drive = measure_drive(self._root)
+        return tuple(found), drive.nearly_full, drive.room_bytes
 
     def _names(self) -> tuple[tuple[str, ...], set[str]]:
         """Those of the folders, and those of all else."""

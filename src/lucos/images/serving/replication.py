@@ -70,7 +70,7 @@ class Replication:
 
     def address_of(self, node: str, otherwise: str = "") -> str:
         """Raises `Refused` for a host that is not known here, unless there is an address `otherwise`."""
-        known = {peer.name: f"{peer.host}:{peer.port}" for peer in self.nearest()}
+        known = {peer.name: peer.address for peer in self.nearest()}
         if address := (known | {self.node: self._address}).get(node, otherwise):
             return address
         raise Refused(f"this host's disk service does not know {node}", hint="try again in a moment")

@@ -15,9 +15,11 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
+from pathlib import Path
 from typing import Any, TypeVar
 from urllib.parse import quote
 
+from lucos.actors.durable import sync_folder
 from lucos.images.stores.packfile import Place
 
 KEPT = 8
@@ -252,7 +254,7 @@ class Index:
                     tables.db.execute(f"PRAGMA user_version = {_COMPLETE}")
             except sqlite3.Error as error:
                 if isinstance(failure := _failure(error, 0), Unusable):
-                    os.unlink(self._path)  # the next try begins anew
+                    os.unlink(self._path)  # the next try makes a new one
                 raise failure from error
 
     def copy_to(self, folder: str) -> None:
@@ -346,14 +348,8 @@ class Index:
 def sync_folders(folders: Iterable[str]) -> None:
     """Bring the entries of folders to the medium."""
     for folder in folders:
-        try:
-            fd = os.open(folder, os.O_RDONLY | os.O_CLOEXEC)
-        except FileNotFoundError:  # it was emptied and removed meanwhile
-            continue
-        try:
-            os.fsync(fd)
-        finally:
-            os.close(fd)
+        with suppress(FileNotFoundError):  # it was emptied and removed meanwhile
+            sync_folder(Path(folder))
 
 
 @contextmanager
