@@ -19,8 +19,8 @@ import msgspec
 from benchmarks.sim.vjobs import draw, table_of
 from rich.console import Console
 
-from lucos.agent import requests
-from lucos.agent.client import Client
+from lucos.api import requests
+from lucos.api.client import Client
 from lucos.images.library import Library
 from lucos.images.mini import install_mini
 from lucos.lab import QUICK_QUEUE, lab_down, lab_together, lab_up

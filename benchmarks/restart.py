@@ -13,8 +13,8 @@ import sys
 import time
 from contextlib import closing
 
-from lucos.agent import requests
-from lucos.agent.client import Client
+from lucos.api import requests
+from lucos.api.client import Client
 from lucos.environments.vefile import parse_ve
 from lucos.images.library import Library
 from lucos.images.mini import install_mini

@@ -16,8 +16,9 @@ import typer
 from typer.main import get_command
 
 from lucos import errors
-from lucos.agent import config, protocol
-from lucos.agent.requests import REQUESTS
+from lucos.agent import config
+from lucos.api import answers, protocol
+from lucos.api.requests import REQUESTS
 from lucos.cli.main import app
 from lucos.model import VE_LIFE, VM_LIFE, Event, mermaid
 from lucos.model.lifecycle import VOLUME_LIFE
@@ -110,16 +111,16 @@ def agent_config() -> str:
 
 def api_structs() -> str:
     structs = (
-        protocol.VmRow,
-        protocol.NodeRow,
-        protocol.VeRow,
-        protocol.VjobRow,
+        answers.VmRow,
+        answers.NodeRow,
+        answers.VeRow,
+        answers.VjobRow,
         Exit,
-        protocol.CheckpointRow,
-        protocol.Info,
-        protocol.Outcome,
-        protocol.DrainReport,
-        protocol.Proposal,
+        answers.CheckpointRow,
+        answers.Info,
+        answers.Outcome,
+        answers.DrainReport,
+        answers.Proposal,
         Event,
     )
     return "\n".join(section(struct) for struct in structs)

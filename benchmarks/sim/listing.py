@@ -5,7 +5,7 @@ from __future__ import annotations
 from benchmarks.sim.runs import verdict
 from rich.console import Console
 
-from lucos.agent.requests import Ps
+from lucos.api.requests import Ps
 from lucos.cli.live import SLOW_S
 from lucos.simulator import SimulatedLuc
 from lucos.simulator.agent import SimulatedAgent

@@ -17,11 +17,11 @@ from lucos.agent.config import AgentConfig, HypervisorConfig, Identity, Registry
 from lucos.agent.doctor import examine_host, host, machine, services, software
 from lucos.agent.doctor.finding import ok, run_checks
 from lucos.agent.doctor.identity import Papers, judge_certificates
-from lucos.agent.ending import write_ending
 from lucos.agent.joining.exclusion import Removed
-from lucos.agent.protocol import Finding, Status
 from lucos.agent.registry import Health, Problem
 from lucos.agent.security import create_authority, create_keyring, issue_certificate
+from lucos.api.answers import Finding, Status
+from lucos.api.errors import write_ending
 from lucos.hypervisors.accel import Verdict
 
 

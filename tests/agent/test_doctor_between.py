@@ -11,7 +11,7 @@ import pytest
 from lucos.agent.doctor.between import CheckedHost, Visit, judge_keepers, judge_stopped, judge_visits
 from lucos.agent.doctor.messages import About, Sight
 from lucos.agent.doctor.packets import Ear, Voice
-from lucos.agent.protocol import Finding, Status
+from lucos.api.answers import Finding, Status
 
 H1, H2 = CheckedHost("h1", "192.0.2.1"), CheckedHost("h2", "192.0.2.2")
 ABOUT = About("1.0", 0.0, "AuthenticAMD", "AMD EPYC", "r1")

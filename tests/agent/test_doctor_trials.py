@@ -8,7 +8,7 @@ import re
 import pytest
 
 from lucos.agent.doctor import trials
-from lucos.agent.protocol import Status
+from lucos.api.answers import Status
 from lucos.hypervisors import firewall, links
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="makes network namespaces")

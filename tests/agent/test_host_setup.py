@@ -11,7 +11,6 @@ import pytest
 from lucos.agent import registry
 from lucos.agent.config import AgentConfig, RegistryConfig, load_config
 from lucos.agent.disks import GUESTS
-from lucos.agent.ending import Ending, write_ending
 from lucos.agent.joining import files, host, leaving, machine, services, setup
 from lucos.agent.joining.exclusion import Removed
 from lucos.agent.joining.former import check_heir
@@ -19,6 +18,7 @@ from lucos.agent.joining.setup import Wishes
 from lucos.agent.joining.token import Token
 from lucos.agent.registry import KnownRegistry, known, use
 from lucos.agent.security import create_authority
+from lucos.api.errors import Ending, write_ending
 from lucos.errors import EnvironmentMissing, InputError, Refused, Unreachable
 from lucos.images.mirrors.base import FILE as MIRROR_STATE
 

@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from lucos.agent import requests
 from lucos.agent.api import AllOperations
 from lucos.agent.doctor.volumes import examine_volumes
+from lucos.api import requests
 from lucos.environments.vefile import parse_ve
 from lucos.errors import Refused
 from lucos.model import Event, VirtualEnvironment

@@ -6,9 +6,10 @@ from typing import get_type_hints
 
 import pytest
 
-from lucos.agent import requests
 from lucos.agent.api import AllOperations
-from lucos.agent.requests import REQUESTS, read_request
+from lucos.api import requests
+from lucos.api.protocol import read_request
+from lucos.api.requests import REQUESTS
 from lucos.errors import InputError
 
 

@@ -10,7 +10,7 @@ from typing import NamedTuple
 import pytest
 from fake_agent import FakeAgent
 
-from lucos.agent import client
+from lucos.api import client
 from lucos.cli.main import main
 
 

@@ -1,4 +1,4 @@
-"""An agent for tests: speaks agent.protocol on a unix socket, answers from a table, remembers requests."""
+"""An agent for tests: speaks api.protocol on a unix socket, answers from a table, remembers requests."""
 
 from __future__ import annotations
 
@@ -12,8 +12,9 @@ from typing import Any, TypeVar
 import msgspec
 
 from lucos import __version__
-from lucos.agent.protocol import DiskRow, DrainReport, GuestRan, Info, NodeRow, Outcome, VeRow, VmRow
-from lucos.agent.requests import Request, read_request
+from lucos.api.answers import DiskRow, DrainReport, GuestRan, Info, NodeRow, Outcome, VeRow, VmRow
+from lucos.api.protocol import read_request
+from lucos.api.requests import Request
 from lucos.errors import LucError
 from lucos.model import Boot, Constraint, Event, Migrate, Plan, PlannedAction, VmSpec
 from lucos.model.proposal import Proposal

@@ -16,8 +16,8 @@ import pytest
 import yaml
 from fake_agent import ANSWERS, PLAN, PROPOSAL, FakeAgent
 
-from lucos.agent import requests
-from lucos.agent.protocol import DrainReport, NodeRow, Outcome
+from lucos.api import requests
+from lucos.api.answers import DrainReport, NodeRow, Outcome
 from lucos.errors import Refused
 from lucos.model import Plan
 from lucos.model.proposal import Proposal

@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from lucos.agent.protocol import CheckpointRow, Outcome
+from lucos.api.answers import CheckpointRow, Outcome
 from lucos.model import Event
 from lucos.resources.schedulers.strategies import SchedulerSettings
 from support.simulated_agent import SimulatedAgent

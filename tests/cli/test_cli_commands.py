@@ -15,8 +15,8 @@ from fake_agent import ANSWERS, DB, EVENTS, H1, SHOP, WEB1, WEB2, FakeAgent
 from rich.markup import render
 from typer.main import get_command
 
-from lucos.agent import requests
-from lucos.agent.protocol import DrainReport, GuestRan, Info, Outcome
+from lucos.api import requests
+from lucos.api.answers import DrainReport, GuestRan, Info, Outcome
 from lucos.cli.main import app
 from lucos.cli.render import event_printer, table
 from lucos.cli.rows import VM_COLUMNS

@@ -12,10 +12,10 @@ from typing import Any
 
 import pytest
 
-from lucos.agent.client import Client
 from lucos.agent.copying import unpack
-from lucos.agent.protocol import GuestRan
-from lucos.agent.requests import Exec
+from lucos.api.answers import GuestRan
+from lucos.api.client import Client
+from lucos.api.requests import Exec
 
 Luc = Callable[..., Any]
 

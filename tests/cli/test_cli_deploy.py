@@ -6,7 +6,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from lucos.agent import requests
+from lucos.api import requests
 from lucos.environments.vefile import parse_fleet
 from lucos.simulator.agent import SimulatedAgent
 from lucos.simulator.fleets import deploy_simulated, simulated_hosts

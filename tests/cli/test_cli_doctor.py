@@ -10,8 +10,8 @@ import msgspec
 import pytest
 from fake_agent import FakeAgent
 
-from lucos.agent import requests
-from lucos.agent.protocol import Finding, Status
+from lucos.api import requests
+from lucos.api.answers import Finding, Status
 from lucos.cli import doctor
 from lucos.errors import InputError
 from lucos.model import Event

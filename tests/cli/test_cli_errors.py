@@ -20,7 +20,7 @@ import pytest
 from fake_agent import DB, WEB1, FakeAgent
 from typer.main import get_command
 
-from lucos.agent import client, requests
+from lucos.api import client, requests
 from lucos.cli import words
 from lucos.cli.main import COMMANDS, app
 from lucos.lab.record import Host

@@ -21,7 +21,7 @@ import pytest
 from lucos.actors.ports import RegistryPut
 from lucos.actors.real.registry import SqliteRecords
 from lucos.agent.config import AgentConfig, Identity, Images, RegistryConfig, dump_config
-from lucos.agent.protocol import CheckpointRow
+from lucos.api.answers import CheckpointRow
 from lucos.cli import disks, images
 from lucos.errors import Refused
 from lucos.images.library import Library

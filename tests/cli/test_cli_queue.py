@@ -12,8 +12,8 @@ import msgspec
 import pytest
 from fake_agent import FakeAgent
 
-from lucos.agent.client import Client
-from lucos.agent.protocol import VjobRow
+from lucos.api.answers import VjobRow
+from lucos.api.client import Client
 from lucos.model.vjob import Exit
 from lucos.resources.schedulers.queue import QueueSettings
 from lucos.resources.schedulers.strategies import SchedulerSettings

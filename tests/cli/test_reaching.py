@@ -12,9 +12,9 @@ from pathlib import Path
 import pytest
 from fake_agent import FakeAgent
 
-from lucos.agent import requests
-from lucos.agent.protocol import Info, Login
 from lucos.agent.rows import ways_to
+from lucos.api import requests
+from lucos.api.answers import Info, Login
 from lucos.environments.vefile import parse_ve
 from lucos.errors import Refused
 

@@ -13,8 +13,8 @@ from matplotlib.figure import Figure
 from pyarrow import parquet
 
 from lucos import __version__
-from lucos.agent import requests
-from lucos.agent.protocol import Info
+from lucos.api import requests
+from lucos.api.answers import Info
 from lucos.cli.main import main
 from lucos.errors import InputError, LucError, OperationFailed, Refused
 from lucos.experiments import Experiment, Results, fit, write_report

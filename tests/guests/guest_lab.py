@@ -9,9 +9,9 @@ import sys
 from contextlib import closing
 from pathlib import Path
 
-from lucos.agent import requests
-from lucos.agent.client import Client
-from lucos.agent.protocol import GuestRan
+from lucos.api import requests
+from lucos.api.answers import GuestRan
+from lucos.api.client import Client
 from lucos.images.library import Library
 from lucos.lab.host import STORE, libvirt_uri
 from lucos.lab.processes import run, wait_until

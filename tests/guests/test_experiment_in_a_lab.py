@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 from guest_lab import GuestLab
 
-from lucos.agent import requests
-from lucos.agent.client import Client
+from lucos.api import requests
+from lucos.api.client import Client
 from lucos.experiments import Results
 from lucos.lab import lab_list, lab_state
 

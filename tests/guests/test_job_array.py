@@ -14,8 +14,8 @@ from debian_disk import quick_disks
 from guest_lab import BOOT_S, GuestLab
 from msgspec.structs import replace
 
-from lucos.agent import requests
-from lucos.agent.client import Client
+from lucos.api import requests
+from lucos.api.client import Client
 from lucos.lab import QUICK_QUEUE, kill_agent, lab_down, lab_kill, lab_together, lab_up, start_agent
 from lucos.lab.processes import wait_until
 from lucos.lab.record import read_record

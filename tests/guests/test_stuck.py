@@ -16,7 +16,7 @@ from debian_disk import bios_disk, uefi_disk
 from guest_lab import BOOT_S, GuestLab
 from PIL import Image
 
-from lucos.agent.client import Client
+from lucos.api.client import Client
 from lucos.lab.processes import run, wait_until
 from lucos.lab.record import read_record
 from lucos.screens.rfb import Screen

@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from lucos.actors.keeping import LocalDisk
-from lucos.agent import requests
+from lucos.api import requests
 from lucos.environments import aside, expiry
 from lucos.environments.luc import Luc
 from lucos.environments.messages import ENVIRONMENTS, Surveyed

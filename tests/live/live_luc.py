@@ -14,9 +14,9 @@ from itertools import pairwise
 from pathlib import Path
 from typing import NamedTuple
 
-from lucos.agent import requests
-from lucos.agent.client import Client
-from lucos.agent.protocol import NodeRow, VmRow
+from lucos.api import requests
+from lucos.api.answers import NodeRow, VmRow
+from lucos.api.client import Client
 from lucos.errors import LucError
 from lucos.hypervisors.domain_xml import guest_socket, spec_of_domain
 from lucos.hypervisors.guest_channel import ask_guest

@@ -12,9 +12,9 @@ import pytest
 from live_luc import LUC
 
 from house import documents
-from lucos.agent import requests
-from lucos.agent.client import Client
-from lucos.agent.protocol import VmRow
+from lucos.api import requests
+from lucos.api.answers import VmRow
+from lucos.api.client import Client
 from lucos.errors import LucError
 from lucos.lab import lab_down
 from lucos.lab.processes import PATIENCE_S, environment, wait_until

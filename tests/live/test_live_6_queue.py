@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from live_luc import LiveLuc, figure
 
-from lucos.agent import requests
+from lucos.api import requests
 from lucos.environments.vefile import parse_ve
 from lucos.images.library import Library
 from lucos.images.mini import install_mini

@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 from live_luc import LiveLuc, figure
 
-from lucos.agent import requests
-from lucos.agent.protocol import VmRow
+from lucos.api import requests
+from lucos.api.answers import VmRow
 from lucos.errors import Refused
 from lucos.hypervisors.watchdog import is_frozen
 from lucos.lab import (

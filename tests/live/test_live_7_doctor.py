@@ -9,7 +9,7 @@ import msgspec
 import pytest
 from live_luc import LiveLuc
 
-from lucos.agent.protocol import Finding, Status, VmRow
+from lucos.api.answers import Finding, Status, VmRow
 from lucos.lab import kill_etcd, lab_shell_argv
 from lucos.lab.processes import PATIENCE_S
 

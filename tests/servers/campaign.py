@@ -11,7 +11,7 @@ from pathlib import Path
 
 from machines import Bed, run
 
-from lucos.agent.client import Client
+from lucos.api.client import Client
 from lucos.errors import LucError
 from lucos.lab import processes
 from lucos.lab.campaign import run_on

@@ -19,7 +19,7 @@ import pytest
 from machines import NETWORK, run, wait_until
 
 from guests.debian_disk import bios_disk
-from lucos.agent import requests
+from lucos.api import requests
 from servers import Servers, figures
 
 STAYING, WEB, ECHO = (f"{NETWORK}.{number}" for number in (50, 60, 61))

@@ -20,8 +20,8 @@ from typing import Any, NamedTuple
 
 from campaign import ServersGround
 
-from lucos.agent import requests
-from lucos.agent.protocol import DiskRow
+from lucos.api import requests
+from lucos.api.answers import DiskRow
 from lucos.errors import LucError
 from lucos.images.stores.packs import Packs
 from lucos.lab.campaign.ledger import Blocks, Ledger, lacking, read_blocks

@@ -11,9 +11,9 @@ from pathlib import Path
 
 from machines import Bed, Machine
 
-from lucos.agent import requests
-from lucos.agent.client import Client
-from lucos.agent.protocol import VmRow
+from lucos.api import requests
+from lucos.api.answers import VmRow
+from lucos.api.client import Client
 from lucos.errors import LucError
 from lucos.images.formats.exporting import export_disk
 from lucos.images.library import Library

@@ -10,7 +10,7 @@ from random import Random
 
 from history import DATA, GOES_BACK, PLAIN, RESTARTS, A, B, History
 
-from lucos.agent import requests
+from lucos.api import requests
 from lucos.lab.campaign.ledger import lacking
 
 Story = Callable[[History], None]

@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from lucos.agent import requests
+from lucos.api import requests
 from lucos.lab.processes import PATIENCE_S, wait_until
 from servers import Servers
 

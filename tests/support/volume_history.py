@@ -14,7 +14,7 @@ from random import Random
 from typing import Any, NamedTuple, NoReturn, TypeVar
 from unittest.mock import patch
 
-from lucos.agent import requests
+from lucos.api import requests
 from lucos.environments import checkpoints, expiry
 from lucos.environments.diskclaims import DISKS, DiskRecord
 from lucos.environments.messages import ENVIRONMENTS

@@ -8,7 +8,8 @@ import pstats
 from pathlib import Path
 
 from lucos.actors.real import packing
-from lucos.agent import protocol, queueing
+from lucos.agent import queueing
+from lucos.api import protocol
 from lucos.environments import cloudtable, vefile
 from lucos.environments.vefile import parse_ve
 from lucos.images.formats import importing, ova

@@ -1,4 +1,4 @@
-"""The local API's server: one unix socket, one request a connection (see agent.protocol)."""
+"""The local API's server: one unix socket, one request a connection (see api.protocol)."""
 
 from __future__ import annotations
 
@@ -22,9 +22,9 @@ from lucos.agent.deploying import FleetOperations
 from lucos.agent.entering import CallingOperations
 from lucos.agent.hosts import HostOperations
 from lucos.agent.parts import Parts
-from lucos.agent.protocol import REQUEST_BYTES_MAX
 from lucos.agent.queueing import QueueOperations
-from lucos.agent.requests import Connect, Console, Request, Screen, read_request
+from lucos.api.protocol import REQUEST_BYTES_MAX, read_request
+from lucos.api.requests import Connect, Console, Request, Screen
 from lucos.errors import InputError, LucError, Refused, UnknownObject
 from lucos.model import Event
 

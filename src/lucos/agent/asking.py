@@ -11,9 +11,9 @@ from typing import TypeVar
 
 from lucos.actors import address
 from lucos.actors.ports import REGISTRY, RegistryGet, RegistryReply
-from lucos.agent.protocol import WARNING
 from lucos.agent.registry import health
 from lucos.agent.surroundings import Surroundings
+from lucos.api.answers import WARNING
 from lucos.environments.messages import ENVIRONMENTS, Survey, Surveyed
 from lucos.errors import LucError, RegistryFailed, Unreachable, from_wire
 from lucos.model import Event

@@ -5,10 +5,10 @@ from __future__ import annotations
 from functools import partial
 
 from lucos.actors.ports import Checkpoint
-from lucos.agent import requests
 from lucos.agent.asking import Emit, documents_of, lineages_of
 from lucos.agent.operations import Operations
-from lucos.agent.protocol import CheckpointRow, Outcome
+from lucos.api import requests
+from lucos.api.answers import CheckpointRow, Outcome
 from lucos.environments.checkpoints import PREFIX, choose, locate
 from lucos.environments.messages import CheckpointVe, RemoveCheckpoint, RestoreVe
 from lucos.environments.survey import find_ve, locations, resolve_target, unknown, ve_of

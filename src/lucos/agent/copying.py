@@ -19,8 +19,8 @@ from typing import NamedTuple, Self
 
 import msgspec
 
-from lucos.agent import requests
-from lucos.agent.client import Client
+from lucos.api import requests
+from lucos.api.client import Client
 from lucos.errors import InputError, LucError
 from lucos.hypervisors import powershell
 from lucos.model.commands import FilePiece, Shell

@@ -6,12 +6,12 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from lucos.agent import requests
 from lucos.agent.asking import Emit, documents_of
 from lucos.agent.media import check_cd
-from lucos.agent.protocol import DiskRow, Info, Outcome
 from lucos.agent.risk import tell_risk
 from lucos.agent.volumes import VolumeOperations
+from lucos.api import requests
+from lucos.api.answers import DiskRow, Info, Outcome
 from lucos.environments.diskclaims import DISKS, DiskRecord
 from lucos.environments.messages import ChangeCd, ManageDisk
 from lucos.environments.survey import locations, unknown

@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 from functools import partial
 
-from lucos.agent import requests
 from lucos.agent.asking import Emit
 from lucos.agent.operations import Operations
+from lucos.api import requests
 from lucos.environments.messages import ENVIRONMENTS, DeployFleet, InterruptFleet
 from lucos.hypervisors.hostkeys import with_host_seed
 from lucos.model import Outcome

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from lucos.agent import requests
 from lucos.agent.calling import Called
 from lucos.agent.operations import Operations
-from lucos.agent.protocol import Login
 from lucos.agent.rows import address_of
+from lucos.api import requests
+from lucos.api.answers import Login
 from lucos.environments.survey import find_ve, resolve_vm
 from lucos.errors import Refused
 from lucos.hypervisors.hostkeys import host_key

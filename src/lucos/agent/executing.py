@@ -14,7 +14,7 @@ import msgspec
 from lucos.actors import address
 from lucos.actors.ports import RunCommand
 from lucos.agent.asking import survey_of
-from lucos.agent.protocol import GuestRan
+from lucos.api.answers import GuestRan
 from lucos.environments.survey import known_vms, locations, resolve_target
 from lucos.errors import LucError, OperationFailed, ResultLost, UnknownObject, Unreachable, from_wire
 from lucos.model.commands import FilePiece, Shell
@@ -24,8 +24,8 @@ from lucos.resources.orders import COMMAND_MARGIN_S
 
 if TYPE_CHECKING:
     from lucos.actors.ports import Ran
-    from lucos.agent.requests import Exec
     from lucos.agent.surroundings import Surroundings
+    from lucos.api.requests import Exec
 
 # The wait for one answer; longer commands are polled. The short wait applies while other VMs queue.
 PART_S, SHORT_PART_S = 5.0, 0.5

@@ -7,11 +7,11 @@ from collections.abc import Sequence
 from functools import partial
 
 from lucos.actors import address
-from lucos.agent import requests
 from lucos.agent.asking import Emit, all_hosts, warn_of_silent
 from lucos.agent.events import EVENTS, Events, QueryEvents
 from lucos.agent.parts import Parts
 from lucos.agent.surroundings import Surroundings
+from lucos.api import requests
 from lucos.errors import Unreachable
 from lucos.model import Event
 from lucos.model.actions import PROGRESS_KINDS

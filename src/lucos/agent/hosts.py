@@ -11,14 +11,14 @@ from math import inf
 from msgspec.structs import replace
 
 from lucos.actors.ports import HYPERVISOR, AbortMigration
-from lucos.agent import requests
 from lucos.agent.asking import Emit, lineages_of, member_of, warn_of_overloads
 from lucos.agent.config import TRANSPORT_PORT
 from lucos.agent.disks import shares_images
 from lucos.agent.joining.door import VALID_S
 from lucos.agent.operations import Operations
-from lucos.agent.protocol import WARNING, DrainReport, Invitation, Outcome
 from lucos.agent.replicas import FORCE, check_primaries, hand_replicas_over, warn_of_replicas
+from lucos.api import requests
+from lucos.api.answers import WARNING, DrainReport, Invitation, Outcome
 from lucos.environments.messages import EmptyHost, Evacuate, ForgetHost
 from lucos.environments.survey import locations, unknown
 from lucos.errors import LucError, Refused, Unreachable

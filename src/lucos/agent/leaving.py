@@ -12,10 +12,10 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-from lucos.agent import requests
-from lucos.agent.client import Client
 from lucos.agent.config import AgentConfig, load_config
 from lucos.agent.disks import guard_file
+from lucos.api import requests
+from lucos.api.client import Client
 from lucos.errors import LucError
 from lucos.hypervisors.watchdog import Watchdog
 from lucos.model import Event

@@ -15,7 +15,7 @@ import msgspec
 
 from lucos.actors.process import begin_process
 from lucos.agent.config import AgentConfig
-from lucos.agent.ending import clear_ending, write_ending
+from lucos.api.errors import clear_ending, write_ending
 from lucos.errors import LucError, OperationFailed
 
 # The agent's supervisor kills it 15 s after asking it to stop.

@@ -17,7 +17,6 @@ from msgspec.structs import replace
 import lucos
 from lucos.actors import address
 from lucos.actors.ports import Reboot, SetWorkload
-from lucos.agent import requests
 from lucos.agent.asking import (
     SURVEY_TIMEOUT_S,
     Emit,
@@ -34,11 +33,12 @@ from lucos.agent.executing import run_in_guests
 from lucos.agent.history import tell_events
 from lucos.agent.media import check_images, warn_of_firmware, with_memory
 from lucos.agent.parts import Parts
-from lucos.agent.protocol import WARNING, Finding, GuestRan, Info, NodeRow, Outcome, VeRow, VmRow
 from lucos.agent.queueing import vjobs_of
-from lucos.agent.requests import Request
 from lucos.agent.risk import tell_risk
 from lucos.agent.rows import node_rows, ve_rows, vm_rows, ways_to
+from lucos.api import requests
+from lucos.api.answers import WARNING, Finding, GuestRan, Info, NodeRow, Outcome, VeRow, VmRow
+from lucos.api.requests import Request
 from lucos.environments.adopting import ve_name
 from lucos.environments.checkpoints import PREFIX
 from lucos.environments.luc import ACTION_TIMEOUT_S

@@ -7,8 +7,8 @@ from pathlib import Path
 
 from lucos.actors.private import close_to_others, private_folder
 from lucos.agent.config import AgentConfig
-from lucos.agent.ending import ending_file
 from lucos.agent.joining.files import CONFIG, OURS
+from lucos.api.errors import ending_file
 
 
 def keep_private(config: AgentConfig) -> None:

@@ -14,9 +14,9 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from lucos.actors import Message
-from lucos.agent import requests
 from lucos.agent.asking import explained, survey_of
 from lucos.agent.media import check_images, with_memory
+from lucos.api import requests
 from lucos.environments.jobnetworks import AddressVjobs, VjobsAddressed
 from lucos.environments.machines import with_board
 from lucos.environments.messages import ENVIRONMENTS

@@ -12,7 +12,7 @@ from lucos.agent.asking import NAMED_MAX, Emit, lineages_of, reports_of, survey_
 from lucos.agent.description import AGENT
 from lucos.agent.disks import LEAVES_TAG
 from lucos.agent.parts import Parts
-from lucos.agent.protocol import WARNING
+from lucos.api.answers import WARNING
 from lucos.environments.messages import Surveyed
 from lucos.errors import Refused
 from lucos.model import Event

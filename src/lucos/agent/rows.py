@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping
 from msgspec.structs import replace
 
 from lucos.actors.ports import DISK_TROUBLE
-from lucos.agent.protocol import NodeRow, VeRow, VmRow
+from lucos.api.answers import NodeRow, VeRow, VmRow
 from lucos.environments.messages import Surveyed
 from lucos.environments.survey import locations
 from lucos.model import Detail, VeState, VirtualEnvironment, VmSpec, VmState

@@ -10,12 +10,12 @@ from math import inf
 from msgspec.structs import replace
 
 from lucos.actors.keeping import LocalDisk
-from lucos.agent import requests
 from lucos.agent.asking import Emit, documents_of, lineages_of, reports_of
 from lucos.agent.media import update_images
 from lucos.agent.operations import Operations
 from lucos.agent.parts import Parts
-from lucos.agent.protocol import DiskRow, Outcome
+from lucos.api import requests
+from lucos.api.answers import DiskRow, Outcome
 from lucos.environments import checkpoints
 from lucos.environments.messages import ListLosses, ManageAside, UndoVe
 from lucos.environments.protection import volumes_of

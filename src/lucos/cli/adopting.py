@@ -6,8 +6,8 @@ from typing import Annotated
 
 import typer
 
-from lucos.agent import requests
-from lucos.agent.client import Client
+from lucos.api import requests
+from lucos.api.client import Client
 from lucos.cli.control import act, report
 from lucos.cli.options import Format, Output, Socket, Watch, examples
 from lucos.cli.render import show_rows

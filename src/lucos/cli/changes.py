@@ -9,9 +9,9 @@ from typing import Annotated
 import msgspec
 import typer
 
-from lucos.agent import requests
-from lucos.agent.client import Client
-from lucos.agent.protocol import Proposal
+from lucos.api import requests
+from lucos.api.answers import Proposal
+from lucos.api.client import Client
 from lucos.cli.control import act, report
 from lucos.cli.options import ForAll, Format, Output, Socket, WaitS, Watch, Yes, confirm, examples
 from lucos.cli.render import Column, colours_on, rows_for_people, say, show, width_of, working

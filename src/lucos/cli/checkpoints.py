@@ -6,8 +6,8 @@ from typing import Annotated
 
 import typer
 
-from lucos.agent import requests
-from lucos.agent.client import Client
+from lucos.api import requests
+from lucos.api.client import Client
 from lucos.cli.control import act, report, say_undo
 from lucos.cli.options import Format, Output, Socket, Watch, Yes, confirm, examples
 from lucos.cli.render import say, show_rows

@@ -8,10 +8,10 @@ from typing import Annotated, TypeVar
 
 import typer
 
-from lucos.agent import requests
-from lucos.agent.client import Client
-from lucos.agent.protocol import Outcome
-from lucos.agent.requests import Request
+from lucos.api import requests
+from lucos.api.answers import Outcome
+from lucos.api.client import Client
+from lucos.api.requests import Request
 from lucos.cli.options import ForAll, Format, Output, Socket, TimeoutS, WaitS, Watch, Yes, confirm, examples
 from lucos.cli.render import say, show_rows, working
 from lucos.cli.rows import OUTCOME_COLUMNS, VE_COLUMNS, VM_COLUMNS

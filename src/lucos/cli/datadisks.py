@@ -8,8 +8,8 @@ from typing import Annotated, Any
 import msgspec
 import typer
 
-from lucos.agent import requests
-from lucos.agent.client import Client
+from lucos.api import requests
+from lucos.api.client import Client
 from lucos.cli.control import Vm, act, confirm_known
 from lucos.cli.options import Format, Output, Socket, Yes, confirm, examples, group, mib_of
 from lucos.cli.render import show, show_rows

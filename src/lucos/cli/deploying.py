@@ -7,8 +7,8 @@ from typing import Annotated
 
 import typer
 
-from lucos.agent import requests
-from lucos.agent.client import Client
+from lucos.api import requests
+from lucos.api.client import Client
 from lucos.cli.executing import named
 from lucos.cli.options import ForAll, Format, Output, Socket, Watch, examples
 from lucos.cli.render import say, show, working

@@ -43,7 +43,7 @@ def library(*references: str, older_will_do: bool = False) -> Iterator[Library]:
 
 
 def _bring_up_to_date(images: Library, name: str, *, older_will_do: bool) -> None:
-    from lucos.agent import requests
+    from lucos.api import requests
     from lucos.cli.control import act
     from lucos.images.serving.lives import Lives
 

@@ -12,10 +12,10 @@ import msgspec
 import typer
 
 from lucos import __version__
-from lucos.agent import requests
-from lucos.agent.client import Client
 from lucos.agent.config import load_config
-from lucos.agent.protocol import Finding, Status
+from lucos.api import requests
+from lucos.api.answers import Finding, Status
+from lucos.api.client import Client
 from lucos.cli.options import CONFIG, Format, Output, Socket, examples
 from lucos.cli.render import paint, say, show
 from lucos.errors import LucError, OperationFailed

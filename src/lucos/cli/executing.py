@@ -14,9 +14,9 @@ from typing import Annotated
 
 import typer
 
-from lucos.agent import requests
-from lucos.agent.client import Client
-from lucos.agent.protocol import GuestRan
+from lucos.api import requests
+from lucos.api.answers import GuestRan
+from lucos.api.client import Client
 from lucos.cli.options import Format, Output, Socket, TimeoutS, examples
 from lucos.cli.reaching import ssh_command
 from lucos.cli.render import say, show

@@ -8,9 +8,9 @@ from typing import Annotated
 
 import typer
 
-from lucos.agent import requests
-from lucos.agent.client import Client
-from lucos.agent.protocol import Invitation
+from lucos.api import requests
+from lucos.api.answers import Invitation
+from lucos.api.client import Client
 from lucos.cli.options import CONFIG, DIRECTORY, Format, Output, Socket, Yes, confirm, examples
 from lucos.cli.render import say, show
 from lucos.errors import LucError, Refused

@@ -388,8 +388,8 @@ def rm(reference: Reference, yes: Yes = False) -> None:
 
 
 def _check_in_no_checkpoint(version: str) -> None:
-    from lucos.agent import requests
-    from lucos.agent.client import Client
+    from lucos.api import requests
+    from lucos.api.client import Client
 
     for each in Client("").call(requests.Checkpoints()):
         if version in each.images.values():

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from lucos.agent import requests
-from lucos.agent.client import Client
+from lucos.api import requests
+from lucos.api.client import Client
 from lucos.cli.disks import library
 from lucos.cli.options import Yes, confirm, examples
 from lucos.cli.render import byte_bar

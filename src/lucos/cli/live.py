@@ -14,9 +14,9 @@ from functools import partial
 from threading import Thread
 from typing import TypeVar
 
-from lucos.agent import requests
-from lucos.agent.client import Client
-from lucos.agent.protocol import NodeRow
+from lucos.api import requests
+from lucos.api.answers import NodeRow
+from lucos.api.client import Client
 from lucos.cli.render import Column, event_line, rows_for_people
 from lucos.cli.rows import NODE_COLUMNS, VM_COLUMNS
 from lucos.cli.terminal import key_by_key

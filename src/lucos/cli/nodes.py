@@ -6,9 +6,9 @@ from typing import Annotated
 
 import typer
 
-from lucos.agent import requests
-from lucos.agent.client import Client
-from lucos.agent.protocol import DrainReport
+from lucos.api import requests
+from lucos.api.answers import DrainReport
+from lucos.api.client import Client
 from lucos.cli.control import act
 from lucos.cli.options import Format, Output, Socket, WaitS, Watch, Yes, confirm, examples, group
 from lucos.cli.render import say, show, show_rows, warn

@@ -14,9 +14,9 @@ from typing import Annotated
 import typer
 from msgspec.structs import replace
 
-from lucos.agent import requests
-from lucos.agent.client import Client
-from lucos.agent.protocol import VjobRow
+from lucos.api import requests
+from lucos.api.answers import VjobRow
+from lucos.api.client import Client
 from lucos.cli.options import ForAll, Format, Output, Socket, Yes, confirm, examples, group
 from lucos.cli.render import Column, rows_for_people, say, show, show_rows, working
 from lucos.cli.rows import VJOB_COLUMNS, mib, state_word, whole_seconds

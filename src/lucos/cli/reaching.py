@@ -15,8 +15,8 @@ from typing import Annotated
 
 import typer
 
-from lucos.agent import requests
-from lucos.agent.client import Client
+from lucos.api import requests
+from lucos.api.client import Client
 from lucos.cli.options import Socket, examples
 from lucos.cli.render import say
 from lucos.cli.terminal import write_all

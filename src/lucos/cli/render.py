@@ -80,7 +80,7 @@ def _fit(widths: dict[int, int], first: list[int], then: list[int], width: int) 
 
 
 def show(value: Any, output: Format, lines: Callable[[], Sequence[str]]) -> None:
-    """Print `value` (structs of agent.protocol) as JSON or YAML, or else the `lines` made for people."""
+    """Print `value` (structs of api.answers) as JSON or YAML, or else the `lines` made for people."""
     if output is Format.JSON:
         print(msgspec.json.format(msgspec.json.encode(value), indent=2).decode())
     elif output is Format.YAML:
@@ -151,7 +151,7 @@ def working(what: str, *, watch: bool = False, goes_on: bool = False) -> Iterato
     With `watch` events are lines of their own; else a terminal shows the last one beside a spinner.
     Work that `goes_on` does not end with this process.
     """
-    from lucos.agent.protocol import WARNING
+    from lucos.api.answers import WARNING
 
     try:
         with _shown(what, watch) as tell:

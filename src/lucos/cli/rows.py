@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 
-from lucos.agent.protocol import CheckpointRow, DiskRow, NodeRow, Outcome, VeRow, VjobRow, VmRow
+from lucos.api.answers import CheckpointRow, DiskRow, NodeRow, Outcome, VeRow, VjobRow, VmRow
 from lucos.cli.render import Column
 from lucos.model.moving import LARGE_MIB
 from lucos.plain import amount, lasted, listed

@@ -15,7 +15,7 @@ from typing import Annotated
 
 import typer
 
-from lucos.agent.client import Client
+from lucos.api.client import Client
 from lucos.cli.options import Socket, examples
 from lucos.cli.render import say
 from lucos.cli.vefiles import user_of_sudo

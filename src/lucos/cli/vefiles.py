@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from msgspec.structs import replace
 
-from lucos.agent import requests
-from lucos.agent.client import Client
+from lucos.api import requests
+from lucos.api.client import Client
 from lucos.cli.render import say
 from lucos.environments.reading import Reading, read_file
 from lucos.errors import InputError

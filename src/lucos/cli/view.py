@@ -10,9 +10,9 @@ from typing import Annotated
 import msgspec
 import typer
 
-from lucos.agent import requests
-from lucos.agent.client import Client
-from lucos.agent.protocol import WARNING, Info, VmRow
+from lucos.api import requests
+from lucos.api.answers import WARNING, Info, VmRow
+from lucos.api.client import Client
 from lucos.cli.executing import named
 from lucos.cli.options import Format, Output, Socket, examples
 from lucos.cli.render import event_line, fact_lines, rows_for_people, show, show_rows, warn

@@ -16,8 +16,8 @@ from statistics import fmean
 import msgspec
 
 from lucos import __version__
-from lucos.agent import requests
-from lucos.agent.protocol import GuestRan, Outcome, VmRow
+from lucos.api import requests
+from lucos.api.answers import GuestRan, Outcome, VmRow
 from lucos.errors import LucError, OperationFailed, Unreachable
 from lucos.experiments.file import Run, Step
 from lucos.experiments.results import Batch, Guest, Result

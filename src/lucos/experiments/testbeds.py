@@ -9,7 +9,7 @@ from typing import Any, TypeVar, cast
 
 from msgspec.structs import replace
 
-from lucos.agent.requests import Deploy, Request
+from lucos.api.requests import Deploy, Request
 from lucos.errors import InputError, Refused
 from lucos.experiments.file import Run
 from lucos.model import Resources

@@ -15,9 +15,9 @@ from typing import TypeVar
 
 import msgspec
 
-from lucos.agent import requests
-from lucos.agent.client import Client
-from lucos.agent.requests import Request
+from lucos.api import requests
+from lucos.api.client import Client
+from lucos.api.requests import Request
 from lucos.errors import EnvironmentMissing, OperationFailed, Unreachable
 from lucos.images.library import Library
 from lucos.images.mini import install_mini

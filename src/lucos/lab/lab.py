@@ -14,9 +14,9 @@ from pathlib import Path
 
 import msgspec
 
-from lucos.agent import requests
-from lucos.agent.client import Client
 from lucos.agent.security import create_authority, create_keyring
+from lucos.api import requests
+from lucos.api.client import Client
 from lucos.errors import AlreadyExists, LucError, OperationFailed, UnknownObject
 from lucos.lab import cgroups, host, network
 from lucos.lab.processes import PATIENCE_S

@@ -10,8 +10,8 @@ from collections.abc import Iterable
 from functools import partial
 from statistics import median
 
-from lucos.agent import requests
-from lucos.agent.client import Client
+from lucos.api import requests
+from lucos.api.client import Client
 from lucos.images.mini import READY
 from lucos.lab.processes import PATIENCE_S, wait_until
 from lucos.lab.record import read_record

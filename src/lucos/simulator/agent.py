@@ -17,7 +17,7 @@ from lucos.actors.simulated import Simulation
 from lucos.agent.api import AllOperations
 from lucos.agent.config import AgentConfig, Host, Identity, RegistryConfig
 from lucos.agent.joining.roster import Roster
-from lucos.agent.requests import Request
+from lucos.api.requests import Request
 from lucos.errors import Unreachable
 from lucos.model import Event
 from lucos.overlay import Member

@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import msgspec
 
-from lucos.agent.requests import Deploy
+from lucos.api.requests import Deploy
 from lucos.hypervisors.simulated_host import FleetSettings
 from lucos.model import Event, Outcome, Resources
 from lucos.model.fleet import Fleet

@@ -9,9 +9,9 @@ import msgspec
 
 from lucos.agent.config import REGISTRY_PEER_PORT, REGISTRY_PORT
 from lucos.agent.doctor.messages import About, Sight
-from lucos.agent.protocol import Finding, Status
 from lucos.agent.registry.releases import UPGRADE, registry_release, too_old
 from lucos.agent.registry.steps import seats_wanted
+from lucos.api.answers import Finding, Status
 from lucos.hypervisors.firewall import VXLAN_PORT
 from lucos.hypervisors.settings import DISKS_PORT
 

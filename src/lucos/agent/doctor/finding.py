@@ -9,7 +9,7 @@ from threading import Thread
 
 import msgspec
 
-from lucos.agent.protocol import Finding, Status
+from lucos.api.answers import Finding, Status
 from lucos.errors import LucError
 
 

@@ -10,7 +10,7 @@ from pathlib import Path
 from shutil import which
 
 from lucos.agent.doctor.finding import ok, warning
-from lucos.agent.protocol import Finding
+from lucos.api.answers import Finding
 from lucos.hypervisors.bridging import ip
 from lucos.hypervisors.taps import lan_bridge
 

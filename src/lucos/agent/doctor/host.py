@@ -19,7 +19,7 @@ from lucos.agent.doctor import identity, machine, services, software, trials
 from lucos.agent.doctor.finding import Check, error, run_checks, warning
 from lucos.agent.doctor.forwarding import check_forwarding
 from lucos.agent.doctor.lans import check_lans
-from lucos.agent.protocol import Finding
+from lucos.api.answers import Finding
 from lucos.errors import InputError
 from lucos.hypervisors.firewall import VXLAN_PORT
 

@@ -13,8 +13,8 @@ from cryptography.exceptions import InvalidSignature
 
 from lucos.agent.config import Identity, Security
 from lucos.agent.doctor.finding import error, ok, warning
-from lucos.agent.protocol import Finding
 from lucos.agent.security import read_keyring
+from lucos.api.answers import Finding
 
 DAYS_LOW = 60
 

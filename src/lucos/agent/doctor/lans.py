@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 
 from lucos.agent.doctor.finding import ok, warning
-from lucos.agent.protocol import Finding
+from lucos.api.answers import Finding
 from lucos.errors import Refused
 from lucos.hypervisors.bridging import ip, presence
 from lucos.hypervisors.taps import lan_bridge

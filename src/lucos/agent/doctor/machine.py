@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from lucos.agent.doctor.finding import error, ok, warning
-from lucos.agent.protocol import Finding
+from lucos.api.answers import Finding
 
 MEMORY_LOW_MIB = 512
 DISK_LOW_MIB = 5 * 1024

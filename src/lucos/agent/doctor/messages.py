@@ -6,7 +6,7 @@ import msgspec
 
 from lucos.actors import Message
 from lucos.actors.message import Datagram
-from lucos.agent.protocol import Finding
+from lucos.api.answers import Finding
 
 DOCTOR = "doctor"
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping
 
-from lucos.agent.protocol import Finding, Status
 from lucos.agent.registry import known
 from lucos.agent.registry.steps import majority
 from lucos.agent.surroundings import Surroundings
+from lucos.api.answers import Finding, Status
 from lucos.environments.protection import has_kept_disks
 from lucos.model import VmSpec
 from lucos.model.durability import REPLICATED

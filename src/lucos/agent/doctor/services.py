@@ -7,14 +7,14 @@ from pathlib import Path
 
 import lucos
 from lucos.actors.ports import DISK_TROUBLE
-from lucos.agent import requests
-from lucos.agent.client import Client
 from lucos.agent.config import AgentConfig
 from lucos.agent.disks import disks_dir
 from lucos.agent.doctor.finding import error, ok, warning
-from lucos.agent.ending import read_ending
-from lucos.agent.protocol import Finding, Status
 from lucos.agent.registry import Health, health
+from lucos.api import requests
+from lucos.api.answers import Finding, Status
+from lucos.api.client import Client
+from lucos.api.errors import read_ending
 from lucos.errors import Unreachable
 from lucos.images.serving import control
 from lucos.resources.messages import VmView

@@ -12,7 +12,7 @@ from contextlib import closing
 from pathlib import Path
 
 from lucos.agent.doctor.finding import error, ok, warning
-from lucos.agent.protocol import Finding
+from lucos.api.answers import Finding
 from lucos.hypervisors.accel import KVM_DEVICE, QEMU, Verdict, decide
 from lucos.hypervisors.connection import LIBVIRT_MIN, dotted, libvirt
 from lucos.images.serving.access import QemuUser, known_user

@@ -15,7 +15,7 @@ from uuid import uuid4
 from lucos.actors.links import Arrange, LanGuest, Neighbour, Passing, Rate, Segment
 from lucos.agent.doctor.finding import error, ok, warning
 from lucos.agent.joining.apparmor import guests_may_enter
-from lucos.agent.protocol import Finding
+from lucos.api.answers import Finding
 from lucos.hypervisors.connection import libvirt
 from lucos.hypervisors.firewall import HOST_PORTS, Closed
 from lucos.hypervisors.links import batches, commands, entries_of, tables_of

@@ -21,10 +21,10 @@ from lucos.agent.doctor.messages import DOCTOR, Examine, Examined, Knock, Meet, 
 from lucos.agent.doctor.packets import Ear, Voice
 from lucos.agent.doctor.services import judge_vms
 from lucos.agent.doctor.volumes import examine_volumes
-from lucos.agent.protocol import Finding, Status
 from lucos.agent.registry import known
 from lucos.agent.registry.releases import releases_of
 from lucos.agent.surroundings import Surroundings
+from lucos.api.answers import Finding, Status
 from lucos.errors import LucError
 from lucos.networks.underlay import MTU_TAG, MTU_USUAL
 from lucos.overlay import Member

@@ -11,9 +11,9 @@ from contextlib import suppress
 from cryptography import x509
 from cryptography.x509.oid import NameOID
 
-from lucos.agent.ending import Removed
 from lucos.agent.joining.roster import Removal, Roster, named
 from lucos.agent.security import CLOCK_SKEW, issued_s
+from lucos.api.errors import Removed
 from lucos.errors import LucError
 
 LOOK_S = 10.0

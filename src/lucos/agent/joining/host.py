@@ -9,11 +9,11 @@ from pathlib import Path
 
 from lucos.agent import registry
 from lucos.agent.config import AgentConfig, HypervisorConfig
-from lucos.agent.ending import read_ending
 from lucos.agent.joining import machine, services, setup
 from lucos.agent.joining.guest import read_place
 from lucos.agent.joining.setup import Wishes
 from lucos.agent.joining.token import read_token
+from lucos.api.errors import read_ending
 from lucos.errors import Refused
 
 Say = Callable[[str], None]

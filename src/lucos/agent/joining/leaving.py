@@ -7,14 +7,15 @@ from collections.abc import Callable, Container
 from contextlib import closing, suppress
 from pathlib import Path
 
-from lucos.agent import registry, requests
-from lucos.agent.client import Client
+from lucos.agent import registry
 from lucos.agent.config import AgentConfig
 from lucos.agent.disks import GUESTS, IMAGES, SHARED_IMAGES
-from lucos.agent.ending import clear_ending, read_ending
 from lucos.agent.joining import files, machine, services, setup
 from lucos.agent.joining.former import kept_disks, note_former
 from lucos.agent.leaving import progress_printer
+from lucos.api import requests
+from lucos.api.client import Client
+from lucos.api.errors import clear_ending, read_ending
 from lucos.errors import Refused, Unreachable
 from lucos.hypervisors.connection import libvirt
 from lucos.hypervisors.domain_xml import METADATA_URI

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Sequence
 from typing import Any
 
 from lucos.agent.doctor.software import PACKAGES, check_libvirt
-from lucos.agent.protocol import Status
+from lucos.api.answers import Status
 from lucos.errors import EnvironmentMissing, InputError
 from lucos.hypervisors.accel import QEMU
 from lucos.hypervisors.bridging import ip

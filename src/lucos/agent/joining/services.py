@@ -9,10 +9,10 @@ import time
 from importlib.resources import files
 from pathlib import Path
 
-from lucos.agent import requests
-from lucos.agent.client import Client
-from lucos.agent.ending import read_ending
 from lucos.agent.joining.apparmor import let_guests_in
+from lucos.api import requests
+from lucos.api.client import Client
+from lucos.api.errors import read_ending
 from lucos.errors import EnvironmentMissing, OperationFailed, Unreachable
 
 AGENT = "luc-agent.service"

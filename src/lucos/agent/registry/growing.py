@@ -12,10 +12,10 @@ import msgspec
 from lucos.actors.ports import RegistryGet, RegistryPut, RegistryReply
 from lucos.actors.real.registry import SqliteRecords
 from lucos.actors.real.workers import Connection
-from lucos.agent import requests
-from lucos.agent.client import Client
 from lucos.agent.config import AgentConfig
 from lucos.agent.registry import identity, member
+from lucos.api import requests
+from lucos.api.client import Client
 from lucos.errors import OperationFailed, Refused, Unreachable
 
 ANSWER_TIMEOUT_S = 10.0

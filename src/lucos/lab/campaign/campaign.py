@@ -11,10 +11,10 @@ from typing import Any
 
 import msgspec
 
-from lucos.agent import requests
-from lucos.agent.client import Client
-from lucos.agent.protocol import VmRow
-from lucos.agent.requests import Request
+from lucos.api import requests
+from lucos.api.answers import VmRow
+from lucos.api.client import Client
+from lucos.api.requests import Request
 from lucos.environments.protection import volumes_of
 from lucos.environments.vefile import parse_ve
 from lucos.errors import LucError, OperationFailed, Unreachable

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Protocol
 
-from lucos.agent.client import Client
+from lucos.api.client import Client
 from lucos.simulator.campaign import Kind
 
 DISK_MIB = 512

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import msgspec
 
-from lucos.agent.client import Client
+from lucos.api.client import Client
 from lucos.errors import LucError
 from lucos.images.blobs.verify import verify
 from lucos.images.library import Library

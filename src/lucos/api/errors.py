@@ -1,4 +1,7 @@
-"""Records why an agent ended, in a file beside its socket. `luc` shows it when no agent answers."""
+"""How errors reach a client: in an answer, or in a file beside the socket of an agent that has ended.
+
+`lucos.errors` has the classes of errors.
+"""
 
 from __future__ import annotations
 
@@ -7,8 +10,30 @@ from pathlib import Path
 
 import msgspec
 
-from lucos.errors import LucError, Refused
+from lucos.errors import InputError, LucError, Refused, from_wire
 from lucos.model.ready import ready
+
+
+class UnknownOperation(InputError):
+    """The agent does not have this operation. Clients know it by its message, which never changes."""
+
+    def __init__(self, op: str, *, hint: str = "") -> None:
+        super().__init__(f"no operation {op!r}", hint=hint)
+
+
+class Failure(msgspec.Struct, frozen=True):
+    """An error on the wire. `kind` is the name of its class in `lucos.errors`."""
+
+    kind: str = "LucError"
+    message: str = ""
+    hint: str = ""
+
+    @classmethod
+    def of(cls, error: LucError) -> Failure:
+        return cls(error.kind, error.message, error.hint)
+
+    def error(self) -> LucError:
+        return from_wire(self.kind, self.message, self.hint)
 
 
 class Removed(Refused):

@@ -1,0 +1,256 @@
+"""The client of the agent's socket (api.protocol): plain blocking sockets, one connection a request."""
+
+from __future__ import annotations
+
+import os
+import socket
+import subprocess
+import time
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager, suppress
+from pathlib import Path
+from typing import TypeVar
+
+import msgspec
+
+from lucos.api.errors import Failure, UnknownOperation, read_ending
+from lucos.api.protocol import API_VERSION, REQUEST_BYTES_MAX
+from lucos.api.requests import Connect, Console, Request, Screen
+from lucos.errors import InputError, OperationFailed, Unreachable
+from lucos.model import Event
+from lucos.model.ready import ready
+
+DEFAULT_SOCKET = Path("/run/luc/agent.sock")
+CONFIGURATION = Path("/etc/luc/agent.toml")
+# The sockets of lucos.lab's agents. Importing that module would more than double the time of `luc ps`.
+LAB_SOCKETS = (Path("/run/luc-lab"), "*/*/luc/agent.sock")
+LINE_BYTES_MAX = 64 * 1024 * 1024
+ANSWER_TIMEOUT_S = 10.0
+# The VM's host may first have to enter its network.
+CONNECT_TIMEOUT_S = 30.0
+START_S = 10.0
+
+T = TypeVar("T")
+OnEvent = Callable[[Event], None]
+ready(Event)
+
+
+@ready
+class _Line(msgspec.Struct):
+    item: msgspec.Raw | msgspec.UnsetType = msgspec.UNSET
+    ok: bool | None = None
+    result: msgspec.Raw = msgspec.Raw(b"null")
+    error: Failure = Failure()
+
+
+class Client:
+    """Requests to one agent. `path` empty means the agent that `find_socket` finds."""
+
+    def __init__(self, path: str = "") -> None:
+        self.path = path or find_socket()
+        self._latest: socket.socket | None = None
+
+    def call(
+        self,
+        request: Request[T],
+        *,
+        on_event: OnEvent | None = None,
+        answer_timeout_s: float | None = ANSWER_TIMEOUT_S,
+    ) -> T:
+        """The result of `request`; `on_event` gets each event as it comes.
+
+        `answer_timeout_s` bounds each wait for a line (None: no bound). Raises `Unreachable`, or what the
+        agent raised.
+        """
+        try:
+            with closing(_Connection(self.path, answer_timeout_s)) as connection:
+                self._latest = connection.socket
+                return connection.ask(request, on_event)
+        except UnknownOperation:
+            if (older := request.for_older_agent()) is None:
+                raise
+        return self.call(older, on_event=on_event, answer_timeout_s=answer_timeout_s)
+
+    def hang_up(self) -> None:
+        """Abort the latest call. A thread that waits for it gets `Unreachable`."""
+        if self._latest is not None:
+            with suppress(OSError):  # it has ended
+                self._latest.shutdown(socket.SHUT_RDWR)
+
+    def console(self, vm: str) -> tuple[socket.socket, bytes]:
+        """Open a VM's console. Returns the socket, which the caller closes, and the bytes already read."""
+        return self._stream(Console(vm), ANSWER_TIMEOUT_S)
+
+    def connect(self, vm: str, port: int) -> tuple[socket.socket, bytes]:
+        """As `console`, for a TCP connection to a VM."""
+        return self._stream(Connect(vm, port), CONNECT_TIMEOUT_S)
+
+    def screen(self, vm: str) -> tuple[socket.socket, bytes]:
+        """As `console`, for VNC."""
+        return self._stream(Screen(vm), CONNECT_TIMEOUT_S)
+
+    def _stream(self, request: Request[None], timeout_s: float) -> tuple[socket.socket, bytes]:
+        connection = _Connection(self.path, timeout_s)
+        try:
+            connection.ask(request)
+        except BaseException:
+            connection.close()
+            raise
+        connection.socket.settimeout(None)
+        return connection.socket, bytes(connection.pending)
+
+
+class _Connection:
+    def __init__(self, path: str, timeout_s: float | None) -> None:
+        self._path = path
+        self.pending = bytearray()
+        self.socket = _connect(path)
+        self.socket.settimeout(timeout_s)
+
+    def close(self) -> None:
+        self.socket.close()
+
+    def ask(self, request: Request[T], on_event: OnEvent | None = None) -> T:
+        op = request.op
+        try:
+            line = msgspec.json.encode({"v": API_VERSION, "op": op, "args": request.args}) + b"\n"
+        except UnicodeEncodeError:
+            hint = "set the terminal to UTF-8; luc cp copies binary data"
+            raise InputError(f"an argument of {op} is not UTF-8 text", hint=hint) from None
+        if len(line) > REQUEST_BYTES_MAX:
+            sizes = f"{len(line) >> 20} MiB, and an agent takes {REQUEST_BYTES_MAX >> 20}"
+            hint = "describe the VMs in several VEs, or with fewer rules"
+            raise InputError(f"too large: what {op} sends has {sizes}", hint=hint)
+        with self._explained(op):
+            self.socket.sendall(line)
+        while (answer := self._line(op)).ok is None:
+            if on_event and answer.item is not msgspec.UNSET:
+                on_event(self._decoded(op, answer.item, Event))
+        if not answer.ok:
+            unknown = UnknownOperation(op, hint="the agent is of an earlier release: upgrade this host")
+            raise unknown if answer.error.message == unknown.message else answer.error.error()
+        return self._decoded(op, answer.result, request.result_type())
+
+    def _line(self, op: str) -> _Line:
+        searched = 0
+        while (end := self.pending.find(b"\n", searched)) < 0:
+            searched = len(self.pending)
+            with self._explained(op):
+                data = self.socket.recv(65536)
+            if not data or searched > LINE_BYTES_MAX:
+                raise Unreachable(
+                    f"the agent at {self._path} ended the connection before it answered {op}",
+                    hint="it may have just stopped: luc doctor says more",
+                )
+            self.pending += data
+        line = bytes(self.pending[:end])
+        del self.pending[: end + 1]
+        return self._decoded(op, line, _Line)
+
+    @contextmanager
+    def _explained(self, op: str) -> Iterator[None]:
+        """Turn socket errors into `Unreachable`. Wrap only socket calls, not the handling of answers."""
+        try:
+            yield
+        except TimeoutError:
+            raise Unreachable(
+                f"the agent at {self._path} did not answer {op} within {self.socket.gettimeout():g} s",
+                hint="luc events shows what it is doing",
+            ) from None
+        except OSError as error:
+            raise Unreachable(
+                f"the agent at {self._path} ended: {error.strerror}", hint="luc doctor says more"
+            ) from None
+
+    def _decoded(self, op: str, data: bytes | msgspec.Raw, kind: type[T]) -> T:
+        try:
+            return msgspec.json.decode(data, type=kind)
+        except msgspec.MsgspecError as error:
+            raise OperationFailed(
+                f"the answer to {op} is not of API version {API_VERSION}: {error}",
+                hint="luc and the agent must be of one version: restart the agent",
+            ) from None
+
+
+def _connect(path: str) -> socket.socket:
+    connection = socket.socket(socket.AF_UNIX)
+    try:
+        connection.connect(path)
+    except OSError as error:
+        connection.close()
+        if ending := read_ending(path):
+            raise Unreachable(f"the agent of this host ended: {ending.message}", hint=ending.hint) from None
+        # A path too long for a socket address has no error number, only a message.
+        reason = error.strerror or str(error)
+        hint = {
+            PermissionError: "run luc as root, or as a member of the socket's group",
+            FileNotFoundError: "start one: luc agent --config /etc/luc/agent.toml, or luc lab up",
+        }.get(type(error), "start it again: luc agent --config /etc/luc/agent.toml")
+        raise Unreachable(f"no agent answers at {path}: {reason}", hint=hint) from None
+    return connection
+
+
+def find_socket() -> str:
+    """The agent to talk to: $LUC_SOCKET, else this host's, else the first live one of a lab ($LUC_LAB)."""
+    if chosen := os.environ.get("LUC_SOCKET"):
+        return chosen
+    if DEFAULT_SOCKET.exists():
+        return str(DEFAULT_SOCKET)
+    root, pattern = LAB_SOCKETS
+    live: dict[str, str] = {}
+    for path in sorted(root.glob(pattern)):
+        lab = path.relative_to(root).parts[0]
+        if lab not in live and _answers(path):
+            live[lab] = str(path)
+    if chosen := os.environ.get("LUC_LAB"):
+        if chosen in live:
+            return live[chosen]
+        hint = f"luc lab up --name {chosen} starts it; these run: {', '.join(live) or 'none'}"
+        raise Unreachable(f"the lab {chosen}, which LUC_LAB names, does not run", hint=hint)
+    if len(live) == 1:
+        return next(iter(live.values()))
+    if live:
+        raise Unreachable(
+            f"several labs run ({', '.join(live)}) and none was chosen",
+            hint=f"choose one: export LUC_LAB={next(iter(live))}",
+        )
+    if read_ending(str(DEFAULT_SOCKET)):
+        return str(DEFAULT_SOCKET)
+    if CONFIGURATION.exists():
+        return _starting_agent()
+    raise Unreachable(
+        "no agent runs here",
+        hint="luc init begins a LUC on this host, luc join takes it into one, and luc lab up starts a lab; "
+        "--socket names another agent's socket",
+    )
+
+
+def _starting_agent() -> str:
+    """The socket of this host's agent, which appears soon if systemd has just started it."""
+    deadline_s = time.monotonic() + START_S
+    while _is_started():
+        if DEFAULT_SOCKET.exists():
+            return str(DEFAULT_SOCKET)
+        if time.monotonic() > deadline_s:
+            raise Unreachable(
+                "the agent of this host does not answer", hint="journalctl -u luc-agent says more"
+            )
+        time.sleep(0.1)
+    raise Unreachable(
+        "the agent of this host is stopped", hint="systemctl start luc-agent; luc doctor says more"
+    )
+
+
+def _is_started() -> bool:
+    try:
+        return not subprocess.run(["systemctl", "is-active", "--quiet", "luc-agent"], check=False).returncode
+    except OSError:
+        return False
+
+
+def _answers(path: Path) -> bool:
+    try:
+        _connect(str(path)).close()
+    except Unreachable:
+        return False
+    return True

@@ -1,0 +1,48 @@
+"""The local API's contract: what crosses the agent's unix socket, and nothing else does.
+
+One connection, one request: a line of JSON `{"v": 1, "op": NAME, "args": {...}}`. The answer is any number of
+lines `{"item": ...}` and one last line `{"ok": true, "result": ...}` or
+`{"ok": false, "error": {"kind", "message", "hint"}}`. After the `ok` of `console` the socket carries the raw
+serial line both ways, after that of `connect` a TCP connection to a VM, after that of `screen` VNC.
+Any agent answers for the whole LUC. `lucos.api.requests` has the operations; many send events as items
+while they work, and `ps` and `nodes` send warnings.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgspec
+
+from lucos.api.errors import UnknownOperation
+from lucos.api.requests import REQUESTS, Request
+from lucos.errors import InputError
+from lucos.model.ready import ready
+
+API_VERSION = 1
+REQUEST_BYTES_MAX = 4 * 1024 * 1024
+"""The limit for one request. A host's report of all its VMs is one message with the same limit."""
+
+
+@ready
+class Envelope(msgspec.Struct, frozen=True):
+    op: str
+    args: msgspec.Raw = msgspec.Raw(b"{}")
+    v: int = API_VERSION
+
+
+def read_request(line: bytes) -> Request[Any]:
+    """Decode a client's request; raises `InputError`."""
+    try:
+        envelope = msgspec.json.decode(line, type=Envelope)
+    except ValueError as error:
+        raise InputError(f"not a request: {error}") from None
+    if envelope.v != API_VERSION:
+        raise InputError(f"API version {envelope.v}; this agent speaks {API_VERSION}")
+    if envelope.op not in REQUESTS:
+        raise UnknownOperation(envelope.op)
+    try:
+        request: Request[Any] = msgspec.json.decode(envelope.args, type=REQUESTS[envelope.op])
+    except msgspec.MsgspecError as error:
+        raise InputError(f"{envelope.op}: {error}") from None
+    return request

@@ -1,0 +1,20 @@
+"""The requests of the API: one class per operation. The operation's name is the class name in lower case.
+
+Its fields are the arguments. Most operations also send events while they work.
+"""
+
+# ruff: noqa: F403
+from __future__ import annotations
+
+from typing import Any
+
+from lucos.api.requests.base import Request as Request
+from lucos.api.requests.checkpoints import *
+from lucos.api.requests.guests import *
+from lucos.api.requests.jobs import *
+from lucos.api.requests.nodes import *
+from lucos.api.requests.ves import *
+from lucos.api.requests.vms import *
+from lucos.api.requests.volumes import *
+
+REQUESTS: dict[str, type[Request[Any]]] = {kind.__name__.lower(): kind for kind in Request.__subclasses__()}

@@ -1,0 +1,35 @@
+"""What all requests have in common."""
+
+from __future__ import annotations
+
+from typing import Any, ClassVar, Generic, TypeVar, get_args
+
+import msgspec
+
+R = TypeVar("R", covariant=True)
+
+
+class Request(msgspec.Struct, Generic[R], frozen=True, forbid_unknown_fields=True):
+    """`R` is the type of the result."""
+
+    carries_bytes: ClassVar[bool] = False
+    """Whether the connection carries raw bytes both ways after the answer."""
+
+    @property
+    def op(self) -> str:
+        return type(self).__name__.lower()
+
+    @classmethod
+    def result_type(cls) -> type[R]:
+        (base,) = cls.__orig_bases__  # type: ignore[attr-defined]
+        return get_args(base)[0]  # type: ignore[no-any-return]
+
+    @property
+    def args(self) -> dict[str, Any]:
+        """The arguments that differ from their defaults: an older agent refuses those it does not know."""
+        fields = msgspec.structs.fields(self)
+        return {f.name: value for f in fields if (value := getattr(self, f.name)) != f.default}
+
+    def for_older_agent(self) -> Request[R] | None:
+        """What the client sends instead to an agent that does not know this operation."""
+        return None

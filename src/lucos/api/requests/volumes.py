@@ -1,0 +1,74 @@
+"""Requests about volumes and data disks."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import msgspec
+
+from lucos.api.answers import (
+    DiskRow,
+    Outcome,
+)
+from lucos.api.requests.base import Request
+from lucos.model.datadisk import DiskName
+
+VolumeId = Annotated[str, msgspec.Meta(pattern=r"^[A-Za-z0-9_-]{0,20}\Z")]
+
+
+class Disks(Request[list[DiskRow]], frozen=True):
+    """The data disks. `volumes`: the disks of VMs too. `set_aside`: only those that are set aside."""
+
+    volumes: bool = False
+    set_aside: bool = False
+
+
+class Disk(Request[Outcome], frozen=True):
+    """`verb`: create, attach, detach, resize, snapshot, revert or rm.
+
+    `from_store`: attach the stored version, even if a lost host had newer data.
+    """
+
+    verb: str
+    disk: DiskName
+    vm: str = ""
+    size_gib: int = 0
+    image: str = ""
+    version: int = 0
+    note: str = ""
+    from_store: bool = False
+
+
+class Recover(Request[Outcome], frozen=True):
+    """Bring back the volume `id`, which is set aside: as the new data `disk`, or under its former name.
+
+    With `restart`, a VM that runs with the disk of that name is shut down for it, and started again.
+    """
+
+    id: VolumeId
+    disk: DiskName | None = None
+    restart: bool = False
+
+
+class Discard(Request[list[Outcome]], frozen=True):
+    """Delete the volume `id`, which is set aside, for good. With the id "", all that are set aside."""
+
+    id: VolumeId
+
+
+class Undo(Request[list[Outcome]], frozen=True):
+    """Take back the last `delete` or `restore` of a VE or of its VMs."""
+
+    ve: str
+
+
+class Store(Request[None], frozen=True):
+    """If the `image` is the disk of a stopped VM, wait until it has all that the VM wrote."""
+
+    image: str
+
+
+class Losses(Request[list[str]], frozen=True):
+    """What would be lost with a host, in words. Without `node`: with the asked one."""
+
+    node: str = ""
