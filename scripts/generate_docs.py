@@ -8,6 +8,7 @@ from __future__ import annotations
 import inspect
 import re
 import sys
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any, get_args
 
@@ -19,7 +20,7 @@ from lucos import errors
 from lucos.agent import config
 from lucos.api import answers, protocol
 from lucos.api.requests import REQUESTS
-from lucos.cli.main import app
+from lucos.cli.main import SECTIONS, app
 from lucos.model import VE_LIFE, VM_LIFE, Event, mermaid
 from lucos.model.lifecycle import VOLUME_LIFE
 from lucos.model.vjob import Exit
@@ -147,20 +148,21 @@ def module_text(module: object) -> str:
 
 
 def commands() -> str:
-    """A table of every `luc` command with its one-line help."""
-    rows: list[tuple[str, str]] = []
+    """Every `luc` command with its one-line help: a table for each heading of `luc --help`."""
 
-    def visit(group: Any, path: str) -> None:
+    def rows(group: Any, names: Iterable[str], path: str) -> Iterator[list[str]]:
         context = typer.Context(group)
-        for name in group.list_commands(context):
+        for name in names:
             command = group.get_command(context, name)
             if hasattr(command, "list_commands"):
-                visit(command, f"{path} {name}")
+                yield from rows(command, command.list_commands(context), f"{path} {name}")
             else:
-                rows.append((f"{path} {name}", command.get_short_help_str(limit=200)))
+                yield [f"`{path} {name}`", command.get_short_help_str(limit=200)]
 
-    visit(get_command(app), "luc")
-    return "| command | what it does |\n| --- | --- |\n" + "".join(f"| `{c}` | {t} |\n" for c, t in rows)
+    return "\n".join(
+        f"## {title}\n\n" + table([["command", "what it does"], *rows(get_command(app), names, "luc")])
+        for title, names in SECTIONS.items()
+    )
 
 
 def blocks() -> dict[str, str]:

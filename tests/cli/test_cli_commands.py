@@ -76,7 +76,7 @@ def test_ps_shows_states_units_and_migrations(agent: FakeAgent, luc: Luc) -> Non
         "VM         STATE            NODE  CPUS  CPU USED  WANTED   MEMORY  IMAGE  WORKLOAD",
         "shop.web1  running          h1       1      41 %    83 %   96 MiB  mini   cpu:80",
         "shop.web2  migrating to h3  h2       1       5 %     5 %  1.5 GiB  mini   tick+cpu:5",
-        "shop.db    paused           h2       2       0 %     0 %   96 MiB  mini   idle",
+        "shop.db    paused           h2       2       0 %     0 %   96 MiB  mini",
     ]
     assert agent.asked(requests.Ps) == [requests.Ps("shop")]
 
@@ -392,7 +392,40 @@ def test_what_many_guests_say_alike_is_shown_once(agent: FakeAgent, luc: Luc) ->
         "  why",
     ]
     assert (ran.code, "2 of 11 VMs: 9 with exit code 0, 1 with exit code 1" in ran.err) == (6, True)
-    assert "options come first" in luc("exec", "shop", "--each", "true").err
+
+
+@pytest.mark.parametrize(
+    ("typed", "line", "timeout_s"),
+    [
+        ("db --timeout 5 -- ls -l", "ls -l", 5),
+        ("--timeout 5 db -- ls -l", "ls -l", 5),
+        ("--each db --timeout=5 -o json ls -l", "ls -l", 5),
+        ("db curl --timeout 5 -- x", "curl --timeout 5 -- x", 60),
+        ("db -- --timeout 5", "--timeout 5", 60),
+    ],
+)
+def test_options_of_exec_end_where_the_command_begins(
+    agent: FakeAgent, luc: Luc, typed: str, line: str, timeout_s: float
+) -> None:
+    assert luc("exec", *typed.split()).code == 0
+    assert agent.asked(requests.Exec) == [requests.Exec("db", line, timeout_s, 0, shell="any")]
+
+
+@pytest.mark.parametrize("typed", ["db --timeout", "db --timeout 5", "db --timeout 5 --", "db --tmeout 5 ls"])
+def test_exec_runs_nothing_of_a_mistyped_line(agent: FakeAgent, luc: Luc, typed: str) -> None:
+    assert (luc("exec", *typed.split()).code, agent.asked(requests.Exec)) == (2, [])
+
+
+def test_ps_has_no_column_for_workloads_where_no_vm_has_one(agent: FakeAgent, luc: Luc) -> None:
+    agent.answers["ps"] = [msgspec.structs.replace(WEB1, image="debian", workload="idle")]
+    assert luc("ps").out.splitlines()[0].split()[-1] == "IMAGE"
+    assert '"workload": "idle"' in luc("ps", "-o", "json").out
+
+
+def test_help_shows_everyday_commands_first(luc: Luc) -> None:
+    shown = luc("--help").out
+    places = [shown.index(word) for word in ("Everyday", " ps ", "Hosts", " join ", "Labs", " sim ")]
+    assert places == sorted(places)
 
 
 def test_sizes_of_disks_may_have_units(agent: FakeAgent, luc: Luc) -> None:

@@ -10,9 +10,10 @@ import tempfile
 from collections import Counter
 from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
+from typer.core import TyperCommand
 
 from lucos.api import requests
 from lucos.api.answers import GuestRan
@@ -33,10 +34,35 @@ SSH_AT_ONCE = 32
 SSH_BYTES_MAX = 1024 * 1024
 
 
+class _ExecCommand(TyperCommand):
+    """Takes options before and after the target. From the command's first word on, all is the guest's."""
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        with_value = {
+            name for each in self.params if not getattr(each, "is_flag", True) for name in each.opts
+        }
+
+        def end_of_options(at: int) -> int:
+            while at < len(args) and args[at].startswith("-") and args[at] != "--":
+                at += 2 if args[at] in with_value else 1
+            return at
+
+        target = end_of_options(0)
+        command = end_of_options(target + 1)
+        if command <= len(args):
+            args = [*args[:target], *args[target + 1 : command], args[target], *args[command:]]
+        return super().parse_args(ctx, args)
+
+
 @app.command(
     name="exec",
-    context_settings={"ignore_unknown_options": True, "allow_interspersed_args": False},
-    epilog=examples("luc exec web1 uptime", "luc exec 'shop.web*' 'df -h / | tail -1'"),
+    cls=_ExecCommand,
+    context_settings={"allow_interspersed_args": False},
+    epilog=examples(
+        "luc exec web1 uptime",
+        "luc exec web1 --timeout 600 -- apt-get -y upgrade",
+        "luc exec 'shop.web*' 'df -h / | tail -1'",
+    ),
 )
 def execute(
     target: Annotated[
@@ -63,7 +89,7 @@ def execute(
     """
     words = command[command[0] == "--" :]
     if not words or (command[0] != "--" and words[0].startswith("-")):
-        hint = f"options come first: luc exec --parallel 10 {shlex.quote(target)} -- COMMAND"
+        hint = f"write luc exec {shlex.quote(target)} --timeout 60 -- COMMAND"
         raise InputError("a command must follow the VMs", hint=hint)
     line = words[0] if len(words) == 1 else shlex.join(words)
     if ssh:

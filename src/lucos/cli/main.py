@@ -14,54 +14,86 @@ from typer.main import get_command, get_group
 from lucos.cli.options import HelpfulGroup
 from lucos.errors import InputError, LucError
 
-_MODULES: dict[str, tuple[str, ...]] = {
-    "control": (
-        "run",
-        "pause",
-        "suspend",
-        "resume",
-        "stop",
-        "start",
-        "reboot",
-        "reset",
-        "kill",
-        "rm",
-        "checkpoint",
-        "migrate",
-        "load",
-        "console",
-    ),
-    "launching": ("launch",),
-    "deploying": ("deploy",),
-    "screens": ("screen",),
-    "executing": ("exec",),
-    "copying": ("cp",),
-    "reaching": ("ssh", "forward"),
-    "adopting": ("adopt", "release"),
-    "importing": ("import",),
-    "checkpoints": ("checkpoints", "restore", "undo"),
-    "changes": ("plan", "apply"),
-    "solving": ("solve", "check", "explain"),
-    "fmt": ("fmt",),
-    "view": ("ps", "top", "info", "events"),
-    "nodes": ("node", "ve"),
-    "datadisks": ("disk",),
-    "cdroms": ("cdrom",),
-    "queue": ("queue",),
-    "host": ("init", "join", "invite", "leave", "agent"),
-    "doctor": ("doctor",),
-    "registry": ("recover",),
-    "images": ("image",),
-    "labs": ("lab", "demo"),
-    "experiments": ("experiment",),
-    "sim": ("sim",),
-    "traces": ("trace",),
+# The headings of `luc --help`. Below each are its commands, with the module that has each.
+SECTIONS: dict[str, dict[str, str]] = {
+    "Everyday": {
+        "launch": "launching",
+        "run": "control",
+        "ps": "view",
+        "top": "view",
+        "info": "view",
+        "events": "view",
+        "start": "control",
+        "stop": "control",
+        "reboot": "control",
+        "rm": "control",
+        "ssh": "reaching",
+        "console": "control",
+    },
+    "Change VMs and virtual environments": {
+        "plan": "changes",
+        "apply": "changes",
+        "deploy": "deploying",
+        "migrate": "control",
+        "pause": "control",
+        "suspend": "control",
+        "resume": "control",
+        "reset": "control",
+        "kill": "control",
+        "ve": "nodes",
+        "queue": "queue",
+    },
+    "Reach guests": {
+        "exec": "executing",
+        "cp": "copying",
+        "screen": "screens",
+        "forward": "reaching",
+    },
+    "Disks, images and checkpoints": {
+        "disk": "datadisks",
+        "cdrom": "cdroms",
+        "image": "images",
+        "checkpoint": "control",
+        "checkpoints": "checkpoints",
+        "restore": "checkpoints",
+        "undo": "checkpoints",
+    },
+    "Hosts": {
+        "node": "nodes",
+        "doctor": "doctor",
+        "init": "host",
+        "invite": "host",
+        "join": "host",
+        "leave": "host",
+        "recover": "registry",
+        "agent": "host",
+    },
+    "VMs from elsewhere": {
+        "import": "importing",
+        "adopt": "adopting",
+        "release": "adopting",
+    },
+    "Placement rules, without hosts": {
+        "solve": "solving",
+        "check": "solving",
+        "explain": "solving",
+        "fmt": "fmt",
+    },
+    "Labs and simulation": {
+        "demo": "labs",
+        "lab": "labs",
+        "load": "control",
+        "experiment": "experiments",
+        "sim": "sim",
+        "trace": "traces",
+    },
 }
-COMMANDS = {name: module for module, names in _MODULES.items() for name in names}
+COMMANDS = {name: module for section in SECTIONS.values() for name, module in section.items()}
 
 EPILOG = """\b
 Example:
-  luc run web.luc --watch
+  luc launch debian web
+  luc run shop.luc --watch
   luc ps shop -o json
 \b
 Exit codes:
@@ -87,7 +119,9 @@ class LazyGroup(HelpfulGroup):
         if cmd_name not in COMMANDS:
             return None
         module = import_module(f"lucos.cli.{COMMANDS[cmd_name]}")
-        return get_group(module.app).commands[cmd_name]
+        command: Any = get_group(module.app).commands[cmd_name]
+        command.rich_help_panel = next(title for title, names in SECTIONS.items() if cmd_name in names)
+        return command
 
     def resolve_command(self, ctx: Any, args: list[str]) -> Any:
         if args and not args[0].startswith("-") and args[0] not in COMMANDS:

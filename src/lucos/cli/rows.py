@@ -24,6 +24,11 @@ def state_word(state: str) -> str:
     return "suspended" if state == "sleeping" else state
 
 
+def workload_word(workload: str) -> str:
+    """Nothing for `idle`, which every VM has that is no guest of the lab."""
+    return "" if workload == "idle" else workload
+
+
 def state_style(state: str) -> str:
     """The colour of a state or status, "" for one without."""
     return _STYLE_OF.get(state, "")
@@ -114,7 +119,7 @@ VM_COLUMNS = (
     ),
     Column("MEMORY", lambda r: mib(r.memory_mib), right=True),
     Column("IMAGE", lambda r: r.image),
-    Column("WORKLOAD", lambda r: r.workload),
+    Column("WORKLOAD", lambda r: workload_word(r.workload)),
 )
 
 NODE_COLUMNS = (

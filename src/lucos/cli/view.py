@@ -16,7 +16,7 @@ from lucos.api.client import Client
 from lucos.cli.executing import named
 from lucos.cli.options import Format, Output, Socket, examples
 from lucos.cli.render import event_line, fact_lines, rows_for_people, show, show_rows, warn
-from lucos.cli.rows import COLUMNS, VM_COLUMNS
+from lucos.cli.rows import COLUMNS, VM_COLUMNS, workload_word
 from lucos.errors import InputError
 from lucos.model import Event
 from lucos.model.limits import NO_LIMITS
@@ -95,7 +95,7 @@ def _info_lines(found: Info) -> list[str]:
     if row:
         pairs = {column.title.lower(): column.cell(row) for column in COLUMNS[type(row)]}
     elif found.spec:
-        pairs = {"image": found.spec.image, "workload": found.spec.workload}
+        pairs = {"image": found.spec.image, "workload": workload_word(found.spec.workload)}
     if isinstance(row, VmRow):
         pairs["trouble"] = row.trouble
         pairs["at risk"] = row.at_risk
