@@ -12,7 +12,7 @@ import msgspec
 import typer
 
 from lucos import __version__
-from lucos.agent.config import load_config
+from lucos.agent import admin
 from lucos.api import requests
 from lucos.api.answers import Finding, Status
 from lucos.api.client import Client
@@ -56,14 +56,7 @@ def check_after_setup(config: Path) -> None:
 
 def examine(config: Path, socket: str = "", *, everyone: bool = False) -> list[Finding]:
     """What the agent finds, which knows other hosts; without one, what can be found on this host."""
-    # They need modules of Linux, which researchers' laptops may lack: `luc --help` works there, too.
-    from lucos.agent.doctor import examine_host
-    from lucos.agent.doctor.services import judge_agent
-
-    try:
-        own = load_config(config).agent.socket
-    except (LucError, OSError):
-        own = ""
+    own = admin.agent_socket(config)
     try:
         client = Client(socket or own)
         running = client.call(requests.Ping(), answer_timeout_s=PING_S)
@@ -71,8 +64,8 @@ def examine(config: Path, socket: str = "", *, everyone: bool = False) -> list[F
     except LucError:
         if socket not in ("", own):
             raise
-        return examine_host(config)
-    agent = judge_agent(str(running["version"]), __version__)[0]
+        return admin.examine(config)
+    agent = admin.judge_version(str(running["version"]), __version__)
     return [msgspec.structs.replace(agent, node=str(running["node"]), check="agent"), *found]
 
 

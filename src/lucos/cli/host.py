@@ -8,6 +8,7 @@ from typing import Annotated
 
 import typer
 
+from lucos.agent import admin
 from lucos.api import requests
 from lucos.api.answers import Invitation
 from lucos.api.client import Client
@@ -40,10 +41,7 @@ def agent(
     config: Annotated[Path, typer.Option(help="The configuration that luc init wrote.")] = CONFIG,
 ) -> None:
     """Run this host's agent until SIGTERM or ctrl-C."""
-    from lucos.agent.config import load_config
-    from lucos.agent.main import run
-
-    run(load_config(config))
+    admin.run_agent(config)
 
 
 @app.command(
@@ -69,17 +67,15 @@ def init(
     On a host that is a member already it changes nothing and prints that line again. Without systemd, or with
     --seed or --directory, it only writes keys and configuration.
     """
-    from lucos.agent.joining import host, services, setup
-
-    wishes = setup.Wishes(node, listen, site, migration_address, storage_address, lans=tuple(lan or ()))
-    if seed or directory or not services.systemd_runs():
-        target = setup.write_files(directory or DIRECTORY, setup.complete(wishes, print), tuple(seed or ()))
+    options = _options(node, listen, site, migration_address, storage_address, lan)
+    if seed or directory or not admin.has_systemd():
+        target = admin.write_files(directory or DIRECTORY, options, seed or (), print)
         print(f"wrote {target}; start the agent with: luc agent --config {target}")
         return
-    config = host.begin(DIRECTORY, wishes, print)
+    socket = admin.init(DIRECTORY, options, print)
     _check()
     try:
-        print(_line(_invite(config.agent.socket)))
+        print(_line(_invite(socket)))
     except Refused as error:  # this host joined others, which keep the registry
         print(f"to add another host: {error.hint}")
 
@@ -98,10 +94,8 @@ def join(
     lan: Lan = None,
 ) -> None:
     """Make this host a member of a LUC: luc init or luc invite on another host prints the line to type."""
-    from lucos.agent.joining import host, setup
-
-    wishes = setup.Wishes(node, listen, site, migration_address, storage_address, lans=tuple(lan or ()))
-    host.join(DIRECTORY, wishes, address, token, print)
+    options = _options(node, listen, site, migration_address, storage_address, lan)
+    admin.join(DIRECTORY, options, address, token, print)
     _check()
 
 
@@ -109,9 +103,7 @@ def join(
 def invite(output: Output = Format.TABLE, socket: Socket = "") -> None:
     """Print the line that makes other hosts members. It is valid for an hour."""
     if not (socket or os.environ.get("LUC_SOCKET")):
-        from lucos.agent.joining import host
-
-        host.share(DIRECTORY, say)
+        admin.share(DIRECTORY, say)
     invitation = _invite(socket)
     show(invitation, output, lambda: [_line(invitation)])
 
@@ -131,8 +123,6 @@ def leave(
 
     Empty it first: luc node drain. It waits until the LUC has all disks of this host.
     """
-    from lucos.agent.joining import leaving
-
     if force:
         from lucos.cli.nodes import say_losses
 
@@ -141,7 +131,20 @@ def leave(
         except LucError:
             say("its LUC does not answer: the disks on this host stay on its drive, and are lost to the LUC")
     confirm("take this host out of its LUC?", yes)
-    leaving.leave(DIRECTORY, print, force=force, images=images)
+    admin.leave(DIRECTORY, print, force=force, images=images)
+
+
+def _options(
+    node: str, listen: str, site: str, migration: str, storage: str, lans: list[str] | None
+) -> admin.HostOptions:
+    return admin.HostOptions(
+        node=node,
+        listen=listen,
+        site=site,
+        migration_address=migration,
+        storage_address=storage,
+        lans=tuple(lans or ()),
+    )
 
 
 def _invite(socket: str) -> Invitation:

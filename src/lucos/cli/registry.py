@@ -7,6 +7,7 @@ from typing import Annotated
 
 import typer
 
+from lucos.agent import admin
 from lucos.cli.options import CONFIG, Yes, confirm, examples
 
 app = typer.Typer()
@@ -22,20 +23,6 @@ def recover(
     VEs and VMs stay as this host has recorded them. Other hosts get the registry by themselves.
     The lost hosts must be off: VMs that still run there would run twice.
     """
-    from lucos.agent import registry
-    from lucos.agent.config import load_config
-    from lucos.agent.joining import services
-    from lucos.agent.joining.machine import check_root
-
-    check_root("luc recover")
-    settings = load_config(config)
-    confirm("are the other hosts that kept the registry off for good?", yes)
-    managed = services.systemd_runs()
-    if managed:
-        services.stop_agent()
-    try:
-        registry.recover(settings)
-    finally:
-        if managed:
-            services.start(Path(settings.agent.socket))
+    question = "are the other hosts that kept the registry off for good?"
+    admin.recover_registry(config, lambda: confirm(question, yes))
     print("the registry works again; luc node remove HOST takes each lost host out")

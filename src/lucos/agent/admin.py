@@ -1,0 +1,120 @@
+"""What root does on a host without asking its agent: run it, set it up, repair it, leave the LUC.
+
+This is all that the command line may import of `lucos.agent`; the rest goes through `lucos.api`.
+Each function imports what it needs, so `luc` starts quickly, and `luc --help` works where there is no Linux.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, TypedDict
+
+from lucos.errors import LucError
+
+if TYPE_CHECKING:
+    from lucos.api.answers import Finding
+
+Say = Callable[[str], None]
+
+
+class HostOptions(TypedDict):
+    """The options of `luc init` and `luc join`. Empty values are detected."""
+
+    node: str
+    listen: str
+    site: str
+    migration_address: str
+    storage_address: str
+    lans: tuple[str, ...]
+
+
+def run_agent(config: Path) -> None:
+    """Run the agent until SIGTERM or ctrl-C."""
+    from lucos.agent.config import load_config
+    from lucos.agent.main import run
+
+    run(load_config(config))
+
+
+def agent_socket(config: Path) -> str:
+    """The socket that a configuration names; "" if it cannot be read."""
+    from lucos.agent.config import load_config
+
+    try:
+        return load_config(config).agent.socket
+    except (LucError, OSError):
+        return ""
+
+
+def has_systemd() -> bool:
+    from lucos.agent.joining import services
+
+    return services.systemd_runs()
+
+
+def write_files(directory: Path, options: HostOptions, seeds: Sequence[str], say: Say) -> Path:
+    """Write keys and configuration, and start nothing. Returns the configuration's file."""
+    from lucos.agent.joining import setup
+
+    return setup.write_files(directory, setup.complete(setup.Wishes(**options), say), tuple(seeds))
+
+
+def init(directory: Path, options: HostOptions, say: Say) -> str:
+    """Make this host the first of a new LUC, and start its services. Returns the socket of its agent."""
+    from lucos.agent.joining import host, setup
+
+    return host.begin(directory, setup.Wishes(**options), say).agent.socket
+
+
+def join(directory: Path, options: HostOptions, address: str, token: str, say: Say) -> None:
+    from lucos.agent.joining import host, setup
+
+    host.join(directory, setup.Wishes(**options), address, token, say)
+
+
+def share(directory: Path, say: Say) -> None:
+    """Let other hosts use the registry and the images of a host that was set up by hand."""
+    from lucos.agent.joining import host
+
+    host.share(directory, say)
+
+
+def leave(directory: Path, say: Say, *, force: bool, images: bool) -> None:
+    from lucos.agent.joining import leaving
+
+    leaving.leave(directory, say, force=force, images=images)
+
+
+def recover_registry(config: Path, confirm: Callable[[], None]) -> None:
+    """Let this host keep the registry alone. `confirm` is called before anything changes, and may raise."""
+    from lucos.agent import registry
+    from lucos.agent.config import load_config
+    from lucos.agent.joining import services
+    from lucos.agent.joining.machine import check_root
+
+    check_root("luc recover")
+    settings = load_config(config)
+    confirm()
+    managed = services.systemd_runs()
+    if managed:
+        services.stop_agent()
+    try:
+        registry.recover(settings)
+    finally:
+        if managed:
+            services.start(Path(settings.agent.socket))
+
+
+def examine(config: Path) -> list[Finding]:
+    """What can be found on this host while its agent does not answer."""
+    from lucos.agent.doctor import examine_host
+
+    return examine_host(config)
+
+
+def judge_version(running: str, installed: str) -> Finding:
+    """Whether the agent runs the release that is installed."""
+    from lucos.agent.doctor.services import judge_agent
+
+    return judge_agent(running, installed)[0]
