@@ -7,12 +7,11 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from lucos.agent.api import AllOperations
 from lucos.agent.doctor.volumes import examine_volumes
 from lucos.api import requests
 from lucos.environments.vefile import parse_ve
 from lucos.errors import Refused
-from lucos.model import Event, VirtualEnvironment
+from lucos.model import VirtualEnvironment
 from lucos.resources.messages import KEEPER, VolumesChanged
 from lucos.simulator import SimulatedLuc
 from lucos.simulator.agent import SimulatedAgent
@@ -45,11 +44,8 @@ class Story:
         return SimulatedAgent(self.luc, host or next(n for n in self.luc.names if self.luc.fleet.host(n).up))
 
     def do(self, request: requests.Request[Any], host: str = "") -> Any:
-        async def emit(event: Event) -> None:
-            self.said.append(event.text)
-
         agent = self.agent(host)
-        return agent.run(AllOperations(agent).answer(request, emit))  # type: ignore[arg-type]
+        return agent.run(agent.call(request, lambda event: self.said.append(event.text)))
 
     def pass_time(self, seconds: float) -> None:
         self.luc.simulation.run(self.luc.simulation.now_s + seconds)

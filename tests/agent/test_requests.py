@@ -6,17 +6,17 @@ from typing import get_type_hints
 
 import pytest
 
-from lucos.agent.api import AllOperations
+from lucos.agent.operations import TABLE
 from lucos.api import requests
 from lucos.api.protocol import read_request
 from lucos.api.requests import REQUESTS
 from lucos.errors import InputError
 
 
-@pytest.mark.parametrize("op", sorted(REQUESTS.keys() - {"connect", "console", "screen"}))
+@pytest.mark.parametrize("op", sorted(REQUESTS))
 def test_an_operation_takes_its_request_and_returns_its_result(op: str) -> None:
-    hints = get_type_hints(getattr(AllOperations, op))
-    assert next(iter(hints.values())) is REQUESTS[op]
+    hints = get_type_hints(TABLE[REQUESTS[op]].handler)
+    assert list(hints.values())[1] is REQUESTS[op]
     assert hints["return"] == REQUESTS[op].result_type()
 
 

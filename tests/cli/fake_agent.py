@@ -70,7 +70,10 @@ ANSWERS: dict[str, Any] = {
         DiskRow("data", 100, "shop.db", "h2", room_mib=1536.0, size_mib=102400.0),
         DiskRow("seed", 0, image="debian"),
     ],
-    "disk": Outcome("data", True, node="h2", note="shop.db has it"),
+    **dict.fromkeys(
+        ("createdisk", "attachdisk", "resizedisk", "revertdisk"),
+        Outcome("data", True, node="h2", note="shop.db has it"),
+    ),
     "info": Info(
         "vm",
         "shop.web1",

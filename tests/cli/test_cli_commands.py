@@ -31,7 +31,7 @@ LISTINGS = {
     ("ve", "ls"): "ves",
     ("node", "ls"): "nodes",
     ("disk", "ls"): "disks",
-    ("disk", "attach", "data", "shop.db"): "disk",
+    ("disk", "attach", "data", "shop.db"): "attachdisk",
     ("info", "shop.web1"): "info",
     ("pause", "shop.db"): "pause",
     ("suspend", "shop"): "suspend",
@@ -292,11 +292,11 @@ def test_a_ve_of_one_row_keeps_its_order(agent: FakeAgent, luc: Luc) -> None:
 
 def test_data_disks(agent: FakeAgent, luc: Luc) -> None:
     assert luc("disk", "attach", "data", "shop.db").out == "attached data: shop.db has it\n"
-    assert agent.requests[-1] == requests.Disk("attach", "data", vm="shop.db")
+    assert agent.requests[-1] == requests.AttachDisk("data", vm="shop.db")
     luc("disk", "create", "data", "--size", "100")
-    assert agent.requests[-1] == requests.Disk("create", "data", size_gib=100)
+    assert agent.requests[-1] == requests.CreateDisk("data", size_gib=100)
     luc("disk", "revert", "data@3", "--yes")
-    assert agent.requests[-1] == requests.Disk("revert", "data", version=3)
+    assert agent.requests[-1] == requests.RevertDisk("data", version=3)
     mistakes = (
         (("create", "data"), "how large?"),
         (("create", "my disk", "--size", "1"), "cannot be called 'my disk'"),
@@ -431,7 +431,7 @@ def test_help_shows_everyday_commands_first(luc: Luc) -> None:
 def test_sizes_of_disks_may_have_units(agent: FakeAgent, luc: Luc) -> None:
     sizes = ("3", "2g", "1 TiB", "512m", "0", "17t", "big")
     assert [luc("disk", "resize", "data", size).code for size in sizes] == [0, 0, 0, 0, 2, 2, 2]
-    assert [request.size_gib for request in agent.asked(requests.Disk)] == [3, 2, 1024, 1]
+    assert [request.size_gib for request in agent.asked(requests.ResizeDisk)] == [3, 2, 1024, 1]
 
 
 def test_exec_names_the_vm_once(agent: FakeAgent, luc: Luc) -> None:

@@ -8,11 +8,11 @@ import pstats
 from pathlib import Path
 
 from lucos.actors.real import packing
-from lucos.agent import queueing
 from lucos.api import protocol
 from lucos.environments import cloudtable, vefile
 from lucos.environments.vefile import parse_ve
 from lucos.images.formats import importing, ova
+from lucos.model import vjob
 from lucos.placement.interchange import reading
 from lucos.plasma import compiler, modules, syntax, values
 from lucos.simulator import loadtraces, tables
@@ -32,7 +32,7 @@ def test_the_page_states_the_limits_that_are_kept() -> None:
         "script of rules": f"{syntax.TEXT_MAX:,} characters, sets of {values.SET_MAX:,} elements, "
         f"brackets {values.DEPTH_MAX} deep, blocks {compiler.BLOCKS_MAX} deep",
         "scripts that import": f"{modules.IMPORTS_MAX:,}, and {modules.IMPORT_DEPTH_MAX} deep",
-        "queue": f"{queueing.VJOBS_MAX:,} vjobs",
+        "queue": f"{vjob.VJOBS_MAX:,} vjobs",
         "cluster or plan": f"{size_of(reading.SIZE_MAX)}, unpacked",
         "table of loads": f"{size_of(tables.TABLE_BYTES_MAX)}, "
         f"{csv.field_size_limit():,} characters in a cell, "

@@ -25,7 +25,6 @@ from lucos.actors.real import (
     SolverProcess,
 )
 from lucos.actors.real.tunnel import Tunnel
-from lucos.agent.api import Api
 from lucos.agent.asking import all_hosts
 from lucos.agent.calling import CALL, answer_call
 from lucos.agent.capacity import capacity, machine
@@ -59,6 +58,7 @@ from lucos.agent.registry.releases import ETCD_TAG, installed_release
 from lucos.agent.replicas import stay_if_undrained
 from lucos.agent.risk import AskRisk, risk_of
 from lucos.agent.security import read_keyring
+from lucos.agent.server import Api
 from lucos.environments.messages import ENVIRONMENTS
 from lucos.environments.publisher import Publisher
 from lucos.environments.reconciler import RECONCILER, Reconciler

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from typing import Annotated, Any
+from typing import Annotated
 
 import msgspec
 import typer
@@ -15,6 +15,7 @@ from lucos.cli.options import Format, Output, Socket, Yes, confirm, examples, gr
 from lucos.cli.render import show, show_rows
 from lucos.cli.rows import ASIDE_COLUMNS, DISK_COLUMNS
 from lucos.errors import InputError
+from lucos.model import Outcome
 from lucos.model.datadisk import DISK_NAME_RULE, OF_DISK, DiskName
 from lucos.model.lifecycle import VolumeState
 from lucos.plain import counted
@@ -93,14 +94,14 @@ def create(
     size_gib = _gib(size, "--size", least=0)
     if not size_gib and not image:
         raise InputError("how large?", hint=f"luc disk create {name} --size 100")
-    _do("create", name, output, socket, f"made {name}", size_gib=size_gib, image=image)
+    _do(requests.CreateDisk(name, size_gib, image), f"creating {name}", f"made {name}", output, socket)
 
 
 @disk.command(epilog=examples("luc disk resize data 200"))
 def resize(name: Name, size: Size, output: Output = Format.TABLE, socket: Socket = "") -> None:
     """Enlarge a data disk, also while a VM runs with it."""
     size_gib = _gib(size, "SIZE", least=1)
-    _do("resize", name, output, socket, f"{name} has {size_gib} GiB", size_gib=size_gib)
+    _do(requests.ResizeDisk(name, size_gib), f"resizing {name}", f"{name} has {size_gib} GiB", output, socket)
 
 
 @disk.command(epilog=examples("luc disk attach data shop.db"))
@@ -118,13 +119,13 @@ def attach(
 
     Its guest finds it at /dev/disk/by-id/virtio-NAME.
     """
-    _do("attach", name, output, socket, f"attached {name}", vm=vm, from_store=from_store)
+    _do(requests.AttachDisk(name, vm, from_store), f"attaching {name}", f"attached {name}", output, socket)
 
 
 @disk.command(epilog=examples("luc disk detach data"))
 def detach(name: Name, output: Output = Format.TABLE, socket: Socket = "") -> None:
     """Detach a data disk from its VM. Unmount it in the guest first."""
-    _do("detach", name, output, socket, f"detached {name}")
+    _do(requests.DetachDisk(name), f"detaching {name}", f"detached {name}", output, socket)
 
 
 @disk.command(epilog=examples("luc disk snapshot data", 'luc disk snapshot data --note "before the upgrade"'))
@@ -135,7 +136,7 @@ def snapshot(
     socket: Socket = "",
 ) -> None:
     """Take a snapshot of a data disk, for luc disk revert. luc image log NAME+disk lists snapshots."""
-    _do("snapshot", name, output, socket, "saved", note=note)
+    _do(requests.SnapshotDisk(name, note), f"saving {name}", "saved", output, socket)
 
 
 @disk.command(epilog=examples("luc disk revert data@3"))
@@ -153,7 +154,8 @@ def revert(
         raise InputError(f"{saved} names no snapshot", hint=f"luc disk revert {name or 'data'}@3")
     question = f"take the disk {name} back to snapshot {number}? what was written since stays a snapshot"
     confirm_known(name + OF_DISK, socket, question, yes)
-    _do("revert", name, output, socket, f"{name} is as it was in {saved}", version=int(number))
+    request = requests.RevertDisk(name, int(number))
+    _do(request, f"reverting {name}", f"{name} is as it was in {saved}", output, socket)
 
 
 @disk.command(epilog=examples("luc disk rm data --yes"))
@@ -168,7 +170,7 @@ def rm(name: Name, yes: Yes = False, output: Output = Format.TABLE, socket: Sock
         show(outcome, output, lambda: [f"deleted {outcome.vm}, once {outcome.note}"])
         return
     confirm_known(name + OF_DISK, socket, f"delete the disk {name} with all that was written to it?", yes)
-    _do("rm", name, output, socket, f"deleted {name}")
+    _do(requests.DeleteDisk(name), f"deleting {name}", f"deleted {name}", output, socket)
 
 
 def _user_of(aside: str, client: Client) -> str:
@@ -192,8 +194,7 @@ def _gib(size: str, option: str, least: int) -> int:
     return size_gib
 
 
-def _do(verb: str, name: str, output: Format, socket: str, done: str, **what: Any) -> None:
-    doing = "saving" if verb == "snapshot" else "deleting" if verb == "rm" else verb.removesuffix("e") + "ing"
-    outcome = act(requests.Disk(verb, name, **what), f"{doing} {name}", False, socket)
+def _do(request: requests.Request[Outcome], doing: str, done: str, output: Format, socket: str) -> None:
+    outcome = act(request, doing, False, socket)
     said = " ".join(filter(None, (done, outcome.image)))
     show(outcome, output, lambda: [f"{said}: {outcome.note}" if outcome.note else said])

@@ -14,9 +14,10 @@ from typing import Any, TypeVar
 from lucos.actors import Actor, Message, UnderWay, World
 from lucos.actors.ports import REGISTRY
 from lucos.actors.simulated import Simulation
-from lucos.agent.api import AllOperations
+from lucos.agent import operations
 from lucos.agent.config import AgentConfig, Host, Identity, RegistryConfig
 from lucos.agent.joining.roster import Roster
+from lucos.agent.operations import Caller, Context
 from lucos.api.requests import Request
 from lucos.errors import Unreachable
 from lucos.model import Event
@@ -85,7 +86,6 @@ class SimulatedAgent:
         self.disk_service = SimpleNamespace(forget_host=luc.fleet.store.forget_host)
         self._generation = luc.simulation.nodes[node].generation
         self.events = SimpleNamespace(follow=asyncio.Queue, unfollow=lambda _: None, ask_peers=lambda _: None)
-        self._operations = AllOperations(self)  # type: ignore[arg-type]
         self._selector = _Selector(luc.simulation)
         self._calls = count(1)
         self._waiting: dict[int, asyncio.Future[Message]] = {}
@@ -97,13 +97,14 @@ class SimulatedAgent:
         with asyncio.Runner(loop_factory=lambda: _Loop(self._selector)) as runner:
             return runner.run(work)
 
-    async def call(self, request: Request[T]) -> T:
-        """As `Client.call`, without events."""
+    async def call(self, request: Request[T], on_event: Callable[[Event], None] | None = None) -> T:
+        """As `Client.call`, by root."""
 
-        async def emit(_: Event) -> None:
-            pass
+        async def emit(event: Event) -> None:
+            if on_event:
+                on_event(event)
 
-        return await self._operations.answer(request, emit)
+        return await operations.answer(Context(self, Caller.local(0), emit), request)  # type: ignore[arg-type]
 
     def _received(self, message: Message) -> None:
         call = getattr(message, "call_id", 0)

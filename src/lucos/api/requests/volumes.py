@@ -23,10 +23,74 @@ class Disks(Request[list[DiskRow]], frozen=True):
     set_aside: bool = False
 
 
-class Disk(Request[Outcome], frozen=True):
-    """`verb`: create, attach, detach, resize, snapshot, revert or rm.
+class CreateDisk(Request[Outcome], frozen=True):
+    """`size_gib`: at least; 0 for as much as the `image` that it begins as."""
 
-    `from_store`: attach the stored version, even if a lost host had newer data.
+    disk: DiskName
+    size_gib: int = 0
+    image: str = ""
+
+    def for_older_agent(self) -> Disk:
+        return Disk("create", **self.args)
+
+
+class AttachDisk(Request[Outcome], frozen=True):
+    """`from_store`: attach the stored version, even if a lost host had newer data."""
+
+    disk: DiskName
+    vm: str
+    from_store: bool = False
+
+    def for_older_agent(self) -> Disk:
+        return Disk("attach", **self.args)
+
+
+class DetachDisk(Request[Outcome], frozen=True):
+    disk: DiskName
+
+    def for_older_agent(self) -> Disk:
+        return Disk("detach", **self.args)
+
+
+class ResizeDisk(Request[Outcome], frozen=True):
+    disk: DiskName
+    size_gib: int
+
+    def for_older_agent(self) -> Disk:
+        return Disk("resize", **self.args)
+
+
+class SnapshotDisk(Request[Outcome], frozen=True):
+    disk: DiskName
+    note: str = ""
+
+    def for_older_agent(self) -> Disk:
+        return Disk("snapshot", **self.args)
+
+
+class RevertDisk(Request[Outcome], frozen=True):
+    """`version`: the number of a snapshot."""
+
+    disk: DiskName
+    version: int
+
+    def for_older_agent(self) -> Disk:
+        return Disk("revert", **self.args)
+
+
+class DeleteDisk(Request[Outcome], frozen=True):
+    """The disk is set aside first."""
+
+    disk: DiskName
+
+    def for_older_agent(self) -> Disk:
+        return Disk("rm", **self.args)
+
+
+class Disk(Request[Outcome], frozen=True):
+    """The seven operations above in their earlier form.
+
+    `verb`: create, attach, detach, resize, snapshot, revert or rm.
     """
 
     verb: str

@@ -5,26 +5,21 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-from collections.abc import Awaitable, Callable
-from contextlib import suppress
-from functools import partial
+import socket
+import struct
+from collections.abc import Awaitable
 from pathlib import Path
 from typing import Any, TypeVar
 
 import msgspec
 
-from lucos.agent.asking import Emit
-from lucos.agent.calling import call_from, carry
-from lucos.agent.checkpoints import CheckpointOperations
-from lucos.agent.console import SocketStream, pump
-from lucos.agent.datadisks import DiskOperations
-from lucos.agent.deploying import FleetOperations
-from lucos.agent.entering import CallingOperations
-from lucos.agent.hosts import HostOperations
+from lucos.agent.console import SocketStream
+from lucos.agent.operations import Caller, Context, answer
+from lucos.agent.operations.names import respelled
 from lucos.agent.parts import Parts
-from lucos.agent.queueing import QueueOperations
+from lucos.api.errors import Failure
 from lucos.api.protocol import REQUEST_BYTES_MAX, read_request
-from lucos.api.requests import Connect, Console, Request, Screen
+from lucos.api.requests import Request
 from lucos.errors import InputError, LucError, Refused, UnknownObject
 from lucos.model import Event
 
@@ -36,19 +31,10 @@ T = TypeVar("T")
 log = logging.getLogger("lucos.api")
 
 
-class AllOperations(
-    HostOperations, CheckpointOperations, DiskOperations, QueueOperations, CallingOperations, FleetOperations
-):
-    async def answer(self, request: Request[T], emit: Emit) -> T:
-        operation: Callable[..., Awaitable[T]] = getattr(self, request.op)
-        return await (operation(request, emit) if "emit" in operation.__annotations__ else operation(request))
-
-
 class Api:
     def __init__(self, agent: Parts, socket: Path) -> None:
         self._agent = agent
         self._socket = socket
-        self._operations = AllOperations(agent)
         self._open: set[asyncio.Task[None]] = set()
         self._carried = 0
         self._server: asyncio.Server | None = None
@@ -110,60 +96,63 @@ class Api:
                 request = read_request(await asyncio.wait_for(reader.readline(), 10.0))
             except (ValueError, TimeoutError) as error:
                 raise InputError(f"not a request: {error}") from None
-            if isinstance(request, Console | Screen):
-                spec, node = await self._in_any_case(request, lambda r: self._operations.locate(r.vm))
-                await pump(self._agent, request.op, spec.id, node, SocketStream(reader, writer))
+            context = Context(self._agent, _peer(writer), emit, connection=SocketStream(reader, writer))
+            if request.carries_bytes:
+                await self._carry(context, request)
                 return
-            if isinstance(request, Connect):
-                node, called = await self._in_any_case(request, self._operations.called)
-                if self._carried >= CARRIED_MAX:
-                    hint = "close some consoles or connections to VMs"
-                    raise Refused(f"the agent already carries {CARRIED_MAX} connections", hint=hint)
-                vm = await call_from(self._agent, node, called)
-                self._carried += 1
-                try:
-                    await line({"ok": True, "result": None})
-                    with suppress(LucError):  # the raw stream cannot carry an error message
-                        await carry(SocketStream(reader, writer), vm)
-                finally:
-                    self._carried -= 1
-                return
-            result = await self._in_any_case(request, partial(self._dispatch, reader=reader, emit=emit))
+            result = await _while_connected(_in_any_case(context, request), reader)
         except LucError as error:
-            await line({"ok": False, "error": _described(error)})
+            await line({"ok": False, "error": Failure.of(error)})
         except ConnectionError:
             raise
         except Exception as error:
             log.exception("request failed")
             hint = "the agent's log has the details; this is a defect worth reporting"
             failure = LucError(f"internal error: {type(error).__name__}: {error}", hint=hint)
-            await line({"ok": False, "error": _described(failure)})
+            await line({"ok": False, "error": Failure.of(failure)})
         else:
             await line({"ok": True, "result": result})
 
-    async def _in_any_case(self, request: Request[Any], answer: Callable[[Any], Awaitable[T]]) -> T:
-        """If a name is unknown, retry with its letter case corrected."""
+    async def _carry(self, context: Context, request: Request[Any]) -> None:
+        """The handler writes the answer itself, and the raw bytes after it."""
+        if self._carried >= CARRIED_MAX:
+            hint = "close some consoles or connections to VMs"
+            raise Refused(f"the agent already carries {CARRIED_MAX} connections", hint=hint)
+        self._carried += 1
         try:
-            return await answer(request)
-        except UnknownObject:
-            spelled = await self._operations.spelled(request)
-            if spelled == request:
-                raise
-            return await answer(spelled)
-
-    async def _dispatch(self, request: Request[Any], reader: asyncio.StreamReader, emit: Emit) -> Any:
-        work = asyncio.ensure_future(self._operations.answer(request, emit))
-        # Cancel the operation when the client disconnects.
-        gone = asyncio.ensure_future(reader.read(1))
-        try:
-            await asyncio.wait({work, gone}, return_when=asyncio.FIRST_COMPLETED)
-            if not work.done():
-                raise ConnectionResetError
-            return await work
+            await _in_any_case(context, request)
         finally:
-            work.cancel()
-            gone.cancel()
+            self._carried -= 1
 
 
-def _described(error: LucError) -> dict[str, str]:
-    return {"kind": error.kind, "message": error.message, "hint": error.hint}
+def _peer(writer: asyncio.StreamWriter) -> Caller:
+    """The user whose process has connected, as the kernel tells."""
+    ucred = struct.Struct("iII")
+    told = writer.get_extra_info("socket").getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, ucred.size)
+    _pid, uid, _gid = ucred.unpack(told)
+    return Caller.local(uid)
+
+
+async def _in_any_case(context: Context, request: Request[T]) -> T:
+    """If a name is unknown, retry with its letter case corrected."""
+    try:
+        return await answer(context, request)
+    except UnknownObject:
+        corrected = await respelled(context, request)
+        if corrected == request:
+            raise
+        return await answer(context, corrected)
+
+
+async def _while_connected(answering: Awaitable[T], reader: asyncio.StreamReader) -> T:
+    """Cancel the operation when the client disconnects."""
+    work = asyncio.ensure_future(answering)
+    gone = asyncio.ensure_future(reader.read(1))
+    try:
+        await asyncio.wait({work, gone}, return_when=asyncio.FIRST_COMPLETED)
+        if not work.done():
+            raise ConnectionResetError
+        return await work
+    finally:
+        work.cancel()
+        gone.cancel()

@@ -1,0 +1,83 @@
+"""Operations on checkpoints."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from lucos.actors.ports import Checkpoint
+from lucos.agent.asking import documents_of, lineages_of, survey_of
+from lucos.agent.operations.context import Context, Permission
+from lucos.agent.operations.jobs import check_name
+from lucos.agent.operations.table import operation
+from lucos.agent.operations.trackers import ask_hosts, managed, placed
+from lucos.api import requests
+from lucos.api.answers import CheckpointRow, Outcome
+from lucos.environments.checkpoints import PREFIX, choose, locate
+from lucos.environments.messages import CheckpointVe, RemoveCheckpoint, RestoreVe
+from lucos.environments.survey import find_ve, locations, resolve_target, unknown, ve_of
+from lucos.errors import Refused, UnknownObject
+from lucos.model import VeCheckpoint
+from lucos.resources.orders import SILENCE_S
+
+
+@operation(requests.Checkpoint, needs=Permission.OPERATE)
+async def checkpoint(context: Context, request: requests.Checkpoint) -> list[Outcome]:
+    """Checkpoint the disk of one VM, or all VMs of a VE at one instant."""
+    target, note, memory = request.target, request.note, request.memory
+    survey = await survey_of(context.agent, ve_of(target))
+    where = locations(survey)
+    vms = resolve_target(survey, target)
+    if find_ve(survey, target) is not None:
+        question = partial(CheckpointVe, ve=target, note=note, memory=memory)
+        return await managed(context, question, {target, *vms})
+    if memory:
+        raise Refused("--memory needs a VE, not a VM", hint=f"luc checkpoint {ve_of(target)} --memory")
+
+    return await ask_hosts(context, vms, where, partial(Checkpoint, note=note), SILENCE_S)
+
+
+@operation(requests.Checkpoints, needs=Permission.LOOK)
+async def checkpoints(context: Context, request: requests.Checkpoints) -> list[CheckpointRow]:
+    found = await _found(context, request.ve)
+    lineages = await lineages_of(context.agent) if found else {}
+    return [
+        CheckpointRow(c.ve.name, c.number, c.time_s, c.note, locate(c, lineages), c.memory) for c in found
+    ]
+
+
+@operation(requests.Forget, needs=Permission.OPERATE)
+async def forget(context: Context, request: requests.Forget) -> None:
+    ve = request.ve
+    await _found(context, ve)
+    question = partial(RemoveCheckpoint, ve=ve, number=request.checkpoint)
+    await managed(context, question, {ve})
+
+
+@operation(requests.Restore, needs=Permission.OPERATE)
+async def restore(context: Context, request: requests.Restore) -> list[Outcome]:
+    """End the VMs of a VE and start them from a checkpoint."""
+    ve = request.ve
+    chosen = choose(await _found(context, ve), ve, request.checkpoint)
+    await check_name(context, ve)
+    lineages = await lineages_of(context.agent)
+    for name, image in locate(chosen, lineages).items():
+        try:
+            if not (name in lineages and lineages[name].busy):  # else its image may get that name yet
+                await context.agent.check_image(image)
+        except UnknownObject as error:
+            why = f"checkpoint {chosen.number} of {ve} is not whole any more: {error.message}"
+            raise Refused(why, hint=f"luc checkpoints {ve} shows the others") from None
+    question = partial(RestoreVe, ve=ve, number=chosen.number)
+    return await placed(context, question, {ve, *chosen.disks})
+
+
+async def _found(context: Context, ve: str) -> list[VeCheckpoint]:
+    """The VE's checkpoints. Raises `UnknownObject` if it has none and does not exist."""
+    found = await documents_of(context.agent, PREFIX, VeCheckpoint)
+    counted = [checkpoint for checkpoint in found if not checkpoint.void]
+    mine = [checkpoint for checkpoint in counted if ve in ("", checkpoint.ve.name)]
+    if ve and not mine:
+        survey = await survey_of(context.agent)
+        if find_ve(survey, ve) is None:
+            raise unknown("VE", ve, {each.name for each in (*survey.ves, *(c.ve for c in counted))})
+    return mine

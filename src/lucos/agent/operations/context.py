@@ -1,0 +1,63 @@
+"""What a handler knows besides its request: the agent, who asks, and how to tell progress."""
+
+from __future__ import annotations
+
+import pwd
+import time
+from dataclasses import dataclass
+from enum import StrEnum
+
+from lucos.agent.asking import Emit
+from lucos.agent.console import ByteStream
+from lucos.agent.parts import Parts
+from lucos.api.answers import WARNING
+from lucos.errors import InputError
+from lucos.model import Event
+
+
+class Permission(StrEnum):
+    LOOK = "look"
+    """See the LUC. Changes nothing."""
+    OPERATE = "operate"
+    """Change VEs, disks, images and jobs, and enter guests."""
+    GOVERN = "govern"
+    """Change hosts, and what concerns all owners."""
+
+
+@dataclass(frozen=True)
+class Caller:
+    """Who asks. `uid` is that of a process on this host."""
+
+    name: str
+    uid: int | None = None
+    permissions: frozenset[Permission] = frozenset()
+
+    @classmethod
+    def local(cls, uid: int) -> Caller:
+        """A user of this host. Whoever can open the agent's socket has all permissions."""
+        try:
+            name = pwd.getpwuid(uid).pw_name
+        except KeyError:
+            name = str(uid)
+        return cls(name, uid, frozenset(Permission))
+
+
+@dataclass(frozen=True)
+class Context:
+    """`emit` sends the client an event as progress. `id` is the operation's, if it has a record."""
+
+    agent: Parts
+    caller: Caller
+    emit: Emit
+    id: str = ""
+    connection: ByteStream | None = None
+
+    @property
+    def stream(self) -> ByteStream:
+        """The client's connection, for a request that `carries_bytes`."""
+        if self.connection is None:
+            raise InputError("this operation needs a connection that carries bytes")
+        return self.connection
+
+    async def warn(self, subject: str, text: str) -> None:
+        await self.emit(Event(time.time(), self.agent.node, WARNING, subject, text))

@@ -1,0 +1,80 @@
+"""Operations that change data disks."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any
+
+from msgspec.structs import asdict
+
+from lucos.agent.operations.context import Context, Permission
+from lucos.agent.operations.table import answer, operation
+from lucos.agent.operations.trackers import managed
+from lucos.agent.operations.volumes import store
+from lucos.api import requests
+from lucos.environments.messages import ManageDisk
+from lucos.errors import InputError
+from lucos.model import DataDisk, Outcome
+
+_BY_VERB: dict[str, type[requests.Request[Outcome]]] = {
+    "create": requests.CreateDisk,
+    "attach": requests.AttachDisk,
+    "detach": requests.DetachDisk,
+    "resize": requests.ResizeDisk,
+    "snapshot": requests.SnapshotDisk,
+    "revert": requests.RevertDisk,
+    "rm": requests.DeleteDisk,
+}
+
+
+@operation(requests.CreateDisk, needs=Permission.OPERATE)
+async def create_disk(context: Context, request: requests.CreateDisk) -> Outcome:
+    if request.image:
+        await store(context, requests.Store(request.image))
+        await context.agent.check_image(request.image)
+    return await _manage(context, "create", DataDisk(request.disk, request.size_gib, request.image))
+
+
+@operation(requests.AttachDisk, needs=Permission.OPERATE)
+async def attach_disk(context: Context, request: requests.AttachDisk) -> Outcome:
+    return await _manage(
+        context, "attach", DataDisk(request.disk), vm=request.vm, from_store=request.from_store
+    )
+
+
+@operation(requests.DetachDisk, needs=Permission.OPERATE)
+async def detach_disk(context: Context, request: requests.DetachDisk) -> Outcome:
+    return await _manage(context, "detach", DataDisk(request.disk))
+
+
+@operation(requests.ResizeDisk, needs=Permission.OPERATE)
+async def resize_disk(context: Context, request: requests.ResizeDisk) -> Outcome:
+    return await _manage(context, "resize", DataDisk(request.disk, request.size_gib))
+
+
+@operation(requests.SnapshotDisk, needs=Permission.OPERATE)
+async def snapshot_disk(context: Context, request: requests.SnapshotDisk) -> Outcome:
+    return await _manage(context, "snapshot", DataDisk(request.disk), note=request.note)
+
+
+@operation(requests.RevertDisk, needs=Permission.OPERATE)
+async def revert_disk(context: Context, request: requests.RevertDisk) -> Outcome:
+    return await _manage(context, "revert", DataDisk(request.disk), version=request.version)
+
+
+@operation(requests.DeleteDisk, needs=Permission.OPERATE)
+async def delete_disk(context: Context, request: requests.DeleteDisk) -> Outcome:
+    return await _manage(context, "rm", DataDisk(request.disk))
+
+
+@operation(requests.Disk, needs=Permission.OPERATE)
+async def disk(context: Context, request: requests.Disk) -> Outcome:
+    if request.verb not in _BY_VERB:
+        raise InputError(f"no such action: {request.verb}", hint=f"there are: {', '.join(_BY_VERB)}")
+    kind, given = _BY_VERB[request.verb], asdict(request)
+    return await answer(context, kind(**{field: given[field] for field in kind.__struct_fields__}))
+
+
+async def _manage(context: Context, verb: str, disk: DataDisk, vm: str = "", **more: Any) -> Outcome:
+    question = partial(ManageDisk, verb=verb, disk=disk, vm=vm, **more)
+    return (await managed(context, question, {vm, disk.name}))[0]

@@ -1,0 +1,106 @@
+"""Operations on what runs in guests, and the ways into them."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from contextlib import suppress
+from functools import partial
+
+from lucos.actors.ports import SetWorkload
+from lucos.agent.asking import (
+    survey_of,
+)
+from lucos.agent.calling import Called, call_from, carry
+from lucos.agent.console import pump
+from lucos.agent.executing import run_in_guests
+from lucos.agent.operations.context import Context, Permission
+from lucos.agent.operations.table import operation
+from lucos.agent.operations.trackers import executed, locate
+from lucos.agent.rows import address_of
+from lucos.api import requests
+from lucos.api.answers import GuestRan, Login, Outcome
+from lucos.environments.survey import (
+    find_ve,
+    resolve_vm,
+)
+from lucos.errors import LucError, Refused, Unreachable
+from lucos.hypervisors.hostkeys import host_key
+from lucos.model import Event
+from lucos.model.workload import check_workload
+
+AGAIN_S = 0.5
+
+
+@operation(requests.Exec, needs=Permission.OPERATE)
+async def execute(context: Context, request: requests.Exec) -> list[GuestRan]:
+    return await run_in_guests(context.agent, request)
+
+
+@operation(requests.Load, needs=Permission.OPERATE)
+async def load(context: Context, request: requests.Load) -> Outcome:
+    workload, wait_s = request.workload, request.wait_s
+    check_workload(workload)
+    deadline_s = time.monotonic() + wait_s
+    told = False
+    while True:
+        spec, node = await locate(context, request.vm)
+        try:
+            await executed(context, node, partial(SetWorkload, vm=spec.id, workload=workload), 30.0)
+            return Outcome(spec.id, True, "running", node)
+        except Unreachable:
+            if time.monotonic() >= deadline_s:
+                raise
+        if not told:
+            text = f"{spec.id} does not answer yet: waiting until it has started, {wait_s:.0f} s at most"
+            await context.emit(Event(time.time(), node, "vm.starting", spec.id, text))
+            told = True
+        await asyncio.sleep(AGAIN_S)
+
+
+@operation(requests.Console, needs=Permission.OPERATE)
+async def console(context: Context, request: requests.Console) -> None:
+    spec, node = await locate(context, request.vm)
+    await pump(context.agent, request.op, spec.id, node, context.stream)
+
+
+@operation(requests.Screen, needs=Permission.OPERATE)
+async def screen(context: Context, request: requests.Screen) -> None:
+    spec, node = await locate(context, request.vm)
+    await pump(context.agent, request.op, spec.id, node, context.stream)
+
+
+@operation(requests.Connect, needs=Permission.OPERATE)
+async def connect(context: Context, request: requests.Connect) -> None:
+    vm = await call_from(context.agent, *await _called(context, request))
+    try:
+        await context.stream.write(b'{"ok":true,"result":null}\n')
+    except BaseException:
+        await vm.close()
+        raise
+    with suppress(LucError):  # the raw stream cannot carry an error message
+        await carry(context.stream, vm)
+
+
+async def _called(context: Context, request: requests.Connect) -> tuple[str, Called]:
+    """The VM's host, and the description of the connection for that host."""
+    spec, node = await locate(context, request.vm)
+    full, link = spec.id, spec.interface
+    if link is None:
+        hint = f"[network] in its VE file gives it one when it first starts; luc console {full} needs none"
+        if address := address_of(spec):
+            hint = f"it is on a LAN, at {address}: type ssh {address}"
+        raise Refused(f"{full} is not on a VE network", hint=hint)
+    return node, Called(full, link, request.port)
+
+
+@operation(requests.Login, needs=Permission.OPERATE)
+async def login(context: Context, request: requests.Login) -> Login:
+    survey = await survey_of(context.agent)
+    vm = resolve_vm(survey, request.vm)
+    # Only the record has the cloud-init settings; hosts do not report them.
+    ve = find_ve(survey, vm.partition(".")[0])
+    told = next((spec.cloud_init for spec in ve.vms if spec.id == vm), None) if ve else None
+    if told is None:
+        return Login(vm)
+    return Login(vm, told.user, host_key(told.host_seed, vm).public if told.host_seed else "")

@@ -1,0 +1,100 @@
+"""The operation `info`: all that is known of one object."""
+
+from __future__ import annotations
+
+from lucos.actors import address
+from lucos.agent.asking import (
+    documents_of,
+    survey_of,
+)
+from lucos.agent.description import AGENT, Describe, Description
+from lucos.agent.operations.context import Context, Permission
+from lucos.agent.operations.jobs import vjobs_of
+from lucos.agent.operations.table import operation
+from lucos.agent.operations.volumes import disks
+from lucos.agent.risk import tell_risk
+from lucos.agent.rows import node_rows, ve_rows, vm_rows, ways_to
+from lucos.api import requests
+from lucos.api.answers import Info
+from lucos.environments.diskclaims import DISKS, DiskRecord
+from lucos.environments.survey import (
+    find_ve,
+    instances_of,
+    known_vms,
+    resolve_vm,
+    unknown,
+)
+from lucos.errors import UnknownObject
+from lucos.model import Detail
+from lucos.model.datadisk import OF_DISK
+
+
+@operation(requests.Info, needs=Permission.LOOK)
+async def info(context: Context, request: requests.Info) -> Info:
+    """A data disk is found by `NAME+disk`, or by a name that nothing else has."""
+    name = request.name.removesuffix(OF_DISK)
+    try:
+        return await _describe(context, request.name)
+    except UnknownObject:
+        known = [record.disk.name for record in await documents_of(context.agent, DISKS, DiskRecord)]
+        if name not in known:
+            if name == request.name:
+                raise
+            raise unknown("disk", name, known) from None
+    facts: dict[str, Detail] = {}
+    for row in await disks(context, requests.Disks()):
+        if row.name == name:
+            facts = {
+                "size": f"{round(row.size_mib / 1024, 3):g} GiB" if row.size_mib else "",
+                "image": row.image,
+                "vm": row.vm or "none",
+            }
+            facts |= {"node": row.node, "in store": f"{row.room_mib:.1f} MiB"}
+            if row.node:
+                facts |= await tell_risk(context.agent.runtime, row.vm, row.node, name)
+    return Info("disk", name, facts=facts)
+
+
+async def _describe(context: Context, name: str) -> Info:
+    """A VE, a host, a job or a VM."""
+    survey = await survey_of(context.agent)
+    rows = vm_rows(survey, stopped=True)
+    nodes = {row.name: row for row in node_rows(survey, context.agent.members())}
+    # As in rules: @h1 is the host, also where a VE is called h1.
+    ve = None if name.startswith("@") else find_ve(survey, name)
+    name = name.removeprefix("@")
+    if ve is not None:
+        row = next(r for r in ve_rows(survey) if r.name == name)
+        mine = tuple(r for r in rows if r.ve == name)
+        facts = ways_to(ve, context.agent.config.agent.listen)
+        if name in nodes:
+            facts["also"] = f"a host is called {name}, too: luc info @{name} shows it"
+        return Info("ve", name, row, constraints=ve.constraints, vms=mine, facts=facts, file=ve.source)
+    if name in nodes:
+        facts = {}
+        if name in survey.snapshots:
+            described = await context.agent.runtime.ask(address(name, AGENT), Describe, 3.0)
+            assert isinstance(described, Description)
+            facts = described.facts
+            if strangers := survey.snapshots[name].strangers:
+                facts["other_vms"] = [f"{vm.spec.id} ({vm.state})" for vm in strangers]
+        here = tuple(r for r in rows if r.node == name)
+        return Info("node", name, nodes[name], vms=here, facts=facts)
+    vjobs = await vjobs_of(context)
+    if name in vjobs:
+        mine = tuple(r for r in rows if r.ve == name)
+        return Info("vjob", name, vjobs[name], vms=mine)
+    known = [*known_vms(survey), *nodes, *(v.name for v in survey.ves), *vjobs]
+    if name not in known and not any(vm.partition(".")[2] == name for vm in known):
+        raise unknown("VM, VE, vjob or node", name, known)
+    vm = resolve_vm(survey, name)
+    vm_row = next((r for r in rows if r.id == vm), None)  # none while it waits for a host
+    running = instances_of(survey).get(vm)
+    spec = running.spec if running else next(v for e in survey.ves for v in e.vms if v.id == vm)
+    ve = find_ve(survey, spec.ve)
+    facts = ways_to(ve, context.agent.config.agent.listen, vm) if ve else {}
+    if vm_row is None:
+        facts["node"] = f"none that answers; luc info {spec.ve} shows the state of its VE"
+    elif vm_row.node and not spec.adopted:
+        facts |= await tell_risk(context.agent.runtime, vm, vm_row.node)
+    return Info("vm", vm, vm_row, spec, spec.constraints, facts=facts)

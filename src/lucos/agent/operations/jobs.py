@@ -1,0 +1,192 @@
+"""Operations on batch jobs."""
+
+from __future__ import annotations
+
+import asyncio
+import io
+import secrets
+import time
+from collections.abc import Callable, Sequence
+from functools import partial
+from itertools import islice
+
+from msgspec.structs import replace
+
+from lucos.actors import Message
+from lucos.agent.asking import (
+    explained,
+    survey_of,
+)
+from lucos.agent.media import check_images, with_memory
+from lucos.agent.operations.context import Context, Permission
+from lucos.agent.operations.table import operation
+from lucos.api import requests
+from lucos.environments.jobnetworks import AddressVjobs, VjobsAddressed
+from lucos.environments.machines import with_board
+from lucos.environments.messages import (
+    ENVIRONMENTS,
+)
+from lucos.environments.survey import (
+    check_placeable,
+    find_ve,
+    unknown,
+)
+from lucos.errors import AlreadyExists, Refused, UnknownObject
+from lucos.model import VirtualEnvironment, Vjob, VjobRow
+from lucos.model.names import spelled
+from lucos.model.vjob import INPUT_BYTES_MAX, PIECE_BYTES, VJOBS_MAX, meant_by
+from lucos.plain import counted
+from lucos.resources.messages import SCHEDULER
+from lucos.resources.schedulers.queue import CancelVjob, ListVjobs, Queued, SubmitVjob
+from lucos.resources.schedulers.queue.survey import never_fits
+from lucos.resources.schedulers.queue.vjob import ForgetVjob, PrioritizeVjob
+
+# The jobs of an array are written one after the other.
+ANSWER_TIMEOUT_S = 15.0 + 0.2 * VJOBS_MAX
+
+
+async def vjobs_of(context: Context) -> dict[str, VjobRow]:
+    """The queued jobs by name; empty if the scheduler is not `queue`."""
+    if context.agent.config.scheduler.strategy != "queue":
+        return {}
+    return {row.name: row for row in await _ask(context, ListVjobs)}
+
+
+async def check_name(context: Context, ve: str) -> None:
+    if vjob := spelled(ve, await vjobs_of(context)):
+        hint = f"luc info {vjob} shows it; choose another name"
+        raise AlreadyExists(f"a vjob called {vjob} is in the queue", hint=hint)
+
+
+@operation(requests.Queue, needs=Permission.LOOK)
+async def queue(context: Context, _: requests.Queue) -> list[VjobRow]:
+    return await _ask(context, ListVjobs)
+
+
+@operation(requests.Submit, needs=Permission.OPERATE)
+async def submit(context: Context, request: requests.Submit) -> list[VjobRow]:
+    if len(await _ask(context, ListVjobs)) + len(request.vjobs) > VJOBS_MAX:
+        raise Refused(f"the queue has room for {VJOBS_MAX} vjobs", hint="luc queue ls lists the jobs")
+    if not request.vjobs:
+        return []
+    vjobs = await _completed(context, request.vjobs)
+    arrays: set[str] = set()
+    survey = await survey_of(context.agent)
+    nodes = [snapshot.node for snapshot in survey.snapshots.values()]
+    for vjob in vjobs:
+        if find_ve(survey, vjob.name):
+            hint = f"luc info {vjob.name} shows it; choose another --name"
+            raise AlreadyExists(f"a VE called {vjob.name} exists already", hint=hint)
+        if vjob.array and vjob.array in arrays:
+            continue
+        arrays.add(vjob.array)
+        rules = dict.fromkeys(rule for vm in vjob.vms for rule in vm.constraints)
+        check_placeable(survey, VirtualEnvironment(vjob.name, vjob.vms, tuple(rules)))
+        if never_fits(vjob, nodes):
+            memory_mib = sum(vm.memory_mib for vm in vjob.vms)
+            raise Refused(
+                f"{vjob.array or vjob.name} is too large: {counted(len(vjob.vms), 'VM')} with "
+                f"{vjob.cpu_pct:g} % of a core each and {memory_mib} MiB in all cannot fit on "
+                f"{counted(len(nodes), 'empty host')}",
+                hint="luc node ls shows the hosts; cpu_pct under [job] says what each VM takes",
+            )
+    if any(vjob.network for vjob in vjobs):
+        question = partial(AddressVjobs, vjobs=vjobs)
+        answer = await context.agent.runtime.ask(ENVIRONMENTS, question, ANSWER_TIMEOUT_S)
+        assert isinstance(answer, VjobsAddressed)
+        if answer.error:
+            raise await explained(context.agent, answer.kind, answer.error, answer.hint)
+        vjobs = answer.vjobs
+    return await _ask(context, partial(SubmitVjob, vjob=vjobs[0], more=vjobs[1:]))
+
+
+async def _completed(context: Context, vjobs: Sequence[Vjob]) -> tuple[Vjob, ...]:
+    """The jobs with what their files leave to the agent. Raises if an image is missing."""
+    asked = [vm for vjob in vjobs for vm in vjob.vms]
+    await check_images(context.agent, asked)
+    seed = secrets.randbits(64)
+    vms = (with_board(vm, seed) for vm in await with_memory(context.agent, asked))
+    return tuple(
+        replace(
+            vjob,
+            vms=tuple(islice(vms, len(vjob.vms))),
+            time_s=time.time(),
+            key=secrets.token_hex(8) if vjob.command else "",
+        )
+        for vjob in vjobs
+    )
+
+
+@operation(requests.History, needs=Permission.LOOK)
+async def history(context: Context, request: requests.History) -> list[VjobRow]:
+    rows = await _ask(context, partial(ListVjobs, ended=True))
+    if not request.name:
+        return rows
+    if found := meant_by(request.name, rows):
+        return found
+    raise unknown("vjob", request.name, {row.array or row.name for row in rows})
+
+
+@operation(requests.Cancel, needs=Permission.OPERATE)
+async def cancel(context: Context, request: requests.Cancel) -> VjobRow:
+    await _check_queued(context, request.name)
+    first, *more = await _ask(context, partial(CancelVjob, name=request.name))
+    return replace(first, why=f"and {len(more)} more of {first.array}") if more else first
+
+
+@operation(requests.Prioritize, needs=Permission.GOVERN)
+async def prioritize(context: Context, request: requests.Prioritize) -> list[VjobRow]:
+    await _check_queued(context, request.name)
+    return await _ask(context, partial(PrioritizeVjob, name=request.name, priority=request.priority))
+
+
+@operation(requests.Purge, needs=Permission.OPERATE)
+async def purge(context: Context, request: requests.Purge) -> list[VjobRow]:
+    name = request.name
+    if not all(row.ended for row in await history(context, requests.History(name))):
+        raise Refused(f"{name} has not ended", hint=f"luc queue cancel {name} ends it")
+    return await _ask(context, partial(ForgetVjob, name=name))
+
+
+@operation(requests.Upload, needs=Permission.OPERATE)
+async def upload(context: Context, request: requests.Upload) -> str:
+    _check_strategy(
+        context,
+    )
+    files, name = context.agent.jobs.files, request.file or secrets.token_hex(8)
+    if request.file:
+        await asyncio.to_thread(files.append, name, request.data, INPUT_BYTES_MAX)
+    else:
+        await asyncio.to_thread(files.put, name, io.BytesIO(request.data))
+    return name
+
+
+@operation(requests.Download, needs=Permission.OPERATE)
+async def download(context: Context, request: requests.Download) -> bytes:
+    return await asyncio.to_thread(context.agent.jobs.files.read, request.file, request.offset, PIECE_BYTES)
+
+
+async def _check_queued(context: Context, name: str) -> None:
+    if all(row.ended for row in await history(context, requests.History(name))):
+        raise UnknownObject(f"{name} has ended already", hint=f"luc queue history {name} shows how")
+
+
+def _check_strategy(context: Context) -> None:
+    strategy = context.agent.config.scheduler.strategy
+    if strategy != "queue":
+        raise Refused(
+            f"this LUC has no queue: its scheduler is {strategy}",
+            hint='strategy = "queue" under [scheduler] of every agent\'s configuration switches it on; '
+            "in a lab, luc lab up --scheduler queue",
+        )
+
+
+async def _ask(context: Context, question: Callable[[int], Message]) -> list[VjobRow]:
+    _check_strategy(
+        context,
+    )
+    answer = await context.agent.runtime.ask(SCHEDULER, question, ANSWER_TIMEOUT_S)
+    assert isinstance(answer, Queued)
+    if answer.error:
+        raise await explained(context.agent, answer.kind, answer.error, answer.hint)
+    return list(answer.vjobs)

@@ -1,0 +1,339 @@
+"""Operations on hosts: list, invite, drain, remove."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import time
+from contextlib import suppress
+from functools import partial
+from math import inf
+from typing import Any
+
+from msgspec.structs import replace
+
+import lucos
+from lucos.actors.ports import HYPERVISOR, AbortMigration
+from lucos.agent.asking import (
+    glance_at,
+    lineages_of,
+    member_of,
+    survey_of,
+    warn_of_overloads,
+)
+from lucos.agent.config import TRANSPORT_PORT
+from lucos.agent.disks import shares_images
+from lucos.agent.history import tell_events
+from lucos.agent.joining.door import VALID_S
+from lucos.agent.operations.context import Context, Permission
+from lucos.agent.operations.table import operation
+from lucos.agent.operations.trackers import executed, managed, narrated
+from lucos.agent.replicas import FORCE, check_primaries, hand_replicas_over, warn_of_replicas
+from lucos.agent.rows import node_rows
+from lucos.api import requests
+from lucos.api.answers import (
+    WARNING,
+    DrainReport,
+    Finding,
+    Invitation,
+    NodeRow,
+    Outcome,
+)
+from lucos.environments.messages import (
+    ENVIRONMENTS,
+    EmptyHost,
+    Evacuate,
+    ForgetHost,
+)
+from lucos.environments.survey import (
+    locations,
+    unknown,
+)
+from lucos.errors import LucError, Refused, Unreachable
+from lucos.model import Event, Instance, VmState
+from lucos.model.moving import move_cost
+from lucos.model.places import at_port
+from lucos.networks.messages import NETWORKS, PORTS, TakePorts
+from lucos.overlay.messages import MEMBERSHIP, Remove, Removed
+from lucos.resources.messages import HOST, SetDraining, Snapshot, TakeSnapshot, VmView
+from lucos.volumes.messages import TendVolumes
+
+REMOVAL_TIMEOUT_S = 10.0
+EVACUATIONS_MAX = 3
+DRAIN_IDLE_S = 300.0
+LAST_LOOK_S = 2.0
+
+
+@operation(requests.Ping, needs=Permission.LOOK)
+async def ping(context: Context, _: requests.Ping) -> dict[str, Any]:
+    cpus = context.agent.config.host.cpus or os.cpu_count()
+    return {"node": context.agent.node, "version": lucos.__version__, "pid": os.getpid(), "cpus": cpus}
+
+
+@operation(requests.Doctor, needs=Permission.GOVERN)
+async def doctor(context: Context, request: requests.Doctor) -> list[Finding]:
+    return await context.agent.doctor.examine(request.everyone)
+
+
+@operation(requests.Nodes, needs=Permission.LOOK)
+async def nodes(context: Context, request: requests.Nodes) -> list[NodeRow]:
+    return node_rows(
+        await glance_at(context.agent, context.emit, quick=request.quick), context.agent.members()
+    )
+
+
+@operation(requests.Events, needs=Permission.LOOK)
+async def events(context: Context, request: requests.Events) -> None:
+    await tell_events(context.agent, request, context.emit)
+
+
+@operation(requests.Invite, needs=Permission.GOVERN)
+async def invite(context: Context, _: requests.Invite) -> Invitation:
+    token = await context.agent.door.invite()
+    me = context.agent.config.agent
+    place = me.listen
+    if me.transport_port != TRANSPORT_PORT:
+        place = at_port(place, me.transport_port)
+    return Invitation(me.node, place, token, VALID_S)
+
+
+@operation(requests.Leave, needs=Permission.GOVERN)
+async def leave(context: Context, _: requests.Leave) -> None:
+    await _check_empty(
+        context,
+    )
+    context.agent.stop_soon()
+
+
+@operation(requests.Depart, needs=Permission.GOVERN)
+async def depart(context: Context, request: requests.Depart) -> None:
+    await _check_empty(
+        context,
+    )
+    me = context.agent.node
+    others = [node for node in context.agent.present() if node != me]
+    images = context.agent.disk_service
+    if (
+        others
+        and context.agent.config.images.offer
+        and not (request.force or shares_images(context.agent.config))
+    ):
+        raise Refused(
+            f"{me} keeps the images of this LUC: {', '.join(others)} could start no VM",
+            hint="luc image export saves them; luc leave --force leaves anyway",
+        )
+    try:
+        if not request.force:
+            await _hand_disks_over(context)
+            if shares_images(context.agent.config):
+                await asyncio.to_thread(images.hand_over, alone=not others)
+            await _check_empty(
+                context,
+            )
+        await context.agent.keeper.leave()
+    except LucError:
+        context.agent.mark_leaving(False)
+        raise
+    if others:
+        with suppress(LucError):  # luc node remove does the same
+            await managed(context, partial(ForgetHost, node=me), {me})
+            await asyncio.to_thread(images.forget_host, me)
+    # Drop the published ports now: their rules would otherwise outlive the agent.
+    context.agent.runtime.deliver(NETWORKS, TakePorts((), {}), PORTS)
+    context.agent.exclusion.close()
+    await context.agent.roster.remove(me, me, time.time())
+
+
+async def _hand_disks_over(context: Context) -> None:
+    """Wait until this host has no disk and no replica. Raises `Refused` if it cannot go safely."""
+    me = context.agent.node
+    check_primaries(me, await survey_of(context.agent), await lineages_of(context.agent))
+    await executed(context, me, lambda c: SetDraining(c, True), 5.0)
+    try:
+        await hand_replicas_over(context.agent, context.emit)
+    except Refused as error:
+        error.hint = f"{me} stays drained; {error.hint}"
+        raise
+    for stuck in await managed(context, partial(EmptyHost, node=me, evacuate=True), {me}):
+        raise Refused(stuck.error, hint=f"{me} stays drained; repeat this later, or: {FORCE}")
+
+
+@operation(requests.Remove, needs=Permission.GOVERN)
+async def remove(context: Context, request: requests.Remove) -> None:
+    node = request.node
+    named = await context.agent.roster.knows(node)
+    member = await member_of(context.agent, node)
+    if not member and not named:
+        # A host of an earlier release may have removed it, or it has left without its LUC.
+        lineages = (await lineages_of(context.agent)).values()
+        if not any(node in volume.hosts for lineage in lineages for volume in lineage.volumes):
+            raise unknown("host", node, {member.node for member in context.agent.members()})
+    if node == context.agent.node:
+        raise Refused(f"{node} cannot remove itself", hint=f"run luc leave on {node}")
+    if member:
+        answer = await context.agent.runtime.ask(MEMBERSHIP, lambda c: Remove(c, node), REMOVAL_TIMEOUT_S)
+        assert isinstance(answer, Removed)
+        if not answer.ok:
+            raise Refused(answer.error, hint=f"for a live host: luc node drain {node}, then luc leave on it")
+    await context.agent.keeper.remove(node)
+    await managed(context, partial(ForgetHost, node=node), {node})
+    await context.agent.roster.remove(node, context.agent.node, time.time())
+    await asyncio.to_thread(context.agent.disk_service.forget_host, node)
+    context.agent.runtime.deliver(ENVIRONMENTS, TendVolumes(), HOST)  # frees what no volume waits for
+
+
+async def _check_empty(context: Context) -> None:
+    mine = (await survey_of(context.agent)).snapshots.get(context.agent.node)
+    if mine is not None and (vms := _vms_here(mine)):
+        raise Refused(
+            f"{context.agent.node} still runs {len(vms)} VMs",
+            hint=f"luc node drain {context.agent.node} moves them first",
+        )
+
+
+async def _vms_on(context: Context, node: str) -> dict[str, Instance]:
+    snapshots = (await survey_of(context.agent)).snapshots
+    if node not in snapshots:
+        raise unknown("live node", node, snapshots)
+    return {instance.spec.id: instance for instance in snapshots[node].instances}
+
+
+@operation(requests.Drain, needs=Permission.GOVERN)
+async def drain(context: Context, request: requests.Drain) -> DrainReport:
+    before, began_s = await _vms_on(context, request.node), asyncio.get_running_loop().time()
+    work = _drained(context, request.node, set(before), request.wait, request.timeout_s)
+    report: DrainReport = await narrated(context, work, {request.node, *before})
+    if request.wait:
+        spent_s = asyncio.get_running_loop().time() - began_s
+        left_s = None if request.timeout_s is None else max(request.timeout_s - spent_s, LAST_LOOK_S)
+        stuck = await _disks_gone(context, request.node, left_s)
+        report = DrainReport(
+            report.node, tuple(vm for vm in report.moved if vm not in stuck), stuck | report.stuck
+        )
+    survey = await survey_of(context.agent)
+    await warn_of_replicas(context.agent, survey, request.node, context.emit)
+    if report.moved:
+        where = locations(survey)
+        await warn_of_overloads(
+            context.agent, (where[vm] for vm in report.moved if vm in where), context.emit
+        )
+        copied = {vm: move_cost(before[vm], where.get(vm, "")).disk_mib for vm in report.moved}
+        report = replace(report, disk_mib={vm: mib for vm, mib in copied.items() if mib})
+    return report
+
+
+async def _disks_gone(context: Context, node: str, limit_s: float | None) -> dict[str, str]:
+    """Wait until a drained host has only the disks of its VMs. Returns why others are still there."""
+    snapshot = (await survey_of(context.agent)).snapshots.get(node)
+    if snapshot and not snapshot.tracks:
+        text = f"{node} runs an earlier release, and may have parts of disks: upgrade it before it leaves"
+        await context.emit(Event(time.time(), node, WARNING, node, text))
+        return {}
+    try:
+        stuck = await managed(context, partial(EmptyHost, node=node, evacuate=True), {node}, limit_s)
+    except Unreachable as error:
+        return {"disks": error.message}
+    return {outcome.vm: outcome.error for outcome in stuck}
+
+
+async def _drained(
+    context: Context, node: str, before: set[str], wait: bool, timeout_s: float | None
+) -> DrainReport:
+    queue = context.agent.events.follow()
+    why, nowhere = "has not moved yet", False
+    told: dict[str, str] = {}
+    try:
+        await executed(context, node, lambda c: SetDraining(c, True), 5.0)
+        deadline_s = time.monotonic() + (DRAIN_IDLE_S if timeout_s is None else timeout_s)
+        snapshot = (await survey_of(context.agent)).snapshots.get(node) if wait else None
+        left = before | set(_vms_here(snapshot) if snapshot else ())
+        while wait and left and time.monotonic() < deadline_s and not nowhere:
+            try:
+                event = await asyncio.wait_for(queue.get(), 1.0)
+                if event.kind == "violation.unresolved" and event.subject == node:
+                    if event.data.get("no_drain"):  # the end of a search that began before the drain
+                        continue
+                    why, nowhere = event.text, bool(event.data.get("nowhere"))
+                elif event.kind not in ("migration.end", "vm.left"):
+                    continue
+            except TimeoutError:
+                pass
+            if snapshot := (await survey_of(context.agent)).snapshots.get(node):
+                told = _vms_here(snapshot)
+                left = set(told)
+                if timeout_s is None and any(view.migrating_to for view in snapshot.vms):
+                    deadline_s = time.monotonic() + DRAIN_IDLE_S
+    finally:
+        context.agent.events.unfollow(queue)
+    stuck = {vm: told.get(vm) or why for vm in sorted(left)} if wait else {}
+    return DrainReport(node, tuple(sorted(before - left)), stuck)
+
+
+@operation(requests.Undrain, needs=Permission.GOVERN)
+async def undrain(context: Context, request: requests.Undrain) -> None:
+    await _vms_on(context, request.node)
+    await executed(context, request.node, lambda c: SetDraining(c, False), 5.0)
+
+
+@operation(requests.Evacuate, needs=Permission.GOVERN)
+async def evacuate(context: Context, request: requests.Evacuate) -> list[Outcome]:
+    move_s = inf if request.move_s is None else request.move_s
+    snapshot = await _snapshot(
+        context,
+    )
+    about = {instance.spec.id for instance in snapshot.instances}
+    limit = asyncio.create_task(_end_migrations(context, move_s))
+    found: dict[str, Outcome] = {}
+    try:
+        for number in range(EVACUATIONS_MAX):
+            question = partial(Evacuate, move_s=0.0 if number else move_s)
+            outcomes = await managed(context, question, about)
+            found |= {outcome.vm: outcome for outcome in outcomes}
+            if all(outcome.ok for outcome in outcomes):
+                break
+            await asyncio.sleep(1.0)  # a VM was busy with another action
+    finally:
+        limit.cancel()
+    me = context.agent.node
+    try:
+        stuck = await managed(context, partial(EmptyHost, node=me), {me})
+    except LucError as error:
+        why = f"it may have parts of disks that no other host has: {error.message}"
+        stuck = [Outcome(me, False, error=why)]
+    for outcome in stuck:
+        await context.emit(Event(time.time(), me, WARNING, outcome.vm, outcome.error))
+    moved = (outcome.node for outcome in found.values() if outcome.state == VmState.RUNNING)
+    await warn_of_overloads(context.agent, moved, context.emit)
+    with suppress(LucError):  # all hosts may be shutting down
+        await warn_of_replicas(context.agent, await survey_of(context.agent), me, context.emit)
+    return list(found.values())
+
+
+async def _snapshot(context: Context) -> Snapshot:
+    answer = await context.agent.runtime.ask(HOST, TakeSnapshot, 5.0)
+    assert isinstance(answer, Snapshot)
+    return answer
+
+
+async def _end_migrations(context: Context, after_s: float) -> None:
+    """Abort the migrations that are still running after `after_s`."""
+    await asyncio.sleep(after_s)
+    for view in (
+        await _snapshot(
+            context,
+        )
+    ).vms:
+        if view.migrating_to:
+            context.agent.runtime.deliver(HYPERVISOR, AbortMigration(view.instance.spec.id), HOST)
+
+
+def _vms_here(snapshot: Snapshot) -> dict[str, str]:
+    """The VMs that keep a host from being empty, each with the reason if it is known."""
+    coming = dict.fromkeys((*snapshot.starting, *snapshot.incoming), "it is about to run there")
+    return coming | {view.instance.spec.id: _why_here(view) for view in snapshot.vms}
+
+
+def _why_here(view: VmView) -> str:
+    """Why a VM is still on a draining host, if the VM itself is the reason."""
+    adopted = view.instance.spec.adopted
+    return (adopted and adopted.stays) or (view.migrating_to and f"on its way to {view.migrating_to}")

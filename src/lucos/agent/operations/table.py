@@ -1,0 +1,50 @@
+"""The one table of operations: for each request its handler, and the permission that it needs."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from typing import Any, TypeVar
+
+from lucos.agent.operations.context import Context, Permission
+from lucos.api.requests import Request
+from lucos.errors import Refused
+
+T = TypeVar("T")
+Handler = TypeVar("Handler", bound=Callable[[Context, Any], Awaitable[Any]])
+
+
+@dataclass(frozen=True)
+class Entry:
+    handler: Callable[[Context, Any], Awaitable[Any]]
+    needs: Permission
+
+
+TABLE: dict[type[Request[Any]], Entry] = {}
+
+
+def operation(request: type[Request[Any]], *, needs: Permission) -> Callable[[Handler], Handler]:
+    """Enter a function in the table as the handler of `request`."""
+
+    def enter(handler: Handler) -> Handler:
+        assert request not in TABLE, f"{request.__name__} has two handlers"
+        TABLE[request] = Entry(handler, needs)
+        return handler
+
+    return enter
+
+
+def check_permission(context: Context, request: Request[Any]) -> None:
+    needs = TABLE[type(request)].needs
+    if needs not in context.caller.permissions:
+        raise Refused(
+            f"{context.caller.name} lacks the permission to {needs}, which {request.op} needs",
+            hint="ask whoever governs this LUC",
+        )
+
+
+async def answer(context: Context, request: Request[T]) -> T:
+    """Carry out a request. Raises `Refused` if the caller lacks the permission."""
+    check_permission(context, request)
+    result: T = await TABLE[type(request)].handler(context, request)
+    return result

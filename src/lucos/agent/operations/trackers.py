@@ -1,0 +1,138 @@
+"""Asks the trackers for the handlers, and passes their events on to the client."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from functools import partial
+from typing import Any
+
+from lucos.actors import address
+from lucos.agent.asking import (
+    explained,
+    survey_of,
+    warn_of_overloads,
+)
+from lucos.agent.operations.context import Context
+from lucos.api.answers import Outcome
+from lucos.environments.luc import ACTION_TIMEOUT_S
+from lucos.environments.messages import (
+    ENVIRONMENTS,
+    Managed,
+    SwitchVe,
+)
+from lucos.environments.survey import (
+    host_of,
+    instances_of,
+    resolve_vm,
+)
+from lucos.errors import LucError, Refused, Unreachable, from_wire
+from lucos.model import Event, VmSpec, VmState
+from lucos.resources.messages import HOST, Executed
+
+# Clients give up on an agent that says nothing, so it is never quiet for longer than this.
+QUIET_S = 60.0
+
+
+async def narrated(context: Context, work: Awaitable[Any], about: set[str]) -> Any:
+    """Await `work` and pass on the events `about` it. `shop.*` and `*.web1` stand for VMs."""
+    log = context.agent.events
+    queue = log.follow()
+    log.ask_peers(context.agent.present())
+    task = asyncio.ensure_future(work)
+    said_s = task.get_loop().time()
+    try:
+        while not task.done() or not queue.empty():
+            getter = asyncio.ensure_future(queue.get())
+            await asyncio.wait({task, getter}, timeout=QUIET_S, return_when=asyncio.FIRST_COMPLETED)
+            now_s = task.get_loop().time()
+            if getter.done():
+                event = getter.result()
+                ve, dot, name = event.subject.partition(".")
+                if event.subject in about or (dot and about & {f"{ve}.*", f"*.{name}"}):
+                    said_s = now_s
+                    await context.emit(event)
+            else:
+                getter.cancel()
+            if now_s >= said_s + QUIET_S:
+                said_s, subject = now_s, min(about, default="")
+                await context.emit(
+                    Event(time.time(), context.agent.node, "vm.progress", subject, "under way")
+                )
+        return await task
+    finally:
+        task.cancel()
+        log.unfollow(queue)
+
+
+async def managed(
+    context: Context, question: Callable[[int], Any], about: set[str], limit_s: float | None = None
+) -> list[Outcome]:
+    """Wait for the environments tracker as long as it works, or as long as the client has said."""
+    try:
+        async with asyncio.timeout(limit_s):
+            asked = context.agent.runtime.ask(ENVIRONMENTS, question, ACTION_TIMEOUT_S)
+            answer = await narrated(context, asked, about)
+    except TimeoutError:
+        hint = "the hosts go on; luc events --follow shows what they do"
+        raise Unreachable(f"{min(about)} is not done after {limit_s:g} s", hint=hint) from None
+    assert isinstance(answer, Managed)
+    if answer.error:
+        raise await explained(context.agent, answer.kind, answer.error, answer.hint)
+    return list(answer.outcomes)
+
+
+async def placed(
+    context: Context, question: Callable[[int], Any], about: set[str], limit_s: float | None = None
+) -> list[Outcome]:
+    """As `_managed`, for a request that gives VMs to hosts."""
+    outcomes = await managed(context, question, about, limit_s)
+    nodes = (outcome.node for outcome in outcomes if outcome.ok and outcome.state == VmState.RUNNING)
+    await warn_of_overloads(context.agent, nodes, context.emit)
+    return outcomes
+
+
+async def switch(context: Context, event: str, ve: str) -> list[Outcome]:
+    return await placed(context, lambda c: SwitchVe(c, ve, event), {ve, f"{ve}.*"})
+
+
+async def ask_hosts(
+    context: Context,
+    vms: Sequence[str],
+    where: Mapping[str, str],
+    question: Callable[..., Any],
+    timeout_s: float,
+) -> list[Outcome]:
+    """Send `question` to the host of each VM, in parallel."""
+
+    async def one(vm: str) -> Outcome:
+        if vm not in where:
+            return Outcome(vm, False, error="it is on no host that answers")
+        node = where[vm]
+        try:
+            done = await executed(context, node, partial(question, vm=vm), timeout_s)
+        except LucError as error:
+            return Outcome(vm, False, node=node, error=error.message)
+        image = f"{vm}@{done.version}" if done.version else ""
+        return Outcome(vm, True, node=node, image=image, note=done.note)
+
+    return list(await narrated(context, asyncio.gather(*map(one, vms)), set(vms)))
+
+
+async def executed(context: Context, node: str, question: Callable[[int], Any], timeout_s: float) -> Executed:
+    answer = await context.agent.runtime.ask(address(node, HOST), question, timeout_s)
+    assert isinstance(answer, Executed)
+    if not answer.ok:
+        raise from_wire(answer.kind, answer.error)
+    return answer
+
+
+async def locate(context: Context, vm: str) -> tuple[VmSpec, str]:
+    """A running VM and its host."""
+    survey = await survey_of(context.agent, vm.rpartition(".")[0])
+    full = resolve_vm(survey, vm)
+    node, instance = host_of(survey, full), instances_of(survey)[full]
+    if instance.state is VmState.SLEEPING:
+        raise Refused(f"{full} is suspended", hint=f"luc info {instance.spec.ve} shows the state of its VE")
+    return instance.spec, node

@@ -1,0 +1,130 @@
+"""Operations on virtual environments and fleets."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from contextlib import suppress
+from functools import partial
+
+from msgspec.structs import replace
+
+from lucos.agent.asking import (
+    SURVEY_TIMEOUT_S,
+    explained,
+    lineages_of,
+    survey_of,
+)
+from lucos.agent.doctor.replicas import examine_replicas
+from lucos.agent.media import check_images, warn_of_firmware, with_memory
+from lucos.agent.operations.context import Context, Permission
+from lucos.agent.operations.jobs import check_name
+from lucos.agent.operations.table import operation
+from lucos.agent.operations.trackers import narrated, placed, switch
+from lucos.agent.rows import ve_rows
+from lucos.api import requests
+from lucos.api.answers import Outcome, VeRow
+from lucos.environments.messages import (
+    ENVIRONMENTS,
+    ApplyVe,
+    DeployFleet,
+    InterruptFleet,
+    Planned,
+    PlanVe,
+    RunVe,
+)
+from lucos.environments.placing import SOLVE_TIMEOUT_S
+from lucos.environments.protection import has_kept_disks
+from lucos.environments.survey import (
+    find_ve,
+)
+from lucos.errors import LucError
+from lucos.hypervisors.hostkeys import with_host_seed
+from lucos.model import VirtualEnvironment
+from lucos.model.durability import REPLICATED
+from lucos.model.fleet import Fleet
+from lucos.model.proposal import Proposal
+from lucos.plain import listed
+
+
+@operation(requests.Ves, needs=Permission.LOOK)
+async def ves(context: Context, _: requests.Ves) -> list[VeRow]:
+    survey = await survey_of(context.agent)
+    off = [vm for ve in survey.ves for vm in ve.off]
+    room = Counter(await context.agent.image_room(off) if off else {})
+    for name, lineage in (await lineages_of(context.agent)).items() if off else ():
+        room[name] += lineage.current.unsaved_bytes if lineage.current else 0
+    return ve_rows(survey, room)
+
+
+@operation(requests.Run, needs=Permission.OPERATE)
+async def run(context: Context, request: requests.Run) -> VeRow:
+    ve = await checked(context, with_host_seed(request.ve))
+    about = {ve.name, f"{ve.name}.*"}
+    outcomes = await placed(context, lambda c: RunVe(c, ve), about, request.timeout_s)
+    await _warn_of_waiting(context, ve)
+    nodes = tuple(sorted({o.node for o in outcomes}))
+    return VeRow(ve.name, "running", len(ve.vms), len(outcomes), nodes)
+
+
+@operation(requests.Deploy, needs=Permission.OPERATE)
+async def deploy(context: Context, request: requests.Deploy) -> list[Outcome]:
+    ve = await checked(context, with_host_seed(request.fleet.ve))
+    question = partial(DeployFleet, fleet=Fleet(ve, request.fleet.rollout))
+    try:
+        return await placed(context, question, {ve.name})
+    except (asyncio.CancelledError, ConnectionError):
+        context.agent.runtime.deliver(ENVIRONMENTS, InterruptFleet(ve.name), "api")
+        raise
+
+
+@operation(requests.Plan, needs=Permission.LOOK)
+async def plan(context: Context, request: requests.Plan) -> Proposal:
+    question = partial(PlanVe, ve=request.ve and await checked(context, request.ve))
+    answer = await context.agent.runtime.ask(ENVIRONMENTS, question, SURVEY_TIMEOUT_S + SOLVE_TIMEOUT_S)
+    assert isinstance(answer, Planned)
+    if answer.proposal is None:
+        raise await explained(context.agent, answer.kind, answer.error, answer.hint)
+    return answer.proposal
+
+
+@operation(requests.Apply, needs=Permission.OPERATE)
+async def apply(context: Context, request: requests.Apply) -> list[Outcome]:
+    ve, plan = await checked(context, with_host_seed(request.ve), warn=False), request.plan
+    about = {ve.name, f"{ve.name}.*", *(step.action.vm for step in plan.actions)}
+    outcomes = await placed(context, lambda c: ApplyVe(c, ve, plan), about, request.timeout_s)
+    await _warn_of_waiting(context, ve)
+    return outcomes
+
+
+@operation(requests.Suspend, needs=Permission.OPERATE)
+async def suspend(context: Context, request: requests.Suspend) -> list[Outcome]:
+    return await switch(context, "suspend", request.ve)
+
+
+async def _warn_of_waiting(context: Context, ve: VirtualEnvironment) -> None:
+    """Say which VMs with a `restart` are not replicated, as the LUC has too few hosts."""
+    if not any(vm.waits_for_host for vm in ve.vms):
+        return
+    with suppress(LucError):  # the command has done its work all the same
+        vms = (find_ve(await survey_of(context.agent, ve.name), ve.name) or replace(ve, vms=())).vms
+        if waiting := [
+            vm.id for vm in vms if vm.waits_for_host and has_kept_disks(vm) and vm.durability != REPLICATED
+        ]:
+            text = (
+                f"{listed(waiting, 3)}: not replicated, as the LUC has too few hosts. "
+                'A VM whose host is lost waits for it; durability = "host" restarts it with older data'
+            )
+            await context.warn(ve.name, text)
+
+
+async def checked(context: Context, ve: VirtualEnvironment, *, warn: bool = True) -> VirtualEnvironment:
+    """The VE with its VMs' memory. Raises if an image is missing, or a batch job has its name."""
+    checking = check_images(context.agent, ve.vms)
+    await (narrated(context, checking, {vm.image for vm in ve.vms}) if warn else checking)
+    await check_name(context, ve.name)
+    if warn:
+        await warn_of_firmware(context.agent, ve.vms, context.emit)
+        for lack in examine_replicas(context.agent, ve.vms):
+            await context.warn(ve.name, f"{lack.text} ({lack.fix})")
+    return replace(ve, vms=await with_memory(context.agent, ve.vms))

@@ -1,0 +1,149 @@
+"""Operations on VMs: list, power, move."""
+
+from __future__ import annotations
+
+from functools import partial
+
+import msgspec
+
+from lucos.actors.ports import Reboot
+from lucos.agent.asking import (
+    glance_at,
+    survey_of,
+)
+from lucos.agent.media import check_cd
+from lucos.agent.operations.context import Context, Permission
+from lucos.agent.operations.jobs import check_name, vjobs_of
+from lucos.agent.operations.table import operation
+from lucos.agent.operations.trackers import ask_hosts, managed, placed, switch
+from lucos.agent.rows import vm_rows
+from lucos.api import requests
+from lucos.api.answers import Outcome, VmRow
+from lucos.environments.adopting import ve_name
+from lucos.environments.messages import (
+    AdoptVm,
+    ChangeCd,
+    ManageVms,
+    MoveVm,
+    ReleaseVm,
+    SwitchVe,
+)
+from lucos.environments.survey import (
+    find_ve,
+    locations,
+    resolve_target,
+    resolve_vm,
+    unknown,
+    ve_of,
+)
+from lucos.model import VeState, VmState
+from lucos.resources.orders import SILENCE_S
+
+
+@operation(requests.Ps, needs=Permission.LOOK)
+async def ps(context: Context, request: requests.Ps) -> list[VmRow]:
+    ve = request.ve
+    survey = await glance_at(context.agent, context.emit, quick=request.quick)
+    rows = vm_rows(survey, ve, stopped=request.stopped)
+    if ve and not rows and not survey.error and find_ve(survey, ve) is None:
+        vjobs = await vjobs_of(context)
+        if ve not in vjobs:
+            raise unknown("VE", ve, [*vjobs, *(v.name for v in survey.ves)])
+    return rows
+
+
+async def _manage(
+    context: Context,
+    verb: str,
+    target: str,
+    *,
+    keep: bool = False,
+    shutdown_s: float = 0.0,
+    store: bool = False,
+) -> list[Outcome]:
+    about = {target, f"{target}.*", f"*.{target}"}
+    return await managed(context, lambda c: ManageVms(c, verb, target, keep, shutdown_s, store), about)
+
+
+@operation(requests.Pause, needs=Permission.OPERATE)
+async def pause(context: Context, request: requests.Pause) -> list[Outcome]:
+    return await _manage(context, "pause", request.target)
+
+
+@operation(requests.Resume, needs=Permission.OPERATE)
+async def resume(context: Context, request: requests.Resume) -> list[Outcome]:
+    """Resume a suspended VE, or unpause VMs."""
+    target = request.target
+    ve = find_ve(await survey_of(context.agent, ve_of(target)), target)
+    if ve is not None and ve.state is VeState.SLEEPING:
+        return await switch(context, "resume", target)
+    return await _manage(context, "unpause", target)
+
+
+@operation(requests.Stop, needs=Permission.OPERATE)
+async def stop(context: Context, request: requests.Stop) -> list[Outcome]:
+    return await _manage(
+        context, "shutdown", request.target, shutdown_s=request.timeout_s, store=request.store
+    )
+
+
+@operation(requests.Kill, needs=Permission.OPERATE)
+async def kill(context: Context, request: requests.Kill) -> list[Outcome]:
+    return await _manage(context, "kill", request.target)
+
+
+@operation(requests.Start, needs=Permission.OPERATE)
+async def start(context: Context, request: requests.Start) -> list[Outcome]:
+    """Start stopped or failed VMs with their disks."""
+    survey = await survey_of(context.agent, ve_of(request.target))
+    vms = resolve_target(survey, request.target)
+    ve = ve_of(vms[0])
+    lost = tuple(vms) if request.from_store else ()
+    question = partial(SwitchVe, ve=ve, event="start", restart=tuple(vms), lost=lost)
+    return await placed(context, question, {ve, *vms})
+
+
+@operation(requests.Delete, needs=Permission.OPERATE)
+async def delete(context: Context, request: requests.Delete) -> list[Outcome]:
+    if request.keep_disks:
+        stopped = await _manage(context, "shutdown", request.target)
+        if not all(outcome.ok for outcome in stopped):
+            return stopped
+    return await _manage(context, "remove", request.target, keep=request.keep_disks)
+
+
+@operation(requests.Reboot, needs=Permission.OPERATE)
+async def reboot(context: Context, request: requests.Reboot) -> list[Outcome]:
+    survey = await survey_of(context.agent, ve_of(request.target))
+    where, vms = locations(survey), resolve_target(survey, request.target)
+    on = [vm for vm in vms if vm in where] or vms
+    question = partial(Reboot, hard=request.hard)
+    outcomes = await ask_hosts(context, on, where, question, SILENCE_S)
+    return [msgspec.structs.replace(o, state=VmState.RUNNING if o.ok else "") for o in outcomes]
+
+
+@operation(requests.Adopt, needs=Permission.GOVERN)
+async def adopt(context: Context, request: requests.Adopt) -> Outcome:
+    vm, ve, node = request.vm, request.ve, request.node
+    await check_name(context, ve_name(vm, ve))
+    return (await managed(context, lambda c: AdoptVm(c, vm, ve, node), {vm}))[0]
+
+
+@operation(requests.Release, needs=Permission.GOVERN)
+async def release(context: Context, request: requests.Release) -> Outcome:
+    return (await managed(context, lambda c: ReleaseVm(c, request.vm), {request.vm}))[0]
+
+
+@operation(requests.Migrate, needs=Permission.OPERATE)
+async def migrate(context: Context, request: requests.Migrate) -> Outcome:
+    survey = await survey_of(context.agent, request.vm.rpartition(".")[0])
+    full = resolve_vm(survey, request.vm)
+    question = partial(MoveVm, vm=full, node=request.node, force=request.force)
+    return (await placed(context, question, {full}))[0]
+
+
+@operation(requests.Cdrom, needs=Permission.OPERATE)
+async def cdrom(context: Context, request: requests.Cdrom) -> Outcome:
+    await check_cd(context.agent, request.image)
+    question = partial(ChangeCd, vm=request.vm, image=request.image, drive=request.drive)
+    return (await managed(context, question, {request.vm}))[0]

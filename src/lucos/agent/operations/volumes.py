@@ -1,0 +1,191 @@
+"""Operations on volumes: list them, bring back or delete those that are set aside, undo."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from functools import partial
+from math import inf
+
+from msgspec.structs import replace
+
+from lucos.actors.keeping import LocalDisk
+from lucos.agent.asking import documents_of, lineages_of, reports_of, survey_of
+from lucos.agent.media import update_images
+from lucos.agent.operations.context import Context, Permission
+from lucos.agent.operations.jobs import check_name
+from lucos.agent.operations.table import operation
+from lucos.agent.operations.trackers import managed, narrated, placed
+from lucos.agent.parts import Parts
+from lucos.api import requests
+from lucos.api.answers import DiskRow, Outcome
+from lucos.environments import checkpoints
+from lucos.environments.diskclaims import DISKS, DiskRecord
+from lucos.environments.messages import ListLosses, ManageAside, UndoVe
+from lucos.environments.protection import volumes_of
+from lucos.environments.survey import locations, ve_of
+from lucos.environments.undolog import UNDO, Undo
+from lucos.errors import LucError
+from lucos.model import VeCheckpoint
+from lucos.model.datadisk import OF_DISK
+from lucos.model.lifecycle import VolumeState
+from lucos.model.names import spelled
+from lucos.volumes.lineage import Lineage, Volume
+from lucos.volumes.safety import REASONS, UNTRACKED, safety
+
+
+class VolumeRows:
+    """The rows of volumes, with what their hosts say now."""
+
+    def __init__(self, agent: Parts, lineages: Mapping[str, Lineage]) -> None:
+        self._agent = agent
+        self._lineages = lineages
+        self._disks: dict[tuple[str, str], LocalDisk] = {}
+        self._absent: set[str] = set()
+        self._sizes: dict[str, int] = {}
+
+    async def read(self, answering: Iterable[str], images: list[str]) -> None:
+        hosts = {host for lineage in self._lineages.values() for v in lineage.volumes for host in v.hosts}
+        reports = await reports_of(self._agent, hosts & {*answering})
+        self._absent = hosts - reports.keys()
+        self._disks = {(host, disk.disk): disk for host, report in reports.items() for disk in report.disks}
+        with suppress(LucError):  # the store is away
+            self._sizes = await self._agent.image_sizes(images) if images else {}
+
+    def row(self, name: str, volume: Volume) -> DiskRow:
+        host = volume.hosts[-1] if volume.hosts else ""
+        disk = self._disks.get((host, volume.disk))
+        size_bytes = disk.size_bytes if disk else self._sizes.get(self._lineages[name].image_of(volume), 0)
+        is_data = name.endswith(OF_DISK)
+        return DiskRow(
+            name.removesuffix(OF_DISK),
+            0,
+            "" if is_data else name,
+            host,
+            size_mib=size_bytes / 2**20,
+            id=volume.id,
+            kind="data" if is_data else "vm",
+            state=volume.state,
+            hosts=volume.hosts,
+            unsaved_mib=(disk or volume).unsaved_bytes / 2**20,
+            safety=safety(volume, disk, self._absent),
+            why=REASONS[volume.why] if volume.why else "",
+        )
+
+
+@operation(requests.Disks, needs=Permission.LOOK)
+async def disks(context: Context, request: requests.Disks) -> list[DiskRow]:
+    if request.set_aside:
+        return await _volume_rows(context, aside=True)
+    found = await documents_of(context.agent, DISKS, DiskRecord)
+    where = locations(await survey_of(context.agent)) if any(record.vm for record in found) else {}
+    kept = [record.disk.kept for record in found]
+    room = await context.agent.image_room(kept) if kept else {}
+    images = [*kept, *(each.disk.image for each in found if each.disk.image)]
+    sizes = await context.agent.image_sizes(images) if images else {}
+    rows = await _volume_rows(context, aside=False) if found or request.volumes else []
+    others = {(row.kind, row.name): row for row in rows}
+
+    def data_row(record: DiskRecord) -> DiskRow:
+        disk = record.disk
+        used = room.get(disk.kept) or record.vm in where  # without a record: by an earlier release
+        unrecorded = DiskRow(disk.name, 0, safety=UNTRACKED if used else "no VM has written to it")
+        return replace(
+            others.pop(("data", disk.name), unrecorded),
+            size_gib=disk.size_gib,
+            vm=record.vm,
+            node=where.get(record.vm, ""),
+            image=disk.image,
+            room_mib=room.get(disk.kept, 0) / 2**20,
+            size_mib=max(1024.0 * disk.size_gib, sizes.get(disk.kept, sizes.get(disk.image, 0)) / 2**20),
+        )
+
+    data = [*map(data_row, found)]
+    return [*data, *others.values()] if request.volumes else data
+
+
+async def _volume_rows(context: Context, *, aside: bool) -> list[DiskRow]:
+    """The volumes that have names, or those that are set `aside`."""
+    lineages, survey = await lineages_of(context.agent), await survey_of(context.agent)
+    volumes = [
+        (name, volume)
+        for name, lineage in lineages.items()
+        for volume in lineage.volumes
+        if bool(volume.why) is aside and volume.state is not VolumeState.DELETED
+    ]
+    rows = VolumeRows(context.agent, lineages)
+    await rows.read(survey.snapshots, [lineages[name].image_of(v) for name, v in volumes if not v.hosts])
+    if not aside:
+        known = {*volumes_of(vm for ve in survey.ves for vm in ve.vms)}
+        found = ((name, rows.row(name, volume)) for name, volume in volumes)
+        kept = {vm.id for ve in survey.ves for vm in ve.vms if not (vm.fresh or vm.adopted)}
+        earlier = await _unrecorded_rows(context, sorted(kept - {name for name, _ in volumes}))
+        return [*(row if name in known else replace(row, vm="") for name, row in found), *earlier]
+    needed = checkpoints.naming(await documents_of(context.agent, checkpoints.PREFIX, VeCheckpoint))
+    settings = context.agent.config.volumes
+
+    def timed(row: DiskRow, volume: Volume) -> DiskRow:
+        left_s = max(settings.limit_s(volume) - volume.kept_s, 0.0)
+        if each := needed.get(volume.id):
+            return replace(row, kept_for=f"checkpoint {each.number} of {each.ve.name}")
+        return replace(
+            row, expires_s=None if left_s == inf or volume.state is VolumeState.STRANDED else left_s
+        )
+
+    return [timed(replace(rows.row(name, volume), vm=""), volume) for name, volume in volumes]
+
+
+async def _unrecorded_rows(context: Context, vms: list[str]) -> list[DiskRow]:
+    """The disks of VMs that an earlier release has stopped. They get a record at their next start."""
+    sizes: dict[str, int] = {}
+    with suppress(LucError):  # the store is away
+        sizes = await context.agent.image_sizes(vms) if vms else {}
+    return [
+        DiskRow(vm, 0, vm, size_mib=sizes[vm] / 2**20, kind="vm", safety=UNTRACKED)
+        for vm in vms
+        if vm in sizes
+    ]
+
+
+@operation(requests.Recover, needs=Permission.OPERATE)
+async def recover(context: Context, request: requests.Recover) -> Outcome:
+    names = {name for name, it in (await lineages_of(context.agent)).items() if it.find(request.id.lower())}
+    question = partial(
+        ManageAside,
+        verb="recover",
+        id=request.id.lower(),
+        disk=request.disk or "",
+        restart=request.restart,
+    )
+    return (await managed(context, question, names or {request.id}))[0]
+
+
+@operation(requests.Discard, needs=Permission.OPERATE)
+async def discard(context: Context, request: requests.Discard) -> list[Outcome]:
+    question = partial(ManageAside, verb="rm" if request.id else "purge", id=request.id.lower())
+    return await managed(context, question, {request.id})
+
+
+@operation(requests.Undo, needs=Permission.OPERATE)
+async def undo(context: Context, request: requests.Undo) -> list[Outcome]:
+    undos = await documents_of(context.agent, UNDO, Undo)
+    name = ve_of(request.ve)
+    name = spelled(name, (undo.ve.name for undo in undos)) or name
+    await check_name(context, name)
+    about = {
+        name,
+        f"{name}.*",
+        *(volume for undo in undos if undo.ve.name == name for volume in undo.volumes),
+    }
+    return await placed(context, partial(UndoVe, ve=name), about)
+
+
+@operation(requests.Store, needs=Permission.OPERATE)
+async def store(context: Context, request: requests.Store) -> None:
+    await narrated(context, update_images(context.agent, [request.image]), {request.image})
+
+
+@operation(requests.Losses, needs=Permission.LOOK)
+async def losses(context: Context, request: requests.Losses) -> list[str]:
+    question = partial(ListLosses, node=request.node or context.agent.node)
+    return [outcome.note for outcome in await managed(context, question, set())]
