@@ -249,7 +249,9 @@ def test_a_registry_that_is_full_makes_room_by_itself(
                 version += 1
         assert version < 40, "it was never full"
         await until(lambda: any("full" in news for news in h1.news), "room")
-        assert (await h1.put("ve/web", b"small", version)).ok
+        reply = await h1.put("ve/web", b"small", version)
+        # etcd may carry out the very write for which it answers that it is full.
+        assert reply.ok or (await h1.put("ve/web", b"small", version + 1)).ok
         found = await asyncio.to_thread(registry.health, h1.config)
         assert found.works
         assert found.members[0].size_mib < 16
