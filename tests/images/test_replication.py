@@ -6,26 +6,32 @@ from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
 from random import Random
-from threading import Thread
+from threading import Event, Thread
 
 import pytest
 from msgspec.structs import replace
 
 from lucos.actors.keeping import BEHIND, ImageTask, Verb
-from lucos.errors import OperationFailed, Refused, Unreachable
+from lucos.errors import OperationFailed, Refused, UnknownObject, Unreachable
 from lucos.hypervisors.disks import Disks
 from lucos.images.blobs.catalogue import Catalogue
+from lucos.images.blobs.collect import collect
+from lucos.images.mirrors import Mirror
+from lucos.images.mirrors.base import Base
 from lucos.images.peers import Peer
 from lucos.images.replicas import primary
 from lucos.images.replicas.choice import Policy, Rank, candidates
 from lucos.images.replicas.resync import Resync
-from lucos.images.serving import control
+from lucos.images.serving import control, nbd
 from lucos.images.serving import nbdwire as wire
+from lucos.images.serving.inventory import Inventory
 from lucos.images.serving.journals import CHANGE
 from lucos.images.serving.lives import Journal
+from lucos.images.serving.nbd import NbdServer
 from lucos.images.stores.wire import Op
 from lucos.lab.processes import wait_until
 from lucos.model import VmSpec
+from lucos.model.volume import NAMELESS
 from support.disk_hosts import CELL, CHUNK, ROOT, VmHistory
 from support.mirrors import read
 from support.nbd_client import Client
@@ -489,7 +495,74 @@ def test_a_replica_goes_when_its_disk_no_longer_needs_it(vm: VmHistory, how: str
         vm.stop_and_revive()
     sweep(vm, 1)
     assert not [*h2.folder.glob("replicas/*"), *vm.blobs.records.list("journals/")]
-    assert not vm.blobs.records.list("verdicts/")
+    assert not [*vm.blobs.records.list("verdicts/"), *vm.blobs.records.list("witnesses/")]
+    assert not [*h2.disks_dir.iterdir()]
+
+
+def back_to_a_backup(vm: VmHistory) -> str:
+    """The disk's host is lost, and the records of its replica. Returns the disk that h2 makes of that."""
+    vm.burn(vm.host)
+    records = vm.blobs.records
+    records.delete([*records.keys("journals/"), *records.keys("witnesses/")])
+    sweep(vm, 1)
+    h2 = vm.hosts[1]
+    (found,), *_ = Inventory(h2.disks_dir, h2.disks, vm.blobs).list()
+    assert (found.volume, found.ended) == (NAMELESS, True)
+    return found.disk
+
+
+def test_a_replica_whose_record_the_registry_lost_is_set_aside(vm: VmHistory) -> None:
+    disk = back_to_a_backup(vm)
+    for image in ("base", ROOT):
+        Catalogue(vm.blobs).remove(image)
+    collect(vm.blobs)
+    vm.hosts[1].store(disk, "1+aside")
+    assert vm.blobs.open(Catalogue(vm.blobs).get("1+aside").blob).read(0, 2 * CELL) == PAID + b"\xff" * CELL
+
+
+def test_a_replica_is_never_laid_over_another_version_with_the_number_of_its_base(vm: VmHistory) -> None:
+    (state,) = vm.hosts[1].folder.glob("replicas/*/state.json")
+    vm.hosts[1].stop()
+    base = Base(state.parent, vm.blobs)
+    base.follow(replace(base.state.version, number=vm.blobs.write(base.state.blob, CELL, b"x" * CELL)))
+    vm.hosts[1].start()
+    disk = back_to_a_backup(vm)
+    with pytest.raises(UnknownObject, match="has lost the version"):
+        vm.hosts[1].store(disk, "1+aside")
+    assert vm.hosts[1].disks.folder(disk).exists
+
+
+def test_a_disk_does_not_begin_again_while_a_write_of_its_last_guest_hangs(
+    vm: VmHistory, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    name, inside, go, write = vm.names[ROOT], Event(), Event(), Mirror.write
+
+    def hanging(self, offset, data):
+        if self is mirror:
+            inside.set()
+            assert go.wait(60.0)
+        write(self, offset, data)
+
+    mirror = vm.host.served(name)
+    with monkeypatch.context() as patch, Client(f"{vm.host.folder}/nbd") as guest:
+        patch.setattr(Mirror, "write", hanging)
+        patch.setattr(nbd, "CUT_S", 0.0)
+        patch.setattr(NbdServer.remove, "__defaults__", (0.0,))
+        guest.choose(name)
+        guest.send(wire.WRITE, 9 * CELL, CELL, b"q" * CELL)
+        assert inside.wait(60.0)
+        try:
+            with pytest.raises(OperationFailed, match="still busy"):
+                vm.host.disks.shut(name)
+            with pytest.raises(OperationFailed, match="still busy"):
+                vm.host.disks.attach("next", "base", ROOT, again=True, replicated=True, former=name)
+        finally:
+            go.set()
+    vm.models[ROOT].now[9] = {*b"q"}
+    vm.stop_and_revive()
+    assert [*vm.host.disks.replication.primaries] == [vm.names[ROOT]]
+    vm.protect()
+    vm.lose_host(cut_off=False)
 
 
 def test_a_replica_moves_to_another_site_without_a_gap(vm: VmHistory) -> None:

@@ -93,7 +93,7 @@ def _nodes(blobs: Blobs, version: Version) -> bytes:
 def drop_stale_copies(home: ChunkStore, other: Provider) -> None:
     """Delete a store's copies of pins and fences that went while it was silent for a moment."""
     if home.has([OWNER, REFILLING]) == {OWNER} and _belongs(other, home.get(OWNER)):
-        for prefix in ("pins/", "lives/", "journals/", "verdicts/"):
+        for prefix in ("pins/", "lives/", "journals/", "verdicts/", "witnesses/"):
             copies = {entry.key for entry in other.store.list(prefix)}  # first, as in a repair
             other.store.delete(copies.difference(keys_in(home, prefix)))
 

@@ -82,6 +82,12 @@ class Base:
             self._snapshot = self._blobs.snapshot(self.state.version)
         return self._snapshot
 
+    def check_stored(self) -> None:
+        """Raise `UnknownObject` if its number means another version, as in a registry from a backup."""
+        stored = self._blobs.open(self.state.blob, self.state.number).version
+        if stored.root != (self.state.version or stored).root:
+            raise UnknownObject("the store has lost the version that this disk began with")
+
     def save(self) -> None:
         write_state(self.folder, self.state)
 

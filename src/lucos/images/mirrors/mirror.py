@@ -433,6 +433,7 @@ class Mirror(LazyDisk):
 
     def _clone(self) -> str:
         with self._blobs.keeping():
+            self._base.check_stored()
             blob = self._blobs.clone(self._base.state.blob, self._base.state.number)
             self._base.move(self._blobs.latest(blob))
             return blob

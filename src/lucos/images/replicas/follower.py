@@ -89,13 +89,13 @@ class Follower:
             self.link, self.error = link, None
         return link
 
-    def confirm(self) -> bool:
+    def confirm(self, after: After = After.FLUSH) -> bool:
         """Whether it is in step, and has all changes so far on its medium."""
-        return self.begin_flush()()
+        return self.begin_flush(after)()
 
-    def begin_flush(self) -> Receipt:
+    def begin_flush(self, after: After = After.FLUSH) -> Receipt:
         link = self.link
-        return self.request(link, After.FLUSH) if link and link.in_step else _unanswered
+        return self.request(link, after) if link and link.in_step else _unanswered
 
     def flush_aside(self, link: Link) -> None:
         """Begin a flush that no guest waits for, unless one runs."""

@@ -378,7 +378,7 @@ class Primary:
             with self._recording:
                 # Flushes wait for it from here on, and the next line is for those that began before.
                 best.record = holder.name(best.remote.id, best.record)
-                if self._closing.is_set() or not best.confirm():
+                if self._closing.is_set() or not best.confirm(After.COUNTED):
                     return
                 self._save()
                 holder.note(best.record, best.node, best.address)

@@ -39,12 +39,14 @@ class After(IntEnum):
     """What the replica's host does when it has applied a batch, and all with lower numbers.
 
     `IN_STEP` is a flush at the end of a resync. Only after that is a replica a disk as it was at one time.
+    `COUNTED` is the flush before it is put on record.
     """
 
     NOTHING = 0
     ANSWER = 1
     FLUSH = 2
     IN_STEP = 3
+    COUNTED = 4
 
 
 @ready

@@ -36,6 +36,8 @@ PARTIAL = "partial"
 """An empty file in a replica's folder: a resync has begun and not ended."""
 SEALED = "sealed"
 """Another one: it was committed for a disk whose host is lost, and takes no more writes of that host."""
+COUNTED = "counted"
+"""And another: it was put on record, so it may have writes that nobody else has."""
 SILENT_S = 60.0
 """A session without a request for so long has ended."""
 PARTIAL_S = 600.0
@@ -78,6 +80,9 @@ class Session:
                 if after == After.IN_STEP:
                     (self.mirror.local.folder / PARTIAL).unlink(missing_ok=True)
                     sync_folder(self.mirror.local.folder)
+                elif after == After.COUNTED and not (mark := self.mirror.local.folder / COUNTED).exists():
+                    mark.touch()
+                    sync_folder(mark.parent)
 
     @contextmanager
     def using(self) -> Iterator[None]:
@@ -170,6 +175,12 @@ class Secondaries:
     def has(self, replica: str) -> bool:
         return (self._folder(replica) / MIRROR_STATE).exists()
 
+    def ids(self) -> set[str]:
+        return {path.name for path in self._root.iterdir() if _ID.fullmatch(path.name)}
+
+    def base(self, replica: str) -> Version:
+        return Base(self._existing(replica), self._blobs).snapshot().version
+
     def file(self, replica: str) -> Path:
         return self._existing(replica) / DISK
 
@@ -187,7 +198,7 @@ class Secondaries:
         with self._alone(replica, base.size_bytes) as mirror:
             mirror.promote(folder, base, epoch, own=own, lacking=lacking)
             del self._mirrors[replica]
-            for mark in (PARTIAL, SEALED):
+            for mark in (PARTIAL, SEALED, COUNTED):
                 (folder / mark).unlink(missing_ok=True)
             return mirror
 
@@ -204,22 +215,35 @@ class Secondaries:
                 Mirror.delete(folder, self._blobs)
             shutil.rmtree(folder, ignore_errors=True)
 
-    def sweep(self, wanted: Callable[[], Collection[str]]) -> None:
-        """Delete replicas that have neither a session nor a record, and had none at the last sweep."""
+    def drop_idle(self, replica: str) -> None:
+        with self._locks.held(replica):
+            if replica not in self._mirrors:
+                self.drop(replica)
+
+    def sweep(self, wanted: Callable[[], Collection[str]]) -> list[str]:
+        """Find replicas that have neither a session nor a record, and had none at the last sweep.
+
+        Deletes those that were never on record, and returns the others.
+        """
         now_s = monotonic()
         for replica in [*self._mirrors]:
             if self._is_silent(replica):
                 with self._locks.held(replica):
                     if self._is_silent(replica):
                         self._close(replica)
-        idle = {path.name for path in self._root.iterdir() if _ID.fullmatch(path.name)} - self._mirrors.keys()
+        idle = self.ids() - self._mirrors.keys()
         before, unwanted = self._unwanted_s, idle.difference(wanted()) if idle else set()
         self._unwanted_s = {replica: before.get(replica, now_s) for replica in unwanted}
-        for replica in unwanted & before.keys():
-            with self._locks.held(replica):
-                recent = now_s - before[replica] < PARTIAL_S and (self._root / replica / PARTIAL).exists()
-                if not recent and replica not in self._mirrors:
-                    self.drop(replica)
+        counted = []
+        for replica in sorted(unwanted & before.keys()):
+            folder = self._root / replica
+            if now_s - before[replica] < PARTIAL_S and (folder / PARTIAL).exists():
+                continue
+            if (folder / COUNTED).exists() and self.has(replica):
+                counted.append(replica)
+            else:
+                self.drop_idle(replica)
+        return counted
 
     def close(self) -> None:
         for replica in [*self._mirrors]:

@@ -55,7 +55,7 @@ from lucos.images.serving.seeds import SEED, seed_disk
 from lucos.images.serving.vmimages import VmImages
 from lucos.images.stores import NoObject, StoreAway
 from lucos.images.stores.wire import Dialler
-from lucos.model.volume import may_commit, token_of
+from lucos.model.volume import NAMELESS, may_commit, token_of
 
 LEAVING_S = 4.0
 """For the QEMU of a guest that has moved to end."""
@@ -90,7 +90,9 @@ class GuestDisks:
         self._lives = Lives(blobs)
         self._hosts = Hosts(dial)
         self.reach = self._hosts.reach
-        self.replication = Replication(folder, blobs, self._hosts, address, peers, copy_bytes_s)
+        self.replication = Replication(
+            folder, blobs, self._hosts, address, peers, copy_bytes_s, self._set_aside
+        )
         self.images = VmImages(blobs, self._lives)
         self._nvram = self.images.nvram
         self._saving = Saving(self.images, blobs)
@@ -209,11 +211,7 @@ class GuestDisks:
         with suppress(OSError):  # most of what has to be done before it is closed, while its guest goes on
             mirror.flush()
         with self.locks.held(disk):
-            try:
-                self._stop(disk)
-            except OperationFailed:  # a request of the guest does not end
-                self._serve(disk, mirror)
-                raise
+            self._stop(disk)
             try:
                 Base(self._root / disk, self._blobs).grow(size_bytes)
             finally:
@@ -387,7 +385,7 @@ class GuestDisks:
         self.locks.close()
         self._commits.shutdown()
         for disk in [*self._disks]:
-            with self.locks.held(disk):
+            with self.locks.held(disk), suppress(OperationFailed):  # it is opened as after a crash
                 self._stop(disk)
         self.replication.close()
         self._hosts.close()
@@ -590,6 +588,21 @@ class GuestDisks:
             return mirror
 
     # --- Within -----------------------------------------------------------------------------------------
+
+    def _set_aside(self, replica: str) -> None:
+        """Make a replica an ended disk that no VM has, which this host's keeper then lists."""
+        folder, secondaries = self.folder(f"replica-{replica}"), self.replication.secondaries
+        with self.locks.held(folder.name):
+            try:
+                base = secondaries.base(replica)
+                folder.write_label(Label(NAMELESS))
+                folder.write(ENDED, "")
+                mirror = secondaries.promote(replica, folder.path, base, base.epoch, own=False)
+            finally:
+                if not folder.exists:
+                    self._forget(folder)
+            with closing(mirror), suppress(UnknownObject):  # the registry has lost its base, too
+                mirror.settle()
 
     def _check_new(self, folder: DiskFolder) -> None:
         if folder.exists or folder.name in self._disks:
@@ -845,11 +858,20 @@ class GuestDisks:
         self.exports.add(name, disk, seed)
 
     def _stop(self, name: str) -> None:
-        """End serving a disk, whose lock the caller has."""
+        """End serving a disk, whose lock the caller has.
+
+        Raises `OperationFailed` while a request of its guest hangs. The disk is served as before then, so
+        nobody renames, deletes or opens a folder that is still being written.
+        """
         disk = self._disks.pop(name, None)
         if disk is None:
             return
-        self.exports.remove(name)
+        try:
+            self.exports.remove(name)
+        except OperationFailed:
+            self._disks[name] = disk
+            self.exports.add(name, disk)
+            raise
         self.replication.end(name)
         try:
             disk.close()

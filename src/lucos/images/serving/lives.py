@@ -3,6 +3,7 @@
 `lives/VM` names the disk that began last, followed by `fresh` if nothing of it is to be kept. `ended/DISK` is
 there once the volume's image has all of it. `journals/VM/NAME` says which host keeps a replica of a
 disk, or a journal, and `verdicts/NAME` ends that; see `replicas.records`. A data disk counts as a VM here.
+`witnesses/NODE/REPLICA` outlives such a record, and so tells one that was dropped from one that was lost.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from lucos.model.datadisk import OF_DISK
 from lucos.model.volume import is_later, may_commit
 
 _LIVES, _ENDED, _JOURNALS, _VERDICTS = "lives/", "ended/", "journals/", "verdicts/"
+_WITNESSES = "witnesses/"
 _VACANT = b"vacant"
 """In `ended/`, of a writer that only fences a name which no volume has any more."""
 
@@ -116,6 +118,17 @@ class Lives:
 
     def note(self, journal: Journal) -> None:
         self._records.put(journal.key, f"{journal.node} {journal.address}".encode())
+        if journal.replica:
+            self._records.put(f"{_WITNESSES}{journal.node}/{journal.replica}", b"")
+
+    def witnesses(self, node: str) -> set[str]:
+        """The replicas on a host of which this registry has had a record."""
+        prefix = f"{_WITNESSES}{node}/"
+        return {entry.key.removeprefix(prefix) for entry in self._records.home.list(prefix)}
+
+    def drop_witnesses(self, node: str, replicas: Iterable[str]) -> None:
+        if keys := [f"{_WITNESSES}{node}/{replica}" for replica in replicas]:
+            self._records.delete(keys)
 
     def drop(self, journals: Iterable[Journal]) -> None:
         records = [*journals]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Callable
 from pathlib import Path
 from threading import Event, Thread
 
@@ -21,6 +22,7 @@ from lucos.images.replicas.state import Known, State, forget_state, read_state
 from lucos.images.serving.journals import Journals
 from lucos.images.serving.lives import Journal, Lives
 from lucos.images.serving.moving import Frozen, Hosts
+from lucos.images.stores.base import NoObject
 from lucos.images.stores.wire import Dialler
 
 JOURNALS, REPLICAS = "journals", "replicas"
@@ -33,10 +35,20 @@ log = logging.getLogger(__name__)
 
 
 class Replication:
-    """`folder` has this host's disks, which others reach at `address`. Callers have the lock of a disk."""
+    """`folder` has this host's disks, which others reach at `address`. Callers have the lock of a disk.
+
+    `set_aside` takes a replica whose record the registry has lost.
+    """
 
     def __init__(
-        self, folder: Path, blobs: Blobs, hosts: Hosts, address: str, peers: Peers | None, copy_bytes_s: float
+        self,
+        folder: Path,
+        blobs: Blobs,
+        hosts: Hosts,
+        address: str,
+        peers: Peers | None,
+        copy_bytes_s: float,
+        set_aside: Callable[[str], None],
     ) -> None:
         self.journals = Journals(folder.with_name(JOURNALS))
         self.secondaries = Secondaries(folder.with_name(REPLICAS), blobs)
@@ -48,6 +60,8 @@ class Replication:
         self._hosts = hosts
         self._address = address
         self._peers = peers
+        self._set_aside = set_aside
+        self._had: set[str] | None = None
         self._closing = Event()
         self._thread = Thread(target=self._run, name="replicas", daemon=True)
         self._thread.start()
@@ -138,8 +152,24 @@ class Replication:
 
     def sweep(self) -> None:
         self.journals.sweep(lambda: {record.name for record in self.lives.journals()})
-        self.secondaries.sweep(lambda: {record.replica for record in self.lives.journals()})
+        self._sweep_replicas()
         self.recovery.sweep()
+
+    def _sweep_replicas(self) -> None:
+        secondaries = self.secondaries
+        for replica in secondaries.sweep(lambda: {record.replica for record in self.lives.journals()}):
+            if replica in self.lives.witnesses(self.node):
+                secondaries.drop_idle(replica)
+                continue
+            log.warning("the registry has lost the record of the replica %s, so it is set aside", replica)
+            try:
+                self._set_aside(replica)
+            except (LucError, NoObject, OSError) as error:
+                log.error("the replica %s stays where it is: %s", replica, error)
+        if (here := secondaries.ids()) != self._had:
+            # In this order: a replica is there before its witness.
+            self.lives.drop_witnesses(self.node, self.lives.witnesses(self.node) - secondaries.ids())
+            self._had = here
 
     def close(self) -> None:
         self._closing.set()
