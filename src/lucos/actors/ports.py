@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import msgspec
 
+from lucos.actors.attribution import By
 from lucos.actors.keeping import Attachment
 from lucos.actors.message import Message, Reminder
 from lucos.model import AnyAction, Resume, VmSpec, VmState
@@ -129,6 +130,7 @@ class SetWorkload(Message, frozen=True, tag="SetLoad"):
     call_id: int
     vm: str
     workload: str
+    by: By = msgspec.UNSET
 
 
 class Reboot(Message, frozen=True, tag="RebootVm"):
@@ -267,6 +269,7 @@ class Checkpoint(Message, frozen=True, tag="TakeCheckpoint"):
     hold: int = 0
     memory: bool = False
     disk: str = ""
+    by: By = msgspec.UNSET
 
 
 class Sample(Message, frozen=True):

@@ -71,7 +71,7 @@ async def adopt(luc: Luc, request: AdoptVm) -> tuple[Outcome, ...]:
         hint = f"choose another name for the VE of {request.vm} with --ve NAME"
         if find_ve(survey, name):
             raise AlreadyExists(f"a VE called {name} exists already", hint=hint)
-        await create(luc.calls, ve)
+        await create(luc.calls, replace(ve, owner=luc.user))
     async with luc.lock(name):
         (spec,) = ve.vms
         boot = {spec.id: Boot(spec.id, node)}

@@ -20,6 +20,7 @@ from lucos.environments.luc import Luc, check_answers, outcome_of
 from lucos.environments.machines import keep_memory, with_boards
 from lucos.environments.managing import end_moves, moves_of
 from lucos.environments.messages import ApplyVe, PlanVe, Surveyed
+from lucos.environments.ownership import with_owner
 from lucos.environments.placing import (
     Pose,
     ask_solver,
@@ -28,7 +29,7 @@ from lucos.environments.placing import (
     with_rules,
 )
 from lucos.environments.protection import holder, volumes_of, with_durability
-from lucos.environments.records import amend, create, overwrite
+from lucos.environments.records import amend, create, overwrite, read, revision_of
 from lucos.environments.removal import finish_endings
 from lucos.environments.starting import boot, check_not_ending, new_volumes, reserve, running, undo
 from lucos.environments.survey import check_placeable, find_ve, locations, ve_of
@@ -124,6 +125,7 @@ async def _propose(luc: Luc, request: PlanVe, survey: Surveyed, near: Mapping[st
         rules_added=change.rules_added,
         rules_removed=change.rules_removed,
         settings=change.settings,
+        revision=revision_of(find_ve(survey, proposal.ve)),
     )
 
 
@@ -147,6 +149,8 @@ async def apply(luc: Luc, request: ApplyVe) -> tuple[Outcome, ...]:
     # The plan has chosen its hosts. Others matter only for the rules of other VEs whose VMs it moves.
     foreign = any(ve_of(step.action.vm) != request.ve.name for step in request.plan.actions)
     survey = await luc.survey_for(request.ve, hosts, room=foreign)
+    known = find_ve(survey, request.ve.name)
+    _check_revision(request, known)
     ve = await give_addresses(
         luc, survey, with_durability(survey, keep_memory(survey, with_rules(request.ve)))
     )
@@ -154,7 +158,7 @@ async def apply(luc: Luc, request: ApplyVe) -> tuple[Outcome, ...]:
     change = _checked_difference(survey, ve)
     # Loads change from moment to moment, and make no plan invalid.
     _check_plan(request.plan, change_problem(survey, ve, change.removed, overload=True))
-    known = find_ve(survey, ve.name)
+    ve = with_owner(luc, ve, known)
     life = known.life if known else luc.calls.number()
     restored, sleep = (known.restored, known.sleep) if known else (0, 0)
     ve = with_boards(survey, replace(ve, life=life, restored=restored, sleep=sleep), luc.calls.number())
@@ -173,6 +177,8 @@ async def apply(luc: Luc, request: ApplyVe) -> tuple[Outcome, ...]:
         except AlreadyExists:
             raise Refused(f"{CHANGED}: somebody else has started {ve.name}") from None
     async with luc.lock(ve.name):
+        if known and request.revision:  # another command may have had the lock first
+            _check_revision(request, await read(luc.calls, ve.name))
         try:
             await reserve(luc, ve, known)
         except LucError as error:
@@ -228,6 +234,16 @@ def _with_removals(outcomes: tuple[Outcome, ...], removals: tuple[Outcome, ...])
     images = {removal.vm: removal.image for removal in removals}
     done = (replace(outcome, image=images.get(outcome.vm, outcome.image)) for outcome in outcomes)
     return (*done, *(removal for removal in removals if not removal.ok))
+
+
+def _check_revision(request: ApplyVe, known: VirtualEnvironment | None) -> None:
+    if request.revision not in ("", now := revision_of(known)):
+        what = "has changed" if known else "was removed"
+        raise Refused(
+            f"{request.ve.name} {what} since the plan was made: it has the revision {now}, "
+            f"not {request.revision}",
+            hint="luc events shows who changed it, and luc plan what would be done now",
+        )
 
 
 def _check_plan(plan: Plan, problem: Problem) -> None:

@@ -131,7 +131,7 @@ async def _keep(
     try:
         stood = await with_renewals(luc, {vm.id: where[vm.id] for vm in ve.vms}, hold, stand_still())
         # All VMs are paused now. A host whose hold has expired refuses to save the disk.
-        take = partial(Checkpoint, note=request.note, hold=hold, memory=request.memory)
+        take = partial(Checkpoint, note=request.note, hold=hold, memory=request.memory, by=luc.by)
         kept = await ask(take, SILENCE_S)
     except OperationFailed:
         for vm in ve.vms:

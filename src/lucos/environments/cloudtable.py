@@ -63,7 +63,9 @@ def read_cloud_init(
 
     def read(key: str, name: str) -> str:
         try:
-            return reading.read(place(name))
+            if name not in reading.texts:
+                reading.texts[name] = reading.read(place(name))
+            return reading.texts[name]
         except (InputError, RuntimeError, ValueError) as error:  # unknown home, invalid path
             raise wrong(key, str(error), getattr(error, "hint", "")) from None
 

@@ -60,7 +60,7 @@ Verb = Callable[[Luc, ManageDisk, DiskRecord], Coroutine[Any, Any, Outcome]]
 async def manage_disk(luc: Luc, request: ManageDisk) -> tuple[Outcome, ...]:
     name = request.disk.name
     if request.verb == "create":
-        if not await create(luc, request.disk):
+        if not await create(luc, request.disk, tags=request.tags):
             raise AlreadyExists(f"there is a disk {name} already", hint="luc disk ls shows all")
         return (Outcome(name, True, note=await _left_over(luc, request.disk)),)
     if request.verb not in _VERBS:
@@ -170,7 +170,7 @@ async def _snapshot(luc: Luc, request: ManageDisk, record: DiskRecord) -> Outcom
             hint = "try again when luc node ls shows its host as alive"
             raise Refused(f"no snapshot of the disk {disk.name}, which {vm} has: {why}", hint=hint)
     if node:
-        keep = partial(Checkpoint, vm=vm, note=request.note, disk=disk.name)
+        keep = partial(Checkpoint, vm=vm, note=request.note, disk=disk.name, by=luc.by)
         answer = await luc.calls.reply(address(node, HOST), keep, SILENCE_S)
         if answer is None or not answer.ok:
             why = answer.error if answer else f"{node} did not answer in time"

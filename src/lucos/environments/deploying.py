@@ -17,6 +17,7 @@ from lucos.environments.diskclaims import claim
 from lucos.environments.luc import Luc
 from lucos.environments.machines import keep_memory, with_boards
 from lucos.environments.messages import DeployFleet, Surveyed
+from lucos.environments.ownership import with_owner
 from lucos.environments.placing import solution_of, with_rules
 from lucos.environments.protection import with_durability
 from lucos.environments.published import publish
@@ -57,7 +58,7 @@ async def deploy(luc: Luc, request: DeployFleet) -> tuple[Outcome, ...]:
 
 async def _deploy(luc: Luc, fleet: Fleet) -> tuple[Outcome, ...]:
     began_s, survey = luc.world.now_s(), await luc.survey()
-    ve = msgspec.structs.replace(with_rules(fleet.ve), life=luc.calls.number())
+    ve = msgspec.structs.replace(with_owner(luc, with_rules(fleet.ve), None), life=luc.calls.number())
     if find_ve(survey, ve.name):
         hint = f"luc rm {ve.name} removes it, luc start {ve.name} starts its VMs that are off"
         raise AlreadyExists(f"a VE called {ve.name} exists already", hint=hint)

@@ -101,6 +101,8 @@ def _settings(
         for field in Reliability.__struct_fields__
         if (was := getattr(record.reliability, field)) != (now := getattr(ve.reliability, field))
     ]
+    if ve.tags is not None and ve.tags != (record.tags or ()):
+        changed.append(f"tags: {_said(record.tags or ())} -> {_said(ve.tags)}")
     changed += [f"unpublished: {entry}" for entry in record.publish if entry not in ve.publish]
     changed += [f"published: {entry}" for entry in ve.publish if entry not in record.publish]
     if record.network and ve.network:

@@ -22,11 +22,16 @@ DISKS = "disk/"
 
 
 class DiskRecord(msgspec.Struct, frozen=True, omit_defaults=True):
-    """`vm` owns the disk ("": none). `done` names a command in progress, which blocks attaching."""
+    """`vm` has the disk ("": none). `done` names a command in progress, which blocks attaching.
+
+    `owner` is the user who made it; "" if an earlier release wrote the record.
+    """
 
     disk: DataDisk
     vm: str = ""
     done: str = ""
+    owner: str = ""
+    tags: tuple[str, ...] = ()
 
 
 class _Taken(Refused):
@@ -42,13 +47,13 @@ async def read_disks(luc: Luc, name: str = "") -> dict[str, DiskRecord]:
 
 
 async def claim(luc: Luc, ve: VirtualEnvironment) -> None:
-    """Record each VM as the owner of its data disks, and create the new disks.
+    """Record each VM as the owner of its data disks, and create the new disks with the VE's tags.
 
     Raises `Refused` when another VM owns one. `let_go` frees the disks taken before that.
     """
     for vm in ve.vms:
         for disk in vm.disks:
-            await claim_one(luc, disk, vm.id)
+            await claim_one(luc, disk, vm.id, ve.tags or ())
 
 
 async def claim_unowned(luc: Luc, vms: Iterable[VmSpec]) -> None:
@@ -60,12 +65,13 @@ async def claim_unowned(luc: Luc, vms: Iterable[VmSpec]) -> None:
                 await claim_one(luc, replace(disk, size_gib=0, image="") if record else disk, vm.id)
 
 
-async def create(luc: Luc, disk: DataDisk, doing: str = "") -> bool:
+async def create(luc: Luc, disk: DataDisk, doing: str = "", tags: tuple[str, ...] = ()) -> bool:
     """Record a new disk. Returns False if the name is taken.
 
     Data of that name which an earlier LUC has left is the disk's: only `luc disk rm` takes data away.
     """
-    return await put(luc.calls, DISKS + disk.name, DiskRecord(replace(disk, life=""), done=doing))
+    record = DiskRecord(replace(disk, life=""), done=doing, owner=luc.user, tags=tags)
+    return await put(luc.calls, DISKS + disk.name, record)
 
 
 async def mark_busy(luc: Luc, name: str, doing: str) -> None:
@@ -90,11 +96,11 @@ def undone(before: DiskRecord | None) -> DiskRecord | None:
     return before and replace(before, done="")
 
 
-async def claim_one(luc: Luc, disk: DataDisk, vm: str) -> DataDisk:
+async def claim_one(luc: Luc, disk: DataDisk, vm: str, tags: tuple[str, ...] = ()) -> DataDisk:
     """As `claim`, for one disk. Returns the disk as recorded."""
     key, claimed = DISKS + disk.name, partial(_claimed, disk, vm)
     if (disk.size_gib or disk.image) and not await read_disks(luc, disk.name):
-        await create(luc, disk)
+        await create(luc, disk, tags=tags)
     try:
         record = await amended(luc.calls, key, DiskRecord, claimed)
     except _Taken as taken:
@@ -137,7 +143,7 @@ def _claimed(disk: DataDisk, vm: str, before: DiskRecord | None) -> DiskRecord:
         )
     check_growth(before.disk, disk.size_gib)
     size_gib = max(before.disk.size_gib, disk.size_gib)
-    return DiskRecord(replace(before.disk, size_gib=size_gib), vm)
+    return replace(before, disk=replace(before.disk, size_gib=size_gib), vm=vm)
 
 
 def check_growth(disk: DataDisk, size_gib: int) -> None:

@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Container, Iterable, Mapping
+from copy import copy
+from dataclasses import dataclass, field
 from functools import partial
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from lucos.actors import Calls, Message, Reply, World, address
+from lucos.actors.attribution import By, on_behalf
 from lucos.environments.locks import Lock, Locks
 from lucos.environments.messages import Surveyed
 from lucos.environments.placing import Placer, hosts_named
@@ -39,6 +43,15 @@ class _Others(Container[str]):
         return host not in self._hosts
 
 
+@dataclass
+class _Hosts:
+    """What all copies of a `Luc` know of hosts."""
+
+    gone: set[str] = field(default_factory=set)
+    left: set[str] = field(default_factory=set)
+    attended: tuple[str, ...] = ()
+
+
 class Luc:
     """The shared state of one environments tracker, which forwards membership changes to it."""
 
@@ -47,13 +60,32 @@ class Luc:
         self.calls = Calls(world)
         self.placer = Placer(world, self.calls)
         self.locks = Locks(world, self.calls)
-        self.gone: set[str] = set()  # hosts that have died or left
-        self.left: set[str] = set()  # gone hosts that left cleanly: their VMs still run
+        self.user = ""
         self.surveyor = Surveyor(world, self.calls)
         self.deploying: set[str] = set()
-        self._attended: tuple[str, ...] = ()
+        self._hosts = _Hosts()
         self._asked: dict[int, Collection[str]] = {}  # by call, the hosts whose death ends it
         self._executions: list[Execution] = []
+
+    def for_user(self, user: str) -> Luc:
+        """The same state, for one request: its events and orders name the user, who owns what it makes."""
+        mine = copy(self)
+        mine.user, mine.world = user, on_behalf(self.world, user)
+        return mine
+
+    @property
+    def by(self) -> By:
+        return self.user or UNSET
+
+    @property
+    def gone(self) -> set[str]:
+        """The hosts that have died or left."""
+        return self._hosts.gone
+
+    @property
+    def left(self) -> set[str]:
+        """The gone hosts that left cleanly: their VMs still run."""
+        return self._hosts.left
 
     @property
     def members(self) -> tuple[Member, ...]:
@@ -63,10 +95,10 @@ class Luc:
     def members_changed(self, message: MembersChanged) -> None:
         members = message.members
         absent = [m for m in members if not m.present]
-        self.gone = {m.node for m in absent}
-        self.left = {m.node for m in absent if m.status is Status.LEFT}
+        self._hosts.gone = {m.node for m in absent}
+        self._hosts.left = {m.node for m in absent if m.status is Status.LEFT}
         # Dead hosts outside the view appear only among the changes.
-        self.gone |= {change.node for change in message.changed if change.after is Status.DEAD}
+        self._hosts.gone |= {change.node for change in message.changed if change.after is Status.DEAD}
         self.surveyor.members = {m.node: m for m in members}
         self.surveyor.whole = message.whole
         self._give_up_on_the_dead()
@@ -197,6 +229,7 @@ class Luc:
                 force=force,
                 overbook=overbook,
                 shutdown_s=shutdown_s,
+                by=self.by,
             )
             for vm, action in actions.items()
         }
@@ -252,7 +285,7 @@ class Luc:
         execute = partial(Execution, images=images, rest=rest, overbook=True, boot_at_once=boot_at_once)
 
         def begin(then: Callable[[dict[str, str]], None]) -> None:
-            execution = execute(plan, "", self.calls, ACTION_TIMEOUT_S, then, specs)
+            execution = execute(plan, "", self.calls, ACTION_TIMEOUT_S, then, specs, by=self.by)
             begun.append(execution)
             self._executions.append(execution)
             self._attend()
@@ -270,8 +303,8 @@ class Luc:
             node for nodes in (*self._asked.values(), *(e.nodes for e in self._executions)) for node in nodes
         }
         nodes = () if self.surveyor.whole else tuple(sorted(busy))[:ATTENDED_MAX]
-        if nodes != self._attended:
-            self._attended = nodes
+        if nodes != self._hosts.attended:
+            self._hosts.attended = nodes
             self.world.send(MEMBERSHIP, Attend(nodes))
 
     def _give_up_on_the_dead(self) -> None:

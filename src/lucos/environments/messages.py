@@ -6,13 +6,20 @@ from math import inf
 
 import msgspec
 
-from lucos.actors import Message
+from lucos.actors import Message, Reminder
 from lucos.model import DataDisk, Outcome, Plan, VirtualEnvironment
 from lucos.model.fleet import Fleet
 from lucos.model.proposal import Proposal
 from lucos.overlay.members import Member
 from lucos.resources.messages import ENVIRONMENTS as ENVIRONMENTS
 from lucos.resources.messages import Snapshot
+
+
+class ForUser(Reminder, frozen=True):
+    """One of the requests below, which a user of this host asks for. No other host can send it."""
+
+    user: str
+    request: Message
 
 
 class RunVe(Message, frozen=True):
@@ -165,7 +172,7 @@ class ManageDisk(Message, frozen=True):
     """create, attach, detach, resize, snapshot, revert or rm a data disk; answered by `Managed`.
 
     `disk` gives the name and the wanted size. `from_store` attaches the store's copy, even if a dead host had
-    newer data.
+    newer data. A new disk gets the `tags`.
     """
 
     call_id: int
@@ -175,6 +182,25 @@ class ManageDisk(Message, frozen=True):
     version: int = 0
     note: str = ""
     from_store: bool = False
+    tags: tuple[str, ...] = ()
+
+
+class TagVe(Message, frozen=True):
+    """Add and remove tags of a VE; answered by `Managed`."""
+
+    call_id: int
+    ve: str
+    add: tuple[str, ...] = ()
+    remove: tuple[str, ...] = ()
+
+
+class TagDisk(Message, frozen=True):
+    """The same for a data disk."""
+
+    call_id: int
+    disk: str
+    add: tuple[str, ...] = ()
+    remove: tuple[str, ...] = ()
 
 
 class ManageAside(Message, frozen=True):
@@ -241,11 +267,15 @@ class Planned(Message, frozen=True):
 
 
 class ApplyVe(Message, frozen=True):
-    """Apply exactly this plan to `ve`, if it is still valid; answered by `Managed`."""
+    """Apply exactly this plan to `ve`, if it is still valid; answered by `Managed`.
+
+    The VE's record must have the `revision`, if one is given.
+    """
 
     call_id: int
     ve: VirtualEnvironment
     plan: Plan
+    revision: str = ""
 
 
 class Managed(Message, frozen=True):

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from hashlib import sha256
 
 from lucos.actors import Calls
 from lucos.actors.ports import RegistryReply
 from lucos.errors import AlreadyExists, RegistryFailed, UnknownObject
-from lucos.model import VirtualEnvironment
+from lucos.model import VirtualEnvironment, to_json
 from lucos.resources import records
 
 PREFIX = "ve/"
@@ -20,6 +21,16 @@ class Gone(UnknownObject):
 def decode(reply: RegistryReply | None) -> tuple[tuple[VirtualEnvironment, ...], str]:
     """The VEs in a registry reply, and an error text if some could not be read."""
     return records.decode(reply, VirtualEnvironment)
+
+
+def revision_of(ve: VirtualEnvironment | None) -> str:
+    """A digest of the record. A counter would not do: agents of earlier releases would not raise it."""
+    return sha256(to_json(ve)).hexdigest()[:12] if ve else "none"
+
+
+async def read(calls: Calls, name: str) -> VirtualEnvironment | None:
+    record = await records.find_record(calls, PREFIX + name)
+    return records.value_of(record, VirtualEnvironment) if record else None
 
 
 async def overwrite(calls: Calls, ve: VirtualEnvironment, hint: str = "") -> None:

@@ -18,6 +18,7 @@ from lucos.environments.diskclaims import DiskRecord, claim, has_disks, let_go, 
 from lucos.environments.luc import Luc
 from lucos.environments.machines import cold, with_boards
 from lucos.environments.messages import RestoreVe
+from lucos.environments.ownership import owned_as
 from lucos.environments.placing import solution_of
 from lucos.environments.published import publish
 from lucos.environments.records import amend, create, overwrite
@@ -45,7 +46,7 @@ async def restore(luc: Luc, request: RestoreVe) -> tuple[Outcome, ...]:
         check_still(survey, name)
         versions = await _versions(luc, checkpoint)
         disks = await read_disks(luc) if has_disks(checkpoint.ve) else {}
-        ve = _as_it_was(checkpoint, versions, disks, life=luc.calls.number())
+        ve = owned_as(before, _as_it_was(checkpoint, versions, disks, life=luc.calls.number()))
         # Memory goes on only with the volume that it was saved with.
         same = {vm for vm, version in versions.items() if version == checkpoint.disks[vm]}
         woken = {vm.id for vm in ve.vms if checkpoint.memory and can_resume(checkpoint, vm)} & same

@@ -13,6 +13,7 @@ from lucos.environments.diskclaims import claim, has_disks, let_go
 from lucos.environments.luc import Luc
 from lucos.environments.machines import keep_memory, with_boards
 from lucos.environments.messages import RunVe, Surveyed, SwitchVe
+from lucos.environments.ownership import with_owner
 from lucos.environments.placing import solution_of, with_rules
 from lucos.environments.protection import with_durability
 from lucos.environments.published import publish, unpublish
@@ -37,7 +38,9 @@ async def run(luc: Luc, request: RunVe) -> tuple[Outcome, ...]:
     survey = await _look_for(luc, request.ve)
     ve = replace(with_rules(request.ve), life=luc.calls.number())
     ve = with_boards(survey, with_durability(survey, keep_memory(survey, ve)), ve.life)
-    if known := find_ve(survey, ve.name):
+    known = find_ve(survey, ve.name)
+    ve = with_owner(luc, ve, known)
+    if known:
         check_not_ending(known)
         if known.state is VeState.STOPPED:
             return await _start_again(luc, survey, known, ve)

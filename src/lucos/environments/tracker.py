@@ -34,6 +34,7 @@ from lucos.environments.messages import (
     EmptyHost,
     Evacuate,
     ForgetHost,
+    ForUser,
     InterruptFleet,
     ListLosses,
     ManageAside,
@@ -51,9 +52,12 @@ from lucos.environments.messages import (
     Survey,
     SurveyPart,
     SwitchVe,
+    TagDisk,
+    TagVe,
     UndoVe,
     WakeVms,
 )
+from lucos.environments.ownership import tag_disk, tag_ve
 from lucos.environments.restoring import restore
 from lucos.environments.returning import wake
 from lucos.environments.starting import run
@@ -87,6 +91,8 @@ _CONVERSATIONS: dict[type[Message], Conversation] = {
     RunVe: run,
     StoreImages: update_images,
     SwitchVe: switch,
+    TagDisk: tag_disk,
+    TagVe: tag_ve,
     UndoVe: undo_command,
     WakeVms: wake,
 }
@@ -129,8 +135,10 @@ class Environments(Actor):
                 perform(address_vjobs(self._luc, message, sender))
             case SurveyPart():
                 perform(self._survey_part(message, sender))
-            case _ if conversation := _CONVERSATIONS.get(type(message)):
-                perform(self._answer(conversation, message, sender))
+            case ForUser(user=user, request=request):
+                perform(self._answer(self._luc.for_user(user), request, sender))
+            case _ if type(message) in _CONVERSATIONS:
+                perform(self._answer(self._luc, message, sender))
             case _:
                 pass
 
@@ -141,12 +149,12 @@ class Environments(Actor):
     async def _survey_part(self, request: SurveyPart, sender: str) -> None:
         self.world.send(sender, await self._luc.surveyor.part(request))
 
-    async def _answer(self, conversation: Conversation, request: Any, sender: str) -> None:
+    async def _answer(self, luc: Luc, request: Any, sender: str) -> None:
         answer = Planned if isinstance(request, PlanVe) else Managed
         at_work = _StillAtWork(sender, request.call_id)
         self._at_work[at_work] = self.world.after(UNDER_WAY_S, at_work)
         try:
-            done = answer(request.call_id, await conversation(self._luc, request))
+            done = answer(request.call_id, await _CONVERSATIONS[type(request)](luc, request))
         except LucError as error:
             done = answer(request.call_id, error=error.message, kind=error.kind, hint=error.hint)
         if timer := self._at_work.pop(at_work, None):

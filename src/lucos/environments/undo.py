@@ -16,6 +16,7 @@ from lucos.environments.diskclaims import DiskRecord, let_go, read_disks
 from lucos.environments.luc import Luc
 from lucos.environments.machines import cold
 from lucos.environments.messages import Surveyed, SwitchVe, UndoVe
+from lucos.environments.ownership import owned_as
 from lucos.environments.records import amend, create, overwrite
 from lucos.environments.removal import retire
 from lucos.environments.starting import reserve
@@ -103,7 +104,7 @@ def _as_it_was(
     if now and not whole:
         return replace(now, vms=(*now.vms, *back), off=(*now.off, *ids)), ids
     ve = replace(was, vms=back, state=VeState.STOPPED, settled=True, off=tuple(ids), sleep=0)
-    return replace(ve, stopping=(), deleting=(), leaving=()), ids
+    return owned_as(now, replace(ve, stopping=(), deleting=(), leaving=())), ids
 
 
 async def _check(

@@ -48,6 +48,9 @@ from lucos.model.fleet import Fleet, Rollout
 from lucos.model.hardware import CD_DRIVES
 from lucos.model.limits import Limits
 from lucos.model.names import NAME_MAX, VE_NAME_RULE, VeName, VmName, host_name, is_ve_name
+from lucos.model.ready import ready
+from lucos.model.tags import Tags, checked_tags
+from lucos.model.vefile import VeFile
 from lucos.model.vmfields import SMALL_MIB, VmTable
 from lucos.model.workload import check_workload
 from lucos.plasma import Source, compile_script, format_script
@@ -96,6 +99,7 @@ class _Ve(Hardware, frozen=True, forbid_unknown_fields=True):
     disk: DiskLife = DiskLife.KEPT
     durability: Durability | None = None
     replica: Replica | None = None
+    tags: Tags | None = None
 
 
 class _Limits(Limits, frozen=True, forbid_unknown_fields=True):
@@ -141,6 +145,7 @@ class _Reliability(Reliability, frozen=True, forbid_unknown_fields=True):
     restart_from: RestartFrom | None = None  # type: ignore[assignment]  # whether the file names it counts
 
 
+@ready
 class _File(msgspec.Struct, forbid_unknown_fields=True):
     ve: _Ve
     vm: Annotated[list[_Group], msgspec.Meta(min_length=1)]
@@ -164,12 +169,40 @@ def load_ve(path: Path, reading: Reading | None = None) -> VirtualEnvironment:
     return parse_ve(read_text(path), file=str(path), reading=reading)
 
 
+def pack(path: Path, reading: Reading) -> tuple[str, VeFile]:
+    """The name of the file's VE, and the file with those that it names, for an agent to check."""
+    text, file = read_text(path), str(path)
+    content, places = _decode(text, file)
+    read_cloud_init(content.cloud_init, 1, places, path.parent, reading)
+    reading.inputs = content.job.input
+    return content.ve.name, VeFile(text, file, dict(reading.texts), reading.for_all)
+
+
 def load_vjob(path: Path, name: str = "", reading: Reading | None = None) -> Vjob:
     """The VE described by a file as a job for the queue, with another name if given; raises as `load_ve`.
 
     An array comes as one job with its `array_size`.
     """
-    text, file = read_text(path), str(path)
+    return parse_vjob(read_text(path), file=str(path), name=name, reading=reading)
+
+
+def parse_vjobs(text: str, *, file: str, name: str, only: Sequence[int], reading: Reading) -> list[Vjob]:
+    """The one job of a file, or those of its array: all, or `only` some."""
+    vjob = parse_vjob(text, file=file, name=name, reading=reading)
+    indexes = range(1, vjob.array_size + 1)
+    if beyond := [index for index in only if index not in indexes]:
+        has = f"has the jobs 1 to {vjob.array_size}" if indexes else "is no array"
+        raise InputError(f"--only {beyond[0]}: {vjob.name} {has}", file=file)
+    quiet = replace(reading, notes=[], files=[])
+    jobs = [
+        replace(parse_vjob(text, file=file, name=f"{vjob.name}-{n}", reading=quiet), array=vjob.name, index=n)
+        for n in sorted({*only}) or indexes
+    ]
+    return jobs or [vjob]
+
+
+def parse_vjob(text: str, *, file: str = "", name: str = "", reading: Reading | None = None) -> Vjob:
+    """As `load_vjob`, from the text."""
     content, places = _decode(text, file, reading)
     if name:
         if not is_ve_name(name):
@@ -267,6 +300,7 @@ def _described(content: _File, places: Places, text: str, file: str, reading: Re
         reliability=reliability,
         network=network and replace(network, macs=cards.macs),
         publish=read_publish(content.publish, ids, [group.name for group in content.vm], network, places),
+        tags=content.ve.tags and checked_tags(content.ve.tags),
     )
 
 

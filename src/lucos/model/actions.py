@@ -147,12 +147,17 @@ PROGRESS_KINDS = ("vm.progress", "migration.progress")
 """Events that say how far an action is. Only who waits for it gets them, and no log keeps them."""
 
 
+BY = "by"
+"""The key in an event's `data` for who caused it. Agents of earlier releases pass `data` on unchanged."""
+
+
 class Event(msgspec.Struct, frozen=True):
     """Something that happened on a host.
 
     `time_s`: Unix time; in the simulator, virtual time.
     `kind`: such as `violation.start`.
     `subject`: the VM, host or partition.
+    `data`: details. `by` is the user whose request caused it.
     """
 
     time_s: float
@@ -161,3 +166,8 @@ class Event(msgspec.Struct, frozen=True):
     subject: str
     text: str
     data: dict[str, Detail] = {}
+
+    @property
+    def by(self) -> str:
+        """Who caused it; "" for what LUC OS or a guest did by itself."""
+        return str(self.data.get(BY, ""))

@@ -252,6 +252,8 @@ class VirtualEnvironment(msgspec.Struct, frozen=True):
     `sleep`: the number of a suspension from which some VMs may not have resumed yet; 0 for none.
     `off`: VMs that stay stopped until a user starts them.
     `stopping`, `deleting`, `leaving`: VMs that `luc stop`, `luc rm` and `luc apply` have yet to end.
+    `owner`: the user who started it first; "" if an earlier release wrote the record.
+    `tags`: None if its file names none. Such a file leaves the tags of a VE as they are.
     """
 
     name: str
@@ -270,6 +272,8 @@ class VirtualEnvironment(msgspec.Struct, frozen=True):
     publish: tuple[Publish, ...] = ()
     stopping: tuple[str, ...] = ()
     deleting: tuple[str, ...] = ()
+    owner: str = ""
+    tags: tuple[str, ...] | None = None
 
     @property
     def ending(self) -> tuple[str, ...]:

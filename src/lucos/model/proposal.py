@@ -24,6 +24,7 @@ class Proposal(msgspec.Struct, frozen=True):
     `settings`: other changes, in words.
     `overloads`: hosts to which the plan gives more CPU load than they can carry, as no other plan exists.
     `disk_mib`: for each VM that moves, about how much of its disks is copied.
+    `revision`: of the VE's record, as the plan saw it; `none` for a VE that does not exist yet.
     """
 
     ve: str
@@ -41,6 +42,7 @@ class Proposal(msgspec.Struct, frozen=True):
     settings: tuple[str, ...] = ()
     overloads: tuple[Overload, ...] = ()
     disk_mib: dict[str, int] = {}
+    revision: str = ""
 
     @property
     def changes(self) -> bool:

@@ -4,7 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 
+from msgspec import UNSET
+
 from lucos.actors import Calls, address
+from lucos.actors.attribution import By
 from lucos.model import Allocate, Boot, Migrate, Pause, Plan, PlannedAction, Resume, Unpause, VmSpec
 from lucos.resources.messages import HOST, Execute, Executed
 
@@ -52,7 +55,9 @@ class Execution:
         rest: bool = False,
         overbook: bool = False,
         boot_at_once: bool = False,
+        by: By = UNSET,
     ) -> None:
+        self._by = by
         self._plan = plan
         self._rest = rest
         # The VMs of a batch job must pause and unpause at one instant.
@@ -123,6 +128,7 @@ class Execution:
                 rest=self._rest,
                 overbook=self._overbook,
                 image=self._images.get(step.action.vm, ""),
+                by=self._by,
             ),
             self._timeout_s,
             lambda answer: self._settle(step, answer),

@@ -13,6 +13,7 @@ from functools import partial
 import msgspec
 
 from lucos.actors import Actor, Calls, Message, UnderWay, World, address
+from lucos.actors.attribution import on_behalf
 from lucos.actors.keeping import Attachment
 from lucos.actors.message import actor_of, node_of
 from lucos.actors.ports import (
@@ -354,7 +355,7 @@ class Host(Actor):
                 text = f"{action.source} -> {action.destination}: {order.cause}"
                 if cost.large:
                     text += f"; copies {amount(cost.disk_mib << 20)} of disk"
-                self.world.emit(
+                on_behalf(self.world, order.by).emit(
                     "migration.start",
                     action.vm,
                     text,
@@ -453,6 +454,7 @@ class Host(Actor):
                 order.call_id, False, "the hypervisor gave no answer in time", "OperationFailed"
             )
         what = type(action).__name__.lower()
+        world = on_behalf(self.world, order.by)
         self._volumes.done(vm, failed=not (answer.ok or unsure))
         if isinstance(action, Migrate):
             if answer.ok:
@@ -464,7 +466,7 @@ class Host(Actor):
                 self._custody.check(vm)
                 self.world.send(address(action.destination, HOST), Unreserve(vm))
                 text = f"{action.source} -> {action.destination}: {answer.error}"
-            self.world.emit(
+            world.emit(
                 "migration.end" if answer.ok else "migration.failed",
                 vm,
                 text,
@@ -508,7 +510,7 @@ class Host(Actor):
             if answer.note:
                 text += f": {answer.note}"
             if vm:
-                self.world.emit(f"vm.{what}" if answer.ok else f"vm.{what}-failed", vm, text)
+                world.emit(f"vm.{what}" if answer.ok else f"vm.{what}-failed", vm, text)
         times = answer.duration_s, answer.downtime_ms
         why = answer.error, answer.kind
         executed = Executed(order.call_id, answer.ok, *why, *times, unsure=unsure, note=answer.note)
@@ -557,6 +559,6 @@ class Host(Actor):
             self._monitor.drain(order.draining)
             kind = "node.draining" if order.draining else "node.undrained"
             text = "all its VMs leave" if order.draining else "takes VMs again"
-            self.world.emit(kind, self.world.node, text)
+            on_behalf(self.world, order.by).emit(kind, self.world.node, text)
         self.world.send(sender, Executed(order.call_id, True))
         self._look()

@@ -8,6 +8,7 @@ import msgspec
 from msgspec import UNSET, UnsetType
 
 from lucos.actors import Message
+from lucos.actors.attribution import By
 from lucos.actors.keeping import Attachment
 from lucos.actors.ports import Performed
 from lucos.errors import UnknownObject
@@ -43,6 +44,7 @@ class Execute(Message, frozen=True):
     overbook: bool = False
     returns: bool = False
     shutdown_s: float = 0.0
+    by: By = UNSET
 
     @property
     def brings(self) -> bool:
@@ -174,6 +176,7 @@ class SetDraining(Message, frozen=True):
     call_id: int
     draining: bool
     closing: bool = False
+    by: By = UNSET
 
 
 class StepAside(Message, frozen=True):

@@ -5,6 +5,7 @@ from __future__ import annotations
 from msgspec.structs import astuple, replace
 
 from lucos.actors import Calls, UnderWay, World
+from lucos.actors.attribution import on_behalf
 from lucos.actors.message import actor_of
 from lucos.actors.ports import (
     HYPERVISOR,
@@ -158,11 +159,11 @@ class Orders:
                 # The warm-up assumption was about the former workload.
                 self._inventory.demands.assume(vm, 0.0, 0.0)
                 self._inventory.loaded(vm, workload)
-                self._world.emit("vm.workload", vm, f"workload {workload}")
+                on_behalf(self._world, order.by).emit("vm.workload", vm, f"workload {workload}")
             case Checkpoint(vm=vm, disk=disk):
                 image = f"{disk}{OF_DISK}" if disk else vm
                 text = f"version {answer.version} of image {image}" + (answer.note and f", {answer.note}")
-                self._world.emit("vm.checkpoint", vm, text, version=answer.version)
+                on_behalf(self._world, order.by).emit("vm.checkpoint", vm, text, version=answer.version)
             case SetSpec(spec=spec):
                 self._inventory.redescribed(spec, self._world.now_s())
                 if spec.interface or spec.links:

@@ -1,0 +1,80 @@
+"""The owners and tags of VEs and data disks, and the selection of VEs by their tags."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+from msgspec.structs import replace
+
+from lucos.environments.diskclaims import DISKS, DiskRecord, read_disks
+from lucos.environments.luc import Luc
+from lucos.environments.messages import TagDisk, TagVe
+from lucos.environments.records import amend
+from lucos.environments.survey import resolve_ve, unknown
+from lucos.errors import UnknownObject
+from lucos.model import Outcome, VirtualEnvironment
+from lucos.model.tags import changed_tags, checked_tags, has_tags
+from lucos.plain import listed
+from lucos.resources.records import amended
+
+
+def with_owner(luc: Luc, ve: VirtualEnvironment, known: VirtualEnvironment | None) -> VirtualEnvironment:
+    """The VE of a file. It keeps the owner that it has, and its tags unless the file names some."""
+    tags = known.tags if known and ve.tags is None else ve.tags
+    return replace(ve, owner=(known and known.owner) or luc.user, tags=tags)
+
+
+def owned_as(now: VirtualEnvironment | None, earlier: VirtualEnvironment) -> VirtualEnvironment:
+    """An earlier record that comes back. Owner and tags do not go back in time, unless they were lost."""
+    if now is None:
+        return earlier
+    tags = earlier.tags if now.tags is None else now.tags
+    return replace(earlier, owner=now.owner or earlier.owner, tags=tags)
+
+
+def select(ves: Sequence[VirtualEnvironment], tags: Iterable[str]) -> list[VirtualEnvironment]:
+    """The VEs that have all the tags. Raises `UnknownObject` if there is none."""
+    wanted = checked_tags(tags)
+    if found := [ve for ve in ves if has_tags(ve.tags or (), wanted)]:
+        return found
+    raise none_tagged("VE", wanted, (tag for ve in ves for tag in ve.tags or ()))
+
+
+def none_tagged(what: str, wanted: Sequence[str], used: Iterable[str]) -> UnknownObject:
+    tags = f"the tag {wanted[0]}" if len(wanted) == 1 else f"all of the tags {', '.join(wanted)}"
+    known = sorted({*used})
+    hint = f"{what}s have the tags {listed(known, 8)}" if known else f"luc {what.lower()} tag adds tags"
+    return UnknownObject(f"no {what} has {tags}", hint=hint)
+
+
+async def tag_ve(luc: Luc, request: TagVe) -> tuple[Outcome, ...]:
+    name, tags = request.ve, tuple[str, ...]()
+    resolve_ve(await luc.survey(name), name)
+
+    def tagged(ve: VirtualEnvironment) -> VirtualEnvironment:
+        nonlocal tags
+        tags = changed_tags(ve.tags or (), request.add, request.remove)
+        return replace(ve, tags=tags)
+
+    # Who holds the lock may write the whole record as it read it.
+    async with luc.lock(name):
+        await amend(luc.calls, name, tagged, f"{name}: ")
+    luc.world.emit("ve.tagged", name, _said(tags))
+    return (Outcome(name, True, note=_said(tags)),)
+
+
+async def tag_disk(luc: Luc, request: TagDisk) -> tuple[Outcome, ...]:
+    name = request.disk
+
+    def tagged(disk: DiskRecord | None) -> DiskRecord | None:
+        return disk and replace(disk, tags=changed_tags(disk.tags, request.add, request.remove))
+
+    record = await amended(luc.calls, DISKS + name, DiskRecord, tagged)
+    if record is None:
+        raise unknown("disk", name, await read_disks(luc))
+    luc.world.emit("volume.tagged", name, _said(record.tags))
+    return (Outcome(name, True, note=_said(record.tags)),)
+
+
+def _said(tags: Sequence[str]) -> str:
+    return f"has the tag{'s' * (len(tags) > 1)} {', '.join(tags)}" if tags else "has no tags"

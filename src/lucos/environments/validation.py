@@ -1,0 +1,144 @@
+"""Checks a VE or a batch job that a program has built itself, as strictly as one from a file."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Sequence
+from typing import Any
+
+import msgspec
+from msgspec.structs import replace
+
+from lucos.environments.vefile import VMS_MAX, Cd, CpuModel, Image
+from lucos.errors import InputError
+from lucos.model import Constraint, DataDisk, Network, Restart, VirtualEnvironment, Vjob, VmSpec
+from lucos.model.datadisk import DISKS_MAX, DiskGib
+from lucos.model.durability import Durability
+from lucos.model.hardware import CD_DRIVES
+from lucos.model.names import VeName, VmName, host_name
+from lucos.model.tags import checked_tags
+from lucos.model.vmfields import Cpu, MemoryMib, ShutdownTimeoutS
+from lucos.model.workload import check_workload
+from lucos.placement.constraints import KINDS
+
+# The types that these fields have in a file. The second ones may be empty.
+_NEEDED = {"cpu": Cpu, "memory_mib": MemoryMib, "durability": Durability}
+_OPTIONAL = {
+    "image": Image,
+    "cpu_model": CpuModel,
+    "disk_gib": DiskGib,
+    "cpu_max": Cpu,
+    "memory_max_mib": MemoryMib,
+    "shutdown_timeout_s": ShutdownTimeoutS,
+}
+
+
+def checked_ve(ve: VirtualEnvironment) -> VirtualEnvironment:
+    """Only what a file could say of the VE, without the registry's state. Raises `InputError`."""
+    vms = _checked_vms(ve.name, ve.vms)
+    ids = {vm.id for vm in vms}
+    _check_rules(ve.name, ve.constraints, ids)
+    for entry in ve.publish:
+        _check_own(ve.name, f"the published port {entry.port}", entry.vms, ids)
+    if ve.reliability.restart is not Restart.NEVER:
+        vms = tuple(replace(vm, leased=True) for vm in vms)
+    return VirtualEnvironment(
+        ve.name,
+        vms,
+        ve.constraints,
+        source=ve.source,
+        reliability=ve.reliability,
+        network=_checked_network(ve.name, ve.network, ids),
+        publish=ve.publish,
+        tags=ve.tags and checked_tags(ve.tags),
+    )
+
+
+def checked_vjob(vjob: Vjob) -> Vjob:
+    """As `checked_ve`."""
+    vms = _checked_vms(vjob.name, vjob.vms)
+    ids = {vm.id for vm in vms}
+    _check_rules(vjob.name, {rule: None for vm in vms for rule in vm.constraints}, ids)
+    for vm in vms:
+        if vm.disks or vm.links:
+            raise InputError(f"{vm.id}: VMs of batch jobs have no data disks and no LAN")
+    return replace(vjob, vms=vms, network=_checked_network(vjob.name, vjob.network, ids))
+
+
+def _checked_vms(ve: str, vms: Sequence[VmSpec]) -> tuple[VmSpec, ...]:
+    _check("the VE", "name", ve, VeName)
+    if len(vms) > VMS_MAX:
+        raise InputError(f"{ve} has {len(vms):,} VMs: a VE may have {VMS_MAX:,}")
+    guests: dict[str, str] = {}
+    disks: set[str] = set()
+    for vm in vms:
+        of, _, name = vm.id.partition(".")
+        if ve != of or ve != vm.ve:
+            hint = f'its id must be "{ve}.NAME", and its ve "{ve}"'
+            raise InputError(f"{vm.id} is not a VM of {ve}", hint=hint)
+        _check(vm.id, "name", name, VmName)
+        if other := guests.get(host_name(name)):
+            raise InputError(f"{other} and {vm.id} are one name for a guest", hint="rename one of them")
+        guests[host_name(name)] = vm.id
+        _check_fields(vm)
+        for disk in vm.disks:
+            if disk.name in disks:
+                raise InputError(f"{ve}: two disks are named {disk.name}")
+            disks.add(disk.name)
+    return tuple(map(_without_state, vms))
+
+
+def _check_fields(vm: VmSpec) -> None:
+    for field, kind in (_NEEDED | _OPTIONAL).items():
+        if (value := getattr(vm, field)) or field in _NEEDED:
+            _check(vm.id, field, value, kind)
+    for field, maximum in (("cpu", "cpu_max"), ("memory_mib", "memory_max_mib")):
+        if 0 < (most := getattr(vm, maximum)) < (amount := getattr(vm, field)):
+            raise InputError(f"{vm.id}: {field} {amount} is more than {maximum} {most}")
+    if len(vm.disks) > DISKS_MAX or len(vm.cdroms) > CD_DRIVES:
+        raise InputError(f"{vm.id}: a VM has at most {DISKS_MAX} data disks and {CD_DRIVES} CD drives")
+    for cd in vm.cdroms:
+        _check(vm.id, "cdrom", cd, Cd)
+    for disk in vm.disks:
+        _check(f"the disk {disk.name}", "size_gib", disk.size_gib or None, DiskGib | None)
+        _check(f"the disk {disk.name}", "image", disk.image or None, Image | None)
+    check_workload(vm.workload)
+
+
+def _check(what: str, field: str, value: object, kind: Any) -> None:
+    try:
+        msgspec.convert(value, kind)
+    except msgspec.ValidationError as error:
+        raise InputError(f"{what} cannot have the {field} {value!r}", hint=str(error)) from None
+
+
+def _without_state(vm: VmSpec) -> VmSpec:
+    """`adopted` stays: placement refuses it, and says what to do."""
+    return replace(
+        vm,
+        interface=None,
+        leases=(),
+        vendor="",
+        unset=tuple(field for field in vm.unset if field == "memory_mib"),
+        cloud_init=vm.cloud_init and replace(vm.cloud_init, host_seed=""),
+        disks=tuple(DataDisk(disk.name, disk.size_gib, disk.image) for disk in vm.disks),
+    )
+
+
+def _check_rules(ve: str, rules: Iterable[Constraint], ids: Collection[str]) -> None:
+    for rule in rules:
+        if rule.kind not in KINDS:
+            raise InputError(f"no rule is called {rule.kind}", hint=f"there are: {', '.join(sorted(KINDS))}")
+        _check_own(ve, f"the rule {rule}", rule.members, ids)
+
+
+def _checked_network(ve: str, network: Network | None, ids: Collection[str]) -> Network | None:
+    if network is None:
+        return None
+    _check_own(ve, "the network", {*network.fixed, *network.macs, *filter(None, network.allow)}, ids)
+    return replace(network, number=0, mtu=Network().mtu)
+
+
+def _check_own(ve: str, what: str, named: Iterable[str], ids: Collection[str]) -> None:
+    if foreign := min((vm for vm in named if vm not in ids), default=None):
+        hint = f"name only VMs of {ve}, each as {ve}.NAME"
+        raise InputError(f"{what} names {foreign}, which is not a VM of {ve}", hint=hint)
