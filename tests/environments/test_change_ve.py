@@ -334,10 +334,11 @@ def test_every_field_of_a_ve_changes_live_or_needs_a_restart(story: Story) -> No
         "constraints": (Constraint("root", ("shop.a",)),),
         "reliability": Reliability(checkpoints_kept=9),
         "publish": (Publish(8080, ("shop.a",), 80),),
+        "tags": ("prod",),
     }
     restart = {"network": Network(uplink=True)}
     not_settings = {"name", "source", "state", "settled", "leaving", "life", "restored", "sleep", "off"}
-    not_settings |= {"stopping", "deleting"}
+    not_settings |= {"stopping", "deleting", "owner"}
     assert {*live, *restart, *not_settings} == set(VirtualEnvironment.__struct_fields__)
     for field, value in live.items():
         assert proposed(story, msgspec.structs.replace(ve, **{field: value})).changes, field
