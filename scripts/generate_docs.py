@@ -21,6 +21,7 @@ from lucos.agent import config
 from lucos.api import answers, protocol
 from lucos.api.requests import REQUESTS
 from lucos.cli.main import SECTIONS, app
+from lucos.deprecated import MOVED
 from lucos.model import VE_LIFE, VM_LIFE, Event, mermaid
 from lucos.model.lifecycle import VOLUME_LIFE
 from lucos.model.vjob import Exit
@@ -165,6 +166,11 @@ def commands() -> str:
     )
 
 
+def moved_modules() -> str:
+    rows = [[f"`{old}`", ", ".join(f"`{home}`" for home in homes)] for old, homes in sorted(MOVED.items())]
+    return table([["deprecated path", "its names are in"], *rows])
+
+
 def blocks() -> dict[str, str]:
     """Every generated block by its name in the pages."""
     return {
@@ -173,6 +179,7 @@ def blocks() -> dict[str, str]:
         "volume-life": f"```mermaid\n{mermaid(VOLUME_LIFE)}```\n",
         "agent-config": agent_config(),
         "commands": commands(),
+        "moved-modules": moved_modules(),
         "exit-codes": f"```text\n{module_text(errors).partition(NEXT)[0]}\n```\n",
         "api": f"{module_text(protocol)}\n{operations()}",
         "api-structs": api_structs(),

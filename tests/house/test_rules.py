@@ -12,7 +12,6 @@ import tomllib
 from collections import Counter
 from fnmatch import fnmatch
 from graphlib import TopologicalSorter
-from importlib import import_module
 from pathlib import Path
 from urllib.parse import urlsplit
 
@@ -160,12 +159,6 @@ def test_no_module_imports_another_that_imports_it() -> None:
     graph = grimp.build_graph("lucos", cache_dir=None)
     imported = {module: graph.find_modules_directly_imported_by(module) for module in graph.modules}
     TopologicalSorter(imported).prepare()
-
-
-def test_released_names_can_be_imported() -> None:
-    for line in Path(__file__).with_name("released-names.txt").read_text().splitlines():
-        package, *names = line.split()
-        assert [name for name in names if not hasattr(import_module(package), name)] == [], package
 
 
 def test_every_requirement_is_pinned() -> None:

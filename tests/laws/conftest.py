@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import pytest
 
-from explorer import LONG, QUICK
+from lucos.simulator.explore.cases import LONG, QUICK
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from lucos.simulator.campaign import Kind, draw
-from support.simulated_campaign import SimulatedCampaign
+from lucos.simulator.campaign.simulated import SimulatedCampaign
 
 SEEDS, BLOCK, FAULTS = 1000, 20, 3
 

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from explorer import CASES, Explorer, decode, story, tell
+from lucos.simulator.explore.cases import CASES
+from lucos.simulator.explore.explorer import Explorer
+from lucos.simulator.explore.transcript import decode, story, tell
 
 
 def test_laws_hold_in_every_state(explored_case: str, explore_path: str | None) -> None:

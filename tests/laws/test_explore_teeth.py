@@ -10,16 +10,17 @@ from typing import Any
 
 import pytest
 
-from explorer import Bounds, Explorer, decode, story, tell
-from explorer.case import Case
-from explorer.dvms import DvmsCase
-from explorer.ring import RingCase
-from explorer.swim import SwimCase
 from lucos.overlay import Membership
 from lucos.overlay.finder import Finder
 from lucos.overlay.identity import Identity
 from lucos.resources.schedulers.dvms import Dvms
 from lucos.resources.schedulers.dvms.leader import Leading
+from lucos.simulator.explore.case import Bounds, Case
+from lucos.simulator.explore.dvms import DvmsCase
+from lucos.simulator.explore.explorer import Explorer
+from lucos.simulator.explore.ring import RingCase
+from lucos.simulator.explore.swim import SwimCase
+from lucos.simulator.explore.transcript import decode, story, tell
 
 
 def mutate(monkeypatch: pytest.MonkeyPatch, owner: type, name: str, old: str, new: str) -> None:

@@ -178,6 +178,10 @@ class LibvirtHypervisor:
         for pool in (self._actions, self._savers, self._quick, self._event_thread):
             pool.shutdown(wait=False, cancel_futures=True)
 
+    def is_alive(self) -> bool:
+        """Whether libvirtd is connected now."""
+        return self._connection is not None
+
     def describe(self) -> dict[str, str]:
         """kind, accel and how it was decided, processor, and the versions of QEMU and libvirt."""
         connection = self._connection

@@ -4,6 +4,9 @@
 members from it.
 """
 
+from typing import TYPE_CHECKING
+
+from lucos.deprecated import deprecated_names
 from lucos.overlay.members import Change, Coordinate, Member, Status, merge
 from lucos.overlay.membership import Membership
 from lucos.overlay.messages import (
@@ -23,11 +26,23 @@ from lucos.overlay.ring import ring_position, successor_order
 from lucos.overlay.settings import MembershipSettings
 from lucos.overlay.vivaldi import Vivaldi, distance_s
 
+if TYPE_CHECKING:
+    from lucos.overlay.directory import DIRECTORY, Directory, DirectorySettings
+else:
+    __getattr__ = deprecated_names(
+        __name__,
+        {"directory": ("DIRECTORY", "Directory", "DirectorySettings")},
+        "Lookup finds the hosts of a key, and the registry stores values",
+    )
+
 __all__ = [
+    "DIRECTORY",
     "MEMBERSHIP",
     "Attend",
     "Change",
     "Coordinate",
+    "Directory",
+    "DirectorySettings",
     "Leave",
     "LookedUp",
     "Lookup",

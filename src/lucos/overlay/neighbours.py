@@ -58,6 +58,10 @@ class Spiral(msgspec.Struct, frozen=True, array_like=True):
         kept = nsmallest(SPIRAL_MAX, best.values(), key=self._key)
         return Spiral(self.origin, tuple(spot for _, _, spot in kept))
 
+    def next_outside(self, outside: Container[str]) -> str | None:
+        """The nearest node not in `outside`, None when the table has no more."""
+        return next((spot.node for spot in self.spots if spot.node not in outside), None)
+
     @staticmethod
     def _key(entry: tuple[float, str, Spot]) -> tuple[float, str, float, float, float, float]:
         where = entry[2].coordinate

@@ -6,9 +6,9 @@ from collections import deque
 from collections.abc import Sequence
 from typing import NamedTuple, TypeVar
 
-from explorer.forking import NOW_S, Instant
 from lucos.actors import Actor, ActorFactory, Datagram, Message, actor_of, address, node_of
 from lucos.model import Detail
+from lucos.simulator.explore.forking import NOW_S, Instant
 
 T = TypeVar("T")
 

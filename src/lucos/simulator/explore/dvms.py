@@ -9,10 +9,6 @@ from __future__ import annotations
 from collections.abc import Hashable, Iterable
 from typing import NamedTuple
 
-from explorer.case import Bounds, Case, Told
-from explorer.hardware import Hypervisor, News, Solver
-from explorer.hardware import Told as ToldMembership
-from explorer.node import ExploredNode, Letter
 from lucos.actors import address
 from lucos.actors.ports import HYPERVISOR, SOLVER, Warm
 from lucos.model import Resources, VmSpec
@@ -22,6 +18,10 @@ from lucos.resources.host_settings import HostSettings
 from lucos.resources.messages import HOST, SCHEDULER, RemindMe, SetDraining
 from lucos.resources.schedulers.dvms import Dvms, DvmsSettings
 from lucos.resources.schedulers.dvms.messages import HandOver
+from lucos.simulator.explore.case import Bounds, Case, Told
+from lucos.simulator.explore.hardware import Hypervisor, News, Solver
+from lucos.simulator.explore.hardware import Told as ToldMembership
+from lucos.simulator.explore.node import ExploredNode, Letter
 
 VM_MIB = 1024
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from explorer.case import Bounds, Case
-from explorer.dvms import DvmsCase
-from explorer.ring import RingCase
-from explorer.swim import SwimCase
+from lucos.simulator.explore.case import Bounds, Case
+from lucos.simulator.explore.dvms import DvmsCase
+from lucos.simulator.explore.ring import RingCase
+from lucos.simulator.explore.swim import SwimCase
 
 Make = Callable[[], Case]
 

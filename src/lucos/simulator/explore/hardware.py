@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import msgspec
 
-from explorer.node import Slow
 from lucos.actors import Actor, Message, World, address, node_of
 from lucos.actors.ports import (
     HYPERVISOR,
@@ -26,6 +25,7 @@ from lucos.model import Migrate, VmSpec, VmState
 from lucos.overlay import Change, Member, MembersChanged, Status
 from lucos.overlay.messages import Watch
 from lucos.placement.worker import Request, answer
+from lucos.simulator.explore.node import Slow
 
 
 class Carry(Slow, frozen=True):
@@ -82,6 +82,8 @@ class Hypervisor(Actor):
                 self.world.send(address(source, HYPERVISOR), Carried(vm, True))
             case Carried():
                 self._carried(message)
+            case _:
+                pass
 
     def _samples(self) -> tuple[VmSample, ...]:
         return tuple(
@@ -136,6 +138,8 @@ class Solver(Actor):
             case Thought(request=request, asker=asker):
                 found = answer(Request(request.problem, request.budget, request.deadline_s))
                 self.world.send(asker, Solved(request.call_id, found.solution, found.error, found.kind))
+            case _:
+                pass
 
 
 class News(Slow, frozen=True):
@@ -164,6 +168,8 @@ class Told(Actor):
                 self._status[node] = after
                 for watcher in self._watchers:
                     self.world.send(watcher, self._members((change,)))
+            case _:
+                pass
 
     def _members(self, changed: tuple[Change, ...]) -> MembersChanged:
         members = (Member(name, name, 1, 1, status=status) for name, status in self._status.items())

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Any, NamedTuple
 
-from explorer.case import Case
-from explorer.forking import Digester, freeze, thaw
-from explorer.node import Emitted, ExploredNode, Letter, Sent
+from lucos.simulator.explore.case import Case
+from lucos.simulator.explore.forking import Digester, freeze, thaw
+from lucos.simulator.explore.node import Emitted, ExploredNode, Letter, Sent
 
 FIRE, CRASH, START = -1, -2, -3
 

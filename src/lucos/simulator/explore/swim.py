@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from explorer.case import Bounds, Case, Told
-from explorer.node import ExploredNode
 from lucos.overlay import MEMBERSHIP, Member, Membership, MembershipSettings, Status
+from lucos.simulator.explore.case import Bounds, Case, Told
+from lucos.simulator.explore.node import ExploredNode
 
 RANKS = {status: rank for rank, status in enumerate(Status)}
 PORT = 7411

@@ -13,9 +13,9 @@ from collections import deque
 from collections.abc import Hashable, Iterable, Iterator
 from typing import NamedTuple
 
-from explorer.case import Bounds, Case, Told
-from explorer.node import Emitted
-from explorer.steps import CRASH, FIRE, START, Mailed, Outcome, Steps
+from lucos.simulator.explore.case import Bounds, Case, Told
+from lucos.simulator.explore.node import Emitted
+from lucos.simulator.explore.steps import CRASH, FIRE, START, Mailed, Outcome, Steps
 
 # Channels whose letters may be taken in any order; all others are first in, first out.
 UNORDERED = ("datagram", "slow", "orders")

@@ -21,7 +21,7 @@ from lucos.model import (
     VmSpec,
     from_json,
 )
-from lucos.simulator.campaign import Fault, Kind, Meanwhile, draw
+from lucos.simulator.campaign.faults import Fault, Kind, Meanwhile, draw
 from lucos.simulator.cluster import SimulatedLuc
 
 HOSTS, SITES = 4, 2

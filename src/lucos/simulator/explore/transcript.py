@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
-from explorer.explorer import OUTSIDE, Explorer, Finding, Move
 from lucos.errors import InputError
+from lucos.simulator.explore.explorer import OUTSIDE, Explorer, Finding, Move
 
 TEXT_MAX = 160
 

@@ -8,13 +8,13 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from explorer.case import Bounds, Case, Told
-from explorer.node import ExploredNode, Letter
-from explorer.swim import NEVER_S, SwimCase, SwimFacts, present
 from lucos.actors import Actor, Message, World, address
 from lucos.overlay import MEMBERSHIP, LookedUp, Lookup, Membership, MembershipSettings, ring_position
 from lucos.overlay.messages import SwimExchange
 from lucos.overlay.ring import Ring
+from lucos.simulator.explore.case import Bounds, Case, Told
+from lucos.simulator.explore.node import ExploredNode, Letter
+from lucos.simulator.explore.swim import NEVER_S, SwimCase, SwimFacts, present
 
 NODES = ("i", "n", "o", "r")
 ASKER = "asker"
@@ -58,6 +58,8 @@ class Asker(Actor):
                 self.waiting = False
                 owner = message.holders[0].node if message.holders else ""
                 self.world.emit("lookup.end", owner, "is the owner", hops=message.hops)
+            case _:
+                pass
 
 
 class RingFacts(NamedTuple):

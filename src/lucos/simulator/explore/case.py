@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Hashable, Iterable
 from typing import Any, NamedTuple
 
-from explorer.node import Emitted, ExploredNode, Letter, Sent
 from lucos.actors import Message
+from lucos.simulator.explore.node import Emitted, ExploredNode, Letter, Sent
 
 
 class Bounds(NamedTuple):

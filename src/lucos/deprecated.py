@@ -1,0 +1,64 @@
+"""What earlier releases offered and new programs should avoid: it works, with a `DeprecationWarning`."""
+
+from __future__ import annotations
+
+import sys
+import warnings
+from collections.abc import Callable, Mapping
+from importlib import import_module
+from importlib.machinery import ModuleSpec
+from types import ModuleType
+from typing import Any
+
+# A released path, and the modules that have its names now.
+MOVED: dict[str, tuple[str, ...]] = {
+    "lucos.agent.client": ("lucos.api.client",),
+    "lucos.agent.protocol": ("lucos.api.answers", "lucos.api.protocol"),
+    "lucos.agent.requests": ("lucos.api.requests", "lucos.api.protocol"),
+    "lucos.placement.checker": ("lucos.placement.judging.checker",),
+    "lucos.placement.exact": ("lucos.placement.searching.exact",),
+    "lucos.placement.planner": ("lucos.placement.searching.planner",),
+    "lucos.resources.consolidation": ("lucos.resources.schedulers.consolidation",),
+    "lucos.resources.dvms": ("lucos.resources.schedulers.dvms",),
+    "lucos.resources.entropy": ("lucos.resources.schedulers.entropy",),
+    "lucos.resources.queue": ("lucos.resources.schedulers.queue",),
+    "lucos.resources.snooze": ("lucos.resources.schedulers.snooze",),
+}
+
+
+class MovedModules:
+    """Finds and loads the paths of `MOVED`, so that none needs a file."""
+
+    def find_spec(self, name: str, _path: object, _target: object = None) -> ModuleSpec | None:
+        return ModuleSpec(name, self) if name in MOVED else None  # type: ignore[arg-type]
+
+    def create_module(self, _spec: ModuleSpec) -> None:
+        return None
+
+    def exec_module(self, module: ModuleType) -> None:
+        homes = MOVED[module.__name__]
+        _warn(module.__name__, f"import {' or '.join(homes)}")
+        for home in reversed(homes):
+            names = vars(import_module(home))
+            vars(module).update({name: names[name] for name in names if not name.startswith("_")})
+
+
+def deprecated_names(package: str, homes: Mapping[str, tuple[str, ...]], advice: str) -> Callable[[str], Any]:
+    """A `__getattr__` for `package`. `homes` has the deprecated names of each of its modules."""
+
+    def find(name: str) -> Any:
+        for home, names in homes.items():
+            if name in names:
+                _warn(f"{package}.{name}", advice)
+                return getattr(import_module(f"{package}.{home}"), name)
+        raise AttributeError(f"module {package!r} has no attribute {name!r}")
+
+    return find
+
+
+def _warn(name: str, advice: str) -> None:
+    # Level 3 is the program's own line: Python skips the frames of its import system.
+    warnings.warn(f"{name} is deprecated: {advice}", DeprecationWarning, stacklevel=3)
+
+
+sys.meta_path.append(MovedModules())

@@ -1,0 +1,42 @@
+"""Exhaustive exploration of small worlds of production actors: every order of messages, timers and a crash.
+
+`Explorer(case).explore()` sees all states of a case within its bounds, or finds the shortest way to one that
+breaks a law; `tell` makes a story of it. `docs/development.md` says what is covered and what is not.
+"""
+
+from typing import TYPE_CHECKING
+
+from lucos.deprecated import deprecated_names
+
+if TYPE_CHECKING:
+    from lucos.simulator.explore.case import Bounds, Case, Told
+    from lucos.simulator.explore.cases import CASES, LONG, QUICK
+    from lucos.simulator.explore.explorer import Explorer, Finding, Report
+    from lucos.simulator.explore.transcript import decode, encode, story, tell
+else:
+    __getattr__ = deprecated_names(
+        __name__,
+        {
+            "case": ("Bounds", "Case", "Told"),
+            "cases": ("CASES", "LONG", "QUICK"),
+            "explorer": ("Explorer", "Finding", "Report"),
+            "transcript": ("decode", "encode", "story", "tell"),
+        },
+        "it serves the tests of LUC OS; lucos.simulator.Laws checks a simulation of your own",
+    )
+
+__all__ = [
+    "CASES",
+    "LONG",
+    "QUICK",
+    "Bounds",
+    "Case",
+    "Explorer",
+    "Finding",
+    "Report",
+    "Told",
+    "decode",
+    "encode",
+    "story",
+    "tell",
+]
