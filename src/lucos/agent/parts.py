@@ -14,6 +14,7 @@ if TYPE_CHECKING:
     from lucos.agent.jobs import Jobs
     from lucos.agent.joining.door import Door
     from lucos.agent.joining.exclusion import Exclusion
+    from lucos.agent.operations.journal import Journal
     from lucos.agent.registry.keeper import Keeper
     from lucos.hypervisors.adapters import Hypervisor
 
@@ -24,6 +25,7 @@ class Parts(Surroundings, Protocol):
     disk_service: DiskService
     events: EventLog
     jobs: Jobs
+    journal: Journal
     door: Door
     exclusion: Exclusion
     keeper: Keeper

@@ -7,18 +7,22 @@ import logging
 import os
 import socket
 import struct
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
 import msgspec
 
 from lucos.agent.console import SocketStream
-from lucos.agent.operations import Caller, Context, answer
+from lucos.agent.operations import TABLE, Caller, Context, Permission, answer
 from lucos.agent.operations.names import respelled
+from lucos.agent.operations.records import repeated
+from lucos.agent.operations.table import check_permission
 from lucos.agent.parts import Parts
-from lucos.api.errors import Failure
-from lucos.api.protocol import REQUEST_BYTES_MAX, read_request
+from lucos.api.errors import Failure, defect
+from lucos.api.protocol import REQUEST_BYTES_MAX, open_envelope
 from lucos.api.requests import Request
 from lucos.errors import InputError, LucError, Refused, UnknownObject
 from lucos.model import Event
@@ -64,6 +68,7 @@ class Api:
     async def close(self) -> None:
         if self._server is not None:
             self._server.close()
+        await self._agent.journal.close()
         for task in list(self._open):
             task.cancel()
         await asyncio.gather(*self._open, return_exceptions=True)
@@ -87,29 +92,35 @@ class Api:
             await writer.drain()
 
         async def emit(event: Event) -> None:
-            await line({"item": event})
+            with suppress(ConnectionError):  # the operation may outlive its client
+                if not writer.is_closing():
+                    await line({"item": event})
+
+        def tell_id(name: str) -> None:
+            if envelope.tell_id:
+                writer.write(msgspec.json.encode({"operation": name}) + b"\n")
 
         try:
             if len(self._open) - self._carried > CONNECTIONS_MAX:
                 raise Refused(f"the agent already serves {CONNECTIONS_MAX} clients", hint="try again")
             try:
-                request = read_request(await asyncio.wait_for(reader.readline(), 10.0))
+                envelope, request = open_envelope(await asyncio.wait_for(reader.readline(), 10.0))
             except (ValueError, TimeoutError) as error:
                 raise InputError(f"not a request: {error}") from None
             context = Context(self._agent, _peer(writer), emit, connection=SocketStream(reader, writer))
             if request.carries_bytes:
+                if envelope.key:
+                    raise InputError(f"{request.op} takes no key, as it lasts as long as its connection")
                 await self._carry(context, request)
                 return
-            result = await _while_connected(_in_any_case(context, request), reader)
+            result = await _result(context, request, envelope.key, reader, tell_id)
         except LucError as error:
             await line({"ok": False, "error": Failure.of(error)})
         except ConnectionError:
             raise
         except Exception as error:
             log.exception("request failed")
-            hint = "the agent's log has the details; this is a defect worth reporting"
-            failure = LucError(f"internal error: {type(error).__name__}: {error}", hint=hint)
-            await line({"ok": False, "error": Failure.of(failure)})
+            await line({"ok": False, "error": Failure.of(defect(error))})
         else:
             await line({"ok": True, "result": result})
 
@@ -133,6 +144,31 @@ def _peer(writer: asyncio.StreamWriter) -> Caller:
     return Caller.local(uid)
 
 
+async def _result(
+    context: Context,
+    request: Request[T],
+    key: str,
+    reader: asyncio.StreamReader,
+    tell_id: Callable[[str], None],
+) -> T:
+    entry = TABLE[type(request)]
+    if entry.needs is Permission.LOOK or not (entry.recorded or key):
+        return await _while_connected(_in_any_case(context, request), reader)
+    check_permission(context, request)
+    run = await context.agent.journal.start(context, request, key, partial(_in_any_case, request=request))
+    if isinstance(run, str):
+        tell_id(run)
+        return await _while_connected(repeated(context, request, run), reader)
+    tell_id(run.row.id)
+    try:
+        result: T = await _while_connected(run.result(), reader)
+    except ConnectionError:
+        if not key:  # who gives a key means to come back
+            run.cancel("its client went away")
+        raise
+    return result
+
+
 async def _in_any_case(context: Context, request: Request[T]) -> T:
     """If a name is unknown, retry with its letter case corrected."""
     try:
@@ -145,7 +181,7 @@ async def _in_any_case(context: Context, request: Request[T]) -> T:
 
 
 async def _while_connected(answering: Awaitable[T], reader: asyncio.StreamReader) -> T:
-    """Cancel the operation when the client disconnects."""
+    """Stop `answering` when the client disconnects."""
     work = asyncio.ensure_future(answering)
     gone = asyncio.ensure_future(reader.read(1))
     try:

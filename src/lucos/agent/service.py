@@ -51,6 +51,7 @@ from lucos.agent.joining.exclusion import Exclusion
 from lucos.agent.joining.roster import Roster
 from lucos.agent.joining.wire import JOINING_OFFSET
 from lucos.agent.moving import AskProgress, progress_of
+from lucos.agent.operations.journal import JOURNAL, Journal
 from lucos.agent.private import keep_private
 from lucos.agent.registry.keeper import Keeper
 from lucos.agent.registry.opening import open_registry
@@ -208,6 +209,7 @@ class Agent:
             lambda to, message: self.runtime.deliver(to, message, JOBS),
         )
         self.doctor = Doctor(self)
+        self.journal = Journal(self)
         self._api = Api(self, Path(config.agent.socket))
 
     async def start(self) -> None:
@@ -229,6 +231,7 @@ class Agent:
         runtime.register_port(JOBS, self.jobs.receive)
         runtime.register_port(AGENT, self._describe)
         runtime.register_port(DOCTOR, self.doctor.receive)
+        runtime.register_port(JOURNAL, self.journal.receive)
         self.keeper.start()
         await self.exclusion.start()
         runtime.spawn(MEMBERSHIP, self._make_membership)

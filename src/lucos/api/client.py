@@ -38,6 +38,7 @@ ready(Event)
 @ready
 class _Line(msgspec.Struct):
     item: msgspec.Raw | msgspec.UnsetType = msgspec.UNSET
+    operation: str = ""
     ok: bool | None = None
     result: msgspec.Raw = msgspec.Raw(b"null")
     error: Failure = Failure()
@@ -48,72 +49,87 @@ class Client:
 
     def __init__(self, path: str = "") -> None:
         self.path = path or find_socket()
-        self._latest: socket.socket | None = None
+        self._latest: _Connection | None = None
+
+    @property
+    def operation_id(self) -> str:
+        """The id of the latest call's operation, as soon as the agent has told it; else ""."""
+        return self._latest.operation_id if self._latest else ""
 
     def call(
         self,
         request: Request[T],
         *,
+        key: str = "",
         on_event: OnEvent | None = None,
         answer_timeout_s: float | None = ANSWER_TIMEOUT_S,
     ) -> T:
         """The result of `request`; `on_event` gets each event as it comes.
 
         `answer_timeout_s` bounds each wait for a line (None: no bound). Raises `Unreachable`, or what the
-        agent raised.
+        agent raised. If the `key` was used before, the agent starts nothing, and gives the earlier answer.
         """
         try:
             with closing(_Connection(self.path, answer_timeout_s)) as connection:
-                self._latest = connection.socket
-                return connection.ask(request, on_event)
+                self._latest = connection
+                return connection.ask(request, on_event, key)
         except UnknownOperation:
             if (older := request.for_older_agent()) is None:
                 raise
-        return self.call(older, on_event=on_event, answer_timeout_s=answer_timeout_s)
+        return self.call(older, key=key, on_event=on_event, answer_timeout_s=answer_timeout_s)
 
     def hang_up(self) -> None:
         """Abort the latest call. A thread that waits for it gets `Unreachable`."""
         if self._latest is not None:
             with suppress(OSError):  # it has ended
-                self._latest.shutdown(socket.SHUT_RDWR)
+                self._latest.socket.shutdown(socket.SHUT_RDWR)
 
     def console(self, vm: str) -> tuple[socket.socket, bytes]:
         """Open a VM's console. Returns the socket, which the caller closes, and the bytes already read."""
-        return self._stream(Console(vm), ANSWER_TIMEOUT_S)
+        return self.stream(Console(vm), answer_timeout_s=ANSWER_TIMEOUT_S)[1:]
 
     def connect(self, vm: str, port: int) -> tuple[socket.socket, bytes]:
         """As `console`, for a TCP connection to a VM."""
-        return self._stream(Connect(vm, port), CONNECT_TIMEOUT_S)
+        return self.stream(Connect(vm, port))[1:]
 
     def screen(self, vm: str) -> tuple[socket.socket, bytes]:
         """As `console`, for VNC."""
-        return self._stream(Screen(vm), CONNECT_TIMEOUT_S)
+        return self.stream(Screen(vm))[1:]
 
-    def _stream(self, request: Request[None], timeout_s: float) -> tuple[socket.socket, bytes]:
-        connection = _Connection(self.path, timeout_s)
+    def stream(
+        self,
+        request: Request[T],
+        *,
+        on_event: OnEvent | None = None,
+        answer_timeout_s: float | None = CONNECT_TIMEOUT_S,
+    ) -> tuple[T, socket.socket, bytes]:
+        """For a request that `carries_bytes`: its answer, the socket, and the bytes already read."""
+        connection = _Connection(self.path, answer_timeout_s)
         try:
-            connection.ask(request)
+            answer = connection.ask(request, on_event)
         except BaseException:
             connection.close()
             raise
         connection.socket.settimeout(None)
-        return connection.socket, bytes(connection.pending)
+        return answer, connection.socket, bytes(connection.pending)
 
 
 class _Connection:
     def __init__(self, path: str, timeout_s: float | None) -> None:
         self._path = path
         self.pending = bytearray()
+        self.operation_id = ""
         self.socket = _connect(path)
         self.socket.settimeout(timeout_s)
 
     def close(self) -> None:
         self.socket.close()
 
-    def ask(self, request: Request[T], on_event: OnEvent | None = None) -> T:
+    def ask(self, request: Request[T], on_event: OnEvent | None = None, key: str = "") -> T:
         op = request.op
+        envelope = {"v": API_VERSION, "op": op, "args": request.args, "key": key, "tell_id": True}
         try:
-            line = msgspec.json.encode({"v": API_VERSION, "op": op, "args": request.args}) + b"\n"
+            line = msgspec.json.encode(envelope) + b"\n"
         except UnicodeEncodeError:
             hint = "set the terminal to UTF-8; luc cp copies binary data"
             raise InputError(f"an argument of {op} is not UTF-8 text", hint=hint) from None
@@ -124,6 +140,7 @@ class _Connection:
         with self._explained(op):
             self.socket.sendall(line)
         while (answer := self._line(op)).ok is None:
+            self.operation_id = answer.operation or self.operation_id
             if on_event and answer.item is not msgspec.UNSET:
                 on_event(self._decoded(op, answer.item, Event))
         if not answer.ok:
@@ -140,12 +157,16 @@ class _Connection:
             if not data or searched > LINE_BYTES_MAX:
                 raise Unreachable(
                     f"the agent at {self._path} ended the connection before it answered {op}",
-                    hint="it may have just stopped: luc doctor says more",
+                    hint=self._hint("it may have just stopped: luc doctor says more"),
                 )
             self.pending += data
         line = bytes(self.pending[:end])
         del self.pending[: end + 1]
         return self._decoded(op, line, _Line)
+
+    def _hint(self, otherwise: str) -> str:
+        name = self.operation_id
+        return f"luc operation show {name}, on any host, shows how it stands" if name else otherwise
 
     @contextmanager
     def _explained(self, op: str) -> Iterator[None]:
@@ -155,11 +176,11 @@ class _Connection:
         except TimeoutError:
             raise Unreachable(
                 f"the agent at {self._path} did not answer {op} within {self.socket.gettimeout():g} s",
-                hint="luc events shows what it is doing",
+                hint=self._hint("luc events shows what it is doing"),
             ) from None
         except OSError as error:
             raise Unreachable(
-                f"the agent at {self._path} ended: {error.strerror}", hint="luc doctor says more"
+                f"the agent at {self._path} ended: {error.strerror}", hint=self._hint("luc doctor says more")
             ) from None
 
     def _decoded(self, op: str, data: bytes | msgspec.Raw, kind: type[T]) -> T:

@@ -36,6 +36,12 @@ class Failure(msgspec.Struct, frozen=True):
         return from_wire(self.kind, self.message, self.hint)
 
 
+def defect(error: BaseException) -> LucError:
+    """What a client learns of an exception that nobody expected."""
+    hint = "the agent's log has the details; this is a defect worth reporting"
+    return LucError(f"internal error: {type(error).__name__}: {error}", hint=hint)
+
+
 class Removed(Refused):
     """This host was removed from its LUC."""
 

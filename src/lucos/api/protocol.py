@@ -10,7 +10,7 @@ while they work, and `ps` and `nodes` send warnings.
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Annotated, Any
 
 import msgspec
 
@@ -26,12 +26,23 @@ REQUEST_BYTES_MAX = 4 * 1024 * 1024
 
 @ready
 class Envelope(msgspec.Struct, frozen=True):
+    """`key`: a request with a key that was seen starts nothing. `tell_id`: send the operation's id.
+
+    Agents of earlier releases ignore both.
+    """
+
     op: str
     args: msgspec.Raw = msgspec.Raw(b"{}")
     v: int = API_VERSION
+    key: Annotated[str, msgspec.Meta(max_length=200)] = ""
+    tell_id: bool = False
 
 
 def read_request(line: bytes) -> Request[Any]:
+    return open_envelope(line)[1]
+
+
+def open_envelope(line: bytes) -> tuple[Envelope, Request[Any]]:
     """Decode a client's request; raises `InputError`."""
     try:
         envelope = msgspec.json.decode(line, type=Envelope)
@@ -45,4 +56,4 @@ def read_request(line: bytes) -> Request[Any]:
         request: Request[Any] = msgspec.json.decode(envelope.args, type=REQUESTS[envelope.op])
     except msgspec.MsgspecError as error:
         raise InputError(f"{envelope.op}: {error}") from None
-    return request
+    return envelope, request

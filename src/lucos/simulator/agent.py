@@ -18,6 +18,7 @@ from lucos.agent import operations
 from lucos.agent.config import AgentConfig, Host, Identity, RegistryConfig
 from lucos.agent.joining.roster import Roster
 from lucos.agent.operations import Caller, Context
+from lucos.agent.operations.journal import Journal
 from lucos.api.requests import Request
 from lucos.errors import Unreachable
 from lucos.model import Event
@@ -86,6 +87,7 @@ class SimulatedAgent:
         self.disk_service = SimpleNamespace(forget_host=luc.fleet.store.forget_host)
         self._generation = luc.simulation.nodes[node].generation
         self.events = SimpleNamespace(follow=asyncio.Queue, unfollow=lambda _: None, ask_peers=lambda _: None)
+        self.journal = Journal(self)  # type: ignore[arg-type]
         self._selector = _Selector(luc.simulation)
         self._calls = count(1)
         self._waiting: dict[int, asyncio.Future[Message]] = {}

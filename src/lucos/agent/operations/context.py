@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import pwd
 import time
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import StrEnum
 
 from lucos.agent.asking import Emit
@@ -42,6 +43,20 @@ class Caller:
         return cls(name, uid, frozenset(Permission))
 
 
+@dataclass
+class Cancellation:
+    """`why`: somebody wants the operation to end. `begun`: the hosts have got an order."""
+
+    interruptible: bool = True
+    why: str = ""
+    begun: bool = False
+
+    @property
+    def ordered(self) -> bool:
+        """Whether the handler must go on, to learn what comes of its order."""
+        return self.begun and not self.interruptible
+
+
 @dataclass(frozen=True)
 class Context:
     """`emit` sends the client an event as progress. `id` is the operation's, if it has a record."""
@@ -51,6 +66,7 @@ class Context:
     emit: Emit
     id: str = ""
     connection: ByteStream | None = None
+    cancellation: Cancellation = field(default_factory=Cancellation)
 
     @property
     def stream(self) -> ByteStream:
@@ -58,6 +74,12 @@ class Context:
         if self.connection is None:
             raise InputError("this operation needs a connection that carries bytes")
         return self.connection
+
+    def begin_step(self) -> None:
+        """Call before hosts get an order that they finish anyway. A cancelled operation ends here."""
+        if self.cancellation.why:
+            raise asyncio.CancelledError
+        self.cancellation.begun = True
 
     async def warn(self, subject: str, text: str) -> None:
         await self.emit(Event(time.time(), self.agent.node, WARNING, subject, text))

@@ -32,12 +32,12 @@ from lucos.model.workload import check_workload
 AGAIN_S = 0.5
 
 
-@operation(requests.Exec, needs=Permission.OPERATE)
+@operation(requests.Exec, needs=Permission.OPERATE, interruptible=True, recorded=False)
 async def execute(context: Context, request: requests.Exec) -> list[GuestRan]:
     return await run_in_guests(context.agent, request)
 
 
-@operation(requests.Load, needs=Permission.OPERATE)
+@operation(requests.Load, needs=Permission.OPERATE, interruptible=True, recorded=False)
 async def load(context: Context, request: requests.Load) -> Outcome:
     workload, wait_s = request.workload, request.wait_s
     check_workload(workload)
@@ -94,7 +94,7 @@ async def _called(context: Context, request: requests.Connect) -> tuple[str, Cal
     return node, Called(full, link, request.port)
 
 
-@operation(requests.Login, needs=Permission.OPERATE)
+@operation(requests.Login, needs=Permission.OPERATE, recorded=False)
 async def login(context: Context, request: requests.Login) -> Login:
     survey = await survey_of(context.agent)
     vm = resolve_vm(survey, request.vm)

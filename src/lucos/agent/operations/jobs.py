@@ -97,6 +97,7 @@ async def submit(context: Context, request: requests.Submit) -> list[VjobRow]:
         if answer.error:
             raise await explained(context.agent, answer.kind, answer.error, answer.hint)
         vjobs = answer.vjobs
+    context.begin_step()
     return await _ask(context, partial(SubmitVjob, vjob=vjobs[0], more=vjobs[1:]))
 
 
@@ -130,6 +131,7 @@ async def history(context: Context, request: requests.History) -> list[VjobRow]:
 @operation(requests.Cancel, needs=Permission.OPERATE)
 async def cancel(context: Context, request: requests.Cancel) -> VjobRow:
     await _check_queued(context, request.name)
+    context.begin_step()
     first, *more = await _ask(context, partial(CancelVjob, name=request.name))
     return replace(first, why=f"and {len(more)} more of {first.array}") if more else first
 
@@ -137,6 +139,7 @@ async def cancel(context: Context, request: requests.Cancel) -> VjobRow:
 @operation(requests.Prioritize, needs=Permission.GOVERN)
 async def prioritize(context: Context, request: requests.Prioritize) -> list[VjobRow]:
     await _check_queued(context, request.name)
+    context.begin_step()
     return await _ask(context, partial(PrioritizeVjob, name=request.name, priority=request.priority))
 
 
@@ -145,10 +148,11 @@ async def purge(context: Context, request: requests.Purge) -> list[VjobRow]:
     name = request.name
     if not all(row.ended for row in await history(context, requests.History(name))):
         raise Refused(f"{name} has not ended", hint=f"luc queue cancel {name} ends it")
+    context.begin_step()
     return await _ask(context, partial(ForgetVjob, name=name))
 
 
-@operation(requests.Upload, needs=Permission.OPERATE)
+@operation(requests.Upload, needs=Permission.OPERATE, recorded=False)
 async def upload(context: Context, request: requests.Upload) -> str:
     _check_strategy(
         context,
@@ -161,7 +165,7 @@ async def upload(context: Context, request: requests.Upload) -> str:
     return name
 
 
-@operation(requests.Download, needs=Permission.OPERATE)
+@operation(requests.Download, needs=Permission.OPERATE, recorded=False)
 async def download(context: Context, request: requests.Download) -> bytes:
     return await asyncio.to_thread(context.agent.jobs.files.read, request.file, request.offset, PIECE_BYTES)
 

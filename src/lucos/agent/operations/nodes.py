@@ -70,7 +70,7 @@ async def ping(context: Context, _: requests.Ping) -> dict[str, Any]:
     return {"node": context.agent.node, "version": lucos.__version__, "pid": os.getpid(), "cpus": cpus}
 
 
-@operation(requests.Doctor, needs=Permission.GOVERN)
+@operation(requests.Doctor, needs=Permission.GOVERN, recorded=False)
 async def doctor(context: Context, request: requests.Doctor) -> list[Finding]:
     return await context.agent.doctor.examine(request.everyone)
 
@@ -87,7 +87,7 @@ async def events(context: Context, request: requests.Events) -> None:
     await tell_events(context.agent, request, context.emit)
 
 
-@operation(requests.Invite, needs=Permission.GOVERN)
+@operation(requests.Invite, needs=Permission.GOVERN, recorded=False)
 async def invite(context: Context, _: requests.Invite) -> Invitation:
     token = await context.agent.door.invite()
     me = context.agent.config.agent
@@ -97,7 +97,7 @@ async def invite(context: Context, _: requests.Invite) -> Invitation:
     return Invitation(me.node, place, token, VALID_S)
 
 
-@operation(requests.Leave, needs=Permission.GOVERN)
+@operation(requests.Leave, needs=Permission.GOVERN, recorded=False)
 async def leave(context: Context, _: requests.Leave) -> None:
     await _check_empty(
         context,
@@ -105,7 +105,7 @@ async def leave(context: Context, _: requests.Leave) -> None:
     context.agent.stop_soon()
 
 
-@operation(requests.Depart, needs=Permission.GOVERN)
+@operation(requests.Depart, needs=Permission.GOVERN, interruptible=True)
 async def depart(context: Context, request: requests.Depart) -> None:
     await _check_empty(
         context,
@@ -198,7 +198,7 @@ async def _vms_on(context: Context, node: str) -> dict[str, Instance]:
     return {instance.spec.id: instance for instance in snapshots[node].instances}
 
 
-@operation(requests.Drain, needs=Permission.GOVERN)
+@operation(requests.Drain, needs=Permission.GOVERN, interruptible=True)
 async def drain(context: Context, request: requests.Drain) -> DrainReport:
     before, began_s = await _vms_on(context, request.node), asyncio.get_running_loop().time()
     work = _drained(context, request.node, set(before), request.wait, request.timeout_s)
@@ -275,7 +275,7 @@ async def undrain(context: Context, request: requests.Undrain) -> None:
     await executed(context, request.node, lambda c: SetDraining(c, False), 5.0)
 
 
-@operation(requests.Evacuate, needs=Permission.GOVERN)
+@operation(requests.Evacuate, needs=Permission.GOVERN, interruptible=True)
 async def evacuate(context: Context, request: requests.Evacuate) -> list[Outcome]:
     move_s = inf if request.move_s is None else request.move_s
     snapshot = await _snapshot(

@@ -16,19 +16,30 @@ Handler = TypeVar("Handler", bound=Callable[[Context, Any], Awaitable[Any]])
 
 @dataclass(frozen=True)
 class Entry:
+    """`recorded`: each request gets an id and a record with its result.
+
+    Otherwise only a request with a key gets a record, without its result.
+    `interruptible`: the handler ends as soon as it is cancelled, even in the middle of a step.
+    """
+
     handler: Callable[[Context, Any], Awaitable[Any]]
     needs: Permission
+    recorded: bool
+    interruptible: bool
 
 
 TABLE: dict[type[Request[Any]], Entry] = {}
 
 
-def operation(request: type[Request[Any]], *, needs: Permission) -> Callable[[Handler], Handler]:
-    """Enter a function in the table as the handler of `request`."""
+def operation(
+    request: type[Request[Any]], *, needs: Permission, recorded: bool = True, interruptible: bool = False
+) -> Callable[[Handler], Handler]:
+    """Enter a function in the table as the handler of `request`. See `Entry`."""
+    recorded = recorded and needs is not Permission.LOOK and not request.carries_bytes
 
     def enter(handler: Handler) -> Handler:
         assert request not in TABLE, f"{request.__name__} has two handlers"
-        TABLE[request] = Entry(handler, needs)
+        TABLE[request] = Entry(handler, needs, recorded, interruptible)
         return handler
 
     return enter

@@ -70,6 +70,7 @@ async def managed(
     context: Context, question: Callable[[int], Any], about: set[str], limit_s: float | None = None
 ) -> list[Outcome]:
     """Wait for the environments tracker as long as it works, or as long as the client has said."""
+    context.begin_step()
     try:
         async with asyncio.timeout(limit_s):
             asked = context.agent.runtime.ask(ENVIRONMENTS, question, ACTION_TIMEOUT_S)
@@ -86,7 +87,7 @@ async def managed(
 async def placed(
     context: Context, question: Callable[[int], Any], about: set[str], limit_s: float | None = None
 ) -> list[Outcome]:
-    """As `_managed`, for a request that gives VMs to hosts."""
+    """As `managed`, for a request that gives VMs to hosts."""
     outcomes = await managed(context, question, about, limit_s)
     nodes = (outcome.node for outcome in outcomes if outcome.ok and outcome.state == VmState.RUNNING)
     await warn_of_overloads(context.agent, nodes, context.emit)
@@ -105,6 +106,7 @@ async def ask_hosts(
     timeout_s: float,
 ) -> list[Outcome]:
     """Send `question` to the host of each VM, in parallel."""
+    context.begin_step()
 
     async def one(vm: str) -> Outcome:
         if vm not in where:

@@ -67,7 +67,7 @@ async def run(context: Context, request: requests.Run) -> VeRow:
     return VeRow(ve.name, "running", len(ve.vms), len(outcomes), nodes)
 
 
-@operation(requests.Deploy, needs=Permission.OPERATE)
+@operation(requests.Deploy, needs=Permission.OPERATE, interruptible=True)
 async def deploy(context: Context, request: requests.Deploy) -> list[Outcome]:
     ve = await checked(context, with_host_seed(request.fleet.ve))
     question = partial(DeployFleet, fleet=Fleet(ve, request.fleet.rollout))

@@ -180,7 +180,7 @@ async def undo(context: Context, request: requests.Undo) -> list[Outcome]:
     return await placed(context, partial(UndoVe, ve=name), about)
 
 
-@operation(requests.Store, needs=Permission.OPERATE)
+@operation(requests.Store, needs=Permission.OPERATE, recorded=False)
 async def store(context: Context, request: requests.Store) -> None:
     await narrated(context, update_images(context.agent, [request.image]), {request.image})
 

@@ -13,6 +13,7 @@ from lucos.api.requests.checkpoints import *
 from lucos.api.requests.guests import *
 from lucos.api.requests.jobs import *
 from lucos.api.requests.nodes import *
+from lucos.api.requests.operations import *
 from lucos.api.requests.ves import *
 from lucos.api.requests.vms import *
 from lucos.api.requests.volumes import *

@@ -2,22 +2,41 @@
 
 from __future__ import annotations
 
-from typing import Any, ClassVar, Generic, TypeVar, get_args
+from typing import Any, ClassVar, Generic, NamedTuple, TypeVar, get_args
 
 import msgspec
 
 R = TypeVar("R", covariant=True)
 
 
+class Command(NamedTuple):
+    """The command that `luc` makes of a request, such as `operation ls`. `example` has arguments for it."""
+
+    words: str
+    example: str = ""
+
+
 class Request(msgspec.Struct, Generic[R], frozen=True, forbid_unknown_fields=True):
     """`R` is the type of the result."""
 
+    command: ClassVar[Command | None] = None
+    """None if the command is written by hand."""
     carries_bytes: ClassVar[bool] = False
     """Whether the connection carries raw bytes both ways after the answer."""
 
     @property
     def op(self) -> str:
         return type(self).__name__.lower()
+
+    @property
+    def subject(self) -> str:
+        """The name of what the request is about; "" if it has none."""
+        for field in ("target", "disk", "vm", "ve", "fleet", "name", "node", "image"):
+            value = getattr(self, field, None)
+            value = getattr(value, "ve", value)
+            if isinstance(name := getattr(value, "name", value), str) and name:
+                return name
+        return ""
 
     @classmethod
     def result_type(cls) -> type[R]:

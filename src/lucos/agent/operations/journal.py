@@ -1,0 +1,356 @@
+"""Runs the operations that have ids, and keeps a record of each in the registry.
+
+Only the host that runs an operation writes its record: at its start and at its end. While the record says
+`running`, a reader asks that host. If the host does not answer, or has no such operation, the state is
+`unknown`. No clock decides it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import random
+import secrets
+import time
+from collections.abc import Callable, Coroutine
+from contextlib import suppress
+from dataclasses import dataclass, field
+from dataclasses import replace as with_fields
+from functools import partial
+from hashlib import sha256
+from typing import Any
+
+import msgspec
+from msgspec.structs import replace
+
+from lucos.actors import Message, address
+from lucos.actors.ports import REGISTRY, RegistryGet, RegistryReply
+from lucos.agent.asking import explained
+from lucos.agent.operations.context import Cancellation, Context
+from lucos.agent.operations.table import TABLE
+from lucos.agent.surroundings import Surroundings
+from lucos.api.answers import DrainReport
+from lucos.api.errors import Failure, defect
+from lucos.api.requests import OperationRow, OperationState, Request
+from lucos.errors import (
+    InputError,
+    LucError,
+    OperationFailed,
+    Refused,
+    RegistryFailed,
+    UnknownObject,
+    Unreachable,
+)
+from lucos.model import Event, Outcome
+from lucos.resources.records import TIMEOUT_S, failure, value_of, write
+
+JOURNAL = "journal"
+PREFIX = "operation/"
+KEPT_MAX = 500
+"""The registry keeps about so many operations with a key, and as many without."""
+PRUNE_EVERY = 32
+RUNS_MAX = 256
+RESULT_BYTES_MAX = 16 * 1024
+TEXT_MAX = 2000
+ASK_S = 3.0
+RETRY_S = 2.0
+# An answer waits no longer for its record, so that it also comes without a registry.
+RECORD_WAIT_S = 1.0
+
+log = logging.getLogger("lucos.api")
+Work = Callable[[Context], Coroutine[Any, Any, Any]]
+
+
+class AskOperation(Message, frozen=True):
+    """Ask the host of an operation how it stands. With a reason to `cancel`, it cancels it first."""
+
+    call_id: int
+    id: str
+    cancel: str = ""
+
+
+class OperationTold(Message, frozen=True):
+    """`row` is an `OperationRow` as JSON. It is empty if the agent does not have the operation."""
+
+    call_id: int
+    row: bytes
+
+
+class _Stored(msgspec.Struct, frozen=True):
+    """`digest` is that of the request, if it had a key. The request itself may have secrets."""
+
+    row: OperationRow
+    digest: str = ""
+
+
+@dataclass
+class Run:
+    """An operation of this agent. `work` has the whole result, and `row` what all may see of it."""
+
+    row: OperationRow
+    digest: str
+    cancellation: Cancellation
+    work: asyncio.Task[Any] = field(init=False)
+    keeping: asyncio.Task[None] = field(init=False)
+    version: int = 0
+    raised: LucError | None = None
+
+    def cancel(self, why: str) -> None:
+        if self.work.done() or self.cancellation.why:
+            return
+        self.cancellation.why = why
+        if self.cancellation.ordered:
+            self.row = replace(self.row, note=f"{why}; the hosts finish what they have begun")
+        else:
+            self.work.cancel()
+
+    async def result(self) -> Any:
+        """Raises what the handler raised. To cancel this wait does not cancel the operation."""
+        await asyncio.wait([self.work])
+        await asyncio.wait([self.keeping], timeout=RECORD_WAIT_S)
+        if self.raised:
+            raise self.raised
+        return self.work.result()
+
+
+class Journal:
+    def __init__(self, agent: Surroundings) -> None:
+        self._agent = agent
+        self._runs: dict[str, Run] = {}
+        self._pruning: set[asyncio.Task[None]] = set()
+        self._claiming = asyncio.Lock()
+        self._claimed: OperationRow | None = None
+        # One write at a time: a silent registry must not keep all connections from the host's leases.
+        self._writing = asyncio.Lock()
+
+    # --- running ----------------------------------------------------------------------------------------
+
+    async def start(self, context: Context, request: Request[Any], key: str, work: Work) -> Run | str:
+        """Start `work`. If the caller has used the `key` before, return the id of that operation instead.
+
+        Without a key, the operation does not wait for the registry.
+        """
+        self._make_room()
+        caller = context.caller.name
+        name = _digest(caller, key)[:12] if key else secrets.token_hex(6)
+        row = OperationRow(name, request.op, request.subject[:200], caller, self._agent.node, time.time())
+        digest = _digest(request.op, request.args) if key else ""
+        run = Run(row, digest, Cancellation(TABLE[type(request)].interruptible))
+        if key and not await self._claim(run):
+            return name
+
+        async def emit(event: Event) -> None:
+            run.row = replace(run.row, progress=event)
+            await context.emit(event)
+
+        self._runs[name] = run
+        own = with_fields(context, id=name, emit=emit, cancellation=run.cancellation)
+        run.work = asyncio.create_task(work(own))
+        run.work.add_done_callback(partial(_note_end, run, TABLE[type(request)].recorded))
+        run.keeping = asyncio.create_task(self._keep(run))
+        return run
+
+    async def close(self) -> None:
+        """End all handlers, and try to record that."""
+        runs = list(self._runs.values())
+        for run in runs:
+            run.cancellation.why = ""
+            run.work.cancel()
+        if runs:
+            await asyncio.wait([run.keeping for run in runs], timeout=RECORD_WAIT_S)
+        tasks = [*self._pruning, *(task for run in runs for task in (run.work, run.keeping))]
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+    def _make_room(self) -> None:
+        if len(self._runs) < RUNS_MAX:
+            return
+        unrecorded = next((run for run in self._runs.values() if run.row.ended_s), None)
+        if unrecorded is None:
+            hint = "luc operation ls lists them; ask another host meanwhile"
+            raise Refused(f"{self._agent.node} already runs {RUNS_MAX} operations", hint=hint)
+        unrecorded.keeping.cancel()
+        del self._runs[unrecorded.row.id]
+
+    async def _claim(self, run: Run) -> bool:
+        """Write the first record of an operation with a key. Returns False if another has that key."""
+        name = run.row.id
+        async with self._claiming:
+            if name in self._runs:
+                digest = self._runs[name].digest
+            else:
+                self._claimed = run.row  # other hosts may ask as soon as the record is there
+                try:
+                    reply = await self._ask(write(PREFIX + name, _Stored(run.row, run.digest), 0))
+                except Unreachable as error:
+                    hint = "a key needs the registry; send the request again later, with the same key"
+                    raise Unreachable(f"nothing was started: {error.message}", hint=hint) from None
+                finally:
+                    self._claimed = None
+                if reply.ok:
+                    run.version = reply.records[0].version
+                    return True
+                digest = value_of(reply.records[0], _Stored).digest
+        if digest != run.digest:
+            raise InputError(
+                "this key was used for another request", hint=f"luc operation show {name} shows it"
+            )
+        return False
+
+    async def _keep(self, run: Run) -> None:
+        if not run.version:
+            await self._record(run)
+        await asyncio.wait([run.work])
+        await self._record(run)
+        del self._runs[run.row.id]
+        # By chance, as no host knows how many operations the others have run.
+        if random.randrange(PRUNE_EVERY) == 0 and not self._pruning:
+            self._pruning.add(task := asyncio.create_task(self._prune()))
+            task.add_done_callback(self._pruning.discard)
+
+    async def _record(self, run: Run) -> None:
+        """Write the row as it is then. Tries until the registry has it."""
+        while True:
+            async with self._writing:
+                stored = _Stored(replace(run.row, progress=None), run.digest)
+                try:
+                    reply = await self._ask(write(PREFIX + run.row.id, stored, run.version))
+                except Unreachable:
+                    await asyncio.sleep(RETRY_S)
+                    continue
+            # After a conflict, too: a write that got no answer may have taken effect.
+            run.version = reply.records[0].version if reply.records else 0
+            if reply.ok:
+                return
+
+    async def _prune(self) -> None:
+        with suppress(Unreachable):  # a later operation prunes again
+            await self._delete_oldest()
+
+    async def _delete_oldest(self) -> None:
+        """Operations that still run keep their records."""
+        records = (await self._ask(partial(RegistryGet, prefix=PREFIX))).records
+        found = sorted(((value_of(r, _Stored), r) for r in records), key=lambda pair: pair[0].row.started_s)
+        for keyed in (False, True):
+            for stored, record in [pair for pair in found if bool(pair[0].digest) is keyed][:-KEPT_MAX]:
+                if (await self._now(stored.row)).state is not OperationState.RUNNING:
+                    await self._ask(write(record.key, None, record.version))
+
+    # --- telling ----------------------------------------------------------------------------------------
+
+    def receive(self, message: Message, sender: str) -> None:
+        if isinstance(message, AskOperation):
+            row = self._here(message.id, message.cancel)
+            told = OperationTold(message.call_id, msgspec.json.encode(row) if row else b"")
+            self._agent.runtime.deliver(sender, told, JOURNAL)
+
+    async def rows(self) -> list[OperationRow]:
+        """All operations, the newest last."""
+        found = {row.id: row for row in await self._read("")}
+        found |= {name: run.row for name, run in self._runs.items()}
+        return sorted(await asyncio.gather(*map(self._now, found.values())), key=lambda row: row.started_s)
+
+    async def find(self, name: str, cancel: str = "") -> OperationRow:
+        """How an operation stands. With a reason to `cancel`, its host cancels it first."""
+        if here := self._here(name, cancel):
+            return here
+        for row in await self._read(name):
+            return await self._now(row, cancel)
+        raise UnknownObject(
+            f"there is no operation {name}", hint="luc operation ls lists those that are kept"
+        )
+
+    def _here(self, name: str, cancel: str) -> OperationRow | None:
+        if name not in self._runs:
+            return self._claimed if self._claimed and self._claimed.id == name else None
+        if cancel:
+            self._runs[name].cancel(cancel)
+        return self._runs[name].row
+
+    async def _now(self, row: OperationRow, cancel: str = "") -> OperationRow:
+        """How the operation of a record stands now."""
+        agent = self._agent
+        if row.state is not OperationState.RUNNING:
+            return row
+        if here := self._here(row.id, cancel):
+            return here
+        if row.node != agent.node:
+            silent = _unknown(row, f"{row.node} does not answer")
+            if agent.whole and row.node not in agent.present():
+                return silent
+            try:
+                question = partial(AskOperation, id=row.id, cancel=cancel)
+                told = await agent.runtime.ask(address(row.node, JOURNAL), question, ASK_S)
+            except Unreachable:
+                return silent
+            assert isinstance(told, OperationTold)
+            if told.row:
+                return msgspec.json.decode(told.row, type=OperationRow)
+        # It may have ended since the record was read.
+        ended = (each for each in await self._read(row.id) if each.ended_s)
+        return next(ended, _unknown(row, f"the agent of {row.node} has no result of it, as after a crash"))
+
+    async def _read(self, name: str) -> list[OperationRow]:
+        try:
+            reply = await self._ask(partial(RegistryGet, prefix=PREFIX + name))
+        except Unreachable as error:
+            raise await explained(self._agent, RegistryFailed.__name__, error.message) from None
+        return [value_of(record, _Stored).row for record in reply.records]
+
+    async def _ask(self, question: Callable[[int], Message]) -> RegistryReply:
+        reply = await self._agent.runtime.ask(REGISTRY, question, TIMEOUT_S)
+        assert isinstance(reply, RegistryReply)
+        if why := failure(reply):
+            raise Unreachable(why)
+        return reply
+
+
+def _digest(*values: object) -> str:
+    return sha256(msgspec.json.encode(values, order="deterministic")).hexdigest()
+
+
+def _unknown(row: OperationRow, why: str) -> OperationRow:
+    shows = f"luc info {row.subject} and luc events show" if row.subject else "luc events shows"
+    error = Unreachable(f"the result of operation {row.id} is unknown: {why}", hint=f"{shows} what was done")
+    return replace(row, state=OperationState.UNKNOWN, error=Failure.of(error))
+
+
+def _note_end(run: Run, keeps_result: bool, work: asyncio.Task[Any]) -> None:
+    row = replace(run.row, ended_s=time.time(), progress=None)
+    state = OperationState.FAILED
+    error: LucError | None
+    if work.cancelled() and not run.cancellation.why:
+        run.row = _unknown(row, f"the agent of {row.node} was stopped")
+        run.raised = run.row.error.error() if run.row.error else None
+        return
+    if work.cancelled():
+        hint = "what it has done stays done; luc events shows that"
+        error = run.raised = OperationFailed(f"{row.op} has ended early: {run.cancellation.why}", hint=hint)
+        state, row = OperationState.CANCELLED, replace(row, note="")
+    elif raised := work.exception():
+        error = run.raised = raised if isinstance(raised, LucError) else defect(raised)
+        if error is not raised:
+            log.error("request failed", exc_info=raised)
+        if isinstance(error, Unreachable) and run.cancellation.begun:
+            state = OperationState.UNKNOWN  # the hosts may have gone on
+    else:
+        error, result = _trouble(work.result()), msgspec.json.encode(work.result())
+        state = OperationState.FAILED if error else OperationState.DONE
+        if keeps_result and len(result) <= RESULT_BYTES_MAX:
+            row = replace(row, result=msgspec.json.decode(result), has_result=True)
+    told = error and Failure(error.kind, error.message[:TEXT_MAX], error.hint[:TEXT_MAX])
+    run.row = replace(row, state=state, error=told)
+
+
+def _trouble(result: object) -> LucError | None:
+    """The error, if a result tells of VMs for which the operation failed."""
+    if isinstance(result, DrainReport):
+        failed = result.stuck
+    else:
+        each = result if isinstance(result, list) else [result]
+        failed = {one.vm: one.error for one in each if isinstance(one, Outcome) and not one.ok}
+    for vm, why in failed.items():
+        more = f" and {len(failed) - 1} more" if len(failed) > 1 else ""
+        return OperationFailed(f"failed for {vm}{more}: {why}", hint=f"luc events and luc info {vm} say more")
+    return None

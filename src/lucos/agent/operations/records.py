@@ -1,0 +1,82 @@
+"""Operations on operations: list, show, wait, cancel."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TypeVar
+
+import msgspec
+from msgspec.structs import replace
+
+from lucos.agent.operations.context import Context, Permission
+from lucos.agent.operations.table import operation
+from lucos.api import requests
+from lucos.api.requests import OperationRow, OperationState
+from lucos.errors import Refused, ResultLost, Unreachable
+
+POLL_S = 0.5
+T = TypeVar("T")
+
+
+@operation(requests.Operations, needs=Permission.LOOK)
+async def operations(context: Context, request: requests.Operations) -> list[OperationRow]:
+    rows = await context.agent.journal.rows()
+    newest = {row.id for row in [row for row in reversed(rows) if not _runs(row)][: request.limit]}
+    return [replace(row, result=None, has_result=False) for row in rows if _runs(row) or row.id in newest]
+
+
+@operation(requests.ShowOperation, needs=Permission.LOOK)
+async def show(context: Context, request: requests.ShowOperation) -> OperationRow:
+    return await context.agent.journal.find(request.id)
+
+
+@operation(requests.WaitOperation, needs=Permission.LOOK)
+async def wait(context: Context, request: requests.WaitOperation) -> OperationRow:
+    try:
+        async with asyncio.timeout(request.timeout_s):
+            row = await _ended(context, request.id)
+    except TimeoutError:
+        why = f"operation {request.id} has not ended after {request.timeout_s:g} s"
+        raise Unreachable(why, hint=f"it goes on; luc operation show {request.id} shows how far") from None
+    if row.error:
+        raise row.error.error()
+    return row
+
+
+@operation(requests.CancelOperation, needs=Permission.OPERATE, recorded=False)
+async def cancel(context: Context, request: requests.CancelOperation) -> OperationRow:
+    journal, caller = context.agent.journal, context.caller
+    row = await journal.find(request.id)
+    if row.caller != caller.name and Permission.GOVERN not in caller.permissions:
+        raise Refused(f"operation {row.id} is of {row.caller}", hint="ask whoever governs this LUC")
+    if _runs(row):
+        row = await journal.find(row.id, cancel=f"{caller.name} cancelled it")
+    elif row.ended_s:
+        raise Refused(f"operation {row.id} has ended already", hint=f"luc operation show {row.id} shows how")
+    if row.error and not row.ended_s:
+        raise row.error.error()
+    return row if row.note else await _ended(context, row.id)
+
+
+async def repeated(context: Context, request: requests.Request[T], name: str) -> T:
+    """The answer to a request whose key was seen: that of the operation `name`, when it has ended."""
+    row = await _ended(context, name)
+    if row.has_result:
+        return msgspec.convert(row.result, request.result_type())
+    if row.error:
+        raise row.error.error()
+    raise ResultLost(f"operation {name} is done, but its result is not kept", hint="it was not started again")
+
+
+async def _ended(context: Context, name: str) -> OperationRow:
+    """Pass on the operation's progress until it runs no longer."""
+    told = None
+    while _runs(row := await context.agent.journal.find(name)):
+        if row.progress and row.progress != told:
+            await context.emit(told := row.progress)
+        await asyncio.sleep(POLL_S)
+    return row
+
+
+def _runs(row: OperationRow) -> bool:
+    return row.state is OperationState.RUNNING
