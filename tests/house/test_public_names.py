@@ -31,7 +31,7 @@ def test_packages_export_what_the_page_lists() -> None:
         for path in sources.rglob("__init__.py")
         if re.search(r"^__all__", path.read_text(), re.MULTILINE)
     }
-    for package in sorted(exporting - {"lucos.agent.operations"}):
+    for package in sorted(exporting):
         listed = offered.get(package, []) + deprecated.get(package, [])
         assert sorted(import_module(package).__all__) == sorted(listed), f"{package} in docs/python.md"
 
