@@ -33,7 +33,8 @@ from lucos.agent.security import create_authority, issue_certificate
 from lucos.errors import Refused
 from lucos.hypervisors.disks import Disks
 from lucos.images.mirrors.base import FILE as MIRROR_STATE
-from lucos.images.serving import control
+from lucos.images.peers import Peer
+from lucos.images.serving import control, protocol
 from lucos.images.serving.replication import REPLICAS
 from lucos.images.serving.service import ServiceSettings
 from lucos.images.serving.upkeep import LOOK_S
@@ -99,8 +100,8 @@ class Host:
             self.settings.command(), stderr=subprocess.DEVNULL, start_new_session=True
         )
         wait_until(lambda: control.answers(self.folder), 60.0, "a disk service")
-        others = [{"name": h.name, "host": ADDRESS, "port": h.settings.port} for h in hosts if h is not self]
-        control.ask(self.folder, "know", object, others=others)
+        others = [Peer(h.name, ADDRESS, h.settings.port) for h in hosts if h is not self]
+        control.ask(self.folder, protocol.Know(others))
 
     def stop(self) -> None:
         process, self._process = self._process, None
@@ -124,10 +125,12 @@ class Host:
         for folder in (self.folder, self.replicas):
             shutil.rmtree(folder, ignore_errors=True)
 
-    def attach(self, disk: str, vm: str, size_bytes: int, durability: str, **how: object) -> str:
+    def attach(self, disk: str, vm: str, size_bytes: int, durability: str, **how: str) -> str:
         """The URI of the VM's disk, which is empty the first time."""
-        control.ask(self.folder, "make", object, disk=vm, size_bytes=size_bytes)
-        self.disks.attach(disk, vm, vm, None, durability, again=True, **how)
+        control.ask(self.folder, protocol.Make(disk=vm, size_bytes=size_bytes))
+        self.disks.attach(
+            protocol.Attach(disk, vm, vm, again=True, replicated=durability == REPLICATED, **how)
+        )
         return self.uri(disk)
 
     def uri(self, disk: str) -> str:

@@ -27,7 +27,7 @@ from rich.console import Console
 from rich.table import Table
 
 from lucos.images.mirrors.masks import DIRTY
-from lucos.images.serving import control
+from lucos.images.serving import control, protocol
 from lucos.model.durability import HOST, REPLICATED
 
 COPY_BYTES = 1024 * MIB
@@ -85,13 +85,13 @@ def delayed(port: int, round_trip_s: float) -> Iterator[int]:
 
 def precopy(host: Host, port: int) -> None:
     there = f"{ADDRESS}:{port}"
-    while control.ask(host.folder, "precopy", object, disk="disk", address=there) is not None:
+    while control.ask(host.folder, protocol.Precopy(disk="disk", address=there)) is not None:
         time.sleep(0.02)
 
 
 def our_copy_s(host: Host, port: int) -> float:
     took_s = timed(partial(precopy, host, port))
-    control.ask(host.folder, "keep", object, disk="disk", address=f"{ADDRESS}:{port}")
+    control.ask(host.folder, protocol.Keep(disk="disk", address=f"{ADDRESS}:{port}"))
     return took_s
 
 
@@ -180,7 +180,7 @@ def move_and_cut(host: Host, other: Host, hosts: list[Host]) -> dict[str, float]
     with guest(host) as write:
         write()
     precopy(host, other.settings.port)
-    control.ask(host.folder, "send", object, disk="disk", address=there)
+    control.ask(host.folder, protocol.Send(disk="disk", address=there))
     with guest(other) as write:
         found["a move: the new host takes the disk, ms"] = 1000 * timed(partial(other.disks.take, "disk"))
         found["a move: the first flush, ms"] = 1000 * timed(write)

@@ -15,7 +15,7 @@ import pytest
 from lucos.agent.config import AgentConfig, Identity, Images, Security, dump_config
 from lucos.agent.disks import disks_dir
 from lucos.agent.security import create_authority, issue_certificate
-from lucos.images.serving import control
+from lucos.images.serving import control, protocol
 
 HOST = "127.0.0.1"
 
@@ -56,12 +56,12 @@ def test_a_second_one_takes_over_when_the_first_ends(
             services.append(subprocess.Popen(command, env=environment))
             assert systemd.recv(100) == b"READY=1"
         folder = disks_dir(config)
-        assert control.ask(folder, "names", list[str]) == []
+        assert control.ask(folder, protocol.Names()) == []
         services[0].send_signal(signal.SIGTERM)
         assert services[0].wait(600) == 0
         assert systemd.recv(100) == b"READY=1"
         assert services[1].poll() is None
-        assert control.ask(folder, "names", list[str]) == []
+        assert control.ask(folder, protocol.Names()) == []
     finally:
         for service in services:
             service.terminate()

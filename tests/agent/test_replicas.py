@@ -11,7 +11,7 @@ from lucos.agent.doctor.replicas import judge_replicas
 from lucos.environments.vefile import parse_ve
 from lucos.errors import InputError
 from lucos.hypervisors.disks import Disks
-from lucos.images.serving import control
+from lucos.images.serving import control, protocol
 from lucos.model import VmSpec
 from lucos.overlay import Member
 
@@ -52,7 +52,9 @@ def test_a_contradiction_is_refused_at_its_line(vm: str, why: str) -> None:
 
 def test_the_disk_service_hears_where_the_replica_belongs(tmp_path: Path) -> None:
     heard: list[object] = []
-    with control.answering(tmp_path, {"replicate": lambda **said: heard.append(said.get("other_site"))}):
+    with control.answering(
+        tmp_path, [control.operation(protocol.Replicate)(lambda **said: heard.append(said["other_site"]))]
+    ):
         for spec in (db(FAR), db('replica = "near"')):
             Disks(tmp_path, 0).replicate("a", spec)
     assert heard == [True, False]

@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 
 from lucos.actors.ports import DISK_FAILED, DISK_RECOVERED, DISK_TROUBLE, VmSample
-from lucos.errors import LucError, Unreachable
+from lucos.errors import Unreachable
 from lucos.hypervisors import disk_pauses
 from lucos.hypervisors.disk_pauses import CALM_S, CALM_UNSEEN_S, DiskPauses, Health, ask_health
-from lucos.images.serving import control
+from lucos.images.serving import control, protocol
 from lucos.images.serving.faults import ExportHealth, Fault
 from lucos.model import DataDisk, VmSpec, VmState
 
@@ -57,7 +57,7 @@ def test_a_vm_that_retries_has_one_event_at_each_end() -> None:
     ("found", "cause"),
     [
         (Unreachable("gone"), "does not answer (systemctl restart luc-disks on h1)"),
-        (LucError("KeyError: 'health'"), "is of an older release"),
+        (control.Unsupported("no such operation"), "is of an older release"),
         (health(ExportHealth(), None), "does not serve it"),
         (health(ExportHealth()), "knows of no error"),
         (health(ExportHealth(Fault(errno.EROFS))), "the drive of h1 fails: Read-only file system (dmesg"),
@@ -81,7 +81,7 @@ def test_no_vm_recovers_while_the_service_is_silent() -> None:
 
 
 def test_an_older_service_is_given_longer_than_a_request_waits() -> None:
-    host, older = Host(), LucError("KeyError: 'health'")
+    host, older = Host(), control.Unsupported("no such operation")
     host.sees(FAILED, older)
     assert host.sees(RUNNING, older, 35.0)
     assert not host.sees(RUNNING, older, CALM_UNSEEN_S)
@@ -104,7 +104,9 @@ def test_an_overtaken_reading_begins_nothing() -> None:
 
 def test_the_service_is_asked_about_all_disks_of_a_vm(tmp_path: Path) -> None:
     broken = ExportHealth(Fault(errno.EIO))
-    with control.answering(tmp_path, {"health": lambda: {"life": broken, "other": ExportHealth()}}):
+    with control.answering(
+        tmp_path, [control.operation(protocol.Health)(lambda: {"life": broken, "other": ExportHealth()})]
+    ):
         assert ask_health(tmp_path, [("uuid", SPEC)]) == {SPEC.id: [None, broken]}
 
 

@@ -25,7 +25,7 @@ from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.blobs.collect import collect
 from lucos.images.mirrors import Mirror, lazydisk
 from lucos.images.mirrors.local import LocalCopy
-from lucos.images.serving import control
+from lucos.images.serving import control, protocol
 from lucos.images.serving.chunkserver import handler
 from lucos.images.serving.locks import UPLOADS_MAX
 from lucos.images.serving.vmimages import AS_LEFT
@@ -331,14 +331,14 @@ def test_a_host_knows_how_much_of_a_disk_is_yet_to_come(hosts: Pair) -> None:
     h1.handlers[Op.DISK_READ] = lambda *request: go.wait(60.0) and read(*request)
     h2.disks.take("a")
     agent, spec = Disks(h2.folder, 0), VmSpec(VM, "shop", "base")
-    with control.answering(h2.folder, {"elsewhere_bytes": h2.disks.elsewhere_bytes}):
+    with control.answering(h2.folder, [control.operation(protocol.ElsewhereBytes)(h2.disks.elsewhere_bytes)]):
         try:
             assert agent.elsewhere_bytes("a", spec) == CHUNK
         finally:
             go.set()
         wait_until(lambda: h2.listed()["a"].whole, 30.0, "the copy of the disk")
         assert agent.elsewhere_bytes("a", spec) is None
-    with control.answering(h2.folder, {}):  # an earlier release
+    with control.answering(h2.folder, []):  # an earlier release
         assert agent.elsewhere_bytes("a", spec) is None
         assert agent.precopy("a", "127.0.0.1", 0.0) is None
 

@@ -18,7 +18,7 @@ from lucos.hypervisors.disks import Disks
 from lucos.images.blobs import CHUNK_BYTES, Blobs, BlobSettings
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.blobs.collect import collect
-from lucos.images.serving import control
+from lucos.images.serving import control, protocol
 from lucos.images.serving import nbdwire as wire
 from lucos.images.serving.chunkserver import ChunkServer, Handler
 from lucos.images.serving.guests import GuestDisks
@@ -402,7 +402,7 @@ def test_hosts_keep_images_for_each_other(tmp_path: Path) -> None:
             blobs.write(blob, 0, b"\1" * (8 * CHUNK))
             Catalogue(blobs).add("base", blob)
         service = Disks(folders[0], 0)
-        service.attach("a", "base", "vm")
+        service.attach(protocol.Attach("a", "base", "vm"))
         service.prepare("a", "vm", "base")
         service.mark("a", "")
         assert service.kept("a") == 2

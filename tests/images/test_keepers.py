@@ -22,7 +22,7 @@ from lucos.images.blobs.repair import repair
 from lucos.images.blobs.verify import verify
 from lucos.images.jobfiles import JobFiles
 from lucos.images.library import Library
-from lucos.images.serving import control, upkeep
+from lucos.images.serving import control, protocol, upkeep
 from lucos.images.serving.keepers import LOST_S, Keepers, copies_among
 from lucos.images.serving.mending import MENDED, Mended, Mending
 from lucos.images.serving.service import ServiceSettings, serve
@@ -53,7 +53,7 @@ def test_images_on_one_host_become_those_of_all(tmp_path: Path, monkeypatch: pyt
     for host, offered in zip(hosts, (shared[0].offered, None), strict=True):
         host.settings = msgspec.structs.replace(host.settings, stores=(url,), offered=offered)
         host.start()
-    hosts[1].disks.attach("a1", "debian", "shop.web")
+    hosts[1].disks.attach(protocol.Attach("a1", "debian", "shop.web"))
     hosts[1].disks.prepare("a1", "shop.web", "debian")
     for host in hosts:
         host.stop()
@@ -112,8 +112,8 @@ class Host:
         self._ended.set()
         self._thread.join()
 
-    def ask(self, op: str, **args: object) -> None:
-        control.ask(self.settings.folder, op, object, **args)
+    def ask(self, request: control.Request[None]) -> None:
+        control.ask(self.settings.folder, request)
 
     def job_files(self) -> JobFiles:
         return JobFiles(lambda: Library(self.folder, self.settings.open_blobs()), Path(__file__))
@@ -150,7 +150,7 @@ def hosts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[list[Host
 
 def test_the_first_host_burns_down(hosts: list[Host]) -> None:
     first, second, third = hosts
-    first.disks.attach("a1", "debian", "shop.web")
+    first.disks.attach(protocol.Attach("a1", "debian", "shop.web"))
     first.disks.prepare("a1", "shop.web", "debian")
     first.disks.mark("a1", "")
     assert first.disks.kept("a1") == 2
@@ -164,8 +164,8 @@ def test_the_first_host_burns_down(hosts: list[Host]) -> None:
         make_image(blobs, "alpine")
         names = {image.name.partition("+")[0] for image in Catalogue(blobs).all()}
         assert names == {"alpine", "debian", "job", "shop.web"}
-    second.disks.attach("b1", "alpine", "shop.db")
-    second.disks.attach("a2", "debian", "shop.web")
+    second.disks.attach(protocol.Attach("b1", "alpine", "shop.db"))
+    second.disks.attach(protocol.Attach("a2", "debian", "shop.web"))
     second.disks.prepare("a2", "shop.web", "debian")
     second.disks.mark("a2", "")
     assert second.disks.kept("a2") > 2
@@ -180,12 +180,12 @@ def test_the_first_host_burns_down(hosts: list[Host]) -> None:
 
 def test_hosts_leave_one_by_one_and_the_last_keeps_all(hosts: list[Host]) -> None:
     for host in (hosts[0], hosts[2]):
-        host.ask("hand_over", alone=False)
+        host.ask(protocol.HandOver(alone=False))
         host.stop()
         shutil.rmtree(host.folder)
     last = hosts[1]
     last.wait_mended("h2")
-    last.ask("hand_over", alone=True)
+    last.ask(protocol.HandOver(alone=True))
     last.stop()
     # It is in no LUC any more, and has them for itself.
     with closing(Blobs([FileStore(last.folder / "images")])) as blobs:

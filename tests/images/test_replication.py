@@ -22,7 +22,7 @@ from lucos.images.peers import Peer
 from lucos.images.replicas import primary
 from lucos.images.replicas.choice import Policy, Rank, candidates
 from lucos.images.replicas.resync import Resync
-from lucos.images.serving import control, nbd
+from lucos.images.serving import control, nbd, protocol
 from lucos.images.serving import nbdwire as wire
 from lucos.images.serving.inventory import Inventory
 from lucos.images.serving.journals import CHANGE
@@ -420,7 +420,11 @@ def test_a_move_that_is_called_off_leaves_no_copy(vm: VmHistory) -> None:
 def test_the_agent_copies_a_disk_ahead_and_calls_that_off(vm: VmHistory) -> None:
     h1, _, h3 = vm.hosts
     agent, name = Disks(h1.folder, h3.peer.port), vm.names[ROOT]
-    with control.answering(h1.folder, {"precopy": h1.disks.precopy, "keep": h1.disks.keep}):
+    table = (
+        control.operation(protocol.Precopy)(h1.disks.precopy),
+        control.operation(protocol.Keep)(h1.disks.keep),
+    )
+    with control.answering(h1.folder, table):
         wait_until(lambda: agent.precopy(name, h3.peer.host, 2.0**20) is None, 30.0, "the copy")
         assert [*h3.folder.glob("replicas/*")]
         agent.keep(name, h3.peer.host, VmSpec(ROOT, "shop", "base"))

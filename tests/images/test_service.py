@@ -12,7 +12,7 @@ from threading import Event, Thread
 import pytest
 
 from lucos.agent.security import CLOCK_SKEW, create_authority, create_key, sign_request
-from lucos.images.serving import control
+from lucos.images.serving import control, protocol
 from lucos.images.serving.service import ServiceSettings, serve
 from lucos.images.stores import StoreAway
 from lucos.images.stores.opening import open_store
@@ -81,7 +81,7 @@ def test_a_removed_host_is_shut_out_until_it_joins_again(tmp_path: Path) -> None
     void = {"h2": removed_s - CLOCK_SKEW.total_seconds()}
     with serving(settings), store("h2") as h2, store("h3") as h3:
         assert h2.create("before", b"data")
-        control.ask(settings.folder, "void", object, until=void)
+        control.ask(settings.folder, protocol.Void(void))
         with pytest.raises(StoreAway):
             h2.get("before")
         assert h3.get("before") == b"data"

@@ -18,7 +18,7 @@ from lucos.hypervisors.disks import Disks
 from lucos.images.blobs import Blobs
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.blobs.collect import collect
-from lucos.images.serving import control
+from lucos.images.serving import control, protocol
 from lucos.images.serving import nbdwire as wire
 from lucos.images.serving.service import ServiceSettings, serve
 from lucos.images.stores import FileStore
@@ -86,7 +86,7 @@ class Servers:
 
     def hold(self, *images: str) -> None:
         for node in ("h2", "h3"):
-            control.ask(self.settings[node].folder, "hold", object, images=images)
+            control.ask(self.settings[node].folder, protocol.Hold(images))
             self.wait(lambda node=node: self.copies(node) >= len(images), f"copies on {node}")
 
     def read(self, node: str, disk: str) -> bytes:
@@ -104,7 +104,7 @@ class Servers:
     def send(self, disk: str, node: str, to: str) -> None:
         """What a migration begins with."""
         address = f"{HOSTS[to]}:{self.port}"
-        control.ask(self.settings[node].folder, "send", object, disk=disk, address=address)
+        control.ask(self.settings[node].folder, protocol.Send(disk=disk, address=address))
 
     def checkpoint(self, node: str, disk: str, vm: str) -> int:
         self.disks[node].prepare(disk, vm, "debian")
@@ -149,20 +149,20 @@ def servers(tmp_path: Path) -> Iterator[Servers]:
 
 def test_vms_start_again_without_the_store_and_it_hears_of_them_later(servers: Servers) -> None:
     h2, h3 = servers.disks["h2"], servers.disks["h3"]
-    servers.disks["h1"].attach("a1", "debian", "shop.web")
+    servers.disks["h1"].attach(protocol.Attach("a1", "debian", "shop.web"))
     assert servers.checkpoint("h1", "a1", "shop.web") == 2
-    h2.attach("b1", "debian", "shop.db")
+    h2.attach(protocol.Attach("b1", "debian", "shop.db"))
     servers.hold("debian")
     servers.cut()
     # One that runs elsewhere reads what it never read before; that of h1 starts again.
     assert servers.read("h2", "b1") == DATA
-    h2.attach("a2", "debian", "shop.web")
+    h2.attach(protocol.Attach("a2", "debian", "shop.web"))
     assert servers.read("h2", "a2") == DATA
     servers.write("h2", "a2", b"\7" * CHUNK)
     with pytest.raises(OperationFailed, match="Connection refused"):
         servers.checkpoint("h2", "a2", "shop.web")
     with pytest.raises(OperationFailed, match="no copy of image other"):
-        h2.attach("c1", "other", "shop.cache")
+        h2.attach(protocol.Attach("c1", "other", "shop.cache"))
     # Both move on, and one ends.
     for disk in ("a2", "b1"):
         servers.send(disk, "h2", "h3")
@@ -186,7 +186,7 @@ def test_vms_start_again_without_the_store_and_it_hears_of_them_later(servers: S
 
 def test_a_guest_waits_for_a_store_that_is_started_again(servers: Servers) -> None:
     """As when its host is upgraded, before others have copies."""
-    servers.disks["h2"].attach("b1", "debian", "shop.db")
+    servers.disks["h2"].attach(protocol.Attach("b1", "debian", "shop.db"))
     servers.cut()
     read: list[bytes] = []
     guest = Thread(target=lambda: read.append(servers.read("h2", "b1")))
@@ -198,7 +198,7 @@ def test_a_guest_waits_for_a_store_that_is_started_again(servers: Servers) -> No
 
 def test_a_disk_that_a_crash_left_is_served_when_the_store_is_back(servers: Servers) -> None:
     """Only the store knows whether a commit that was under way was published."""
-    servers.disks["h2"].attach("b1", "debian", "shop.db")
+    servers.disks["h2"].attach(protocol.Attach("b1", "debian", "shop.db"))
     servers.write("h2", "b1", b"\7" * CHUNK)
     servers.stop_hosts()
     state = servers.settings["h2"].folder / "b1" / "state.json"
@@ -214,12 +214,12 @@ def test_a_disk_that_a_crash_left_is_served_when_the_store_is_back(servers: Serv
 
 def test_a_vm_starts_again_from_its_checkpoint(servers: Servers) -> None:
     """It was made on the host that is lost, and kept there."""
-    servers.disks["h1"].attach("a1", "debian", "shop.web")
+    servers.disks["h1"].attach(protocol.Attach("a1", "debian", "shop.web"))
     servers.write("h1", "a1", b"\7" * CHUNK)
     checkpoint = f"shop.web@{servers.checkpoint('h1', 'a1', 'shop.web')}"
     servers.hold("debian", checkpoint)
     servers.cut()
-    servers.disks["h3"].attach("a2", checkpoint, "shop.web")
+    servers.disks["h3"].attach(protocol.Attach("a2", checkpoint, "shop.web"))
     assert servers.read("h3", "a2") == b"\7" * CHUNK + DATA[CHUNK:]
 
 
@@ -230,14 +230,14 @@ def test_a_stale_disk_that_began_without_the_store_never_takes_over_from_a_later
     stale, live = (Token("0" * 12, epoch).name(0) for epoch in (1, 2))
     servers.hold("debian")
     servers.cut()
-    h2.attach(stale, "debian", "shop.db")
-    h2.attach("fresh", "debian", "shop.web", fresh=True)
+    h2.attach(protocol.Attach(stale, "debian", "shop.db"))
+    h2.attach(protocol.Attach("fresh", "debian", "shop.web", fresh=True))
     h2.end("fresh")
     assert [(each.disk, each.untold) for each in h2.local({})[0]] == [(stale, True)]
     servers.write("h2", stale, b"\7" * CHUNK)
     servers.start_store()
     servers.back("h2", "h3")
-    h3.attach(live, "debian", "shop.db", again=True, force=True)
+    h3.attach(protocol.Attach(live, "debian", "shop.db", again=True, force=True))
     servers.write("h3", live, b"\10" * CHUNK)
     with pytest.raises(Refused, match="began again elsewhere"):
         servers.checkpoint("h2", stale, "shop.db")
@@ -250,7 +250,7 @@ def test_a_stale_disk_that_began_without_the_store_never_takes_over_from_a_later
     assert (found.version, found.writer, found.open) == (version, live, False)
     assert h2.change(ImageTask(Verb.PUBLISH, source="shop.db")) == (0, ("shop-db",))
     for image, byte in (("shop-db", b"\10"), ("1+aside", b"\7")):
-        h2.attach(image[0], image, "shop.other")
+        h2.attach(protocol.Attach(image[0], image, "shop.other"))
         assert servers.read("h2", image[0])[:1] == byte
     servers.wait(lambda: not [*servers.settings["h2"].folder.glob("fresh*")], "the end of the fresh disk")
 
@@ -258,7 +258,7 @@ def test_a_stale_disk_that_began_without_the_store_never_takes_over_from_a_later
 def test_no_vm_begins_with_older_data_because_the_store_is_away(servers: Servers) -> None:
     h2, h3 = servers.disks["h2"], servers.disks["h3"]
     for disk, vm in (("a", "shop.db"), ("b", "shop.web")):
-        h2.attach(disk, "debian", vm)
+        h2.attach(protocol.Attach(disk, "debian", vm))
         servers.write("h2", disk, b"\7" * CHUNK if disk == "a" else b"\6" * CHUNK)
         h2.end(disk)
     version, _ = h2.store("a", "shop.db"), h2.store("b", "shop.web")
@@ -268,11 +268,11 @@ def test_no_vm_begins_with_older_data_because_the_store_is_away(servers: Servers
         h3.look_up(["shop.db"])
     for vm, least in (("shop.web", 0), ("shop.web", 2), ("shop.db", 0), ("shop.db", version + 1)):
         with pytest.raises(OperationFailed):
-            h3.attach("c", "debian", vm, again=True, least=least)
+            h3.attach(protocol.Attach("c", "debian", vm, again=True, least=least))
     assert h3.local({})[0] == ()
-    h3.attach("c", "debian", "shop.db", again=True, least=version)
+    h3.attach(protocol.Attach("c", "debian", "shop.db", again=True, least=version))
     assert servers.read("h3", "c")[:1] == b"\7"
-    h3.attach("d", "debian", "shop.web", again=True, force=True)
+    h3.attach(protocol.Attach("d", "debian", "shop.web", again=True, force=True))
     assert servers.read("h3", "d") == DATA
-    h2.attach("e", "debian", "shop.web", again=True, former="b")
+    h2.attach(protocol.Attach("e", "debian", "shop.web", again=True, former="b"))
     assert servers.read("h2", "e")[:1] == b"\6"

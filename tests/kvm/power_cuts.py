@@ -19,7 +19,8 @@ import pytest
 from whole_server import NETWORK, PATIENCE_S, Rack, Server
 
 from lucos.actors.keeping import ImageTask, LocalDisk, Verb
-from lucos.images.serving import control
+from lucos.images.peers import Peer
+from lucos.images.serving import control, protocol
 from lucos.images.serving import nbdwire as wire
 from lucos.images.serving.service import ServiceSettings
 from lucos.lab.processes import wait_until
@@ -48,16 +49,18 @@ class Host:
         server.forward(self._near / control.NAME, settings.folder / control.NAME)
         server.forward(self._near / "nbd", settings.socket)
         others = [each for each in server.rack.servers if each is not server]
-        self.ask("know", others=[{"name": it.name, "host": it.address, "port": PORT} for it in others])
+        self.ask(protocol.Know([Peer(it.name, it.address, PORT) for it in others]))
 
-    def ask(self, op: str, result: type = object, **args: object):
-        return control.ask(self._near, op, result, **args)
+    def ask(self, request: control.Request):
+        return control.ask(self._near, request)
 
     def disks(self) -> dict[str, LocalDisk]:
-        return {disk.disk: disk for disk in self.ask("list", tuple[list[LocalDisk], bool, int])[0]}
+        return {disk.disk: disk for disk in self.ask(protocol.ListDisks())[0]}
 
     def attach(self, disk: str, former: str = "") -> None:
-        self.ask("attach", disk=disk, image=VOLUME, vm=VOLUME, again=True, former=former, replicated=True)
+        self.ask(
+            protocol.Attach(disk=disk, image=VOLUME, vm=VOLUME, again=True, former=former, replicated=True)
+        )
 
     def guest(self, disk: str) -> Client:
         client = Client(str(self._near / "nbd"))
@@ -136,7 +139,7 @@ def test_no_acknowledged_write_is_lost(bare_rack: Rack, store: None) -> None:
 
     for each in (host, other):
         each.boot()
-    host.ask("make", disk=VOLUME, size_bytes=SIZE_BYTES)
+    host.ask(protocol.Make(disk=VOLUME, size_bytes=SIZE_BYTES))
     host.attach(disk := next(names))
     for cut in CUTS:
         wait(lambda host=host, disk=disk: host.disks()[disk].replica, "the replica")
@@ -155,11 +158,11 @@ def test_no_acknowledged_write_is_lost(bare_rack: Rack, store: None) -> None:
             host.boot()
         elif cut != "replica":
             fence, lost, host, other = next(names), disk, other, host
-            assert host.ask("change", task=ImageTask(Verb.PROMOTE, VOLUME, fence=fence))[1] == [host.name]
+            assert host.ask(protocol.Change(ImageTask(Verb.PROMOTE, VOLUME, fence=fence)))[1] == (host.name,)
             host.attach(disk := next(names), fence)
             if cut != CUTS[-1]:
                 other.boot()
-                other.ask("shut", disk=lost)
-                other.ask("drop", disk=lost)
+                other.ask(protocol.Shut(lost))
+                other.ask(protocol.Drop(lost))
         guest.check(host.guest(disk))
         print(f"after the power cut of {cut}: none of {guest.acknowledged} acknowledged writes is lost")

@@ -13,11 +13,8 @@ import time
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from contextlib import closing, suppress
-from functools import partial
 from pathlib import Path
 from threading import Event, Thread
-
-import msgspec
 
 from lucos.actors.private import private_folder
 from lucos.agent.config import AgentConfig, load_config
@@ -26,7 +23,7 @@ from lucos.errors import LucError, OperationFailed, Unreachable
 from lucos.hypervisors.settings import libvirtd_sockets
 from lucos.images.library import Library
 from lucos.images.peers import Peer
-from lucos.images.serving import control
+from lucos.images.serving import control, protocol
 from lucos.images.serving.service import ServiceSettings, announce
 from lucos.images.stores.opening import SHARED
 from lucos.images.stores.registry import ANSWER_S
@@ -181,24 +178,23 @@ class DiskService:
         """Tell the service of other hosts, which serve it images and keep its replicas; blocks."""
         if (me := next((member for member in members if member.node == self._node), None)) is None:
             return
-        others = msgspec.to_builtins(peers_of(me, members, self._port))
-        know = partial(control.ask, self._folder, "know", object, others=others)
+        others = peers_of(me, members, self._port)
         try:
-            know(site=me.site, leaves=LEAVES_TAG in me.tags)
+            control.ask(self._folder, protocol.Know(others, me.site, leaves=LEAVES_TAG in me.tags))
         except LucError:  # the service is restarting, or runs an older release
             with suppress(LucError):
-                know()
+                control.ask(self._folder, protocol.Know(others))
 
     def hold(self, images: list[str]) -> None:
         """Make the service keep local copies of these images, for restarting VMs; blocks."""
         with suppress(LucError):
-            control.ask(self._folder, "hold", object, images=images)
+            control.ask(self._folder, protocol.Hold(images))
 
     def reach_registry(self, endpoints: list[str]) -> None:
         """Send the service the registry's current endpoints; blocks."""
         if self._shares and endpoints != self._endpoints:
             with suppress(LucError):
-                control.ask(self._folder, "reach_registry", object, endpoints=endpoints)
+                control.ask(self._folder, protocol.ReachRegistry(endpoints))
                 self._endpoints = [*endpoints]
 
     def hand_over(self, *, alone: bool) -> None:
@@ -207,7 +203,7 @@ class DiskService:
         Raises `Refused` while that is not possible.
         """
         if self._shares:
-            control.ask(self._folder, "hand_over", object, alone=alone)
+            control.ask(self._folder, protocol.HandOver(alone))
 
     def forget_host(self, node: str) -> None:
         """Tell the store that a host is gone, and move its share of the images to other hosts; blocks.
@@ -215,7 +211,7 @@ class DiskService:
         `node` was removed, or is this host as it leaves.
         """
         try:
-            control.ask(self._folder, "forget_host", object, node=node)
+            control.ask(self._folder, protocol.ForgetHost(node))
         except LucError as error:
             if self._shares:
                 raise
@@ -227,7 +223,7 @@ class DiskService:
         if until == self._voided:
             return
         try:
-            control.ask(self._folder, "void", object, until=until)
+            control.ask(self._folder, protocol.Void(dict(until)))
         except Unreachable:  # the service is restarting
             return
         except LucError:
@@ -258,7 +254,7 @@ class DiskService:
         while not self._closing.is_set():
             try:
                 # This call blocks until the service ends.
-                control.ask(self._folder, "last", object)
+                control.ask(self._folder, protocol.Last())
             except Unreachable:
                 log.warning("the disk service ended; it is started again")
             self._voided = None
@@ -278,7 +274,7 @@ def main(config: AgentConfig) -> None:
     while control.answers(folder):
         announce()
         with suppress(LucError):
-            control.ask(folder, "last", object)
+            control.ask(folder, protocol.Last())
         time.sleep(RESTART_S / 10)
     command = service_command(config)
     os.execv(command[0], command)

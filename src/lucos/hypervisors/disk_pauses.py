@@ -19,7 +19,7 @@ from lucos.actors.ports import DISK_FAILED, DISK_RECOVERED, DISK_TROUBLE, Domain
 from lucos.errors import LucError, Unreachable
 from lucos.hypervisors.connection import libvirt
 from lucos.hypervisors.disks import names_of
-from lucos.images.serving import control
+from lucos.images.serving import control, protocol
 from lucos.images.serving.faults import ExportHealth, Fault
 from lucos.model import VmSpec, VmState
 
@@ -37,7 +37,7 @@ Health = Mapping[str, Iterable[ExportHealth | None]] | LucError
 def ask_health(folder: Path, machines: Iterable[tuple[str, VmSpec]]) -> Health:
     """Ask the disk service in `folder` about these VMs, each with its domain's UUID. Blocks."""
     try:
-        found = control.ask_within(ANSWER_S, folder, "health", dict[str, ExportHealth])
+        found = control.ask(folder, protocol.Health(), ANSWER_S)
     except LucError as error:
         return error
     return {spec.id: [found.get(name) for name in names_of(uuid, spec)] for uuid, spec in machines}

@@ -13,9 +13,9 @@ import msgspec
 
 from lucos.actors.keeping import Attachment, ImageTask, LocalDisk, StoredImage
 from lucos.actors.ports import LAST, LEFT
-from lucos.errors import LucError, Refused, Unreachable
+from lucos.errors import LucError, Unreachable
 from lucos.hypervisors.pace import Step
-from lucos.images.serving import control
+from lucos.images.serving import control, protocol
 from lucos.images.serving.folders import Label
 from lucos.images.serving.tunnel import Way
 from lucos.model import DataDisk, VmSpec
@@ -25,10 +25,6 @@ T = TypeVar("T")
 Volumes = Mapping[str, Attachment]
 
 log = logging.getLogger(__name__)
-
-
-class _Older(Refused):
-    """The service lacks an operation, or an argument of one."""
 
 
 def names_of(disk: str, spec: VmSpec) -> dict[str, tuple[str, str]]:
@@ -64,28 +60,18 @@ class Disks:
 
     def describe(self, image: str) -> dict[str, str]:
         """An image's metadata. Raises `UnknownObject`, which lists the existing images."""
-        return self._ask("describe", dict[str, str], image=image)
+        return self._ask(protocol.Describe(image))
 
-    def attach(
-        self,
-        disk: str,
-        image: str,
-        vm: str,
-        seed: Mapping[str, str] | None = None,
-        durability: str = "",
-        policy: Mapping[str, object] | None = None,
-        **how: object,
-    ) -> dict[str, str]:
-        """Create the boot disk of `vm` from `image`, and return the image's metadata.
+    def attach(self, request: protocol.Attach) -> dict[str, str]:
+        """Create a disk, with its replica if it is to have one, and return its image's metadata.
 
         The files of a `seed` are served beside it as the disk `DISK.seed`.
         """
-        if replicated := durability == REPLICATED and not how.get("fresh"):
-            how |= {"replicated": True, **(policy or {})}
-        about = self._ask("attach", dict[str, str], disk=disk, image=image, vm=vm, seed=seed, **how)
+        about = self._ask(request)
+        disk, vm, image = request.disk, request.vm, request.image
         try:
-            if replicated:
-                self._ask("replicate", object, disk=disk, vm=vm, image=image, on=True, **(policy or {}))
+            if request.replicated:
+                self._ask(protocol.Replicate(disk, vm, image, True, request.other_site, request.group))
         except LucError:
             self._follow(disk, "stopped", vm, image)
             raise
@@ -95,11 +81,11 @@ class Disks:
         """Begin or end the replication of all disks of the VM with that domain, as `spec` says."""
         on = spec.durability == REPLICATED
         for name, (vm, image) in lasting(disk, spec).items():
-            self._ask("replicate", object, disk=name, vm=vm, image=image, on=on, **_policy(spec))
+            self._ask(protocol.Replicate(name, vm, image, on, spec.other_site, group=spec.id))
 
     def replicas(self, disks: list[str]) -> str:
         """A text for users: which hosts have copies of the writes to these disks, or why none has."""
-        return self._ask("replicas", str, disks=disks)
+        return self._ask(protocol.Replicas(disks))
 
     @contextmanager
     def promise(self, spec: VmSpec, volumes: Volumes, names: Iterable[str] = ()) -> Iterator[Volumes]:
@@ -124,33 +110,24 @@ class Disks:
         disk = how.disk
         image = spec.image if own else image or spec.image
         if empty := not image:
-            image = self._ask("empty_disk", str, cd=next(iter(spec.cdroms), ""))
+            image = self._ask(protocol.EmptyDisk(next(iter(spec.cdroms), "")))
         cdroms, attached = tuple(map(self.cd, spec.cdroms)), ""
-        size = {"size_bytes": spec.disk_gib << 30} if spec.disk_gib else {}
         data: list[DataDisk] = []
         try:
             # Each is kept at once, for the cleanup.
             data.extend(self.plug(each, volumes[each.kept], spec) for each in spec.disks)
-            again = _again(how) if own else {}
-            about = self.attach(
-                disk,
-                image,
-                spec.id,
-                seed,
-                spec.durability,
-                _policy(spec),
-                fresh=spec.fresh,
-                **again,
-                **size,
+            boot = protocol.Attach(
+                disk, image, spec.id, seed, fresh=spec.fresh, size_bytes=spec.disk_gib << 30
             )
+            about = self.attach(_as_durable_as(spec, _again(boot, how) if own else boot))
             attached, hardware = disk, spec.hardware.settled(about)
             if hardware == spec.hardware.settled():  # the image adds nothing
                 hardware = spec.hardware
             if empty and not spec.fresh:  # its own image keeps the hardware when the CD is gone
                 self.prepare(disk, spec.id, image)
             if hardware.has_nvram:
-                whence = {"image": image, "own": spec.id if own else ""}
-                self._ask("restore_nvram", object, disk=disk, firmware=hardware.firmware or "bios", **whence)
+                firmware = hardware.firmware or "bios"
+                self._ask(protocol.RestoreNvram(disk, image, firmware, own=spec.id if own else ""))
         except BaseException:
             self.follow(attached, "stopped", msgspec.structs.replace(spec, disks=tuple(data)))
             raise
@@ -158,55 +135,54 @@ class Disks:
 
     def cd(self, image: str) -> str:
         """`NAME@NUMBER` of a CD; "" for none, or for one that was removed."""
-        return image and self._ask("cd", str, image=image)
+        return image and self._ask(protocol.Cd(image))
 
     def share(self, shares: dict[str, int]) -> None:
         """Give these disks their shares of the service's time, and all others the default share."""
-        self._ask("share", object, shares=shares)
+        self._ask(protocol.Share(shares))
 
     def save_nvram(self, disk: str, spec: VmSpec) -> None:
         """Copy a VM's UEFI variables and TPM to the store if they have changed."""
-        self._ask("save_nvram", object, disk=disk, vm=spec.id, origin=spec.image)
+        self._ask(protocol.SaveNvram(disk=disk, vm=spec.id, origin=spec.image))
 
     def plug(self, disk: DataDisk, how: Attachment, spec: VmSpec) -> DataDisk:
         """Serve a data disk as it was last detached, or in the version that its `life` names."""
         size, version = disk.size_gib << 30, disk.life if disk.life.find("@") > 0 else ""
         if version or not how.former:
-            self._ask("make", object, disk=disk.kept, size_bytes=size, image=version or disk.image)
-        again = {} if version else _again(how)
-        image, durability = version or disk.kept, spec.durability
-        self.attach(how.disk, image, disk.kept, None, durability, _policy(spec), size_bytes=size, **again)
+            self._ask(protocol.Make(disk=disk.kept, size_bytes=size, image=version or disk.image))
+        data = protocol.Attach(how.disk, version or disk.kept, disk.kept, size_bytes=size)
+        self.attach(_as_durable_as(spec, data if version else _again(data, how)))
         return msgspec.structs.replace(disk, life=how.disk)
 
     def resize(self, disk: str, size_bytes: int) -> None:
         """Set a disk's size from QEMU's next connection on. Raises `Refused` if it would shrink."""
-        self._ask("resize", object, disk=disk, size_bytes=size_bytes)
+        self._ask(protocol.Resize(disk=disk, size_bytes=size_bytes))
 
     def end(self, disk: str, vm: str = "", image: str = "") -> None:
         """Report that the disk's VM, booted from `image`, has ended. The disk stays unless it is fresh."""
-        self._ask("end", object, disk=disk, vm=vm, image=image)
+        self._ask(protocol.End(disk=disk, vm=vm, image=image))
 
     def local(self, labels: Mapping[str, Label]) -> tuple[tuple[LocalDisk, ...], bool, int]:
         """`disks`, `full` and `room_bytes` of `DisksListed`. `labels` are those of the VMs' disks."""
-        return self._ask("list", tuple[tuple[LocalDisk, ...], bool, int], machines=labels)
+        return self._ask(protocol.ListDisks(labels))
 
     def store(self, disk: str, image: str, unsaved_bytes: int = 0) -> int:
         """Upload a disk that is over; see `keeping.StoreDisk`. Returns its version, 0 if superseded."""
-        return self._ask("store", int, disk=disk, image=image, unsaved_bytes=unsaved_bytes)
+        return self._ask(protocol.Store(disk=disk, image=image, unsaved_bytes=unsaved_bytes))
 
     def shut(self, disk: str) -> None:
-        self._ask("shut", object, disk=disk)
+        self._ask(protocol.Shut(disk))
 
     def drop(self, disk: str, *, left: bool = False) -> None:
-        self._ask("drop", object, disk=disk, left=left)
+        self._ask(protocol.Drop(disk=disk, left=left))
 
     def look_up(self, names: Collection[str]) -> tuple[dict[str, StoredImage], bool]:
         """What the store has of these volumes, and whether it is nearly full."""
-        return self._ask("look_up", tuple[dict[str, StoredImage], bool], names=names)
+        return self._ask(protocol.LookUp([*names]))
 
     def change(self, task: ImageTask) -> tuple[int, tuple[str, ...]]:
         """Returns the latest version of the task's image, and the images that it published."""
-        return self._ask("change", tuple[int, tuple[str, ...]], task=task)
+        return self._ask(protocol.Change(task))
 
     def step(self, names: Collection[str]) -> Step | None:
         """How far the transfer of these disks, or of the memory of this VM, is. None if there is none.
@@ -214,7 +190,7 @@ class Disks:
         Transfers take turns, so one that has not begun makes progress as long as others do.
         """
         try:
-            found = self._ask("transfers", dict[str, tuple[str, int, int]])
+            found = self._ask(protocol.Transfers())
         except LucError:  # it restarts, or runs an older release
             return None
         for name, done_bytes, total_bytes in (found[name] for name in names if name in found):
@@ -225,45 +201,45 @@ class Disks:
 
     def room(self, vms: list[str]) -> dict[str, int]:
         """How many bytes the disks of VMs take in the store."""
-        return self._ask("room", dict[str, int], vms=vms)
+        return self._ask(protocol.Room(vms))
 
     def sizes(self, images: list[str]) -> dict[str, int]:
         """The size in bytes of each image that exists."""
-        return self._ask("sizes", dict[str, int], images=images)
+        return self._ask(protocol.Sizes(images))
 
     def prepare(self, disk: str, vm: str, origin: str) -> None:
         """Make the disk's checkpoints versions of the image named `vm`, which is based on `origin`."""
-        self._ask("prepare", object, disk=disk, vm=vm, origin=origin)
+        self._ask(protocol.Prepare(disk=disk, vm=vm, origin=origin))
 
     def mark(self, disk: str, note: str) -> None:
         """Take a checkpoint of the disk as it is now. The guest may resume when this returns."""
-        self._ask("mark", object, disk=disk, note=note)
+        self._ask(protocol.Mark(disk=disk, note=note))
 
     def kept(self, disk: str) -> int:
         """Wait until the disk's checkpoint is in the store, and return its version number."""
-        return self._ask("kept", int, disk=disk)
+        return self._ask(protocol.Kept(disk))
 
     def remember(self, image: str, path: Path) -> None:
         """Keep the saved memory of a VM beside the version (`NAME@NUMBER`) of its disk."""
-        self._ask("remember", object, image=image, path=str(path))
+        self._ask(protocol.Remember(image=image, path=str(path)))
 
     def recall(self, image: str, path: Path, *, shared: bool = False) -> None:
         """Fetch saved memory into a file. Hosts cache `shared` memory for a while and serve it."""
-        self._ask("recall_shared" if shared else "recall", object, image=image, path=str(path))
+        self._ask((protocol.RecallShared if shared else protocol.Recall)(image, str(path)))
 
     def forget(self, images: tuple[str, ...]) -> None:
         """Drop versions (`NAME@NUMBER`) that checkpoints made, unless they are in use."""
-        self._ask("forget", object, images=images)
+        self._ask(protocol.Forget([*images]))
 
     def revert(self, image: str) -> int:
         """Revert the image of a stopped VM or data disk to an earlier version; see `keeping.Revert`."""
-        return self._ask("revert", int, image=image)
+        return self._ask(protocol.Revert(image))
 
     def elsewhere_bytes(self, disk: str, spec: VmSpec) -> int | None:
         """How much of a VM's disks has yet to come from its former host; None once they are whole."""
         try:
-            return self._ask("elsewhere_bytes", int | None, disks=[*names_of(disk, spec)])  # type: ignore[arg-type]
-        except _Older:  # VMs must move all the same
+            return self._ask(protocol.ElsewhereBytes([*names_of(disk, spec)]))
+        except control.Unsupported:  # VMs must move all the same
             return None
 
     def precopy(self, name: str, address: str, rate_bytes_s: float) -> int | None:
@@ -273,16 +249,16 @@ class Disks:
         """
         there = f"{address}:{self._port}"
         try:
-            return self._ask("precopy", int | None, disk=name, address=there, rate_bytes_s=rate_bytes_s)  # type: ignore[arg-type]
-        except _Older:  # the destination fetches the disk after the move
+            return self._ask(protocol.Precopy(disk=name, address=there, rate_bytes_s=rate_bytes_s))
+        except control.Unsupported:  # the destination fetches the disk after the move
             return None
 
     def leave(self, disk: str, address: str, spec: VmSpec) -> Way:
         """Before a migration, make the target host serve the disks too. Return the sockets to use."""
         there = f"{address}:{self._port}"
         for data in spec.disks:
-            self._ask("send", object, disk=data.life, address=there)
-        return self._ask("leave", Way, disk=disk, address=there, vm=spec.id)
+            self._ask(protocol.Send(disk=data.life, address=there))
+        return self._ask(protocol.Leave(disk=disk, address=there, vm=spec.id))
 
     def keep(self, disk: str, address: str, spec: VmSpec, way: Way | None = None) -> None:
         """Undo `precopy` and `leave` after a migration that failed or never began."""
@@ -290,7 +266,7 @@ class Disks:
         for name in (*(data.life for data in spec.disks), disk):
             meeting = Path(way.memory).name if way and name == disk else ""
             with suppress(LucError):  # the target drops a disk by itself when it hears no more of it
-                self._ask("keep", object, disk=name, address=there, meeting=meeting)
+                self._ask(protocol.Keep(disk=name, address=there, meeting=meeting))
 
     @contextmanager
     def leaving(self, disk: str, spec: VmSpec) -> Iterator[None]:
@@ -307,11 +283,11 @@ class Disks:
         """The VM has moved to another host."""
         for name in names_of(disk, spec):
             with suppress(LucError):  # that host says so, too, when it takes the disk over
-                self._ask("gone", object, disk=name)
+                self._ask(protocol.Gone(name))
 
     def take(self, disk: str) -> None:
         """Take over a disk whose VM has arrived on this host."""
-        self._ask("take", object, disk=disk)
+        self._ask(protocol.Take(disk))
 
     def follow(self, disk: str, change: str, spec: VmSpec) -> None:
         """Tell the service that a VM has arrived or ended. `disk` is its domain's UUID, or "" if none."""
@@ -331,40 +307,41 @@ class Disks:
 
     def save(self, disk: str, vm: str, image: str) -> None:
         """Upload the disk's current state while its guest runs on. `vm`, `image`: see `names_of`."""
-        self._ask("save", object, disk=disk, vm=vm, image=image)
+        self._ask(protocol.Save(disk=disk, vm=vm, image=image))
 
     def unsaved(self, disks: list[str]) -> tuple[int, float]:
         """How many bytes of these disks are not in the store yet, and since when (Unix time)."""
-        return self._ask("unsaved", tuple[int, float], disks=disks)
+        return self._ask(protocol.Unsaved(disks))
 
     def tend(self, machines: Iterable[tuple[str, VmSpec]]) -> None:
         """Catch up on VMs that arrived while no agent ran. `machines` are those here now."""
         for disk, spec in machines:
             self.follow(disk, "arrived", spec)
 
-    def _ask(self, op: str, result: type[T], **args: object) -> T:
+    def _ask(self, request: control.Request[T]) -> T:
         try:
-            return control.ask(self._folder, op, result, **args)
+            return control.ask(self._folder, request)
         except control.NoAnswer:
             raise Unreachable(
                 f"{self._node}'s disk service does not answer",
                 hint="it starts again by itself; if not: systemctl status luc-disks",
             ) from None
-        except LucError as error:
-            if f"KeyError: '{op}'" not in error.message and "unexpected keyword" not in error.message:
-                raise
-            raise _Older(
+        except control.Unsupported:
+            raise control.Unsupported(
                 f"{self._node}'s disk service runs an older release than its agent",
                 hint="systemctl restart luc-disks; guests wait for it",
             ) from None
 
 
-def _policy(spec: VmSpec) -> dict[str, object]:
-    """How the VM's disks choose the host of their replicas."""
-    return {"other_site": spec.other_site, "group": spec.id}
+def _as_durable_as(spec: VmSpec, request: protocol.Attach) -> protocol.Attach:
+    """With a replica if the VM asks for one and the disk outlasts it."""
+    if spec.durability != REPLICATED or request.fresh:
+        return request
+    return msgspec.structs.replace(request, replicated=True, other_site=spec.other_site, group=spec.id)
 
 
-def _again(how: Attachment) -> dict[str, object]:
-    """The arguments of `attach` for a volume that goes on as it was."""
-    source = {"source": how.source} if how.source else {}
-    return {"again": True, "former": how.former, "force": how.force, "least": how.least, **source}
+def _again(request: protocol.Attach, how: Attachment) -> protocol.Attach:
+    """For a volume that goes on as it was."""
+    return msgspec.structs.replace(
+        request, again=True, former=how.former, force=how.force, least=how.least, source=how.source
+    )

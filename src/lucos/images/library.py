@@ -52,6 +52,21 @@ class Serving(msgspec.Struct, frozen=True):
     modified_bytes: int
 
 
+@control.request("status")
+class _Status(control.Request[Serving]):
+    pass
+
+
+@control.request("commit")
+class _Commit(control.Request[Version]):
+    note: str = ""
+
+
+@control.request("prefetch")
+class _Prefetch(control.Request[None]):
+    pass
+
+
 class Library:
     """Names are as users type them: `NAME`, `NAME@7` or `NAME@tag`. Close it, as it has threads."""
 
@@ -197,7 +212,7 @@ class Library:
     def serving(self, disk: str) -> Serving | None:
         """The process that serves a disk (`NAME` or `NAME@7`), if any."""
         with suppress(Unreachable):
-            return control.ask(self._disks_dir / disk, "status", Serving)
+            return control.ask(self._disks_dir / disk, _Status())
         return None
 
     @contextmanager
@@ -219,11 +234,17 @@ class Library:
     def answering(self, disk: str, mirror: Mirror, uri: str) -> Iterator[None]:
         """Let other processes of this machine commit and prefetch a disk that this one serves."""
 
-        operations: control.Operations = {
-            "status": lambda: Serving(uri, os.getpid(), mirror.modified_bytes),
-            "commit": mirror.commit,
-            "prefetch": lambda: _fetch(mirror, lambda *_: None),
-        }
+        def status() -> Serving:
+            return Serving(uri, os.getpid(), mirror.modified_bytes)
+
+        def prefetch() -> None:
+            _fetch(mirror, lambda *_: None)
+
+        operations = [
+            control.operation(_Status)(status),
+            control.operation(_Commit)(mirror.commit),
+            control.operation(_Prefetch)(prefetch),
+        ]
         with control.answering(self._disks_dir / disk, operations):
             yield
 
@@ -237,7 +258,7 @@ class Library:
                 f"{name} was never served, so nothing of it was modified", hint=f"luc image serve {name}"
             )
         with suppress(Unreachable):
-            return control.ask(folder, "commit", Version, note=note)
+            return control.ask(folder, _Commit(note))
         with closing(Mirror.open(folder, self.blobs)) as mirror:
             return mirror.commit(note)
 
@@ -245,7 +266,7 @@ class Library:
         """Fetch all of an image to its disk on this machine, so that its guest waits for nothing."""
         name = _disk_name(self.catalogue.resolve(reference), fixed="@" in reference)
         with suppress(Unreachable):
-            control.ask(self._disks_dir / name, "prefetch", object)
+            control.ask(self._disks_dir / name, _Prefetch())
             return
         with self.disk(reference) as (_, mirror):
             _fetch(mirror, progress)

@@ -5,16 +5,16 @@ from __future__ import annotations
 import logging
 import os
 import socket
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from socketserver import StreamRequestHandler, ThreadingUnixStreamServer
 from threading import Thread
-from typing import Any, TypeVar
+from typing import Any, ClassVar, Generic, NamedTuple, ParamSpec, TypeVar, get_args
 
 import msgspec
 
-from lucos.errors import LucError, Unreachable, from_wire
+from lucos.errors import LucError, Refused, Unreachable, from_wire
 from lucos.model.ready import ready
 
 NAME = "control.sock"
@@ -23,15 +23,71 @@ REQUEST_BYTES_MAX = 1024 * 1024
 log = logging.getLogger(__name__)
 
 T = TypeVar("T")
-Operations = Mapping[str, Callable[..., object]]
+P = ParamSpec("P")
+R = TypeVar("R", bound="Request[Any]")
+
+_FIRST_OPERATIONS = {
+    *("attach", "cd", "commit", "describe", "detach", "empty_disk", "end", "forget", "hand_over", "hold"),
+    *("keep", "kept", "know", "last", "leave", "make", "mark", "names", "prefetch", "prepare"),
+    *("reach_registry", "recall", "recall_shared", "remember", "replicas", "replicate", "resize"),
+    *("restore_nvram", "revert", "room", "save", "save_nvram", "send", "share", "sizes", "status", "take"),
+    *("unsaved", "void"),
+}
+_LATER_ARGUMENTS = frozenset({"former", "force", "least", "source", "other_site", "group", "site", "leaves"})
+"""A process of b20ff81 knows those operations, without these arguments. It cannot say so itself."""
 
 
 class NoAnswer(Unreachable):
     """Of the process that was asked, and not of a host that this one asked in turn."""
 
 
+class Unsupported(Refused):
+    """The process lacks the operation, or an argument of it, and has done nothing."""
+
+
+class Request(msgspec.Struct, Generic[T], omit_defaults=True):
+    """The fields are the arguments of an operation, and `T` is its answer. Declare each with `request`."""
+
+    op: ClassVar[str]
+    answers: ClassVar[msgspec.json.Decoder[Any]]
+
+    def arguments(self) -> dict[str, Any]:
+        """As they are sent."""
+        return dict(msgspec.to_builtins(self))
+
+    @classmethod
+    def upgrade(cls, arguments: dict[str, Any]) -> dict[str, Any]:
+        """Turn the arguments of an older client into those of today."""
+        return arguments
+
+
+def request(op: str) -> Callable[[type[R]], type[R]]:
+    """Class decorator: give a `Request` its name on the wire, and build its decoders (see `ready`)."""
+
+    def declare(kind: type[R]) -> type[R]:
+        (answer,) = get_args(kind.__orig_bases__[0])  # type: ignore[attr-defined]
+        kind.op, kind.answers = op, msgspec.json.Decoder(answer)
+        return ready(kind)
+
+    return declare
+
+
+class Operation(NamedTuple):
+    kind: type[Request[Any]]
+    handler: Callable[..., object]
+
+
+def operation(kind: Callable[P, Request[T]]) -> Callable[[Callable[P, T]], Operation]:
+    """A row of a server's table: `operation(Kind)(handler)`. The handler gets the request's fields by name.
+
+    In two calls, as mypy then holds the handler's parameters and result to the request.
+    """
+    assert isinstance(kind, type)
+    return lambda handler: Operation(kind, handler)
+
+
 @ready
-class _Request(msgspec.Struct):
+class _Call(msgspec.Struct):
     op: str
     args: dict[str, Any] = {}
 
@@ -41,10 +97,12 @@ class _Answer(msgspec.Struct, omit_defaults=True):
     result: msgspec.Raw = msgspec.Raw(b"null")
     error: tuple[str, str, str] | None = None
     """Kind, message and hint of a `LucError`."""
+    unsupported: bool | None = None
+    """With an error: whether it is `Unsupported`. A process of b20ff81 does not say."""
 
 
 @contextmanager
-def answering(folder: Path, operations: Operations) -> Iterator[None]:
+def answering(folder: Path, operations: Iterable[Operation]) -> Iterator[None]:
     """Answer requests by `operations` meanwhile; only the process that has the disk's lock may."""
     with _address(folder) as address:
         with suppress(FileNotFoundError):
@@ -58,28 +116,32 @@ def answering(folder: Path, operations: Operations) -> Iterator[None]:
                 server.shutdown()
 
 
-def ask(folder: Path, op: str, result: type[T], **args: object) -> T:
+def ask(folder: Path, request: Request[T], silence_s: float | None = None) -> T:
     """The answer of the process that has the disk in `folder` open, or the error that it raised.
 
-    Raises `Unreachable` when there is none. Waits as long as it takes.
+    Raises `NoAnswer` when there is none, or it is silent for `silence_s`. Else waits as long as it takes.
     """
-    return ask_within(None, folder, op, result, **args)
-
-
-def ask_within(silence_s: float | None, folder: Path, op: str, result: type[T], /, **args: object) -> T:
-    """Like `ask`, but a process that is silent for so long is `Unreachable` too."""
+    call = _Call(request.op, request.arguments())
     try:
         with _address(folder) as address, socket.socket(socket.AF_UNIX) as connection:
             connection.settimeout(silence_s)
             connection.connect(address)
-            connection.sendall(msgspec.json.encode(_Request(op, args)) + b"\n")
+            connection.sendall(msgspec.json.encode(call) + b"\n")
             with connection.makefile("rb") as lines:
                 answer = msgspec.json.decode(lines.readline(), type=_Answer)
     except (OSError, msgspec.DecodeError):
         raise NoAnswer(f"no process serves the disk in {folder}") from None
     if answer.error:
-        raise from_wire(*answer.error)
-    return msgspec.json.decode(answer.result, type=result)
+        kind, message, hint = answer.error
+        if answer.unsupported or (answer.unsupported is None and kind == LucError.__name__ and _is_new(call)):
+            raise Unsupported(message, hint=hint)
+        raise from_wire(kind, message, hint)
+    result: T = request.answers.decode(answer.result)
+    return result
+
+
+def _is_new(call: _Call) -> bool:
+    return call.op not in _FIRST_OPERATIONS or not _LATER_ARGUMENTS.isdisjoint(call.args)
 
 
 def answers(folder: Path) -> bool:
@@ -104,9 +166,9 @@ def _address(folder: Path) -> Iterator[str]:
 class _Server(ThreadingUnixStreamServer):
     daemon_threads = True
 
-    def __init__(self, address: str, operations: Operations) -> None:
+    def __init__(self, address: str, operations: Iterable[Operation]) -> None:
         super().__init__(address, _Handler)
-        self.operations = operations
+        self.operations = {each.kind.op: each for each in operations}
 
 
 class _Handler(StreamRequestHandler):
@@ -117,15 +179,24 @@ class _Handler(StreamRequestHandler):
         if not line:
             return  # somebody looked whether this process is there
         try:
-            request = msgspec.json.decode(line, type=_Request)
-            result = self.server.operations[request.op](**request.args)
+            result = self._perform(msgspec.json.decode(line, type=_Call))
             answer = _Answer(msgspec.Raw(msgspec.json.encode(result)))
         except LucError as error:
-            answer = _Answer(error=(error.kind, error.message, error.hint))
+            answer = _Answer(
+                error=(error.kind, error.message, error.hint), unsupported=isinstance(error, Unsupported)
+            )
         except Exception as error:
             log.exception("request failed")
-            answer = _Answer(
-                error=(LucError.__name__, f"internal error: {type(error).__name__}: {error}", "")
-            )
+            message = f"internal error: {type(error).__name__}: {error}"
+            answer = _Answer(error=(LucError.__name__, message, ""), unsupported=False)
         with suppress(ConnectionError):  # nobody waits for it any more
             self.wfile.write(msgspec.json.encode(answer) + b"\n")
+
+    def _perform(self, call: _Call) -> object:
+        # Agents of b20ff81 look for the words "KeyError: 'OP'" and "unexpected keyword".
+        if call.op not in self.server.operations:
+            raise Unsupported(f"no such operation (KeyError: '{call.op}')")
+        kind, handler = self.server.operations[call.op]
+        if unknown := sorted(call.args.keys() - kind.__struct_fields__):
+            raise Unsupported(f"{call.op} got an unexpected keyword: {', '.join(unknown)}")
+        return handler(**msgspec.structs.asdict(msgspec.convert(kind.upgrade(call.args), kind)))

@@ -7,12 +7,9 @@ new name before it loses the old one.
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping
 from contextlib import suppress
 from itertools import count
 from math import inf
-
-import msgspec
 
 from lucos.actors.keeping import BEHIND, ImageTask, StoredImage, Verb
 from lucos.errors import AlreadyExists, Refused, UnknownObject
@@ -58,9 +55,9 @@ class ImageTasks:
                 found[name] = StoredImage(latest.number if latest else 0, age_s, writer, is_open, replica)
         return found, self._is_full()
 
-    def change(self, task: ImageTask | Mapping[str, object]) -> tuple[int, tuple[str, ...]]:
+    def change(self, task: ImageTask) -> tuple[int, tuple[str, ...]]:
         """Carry out a task. Returns the latest version of its image, and what `Verb` says of `images`."""
-        task, published = msgspec.convert(task, ImageTask), ""
+        published = ""
         if task.verb is Verb.UNPIN:  # needs no intent, which would be a write at each look
             return 0, release_removed(self._blobs, task.source)
         with self._blobs.keeping(), suppress(Superseded):

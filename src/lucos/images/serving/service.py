@@ -23,11 +23,12 @@ from lucos.images.blobs.repair import take_in
 from lucos.images.blobs.standby import Standby
 from lucos.images.mirrors.pins import renew_pins
 from lucos.images.peers import Peer, Peers
-from lucos.images.serving import control
+from lucos.images.serving import control, protocol
 from lucos.images.serving.access import known_user, open_way
 from lucos.images.serving.cds import Cds
 from lucos.images.serving.chunkserver import ChunkServer, Handler, store_handlers, taking_handlers
 from lucos.images.serving.collector import Collector
+from lucos.images.serving.control import operation
 from lucos.images.serving.durability import Durability
 from lucos.images.serving.guests import GuestDisks
 from lucos.images.serving.imagetasks import ImageTasks
@@ -202,38 +203,10 @@ def serve(settings: ServiceSettings, ended: Event) -> None:
             handlers |= taking_handlers(offered, upkeep.takes)
         elif offered:
             handlers |= store_handlers(offered)
-        operations = {
-            name: getattr(disks, name)
-            for name in (
-                *("describe", "attach", "end", "shut", "drop", "names", "send", "keep", "gone", "take"),
-                *("prepare", "mark", "kept", "resize", "save_nvram", "transfers", "elsewhere_bytes"),
-                "precopy",
-            )
-        }
-        operations |= {
-            name: getattr(disks.images, name)
-            for name in ("remember", "recall", "forget", "room", "sizes", "make", "revert")
-        }
-        durability = Durability(disks, blobs)
-        operations |= {
-            name: getattr(durability, name) for name in ("save", "unsaved", "replicate", "replicas")
-        }
-        tasks = ImageTasks(blobs, disks.replication)
-        operations |= {"look_up": tasks.look_up, "change": tasks.change}
-        operations["store"] = Uploads(disks, blobs).store
-        operations["list"] = Inventory(settings.folder, disks, blobs).list
-        operations |= {"cd": cds.version, "empty_disk": cds.empty_disk}
-        memories = Memories(settings.folder.with_name("memories"), blobs, peers)
-        operations["recall_shared"] = stack.enter_context(closing(memories)).copy
-        operations["restore_nvram"] = disks.images.nvram.restore
-        operations["detach"] = disks.end  # as agents of earlier releases call it
-        operations["share"] = server.shares.set
-        operations["health"] = server.health
-        operations["hold"] = upkeep.hold
-        operations["forget_host"] = upkeep.forget_host
-        if isinstance(upkeep, SharedUpkeep):
-            operations["hand_over"] = upkeep.hand_over
-        operations["store_sites"] = mending.sites if keepers else lambda: None
+        durability, tasks = Durability(disks, blobs), ImageTasks(blobs, disks.replication)
+        uploads, inventory = Uploads(disks, blobs), Inventory(settings.folder, disks, blobs)
+        memories = stack.enter_context(closing(Memories(settings.folder.with_name("memories"), blobs, peers)))
+        tunnel = None
         if certificates is not None:
             tunnel = Tunnel(
                 disks,
@@ -242,7 +215,6 @@ def serve(settings: ServiceSettings, ended: Event) -> None:
                 partial(known_user, settings.folder),
             )
             handlers |= tunnel.handlers
-            operations["leave"] = tunnel.open
         voided = Voided(settings.folder)
         servers = [
             stack.enter_context(
@@ -257,8 +229,8 @@ def serve(settings: ServiceSettings, ended: Event) -> None:
 
         stack.callback(disks.replication.secondaries.hang_up)
 
-        def know(others: object, site: str = "", leaves: bool = False) -> None:
-            peers.know(msgspec.convert(others, list[Peer]), site)
+        def know(others: list[Peer], site: str = "", leaves: bool = False) -> None:
+            peers.know(others, site)
             disks.replication.secondaries.leaves = leaves
 
         def void(until: dict[str, float]) -> None:
@@ -269,11 +241,62 @@ def serve(settings: ServiceSettings, ended: Event) -> None:
         def reach_registry(endpoints: list[str]) -> None:
             registry[:] = endpoints
 
-        operations["void"] = void
-        operations["reach_registry"] = reach_registry
-        operations["know"] = know
-        # Who waits for this answer learns at once when this process ends.
-        operations["last"] = ended.wait
+        def store_sites() -> list[str] | None:
+            return mending.sites() if keepers else None
+
+        operations = [
+            operation(protocol.Attach)(disks.attach),
+            operation(protocol.Resize)(disks.resize),
+            operation(protocol.End)(disks.end),
+            operation(protocol.Detach)(disks.end),
+            operation(protocol.Store)(uploads.store),
+            operation(protocol.Shut)(disks.shut),
+            operation(protocol.Drop)(disks.drop),
+            operation(protocol.Names)(disks.names),
+            operation(protocol.ListDisks)(inventory.list),
+            operation(protocol.Health)(server.health),
+            operation(protocol.Transfers)(disks.transfers),
+            operation(protocol.Share)(server.shares.set),
+            operation(protocol.Save)(durability.save),
+            operation(protocol.Unsaved)(durability.unsaved),
+            operation(protocol.Replicate)(durability.replicate),
+            operation(protocol.Replicas)(durability.replicas),
+            operation(protocol.Prepare)(disks.prepare),
+            operation(protocol.Mark)(disks.mark),
+            operation(protocol.Kept)(disks.kept),
+            operation(protocol.Remember)(disks.images.remember),
+            operation(protocol.Recall)(disks.images.recall),
+            operation(protocol.RecallShared)(memories.copy),
+            operation(protocol.Forget)(disks.images.forget),
+            operation(protocol.SaveNvram)(disks.save_nvram),
+            operation(protocol.RestoreNvram)(disks.images.nvram.restore),
+            operation(protocol.Precopy)(disks.precopy),
+            operation(protocol.Send)(disks.send),
+            operation(protocol.Keep)(disks.keep),
+            operation(protocol.Gone)(disks.gone),
+            operation(protocol.Take)(disks.take),
+            operation(protocol.ElsewhereBytes)(disks.elsewhere_bytes),
+            operation(protocol.Describe)(disks.describe),
+            operation(protocol.Make)(disks.images.make),
+            operation(protocol.Revert)(disks.images.revert),
+            operation(protocol.Room)(disks.images.room),
+            operation(protocol.Sizes)(disks.images.sizes),
+            operation(protocol.LookUp)(tasks.look_up),
+            operation(protocol.Change)(tasks.change),
+            operation(protocol.Cd)(cds.version),
+            operation(protocol.EmptyDisk)(cds.empty_disk),
+            operation(protocol.Hold)(upkeep.hold),
+            operation(protocol.Know)(know),
+            operation(protocol.Void)(void),
+            operation(protocol.ReachRegistry)(reach_registry),
+            operation(protocol.ForgetHost)(upkeep.forget_host),
+            operation(protocol.StoreSites)(store_sites),
+            operation(protocol.Last)(ended.wait),
+        ]
+        if isinstance(upkeep, SharedUpkeep):
+            operations.append(operation(protocol.HandOver)(upkeep.hand_over))
+        if tunnel:
+            operations.append(operation(protocol.Leave)(tunnel.open))
         stack.enter_context(control.answering(settings.folder, operations))
         gc.freeze()
         announce()
