@@ -22,7 +22,7 @@ from lucos.actors.ports import RegistryPut
 from lucos.actors.real.registry import SqliteRecords
 from lucos.agent.config import AgentConfig, Identity, Images, RegistryConfig, dump_config
 from lucos.api.answers import CheckpointRow
-from lucos.cli import disks, images
+from lucos.cli import image_client, images
 from lucos.errors import Refused
 from lucos.images.library import Library
 from lucos.images.mirrors.pins import renew_pins
@@ -69,6 +69,13 @@ def refused(ran: Any, code: int = 2) -> str:
 
 def listed(ran: Any) -> Any:
     return msgspec.json.decode(said(ran))
+
+
+@contextmanager
+def opened() -> Iterator[Library]:
+    """The images that `luc` would use now."""
+    with image_client.ImageClient() as client:
+        yield client.library("")
 
 
 def the_same(a: Path, b: Path) -> bool:
@@ -337,7 +344,7 @@ def test_what_disks_of_removed_hosts_needed_is_given_up_when_asked_for(
     luc: Luc, web: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert "belong to no LUC" in refused(luc("image", "gc", "--orphans"), 2)
-    with disks.library() as library:
+    with opened() as library:
         library.blobs.pin("old", library.catalogue.get(web).blob, 1)
         library.remove(web)
     registry = tmp_path / "registry"
@@ -346,13 +353,13 @@ def test_what_disks_of_removed_hosts_needed_is_given_up_when_asked_for(
         dump_config(AgentConfig(agent=me, registry=RegistryConfig(path=str(registry))))
     )
     monkeypatch.delenv("LUC_STATE")
-    monkeypatch.setattr(disks, "CONFIG", tmp_path / "h1.toml")
+    monkeypatch.setattr(image_client, "CONFIG", tmp_path / "h1.toml")
     assert "luc image gc --orphans" in luc("image", "gc").err
     assert "does not know h1" in refused(luc("image", "gc", "--orphans", "--yes"), 4)
     with closing(SqliteRecords(registry)) as records:
         records.answer(RegistryPut(0, "member/h1", b"{}", 0), time.monotonic() + 30)
     assert "disks on h1 may need" in refused(luc("image", "gc", "--orphans", "--yes"), 5)
-    with disks.library() as library:
+    with opened() as library:
         renew_pins(library.blobs, [])
     assert "add --yes" in refused(luc("image", "gc", "--orphans"), 2)
     assert "gave up 1 disk\ngave back" in said(luc("image", "gc", "--orphans", "--yes"))
@@ -361,14 +368,14 @@ def test_what_disks_of_removed_hosts_needed_is_given_up_when_asked_for(
 def test_a_version_that_a_checkpoint_needs_stays(
     luc: Luc, agent: Any, web: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    with disks.library() as library:
+    with opened() as library:
         blob = library.blobs.clone(library.catalogue.get(web).blob)
         library.catalogue.add("shop.db", blob, about={"of": "vm"})
         library.blobs.write(blob, 0, b"new")
     me = Identity(node="h1", listen="127.0.0.1", state_dir=str(tmp_path / "state"))
     (tmp_path / "h1.toml").write_text(dump_config(AgentConfig(agent=me)))
     monkeypatch.delenv("LUC_STATE")
-    monkeypatch.setattr(disks, "CONFIG", tmp_path / "h1.toml")
+    monkeypatch.setattr(image_client, "CONFIG", tmp_path / "h1.toml")
     agent.answers["checkpoints"] = [CheckpointRow("shop", 4, 0.0, images={"shop.db": "shop.db@1"})]
     assert "luc checkpoints shop --rm 4" in refused(luc("image", "rm", "shop.db@1", "--yes"), 5)
     agent.answers["checkpoints"] = []
@@ -382,8 +389,8 @@ def test_the_image_of_a_vm_is_brought_up_to_date_before_it_is_read(
     me = Identity(node="h1", listen="127.0.0.1", state_dir=str(tmp_path / "state"))
     (tmp_path / "h1.toml").write_text(dump_config(AgentConfig(agent=me)))
     monkeypatch.delenv("LUC_STATE")
-    monkeypatch.setattr(disks, "CONFIG", tmp_path / "h1.toml")
-    with disks.library() as library:
+    monkeypatch.setattr(image_client, "CONFIG", tmp_path / "h1.toml")
+    with opened() as library:
         Lives(library.blobs).begin("shop.db", "disk")
     agent.answers["store"] = Refused("the disk of shop.db is on h2, which does not answer")
     for command in (("export", "shop.db", tmp_path / "db.raw"), ("clone", "shop.db", "copy")):
@@ -392,7 +399,7 @@ def test_the_image_of_a_vm_is_brought_up_to_date_before_it_is_read(
     said(luc("image", "clone", "shop.db@1", "older"))
     agent.answers["store"] = None
     assert "as it was last stored" in luc("image", "clone", "shop.db", "running").err
-    with disks.library() as library:
+    with opened() as library:
         Lives(library.blobs).end("shop.db", "disk")
     said(luc("image", "clone", "shop.db", "stopped"))
     assert [request.image for request in agent.requests] == ["shop.db"] * 5
@@ -411,11 +418,11 @@ def test_every_host_of_a_luc_uses_the_same_images(
         kept = msgspec.structs.replace(stores, offer=node == "h1")
         (tmp_path / f"{node}.toml").write_text(dump_config(AgentConfig(agent=me, images=kept)))
     monkeypatch.delenv("LUC_STATE")
-    monkeypatch.setattr(disks, "CONFIG", tmp_path / "h1.toml")
+    monkeypatch.setattr(image_client, "CONFIG", tmp_path / "h1.toml")
     assert "web" in said(luc("image", "ls"))  # though no disk service runs
-    monkeypatch.setattr(disks, "CONFIG", tmp_path / "h2.toml")
+    monkeypatch.setattr(image_client, "CONFIG", tmp_path / "h2.toml")
     with closing(ChunkServer("127.0.0.1", port, store_handlers(FileStore(tmp_path / "h1" / "store")))):
         said(luc("image", "import", disk, "--name", "debian"))
     assert f"luc://127.0.0.1:{port}" in refused(luc("image", "ls"), 6)
-    monkeypatch.setattr(disks, "CONFIG", tmp_path / "h1.toml")
+    monkeypatch.setattr(image_client, "CONFIG", tmp_path / "h1.toml")
     assert [image["name"] for image in listed(luc("image", "ls", "-o", "json"))] == ["debian", "web"]

@@ -1,8 +1,9 @@
-"""Common setup of our processes: umask, limit of open files, and signals."""
+"""Common setup of our processes: umask, limit of open files, signals, and their users."""
 
 from __future__ import annotations
 
 import os
+import pwd
 import resource
 import signal
 from threading import Event, Thread
@@ -16,6 +17,14 @@ def begin_process() -> None:
     os.umask(0o077)
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
+
+
+def user_name(uid: int) -> str:
+    """Its number, for a user who has no name."""
+    try:
+        return pwd.getpwuid(uid).pw_name
+    except KeyError:
+        return str(uid)
 
 
 def asked_to_end() -> Event:

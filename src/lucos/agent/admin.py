@@ -14,6 +14,7 @@ from lucos.errors import LucError
 
 if TYPE_CHECKING:
     from lucos.api.answers import Finding
+    from lucos.images.operations import ImageOperations
 
 Say = Callable[[str], None]
 
@@ -45,6 +46,20 @@ def agent_socket(config: Path) -> str:
         return load_config(config).agent.socket
     except (LucError, OSError):
         return ""
+
+
+def state_dir(config: Path) -> Path:
+    from lucos.agent.config import load_config
+
+    return Path(load_config(config).agent.state_dir)
+
+
+def open_images(config: Path, user: str) -> ImageOperations:
+    """The images of this host's LUC, in this process. The caller closes them."""
+    from lucos.agent.config import load_config
+    from lucos.agent.image_worker import operations_of
+
+    return operations_of(load_config(config), user)
 
 
 def has_systemd() -> bool:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 from contextlib import suppress
-from typing import Protocol
+from typing import Protocol, cast
 
 from lucos.agent.parts import Parts
 from lucos.errors import LucError
@@ -72,6 +72,11 @@ class SocketStream:
     async def write(self, data: bytes) -> None:
         self._writer.write(data)
         await self._writer.drain()
+
+    def lend(self) -> int:
+        """Stop reading, so that a child process can. Returns the descriptor, which stays this stream's."""
+        cast(asyncio.Transport, self._writer.transport).pause_reading()
+        return int(self._writer.get_extra_info("socket").fileno())
 
     async def finish(self) -> None:
         if self._writer.can_write_eof():

@@ -231,3 +231,166 @@ class Finding(msgspec.Struct, frozen=True):
     status: Status
     text: str
     fix: str = ""
+
+
+@ready
+class ImageRow(msgspec.Struct, frozen=True):
+    """An image.
+
+    `version`: the number of its latest version, which `size_bytes` and `time_s` describe.
+    `tags`: the names of versions, each with its number.
+    `about`: how it boots. With the key `of` it belongs to a VM or a job.
+    `serving`: where `luc image serve` serves it on the asked host.
+    `owner`: the user who imported or cloned it.
+    `image_tags`: the tags that select the image.
+    `own_bytes`: with `room`, what would be free without it.
+    `shared_bytes`: with `room`, what it shares with others.
+    """
+
+    name: str
+    version: int
+    size_bytes: int
+    time_s: float
+    tags: dict[str, int]
+    about: dict[str, str]
+    serving: str | None
+    owner: str = ""
+    image_tags: tuple[str, ...] = ()
+    own_bytes: int | msgspec.UnsetType = msgspec.UNSET
+    shared_bytes: int | msgspec.UnsetType = msgspec.UNSET
+
+
+@ready
+class ImageList(msgspec.Struct, frozen=True):
+    """The images that were asked for.
+
+    `hidden`: how many more `everything` would list.
+    """
+
+    images: list[ImageRow]
+    hidden: int = 0
+
+
+@ready
+class ImageDetails(msgspec.Struct, frozen=True):
+    """One version of an image. Fields that `ImageRow` has mean the same.
+
+    `data_bytes`: its size without the holes.
+    `modified_bytes`: what was written to the disk that the asked host serves, and is in no version.
+    """
+
+    name: str
+    version: int
+    size_bytes: int
+    data_bytes: int
+    time_s: float
+    note: str
+    tags: dict[str, int]
+    about: dict[str, str]
+    codec: str
+    chunk_bytes: int
+    blob: str
+    serving: str | None
+    modified_bytes: int
+    owner: str = ""
+    image_tags: tuple[str, ...] = ()
+
+
+@ready
+class VersionRow(msgspec.Struct, frozen=True):
+    """A version in the log of an image.
+
+    `changed_bytes`: how much differs from the version before it; null if that one is gone.
+    """
+
+    version: int
+    time_s: float
+    changed_bytes: int | None
+    size_bytes: int
+    tags: list[str]
+    note: str
+
+
+@ready
+class ImageVersion(msgspec.Struct, frozen=True):
+    """The version that an operation has made or found.
+
+    `data_bytes`: after an import, its size without the holes.
+    `has_disk`: whether the asked host has served the image, and so may have writes that are in no version.
+    `modified_bytes`: how much of these an export or a clone of `NAME` lacks.
+    """
+
+    name: str
+    version: int
+    size_bytes: int
+    about: dict[str, str] = {}
+    data_bytes: int = 0
+    has_disk: bool = False
+    modified_bytes: int = 0
+
+
+class ByteRange(msgspec.Struct, frozen=True):
+    """A part of a disk."""
+
+    offset: int
+    size_bytes: int
+
+
+@ready
+class ImageDiff(msgspec.Struct, frozen=True):
+    """Where two versions differ, by whole chunks.
+
+    `before`: the first of them, as `NAME@VERSION`.
+    `after`: the second.
+    `next_offset`: if there are more ranges, ask again with this `offset`; else 0.
+    """
+
+    before: str
+    after: str
+    ranges: list[ByteRange]
+    next_offset: int = 0
+
+
+@ready
+class ImageCollection(msgspec.Struct, frozen=True):
+    """What a collection has deleted.
+
+    `writers`: hosts that are writing an image, so some data was kept.
+    `nameless_pins`: whether disks of an earlier release keep data.
+    """
+
+    objects: int
+    size_bytes: int
+    writers: tuple[str, ...] = ()
+    nameless_pins: bool = False
+
+
+class DamageRow(msgspec.Struct, frozen=True):
+    """An object that a store has wrong.
+
+    `provider`: that store; empty if the object is nowhere.
+    `lost`: whether no store has it right.
+    `images`: the versions that need it.
+    """
+
+    key: str
+    provider: str
+    problem: str
+    lost: bool
+    images: tuple[str, ...] = ()
+
+
+@ready
+class ImageVerification(msgspec.Struct, frozen=True):
+    """How much was read, and what is wrong with it.
+
+    `damages`: the first 10,000.
+    `more_damages`: how many others there are.
+    `damaged`: all versions that need a damaged object.
+    """
+
+    objects: int
+    size_bytes: int
+    damages: list[DamageRow]
+    more_damages: int = 0
+    damaged: tuple[str, ...] = ()

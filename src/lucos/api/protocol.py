@@ -3,7 +3,8 @@
 One connection, one request: a line of JSON `{"v": 1, "op": NAME, "args": {...}}`. The answer is any number of
 lines `{"item": ...}` and one last line `{"ok": true, "result": ...}` or
 `{"ok": false, "error": {"kind", "message", "hint"}}`. After the `ok` of `console` the socket carries the raw
-serial line both ways, after that of `connect` a TCP connection to a VM, after that of `screen` VNC.
+serial line both ways, after that of `connect` a TCP connection to a VM, after that of `screen` VNC,
+and after those of `importimage` and `exportimage` disks.
 Any agent answers for the whole LUC. `lucos.api.requests` has the operations; many send events as items
 while they work, and `ps` and `nodes` send warnings.
 """

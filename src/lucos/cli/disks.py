@@ -1,8 +1,10 @@
-"""Commands on the disk that an image has on this machine: serve, commit, prefetch."""
+"""Commands on the disk that an image has on this machine: serve, commit, prefetch.
+
+They are no operations of the API: the disk is a folder here, and this process serves it.
+"""
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
@@ -10,12 +12,11 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from lucos.cli.options import CONFIG, confirm, examples
+from lucos.cli.image_client import ImageClient
+from lucos.cli.options import examples
 from lucos.cli.render import byte_bar, say, working
 from lucos.cli.rows import size
-from lucos.errors import EnvironmentMissing, InputError, LucError, Refused
-from lucos.model.volume import may_be_volume
-from lucos.plain import counted
+from lucos.errors import InputError
 
 if TYPE_CHECKING:
     from lucos.images.library import Library
@@ -25,67 +26,9 @@ Reference = Annotated[str, typer.Argument(help="NAME, NAME@VERSION or NAME@TAG."
 
 
 @contextmanager
-def library(*references: str, older_will_do: bool = False) -> Iterator[Library]:
-    """The images of this host's LUC; where there is none, or with `LUC_STATE`, those of this machine.
-
-    Those of the `references` that are the disks of stopped VMs are brought up to date first.
-    """
-    from lucos.images.stores import StoreFailed
-
-    try:
-        images = _open_library()
-    except StoreFailed as error:
-        raise EnvironmentMissing(error.message, hint="LUC_STATE names another folder for images") from None
-    with closing(images):
-        for reference in filter(may_be_volume, references if images.blobs.node else ()):
-            _bring_up_to_date(images, reference, older_will_do=older_will_do)
-        yield images
-
-
-def _bring_up_to_date(images: Library, name: str, *, older_will_do: bool) -> None:
-    from lucos.api import requests
-    from lucos.cli.control import act
-    from lucos.images.serving.lives import Lives
-
-    lives = Lives(images.blobs)
-    try:
-        act(requests.Store(name), f"bringing {name} to the store", False, "")
-    except LucError as error:
-        if not older_will_do and (isinstance(error, Refused) or lives.has_newer(name)):
-            raise
-    if lives.has_newer(name):
-        say(f"{name} is as it was last stored, without what its VM has written since")
-
-
-def _open_library() -> Library:
-    from lucos.images.library import Library, default_state_dir
-
-    if os.path.exists(CONFIG) and not os.environ.get("LUC_STATE"):
-        if os.access(CONFIG, os.R_OK):
-            from lucos.agent.config import load_config
-            from lucos.agent.disks import open_images
-
-            return open_images(load_config(CONFIG))
-        say("these are images of your own; the LUC's need root: sudo luc image ...")
-    return Library(default_state_dir())
-
-
-def release_orphans(images: Library, yes: bool) -> None:
-    """Release the pins of disks on hosts that are in the LUC no more."""
-    from lucos.agent.config import load_config
-    from lucos.agent.disks import member_names
-    from lucos.images.blobs.pins import orphans
-
-    if not images.blobs.node:
-        raise InputError(
-            "--orphans: these images belong to no LUC", hint="run it as root on a host of the LUC"
-        )
-    if pins := orphans(images.blobs, lambda: member_names(load_config(CONFIG))):
-        hosts = ", ".join(sorted({host or "hosts of an earlier release" for host in pins.values()}))
-        disks = counted(len(pins), "disk")
-        confirm(f"give up the data of {disks} outside this LUC ({hosts})? that cannot be undone", yes)
-        images.blobs.records.delete(pins)
-        print(f"gave up {disks}")
+def library(reference: str) -> Iterator[Library]:
+    with ImageClient() as images:
+        yield images.library(reference)
 
 
 def add_to(image: typer.Typer) -> None:

@@ -3,48 +3,53 @@
 from __future__ import annotations
 
 import sys
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated
 
+import msgspec
 import typer
 
-from lucos.cli.disks import Reference, add_to, library, release_orphans
+from lucos.api import requests
+from lucos.api.answers import ImageDetails, ImageRow, ImageVersion
+from lucos.cli.disks import Reference, add_to
+from lucos.cli.image_client import ImageClient
 from lucos.cli.options import Format, Output, Yes, confirm, examples, group
-from lucos.cli.render import Column, byte_bar, fact_lines, say, show, show_rows, working
+from lucos.cli.render import Column, byte_bar, fact_lines, say, show, show_rows
 from lucos.cli.rows import moment, size
-from lucos.errors import InputError, OperationFailed, Refused
-from lucos.plain import one_line
-
-if TYPE_CHECKING:
-    from lucos.images.blobs import Snapshot
-    from lucos.images.blobs.catalogue import Named
-    from lucos.images.library import Library
+from lucos.errors import InputError, OperationFailed, UnknownObject
+from lucos.model.tags import checked_tags
+from lucos.plain import counted, one_line
 
 app = typer.Typer()
 image = group("Versioned disk images, from which VMs boot.", "luc image ls")
 app.add_typer(image, name="image")
 
+NewTags = Annotated[
+    list[str] | None, typer.Option("--tag", help="A tag for the new image, as luc image ls --tag selects it.")
+]
+
 _IMAGE_COLUMNS = (
-    Column("IMAGE", lambda r: r["name"], keep=True),
-    Column("VERSION", lambda r: str(r["version"]), right=True),
-    Column("SIZE", lambda r: size(r["size_bytes"]), right=True),
-    Column("OWN", lambda r: size(r["own_bytes"]) if "own_bytes" in r else "", right=True),
-    Column("SHARED", lambda r: size(r["shared_bytes"]) if "shared_bytes" in r else "", right=True),
-    Column("CHANGED", lambda r: moment(r["time_s"])),
+    Column("IMAGE", lambda r: r.name, keep=True),
+    Column("VERSION", lambda r: str(r.version), right=True),
+    Column("SIZE", lambda r: size(r.size_bytes), right=True),
+    Column("OWN", lambda r: "" if r.own_bytes is msgspec.UNSET else size(r.own_bytes), right=True),
+    Column("SHARED", lambda r: "" if r.shared_bytes is msgspec.UNSET else size(r.shared_bytes), right=True),
+    Column("CHANGED", lambda r: moment(r.time_s)),
+    Column("TAGS", lambda r: ", ".join(r.image_tags)),
     Column("NOTES", lambda r: ", ".join(_notes(r))),
 )
 _VERSION_COLUMNS = (
-    Column("VERSION", lambda r: str(r["version"]), right=True, keep=True),
-    Column("PUBLISHED", lambda r: moment(r["time_s"])),
-    Column("CHANGED", lambda r: "" if r["changed_bytes"] is None else size(r["changed_bytes"]), right=True),
-    Column("SIZE", lambda r: size(r["size_bytes"]), right=True),
-    Column("TAGS", lambda r: ", ".join(r["tags"])),
-    Column("NOTE", lambda r: r["note"]),
+    Column("VERSION", lambda r: str(r.version), right=True, keep=True),
+    Column("PUBLISHED", lambda r: moment(r.time_s)),
+    Column("CHANGED", lambda r: "" if r.changed_bytes is None else size(r.changed_bytes), right=True),
+    Column("SIZE", lambda r: size(r.size_bytes), right=True),
+    Column("TAGS", lambda r: ", ".join(r.tags)),
+    Column("NOTE", lambda r: r.note),
 )
 _DIFF_COLUMNS = (
-    Column("FROM BYTE", lambda r: str(r["offset"]), right=True, keep=True),
-    Column("DIFFERS", lambda r: size(r["size_bytes"]), right=True),
+    Column("FROM BYTE", lambda r: str(r.offset), right=True, keep=True),
+    Column("DIFFERS", lambda r: size(r.size_bytes), right=True),
 )
 _DAMAGE_COLUMNS = (
     Column("IMAGES", lambda r: ", ".join(r.images)),
@@ -53,23 +58,18 @@ _DAMAGE_COLUMNS = (
 )
 
 
-def _data_bytes(snapshot: Snapshot) -> int:
-    return sum(size_bytes for _, size_bytes in snapshot.extents())
+def _say_what_is_left_out(version: ImageVersion) -> None:
+    if left := version.modified_bytes:
+        say(f"without the {size(left)} modified since; luc image commit {version.name} publishes them")
 
 
-def _say_what_is_left_out(images: Library, reference: str) -> None:
-    """Versions have nothing of what was written since to the image's disk."""
-    if "@" not in reference and (left := images.modified_bytes(reference)):
-        say(f"without the {size(left)} modified since; luc image commit {reference} publishes them")
-
-
-def _notes(row: dict[str, Any]) -> list[str]:
-    tags = [f"{tag}@{number}" for tag, number in row["tags"].items()]
-    about = row["about"]
+def _notes(row: ImageRow) -> list[str]:
+    tags = [f"{tag}@{number}" for tag, number in row.tags.items()]
+    about = row.about
     needs = "memory_min_mib" in about and f"needs {about['memory_min_mib']} MiB of memory"
     kinds = {"vm": "disk of a VM", "aside": "set aside", "memory": "memory of a VM", "job": "file of a job"}
     kept = kinds.get(about.get("of", ""), "")
-    return [note for note in (row["serving"] and "served", kept, *_boots(about), needs, *tags) if note]
+    return [note for note in (row.serving and "served", kept, *_boots(about), needs, *tags) if note]
 
 
 def _boots(about: dict[str, str]) -> list[str]:
@@ -89,11 +89,24 @@ def build(
     """Build an image from Debian's own packages, if it is not there or its sources have changed."""
     if name != "mini":
         raise InputError(f"luc cannot build an image named {name!r}", hint="luc image build mini")
-    from lucos.images.mini import install_mini
+    with ImageClient() as images:
+        print(f"mini@{_built_mini(images)} is built")
 
-    with library() as images:
-        version = install_mini(images, progress=say)
-    print(f"mini@{version.number} is built")
+
+def _built_mini(images: ImageClient) -> int:
+    """The number of the version that the sources here make."""
+    from lucos.images.mini import READY, built_mini, sources_note
+
+    note, latest = sources_note(), None
+    with suppress(UnknownObject):
+        latest = images.call(requests.ImageInfo("mini"))
+    if latest and latest.note == note:
+        return latest.version
+    with built_mini(say) as (disk, memory_mib):
+        request = requests.ImportImage(
+            "mini", as_version=bool(latest), note=note, ready=READY, memory_min_mib=memory_mib
+        )
+        return images.import_disks(request, [disk])[0].version
 
 
 @image.command(
@@ -123,6 +136,7 @@ def import_(
     checksums: Annotated[
         str, typer.Option(help="A list to compare the file with, as SHA256SUMS: a file, or beside FILE.")
     ] = "",
+    tags: NewTags = None,
 ) -> None:
     """Make an image from a disk file or a URL.
 
@@ -133,28 +147,24 @@ def import_(
     from lucos.images.formats.fetching import name_in, opened
 
     title = name_in(file)
-    with library(*[name] * as_version) as images, byte_bar(title) as progress, ExitStack() as held:
-        name = name or _name_of(Path(title))
-        if as_version:
-            images.catalogue.get(name)
-        else:
-            images.check_free(name)
+    name, note = name or _name_of(Path(title)), f"from {title}"
+    request = requests.ImportImage(name, (), as_version, codec, note, checked_tags(tags or ()))
+    with ImageClient() as images, ExitStack() as held:
+        images.import_disks(request, [])  # before a long download
+        progress = held.enter_context(byte_bar(title))
         path = held.enter_context(opened(file, images.downloads_dir, progress, checksums))
         disks = open_disks(path, format, progress)
         for left in (disk.snapshots for disk in disks if disk.snapshots):
             say(f"its present state is read, without its snapshots: {one_line(', '.join(left))}")
-        note = f"from {title}"
+        if as_version and len(disks) > 1:
+            raise InputError("it has several disks, and a version has one", file=file)
+        made = images.import_disks(request, disks, progress)
+    for each in made:
         if as_version:
-            if len(disks) > 1:
-                raise InputError("it has several disks, and a version has one", file=file)
-            version = images.put(name, disks[0], note=note, about={}, codec=codec, progress=progress)
-            print(f"imported {name}@{version.number}: {size(version.size_bytes)}")
-            return
-        added = images.add(name, disks, codec=codec, note=note, progress=progress)
-        for found in added:
-            disk = images.open(found.name)
-            sizes = f"{size(disk.size_bytes)}, of it {size(_data_bytes(disk))} data"
-            print(f"imported {found.name}: {sizes}", *_boots(found.about), sep=", ")
+            print(f"imported {each.name}@{each.version}: {size(each.size_bytes)}")
+        else:
+            sizes = f"{size(each.size_bytes)}, of it {size(each.data_bytes)} data"
+            print(f"imported {each.name}: {sizes}", *_boots(each.about), sep=", ")
 
 
 def _name_of(file: Path) -> str:
@@ -187,21 +197,30 @@ def export(
     piped = str(file) == "-"
     if piped and sys.stdout.isatty():
         raise InputError("a terminal cannot show a disk", hint=f"luc image export {reference} - > FILE")
-    with library(reference) as images, byte_bar(file.name) as progress:
-        disk = images.open(reference)
+    request = requests.ExportImage(reference)
+    with (
+        ImageClient() as images,
+        images.exported(request) as (version, disk),
+        byte_bar(file.name) as progress,
+    ):
         if piped:
             check_format(format or "raw")
             export_to_pipe(disk, sys.stdout.buffer, format, progress=progress)
         else:
             export_disk(disk, file, format, force=force, progress=progress)
-        _say_what_is_left_out(images, reference)
+    _say_what_is_left_out(version)
     if piped:
         return
     taken_bytes = disk.size_bytes if file.is_block_device() else file.stat().st_blocks * 512
     print(f"wrote {one_line(str(file))}, {size(taken_bytes)} on disk")
 
 
-@image.command("ls", epilog=examples("luc image ls", "luc image ls --all --room", "luc image ls -o json"))
+@image.command(
+    "ls",
+    epilog=examples(
+        "luc image ls", "luc image ls --all --room", "luc image ls --tag prod", "luc image ls -o json"
+    ),
+)
 def image_ls(
     everything: Annotated[
         bool, typer.Option("--all", "-a", help="Also list the disks and memory of VMs.")
@@ -209,86 +228,58 @@ def image_ls(
     room: Annotated[
         bool, typer.Option("--room", help="Measure exclusive and shared space. This takes a while.")
     ] = False,
+    tags: Annotated[
+        list[str] | None, typer.Option("--tag", help="Only images with this tag; all, if you give several.")
+    ] = None,
     output: Output = Format.TABLE,
 ) -> None:
     """List the images of this host's LUC. Outside a LUC, list the images of this machine."""
-    from lucos.images.blobs.room import room_of
-
-    with library() as images:
-        found = [*images.catalogue.all()]
-        shown = [image for image in found if everything or "of" not in image.about]
-        rows = [_image_row(images, image) for image in shown]
-        if room:
-            taken = room_of(images.blobs, found)
-            rows = [row | taken[row["name"]]._asdict() for row in rows]
+    with ImageClient() as images:
+        found = images.call(requests.Images(everything, room, checked_tags(tags or ())))
     empty = "no image; luc image import FILE makes one of a disk file, luc image build mini a tiny Linux"
-    show_rows(rows, _IMAGE_COLUMNS, output, empty=empty)
-    if hidden := len(found) - len(shown):
-        say(f"and {hidden} with disks and memory of VMs: luc image ls --all")
-
-
-def _image_row(images: Library, found: Named) -> dict[str, Any]:
-    latest = images.blobs.latest(found.blob)
-    return {
-        "name": found.name,
-        "version": latest.number,
-        "size_bytes": latest.size_bytes,
-        "time_s": latest.time_s,
-        "tags": images.catalogue.tags(found),
-        "about": found.about,
-        "serving": (serving := images.serving(found.name)) and serving.uri,
-    }
+    if tags:
+        empty = f"no image has the tag {' and '.join(tags)}; luc image tag NAME --add {tags[0]} tags one"
+    show_rows(found.images, _IMAGE_COLUMNS, output, empty=empty)
+    if found.hidden:
+        say(f"and {found.hidden} with disks and memory of VMs: luc image ls --all")
 
 
 @image.command(epilog=examples("luc image info debian", "luc image info debian@2 -o json"))
 def info(reference: Reference, output: Output = Format.TABLE) -> None:
     """Show the details of an image or of one version."""
-    with library(reference, older_will_do=True) as images:
-        found, version = images.catalogue.resolve(reference)
-        snapshot = images.blobs.open(version.blob, version.number)
-        facts = {
-            "name": found.name,
-            "version": version.number,
-            "size_bytes": version.size_bytes,
-            "data_bytes": _data_bytes(snapshot),
-            "time_s": version.time_s,
-            "note": version.note,
-            "tags": images.catalogue.tags(found),
-            "about": found.about,
-            "codec": version.codec,
-            "chunk_bytes": version.chunk_bytes,
-            "blob": found.blob,
-            "serving": (serving := images.serving(found.name)) and serving.uri,
-            "modified_bytes": images.modified_bytes(found.name),
-        }
-    show(facts, output, lambda: _disk_lines(facts))
+    with ImageClient() as images:
+        found = images.call(requests.ImageInfo(reference))
+    show(found, output, lambda: _disk_lines(found))
 
 
-def _disk_lines(facts: dict[str, Any]) -> list[str]:
+def _disk_lines(found: ImageDetails) -> list[str]:
     pairs = {
-        "size": f"{size(facts['size_bytes'])}, of it {size(facts['data_bytes'])} data",
-        "changed": moment(facts["time_s"]),
-        "note": facts["note"],
-        "tags": ", ".join(f"{tag}@{number}" for tag, number in facts["tags"].items()),
-        "about": ", ".join(f"{key}: {value}" for key, value in facts["about"].items()),
-        "served at": facts["serving"],
-        "kept as": f"chunks of {size(facts['chunk_bytes'])}, packing {facts['codec']}, blob {facts['blob']}",
+        "size": f"{size(found.size_bytes)}, of it {size(found.data_bytes)} data",
+        "changed": moment(found.time_s),
+        "note": found.note,
+        "owner": found.owner,
+        "tagged": ", ".join(found.image_tags),
+        "tags": ", ".join(f"{tag}@{number}" for tag, number in found.tags.items()),
+        "about": ", ".join(f"{key}: {value}" for key, value in found.about.items()),
+        "served at": found.serving or "",
+        "kept as": f"chunks of {size(found.chunk_bytes)}, packing {found.codec}, blob {found.blob}",
     }
-    if facts["modified_bytes"]:
-        pairs["modified"] = f"{size(facts['modified_bytes'])}, not committed"
-    return fact_lines(f"{facts['name']}@{facts['version']}", pairs)
+    if found.modified_bytes:
+        pairs["modified"] = f"{size(found.modified_bytes)}, not committed"
+    return fact_lines(f"{found.name}@{found.version}", pairs)
 
 
 @image.command(epilog=examples("luc image clone debian web", "luc image clone debian@2 web"))
 def clone(
     source: Reference,
     name: Annotated[str, typer.Argument(help="The new image's name.")],
+    tags: NewTags = None,
 ) -> None:
     """Copy an image instantly, without using more space."""
-    with library(source) as images:
-        found = images.clone(source, name)
-        _say_what_is_left_out(images, source)
-    print(f"cloned {found.image.name}@{found.version.number} as {name}")
+    with ImageClient() as images:
+        found = images.call(requests.CloneImage(source, name, checked_tags(tags or ())))
+    _say_what_is_left_out(found)
+    print(f"cloned {found.name}@{found.version} as {name}")
 
 
 @image.command(epilog=examples("luc image revert web@3", "luc image revert web"))
@@ -297,13 +288,13 @@ def revert(reference: Reference, yes: Yes = False) -> None:
 
     Later versions stay: luc image log lists them.
     """
-    name = reference.partition("@")[0]
-    with library(name) as images:
-        images.catalogue.resolve(reference)
-        lost = "? uncommitted changes to its disk are lost" if images.has_disk(name) else "?"
-        confirm(f"revert {name} to {reference}{lost}", yes)
-        version = images.revert(reference)
-    print(f"{name}@{version.number} is the latest version")
+    with ImageClient() as images:
+        if not yes:
+            found = images.call(requests.FindImage(reference))
+            lost = "? uncommitted changes to its disk are lost" if found.has_disk else "?"
+            confirm(f"revert {found.name} to {reference}{lost}", yes)
+        latest = images.call(requests.RevertImage(reference))
+    print(f"{latest.name}@{latest.version} is the latest version")
 
 
 @image.command(epilog=examples("luc image log debian", "luc image log debian -o json"))
@@ -312,20 +303,8 @@ def log(
     output: Output = Format.TABLE,
 ) -> None:
     """List an image's versions, the latest first."""
-    with library(name, older_will_do=True) as images:
-        found = images.catalogue.get(name)
-        tags = images.catalogue.tags(found)
-        rows = [
-            {
-                "version": version.number,
-                "time_s": version.time_s,
-                "changed_bytes": images.changed_bytes(version),
-                "size_bytes": version.size_bytes,
-                "tags": [tag for tag, number in tags.items() if number == version.number],
-                "note": version.note,
-            }
-            for version in images.blobs.log(found.blob)
-        ]
+    with ImageClient() as images:
+        rows = images.call(requests.ImageVersions(name))
     show_rows(rows, _VERSION_COLUMNS, output)
 
 
@@ -336,27 +315,47 @@ def diff(
     output: Output = Format.TABLE,
 ) -> None:
     """List where two versions differ."""
-    with library(before, after) as images:
-        found = images.diff(before, after)
-        rows = [{"offset": offset, "size_bytes": size_bytes} for offset, size_bytes in found]
+    with ImageClient() as images:
+        found = images.call(requests.DiffImages(before, after))
+        rows = found.ranges
+        while found.next_offset:
+            found = images.call(requests.DiffImages(found.before, found.after, found.next_offset))
+            rows += found.ranges
     show_rows(rows, _DIFF_COLUMNS, output, empty="they are the same")
     if rows and output is Format.TABLE:
-        print(f"\n{size(sum(row['size_bytes'] for row in rows))} in all")
+        print(f"\n{size(sum(row.size_bytes for row in rows))} in all")
 
 
-@image.command(epilog=examples("luc image tag debian stable", "luc image tag debian@2 stable"))
+@image.command(
+    epilog=examples(
+        "luc image tag debian@2 stable", "luc image tag debian --add prod --add team=web --remove test"
+    )
+)
 def tag(
     reference: Reference,
-    tag: Annotated[str, typer.Argument(help="The version's new name; NAME@TAG stands for it.")],
+    tag: Annotated[str, typer.Argument(help="The version's new name; NAME@TAG stands for it.")] = "",
+    add: Annotated[
+        list[str] | None, typer.Option(help="A tag for the image, for luc image ls --tag.")
+    ] = None,
+    remove: Annotated[list[str] | None, typer.Option(help="A tag to take from the image.")] = None,
 ) -> None:
-    """Give a version a name.
+    """Give a version a name, or change the tags of an image.
 
-    A tag that another version has moves here; luc image rm NAME@TAG removes it.
+    A name that another version has moves here; luc image rm NAME@TAG removes it.
     """
-    with library(reference) as images:
-        found = images.catalogue.resolve(reference)
-        images.catalogue.tag(reference, tag)
-    print(f"{found.image.name}@{tag} is version {found.version.number}")
+    name = reference.partition("@")[0]
+    if bool(tag) == bool(add or remove):
+        hint = f"luc image tag {reference} stable names a version; --add prod tags the image"
+        raise InputError("give either a TAG, or --add and --remove", hint=hint)
+    if not tag and name != reference:
+        raise InputError("--add and --remove are for an image with all its versions", hint=f"write {name}")
+    with ImageClient() as images:
+        if tag:
+            found = images.call(requests.TagVersion(reference, tag))
+            print(f"{found.name}@{tag} is version {found.version}")
+        else:
+            tags = images.call(requests.TagImage(name, checked_tags(add or ()), checked_tags(remove or ())))
+            print(f"{name} has the tags {', '.join(tags)}" if tags else f"{name} has no tags")
 
 
 @image.command(epilog=examples("luc image rm web", "luc image rm web@3 --yes", "luc image rm web@stable"))
@@ -366,35 +365,17 @@ def rm(reference: Reference, yes: Yes = False) -> None:
     Clones and other versions stay. luc image gc frees the room.
     """
     name, at, which = reference.partition("@")
-    with library() as images:
-        found = images.catalogue.resolve(reference)
-        if at and not which.isdecimal():
-            images.catalogue.untag(name, which)
-            print(f"removed the tag {which}; {name}@{found.version.number} stays")
-        elif at:
-            if images.blobs.node and found.image.about.get("of") == "vm":
-                _check_in_no_checkpoint(f"{name}@{found.version.number}")
-            confirm(f"remove version {which} of {name}?", yes)
-            images.drop(reference)
-            print(f"removed {reference}")
-        else:
-            images.check_unused(found.image)
-            lost = ", and what was modified on its disk since" if images.has_disk(name) else ""
-            confirm(f"remove {name} with all its versions{lost}?", yes)
-            images.remove(name)
-            print(f"removed {name}")
-            if not yes:  # scripts expect no other output
-                say("luc image gc frees its room")
-
-
-def _check_in_no_checkpoint(version: str) -> None:
-    from lucos.api import requests
-    from lucos.api.client import Client
-
-    for each in Client("").call(requests.Checkpoints()):
-        if version in each.images.values():
-            hint = f"luc checkpoints {each.ve} --rm {each.number} deletes that"
-            raise Refused(f"checkpoint {each.number} of {each.ve} needs {version}", hint=hint)
+    is_tag = bool(at) and not which.isdecimal()
+    with ImageClient() as images:
+        if not (yes or is_tag):
+            found = images.call(requests.FindImage(reference, to_delete=True))
+            lost = ", and what was modified on its disk since" if found.has_disk else ""
+            what = f"version {which} of {name}" if at else f"{name} with all its versions{lost}"
+            confirm(f"remove {what}?", yes)
+        found = images.call(requests.DeleteImage(reference))
+    print(f"removed the tag {which}; {name}@{found.version} stays" if is_tag else f"removed {reference}")
+    if not (at or yes):  # scripts expect no other output
+        say("luc image gc frees its room")
 
 
 @image.command(epilog=examples("luc image gc", "luc image gc --orphans"))
@@ -405,17 +386,17 @@ def gc(
     yes: Yes = False,
 ) -> None:
     """Free the space of removed images. Other images can stay in use."""
-    with library() as images:
-        if orphans:
-            release_orphans(images, yes)
-        with working("looking for unused data"):
-            done = images.collect()
-        nameless = images.blobs.node and any(not pin.size_bytes for pin in images.blobs.records.list("pins/"))
+    with ImageClient() as images:
+        if orphans and (pins := images.call(requests.Orphans())):
+            hosts = ", ".join(sorted({host or "hosts of an earlier release" for host in pins.values()}))
+            disks = counted(len(pins), "disk")
+            confirm(f"give up the data of {disks} outside this LUC ({hosts})? that cannot be undone", yes)
+            print(f"gave up {counted(images.call(requests.ReleaseOrphans(tuple(pins))), 'disk')}")
+        done = images.call(requests.CollectImages(), "looking for unused data")
     print(f"gave back {size(done.size_bytes)}" if done.objects else "nothing to give back")
-    if done.waiting_for:
-        hosts = ", ".join(sorted({writer.where for writer in done.waiting_for}))
+    if hosts := ", ".join(done.writers):
         say(f"an image is being written on {hosts}, so some data was kept: run luc image gc again later")
-    if nameless:
+    if done.nameless_pins:
         say("disks of an earlier release keep data: once all hosts are upgraded, run luc image gc --orphans")
 
 
@@ -431,18 +412,15 @@ def verify(
 
     Exits with 6 if anything is.
     """
-    from lucos.images.blobs.repair import repair as make_good
-    from lucos.images.blobs.verify import verify as read_all
-
-    with library() as images, working("reading all images"):
-        found = read_all(images.blobs)
-        if repair and found.damages:
-            make_good(images.blobs, found.damages)
+    with ImageClient() as images:
+        found = images.call(requests.VerifyImages(repair), "reading all images")
     healthy = f"read {size(found.size_bytes)} in {found.objects:,} objects: all is whole"
     show_rows(found.damages, _DAMAGE_COLUMNS, output, empty=healthy)
-    if lost := {name for damage in found.damages for name in damage.images}:
+    if found.more_damages:
+        say(f"and {found.more_damages:,} more damaged objects")
+    if found.damaged:
         raise OperationFailed(
-            f"damaged: {', '.join(sorted(lost))}",
+            f"damaged: {', '.join(found.damaged)}",
             hint="import the same files again" if repair else "luc image verify --repair",
         )
 

@@ -13,7 +13,7 @@ import typer
 
 from lucos.api import requests
 from lucos.api.client import Client
-from lucos.cli.disks import library
+from lucos.cli.image_client import ImageClient
 from lucos.cli.options import Yes, confirm, examples
 from lucos.cli.render import byte_bar
 from lucos.cli.restart import RestartCommand, Restarts
@@ -77,10 +77,12 @@ def import_(
         print(text, end="")
         return
     files, target = _files(machine, file, disk or [], yes), Path(f"{name}.luc")
-    _check_free(vm, target)
-    with library() as images, byte_bar(file.name) as progress, _new_file(target, text):
-        disks = _opened(file, files, progress)
-        added = images.add(name, disks, codec="none", note=one_line(f"from {file.name}"), progress=progress)
+    request = requests.ImportImage(name, note=one_line(f"from {file.name}"))
+    with ImageClient() as images:
+        _check_free(images, vm, target)
+        with byte_bar(file.name) as progress, _new_file(target, text):
+            disks = _opened(file, files, progress)
+            added = images.import_disks(request, disks, progress)
     sources = (each.source for each in machine.disks if each.source)
     for image, read, source in zip(added, disks, sources, strict=False):
         print(one_line(f"imported {image.name}: {size(read.size_bytes)}, from {source}"))
@@ -98,19 +100,17 @@ def _name(own: str, asked: str) -> str:
         raise InputError(error.message, hint=f"--name gives it one: {VE_NAME_RULE}") from None
 
 
-def _check_free(vm: VmSpec, target: Path) -> None:
+def _check_free(images: ImageClient, vm: VmSpec, target: Path) -> None:
     """Name all that is in the way. With a VE or data disk of the same name the VM would get old data."""
     taken = {}
     with suppress(LucError):  # importing needs no agent
         ves = Client("").call(requests.Ves())
         taken = {f"the VE {ve.name}": f"luc rm {ve.name}" for ve in ves if ve.name.lower() == vm.ve.lower()}
-    with library() as images:
-        for disk in vm.disks:
-            if images.catalogue.has(disk.kept):
-                taken[f"the data disk {disk.name}"] = f"luc disk rm {disk.name}"
-        for image in (vm.image, *(disk.image for disk in vm.disks)):
-            if image and images.catalogue.has(image):
-                taken[f"the image {image}"] = f"luc image rm {image}"
+    wanted = {disk.kept: (f"the data disk {disk.name}", f"luc disk rm {disk.name}") for disk in vm.disks}
+    for image in filter(None, (vm.image, *(disk.image for disk in vm.disks))):
+        wanted[image] = f"the image {image}", f"luc image rm {image}"
+    there = {row.name for row in images.call(requests.Images(everything=True, names=tuple(wanted))).images}
+    taken.update(pair for image, pair in wanted.items() if image in there)
     if target.exists():
         taken[f"the file {target}"] = f"rm {target}"
     if taken:

@@ -13,6 +13,7 @@ import os
 from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
+from typing import Protocol
 
 import msgspec
 
@@ -22,7 +23,6 @@ from lucos.images.blobs import CHUNK_BYTES, Blobs, Snapshot, Version
 from lucos.images.blobs.catalogue import Catalogue, Named, Reference
 from lucos.images.blobs.collect import Collected, collect
 from lucos.images.booting import CD, examine
-from lucos.images.formats.importing import DiskFile
 from lucos.images.formats.qemu import Progress
 from lucos.images.mirrors import Mirror
 from lucos.images.mirrors.base import FILE as MIRROR_STATE
@@ -32,6 +32,7 @@ from lucos.images.stores.files import FileStore
 from lucos.model.datadisk import OF_DISK
 from lucos.model.volume import OF_ASIDE
 
+DOWNLOADS = "downloads"
 _FETCHED_AT_ONCE_BYTES = 16 * 1024 * 1024
 
 
@@ -42,6 +43,16 @@ def default_state_dir() -> Path:
     if os.geteuid() == 0:
         return Path("/var/lib/luc")
     return Path(os.environ.get("XDG_STATE_HOME") or Path.home() / ".local" / "state") / "luc"
+
+
+class Source(Protocol):
+    """What is imported: a `DiskFile`, or a disk that a client sends."""
+
+    @property
+    def size_bytes(self) -> int: ...
+
+    def chunks(self, chunk_bytes: int, progress: Progress) -> Iterator[tuple[int, bytes | bytearray]]:
+        """(index, bytes) of all chunks with data in them, in order."""
 
 
 class Serving(msgspec.Struct, frozen=True):
@@ -77,7 +88,7 @@ class Library:
         self.catalogue = Catalogue(self.blobs)
         self._disks_dir = state_dir / "disks"
         self.mounts_dir = state_dir / "mounts"
-        self.downloads_dir = state_dir / "downloads"
+        self.downloads_dir = state_dir / DOWNLOADS
 
     def close(self) -> None:
         self.blobs.close()
@@ -97,7 +108,16 @@ class Library:
             )
 
     def add(
-        self, name: str, disks: Sequence[DiskFile], *, codec: str, note: str, progress: Progress
+        self,
+        name: str,
+        disks: Sequence[Source],
+        *,
+        codec: str,
+        note: str,
+        progress: Progress,
+        about: dict[str, str] | None = None,
+        owner: str = "",
+        tags: Sequence[str] = (),
     ) -> list[Named]:
         """Make images of disks, `name`, `name-2` and so on, all or none.
 
@@ -116,7 +136,8 @@ class Library:
             ]
             try:
                 for each, blob in zip(names, blobs, strict=True):
-                    added.append(self.catalogue.add(each, blob, about=examine(self.blobs.open(blob))))
+                    found = examine(self.blobs.open(blob)) | (about or {})
+                    added.append(self.catalogue.add(each, blob, about=found, owner=owner, tags=tags))
             except BaseException:
                 for image in added:
                     self.catalogue.remove(image.name)
@@ -141,7 +162,7 @@ class Library:
     def put(
         self,
         name: str,
-        disk: DiskFile,
+        disk: Source,
         *,
         note: str,
         about: dict[str, str],
@@ -177,14 +198,16 @@ class Library:
             hint = f"luc stop {name} first; luc restore goes back to a checkpoint"
             raise Refused(f"{name} is the disk of a VM, and its latest data is on that VM's host", hint=hint)
 
-    def clone(self, source: str, name: str) -> Reference:
+    def clone(self, source: str, name: str, *, owner: str = "", tags: Sequence[str] = ()) -> Reference:
         """A new image that begins as a version of another; copies nothing. Tells that version."""
         self.check_free(name)
         found = self.catalogue.resolve(source)
         with self.blobs.keeping():
             number = found.version.number
             blob = self.blobs.clone(found.image.blob, number, note=f"from {found.image.name}@{number}")
-            self.catalogue.add(name, blob, parts=found.image.parts, about=found.image.about)
+            self.catalogue.add(
+                name, blob, parts=found.image.parts, about=found.image.about, owner=owner, tags=tags
+            )
         return found
 
     def diff(self, before: str, after: str) -> Iterator[tuple[int, int]]:

@@ -10,7 +10,7 @@ import re
 import shutil
 import tempfile
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from blake3 import blake3
@@ -18,7 +18,7 @@ from blake3 import blake3
 from lucos.errors import EnvironmentMissing, InputError, OperationFailed, UnknownObject
 from lucos.images.blobs import Version
 from lucos.images.cpio import Cpio
-from lucos.images.formats.importing import open_disks
+from lucos.images.formats.importing import DiskFile, open_disks
 from lucos.images.library import Library
 from lucos.images.programs import run_program
 
@@ -57,18 +57,29 @@ Progress = Callable[[str], None]
 
 def install_mini(images: Library, *, progress: Progress) -> Version:
     """Have the latest version of the image `mini` be what the sources here make; quick when it is."""
-    builders = map(Path(__file__).with_name, ("mini.py", "cpio.py"))
-    sources = (*builders, *GUEST_SCRIPTS, *(_GUEST / f"{name}.c" for name in _PROGRAMS))
-    note = f"sources {blake3(b''.join(path.read_bytes() for path in sources)).hexdigest()[:16]}"
+    note = sources_note()
     with suppress(UnknownObject):
         latest = images.catalogue.resolve("mini").version
         if latest.note == note:
             return latest
+    with built_mini(progress) as (disk, memory_mib):
+        return images.put("mini", disk, note=note, about={"ready": READY, "memory_min_mib": str(memory_mib)})
+
+
+def sources_note() -> str:
+    """The note of a version that was made from the sources here."""
+    builders = map(Path(__file__).with_name, ("mini.py", "cpio.py"))
+    sources = (*builders, *GUEST_SCRIPTS, *(_GUEST / f"{name}.c" for name in _PROGRAMS))
+    return f"sources {blake3(b''.join(path.read_bytes() for path in sources)).hexdigest()[:16]}"
+
+
+@contextmanager
+def built_mini(progress: Progress) -> Iterator[tuple[DiskFile, int]]:
+    """A new disk, while the block lasts, and the memory in MiB that its guest needs."""
     with tempfile.TemporaryDirectory(prefix="luc-mini-") as folder:
         disk = Path(folder) / "mini.raw"
         release = build_mini(disk, progress=progress)
-        about = {"ready": READY, "memory_min_mib": str(memory_min_mib(release))}
-        return images.put("mini", open_disks(disk)[0], note=note, about=about)
+        yield open_disks(disk)[0], memory_min_mib(release)
 
 
 def build_mini(disk: Path, *, kernel_package: Path | None = None, progress: Progress) -> str:

@@ -3,6 +3,7 @@
 from lucos.agent.operations import checkpoints as checkpoints
 from lucos.agent.operations import datadisks as datadisks
 from lucos.agent.operations import guests as guests
+from lucos.agent.operations import images as images
 from lucos.agent.operations import info as info
 from lucos.agent.operations import jobs as jobs
 from lucos.agent.operations import nodes as nodes

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import pwd
 import time
 from dataclasses import dataclass, field
 from enum import StrEnum
 
+from lucos.actors.process import user_name
 from lucos.agent.asking import Emit
 from lucos.agent.console import ByteStream
 from lucos.agent.parts import Parts
@@ -36,11 +36,7 @@ class Caller:
     @classmethod
     def local(cls, uid: int) -> Caller:
         """A user of this host. Whoever can open the agent's socket has all permissions."""
-        try:
-            name = pwd.getpwuid(uid).pw_name
-        except KeyError:
-            name = str(uid)
-        return cls(name, uid, frozenset(Permission))
+        return cls(user_name(uid), uid, frozenset(Permission))
 
 
 @dataclass

@@ -26,6 +26,8 @@ _NAMES = {"name", "node", "target", "ve", "vm"}
 
 async def respelled(context: Context, request: Request[T]) -> Request[T]:
     """The request with the letter case of its names corrected."""
+    if not (fields := _NAMES & set(request.__struct_fields__)):
+        return request
     survey = await survey_of(context.agent)
     hosts = (*survey.members, *context.agent.members())
     ids = known_vms(survey)
@@ -38,7 +40,7 @@ async def respelled(context: Context, request: Request[T]) -> Request[T]:
         *(vm.partition(".")[2] for vm in ids),
     }
     found = {}
-    for field in _NAMES & set(request.__struct_fields__):
+    for field in fields:
         name = getattr(request, field)
         if isinstance(name, str) and name not in known:
             # A removed host is not in `known`, but host names are always in lower case.

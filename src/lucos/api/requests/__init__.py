@@ -11,6 +11,7 @@ from typing import Any
 from lucos.api.requests.base import Request as Request
 from lucos.api.requests.checkpoints import *
 from lucos.api.requests.guests import *
+from lucos.api.requests.images import *
 from lucos.api.requests.jobs import *
 from lucos.api.requests.nodes import *
 from lucos.api.requests.operations import *

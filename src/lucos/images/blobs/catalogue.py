@@ -1,10 +1,14 @@
-"""Names of images, and tags of their versions."""
+"""Names of images, tags of their versions, and the tags by which users select images.
+
+The latter are `labels/BLOB`. The record of a name is never written again: that could bring back a name that
+somebody has just removed, or take it from a new image.
+"""
 
 from __future__ import annotations
 
 import re
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 import msgspec
@@ -27,7 +31,7 @@ class Named(msgspec.Struct, frozen=True):
     """An image by name: its disk is `blob`.
 
     `parts` are further blobs that belong to it, such as its kernel; `about` says how it boots. Both are for
-    those who start VMs from it.
+    those who start VMs from it. `owner` is the user who made it; hosts and earlier releases name none.
     """
 
     name: str
@@ -35,6 +39,7 @@ class Named(msgspec.Struct, frozen=True):
     created_s: float = 0.0
     parts: dict[str, str] = {}
     about: dict[str, str] = {}
+    owner: str = ""
 
 
 class Reference(NamedTuple):
@@ -58,15 +63,19 @@ class Catalogue:
         *,
         parts: dict[str, str] | None = None,
         about: dict[str, str] | None = None,
+        owner: str = "",
+        tags: Sequence[str] = (),
     ) -> Named:
         """Name a blob; from here on it stays."""
         _check(name, "name")
-        image = Named(name, blob, time.time(), parts or {}, about or {})
+        image = Named(name, blob, time.time(), parts or {}, about or {}, owner)
         self._blobs.providers.keep_reserve()
         # Within an intent, so that no collection takes the blobs away between the look and the name.
         with self._blobs.intents.held():
             for each in (blob, *image.parts.values()):
                 self._blobs.latest(each)
+            if tags:
+                self.set_image_tags(blob, tags)
             if not self._records.create(f"names/{name}", msgspec.json.encode(image)):
                 raise AlreadyExists(f"there is an image {name} already", hint=f"luc image rm {name}")
         return image
@@ -140,6 +149,24 @@ class Catalogue:
         """Tag -> number of its version."""
         return self._blobs.tags(image.blob)
 
+    def image_tags(self, image: Named) -> tuple[str, ...]:
+        try:
+            return _unpack_tags(self._records.get(f"labels/{image.blob}"))
+        except NoObject:
+            return ()
+
+    def all_image_tags(self) -> dict[str, tuple[str, ...]]:
+        """By the blobs of the images."""
+        found = self._records.objects("labels/")
+        return {key.removeprefix("labels/"): _unpack_tags(data) for key, data in found.items()}
+
+    def set_image_tags(self, blob: str, tags: Sequence[str]) -> None:
+        """A collection deletes them with the blob."""
+        if tags:
+            self._records.put(f"labels/{blob}", " ".join(tags).encode())
+        else:
+            self._records.delete([f"labels/{blob}"])
+
     def drop(self, reference: str) -> None:
         """Remove one version; its number is not used again."""
         image, version = self.resolve(reference)
@@ -157,6 +184,10 @@ def unpack_name(key: str, data: bytes) -> Named:
         return msgspec.json.decode(data, type=Named)
     except msgspec.MsgspecError as error:
         raise OperationFailed(f"{key} is damaged: {error}") from None
+
+
+def _unpack_tags(data: bytes) -> tuple[str, ...]:
+    return tuple(data.decode(errors="replace").split())
 
 
 def _check(name: str, what: str) -> None:

@@ -49,7 +49,7 @@ Range = tuple[str, int, int]
 _CHUNKS = tuple(f"chunks/{byte:02x}/" for byte in range(256))
 _FOLDERS = {
     "chunks/": _CHUNKS,
-    TRASH: tuple(TRASH + folder for folder in ("blobs/", *_CHUNKS, "nvram/", "tags/")),
+    TRASH: tuple(TRASH + folder for folder in ("blobs/", *_CHUNKS, "labels/", "nvram/", "tags/")),
 }
 
 _running: set[str] = set()
@@ -225,7 +225,7 @@ class _Collection:
         """Put out of the way what is not referred to."""
         reach, versions = self._reach, self._blobs.versions
         records = []
-        for prefix in ("blobs/", "tags/", "nvram/"):
+        for prefix in ("blobs/", "tags/", "labels/", "nvram/"):
             for key in _keys(self._home, prefix):
                 blob = _blob(key)
                 new = blob not in reach.found and self._home.has([version_key(blob, 1)])
@@ -409,4 +409,4 @@ def _runs(record: _Record, node: str) -> bool:
 def _blob(key: str) -> str:
     """The blob a record belongs to; empty for chunks."""
     kind, _, rest = key.partition("/")
-    return rest.partition("/")[0] if kind in ("blobs", "tags", "nvram") else ""
+    return rest.partition("/")[0] if kind in ("blobs", "tags", "labels", "nvram") else ""

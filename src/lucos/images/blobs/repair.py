@@ -20,7 +20,18 @@ from lucos.images.blobs.verify import ASKED_MAX, Damage, check_object
 from lucos.images.stores.base import ChunkStore, NoObject, StoreFailed, keys_in
 
 # Names and pins first: a collection deletes blobs that have none.
-RECORDS = ("names/", "pins/", "tags/", "lives/", "ended/", "verdicts/", "journals/", "nvram/", "blobs/")
+RECORDS = (
+    "names/",
+    "pins/",
+    "tags/",
+    "labels/",
+    "lives/",
+    "ended/",
+    "verdicts/",
+    "journals/",
+    "nvram/",
+    "blobs/",
+)
 REFILLING = "refilling"
 """A record that is at home as long as not all others were brought back."""
 OWNER = "owner"

@@ -25,7 +25,7 @@ _SECTOR_BYTES = 4096
 
 
 class Readable(Protocol):
-    """What is exported: a `Snapshot`, say."""
+    """What is exported: a `Snapshot`, say. It is read once and in order, so it may be a stream."""
 
     @property
     def size_bytes(self) -> int: ...
@@ -96,7 +96,7 @@ def export_to_pipe(disk: Readable, pipe: IO[bytes], format: str, *, progress: Pr
     try:
         if format in ("", "raw"):
             at = 0
-            for offset, block in _blocks(disk, progress):
+            for offset, block in blocks_of(disk, progress):
                 _write_zeros(pipe, offset - at)
                 pipe.write(block)
                 at = offset + len(block)
@@ -130,13 +130,11 @@ def _fill_device(disk: Readable, device: Path, progress: Progress) -> None:
         if room_bytes < disk.size_bytes:
             raise InputError(f"{device} is too small: {room_bytes:,} of {disk.size_bytes:,} bytes")
         at = 0
-        for start, size_bytes in (*disk.extents(), (disk.size_bytes, 0)):
-            # Whole sectors, before there is data in them.
-            begin, end = at - at % _SECTOR_BYTES, min(start + -start % _SECTOR_BYTES, room_bytes)
-            if at < start:
-                fcntl.ioctl(fd, _BLKZEROOUT, struct.pack("QQ", begin, end - begin))
-            at = start + size_bytes
-        _write_raw(disk, fd, progress)
+        for offset, block in blocks_of(disk, progress):
+            _zero(fd, at, offset)
+            write_all(fd, offset, block)
+            at = offset + len(block)
+        _zero(fd, at, disk.size_bytes)
         os.fsync(fd)
     except OSError as error:
         raise OperationFailed(f"{device} has only a part of the disk: {error.strerror}") from None
@@ -144,12 +142,23 @@ def _fill_device(disk: Readable, device: Path, progress: Progress) -> None:
         os.close(fd)
 
 
+def _zero(device: int, begin: int, end: int) -> None:
+    """The kernel zeroes whole sectors; their neighbours are written."""
+    first = min(begin + -begin % _SECTOR_BYTES, end)
+    last = max(end - end % _SECTOR_BYTES, first)
+    if first < last:
+        fcntl.ioctl(device, _BLKZEROOUT, struct.pack("QQ", first, last - first))
+    for offset, size_bytes in ((begin, first - begin), (last, end - last)):
+        if size_bytes:
+            write_all(device, offset, memoryview(bytes(size_bytes)))
+
+
 def _write_raw(disk: Readable, fd: int, progress: Progress) -> None:
-    for offset, block in _blocks(disk, progress):
+    for offset, block in blocks_of(disk, progress):
         write_all(fd, offset, block)
 
 
-def _blocks(disk: Readable, progress: Progress) -> Iterator[tuple[int, memoryview]]:
+def blocks_of(disk: Readable, progress: Progress) -> Iterator[tuple[int, memoryview]]:
     """(offset, data) of all that is not zeros. The next one has the memory of the one before."""
     buffer = memoryview(bytearray(_BLOCK_BYTES))
     for start, size_bytes in disk.extents():

@@ -1,0 +1,160 @@
+"""A child process of the agent that carries out one request on images.
+
+That work takes CPU time and memory in proportion to the store, and the agent must answer its peers meanwhile.
+The worker reads a `Task` from standard input, and prints a `Report` a line. For a request that carries disks
+it inherits the client's connection, so their bytes never pass through the agent.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+import socket
+import sys
+from collections.abc import Awaitable, Callable
+from contextlib import closing, suppress
+from functools import partial
+from typing import TYPE_CHECKING, Any, TypeVar
+
+import msgspec
+
+from lucos.agent.config import AgentConfig
+from lucos.agent.disks import member_names, open_images
+from lucos.api import requests
+from lucos.api.client import LINE_BYTES_MAX
+from lucos.api.diskstream import DiskStream, IncomingDisk
+from lucos.api.errors import Failure
+from lucos.errors import LucError, OperationFailed
+from lucos.images.formats.exporting import blocks_of
+from lucos.images.operations import ImageOperations, StreamedSource
+from lucos.model import Event
+from lucos.model.ready import ready
+
+if TYPE_CHECKING:
+    from lucos.api.requests import Request
+
+STOP_S = 10.0
+"""For a worker that was told to stop. Then it is killed, which harms the store no more than a power cut."""
+CLIENT_SILENCE_S = 86_400.0
+
+T = TypeVar("T")
+
+
+class Task(msgspec.Struct, frozen=True):
+    """`connection`: the descriptor of the client's socket, or -1."""
+
+    config: AgentConfig
+    user: str
+    op: str
+    args: msgspec.Raw
+    connection: int = -1
+
+
+@ready
+class Report(msgspec.Struct, frozen=True, omit_defaults=True):
+    """Has one of its fields. Only an event is followed by more."""
+
+    event: Event | None = None
+    error: Failure | None = None
+    result: msgspec.Raw = msgspec.Raw(b"null")
+
+
+async def run_worker(
+    config: AgentConfig,
+    user: str,
+    request: Request[T],
+    emit: Callable[[Event], Awaitable[None]],
+    connection: int = -1,
+) -> T:
+    """The answer to a request, from a new worker. Cancelling this stops the worker as ctrl-C would."""
+    task = Task(config, user, request.op, msgspec.Raw(msgspec.json.encode(request)), connection)
+    worker = await asyncio.create_subprocess_exec(
+        *(sys.executable, "-P", "-m", __name__),
+        stdin=asyncio.subprocess.PIPE,
+        stdout=asyncio.subprocess.PIPE,
+        limit=LINE_BYTES_MAX,
+        pass_fds=(connection,) if connection >= 0 else (),
+        env=os.environ | {"LUC_SOCKET": config.agent.socket},
+    )
+    assert worker.stdin is not None
+    assert worker.stdout is not None
+    try:
+        worker.stdin.write(msgspec.json.encode(task))
+        worker.stdin.close()
+        while (line := await worker.stdout.readline()).endswith(b"\n"):
+            report = msgspec.json.decode(line, type=Report)
+            if report.event:
+                await emit(report.event)
+                continue
+            await worker.wait()
+            if report.error:
+                raise report.error.error()
+            return msgspec.json.decode(report.result, type=request.result_type())
+        raise OperationFailed(
+            f"the process for {request.op} on {config.agent.node} ended with {await worker.wait()}",
+            hint="journalctl -u luc-agent says why; luc image ls shows what is there",
+        )
+    finally:
+        await _stop(worker)
+
+
+async def _stop(worker: asyncio.subprocess.Process) -> None:
+    if worker.returncode is None:
+        try:
+            with suppress(ProcessLookupError, TimeoutError):
+                worker.terminate()
+                await asyncio.wait_for(worker.communicate(), STOP_S)
+        finally:
+            with suppress(ProcessLookupError):
+                worker.kill()
+
+
+def operations_of(config: AgentConfig, user: str) -> ImageOperations:
+    """For the images of this host's LUC. The caller closes it."""
+    return ImageOperations(open_images(config), user, partial(member_names, config))
+
+
+def _carry(operations: ImageOperations, request: Request[Any], descriptor: int) -> object:
+    """Talk to the client. An error is left to the agent, which sends it as the last line."""
+    with socket.socket(fileno=descriptor) as connection:
+        # With a time-out the descriptor stays non-blocking, as the agent needs it.
+        connection.settimeout(CLIENT_SILENCE_S)
+        stream = DiskStream(connection)
+        operations.emit = lambda event: stream.send_line({"item": event})
+        if isinstance(request, requests.ExportImage):
+            version, disk = operations.export_disk(request)
+            stream.send_line({"ok": True, "result": version})
+            stream.send_disk(blocks_of(disk, lambda *_: None))
+            return version
+        assert isinstance(request, requests.ImportImage)
+        operations.check_import(request)
+        stream.send_line({"ok": True, "result": None})
+        disks = [StreamedSource(IncomingDisk(stream, size_bytes)) for size_bytes in request.sizes_bytes]
+        stream.send_line({"ok": True, "result": operations.import_disks(request, disks)})
+        return None
+
+
+def _report(report: Report) -> None:
+    sys.stdout.buffer.write(msgspec.json.encode(report) + b"\n")
+    sys.stdout.buffer.flush()
+
+
+def main() -> None:
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    task = msgspec.json.decode(sys.stdin.buffer.read(), type=Task)
+    request = msgspec.json.decode(task.args, type=requests.REQUESTS[task.op])
+    try:
+        with closing(operations_of(task.config, task.user)) as operations:
+            operations.emit = lambda event: _report(Report(event=event))
+            carries = request.carries_bytes
+            result = _carry(operations, request, task.connection) if carries else operations.answer(request)
+    except LucError as error:
+        _report(Report(error=Failure.of(error)))
+    else:
+        _report(Report(result=msgspec.Raw(msgspec.json.encode(result))))
+
+
+if __name__ == "__main__":
+    with suppress(KeyboardInterrupt, BrokenPipeError):  # the agent wants no answer any more
+        main()

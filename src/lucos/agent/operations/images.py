@@ -1,0 +1,110 @@
+"""Operations on images. A child process does the work; see `lucos.images.operations` for what it does."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TypeVar
+from weakref import WeakKeyDictionary
+
+from lucos.agent.console import SocketStream
+from lucos.agent.image_worker import run_worker
+from lucos.agent.operations.context import Context, Permission
+from lucos.agent.operations.table import operation
+from lucos.api import answers, requests
+
+WORKERS_MAX = 8
+"""So many transfers of disks run at once, and so many other requests. Further ones wait."""
+
+T = TypeVar("T")
+
+_turns: WeakKeyDictionary[object, tuple[asyncio.Semaphore, ...]] = WeakKeyDictionary()
+
+
+async def _in_worker(context: Context, request: requests.Request[T]) -> T:
+    connection = -1
+    if request.carries_bytes:
+        assert isinstance(context.stream, SocketStream)
+        connection = context.stream.lend()
+    turns = _turns.setdefault(context.agent, (asyncio.Semaphore(WORKERS_MAX), asyncio.Semaphore(WORKERS_MAX)))
+    async with turns[request.carries_bytes]:
+        return await run_worker(context.agent.config, context.caller.name, request, context.emit, connection)
+
+
+@operation(requests.Images, needs=Permission.LOOK)
+async def images(context: Context, request: requests.Images) -> answers.ImageList:
+    return await _in_worker(context, request)
+
+
+@operation(requests.ImageInfo, needs=Permission.LOOK)
+async def image_info(context: Context, request: requests.ImageInfo) -> answers.ImageDetails:
+    return await _in_worker(context, request)
+
+
+@operation(requests.FindImage, needs=Permission.LOOK)
+async def find_image(context: Context, request: requests.FindImage) -> answers.ImageVersion:
+    return await _in_worker(context, request)
+
+
+@operation(requests.ImageVersions, needs=Permission.LOOK)
+async def image_versions(context: Context, request: requests.ImageVersions) -> list[answers.VersionRow]:
+    return await _in_worker(context, request)
+
+
+@operation(requests.DiffImages, needs=Permission.LOOK)
+async def diff_images(context: Context, request: requests.DiffImages) -> answers.ImageDiff:
+    return await _in_worker(context, request)
+
+
+@operation(requests.ImportImage, needs=Permission.OPERATE)
+async def import_image(context: Context, request: requests.ImportImage) -> None:
+    await _in_worker(context, request)
+
+
+@operation(requests.ExportImage, needs=Permission.OPERATE)
+async def export_image(context: Context, request: requests.ExportImage) -> answers.ImageVersion:
+    return await _in_worker(context, request)
+
+
+@operation(requests.CloneImage, needs=Permission.OPERATE)
+async def clone_image(context: Context, request: requests.CloneImage) -> answers.ImageVersion:
+    return await _in_worker(context, request)
+
+
+@operation(requests.RevertImage, needs=Permission.OPERATE)
+async def revert_image(context: Context, request: requests.RevertImage) -> answers.ImageVersion:
+    return await _in_worker(context, request)
+
+
+@operation(requests.TagVersion, needs=Permission.OPERATE)
+async def tag_version(context: Context, request: requests.TagVersion) -> answers.ImageVersion:
+    return await _in_worker(context, request)
+
+
+@operation(requests.TagImage, needs=Permission.OPERATE)
+async def tag_image(context: Context, request: requests.TagImage) -> tuple[str, ...]:
+    return await _in_worker(context, request)
+
+
+@operation(requests.DeleteImage, needs=Permission.OPERATE)
+async def delete_image(context: Context, request: requests.DeleteImage) -> answers.ImageVersion:
+    return await _in_worker(context, request)
+
+
+@operation(requests.CollectImages, needs=Permission.OPERATE)
+async def collect_images(context: Context, request: requests.CollectImages) -> answers.ImageCollection:
+    return await _in_worker(context, request)
+
+
+@operation(requests.VerifyImages, needs=Permission.GOVERN)
+async def verify_images(context: Context, request: requests.VerifyImages) -> answers.ImageVerification:
+    return await _in_worker(context, request)
+
+
+@operation(requests.Orphans, needs=Permission.LOOK)
+async def orphans(context: Context, request: requests.Orphans) -> dict[str, str]:
+    return await _in_worker(context, request)
+
+
+@operation(requests.ReleaseOrphans, needs=Permission.GOVERN)
+async def release_orphans(context: Context, request: requests.ReleaseOrphans) -> int:
+    return await _in_worker(context, request)

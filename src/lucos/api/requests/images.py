@@ -1,0 +1,135 @@
+"""Operations on images. A `reference` is `NAME`, `NAME@VERSION` or `NAME@TAG`."""
+
+from __future__ import annotations
+
+from typing import Annotated, ClassVar
+
+import msgspec
+
+from lucos.api import answers
+from lucos.api.requests.base import Request
+from lucos.model.tags import Tags
+
+DISK_BYTES_MAX = 2**50
+
+
+class Images(Request[answers.ImageList], frozen=True):
+    """`everything`: also the disks and memory of VMs. `room`: measure their space, which takes a while.
+
+    `tags`: only images that have all of these. `names`: only these images.
+    """
+
+    everything: bool = False
+    room: bool = False
+    tags: Tags = ()
+    names: tuple[str, ...] = ()
+
+
+class ImageInfo(Request[answers.ImageDetails], frozen=True):
+    """`reference`, here and below: `NAME`, `NAME@VERSION` or `NAME@TAG`."""
+
+    reference: str
+
+
+class FindImage(Request[answers.ImageVersion], frozen=True):
+    """For a client that asks its user first. `to_delete`: refuse if a VM or a checkpoint needs it."""
+
+    reference: str
+    to_delete: bool = False
+
+
+class ImageVersions(Request[list[answers.VersionRow]], frozen=True):
+    image: str
+
+
+class DiffImages(Request[answers.ImageDiff], frozen=True):
+    """Where two references differ, from `offset` on."""
+
+    before: str
+    after: str
+    offset: Annotated[int, msgspec.Meta(ge=0)] = 0
+
+
+class ImportImage(Request[None], frozen=True):
+    """Make images of disks with these sizes: `image`, `image-2` and so on, all or none.
+
+    After the answer the client [sends the disks](#disks-as-streams). With no disk it only checks the name.
+    `as_version`: make the next version of `image`. `ready`: what the guest's console says when it is up.
+    """
+
+    carries_bytes: ClassVar[bool] = True
+
+    image: str
+    sizes_bytes: Annotated[
+        tuple[Annotated[int, msgspec.Meta(ge=0, le=DISK_BYTES_MAX, multiple_of=512)], ...],
+        msgspec.Meta(max_length=1000),
+    ] = ()
+    as_version: bool = False
+    codec: str = "none"
+    note: Annotated[str, msgspec.Meta(max_length=4096)] = ""
+    tags: Tags = ()
+    ready: Annotated[str, msgspec.Meta(max_length=256)] = ""
+    memory_min_mib: Annotated[int, msgspec.Meta(ge=0)] = 0
+
+
+class ExportImage(Request[answers.ImageVersion], frozen=True):
+    """After the answer the agent [sends the disk](#disks-as-streams)."""
+
+    carries_bytes: ClassVar[bool] = True
+
+    reference: str
+
+
+class CloneImage(Request[answers.ImageVersion], frozen=True):
+    """Make the new `image`. The answer is the version that it begins as."""
+
+    reference: str
+    image: str
+    tags: Tags = ()
+
+
+class RevertImage(Request[answers.ImageVersion], frozen=True):
+    """Make a version the latest again. What was written to the image's served disk is lost."""
+
+    reference: str
+
+
+class TagVersion(Request[answers.ImageVersion], frozen=True):
+    """Give a version a name, so that `NAME@TAG` stands for it."""
+
+    reference: str
+    tag: str
+
+
+class TagImage(Request[tuple[str, ...]], frozen=True):
+    """Change the tags by which `images` selects. The answer is the image's tags."""
+
+    image: str
+    add: Tags = ()
+    remove: Tags = ()
+
+
+class DeleteImage(Request[answers.ImageVersion], frozen=True):
+    """Remove an image, one version, or the tag of a version."""
+
+    reference: str
+
+
+class CollectImages(Request[answers.ImageCollection], frozen=True):
+    """Free the room of what no image needs."""
+
+
+class VerifyImages(Request[answers.ImageVerification], frozen=True):
+    """Read back all images. `repair`: remove what is damaged."""
+
+    repair: bool = False
+
+
+class Orphans(Request[dict[str, str]], frozen=True):
+    """The pins of disks on hosts that have left the LUC, each with its host."""
+
+
+class ReleaseOrphans(Request[int], frozen=True):
+    """Give up the data that these `pins` keep, if they are still orphans. The answer is their number."""
+
+    pins: tuple[str, ...]

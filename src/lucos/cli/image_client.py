@@ -1,0 +1,156 @@
+"""Sends requests on images to this host's agent, or carries them out in this process.
+
+Root on a host of a LUC has the images of that LUC. Other users, and whoever sets `LUC_STATE`, have their own.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager, suppress
+from functools import cached_property
+from pathlib import Path
+from typing import TYPE_CHECKING, Self, TypeVar
+
+import msgspec
+
+from lucos.agent import admin
+from lucos.api import requests
+from lucos.api.answers import WARNING, ImageVersion
+from lucos.api.client import Client, OnEvent
+from lucos.api.diskstream import export_image, import_image
+from lucos.api.errors import UnknownOperation
+from lucos.cli.options import CONFIG
+from lucos.cli.render import say, working
+from lucos.errors import EnvironmentMissing, LucError
+from lucos.plain import one_line
+
+if TYPE_CHECKING:
+    from lucos.images.formats import DiskFile
+    from lucos.images.formats.exporting import Readable
+    from lucos.images.formats.qemu import Progress
+    from lucos.images.library import Library
+    from lucos.images.operations import ImageOperations
+    from lucos.model import Event
+
+_PIECE_BYTES = 1024 * 1024
+
+T = TypeVar("T")
+
+
+class ImageClient:
+    """Works in this process without a LUC, and if the agent does not answer or is of an earlier release."""
+
+    def __init__(self) -> None:
+        self._held = ExitStack()
+        self._in_luc = os.path.exists(CONFIG) and not os.environ.get("LUC_STATE")
+        if self._in_luc and not os.access(CONFIG, os.R_OK):
+            self._in_luc = False
+            say("these are images of your own; the LUC's need root: sudo luc image ...")
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._held.close()
+
+    def call(self, request: requests.Request[T], doing: str = "") -> T:
+        with self._told(doing) as tell:
+            return self._either(
+                lambda agent: agent.call(request, on_event=tell, answer_timeout_s=None),
+                lambda: self._here(tell).answer(request),
+            )
+
+    def import_disks(
+        self, request: requests.ImportImage, disks: Sequence[DiskFile], progress: Progress = lambda *_: None
+    ) -> list[ImageVersion]:
+        """Without `disks` it only checks the request."""
+        request = msgspec.structs.replace(request, sizes_bytes=tuple(disk.size_bytes for disk in disks))
+
+        def pieces(disk: DiskFile) -> Iterator[tuple[int, bytes]]:
+            return ((index * _PIECE_BYTES, data) for index, data in disk.chunks(_PIECE_BYTES, progress))
+
+        def here() -> list[ImageVersion]:
+            operations = self._here(tell)
+            operations.check_import(request)
+            return operations.import_disks(request, disks, progress)
+
+        # The check has told of a VM's disk already, and now the caller shows progress.
+        with self._told(quiet=bool(disks)) as tell:
+            return self._either(lambda agent: import_image(agent, request, map(pieces, disks), tell), here)
+
+    @contextmanager
+    def exported(self, request: requests.ExportImage) -> Iterator[tuple[ImageVersion, Readable]]:
+        def there(agent: Client) -> tuple[ImageVersion, Readable]:
+            return held.enter_context(export_image(agent, request, tell))
+
+        with ExitStack() as held:
+            with self._told() as tell:
+                found = self._either(there, lambda: self._here(tell).export_disk(request))
+            yield found
+
+    def library(self, reference: str) -> Library:
+        """The store itself, for a disk on this machine."""
+        with self._told() as tell:
+            self._here(tell).bring_up_to_date(reference)
+        return self._operations.images
+
+    @property
+    def downloads_dir(self) -> Path:
+        from lucos.images.library import DOWNLOADS, default_state_dir
+
+        return (admin.state_dir(CONFIG) if self._in_luc else default_state_dir()) / DOWNLOADS
+
+    def _either(self, there: Callable[[Client], T], here: Callable[[], T]) -> T:
+        """A request that an agent may have begun is never repeated here."""
+        if self._agent:
+            with suppress(UnknownOperation):
+                return there(self._agent)
+        return here()
+
+    @contextmanager
+    def _told(self, doing: str = "", *, quiet: bool = False) -> Iterator[OnEvent]:
+        """Show events and warnings. In a LUC a request may wait for a VM's disk to be stored."""
+        with ExitStack() as held:
+            shown = not quiet and (doing or self._in_luc)
+            tell = held.enter_context(working(doing or "waiting for the image store")) if shown else None
+
+            def told(event: Event) -> None:
+                if tell and event.kind == WARNING:
+                    say(one_line(event.text))
+                elif tell:
+                    tell(event)
+
+            yield told
+
+    @cached_property
+    def _agent(self) -> Client | None:
+        if self._in_luc and (socket := admin.agent_socket(CONFIG)):
+            with suppress(LucError):
+                agent = Client(socket)
+                agent.call(requests.Ping())
+                return agent
+        return None
+
+    def _here(self, tell: OnEvent) -> ImageOperations:
+        self._operations.emit = tell
+        return self._operations
+
+    @cached_property
+    def _operations(self) -> ImageOperations:
+        from lucos.actors.process import user_name
+        from lucos.images.library import Library, default_state_dir
+        from lucos.images.operations import ImageOperations
+        from lucos.images.stores import StoreFailed
+
+        user = user_name(os.geteuid())
+        try:
+            if self._in_luc:
+                operations = admin.open_images(CONFIG, user)
+            else:
+                operations = ImageOperations(Library(default_state_dir()), user)
+        except StoreFailed as error:
+            raise EnvironmentMissing(
+                error.message, hint="LUC_STATE names another folder for images"
+            ) from None
+        return self._held.enter_context(closing(operations))

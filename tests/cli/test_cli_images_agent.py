@@ -1,0 +1,134 @@
+"""`luc image` and another client ask an agent, whose workers have a real store in a folder."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterator
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+
+from lucos.actors.process import user_name
+from lucos.agent.config import dump_config
+from lucos.api import Client, requests
+from lucos.api.diskstream import export_image, import_image
+from lucos.cli import image_client
+from lucos.errors import InputError, OperationFailed, UnknownObject
+from lucos.images import operations
+from lucos.images.library import Library
+from lucos.images.serving.lives import Lives
+from lucos.resources.schedulers.strategies import SchedulerSettings
+from support.simulated_agent import SimulatedAgent
+
+Luc = Callable[..., Any]
+MIB = 2**20
+
+
+@pytest.fixture
+def client(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Client]:
+    socket = tmp_path / "agent.sock"
+    with closing(SimulatedAgent(socket, SchedulerSettings(), nodes=1)) as agent:
+        me = msgspec.structs.replace(
+            agent.config.agent, state_dir=str(tmp_path / "state"), socket=str(socket)
+        )
+        agent.config = msgspec.structs.replace(agent.config, agent=me)
+        (tmp_path / "h1.toml").write_text(dump_config(agent.config))
+        monkeypatch.delenv("LUC_STATE")
+        monkeypatch.setattr(image_client, "CONFIG", tmp_path / "h1.toml")
+        monkeypatch.setattr("lucos.agent.admin.open_images", lambda *_: pytest.fail("luc opened the store"))
+        yield Client(str(socket))
+
+
+def test_a_disk_goes_through_the_agent_with_its_holes(client: Client, luc: Luc, tmp_path: Path) -> None:
+    disk, copy, data = tmp_path / "disk.img", tmp_path / "copy.img", os.urandom(MIB)
+    with disk.open("wb") as file:
+        file.truncate(2**40)
+        os.pwrite(file.fileno(), data, 2**39)
+    assert (
+        luc("image", "import", disk, "--name", "shop.db").out == "imported shop.db: 1 TiB, of it 1 MiB data\n"
+    )
+    with closing(Library(tmp_path / "state")) as images:
+        assert images.catalogue.get("shop.db").owner == user_name(os.geteuid())
+        Lives(images.blobs).begin("shop.db", "disk")
+    ran = luc("image", "export", "shop.db", copy)
+    assert (ran.code, "as it was last stored" in ran.err) == (0, True)
+    with copy.open("rb") as file:
+        assert os.pread(file.fileno(), MIB, 2**39) == data
+    assert (copy.stat().st_size, copy.stat().st_blocks * 512 < 2 * MIB) == (2**40, True)
+    ran = luc("image", "rm", "shop.db", "--yes")
+    assert (ran.code, "is the disk of a VM that runs" in ran.err) == (5, True)
+    assert [row.op for row in client.call(requests.Operations())] == ["deleteimage"]
+
+
+def test_a_program_sends_pieces_and_only_whole_disks_are_kept(client: Client, tmp_path: Path) -> None:
+    def broken_off() -> Iterator[tuple[int, bytes]]:
+        yield 0, b"half"
+        raise KeyboardInterrupt
+
+    request = requests.ImportImage("web", (MIB,))
+    with pytest.raises(KeyboardInterrupt):
+        import_image(client, request, [broken_off()])
+    with pytest.raises(InputError, match="at 5 is not within bytes 11 to"):
+        import_image(client, request, [[(7, b"boot"), (5, bytes(64 * MIB))]])
+    (made,) = import_image(client, request, [[(7, b"boot"), (MIB // 4 - 2, b"over two chunks")]])
+    with closing(Library(tmp_path / "state")) as images:
+        assert images.open("web").read(0, 12) == bytes(7) + b"boot\0"
+        assert images.open("web").read(MIB // 4 - 2, 15) == b"over two chunks"
+        store = images.blobs.providers.all[0].store
+        store.delete([entry.key for entry in store.list("chunks/")])
+    with export_image(client, requests.ExportImage("web")) as (version, disk):
+        assert version.size_bytes == made.size_bytes == MIB
+        with pytest.raises(OperationFailed):
+            next(disk.extents())
+    with (
+        pytest.raises(UnknownObject, match="no image wbe"),
+        export_image(client, requests.ExportImage("wbe")),
+    ):
+        pass
+
+
+def test_luc_does_the_work_beside_an_agent_of_an_earlier_release(
+    agent: Any, luc: Luc, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "h1.toml").write_text(
+        f'[agent]\nnode = "h1"\nlisten = "127.0.0.1"\n'
+        f'state_dir = "{tmp_path}/state"\nsocket = "{agent.path}"\n'
+    )
+    monkeypatch.delenv("LUC_STATE")
+    monkeypatch.setattr(image_client, "CONFIG", tmp_path / "h1.toml")
+    agent.answers |= {op: InputError(f"no operation {op!r}") for op in ("importimage", "images")}
+    (tmp_path / "web.img").write_bytes(os.urandom(MIB))
+    assert luc("image", "import", tmp_path / "web.img").code == 0
+    assert "web" in luc("image", "ls").out
+    assert agent.asked(requests.Images)
+
+
+def test_tags_select_images_and_go_with_them(luc: Luc, tmp_path: Path) -> None:
+    def tagged(*tags: str) -> list[str]:
+        ran = luc("image", "ls", "-o", "json", *(f"--tag={tag}" for tag in tags))
+        return [row["name"] for row in msgspec.json.decode(ran.out)]
+
+    (tmp_path / "base.img").write_bytes(os.urandom(MIB))
+    luc("image", "import", tmp_path / "base.img", "--tag", "os=debian", "--tag", "test")
+    luc("image", "clone", "base", "web", "--tag", "test")
+    assert (tagged("test"), tagged("test", "os=debian")) == (["base", "web"], ["base"])
+    assert luc("image", "tag", "web", "--add", "prod", "--remove", "test").out == "web has the tags prod\n"
+    assert luc("image", "clone", "base", "web", "--tag", "late").code == 2
+    assert "is not a tag" in luc("image", "ls", "--tag", "Prod!").err
+    luc("image", "rm", "base", "--yes")
+    luc("image", "gc")
+    assert (tagged("test"), tagged("prod")) == ([], ["web"])
+    with closing(Library(tmp_path / "state")) as images:
+        assert [*images.catalogue.all_image_tags().values()] == [("prod",)]
+
+
+def test_a_long_difference_comes_in_parts(luc: Luc, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in ("a", "b"):
+        (tmp_path / name).write_bytes(b"".join(name.encode().ljust(MIB, b"\0") for _ in range(5)))
+        luc("image", "import", tmp_path / name)
+    monkeypatch.setattr(operations, "RANGES_MAX", 2)
+    rows = msgspec.json.decode(luc("image", "diff", "a", "b", "-o", "json").out)
+    assert [row["offset"] // MIB for row in rows] == [0, 1, 2, 3, 4]
