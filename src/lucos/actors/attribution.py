@@ -8,6 +8,7 @@ from lucos.actors.message import Message
 from lucos.actors.world import ActorFactory, Random, Timer, World
 from lucos.model import Detail
 from lucos.model.actions import BY
+from lucos.model.events import EventKind
 
 By = str | UnsetType
 """The user who asked for an order. It is unset, and not on the wire, when LUC OS acts by itself."""
@@ -23,7 +24,7 @@ class _Attributed:
         self.node, self.name = world.node, world.name
         self._world, self._user = world, user
 
-    def emit(self, kind: str, subject: str, text: str, **data: Detail) -> None:
+    def emit(self, kind: EventKind, subject: str, text: str, **data: Detail) -> None:
         self._world.emit(kind, subject, text, **data, **{BY: self._user})
 
     @property

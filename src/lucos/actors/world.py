@@ -13,6 +13,7 @@ from typing import Protocol, TypeVar
 
 from lucos.actors.message import Message
 from lucos.model import Detail
+from lucos.model.events import EventKind
 
 T = TypeVar("T")
 
@@ -57,7 +58,7 @@ class World(Protocol):
     def spawn(self, name: str, factory: ActorFactory) -> None:
         """Start a child under this actor's supervision."""
 
-    def emit(self, kind: str, subject: str, text: str, **data: Detail) -> None:
+    def emit(self, kind: EventKind, subject: str, text: str, **data: Detail) -> None:
         """Record an event (model.Event) for people, traces and laws."""
 
     def load(self) -> bytes | None:

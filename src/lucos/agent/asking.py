@@ -13,10 +13,10 @@ from lucos.actors import address
 from lucos.actors.ports import REGISTRY, RegistryGet, RegistryReply
 from lucos.agent.registry import health
 from lucos.agent.surroundings import Surroundings
-from lucos.api.answers import WARNING
 from lucos.environments.messages import ENVIRONMENTS, Survey, Surveyed
 from lucos.errors import LucError, RegistryFailed, Unreachable, from_wire
 from lucos.model import Event
+from lucos.model.events import EventKind
 from lucos.model.overload import Overload, overload_of
 from lucos.overlay import Member
 from lucos.overlay.messages import MEMBERSHIP, LookedUp, Lookup
@@ -55,7 +55,7 @@ async def glance_at(agent: Surroundings, emit: Emit, *, quick: bool = False) -> 
             f"{await _blame(agent, answer.error)}: VMs without a host are missing here, and VEs cannot be "
             "changed; luc doctor says what to do"
         )
-        await emit(Event(time.time(), agent.node, WARNING, "registry", text))
+        await emit(Event(time.time(), agent.node, EventKind.WARNING, "registry", text))
     await warn_of_silent(agent, answer.silent, emit)
     return answer
 
@@ -63,7 +63,7 @@ async def glance_at(agent: Surroundings, emit: Emit, *, quick: bool = False) -> 
 async def warn_of_silent(agent: Surroundings, silent: Sequence[str], emit: Emit) -> None:
     if silent:
         text = f"no answer from {listed(silent, NAMED_MAX)}: this list is incomplete"
-        await emit(Event(time.time(), agent.node, WARNING, "hosts", text))
+        await emit(Event(time.time(), agent.node, EventKind.WARNING, "hosts", text))
 
 
 async def warn_of_overloads(agent: Surroundings, nodes: Iterable[str], emit: Emit) -> None:
@@ -80,10 +80,10 @@ async def warn_of_overloads(agent: Surroundings, nodes: Iterable[str], emit: Emi
     found = [over for over in await asyncio.gather(*map(ask, sorted(set(nodes)))) if over]
     found.sort(key=lambda over: over.capacity_pct / over.load_pct)
     for over in found[:NAMED_MAX]:
-        await emit(Event(time.time(), agent.node, WARNING, over.node, str(over)))
+        await emit(Event(time.time(), agent.node, EventKind.WARNING, over.node, str(over)))
     if rest := found[NAMED_MAX:]:
         text = f"{counted(len(rest), 'more host')} will be overloaded; luc node ls shows their loads"
-        await emit(Event(time.time(), agent.node, WARNING, "hosts", text))
+        await emit(Event(time.time(), agent.node, EventKind.WARNING, "hosts", text))
 
 
 async def all_hosts(agent: Surroundings) -> tuple[list[str], list[str]]:

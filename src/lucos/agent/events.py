@@ -11,7 +11,7 @@ import msgspec
 
 from lucos.actors import Message, address
 from lucos.model import Event
-from lucos.model.actions import PROGRESS_KINDS
+from lucos.model.events import PROGRESS_KINDS, EventKind
 
 EVENTS = "events"
 EVENTS_KEPT = 5_000
@@ -19,7 +19,7 @@ FILE_BYTES_MAX = 8 * 1024 * 1024
 FOLLOWER_EVENTS_MAX = 2_000
 FOLLOW_LEASE_S = 10.0
 # One host emits the queue's events for all, so other hosts keep copies.
-COPIED, COPIES = ("vjob.", "switch.", "queue.leader"), 2
+COPIED, COPIES = ("vjob.", "switch.", EventKind.QUEUE_LEADER), 2
 
 
 class QueryEvents(Message, frozen=True):

@@ -14,7 +14,7 @@ from lucos.agent.surroundings import Surroundings
 from lucos.api import requests
 from lucos.errors import Unreachable
 from lucos.model import Event
-from lucos.model.actions import PROGRESS_KINDS
+from lucos.model.events import PROGRESS_KINDS
 
 # In a large LUC, the host first has to connect to hosts outside its view.
 EVENTS_S, MANY_EVENTS_S = 2.0, 10.0

@@ -19,7 +19,7 @@ from lucos.api.client import Client
 from lucos.errors import LucError
 from lucos.hypervisors.watchdog import Watchdog
 from lucos.model import Event
-from lucos.model.actions import PROGRESS_KINDS
+from lucos.model.events import PROGRESS_KINDS
 from lucos.plain import one_line
 
 # The agent reports at least each minute while it works.

@@ -11,12 +11,12 @@ from msgspec.structs import replace
 
 from lucos.agent.asking import Emit, explained
 from lucos.agent.parts import Parts
-from lucos.api.answers import WARNING
 from lucos.environments.luc import ACTION_TIMEOUT_S
 from lucos.environments.messages import ENVIRONMENTS, Managed, StoreImages
 from lucos.errors import InputError, UnknownObject
 from lucos.images.booting import CD, lacks_loader
 from lucos.model import Event, VmSpec
+from lucos.model.events import EventKind
 from lucos.model.vmfields import SMALL_MIB
 from lucos.model.volume import may_be_volume
 
@@ -70,7 +70,7 @@ async def warn_of_firmware(agent: Parts, vms: Sequence[VmSpec], emit: Emit) -> N
                 f'{vm.id} has firmware = "{firmware}", but {media[0]} seems to boot only by '
                 f"{'UEFI' if firmware == 'bios' else 'BIOS'}; without that line it gets the image's firmware"
             )
-            await emit(Event(time.time(), agent.node, WARNING, vm.id, text))
+            await emit(Event(time.time(), agent.node, EventKind.WARNING, vm.id, text))
 
 
 async def check_cd(agent: Parts, image: str) -> None:

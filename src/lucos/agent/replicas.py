@@ -12,11 +12,11 @@ from lucos.agent.asking import NAMED_MAX, Emit, lineages_of, reports_of, survey_
 from lucos.agent.description import AGENT
 from lucos.agent.disks import LEAVES_TAG
 from lucos.agent.parts import Parts
-from lucos.api.answers import WARNING
 from lucos.environments.messages import Surveyed
 from lucos.errors import Refused
 from lucos.model import Event
 from lucos.model.durability import REPLICATED
+from lucos.model.events import EventKind
 from lucos.model.lifecycle import VolumeState
 from lucos.plain import amount, listed
 from lucos.resources.messages import HOST, KEEPER, Snapshot, TakeSnapshot
@@ -33,7 +33,7 @@ async def warn_of_replicas(agent: Parts, survey: Surveyed, node: str, emit: Emit
     views = (view for snapshot in survey.snapshots.values() for view in snapshot.vms)
     if vms := sorted(view.instance.spec.id for view in views if node in view.replicas):
         text = f"{node} has replicas of {listed(vms, NAMED_MAX)}: at risk for a while when it is off"
-        await emit(Event(time.time(), agent.node, WARNING, node, text))
+        await emit(Event(time.time(), agent.node, EventKind.WARNING, node, text))
 
 
 async def stay_if_undrained(agent: Parts) -> None:
@@ -80,7 +80,7 @@ async def hand_replicas_over(agent: Parts, emit: Emit) -> None:
             seen.add(name)
             how = disk.progress or disk.at_risk or f"{host} makes another"
             text = f"waiting until the replica of {said(name)} is elsewhere: {how}"
-            await emit(Event(time.time(), me, "vm.progress", me, text))
+            await emit(Event(time.time(), me, EventKind.VM_PROGRESS, me, text))
         if not (thorough := not (kept or silent)):
             await asyncio.sleep(LOOK_S)
 

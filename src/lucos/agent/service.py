@@ -73,6 +73,7 @@ from lucos.hypervisors.links import LinuxLinks, link_mtu
 from lucos.hypervisors.rates import Queues
 from lucos.images.jobfiles import JobFiles
 from lucos.model import Detail, Event
+from lucos.model.events import EventKind
 from lucos.model.places import at_port
 from lucos.networks.messages import NETWORKS, PORTS
 from lucos.networks.tracker import Networks
@@ -191,7 +192,7 @@ class Agent:
             ),
             lambda to, message: self.runtime.deliver(to, message, HYPERVISOR),
         )
-        complain = partial(self._note, "network.failed")
+        complain = partial(self._note, EventKind.NETWORK_FAILED)
         self._links = LinuxLinks(
             lambda to, message: self.runtime.deliver(to, message, LINKS),
             _host_ports(config),
@@ -246,7 +247,7 @@ class Agent:
         if any(url.startswith("luc://") for url in self.config.images.stores):
             self._holding = asyncio.create_task(keep_holding(self, self.disk_service))
         await self._api.start()
-        self._note("agent.started", f"luc {lucos.__version__}")
+        self._note(EventKind.AGENT_STARTED, f"luc {lucos.__version__}")
         self.door.start()
 
     async def _keep_following(self) -> None:
@@ -294,7 +295,7 @@ class Agent:
             task.cancel()
         if self.failure is None:
             # A refused host does not own its VMs, so it takes no long lease.
-            self._note("agent.stopped", str(self.refusal or await self._step_aside()))
+            self._note(EventKind.AGENT_STOPPED, str(self.refusal or await self._step_aside()))
             farewell = asyncio.Event()
             self.runtime.register_port("farewell", lambda _m, _s: farewell.set())
             self.runtime.deliver(MEMBERSHIP, Leave(), "farewell")
@@ -409,7 +410,7 @@ class Agent:
         if event.kind.startswith(COPIED):
             self.events.copy(event, self.present())
 
-    def _note(self, kind: str, text: str, subject: str = "") -> None:
+    def _note(self, kind: EventKind, text: str, subject: str = "") -> None:
         self._on_event(Event(time.time(), self.node, kind, subject or self.node, text))
 
     def _on_fatal(self, actor: str, error: BaseException) -> None:

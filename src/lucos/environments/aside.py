@@ -24,6 +24,7 @@ from lucos.environments.undolog import Undo, drop_undo, read_undos
 from lucos.errors import AlreadyExists, LucError, Refused, UnknownObject
 from lucos.model import DataDisk, Outcome, VeState
 from lucos.model.datadisk import OF_DISK
+from lucos.model.events import EventKind
 from lucos.model.lifecycle import VolumeState
 from lucos.model.volume import OF_ASIDE
 from lucos.plain import listed
@@ -105,7 +106,7 @@ async def _recover(luc: Luc, name: str, volume: Volume, request: ManageAside) ->
         await _recover_as_disk(luc, name, volume, DataDisk(disk))
     await delete_volumes(luc, {name: [volume.id]}, spare=True)
     now = said(disk + OF_DISK if disk else name)
-    luc.world.emit("volume.recovered", name, f"{volume.id} is {now} now")
+    luc.world.emit(EventKind.VOLUME_RECOVERED, name, f"{volume.id} is {now} now")
     older = f"; it lacks what was only on {listed(volume.removed)}" if volume.removed else ""
     return Outcome(volume.id, True, note=f"it is {now} now{older}{started}")
 
@@ -168,7 +169,7 @@ async def fetch(luc: Luc, volumes: Mapping[str, Volume]) -> None:
     """Wait until the store has these volumes, which are set aside. Raises `Refused` if it cannot get one."""
 
     def tell(name: str, progress: str) -> None:
-        luc.world.emit("vm.progress", name, progress)
+        luc.world.emit(EventKind.VM_PROGRESS, name, progress)
 
     for lineage in (await read_named(luc.calls, volumes)).values():
         await finish_tasks(luc.calls, lineage)

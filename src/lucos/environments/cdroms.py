@@ -13,6 +13,7 @@ from lucos.environments.messages import ChangeCd
 from lucos.environments.survey import instances_of, locations, resolve_vm, ve_of
 from lucos.errors import Refused, from_wire
 from lucos.model import Outcome
+from lucos.model.events import EventKind
 
 
 async def change_cd(luc: Luc, request: ChangeCd) -> tuple[Outcome, ...]:
@@ -35,5 +36,5 @@ async def change_cd(luc: Luc, request: ChangeCd) -> tuple[Outcome, ...]:
             raise Refused(f"{vm} is on no host that answers", hint="luc ps shows its state")
         await record_change(luc, ve, vm, cdroms=changed(spec.cdroms))
     said = f"has {request.image or 'no CD'} in drive {request.drive}"
-    luc.world.emit("vm.cdrom", vm, said)
+    luc.world.emit(EventKind.VM_CDROM, vm, said)
     return (Outcome(vm, True, node=node, note=said),)

@@ -47,6 +47,7 @@ from lucos.model import (
     VmSpec,
     VmState,
 )
+from lucos.model.events import EventKind
 from lucos.model.moving import LARGE_MIB, move_cost
 from lucos.model.proposal import Proposal
 from lucos.placement.judging.checker import check
@@ -171,7 +172,7 @@ async def apply(luc: Luc, request: ApplyVe) -> tuple[Outcome, ...]:
     goal = replace(both, state=_state(known), settled=False)
     submitted = counted(len(request.plan.actions), "action")
     if known is None:
-        luc.world.emit("ve.submitted", ve.name, submitted)
+        luc.world.emit(EventKind.VE_SUBMITTED, ve.name, submitted)
         try:
             await create(luc.calls, goal)
         except AlreadyExists:
@@ -186,7 +187,7 @@ async def apply(luc: Luc, request: ApplyVe) -> tuple[Outcome, ...]:
                 await undo(luc, ve.name, {}, error.message)
             raise
         if known is not None:
-            luc.world.emit("ve.submitted", ve.name, submitted)
+            luc.world.emit(EventKind.VE_SUBMITTED, ve.name, submitted)
             await overwrite(luc.calls, goal)
         own = {vm.id: LEFT for vm in known.vms if not vm.fresh} if known else {}
         if known or change.before:
@@ -202,7 +203,7 @@ async def apply(luc: Luc, request: ApplyVe) -> tuple[Outcome, ...]:
             outcomes = await _start(luc, ve, request.plan)
         if all(outcome.ok for outcome in outcomes):
             await amend(luc.calls, ve.name, partial(_done, both), f"{ve.name} is as described, but ", _AGAIN)
-            luc.world.emit("ve.running", ve.name, f"{counted(len(ve.vms), 'VM')} as described")
+            luc.world.emit(EventKind.VE_RUNNING, ve.name, f"{counted(len(ve.vms), 'VM')} as described")
             if has_disks(known):
                 await let_go(luc, ve.name, both.vms)
             if leaving:
@@ -285,7 +286,7 @@ async def _change(
     answers = await luc.carry_out(plan, {vm.id: _unbound(vm, pending) for vm in ve.vms}, images=images)
     outcomes = tuple(_outcome(step, answers) for step in plan.actions)
     if failed := [outcome for outcome in outcomes if not outcome.ok]:
-        luc.world.emit("ve.unfinished", ve.name, f"{failed[0].vm}: {failed[0].error}")
+        luc.world.emit(EventKind.VE_UNFINISHED, ve.name, f"{failed[0].vm}: {failed[0].error}")
         return outcomes
     where = where | {outcome.vm: outcome.node for outcome in outcomes}
     # A workload from luc load stays, unless the file changes it.

@@ -26,6 +26,7 @@ from lucos.environments.survey import find_ve, locations, resolve_ve
 from lucos.environments.termination import unstored
 from lucos.errors import LucError, OperationFailed, Refused, from_wire
 from lucos.model import Outcome, VeCheckpoint, VeState, VirtualEnvironment, VmSpec
+from lucos.model.events import EventKind
 from lucos.model.lifecycle import VolumeState
 from lucos.plain import counted
 from lucos.resources.messages import HOST, Executed
@@ -79,7 +80,7 @@ async def make_checkpoint(luc: Luc, request: CheckpointVe) -> tuple[Outcome, ...
             await check(luc.calls, (await read_named(luc.calls, disks)).values(), luc.gone)
         skew_ms = 1000.0 * (max(times_s) - min(times_s))
         text = f"checkpoint {number}: {counted(len(running.vms), 'VM')}, stopped within {skew_ms:.0f} ms"
-        luc.world.emit("ve.checkpoint", name, text, number=number, skew_ms=skew_ms)
+        luc.world.emit(EventKind.VE_CHECKPOINT, name, text, number=number, skew_ms=skew_ms)
         with suppress(LucError):  # the next checkpoint deletes what remains
             await forget(luc.calls, surplus((*found, checkpoint), ve))
     kept = (Outcome(vm, True, node=where[vm], image=disks[vm], note=note) for vm, note in notes.items())

@@ -41,6 +41,7 @@ from lucos.environments.termination import check_ended
 from lucos.errors import AlreadyExists, InputError, LucError, OperationFailed, Refused, from_wire
 from lucos.model import DataDisk, Outcome, VirtualEnvironment, VmSpec
 from lucos.model.datadisk import DISKS_MAX
+from lucos.model.events import EventKind
 from lucos.resources.messages import HOST, Executed
 from lucos.resources.orders import SILENCE_S
 from lucos.resources.records import amended
@@ -107,7 +108,7 @@ async def _attach(luc: Luc, request: ManageDisk, record: DiskRecord) -> Outcome:
                 await record_change(luc, ve, vm, disks=spec.disks)
                 await let_go(luc, ve.name, ve.vms)
             raise from_wire(answer.kind, f"{vm} did not get the disk {name}: {answer.error}")
-    luc.world.emit("vm.disk", vm, f"has the disk {name}")
+    luc.world.emit(EventKind.VM_DISK, vm, f"has the disk {name}")
     return Outcome(name, True, node=node, note=f"{vm} has it")
 
 
@@ -128,7 +129,7 @@ async def _detach(luc: Luc, request: ManageDisk, record: DiskRecord) -> Outcome:
             spec = replace(spec, disks=disks)
         others = (each for each in (ve.vms if ve else ()) if each.id != vm)
         await let_go(luc, ve_of(vm), (*others, *([spec] if spec else [])))
-    luc.world.emit("vm.disk", vm, f"gave up the disk {name}")
+    luc.world.emit(EventKind.VM_DISK, vm, f"gave up the disk {name}")
     try:
         await _check_stored(luc, record.disk)
     except Refused as error:
@@ -247,7 +248,7 @@ async def _check_stored(luc: Luc, disk: DataDisk) -> None:
     """Wait until the store has a disk that no VM runs with. Raises `Refused` if it cannot get it."""
 
     def tell(_name: str, progress: str) -> None:
-        luc.world.emit("vm.progress", disk.name, progress)
+        luc.world.emit(EventKind.VM_PROGRESS, disk.name, progress)
 
     for obstacle in (await wait_stored(luc.calls, [disk.kept], tell, luc.gone)).values():
         raise Refused(obstacle.text, hint="try again when luc doctor finds nothing wrong with that host")

@@ -28,6 +28,7 @@ from lucos.environments.starting import new_volumes, undo
 from lucos.environments.survey import check_placeable, find_ve, locations
 from lucos.errors import AlreadyExists, InputError, LucError, OperationFailed
 from lucos.model import Boot, Constraint, Outcome, VeState, VirtualEnvironment, VmSpec
+from lucos.model.events import EventKind
 from lucos.model.fleet import Fleet, check_memory
 from lucos.placement.constraints.overbook import overbooking
 from lucos.plain import counted
@@ -71,7 +72,7 @@ async def _deploy(luc: Luc, fleet: Fleet) -> tuple[Outcome, ...]:
     ve = await give_addresses(luc, survey, ve)
     await create(luc.calls, ve)
     hosts = counted(len({*where.values()}), "host")
-    luc.world.emit("ve.submitted", ve.name, f"{counted(len(ve.vms), 'VM')} for {hosts}")
+    luc.world.emit(EventKind.VE_SUBMITTED, ve.name, f"{counted(len(ve.vms), 'VM')} for {hosts}")
     rolling = Rolling(luc, Fleet(ve, fleet.rollout), began_s)
     async with luc.lock(ve.name):
         new: list[str] = []
@@ -95,7 +96,9 @@ async def _deploy(luc: Luc, fleet: Fleet) -> tuple[Outcome, ...]:
             await retire(luc, [vm for vm in new if vm in off], Why.RM)
         runs = partial(msgspec.structs.replace, state=VeState.RUNNING, off=off)
         await amend(luc.calls, ve.name, runs, f"{ve.name} was started, but ")
-        luc.world.emit("ve.running", ve.name, f"{len(rolling.up)} of {counted(len(ve.vms), 'VM')} running")
+        luc.world.emit(
+            EventKind.VE_RUNNING, ve.name, f"{len(rolling.up)} of {counted(len(ve.vms), 'VM')} running"
+        )
     return outcomes
 
 
@@ -199,5 +202,5 @@ async def _report(luc: Luc, ve: VirtualEnvironment, rolling: Rolling) -> None:
             elif not up:
                 text += "; waiting for qemu-guest-agent in the first guests"
             known = {} if left_s is None else {"left_s": left_s}
-            luc.world.emit("fleet.progress", ve.name, text, up=up, vms=len(ve.vms), **known)
+            luc.world.emit(EventKind.FLEET_PROGRESS, ve.name, text, up=up, vms=len(ve.vms), **known)
         await luc.calls.pause(PROGRESS_S)

@@ -7,6 +7,7 @@ from functools import partial
 from lucos.environments.luc import ACTION_TIMEOUT_S, Luc, outcome_of
 from lucos.environments.messages import EmptyHost, Evacuate, ForgetHost, ListLosses, Surveyed
 from lucos.model import Migrate, Outcome, Plan, PlannedAction, Suspend, VirtualEnvironment, VmState
+from lucos.model.events import EventKind
 from lucos.placement.problem import Problem
 from lucos.resources import claims
 from lucos.resources.execution import AGAIN_S
@@ -26,7 +27,7 @@ _AWAKE = (VmState.RUNNING, VmState.PAUSED)
 
 async def empty_host(luc: Luc, request: EmptyHost) -> tuple[Outcome, ...]:
     def tell(name: str, progress: str) -> None:
-        luc.world.emit("vm.progress", request.node, f"{said(name)}: {progress}")
+        luc.world.emit(EventKind.VM_PROGRESS, request.node, f"{said(name)}: {progress}")
 
     stuck = await wait_empty(luc.world, luc.calls, request.node, tell, evacuate=request.evacuate)
     return tuple(Outcome(name, False, node=request.node, error=why) for name, why in stuck.items())

@@ -17,6 +17,7 @@ from lucos.environments.aside import delete_volumes
 from lucos.environments.luc import Luc
 from lucos.environments.undolog import Undo, drop_undo, read_undos
 from lucos.errors import LucError
+from lucos.model.events import EventKind
 from lucos.model.lifecycle import VolumeState
 from lucos.plain import lasted, listed
 from lucos.resources.records import amended
@@ -83,7 +84,7 @@ class Expiry:
             else:
                 continue
             self._luc.world.emit(
-                "volume.deleted", name, f"{volume.id}, once {said(name)}, goes {why}", id=volume.id
+                EventKind.VOLUME_DELETED, name, f"{volume.id}, once {said(name)}, goes {why}", id=volume.id
             )
             doomed.setdefault(name, []).append(volume.id)
         await delete_volumes(self._luc, doomed)
@@ -120,7 +121,7 @@ class Expiry:
             back = f"if {listed(volume.removed)} joins again, " if volume.removed else ""
             keep = f"{back}luc disk recover {volume.id} keeps it"
             text = f"{volume.id}, once {said(name)}, goes in {left}; {keep}"
-            self._luc.world.emit("volume.expiring", name, text, id=volume.id)
+            self._luc.world.emit(EventKind.VOLUME_EXPIRING, name, text, id=volume.id)
         return False
 
     async def _age_undo(self, key: str, undo: Undo) -> None:

@@ -14,6 +14,7 @@ from lucos.actors import Calls, Message, Reminder, Timer, World, perform
 from lucos.actors import address as at_node
 from lucos.actors.links import FindPlace, HaveAddress, Place
 from lucos.actors.ports import LINKS, REGISTRY, RegistryLease, RegistryReply
+from lucos.model.events import EventKind
 from lucos.networks.messages import PORTS, AddressFree, StandBack
 from lucos.overlay.members import Status
 from lucos.overlay.messages import MEMBERSHIP, MembersChanged, Watch
@@ -159,14 +160,14 @@ class Holding:
             self._said.pop(address, None)
             if ve := self._wanted.get(address):  # else it was unpublished; `_look` drops it
                 text = f"{self._world.node} has {address} now, at which {ve} publishes"
-                self._world.emit("address.held", self._world.node, text)
+                self._world.emit(EventKind.ADDRESS_HELD, self._world.node, text)
         return ttl_s / 4
 
     def _say(self, address: str, why: str) -> None:
         if self._said.get(address) != why:
             self._said[address] = why
             text = f"{self._world.node} cannot have {address} for {self._wanted.get(address)}: {why}"
-            self._world.emit("address.refused", self._world.node, text)
+            self._world.emit(EventKind.ADDRESS_REFUSED, self._world.node, text)
 
     def _let_go(self, address: str) -> None:
         self._held.discard(address)

@@ -52,6 +52,7 @@ from lucos.model import (
     after_ve_event,
 )
 from lucos.model.durability import HOST
+from lucos.model.events import EventKind
 from lucos.model.moving import move_cost
 from lucos.resources.repair import holding
 from lucos.volumes.lineage import Why
@@ -114,7 +115,7 @@ async def manage(luc: Luc, request: ManageVms) -> tuple[Outcome, ...]:
 
 
 async def update_images(luc: Luc, request: StoreImages) -> tuple[Outcome, ...]:
-    await store_images(luc.calls, request.images, partial(luc.world.emit, "vm.progress"), luc.gone)
+    await store_images(luc.calls, request.images, partial(luc.world.emit, EventKind.VM_PROGRESS), luc.gone)
     return ()
 
 
@@ -137,7 +138,7 @@ async def _hold(
     def after(record: VirtualEnvironment) -> VirtualEnvironment:
         with suppress(LucError):
             record = replace(record, state=after_ve_event(record.state, verb))
-        luc.world.emit(f"ve.{record.state}", record.name, f"after {verb}")
+        luc.world.emit(EventKind(f"ve.{record.state}"), record.name, f"after {verb}")
         return record
 
     if ve and whole and all(outcome.ok or outcome.state == LOST for outcome in outcomes):

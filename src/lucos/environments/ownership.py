@@ -13,6 +13,7 @@ from lucos.environments.records import amend
 from lucos.environments.survey import resolve_ve, unknown
 from lucos.errors import UnknownObject
 from lucos.model import Outcome, VirtualEnvironment
+from lucos.model.events import EventKind
 from lucos.model.tags import changed_tags, checked_tags, has_tags
 from lucos.plain import listed
 from lucos.resources.records import amended
@@ -59,7 +60,7 @@ async def tag_ve(luc: Luc, request: TagVe) -> tuple[Outcome, ...]:
     # Who holds the lock may write the whole record as it read it.
     async with luc.lock(name):
         await amend(luc.calls, name, tagged, f"{name}: ")
-    luc.world.emit("ve.tagged", name, _said(tags))
+    luc.world.emit(EventKind.VE_TAGGED, name, _said(tags))
     return (Outcome(name, True, note=_said(tags)),)
 
 
@@ -72,7 +73,7 @@ async def tag_disk(luc: Luc, request: TagDisk) -> tuple[Outcome, ...]:
     record = await amended(luc.calls, DISKS + name, DiskRecord, tagged)
     if record is None:
         raise unknown("disk", name, await read_disks(luc))
-    luc.world.emit("volume.tagged", name, _said(record.tags))
+    luc.world.emit(EventKind.VOLUME_TAGGED, name, _said(record.tags))
     return (Outcome(name, True, note=_said(record.tags)),)
 
 

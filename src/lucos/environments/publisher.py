@@ -25,6 +25,7 @@ from lucos.environments.published import (
     with_numbers,
 )
 from lucos.errors import LucError
+from lucos.model.events import EventKind
 from lucos.networks.messages import NETWORKS, NeedNumber, TakePorts
 from lucos.resources.custody import LeaseSettings
 from lucos.resources.records import amended, failure, read_each, read_keys, record_of, value_of
@@ -98,7 +99,7 @@ class Publisher(Actor):
         programs = await self._programs(tuple(ports)) if ports else {}
         for port, program in programs.items() - self._said.items():
             text = f"port {port} stays with {program}; {ports[port].ve} publishes it on other hosts only"
-            self.world.emit("port.taken", self.world.node, text)
+            self.world.emit(EventKind.PORT_TAKEN, self.world.node, text)
         self._said = programs
         free = {port: entrance for port, entrance in ports.items() if port not in programs}
         self.world.send(NETWORKS, TakePorts(numbers, free, at))

@@ -46,6 +46,7 @@ from lucos.environments.survey import ve_of
 from lucos.environments.termination import UNCONFIRMED
 from lucos.environments.waking import WAITING
 from lucos.model import Restart, VeState, VirtualEnvironment
+from lucos.model.events import EventKind
 from lucos.overlay.members import Status
 from lucos.overlay.messages import MEMBERSHIP, LookedUp, Lookup, MembersChanged, Watch
 from lucos.overlay.ring import POSITIONS, Ring, ring_distance, ring_position
@@ -394,7 +395,7 @@ class Reconciler(Actor):
                 self._said.pop(ve.name, None)
             elif self._said.get(ve.name) != why:
                 self._said[ve.name] = why
-                self.world.emit("ve.waits", ve.name, why)
+                self.world.emit(EventKind.VE_WAITS, ve.name, why)
             if answer is None or answer.error:
                 return
             for outcome in answer.outcomes:

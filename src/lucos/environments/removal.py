@@ -22,6 +22,7 @@ from lucos.environments.undolog import park_checkpoints, undo_key_of
 from lucos.errors import Refused
 from lucos.model import Kill, Outcome, VeState, VirtualEnvironment
 from lucos.model.datadisk import OF_DISK
+from lucos.model.events import EventKind
 from lucos.model.lifecycle import VolumeState
 from lucos.volumes.lineage import Lineage, Why, said
 from lucos.volumes.records import AT_ONCE, change, change_image, finish_tasks, look_up, read_named
@@ -72,7 +73,7 @@ async def gather_disks(luc: Luc, vms: Collection[str]) -> dict[str, str]:
     """Wait until the store has the disks of ended VMs. Returns why some are out of reach."""
 
     def tell(vm: str, progress: str) -> None:
-        luc.world.emit("vm.progress", vm, progress)
+        luc.world.emit(EventKind.VM_PROGRESS, vm, progress)
 
     obstacles = await wait_stored(luc.calls, vms, tell, luc.gone)
     for obstacle in obstacles.values():
@@ -127,7 +128,7 @@ async def take_off_record(luc: Luc, ve: VirtualEnvironment, vms: Collection[str]
         left = only(record, {vm.id for vm in record.vms} - {*vms})
         if left is None:
             whole = record.state is VeState.TERMINATED
-            luc.world.emit("ve.terminated", ve.name, "after remove" if whole else "its last VM ended")
+            luc.world.emit(EventKind.VE_TERMINATED, ve.name, "after remove" if whole else "its last VM ended")
         return left
 
     with suppress(Gone):

@@ -31,6 +31,7 @@ from lucos.environments.waking import GOES_ON, go_on_plan, kill_vms, starts_of
 from lucos.errors import LucError, Refused
 from lucos.model import Outcome, VeCheckpoint, VeState, VirtualEnvironment, VmState, after_ve_event
 from lucos.model.datadisk import OF_DISK
+from lucos.model.events import EventKind
 from lucos.volumes.lineage import Lineage, Why, said
 from lucos.volumes.records import AT_ONCE, change, finish_tasks, read_named
 from lucos.volumes.transfers import held_disks, notify
@@ -86,7 +87,7 @@ async def restore(luc: Luc, request: RestoreVe) -> tuple[Outcome, ...]:
             await claim(luc, ve)  # other VEs could take its disks while it had no record
         else:
             await amend(luc.calls, name, lambda _: goal)
-        luc.world.emit("ve.restoring", name, f"to checkpoint {checkpoint.number}")
+        luc.world.emit(EventKind.VE_RESTORING, name, f"to checkpoint {checkpoint.number}")
         await kill_vms(luc, ending, "its VE is restored")
         undo = max((await undo_key_of(luc.calls, name, versions, Why.RESTORE)).values(), default="")
         held = await held_disks(luc.calls, (await read_named(luc.calls, versions)).values(), luc.gone)

@@ -29,6 +29,7 @@ from lucos.errors import (
     from_wire,
 )
 from lucos.model import Boot, Kill, Node, Outcome, Resume, VmSpec, VmState
+from lucos.model.events import EventKind
 from lucos.model.fleet import Fleet
 from lucos.resources import claims
 from lucos.resources.execution import AGAIN_S
@@ -86,7 +87,7 @@ class Rolling:
     def fail(self, vm: str, node: str, why: str) -> None:
         self.up.pop(vm, None)
         self.failures.setdefault(vm, []).append((node, why))
-        self._luc.world.emit("fleet.failed", self._name, f"{vm} on {node}: {why}", vm=vm)
+        self._luc.world.emit(EventKind.FLEET_FAILED, self._name, f"{vm} on {node}: {why}", vm=vm)
 
     def left_s(self) -> float | None:
         """Estimated seconds until the last host finishes; None until one start has been timed."""
@@ -190,7 +191,7 @@ class Rolling:
                 cause = self.obstacles[spec.image] = error.message.removeprefix(f"{vm}: ")
                 if last_s == inf and not heard and spec.image not in self._slowest_s:
                     last_s = self._now_s() - began_s + LATE_SHARE * self._rollout.timeout_s
-                    self._luc.world.emit("fleet.agentless", self._name, error.message, vm=vm)
+                    self._luc.world.emit(EventKind.FLEET_AGENTLESS, self._name, error.message, vm=vm)
             except LucError:
                 pid, last_s, cause = 0, inf, ""  # cloud-init may have rebooted the guest
                 if self._where[vm] in self._luc.gone:

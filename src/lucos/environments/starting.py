@@ -23,6 +23,7 @@ from lucos.environments.survey import check_placeable, find_ve, locations
 from lucos.environments.switching import switch
 from lucos.errors import AlreadyExists, LucError, OperationFailed, Refused, Unreachable, from_wire
 from lucos.model import Boot, Kill, Outcome, Plan, PlannedAction, VeState, VirtualEnvironment, VmState
+from lucos.model.events import EventKind
 from lucos.plain import counted
 from lucos.resources import claims
 from lucos.resources.messages import Executed, Snapshot
@@ -49,7 +50,7 @@ async def run(luc: Luc, request: RunVe) -> tuple[Outcome, ...]:
     check_placeable(survey, ve)
     ve = await give_addresses(luc, survey, ve)
     await create(luc.calls, ve)
-    luc.world.emit("ve.submitted", ve.name, counted(len(ve.vms), "VM"))
+    luc.world.emit(EventKind.VE_SUBMITTED, ve.name, counted(len(ve.vms), "VM"))
     async with luc.lock(ve.name):
         where: dict[str, str] = {}
         new: list[str] = []
@@ -61,7 +62,7 @@ async def run(luc: Luc, request: RunVe) -> tuple[Outcome, ...]:
         except LucError as error:
             error.hint = await undo(luc, ve.name, where, error.message, new) or error.hint
             raise
-        luc.world.emit("ve.running", ve.name, f"{counted(len(ve.vms), 'VM')} running")
+        luc.world.emit(EventKind.VE_RUNNING, ve.name, f"{counted(len(ve.vms), 'VM')} running")
     return tuple(Outcome(vm, True, VmState.RUNNING, node) for vm, node in where.items())
 
 
@@ -201,7 +202,7 @@ async def undo(luc: Luc, name: str, where: Mapping[str, str], why: str, new: Col
     answers = await luc.act(kills, where, f"{name} failed to start")
     silent = {where[vm] for vm, answer in answers.items() if answer is None}
     left = {vm for vm, answer in answers.items() if not (answer and answer.gone)}
-    luc.world.emit("ve.refused", name, why)
+    luc.world.emit(EventKind.VE_REFUSED, name, why)
     with suppress(LucError):
         with suppress(LucError):  # they then stay without a VM, and luc disk ls shows them
             await retire(luc, [vm for vm in new if vm not in left], Why.RM)

@@ -42,6 +42,7 @@ from lucos.model import (
     VmState,
     after_ve_event,
 )
+from lucos.model.events import EventKind
 from lucos.plain import counted
 from lucos.resources.admission import NO_SLEEP
 from lucos.resources.execution import nodes_of
@@ -184,7 +185,7 @@ async def bring_about(
     if done or outcomes:  # else it was a reconciler's retry that changed nothing
         failures = (outcome.error for outcome in outcomes if not outcome.ok)
         text = counted(len(outcomes), "VM") if done else next(failures, "not all of its hosts answer")
-        luc.world.emit(f"ve.{wanted}" if done else "ve.unfinished", ve.name, text)
+        luc.world.emit(EventKind(f"ve.{wanted}") if done else EventKind.VE_UNFINISHED, ve.name, text)
     return outcomes, done
 
 

@@ -19,6 +19,7 @@ from lucos.environments.survey import find_ve, hidden, instances_of, locations
 from lucos.errors import LucError, Refused
 from lucos.model import AnyAction, Kill, Outcome, Shutdown, VeState, VirtualEnvironment, VmSpec, VmState
 from lucos.model.durability import every_s
+from lucos.model.events import EventKind
 from lucos.model.lifecycle import VolumeState
 from lucos.plain import listed
 from lucos.resources import claims
@@ -178,7 +179,9 @@ def _off(luc: Luc, ended: set[str], ve: VirtualEnvironment) -> VirtualEnvironmen
     ):
         return ve
     luc.world.emit(
-        "ve.stopped", ve.name, "after stop" if ve.state is VeState.STOPPED else "its last VM was stopped"
+        EventKind.VE_STOPPED,
+        ve.name,
+        "after stop" if ve.state is VeState.STOPPED else "its last VM was stopped",
     )
     return replace(ve, state=VeState.STOPPED, settled=True, sleep=0)
 
@@ -208,7 +211,7 @@ async def unstored(luc: Luc, vms: Collection[VmSpec]) -> dict[str, str]:
     owners = _kept_volumes(vms)
 
     def tell(name: str, progress: str) -> None:
-        luc.world.emit("vm.progress", owners[name], progress)
+        luc.world.emit(EventKind.VM_PROGRESS, owners[name], progress)
 
     obstacles = await wait_stored(luc.calls, owners, tell, luc.gone)
     return {

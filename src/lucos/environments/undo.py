@@ -27,6 +27,7 @@ from lucos.environments.undolog import Undo, drop_undo, read_undos, unpark_check
 from lucos.errors import OperationFailed, Refused, UnknownObject
 from lucos.model import Kill, Outcome, VeState, VirtualEnvironment, VmSpec, VmState
 from lucos.model.datadisk import OF_DISK
+from lucos.model.events import EventKind
 from lucos.plain import listed
 from lucos.volumes.lineage import Volume, Why, said
 from lucos.volumes.records import read_named
@@ -56,7 +57,7 @@ async def undo_command(luc: Luc, request: UndoVe) -> tuple[Outcome, ...]:
         await delete_volumes(luc, {n: [volume.id] for n, volume in volumes.items()}, spare=True)
         await reserve(luc, ve, now)
         await let_go(luc, name, ve.vms)
-        luc.world.emit("ve.undone", name, f"luc {undo.command} is taken back")
+        luc.world.emit(EventKind.VE_UNDONE, name, f"luc {undo.command} is taken back")
     ran = () if undo.ve.state is VeState.STOPPED else tuple(vm for vm in back if vm not in undo.ve.off)
     started = await switch(luc, SwitchVe(0, name, "start", ran)) if ran else ()
     return (*started, *(Outcome(vm, True, VmState.READY) for vm in back if vm not in ran))

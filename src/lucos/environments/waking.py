@@ -34,6 +34,7 @@ from lucos.model import (
     VmState,
 )
 from lucos.model.durability import HOST, REPLICATED
+from lucos.model.events import EventKind
 from lucos.model.lifecycle import VolumeState
 from lucos.model.moving import LARGE_MIB
 from lucos.placement.live import copy_wish, with_lesser
@@ -105,7 +106,9 @@ class Waking:
             if vm in leaving or self._request.event == "start":
                 continue
             how = "goes on as it was in" if vm in self._with_memory else "starts again from"
-            self._luc.world.emit("vm.lost", vm, f"it was lost, and {how} {_ORIGINS.get(image, image)}")
+            self._luc.world.emit(
+                EventKind.VM_LOST, vm, f"it was lost, and {how} {_ORIGINS.get(image, image)}"
+            )
         await kill_vms(self._luc, leaving, "it goes on elsewhere")
         return go_on_plan(paused, starts)
 

@@ -9,6 +9,7 @@ from contextlib import contextmanager
 import msgspec
 
 from lucos.model import Constraint, Detail, Event
+from lucos.model.events import EventKind
 from lucos.placement.cluster import Cluster, Node, Vm
 from lucos.placement.judging.instants import broken
 from lucos.placement.live import judged
@@ -88,38 +89,38 @@ class Account:
         members = event.data.get("members") or []
         assert isinstance(members, list)
         match event.kind:
-            case "violation.start":
+            case EventKind.VIOLATION_START:
                 entry = ViolationEntry(event.subject, round(at_s, 3), event.text, partition=[event.subject])
                 self.report.violations.append(entry)
                 return f"{event.subject} is in violation: {event.text}"
-            case "violation.end":
+            case EventKind.VIOLATION_END:
                 for entry in self.open_violations():
                     if entry.node == event.subject:
                         entry.end_s = round(at_s, 3)
                 return f"{event.subject} is fine again: {event.text}"
-            case "partition.started":
+            case EventKind.PARTITION_STARTED:
                 return f"{event.node} starts partition {event.subject} to get help"
-            case "partition.grown" | "partition.merged":
+            case EventKind.PARTITION_GROWN | EventKind.PARTITION_MERGED:
                 self._partition(event.subject, members)
                 return f"  {event.text}: {event.subject} is now {', '.join(members)}"
-            case "partition.solved":
+            case EventKind.PARTITION_SOLVED:
                 self._partition(event.subject, members)
                 return f"  {event.node} found a solution: {event.text}"
-            case "partition.failed" | "partition.replanned" | "partition.blocked":
+            case EventKind.PARTITION_FAILED | EventKind.PARTITION_REPLANNED | EventKind.PARTITION_BLOCKED:
                 return f"  {event.subject}: {event.text}"
-            case "partition.dissolved":
+            case EventKind.PARTITION_DISSOLVED:
                 return f"  {event.subject} dissolves: {event.text}"
-            case "migration.start":
+            case EventKind.MIGRATION_START:
                 self._first_migration(event, at_s)
                 return f"  {event.subject} moves {event.text}"
-            case "migration.end":
+            case EventKind.MIGRATION_END:
                 self.report.migrations.append(_migration(event))
                 return f"  {event.subject} arrived {event.text}"
-            case "migration.failed":
+            case EventKind.MIGRATION_FAILED:
                 return f"  {event.subject} did not move: {event.text}"
-            case "node.draining" | "node.undrained":
+            case EventKind.NODE_DRAINING | EventKind.NODE_UNDRAINED:
                 return f"{event.subject}: {event.text}"
-            case "member.dead" if self._killed and event.subject == self._killed[0]:
+            case EventKind.MEMBER_DEAD if self._killed and event.subject == self._killed[0]:
                 seconds = round(event.time_s - self._killed[1], 2)
                 self.report.detections.append(DetectionEntry(event.subject, event.node, seconds))
                 return f"{event.node} knows that {event.subject} is dead, {seconds:.1f} s after it was killed"

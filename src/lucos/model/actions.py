@@ -5,6 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from lucos.model.checked import VmId
+from lucos.model.events import PROGRESS_KINDS as PROGRESS_KINDS
 from lucos.model.ready import ready
 
 Detail = str | int | float | bool | None | list[str]
@@ -143,10 +144,6 @@ class Outcome(msgspec.Struct, frozen=True):
     note: str = ""
 
 
-PROGRESS_KINDS = ("vm.progress", "migration.progress")
-"""Events that say how far an action is. Only who waits for it gets them, and no log keeps them."""
-
-
 BY = "by"
 """The key in an event's `data` for who caused it. Agents of earlier releases pass `data` on unchanged."""
 
@@ -155,7 +152,7 @@ class Event(msgspec.Struct, frozen=True):
     """Something that happened on a host.
 
     `time_s`: Unix time; in the simulator, virtual time.
-    `kind`: such as `violation.start`.
+    `kind`: such as `violation.start`. Hosts of other releases may have kinds that this one lacks.
     `subject`: the VM, host or partition.
     `data`: details. `by` is the user whose request caused it.
     """

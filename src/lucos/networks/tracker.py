@@ -18,6 +18,7 @@ from lucos.actors import Actor, Calls, Message, World, address, node_of, perform
 from lucos.actors.links import Arrange, Arranged, Neighbour, Passing, Segment
 from lucos.actors.ports import HYPERVISOR, LINKS, DomainChanged, Sample, Sampled, Subscribe
 from lucos.model import Interface, VmSpec, VmState
+from lucos.model.events import EventKind
 from lucos.model.names import host_name
 from lucos.networks.disputes import AnswerDue, Disputes
 from lucos.networks.inherited import Inherited
@@ -427,7 +428,7 @@ class Networks(Actor):
             error = answer.error if answer else f"no answer within {ARRANGE_TIMEOUT_S:g} s"
             if error:
                 self._arranged = None
-                self.world.emit("network.failed", self.world.node, error)
+                self.world.emit(EventKind.NETWORK_FAILED, self.world.node, error)
                 self._answer(error)
                 self.world.after(RETRY_S, ArrangeDue())
             else:

@@ -7,6 +7,7 @@ from typing import NamedTuple
 import msgspec
 
 from lucos.actors import World
+from lucos.model.events import EventKind
 from lucos.overlay.identity import Identity
 from lucos.overlay.members import Member, Status, supersedes
 from lucos.overlay.messages import SwimSuspicionEnds
@@ -15,9 +16,9 @@ from lucos.overlay.settings import MembershipSettings
 from lucos.overlay.table import MemberTable
 
 _EVENTS = {
-    Status.SUSPECT: ("member.suspected", "is under suspicion"),
-    Status.DEAD: ("member.dead", "was silent too long"),
-    Status.LEFT: ("member.left", "left"),
+    Status.SUSPECT: (EventKind.MEMBER_SUSPECTED, "is under suspicion"),
+    Status.DEAD: (EventKind.MEMBER_DEAD, "was silent too long"),
+    Status.LEFT: (EventKind.MEMBER_LEFT, "left"),
 }
 
 
@@ -103,7 +104,9 @@ class Beliefs:
             return
         elsewhere = "" if record.address == me.address else f" at {record.address}"
         self._world.emit(
-            "member.refuted", record.node, f"others held it for {record.status}{elsewhere}; it is alive"
+            EventKind.MEMBER_REFUTED,
+            record.node,
+            f"others held it for {record.status}{elsewhere}; it is alive",
         )
         self._identity.renew(record.incarnation + 1)
         self.announce()
@@ -128,10 +131,16 @@ class Beliefs:
         return True
 
     def _report(self, member: Member, before: str, silent_s: float) -> None:
-        kind, text = _EVENTS.get(member.status, ("member.refuted", "answers again"))
+        kind, text = _EVENTS.get(member.status, (EventKind.MEMBER_REFUTED, "answers again"))
         if before in ("", Status.DEAD, Status.LEFT) and member.present:
-            kind, text = ("member.returned", "is back") if before else ("member.joined", "joined")
-        data = {"silent_s": round(silent_s, 3)} if kind in ("member.suspected", "member.dead") else {}
+            kind, text = (
+                (EventKind.MEMBER_RETURNED, "is back") if before else (EventKind.MEMBER_JOINED, "joined")
+            )
+        data = (
+            {"silent_s": round(silent_s, 3)}
+            if kind in (EventKind.MEMBER_SUSPECTED, EventKind.MEMBER_DEAD)
+            else {}
+        )
         self._world.emit(kind, member.node, text, **data)
 
     def _await_refutation(self, record: Member, delay_s: float) -> None:

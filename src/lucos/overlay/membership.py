@@ -12,6 +12,7 @@ The parts: `prober` pings, `beliefs` weighs what is said, `finder` keeps the rin
 from __future__ import annotations
 
 from lucos.actors import Actor, Calls, Message, World, address, node_of
+from lucos.model.events import EventKind
 from lucos.overlay.beliefs import Beliefs, Parts
 from lucos.overlay.finder import Finder
 from lucos.overlay.identity import Identity
@@ -340,7 +341,7 @@ class Membership(Actor):
 
     def _leave(self, asked_by: str) -> None:
         self._identity.leave()
-        self.world.emit("member.left", self.world.node, "leaves")
+        self.world.emit(EventKind.MEMBER_LEFT, self.world.node, "leaves")
         self._beliefs.announce()
         self.world.after(FAREWELL_S, SwimFarewell(asked_by))
 

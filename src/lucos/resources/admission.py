@@ -11,6 +11,7 @@ from msgspec import UNSET
 
 from lucos.actors import Calls, World
 from lucos.model import BootNode, Migrate, Resources, Resume, ShutdownNode, Suspend
+from lucos.model.events import EventKind
 from lucos.model.overload import overload_of
 from lucos.networks.connecting import connect
 from lucos.resources.custody import Custody
@@ -88,7 +89,7 @@ class Admission:
         capacity_pct = inventory.capacity().cpu_pct if inventory.ruled else inventory.node.capacity.cpu_pct
         if over := overload_of(here, load_pct, capacity_pct):
             data = {"load_pct": over.load_pct, "capacity_pct": over.capacity_pct}
-            self._world.emit("node.overbooked", here, f"with {vm}, {over}", vm=vm, **data)
+            self._world.emit(EventKind.NODE_OVERBOOKED, here, f"with {vm}, {over}", vm=vm, **data)
 
     def _switching_objection(self, action: BootNode | ShutdownNode) -> str:
         here, wanted = self._world.node, isinstance(action, BootNode)

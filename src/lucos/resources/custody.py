@@ -27,6 +27,7 @@ from lucos.actors.ports import (
 )
 from lucos.errors import LucError, Refused
 from lucos.model import Kill
+from lucos.model.events import EventKind
 from lucos.resources.claims import HOSTS, VMS, Claim, leave_note, naming, without
 from lucos.resources.inventory import Inventory
 from lucos.resources.records import TIMEOUT_S, amend, failure, read, record_of, write
@@ -164,7 +165,7 @@ class Custody:
         if self._held and not self.lasts and not self._lost:
             self._lost = True
             text = f"{len(self._held)} VMs are frozen: the registry does not answer"
-            self._world.emit("lease.lost", self._world.node, text)
+            self._world.emit(EventKind.LEASE_LOST, self._world.node, text)
         self._beating = bool(self._has_leased or self._held or self._leaving or self._fenced)
         if self._beating:
             self._world.after(self._settings.ttl_s / 4, Beat())
@@ -280,7 +281,9 @@ class Custody:
         if self._lost:
             self._lost = False
             self._world.emit(
-                "lease.regained", self._world.node, "its VMs go on, except those that other hosts took over"
+                EventKind.LEASE_REGAINED,
+                self._world.node,
+                "its VMs go on, except those that other hosts took over",
             )
         self._until_s = max(self._until_s, until_s)
 
@@ -365,7 +368,7 @@ class Custody:
                     self._shared.discard(vm)
             elif isinstance(error, _TakenOver):
                 self._fenced.add(vm)
-                self._world.emit("vm.fenced", vm, error.message)
+                self._world.emit(EventKind.VM_FENCED, vm, error.message)
                 end_here(self._world, self._calls, vm)
             self._guard()
 

@@ -14,6 +14,7 @@ import msgspec
 from lucos.actors import Calls, Reminder, World
 from lucos.actors.ports import AGENT_PORT, HYPERVISOR, MINI_PORT, Ping, Pinged
 from lucos.model import VmSpec, VmState
+from lucos.model.events import EventKind
 from lucos.resources.custody import end_here
 from lucos.resources.inventory import Inventory
 
@@ -133,7 +134,7 @@ class Heartbeats:
         vm, now_s, guest.port = spec.id, self._world.now_s(), ping.port
         if ping.ok:
             if guest.note:
-                self._world.emit("vm.heartbeat", vm, "its guest answers")
+                self._world.emit(EventKind.VM_HEARTBEAT, vm, "its guest answers")
             self._guests[vm] = _Guest(now_s, armed=True, port=ping.port)
             return
         if ping.port:
@@ -143,7 +144,7 @@ class Heartbeats:
         if guest.hangs(spec):
             self._hung.add(vm)
             text = f"gave no sign of life for {now_s - guest.heard_s:.0f} s, and is ended"
-            self._world.emit("vm.hung", vm, text)
+            self._world.emit(EventKind.VM_HUNG, vm, text)
             end_here(self._world, self._calls, vm)
             guest.reset()
         elif now_s >= guest.heard_s + NOTICE_S:
@@ -152,4 +153,4 @@ class Heartbeats:
             )
             if note != guest.note:
                 guest.note = note
-                self._world.emit("vm.no-heartbeat", vm, note)
+                self._world.emit(EventKind.VM_NO_HEARTBEAT, vm, note)

@@ -43,6 +43,7 @@ from lucos.model import (
     VmSpec,
     VmState,
 )
+from lucos.model.events import EventKind
 from lucos.model.moving import migration_limit_s, move_cost
 from lucos.networks.connecting import connect
 from lucos.plain import amount
@@ -207,7 +208,7 @@ class Host(Actor):
     def _sampled(self, answer: Sampled | None) -> None:
         if answer is None or answer.error:
             why = "the hypervisor did not answer in time" if answer is None else answer.error
-            self.world.emit("hypervisor.silent", self.world.node, why)
+            self.world.emit(EventKind.HYPERVISOR_SILENT, self.world.node, why)
             return
         self._inventory.update(answer, self.world.now_s())
         self._custody.look()
@@ -356,7 +357,7 @@ class Host(Actor):
                 if cost.large:
                     text += f"; copies {amount(cost.disk_mib << 20)} of disk"
                 on_behalf(self.world, order.by).emit(
-                    "migration.start",
+                    EventKind.MIGRATION_START,
                     action.vm,
                     text,
                     source=action.source,
@@ -398,7 +399,9 @@ class Host(Actor):
                 self._reservations[vm] = reserve
                 if not (answer and answer.ok):
                     why = answer.error if answer else "it does not answer"
-                    self.world.emit("migration.progress", vm, f"{destination} has no place for it now: {why}")
+                    self.world.emit(
+                        EventKind.MIGRATION_PROGRESS, vm, f"{destination} has no place for it now: {why}"
+                    )
                     self.world.send(HYPERVISOR, AbortMigration(vm))
 
         self._calls.ask(address(destination, HOST), reserve, self._settings.reserve_timeout_s, reserved)
@@ -418,7 +421,9 @@ class Host(Actor):
             limit_s = order.shutdown_s or sample.spec.shutdown_timeout_s
 
         def told(progress: str) -> None:
-            self.world.emit("migration.progress" if destination else "vm.progress", vm, progress)
+            self.world.emit(
+                EventKind.MIGRATION_PROGRESS if destination else EventKind.VM_PROGRESS, vm, progress
+            )
             if destination and destination.prolongs and isinstance(order.action, Migrate):
                 # Large disks take hours to copy, before any memory is sent.
                 self.world.send(address(order.action.destination, HOST), Prolong(vm, RESERVATION_S))
@@ -467,7 +472,7 @@ class Host(Actor):
                 self.world.send(address(action.destination, HOST), Unreserve(vm))
                 text = f"{action.source} -> {action.destination}: {answer.error}"
             world.emit(
-                "migration.end" if answer.ok else "migration.failed",
+                EventKind.MIGRATION_END if answer.ok else EventKind.MIGRATION_FAILED,
                 vm,
                 text,
                 source=action.source,
@@ -500,7 +505,7 @@ class Host(Actor):
             elif answer.ok and isinstance(action, BootNode | ShutdownNode):
                 self._monitor.switch(isinstance(action, BootNode))
                 self.world.emit(
-                    "node.awake" if isinstance(action, BootNode) else "node.standby",
+                    EventKind.NODE_AWAKE if isinstance(action, BootNode) else EventKind.NODE_STANDBY,
                     self.world.node,
                     order.cause,
                 )
@@ -509,8 +514,8 @@ class Host(Actor):
             text = f"{order.cause}{'' if answer.ok else ': ' + answer.error}"
             if answer.note:
                 text += f": {answer.note}"
-            if vm:
-                world.emit(f"vm.{what}" if answer.ok else f"vm.{what}-failed", vm, text)
+            if vm and not isinstance(action, BootNode | ShutdownNode):
+                world.emit(EventKind(f"vm.{what}" if answer.ok else f"vm.{what}-failed"), vm, text)
         times = answer.duration_s, answer.downtime_ms
         why = answer.error, answer.kind
         executed = Executed(order.call_id, answer.ok, *why, *times, unsure=unsure, note=answer.note)
@@ -557,7 +562,7 @@ class Host(Actor):
             self._orders.close()
         elif order.draining != self._inventory.node.draining:
             self._monitor.drain(order.draining)
-            kind = "node.draining" if order.draining else "node.undrained"
+            kind = EventKind.NODE_DRAINING if order.draining else EventKind.NODE_UNDRAINED
             text = "all its VMs leave" if order.draining else "takes VMs again"
             on_behalf(self.world, order.by).emit(kind, self.world.node, text)
         self.world.send(sender, Executed(order.call_id, True))

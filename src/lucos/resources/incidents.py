@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from lucos.actors import World
 from lucos.actors.ports import DISK_FAILED, DISK_RECOVERED, SWITCHED_OFF, DomainChanged
+from lucos.model.events import EventKind
 from lucos.resources.inventory import Inventory
 from lucos.resources.messages import DriveMeasured
 
@@ -19,10 +20,10 @@ class Risks:
         # A VM that is starting may be about to get its replica.
         at_risk = {vm for vm in reading.at_risk if inventory.get(vm)}
         for vm in sorted(at_risk - self._told):
-            self._world.emit("vm.at-risk", vm, f"at risk: {reading.at_risk[vm]}")
+            self._world.emit(EventKind.VM_AT_RISK, vm, f"at risk: {reading.at_risk[vm]}")
         for vm in sorted(self._told - at_risk):
             if inventory.get(vm) and (hosts := reading.replica_mib.get(vm)):
-                self._world.emit("vm.safe", vm, f"replicated to {', '.join(sorted(hosts))}")
+                self._world.emit(EventKind.VM_SAFE, vm, f"replicated to {', '.join(sorted(hosts))}")
         self._told = at_risk
 
 
@@ -33,14 +34,14 @@ def tell_change(world: World, message: DomainChanged, *, here: bool, asked: bool
     """
     vm, change, why = message.vm, message.change, message.detail
     if change == "crashed":
-        world.emit("vm.crashed", vm, why or "its hypervisor process died")
+        world.emit(EventKind.VM_CRASHED, vm, why or "its hypervisor process died")
     elif change == "stopped" and why == SWITCHED_OFF and not asked:
-        world.emit("vm.off", vm, why)
+        world.emit(EventKind.VM_OFF, vm, why)
     elif change == "rebooted":
-        world.emit("vm.rebooted", vm, "its guest boots again")
+        world.emit(EventKind.VM_REBOOTED, vm, "its guest boots again")
     elif change in ("stuck", "unstuck", DISK_FAILED, DISK_RECOVERED):
-        world.emit(f"vm.{change}", vm, why)
+        world.emit(EventKind(f"vm.{change}"), vm, why)
     elif change == "migration-failed" and here and not asked:
-        world.emit("migration.failed", vm, why)
-    elif change.startswith("connection"):
-        world.emit(f"hypervisor.{change}", world.node, why)
+        world.emit(EventKind.MIGRATION_FAILED, vm, why)
+    elif change in ("connection-lost", "connection-restored"):
+        world.emit(EventKind(f"hypervisor.{change}"), world.node, why)

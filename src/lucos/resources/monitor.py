@@ -12,6 +12,7 @@ import msgspec
 
 from lucos.actors import World
 from lucos.model import Instance, Resources, VmState
+from lucos.model.events import EventKind
 from lucos.model.moving import move_cost
 from lucos.networks.messages import PORTS, StandBack
 from lucos.plain import counted
@@ -98,13 +99,13 @@ class Monitor:
                 reason, measured, waits = other, False, False
         if reason and not self.violation:
             self._since_s = now_s
-            world.emit("violation.start", world.node, reason)
+            world.emit(EventKind.VIOLATION_START, world.node, reason)
         elif self.violation and not reason:
             lasted_s = now_s - self._since_s
             text = f"over after {lasted_s:.1f} s ({self.violation})"
-            world.emit("violation.end", world.node, text, duration_s=lasted_s)
+            world.emit(EventKind.VIOLATION_END, world.node, text, duration_s=lasted_s)
         if waits and not self._deferred:
-            world.emit("violation.deferred", world.node, reason)
+            world.emit(EventKind.VIOLATION_DEFERRED, world.node, reason)
         self._deferred = waits
         self.quiet &= measured
         if reason:

@@ -21,6 +21,7 @@ from lucos.actors.ports import (
     SetWorkload,
 )
 from lucos.model.datadisk import OF_DISK
+from lucos.model.events import EventKind
 from lucos.networks.messages import NETWORKS, Described
 from lucos.resources.custody import Custody
 from lucos.resources.flights import Flight, Flights
@@ -99,7 +100,7 @@ class Orders:
 
         def told(progress: str) -> None:
             if vm in self._under_way or isinstance(order, SetSpec):
-                self._world.emit("vm.progress", vm, progress)
+                self._world.emit(EventKind.VM_PROGRESS, vm, progress)
             if isinstance(order, Hold) and self._world.now_s() > began_s + FLUSH_MAX_S:
                 self._calls.forget(call_id)
                 error = f"its disks have not taken its writes within {FLUSH_MAX_S:g} s"
@@ -159,18 +160,20 @@ class Orders:
                 # The warm-up assumption was about the former workload.
                 self._inventory.demands.assume(vm, 0.0, 0.0)
                 self._inventory.loaded(vm, workload)
-                on_behalf(self._world, order.by).emit("vm.workload", vm, f"workload {workload}")
+                on_behalf(self._world, order.by).emit(EventKind.VM_WORKLOAD, vm, f"workload {workload}")
             case Checkpoint(vm=vm, disk=disk):
                 image = f"{disk}{OF_DISK}" if disk else vm
                 text = f"version {answer.version} of image {image}" + (answer.note and f", {answer.note}")
-                on_behalf(self._world, order.by).emit("vm.checkpoint", vm, text, version=answer.version)
+                on_behalf(self._world, order.by).emit(
+                    EventKind.VM_CHECKPOINT, vm, text, version=answer.version
+                )
             case SetSpec(spec=spec):
                 self._inventory.redescribed(spec, self._world.now_s())
                 if spec.interface or spec.links:
                     self._world.send(NETWORKS, Described(spec))
             case GiveBack(vm=vm):
                 self._inventory.given_back(vm, self._world.now_s())
-                self._world.emit("vm.released", vm, "it runs on, as a VM of libvirt")
+                self._world.emit(EventKind.VM_RELEASED, vm, "it runs on, as a VM of libvirt")
             case _:
                 pass
 

@@ -10,6 +10,7 @@ import msgspec
 from lucos.actors import World
 from lucos.actors.ports import Solved
 from lucos.model import Configuration, Constraint, Instance, Node, Resources, VmState
+from lucos.model.events import EventKind
 from lucos.model.lifecycle import HOLDING
 from lucos.placement.judging.instants import broken
 from lucos.placement.live import NO_DRIVE, judged, moment_of, overbooked, problem_of
@@ -268,7 +269,7 @@ def tell_unresolved(world: World, snapshots: Mapping[str, Snapshot], why: str) -
     """Emit `violation.unresolved` for each node in violation."""
     for name, snapshot in snapshots.items():
         if snapshot.violation and (not deferred(snapshot) or breaks_rule(snapshot)):
-            world.emit("violation.unresolved", name, why)
+            world.emit(EventKind.VIOLATION_UNRESOLVED, name, why)
 
 
 NO_ANSWER = "the solver: "

@@ -7,6 +7,7 @@ from functools import partial
 
 from lucos.actors import Calls, UnderWay, World
 from lucos.model import VmSpec
+from lucos.model.events import EventKind
 from lucos.resources.messages import (
     KEEPER,
     PrepareVolumes,
@@ -54,7 +55,7 @@ class Volumes:
             if asker:
                 self._world.send(asker[0], UnderWay(asker[1]))
             if progress:
-                self._world.emit("vm.progress", spec.id, f"waiting for its former host: {progress}")
+                self._world.emit(EventKind.VM_PROGRESS, spec.id, f"waiting for its former host: {progress}")
 
         self._prepared.add(spec.id)
         if purpose is Purpose.EXPECT:

@@ -11,6 +11,7 @@ from collections.abc import Callable
 from typing import Literal, NamedTuple
 
 from lucos.model import Event
+from lucos.model.events import EventKind
 from lucos.resources.schedulers.dvms.messages import Isp
 from lucos.simulator.cluster import SimulatedLuc
 
@@ -62,10 +63,10 @@ class Laws:
         self._broken_seen = 0
         self._next_moves_s = self._next_grants_s = 0.0
         self._hears: dict[str, Callable[[Event], None]] = {
-            "migration.start": self._move_starts,
-            "migration.end": self._move_ends,
-            "migration.failed": self._move_ends,
-            "partition.solved": self._plan_found,
+            EventKind.MIGRATION_START: self._move_starts,
+            EventKind.MIGRATION_END: self._move_ends,
+            EventKind.MIGRATION_FAILED: self._move_ends,
+            EventKind.PARTITION_SOLVED: self._plan_found,
         }
         self._simulation.listeners.append(self._hear)
         if mode == "every-event":

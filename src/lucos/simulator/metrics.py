@@ -17,6 +17,7 @@ import numpy as np
 from lucos.hypervisors.power import Power
 from lucos.hypervisors.simulated_host import Host
 from lucos.model import Event
+from lucos.model.events import EventKind
 from lucos.simulator.cluster import SimulatedLuc
 from lucos.simulator.service import Integral, Service
 
@@ -71,12 +72,12 @@ class Metrics:
         self._failed: set[str] = set()  # VMs whose last migration failed
         self._repeated = 0
         self._reactions: dict[str, Callable[[Event], None]] = {
-            "migration.start": self._migrates,
-            "migration.end": self._migrated,
-            "migration.failed": lambda event: self._failed.add(event.subject),
-            "partition.dissolved": self._partition_ended,
-            "partition.failed": self._partition_ended,
-            "member.dead": self._detected,
+            EventKind.MIGRATION_START: self._migrates,
+            EventKind.MIGRATION_END: self._migrated,
+            EventKind.MIGRATION_FAILED: lambda event: self._failed.add(event.subject),
+            EventKind.PARTITION_DISSOLVED: self._partition_ended,
+            EventKind.PARTITION_FAILED: self._partition_ended,
+            EventKind.MEMBER_DEAD: self._detected,
         }
         for host in luc.fleet.hosts:
             self._load_changed(host)
@@ -185,7 +186,7 @@ class Metrics:
                 "count": migrations,
                 "intra_site": intra,
                 "inter_site": migrations - intra,
-                "failed": counts["migration.failed"],
+                "failed": counts[EventKind.MIGRATION_FAILED],
                 "repeated": self._repeated,
                 "mean_s": _mean(self._migrations_s),
                 "bytes": round(self._luc.fleet.migrated_mib * 2**20),
@@ -194,10 +195,10 @@ class Metrics:
                 "count": len(self._sizes),
                 "mean_size": _mean(self._sizes),
                 "p95_size": _percentile(self._sizes, 95),
-                "merges": counts["partition.merged"],
-                "gave_up": counts["partition.failed"],
-                "started": counts["partition.started"],
-                "expired": counts["partition.expired"],
+                "merges": counts[EventKind.PARTITION_MERGED],
+                "gave_up": counts[EventKind.PARTITION_FAILED],
+                "started": counts[EventKind.PARTITION_STARTED],
+                "expired": counts[EventKind.PARTITION_EXPIRED],
             },
             "messages": {
                 "count": messages,

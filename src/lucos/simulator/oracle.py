@@ -18,6 +18,7 @@ import msgspec
 
 from lucos.actors import Actor, Message, World
 from lucos.actors.simulated import Network
+from lucos.model.events import EventKind
 from lucos.overlay.finder import HOLDERS
 from lucos.overlay.members import Change, Member, Status
 from lucos.overlay.messages import (
@@ -38,9 +39,9 @@ NEAREST = 32
 RANDOM = 16
 
 _NEWS = {
-    Status.ALIVE: ("member.returned", "is back"),
-    Status.DEAD: ("member.dead", "was silent too long"),
-    Status.LEFT: ("member.left", "said goodbye"),
+    Status.ALIVE: (EventKind.MEMBER_RETURNED, "is back"),
+    Status.DEAD: (EventKind.MEMBER_DEAD, "was silent too long"),
+    Status.LEFT: (EventKind.MEMBER_LEFT, "said goodbye"),
 }
 
 Draw = Callable[[Random], float]

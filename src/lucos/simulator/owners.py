@@ -37,6 +37,7 @@ from lucos.model import (
     VmSpec,
     from_json,
 )
+from lucos.model.events import EventKind
 from lucos.simulator.cluster import SimulatedLuc
 from lucos.simulator.scenario import Scenario, ve_sizes
 
@@ -190,7 +191,7 @@ class Owners(Actor):
 
     def _refused(self, wish: Wish, answer: Managed | Planned | None) -> bool:
         why = answer.error if answer else "no answer"
-        self.world.emit("owner.refused", wish.ve.name, f"{wish.what}: {why}")
+        self.world.emit(EventKind.OWNER_REFUSED, wish.ve.name, f"{wish.what}: {why}")
         return False
 
     def _answer(self, node: str, question: Callable[[int], Message]) -> Reply[Any]:

@@ -11,6 +11,7 @@ from pathlib import Path
 
 from lucos.actors import Message, node_of
 from lucos.model import Event
+from lucos.model.events import EventKind
 from lucos.simulator.rows import NODE_STATES, SERVICE_STATES
 
 _COLOURS = {
@@ -98,7 +99,7 @@ class PajeTrace:
         """Draw a link from the source of a migration to its destination, as long as the migration."""
         vm = event.subject
         self._land(event.time_s, vm)
-        if event.kind == "migration.start":
+        if event.kind == EventKind.MIGRATION_START:
             source, destination = str(event.data["source"]), str(event.data["destination"])
             self._flights[vm] = self._start(event.time_s, "MIGRATION", source, f'"{vm}"'), destination
 

@@ -6,7 +6,10 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from lucos.model import Detail, Event
+from lucos.model.events import EventKind
 from lucos.simulator.rows import Row
+
+_PARTITION_ENDS = (EventKind.PARTITION_DISSOLVED, EventKind.PARTITION_FAILED, EventKind.PARTITION_HANDED_OVER)
 
 
 @dataclass(slots=True)
@@ -79,13 +82,15 @@ class ScheduleStates:
     def hear(self, event: Event) -> None:
         """Take note of an event of a scheduler or of a migration."""
         self._now_s = event.time_s
-        family, _, what = event.kind.partition(".")
+        family = event.kind.partition(".")[0]
         if family == "partition":
-            self._partition(what, event)
+            self._partition(event)
         elif family == "migration":
-            self._migration(what, event)
-        elif event.kind in ("round.planned", "round.ended"):
-            (self._steering.add if what == "planned" else self._steering.discard)(event.node)
+            self._migration(event)
+        elif event.kind in (EventKind.ROUND_PLANNED, EventKind.ROUND_ENDED):
+            (self._steering.add if event.kind == EventKind.ROUND_PLANNED else self._steering.discard)(
+                event.node
+            )
             self._changed(event.node)
 
     def node_died(self, node: str, now_s: float) -> None:
@@ -109,20 +114,20 @@ class ScheduleStates:
 
     # --- partitions ---------------------------------------------------------------------------------
 
-    def _partition(self, what: str, event: Event) -> None:
+    def _partition(self, event: Event) -> None:
         name = event.subject
-        if what == "expired":
+        if event.kind == EventKind.PARTITION_EXPIRED:
             if self._member_of.get(event.node) == name:
                 self._leave(event.node, "expired")
-        elif what in ("dissolved", "failed", "handed-over"):
+        elif event.kind in _PARTITION_ENDS:
             if name in self._partitions:
-                self._end(name, what, event.text)
+                self._end(name, event.kind.partition(".")[2], event.text)
         else:
             members = event.data.get("members")
             if isinstance(members, list):
-                self._update(what, event, members)
+                self._update(event, members)
 
-    def _update(self, what: str, event: Event, members: list[str]) -> None:
+    def _update(self, event: Event, members: list[str]) -> None:
         partition = self._partitions.get(event.subject)
         if partition is None:
             partition = self._partitions[event.subject] = _Partition(event.time_s, event.node)
@@ -131,8 +136,8 @@ class ScheduleStates:
         left = sorted(partition.members - present)
         partition.members -= set(left)
         partition.leader = event.node
-        partition.merges += what == "merged"
-        applying = what in ("solved", "shrunk")
+        partition.merges += event.kind == EventKind.PARTITION_MERGED
+        applying = event.kind in (EventKind.PARTITION_SOLVED, EventKind.PARTITION_SHRUNK)
         turned, partition.applying = applying != partition.applying, applying
         for node in left:
             del self._member_of[node]
@@ -170,9 +175,9 @@ class ScheduleStates:
 
     # --- migrations ---------------------------------------------------------------------------------
 
-    def _migration(self, what: str, event: Event) -> None:
-        vm = event.subject
-        if what == "start":
+    def _migration(self, event: Event) -> None:
+        vm, ended = event.subject, event.kind == EventKind.MIGRATION_END
+        if event.kind == EventKind.MIGRATION_START:
             if vm in self._flights:
                 self._land(vm, "its agent was restarted", {})
             source, destination = str(event.data["source"]), str(event.data["destination"])
@@ -185,9 +190,9 @@ class ScheduleStates:
         elif vm in self._flights:
             extra: dict[str, Detail] = {"text": event.text}
             if "downtime_ms" in event.data:
-                extra = {"downtime_ms": event.data["downtime_ms"]} if what == "end" else extra
-            self._land(vm, "done" if what == "end" else "failed", extra)
-        elif what == "failed" and "source" in event.data:
+                extra = {"downtime_ms": event.data["downtime_ms"]} if ended else extra
+            self._land(vm, "done" if ended else "failed", extra)
+        elif event.kind == EventKind.MIGRATION_FAILED and "source" in event.data:
             data = {name: event.data[name] for name in ("source", "destination", "partition")}
             told = {**data, "outcome": "refused", "text": event.text}
             self._tell("migration", str(data["source"]), "MIGRATION", vm, self._now_s, told)

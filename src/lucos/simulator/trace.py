@@ -12,6 +12,7 @@ from lucos.actors.ports import SOLVER, Solve, Solved
 from lucos.errors import InputError
 from lucos.hypervisors.simulated_host import Host
 from lucos.model import Detail, Event
+from lucos.model.events import EventKind
 from lucos.overlay import MEMBERSHIP
 from lucos.overlay.ring import Ring
 from lucos.simulator.cluster import SimulatedLuc
@@ -180,8 +181,8 @@ class TraceWriter:
             # They have rows of their own, when they end.
             return
         i = self._index.get(event.node)
-        if i is not None and event.kind in ("violation.start", "violation.end"):
-            self._detected[i] = event.kind == "violation.start"
+        if i is not None and event.kind in (EventKind.VIOLATION_START, EventKind.VIOLATION_END):
+            self._detected[i] = event.kind == EventKind.VIOLATION_START
             if self._nodes.values[i] in VIOLATIONS and self._detected[i]:
                 self._turn(self._nodes, i, "violation-det")
         lasted_s = event.data.get("duration_s", 0.0)

@@ -20,6 +20,7 @@ from lucos.errors import OperationFailed
 from lucos.hypervisors.program import Phase, Program
 from lucos.hypervisors.simulated_host import FleetSettings, Host
 from lucos.model import Constraint, Event, Resources, Vjob, VmSpec, VmState
+from lucos.model.events import EventKind
 from lucos.resources.host_settings import HostSettings
 from lucos.resources.messages import SCHEDULER
 from lucos.resources.schedulers.queue import QueueSettings, SubmitVjob
@@ -262,7 +263,7 @@ def run_vjobs(seed: int, settings: VjobsSettings, jobs: list[Job] | None = None)
     ended: set[str] = set()
 
     def heard(event: Event) -> None:
-        if event.kind == "vjob.finished":
+        if event.kind == EventKind.VJOB_FINISHED:
             ended.add(event.subject)
 
     simulation.listeners.append(heard)
@@ -312,11 +313,11 @@ def _result(
         seed,
         makespan_s,
         results,
-        kinds.count("switch.end"),
-        kinds.count("vjob.suspended"),
-        kinds.count("vjob.resumed"),
-        kinds.count("migration.end"),
-        sum(int(str(event.data["failed"])) for event in events if event.kind == "switch.end"),
+        kinds.count(EventKind.SWITCH_END),
+        kinds.count(EventKind.VJOB_SUSPENDED),
+        kinds.count(EventKind.VJOB_RESUMED),
+        kinds.count(EventKind.MIGRATION_END),
+        sum(int(str(event.data["failed"])) for event in events if event.kind == EventKind.SWITCH_END),
         sum(job.late for job in results),
         tuple(guests.broken),
         core_s / (cores * makespan_s),
@@ -324,7 +325,11 @@ def _result(
     )
 
 
-_TURNS = {"vjob.started": "running", "vjob.resumed": "running", "vjob.suspended": "sleeping"}
+_TURNS: dict[str, str] = {
+    EventKind.VJOB_STARTED: "running",
+    EventKind.VJOB_RESUMED: "running",
+    EventKind.VJOB_SUSPENDED: "sleeping",
+}
 
 
 def spans_of(

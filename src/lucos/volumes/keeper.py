@@ -27,6 +27,7 @@ from lucos.actors.keeping import (
 )
 from lucos.actors.ports import HYPERVISOR, DomainChanged, Performed, Subscribe
 from lucos.errors import LucError, OperationFailed, Refused
+from lucos.model.events import EventKind
 from lucos.model.lifecycle import VolumeState
 from lucos.resources.custody import end_here
 from lucos.resources.messages import (
@@ -317,7 +318,7 @@ class VolumeKeeper(Actor):
             new = volume.state is VolumeState.ASIDE and not known
             if new and not volume.undoable:
                 text = f"{said(name)} on {node} is set aside; luc disk recover {volume.id} brings it back"
-                self.world.emit("volume.set-aside", name, text, id=volume.id)
+                self.world.emit(EventKind.VOLUME_SET_ASIDE, name, text, id=volume.id)
         self._undoable.discard(name)
         self._undoable.update(name for volume in mine if volume.undoable)
         return lineage
@@ -342,7 +343,9 @@ class VolumeKeeper(Actor):
             self._aborted.add(disk.disk)
         match task:
             case Duty.END_VM:
-                self.world.emit("vm.fenced", disk.vm, f"{said(name)} was set aside meanwhile: it ends here")
+                self.world.emit(
+                    EventKind.VM_FENCED, disk.vm, f"{said(name)} was set aside meanwhile: it ends here"
+                )
                 end_here(self.world, self._calls, disk.vm)
                 self._due.add(name)
             case Duty.CLOSE:
@@ -403,7 +406,7 @@ class VolumeKeeper(Actor):
             if not ended:
                 if disk not in self._again_s and not volume.why:
                     text = f"{said(name)} is only on {node}: {error.message}"
-                    self.world.emit("volume.unsaved", name, text)
+                    self.world.emit(EventKind.VOLUME_UNSAVED, name, text)
                 self._failed[name], self._again_s[disk] = error.message, self.world.now_s() + SOON_S
         else:
             self._wanted.discard(volume.id)

@@ -16,6 +16,7 @@ from lucos.errors import LucError, Refused, Unreachable
 from lucos.model import VmSpec
 from lucos.model.datadisk import OF_DISK
 from lucos.model.durability import REPLICATED
+from lucos.model.events import EventKind
 from lucos.model.lifecycle import VolumeState
 from lucos.plain import amount, lasted, listed
 from lucos.resources.claims import HOSTS
@@ -333,7 +334,9 @@ class Opening:
             else ""
         )
         text = f"{said(lineage.name)} goes back in time: it lacks {lacks}{rest}"
-        self._world.emit("volume.behind", self._spec.id, text, id=kept, unsaved_bytes=before.unsaved_bytes)
+        self._world.emit(
+            EventKind.VOLUME_BEHIND, self._spec.id, text, id=kept, unsaved_bytes=before.unsaved_bytes
+        )
 
 
 def _holding(volume: Volume | None) -> object:

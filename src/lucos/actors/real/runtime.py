@@ -19,6 +19,7 @@ from lucos.actors.supervision import Decision, Supervisor
 from lucos.actors.world import ActorFactory, Random, Timer
 from lucos.errors import Unreachable
 from lucos.model import Detail, Event
+from lucos.model.events import EventKind
 
 MAILBOX_MESSAGES_MAX = 10_000
 TURN_S = 0.005
@@ -64,7 +65,7 @@ class _World:
     def spawn(self, name: str, factory: ActorFactory) -> None:
         self._runtime.spawn(name, factory, parent=self.name)
 
-    def emit(self, kind: str, subject: str, text: str, **data: Detail) -> None:
+    def emit(self, kind: EventKind, subject: str, text: str, **data: Detail) -> None:
         self._runtime.emit(kind, subject, text, data)
 
     def load(self) -> bytes | None:
@@ -237,7 +238,7 @@ class RealRuntime:
         else:
             self._transport.send(to, sender, message)
 
-    def emit(self, kind: str, subject: str, text: str, data: dict[str, Detail]) -> None:
+    def emit(self, kind: EventKind, subject: str, text: str, data: dict[str, Detail]) -> None:
         self._on_event(Event(time.time(), self.node, kind, subject, text, data))
 
     def _post(self, name: str, message: Message, sender: str) -> None:
@@ -330,7 +331,7 @@ class RealRuntime:
         decision = cell.supervisor.decide(error, self.loop.time())
         if foreign and decision is Decision.ESCALATE:
             decision = Decision.RESUME
-        self.emit(f"actor.{decision}", cell.name, f"{type(error).__name__}: {error}", {})
+        self.emit(EventKind(f"actor.{decision}"), cell.name, f"{type(error).__name__}: {error}", {})
         return decision
 
     def _end(self, cell: _Cell) -> None:

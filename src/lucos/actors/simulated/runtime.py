@@ -22,6 +22,7 @@ from lucos.actors.supervision import Decision, Supervisor
 from lucos.actors.world import Actor, ActorFactory, Timer
 from lucos.actors.world import Random as WorldRandom
 from lucos.model import Detail, Event
+from lucos.model.events import EventKind
 
 # Most events are due this soon, and few of those are pending: they have a small heap of their own.
 _SOON_S = 0.05
@@ -99,7 +100,7 @@ class SimulatedWorld:
     def spawn(self, name: str, factory: ActorFactory) -> None:
         self._host.spawn(name, factory, parent=self.name)
 
-    def emit(self, kind: str, subject: str, text: str, **data: Detail) -> None:
+    def emit(self, kind: EventKind, subject: str, text: str, **data: Detail) -> None:
         self._simulation.record(Event(self._simulation.now_s, self.node, kind, subject, text, data))
 
     def load(self) -> bytes | None:
@@ -188,7 +189,7 @@ class SimulatedNode:
             Event(
                 self.simulation.now_s,
                 self.name,
-                f"actor.{decision}",
+                EventKind(f"actor.{decision}"),
                 name,
                 f"{type(error).__name__}: {error}",
             )

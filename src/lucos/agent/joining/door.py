@@ -38,6 +38,7 @@ from lucos.agent.joining.wire import (
 from lucos.agent.registry import known
 from lucos.agent.registry.releases import refuse_too_old, releases_of
 from lucos.errors import AlreadyExists, InputError, LucError, Refused
+from lucos.model.events import EventKind
 from lucos.model.places import at_port
 from lucos.overlay import Member
 
@@ -61,7 +62,7 @@ class Door:
         config: AgentConfig,
         roster: Roster,
         members: Callable[[], Iterable[Member]],
-        note: Callable[[str, str, str], None],
+        note: Callable[[EventKind, str, str], None],
     ) -> None:
         self._config = config
         self._roster = roster
@@ -193,7 +194,7 @@ class Door:
         certificate = security.sign_request(self._folder, public, node, application.addresses, after_s)
         holder = named(public, application.addresses[0], x509.load_pem_x509_certificate(certificate))
         await self._roster.hold(node, holder)
-        self._note("node.joined", f"{application.addresses[0]} got its certificate", node)
+        self._note(EventKind.NODE_JOINED, f"{application.addresses[0]} got its certificate", node)
         return self._membership(certificate)
 
     async def _have_authority(self) -> None:

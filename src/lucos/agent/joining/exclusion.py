@@ -15,6 +15,7 @@ from lucos.agent.joining.roster import Removal, Roster, named
 from lucos.agent.security import CLOCK_SKEW, issued_s
 from lucos.api.errors import Removed
 from lucos.errors import LucError
+from lucos.model.events import EventKind
 
 LOOK_S = 10.0
 FIRST_LOOK_S = 2.0
@@ -34,7 +35,7 @@ class Exclusion:
         certificate: bytes,
         roster: Roster,
         refuse: Callable[[LucError], None],
-        note: Callable[[str, str, str], None],
+        note: Callable[[EventKind, str, str], None],
     ) -> None:
         self._node = node
         read = x509.load_pem_x509_certificate(certificate)
@@ -119,4 +120,4 @@ class Exclusion:
     def _tell(self, node: str) -> None:
         if time.monotonic() > self._told_s.get(node, float("-inf")) + REPEAT_S:
             self._told_s[node] = time.monotonic()
-            self._note("node.refused", f"was removed from the LUC and came back: {RETURN}", node)
+            self._note(EventKind.NODE_REFUSED, f"was removed from the LUC and came back: {RETURN}", node)

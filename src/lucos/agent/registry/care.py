@@ -19,6 +19,7 @@ from lucos.agent.registry.survey import MemberState, survey
 from lucos.agent.registry.upkeep import Note, Upkeep
 from lucos.agent.surroundings import Surroundings
 from lucos.errors import Unreachable
+from lucos.model.events import EventKind
 
 # A member that does not answer within it counts as lost for now.
 STATUS_TIMEOUT_S = 2.0
@@ -85,10 +86,10 @@ class Care:
                     log.info("%s still learns the registry: %s", host, error)
                     self._watch_learner(states, time.monotonic(), refused=True)
                     return False
-                self._note("registry.joined", f"{host} keeps the registry, too")
+                self._note(EventKind.REGISTRY_JOINED, f"{host} keeps the registry, too")
             case Do.REMOVE:
                 await asyncio.to_thread(self._cluster.remove, member.id)
-                self._note("registry.left", f"{host} does not keep the registry any more")
+                self._note(EventKind.REGISTRY_LEFT, f"{host} does not keep the registry any more")
         return True
 
     async def _start(self, host: str, member: int, peers: dict[str, str]) -> None:
@@ -130,4 +131,4 @@ class Care:
 
     def _give_up(self, host: str, why: str) -> None:
         self._unable_until_s[host] = time.monotonic() + UNABLE_S
-        self._note("registry.refused", f"{host} cannot keep the registry: {why}")
+        self._note(EventKind.REGISTRY_REFUSED, f"{host} cannot keep the registry: {why}")

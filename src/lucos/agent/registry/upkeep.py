@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from lucos.actors.real.etcd_cluster import EtcdCluster, EtcdMember
 from lucos.actors.real.etcd_member import QUOTA_BYTES
 from lucos.agent.registry.survey import MemberState
+from lucos.model.events import EventKind
 
 # A file is defragmented when more than this and more than half of it is not in use.
 SPARE_BYTES_MAX = 64 * 2**20
@@ -15,7 +16,7 @@ NEARLY_FULL = 0.7
 
 
 # The kind and the text of an event.
-Note = Callable[[str, str], None]
+Note = Callable[[EventKind, str], None]
 
 
 def next_to_shrink(states: Sequence[MemberState]) -> MemberState | None:
@@ -48,7 +49,9 @@ class Upkeep:
         used = max((state.status.db_size_in_use for state in states if state.status), default=0)
         nearly_full = used > NEARLY_FULL * QUOTA_BYTES
         if nearly_full and not self._warned:
-            self._note("registry.filling", f"{used / QUOTA_BYTES:.0%} of the registry's room is in use")
+            self._note(
+                EventKind.REGISTRY_FILLING, f"{used / QUOTA_BYTES:.0%} of the registry's room is in use"
+            )
         self._warned = nearly_full
 
     def relieve(self, own_url: str) -> None:
@@ -61,7 +64,7 @@ class Upkeep:
             self._shrink(member)
         for one in full:
             self._cluster.write_again(one)
-        self._note("registry.relieved", "the registry was full; old versions of records were dropped")
+        self._note(EventKind.REGISTRY_RELIEVED, "the registry was full; old versions of records were dropped")
 
     def _shrink(self, member: EtcdMember) -> None:
         if member.learns:

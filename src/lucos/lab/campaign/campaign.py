@@ -29,6 +29,7 @@ from lucos.lab.campaign.report import Report, Row
 from lucos.lab.host import STORE
 from lucos.lab.processes import wait_until
 from lucos.model import Event, VirtualEnvironment
+from lucos.model.events import EventKind
 from lucos.simulator.campaign import Fault, Kind, Meanwhile, draw
 from lucos.volumes.lineage import said
 
@@ -64,7 +65,14 @@ heartbeat_s = 5
 """
 _HELD = frozenset(Kind) - {Kind.GUEST_KILLED, Kind.GUEST_HUNG, Kind.LIBVIRTD_KILLED}
 # Prefixes of the events that show that an agent has detected a fault.
-_NOTICED = ("member.", "vm.crashed", "vm.hung", "vm.lost", "lease.lost", "hypervisor.connection-lost")
+_NOTICED = (
+    "member.",
+    EventKind.VM_CRASHED,
+    EventKind.VM_HUNG,
+    EventKind.VM_LOST,
+    EventKind.LEASE_LOST,
+    EventKind.HYPERVISOR_CONNECTION_LOST,
+)
 
 Say = Callable[[str], None]
 

@@ -12,6 +12,7 @@ from collections.abc import Iterable
 
 from lucos.actors import Actor, Calls, Message, Reminder, World
 from lucos.model import Plan
+from lucos.model.events import EventKind
 from lucos.overlay import MembersChanged
 from lucos.placement.problem import Problem
 from lucos.resources.messages import InFlight, Snapshot, Violation
@@ -57,7 +58,7 @@ class Controlled(Actor):
         self._loops = 0
         self._missed: dict[str, int] = {}
         self._verified_s = 0.0
-        self.election = Election(world, "controller", self._preferred, self._changed)
+        self.election = Election(world, EventKind.CONTROLLER_ELECTED, self._preferred, self._changed)
 
     def receive(self, message: Message, sender: str) -> None:
         if self._calls.settle(message) or self.election.receive(message, sender):

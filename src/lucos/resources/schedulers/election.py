@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterable
 import msgspec
 
 from lucos.actors import Message, Reminder, World, address, node_of
+from lucos.model.events import EventKind
 from lucos.overlay import MEMBERSHIP, Member, MembersChanged, Status, Watch, ring_position, successor_order
 
 # A starting node gives its membership this long to find others before it looks for a leader.
@@ -70,7 +71,7 @@ class _Again(Reminder, frozen=True):
 
 
 class Election:
-    """One node's part. `role` is what a leader is called in events.
+    """One node's part. A new leader emits the event `elected`.
 
     `preferred()` names nodes to be asked, and to lead, before others. `changed()` is called whenever `claim`
     changes. The owner passes every message it receives to `receive`.
@@ -79,12 +80,12 @@ class Election:
     def __init__(
         self,
         world: World,
-        role: str,
+        elected: EventKind,
         preferred: Callable[[], Iterable[str]],
         changed: Callable[[], None],
     ) -> None:
         self._world = world
-        self._role = role
+        self._elected = elected
         self._preferred = preferred
         self._changed = changed
         saved = world.load()
@@ -273,7 +274,7 @@ class Election:
     def _lead(self, epoch: int) -> None:
         claim = Claim(epoch, self._world.node)
         self.registered = {self._world.node: None}
-        self._world.emit(f"{self._role}.elected", claim.leader, f"in epoch {epoch}", epoch=epoch)
+        self._world.emit(self._elected, claim.leader, f"in epoch {epoch}", epoch=epoch)
         self._take(claim)
         self._arm(None)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from lucos.actors import Actor, Calls, Message, World
 from lucos.model import Plan
+from lucos.model.events import EventKind
 from lucos.overlay.messages import MEMBERSHIP, MembersChanged, Watch
 from lucos.resources.messages import Relief, Violation
 from lucos.resources.schedulers.rounds import Result, Round, RoundSettings
@@ -32,7 +33,7 @@ class Nobody(Actor):
             case Violation(reason=reason) if not self._told:
                 self._told = reason
                 why = f"{reason}; the strategy none moves no VMs"
-                self.world.emit("violation.unresolved", self.world.node, why)
+                self.world.emit(EventKind.VIOLATION_UNRESOLVED, self.world.node, why)
             case Relief():
                 self._told = ""
             case MembersChanged(members=members):

@@ -16,6 +16,7 @@ import msgspec
 from lucos.actors import Calls, Message, Reminder, World, address
 from lucos.actors.ports import SOLVER, Solve, Solved, Warm
 from lucos.model import Plan
+from lucos.model.events import EventKind
 from lucos.placement.problem import Budget, Problem
 from lucos.resources.execution import Execution, beyond_hosts
 from lucos.resources.messages import HOST, Granted, Snapshot, TakeSnapshot
@@ -212,7 +213,7 @@ class Round:
             return
         violations = [name for name, snapshot in self._snapshots.items() if snapshot.violation]
         self._world.emit(
-            "round.planned",
+            EventKind.ROUND_PLANNED,
             self._partition,
             f"{len(plan.actions)} actions for {len(violations)} violations on {len(self._snapshots)} nodes",
             actions=len(plan.actions),
@@ -237,7 +238,9 @@ class Round:
         if outcome is not Outcome.NOTHING:
             told = f"{outcome}: {text}" if text else str(outcome)
             lasted_s = round(self._world.now_s() - self._began_s, 6)
-            self._world.emit("round.ended", self._partition, told, duration_s=lasted_s, outcome=str(outcome))
+            self._world.emit(
+                EventKind.ROUND_ENDED, self._partition, told, duration_s=lasted_s, outcome=str(outcome)
+            )
         self._ended(Result(outcome, self._snapshots, frozenset(self._silent), text))
 
 

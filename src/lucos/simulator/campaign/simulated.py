@@ -21,6 +21,7 @@ from lucos.model import (
     VmSpec,
     from_json,
 )
+from lucos.model.events import EventKind
 from lucos.simulator.campaign.faults import Fault, Kind, Meanwhile, draw
 from lucos.simulator.cluster import SimulatedLuc
 
@@ -172,7 +173,7 @@ class SimulatedCampaign:
 
     def _check_checkpoints(self, after: str) -> None:
         """Of those that were acknowledged the newest are on record, and all of them is in the store."""
-        acknowledged = [event for event in self.simulation.events if event.kind == "ve.checkpoint"]
+        acknowledged = [event for event in self.simulation.events if event.kind == EventKind.VE_CHECKPOINT]
         for name, ve in self.ves.items():
             mine: list[Any] = [event.data["number"] for event in acknowledged if event.subject == name]
             for number in mine[-ve.reliability.checkpoints_kept :]:

@@ -12,6 +12,7 @@ from typing import NamedTuple
 from lucos.actors import address
 from lucos.actors.ports import HYPERVISOR, SOLVER, Warm
 from lucos.model import Resources, VmSpec
+from lucos.model.events import EventKind
 from lucos.overlay import MEMBERSHIP
 from lucos.resources.host import Host
 from lucos.resources.host_settings import HostSettings
@@ -143,13 +144,13 @@ class DvmsCase(Case):
         moves, absorbed, law = ledger.moves, ledger.absorbed, ""
         for event in told.emitted:
             data = dict(event.data)
-            if event.kind == "migration.start":
+            if event.kind == EventKind.MIGRATION_START:
                 if any(m.vm == event.subject and m.source in m.bound for m in moves):
                     law = f"law 2: {event.subject} is moved twice at once"
                 ends = data["source"], data["destination"]
                 bound = tuple(n for n in ends if (n, data["partition"]) not in ledger.forgot)
                 moves = (*moves, MoveOrder(event.subject, data["partition"], *ends, bound))
-            elif event.kind in ("migration.end", "migration.failed"):
+            elif event.kind in (EventKind.MIGRATION_END, EventKind.MIGRATION_FAILED):
                 moves = tuple(m for m in moves if (m.vm, m.source) != (event.subject, told.node))
         for sent in told.sent:
             if isinstance(sent.letter.message, HandOver):

@@ -8,6 +8,7 @@ from typing import NamedTuple, TypeVar
 
 from lucos.actors import Actor, ActorFactory, Datagram, Message, actor_of, address, node_of
 from lucos.model import Detail
+from lucos.model.events import EventKind
 from lucos.simulator.explore.forking import NOW_S, Instant
 
 T = TypeVar("T")
@@ -107,7 +108,7 @@ class ExploredWorld:
     def spawn(self, name: str, factory: ActorFactory) -> None:
         self._host.spawn(name, factory)
 
-    def emit(self, kind: str, subject: str, text: str, **data: Detail) -> None:
+    def emit(self, kind: EventKind, subject: str, text: str, **data: Detail) -> None:
         pairs = tuple((name, str(value)) for name, value in data.items())
         self._host.emitted.append(Emitted(kind, subject, text, pairs))
 

@@ -9,6 +9,7 @@ from collections.abc import Iterable
 from typing import NamedTuple
 
 from lucos.actors import Actor, Message, World, address
+from lucos.model.events import EventKind
 from lucos.overlay import MEMBERSHIP, LookedUp, Lookup, Membership, MembershipSettings, ring_position
 from lucos.overlay.messages import SwimExchange
 from lucos.overlay.ring import Ring
@@ -52,12 +53,12 @@ class Asker(Actor):
         match message:
             case Lookup():
                 self.waiting = True
-                self.world.emit("lookup.begin", message.key, "is looked up")
+                self.world.emit(EventKind.LOOKUP_BEGIN, message.key, "is looked up")
                 self.world.send(MEMBERSHIP, message)
             case LookedUp():
                 self.waiting = False
                 owner = message.holders[0].node if message.holders else ""
-                self.world.emit("lookup.end", owner, "is the owner", hops=message.hops)
+                self.world.emit(EventKind.LOOKUP_END, owner, "is the owner", hops=message.hops)
             case _:
                 pass
 
@@ -133,7 +134,7 @@ class RingCase(Case):
     def account(self, ledger: Ledger, told: Told) -> tuple[Ledger, str]:
         swim = told._replace(facts=told.facts.swim, facts_before=told.facts_before.swim)
         incarnations, law = self._swim.account(ledger.incarnations, swim)
-        ends = [event for event in told.emitted if event.kind == "lookup.end"]
+        ends = [event for event in told.emitted if event.kind == EventKind.LOOKUP_END]
         owners: tuple[str, ...] = ()
         if ends or any(f.waiting for f in told.world):
             owners = tuple(sorted({*ledger.owners, self._owner(told.world)}))

@@ -14,6 +14,7 @@ from lucos.actors import Message, address
 from lucos.actors.ports import SOLVER, Solve, Solved
 from lucos.actors.world import Timer
 from lucos.model import Plan
+from lucos.model.events import EventKind
 from lucos.model.moving import favours_replica
 from lucos.plain import counted
 from lucos.resources.execution import Execution, beyond_hosts, nodes_of
@@ -151,7 +152,7 @@ class Leading:
         self.step = Step.BLOCKED
         others = sorted({str(h.isp) if h.isp else h.node for h in self._route.holders.values()})
         text = f"waits for {', '.join(others)}"
-        self._tracker.report("partition.blocked", self.isp, text, members=list(self.members))
+        self._tracker.report(EventKind.PARTITION_BLOCKED, self.isp, text, members=list(self.members))
         for isp, leader in (*in_the_way.items(), *self._rivals.items()):
             self._send_blocked(leader, isp)
         self._arm(self._settings.blocked_timeout_s * (1 + self._world.random.random()))
@@ -184,7 +185,7 @@ class Leading:
         self.version += 1
         self._route.absorbed(message.isp, members)
         self._tracker.report(
-            "partition.merged", self.isp, f"absorbed {message.isp}", members=list(self.members)
+            EventKind.PARTITION_MERGED, self.isp, f"absorbed {message.isp}", members=list(self.members)
         )
         self.collect(message.isp)
 
@@ -330,12 +331,12 @@ class Leading:
             self._tracker.regrant(self)
             self._tell(spared, message)
             text = f"frees {', '.join(spared)}"
-            self._tracker.report("partition.shrunk", self.isp, text, members=list(self.members))
+            self._tracker.report(EventKind.PARTITION_SHRUNK, self.isp, text, members=list(self.members))
 
     def _agree(self, plan: Plan) -> None:
         self._plan, self._nowhere = plan, False
         moves = ", ".join(map(in_words, plan.actions))
-        self._tracker.report("partition.solved", self.isp, moves, members=list(self.members))
+        self._tracker.report(EventKind.PARTITION_SOLVED, self.isp, moves, members=list(self.members))
         self._spare()
         self.step = Step.AGREEING
         self._agreed = set()
@@ -371,7 +372,7 @@ class Leading:
         if self._replans > self._settings.replans_max:
             self.dissolve(False, f"gave up after {self._replans} plans: {text}")
             return
-        self._tracker.report("partition.replanned", self.isp, text, members=list(self.members))
+        self._tracker.report(EventKind.PARTITION_REPLANNED, self.isp, text, members=list(self.members))
         # Give the cause of the refusal, such as a guest busy with a command, time to end.
         self.step = Step.PAUSING
         self._arm(self._settings.replan_s * self._replans)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from lucos.actors import World
+from lucos.model.events import EventKind
 from lucos.resources.schedulers.dvms.messages import Dissolve, Purpose
 from lucos.resources.schedulers.dvms.settings import DvmsSettings
 
@@ -45,7 +46,7 @@ class Pauses:
         wait_s = max(settings.backoff_s * 2.0 ** (self._failures - 1), self._least_s(members))
         wait_s = min(wait_s, settings.backoff_max_s) * (0.5 + self._world.random.random())
         data = {"next_attempt_s": wait_s, "nowhere": how.nowhere, "no_drain": how.no_drain}
-        self._world.emit("violation.unresolved", self._world.node, how.outcome, **data)
+        self._world.emit(EventKind.VIOLATION_UNRESOLVED, self._world.node, how.outcome, **data)
         self._not_before_s = now_s + wait_s
 
     def after_search(self, members: int) -> None:
@@ -70,7 +71,9 @@ class Pauses:
         wait_s = longest_s * (1.0 + self._world.random.random())
         paused, self._not_before_s = now_s < self._not_before_s, now_s + wait_s
         if not paused:
-            self._world.emit("violation.unresolved", self._world.node, how.outcome, next_attempt_s=wait_s)
+            self._world.emit(
+                EventKind.VIOLATION_UNRESOLVED, self._world.node, how.outcome, next_attempt_s=wait_s
+            )
 
     def _least_s(self, members: int) -> float:
         """The backoff grows with the members: a try costs more, and their total load changes slower."""

@@ -20,6 +20,7 @@ from lucos.actors import Actor, Calls, Message, World, address, node_of
 from lucos.actors.ports import SOLVER, Warm
 from lucos.actors.world import Timer
 from lucos.model import Detail, ShutdownNode
+from lucos.model.events import EventKind
 from lucos.overlay.messages import MEMBERSHIP, Attend, MembersChanged, Watch
 from lucos.resources.messages import (
     HOST,
@@ -164,7 +165,7 @@ class Dvms(Actor):
             self._attended = unseen
             self.world.send(MEMBERSHIP, Attend(unseen))
 
-    def report(self, kind: str, isp: Isp, text: str, **data: Detail) -> None:
+    def report(self, kind: EventKind, isp: Isp, text: str, **data: Detail) -> None:
         self.world.emit(kind, str(isp), text, **data)
 
     def ask_snapshot(self, then: Callable[[Snapshot], None]) -> None:
@@ -185,7 +186,7 @@ class Dvms(Actor):
 
     def ended(self, leading: Led, how: Dissolve) -> None:
         """The partition this node led is over."""
-        kind = "partition.dissolved" if how.solved else "partition.failed"
+        kind = EventKind.PARTITION_DISSOLVED if how.solved else EventKind.PARTITION_FAILED
         members = list(dict.fromkeys((*leading.gathered, *leading.members)))
         self.report(kind, leading.isp, how.outcome, members=members, reason=leading.reason)
         # The leader must process its own `Dissolve`, even if the ISP is already marked as ended.
@@ -223,7 +224,9 @@ class Dvms(Actor):
         visit = Visit(isp, 0, (), (), (), reason, 0, purpose, self.neighbours.spiral())
         self.leading = leading = Leading(self, visit)
         self.regrant(leading)
-        self.report("partition.started", isp, reason, members=[self.world.node], purpose=purpose.value)
+        self.report(
+            EventKind.PARTITION_STARTED, isp, reason, members=[self.world.node], purpose=purpose.value
+        )
         leading.advance()
 
     # --- standby ------------------------------------------------------------------------------------------
@@ -300,7 +303,9 @@ class Dvms(Actor):
             self.world.send(address(leader, SCHEDULER), answer)
             return
         self.leading = leading = Leading(self, message)
-        self.report("partition.grown", message.isp, f"{here} joins and leads", members=list(leading.members))
+        self.report(
+            EventKind.PARTITION_GROWN, message.isp, f"{here} joins and leads", members=list(leading.members)
+        )
         leading.take_over(leader, full=full)
 
     def _joined(self, message: Joined) -> None:
@@ -356,7 +361,7 @@ class Dvms(Actor):
             if self.grant.leader != self.world.node:
                 self.world.send(address(self.grant.leader, SCHEDULER), message)
         elif self.leading.on_blocked(message):
-            self.report("partition.handed-over", self.grant.isp, f"to {message.isp}")
+            self.report(EventKind.PARTITION_HANDED_OVER, self.grant.isp, f"to {message.isp}")
             # A member from now on: the lease bounds the wait for the absorbing leader.
             self.leading = None
             self.grant.leader = message.leader
@@ -422,7 +427,9 @@ class Dvms(Actor):
         if self._moving(grant.isp):
             return
         if grant.leader:
-            self.report("partition.expired", grant.isp, f"{grant.leader} is silent; {self.world.node} leaves")
+            self.report(
+                EventKind.PARTITION_EXPIRED, grant.isp, f"{grant.leader} is silent; {self.world.node} leaves"
+            )
             if grant.isp.initiator == self.world.node:
                 self._pause_before_next(
                     Dissolve(grant.isp, grant.version, False, f"{grant.leader} is silent")

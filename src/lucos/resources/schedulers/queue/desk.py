@@ -12,6 +12,7 @@ from lucos.actors import Calls, World, address
 from lucos.actors.ports import PANIC, SWITCHED_OFF, DomainChanged
 from lucos.errors import AlreadyExists, InputError, LucError, Refused, RegistryFailed, UnknownObject
 from lucos.model import Vjob, VjobRow
+from lucos.model.events import EventKind
 from lucos.model.vjob import Exit, meant_by
 from lucos.plain import counted
 from lucos.resources.messages import SCHEDULER
@@ -71,13 +72,13 @@ class Desk:
                 return await self._submit((request.vjob, *request.more), queue, now_s)
             case CancelVjob(name=name):
                 rows = await self._change(name, rows, partial(replace, cancelled=True))
-                self._world.emit("vjob.cancelled", name, "taken out of the queue")
+                self._world.emit(EventKind.VJOB_CANCELLED, name, "taken out of the queue")
                 return [replace(row, state="cancelled", why="") for row in rows]
             case PrioritizeVjob(name=name, priority=new):
                 rows = await self._change(
                     name, rows, lambda r: replace(r, vjob=replace(r.vjob, priority=new))
                 )
-                self._world.emit("vjob.priority", name, f"priority {new}", priority=new)
+                self._world.emit(EventKind.VJOB_PRIORITY, name, f"priority {new}", priority=new)
                 return [replace(row, priority=new, why="") for row in rows]
             case ForgetVjob(name=name):
                 rows = meant_by(name, await history(self._calls, now_s))
@@ -114,7 +115,7 @@ class Desk:
             raise RegistryFailed(error.message, hint="luc queue ls shows whether any job got in") from None
         for vjob in vjobs:
             self._world.emit(
-                "vjob.submitted", vjob.name, counted(len(vjob.vms), "VM"), priority=vjob.priority
+                EventKind.VJOB_SUBMITTED, vjob.name, counted(len(vjob.vms), "VM"), priority=vjob.priority
             )
         return rows
 

@@ -12,6 +12,7 @@ from lucos.actors.conversation import Reply
 from lucos.actors.ports import SOLVER, Solve
 from lucos.errors import RegistryFailed
 from lucos.model import Migrate, Plan, PlannedAction, VeState
+from lucos.model.events import EventKind
 from lucos.placement.problem import Budget, Problem
 from lucos.plain import counted
 from lucos.resources.execution import Execution, beyond_hosts
@@ -99,7 +100,7 @@ class Round:
         except Conflict:
             again_s = AT_ONCE_S
         except RegistryFailed as error:
-            self._world.emit("queue.blind", self._world.node, error.message)
+            self._world.emit(EventKind.QUEUE_BLIND, self._world.node, error.message)
             again_s = SOON_S
         else:
             reply.begin(self._go_on)
@@ -138,7 +139,7 @@ class Round:
             survey.hold({job.record.vjob.name for job in survey.jobs}, "other jobs leave a draining host")
             return min(await self._switch(eviction, self._evicted.values(), {}), SOON_S)
         for node, why in self._staying.items() if not self._leaving() else ():
-            self._world.emit("violation.unresolved", node, why, nowhere=True)
+            self._world.emit(EventKind.VIOLATION_UNRESOLVED, node, why, nowhere=True)
         return min(settling.again_s, await self._switch(*planned)) if planned else settling.again_s
 
     async def _relieve(self) -> bool:
@@ -158,7 +159,7 @@ class Round:
             why = "; ".join(("no other host can take it", *causes))
             for node in sorted({vm.node or "" for vm in self._survey.others()}):
                 if self._survey.snapshots[node].node.draining:
-                    self._world.emit("violation.unresolved", node, why, nowhere=True)
+                    self._world.emit(EventKind.VIOLATION_UNRESOLVED, node, why, nowhere=True)
         return False
 
     async def _eviction(self) -> Plan | None:
@@ -312,7 +313,7 @@ class Round:
                 return await self._plan()
             if not victims:
                 kept.stuck += 1
-                self._world.emit("switch.failed", self._world.node, why)
+                self._world.emit(EventKind.SWITCH_FAILED, self._world.node, why)
                 if not run or kept.stuck < STUCK_MAX:
                     return None
             victim = (victims or run)[-1]
@@ -335,11 +336,13 @@ class Round:
             return self._settings.period_s
         counts = counts_of(plan)
         text = ", ".join(counted(count, kind[:-1]) for kind, count in counts.items() if count)
-        self._world.emit("switch.start", self._world.node, text, **counts)
+        self._world.emit(EventKind.SWITCH_START, self._world.node, text, **counts)
         failures = await self._execute(plan)
         text = "; ".join(f"{vm}: {why}" for vm, why in failures.items()) or "done"
         took_s = self._world.now_s() - kept.read_s
-        self._world.emit("switch.end", self._world.node, text, duration_s=took_s, failed=len(failures))
+        self._world.emit(
+            EventKind.SWITCH_END, self._world.node, text, duration_s=took_s, failed=len(failures)
+        )
         kept.failures = {vm.partition(".")[0]: f"{vm}: {why}" for vm, why in failures.items()}
         moved = (step.action.vm for step in plan.actions if isinstance(step.action, Migrate))
         kept.unmoved_s |= {vm: kept.now_s + took_s for vm in moved if vm in failures}
@@ -359,7 +362,7 @@ class Round:
     def _tell_turn(self, record: VjobRecord, before: VeState) -> None:
         name = record.vjob.name
         if record.state is VeState.RUNNING:
-            kind = "vjob.resumed" if before is VeState.SLEEPING else "vjob.started"
+            kind = EventKind.VJOB_RESUMED if before is VeState.SLEEPING else EventKind.VJOB_STARTED
             self._world.emit(kind, name, f"after {record.waited_s:.0f} s of waiting")
         elif record.state is VeState.SLEEPING:
-            self._world.emit("vjob.suspended", name, self._why.get(name, "nothing else was possible"))
+            self._world.emit(EventKind.VJOB_SUSPENDED, name, self._why.get(name, "nothing else was possible"))

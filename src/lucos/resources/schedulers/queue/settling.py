@@ -12,6 +12,7 @@ from lucos.actors import Calls, World, address
 from lucos.actors.jobs import JOBS, KeepJobFiles, RunTasks, Task, TaskState
 from lucos.errors import Refused
 from lucos.model import AnyAction, Kill, Pause, Unpause, VeState, VmState
+from lucos.model.events import EventKind
 from lucos.resources.claims import VMS, Claim, free, without
 from lucos.resources.messages import HOST, TakeSnapshot
 from lucos.resources.records import amended, records
@@ -264,7 +265,9 @@ class Settling:
         if record.crashed and not (record.cancelled or record.failed) and record.restarts < RESTARTS_MAX:
             await self._queue.write({vjob.name: _restarted(record, self.now_s)})
             cause = record.cause or "a VM was lost"
-            self._world.emit("vjob.restarted", vjob.name, f"{cause}; all start again from the beginning")
+            self._world.emit(
+                EventKind.VJOB_RESTARTED, vjob.name, f"{cause}; all start again from the beginning"
+            )
             return
         for vm in leased:
             await amended(self._calls, VMS + vm, Claim, lambda claim: claim and without(claim, ""))
@@ -275,11 +278,11 @@ class Settling:
         await self._queue.write({vjob.name: None})
         self._kept.served_s[vjob.user] = self.now_s
         if why:
-            self._world.emit("vjob.failed", vjob.name, why)
+            self._world.emit(EventKind.VJOB_FAILED, vjob.name, why)
         elif not record.cancelled:
             late = 0.0 < vjob.deadline_s < row.age_s
             text = f"after {row.age_s:.0f} s{', too late' if late else ''}"
-            self._world.emit("vjob.finished", vjob.name, text, age_s=row.age_s, late=late)
+            self._world.emit(EventKind.VJOB_FINISHED, vjob.name, text, age_s=row.age_s, late=late)
 
     async def _expire(self) -> None:
         """Delete expired history rows and job files."""

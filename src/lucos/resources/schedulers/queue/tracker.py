@@ -17,6 +17,7 @@ from lucos.actors import Actor, Calls, Message, Reminder, World, perform
 from lucos.actors.jobs import TaskChanged
 from lucos.actors.ports import HYPERVISOR, REGISTRY, DomainChanged, RegistryLease, RegistryReply, Subscribe
 from lucos.actors.world import Timer
+from lucos.model.events import EventKind
 from lucos.overlay.messages import MEMBERSHIP, MembersChanged, Watch
 from lucos.resources.records import amend
 from lucos.resources.schedulers.queue.desk import Desk, Request
@@ -114,7 +115,7 @@ class Queue(Actor):
             self._led_until_s = asked_s + 0.6 * self.settings.lease_s
             if not led:
                 self._kept = LeaderMemory()
-                self.world.emit("queue.leader", self.world.node, "leads the queue")
+                self.world.emit(EventKind.QUEUE_LEADER, self.world.node, "leads the queue")
                 self._look_in(0.0)
         elif reply.records:
             self._led_until_s = -1.0

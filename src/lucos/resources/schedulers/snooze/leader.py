@@ -5,6 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from lucos.actors import Message, Reminder, World, address, node_of
+from lucos.model.events import EventKind
 from lucos.overlay import ring_position
 from lucos.resources.messages import SCHEDULER
 from lucos.resources.schedulers.election import Election
@@ -99,7 +100,7 @@ class Leader:
             return False
         del self.managers[node]
         self._failed[node] = None
-        self._world.emit("manager.lost", node, f"silent for {silent_s:.1f} s")
+        self._world.emit(EventKind.MANAGER_LOST, node, f"silent for {silent_s:.1f} s")
         return True
 
     def _appoint(self) -> None:
@@ -117,7 +118,7 @@ class Leader:
             self._appointments += 1
             partition = f"{node}#{self._claim.epoch}.{self._appointments}"
             self.managers[node] = _Manager(self._world.now_s())
-            self._world.emit("manager.appointed", node, f"group {partition}", group=partition)
+            self._world.emit(EventKind.MANAGER_APPOINTED, node, f"group {partition}", group=partition)
             self._send(node, Appoint(self._claim, partition))
 
     def _dismiss(self) -> None:
@@ -125,7 +126,7 @@ class Leader:
         if len(self.managers) > self._wanted():
             smallest = min(self.managers, key=self._charge)
             del self.managers[smallest]
-            self._world.emit("manager.dismissed", smallest, f"{len(self.managers)} groups are enough")
+            self._world.emit(EventKind.MANAGER_DISMISSED, smallest, f"{len(self.managers)} groups are enough")
             self._send(smallest, Dismiss())
 
     def _wanted(self) -> int:

@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from lucos.actors import Actor, Calls, Message, Reminder, World, address, node_of
+from lucos.model.events import EventKind
 from lucos.overlay import MembersChanged
 from lucos.resources.messages import (
     HOST,
@@ -78,7 +79,7 @@ class Snooze(Actor):
         self.manager = ""
         self.leader: Leader | None = None
         self.managing: Manager | None = None
-        self.election = Election(world, "leader", self._preferred, self._changed)
+        self.election = Election(world, EventKind.LEADER_ELECTED, self._preferred, self._changed)
 
     def receive(self, message: Message, sender: str) -> None:
         if self._calls.settle(message) or self.election.receive(message, sender):
@@ -200,7 +201,9 @@ class Snooze(Actor):
         if left_s > 0.0:
             self._arm(left_s)
         else:
-            self.world.emit("group.left", self.world.node, f"{self.manager} is silent", group=self.partition)
+            self.world.emit(
+                EventKind.GROUP_LEFT, self.world.node, f"{self.manager} is silent", group=self.partition
+            )
             self._find_manager(self.manager)
 
     def _joined(self, partition: str, manager: str) -> None:
@@ -211,7 +214,7 @@ class Snooze(Actor):
         self._helped_s = float("-inf")
         self._allegiance.pledge(partition)
         self._arm(self._settings.timeout_s)
-        self.world.emit("group.joined", self.world.node, f"group {partition}", group=partition)
+        self.world.emit(EventKind.GROUP_JOINED, self.world.node, f"group {partition}", group=partition)
 
     def _group_beat(self, partition: str, manager: str) -> None:
         if manager != self.manager:
