@@ -17,7 +17,7 @@ import yaml
 from fake_agent import ANSWERS, PLAN, PROPOSAL, FakeAgent
 
 from lucos.api import requests
-from lucos.api.answers import DrainReport, NodeRow, Outcome
+from lucos.api.answers import DrainReport, Outcome
 from lucos.errors import Refused
 from lucos.model import Plan
 from lucos.model.proposal import Proposal
@@ -65,7 +65,7 @@ def test_plan_shows_what_would_be_done_and_why(agent: FakeAgent, luc: Luc, file:
     assert lines[-1] == "2 actions in about 8.5 s; the fewest moves possible"
     assert "█" in ran.out
     assert max(map(len, lines)) <= 100
-    assert [request.ve.name for request in agent.asked(requests.Plan)] == ["shop"]
+    assert [request.file.text for request in agent.asked(requests.Plan)] == [VE]
     assert not agent.asked(requests.Apply)
 
 
@@ -81,7 +81,7 @@ def test_plan_names_the_files_that_vms_are_told(agent: FakeAgent, luc: Luc, file
     assert f"its VMs get the contents of {secret}" in luc("run", file).err
     file.write_text(file.read_text().replace(str(secret), "elsewhere/setup.sh"))
     assert luc("plan", file).code == 0
-    assert agent.asked(requests.Plan)[-1].ve.vms[0].cloud_init.user_data == "#!/bin/sh\n"
+    assert agent.asked(requests.Plan)[-1].file.files == {"elsewhere/setup.sh": "#!/bin/sh\n"}
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="becomes another user")
@@ -109,20 +109,7 @@ def test_sudo_luc_reads_files_as_the_user_who_types(
         assert luc("plan", file).code == 0
     finally:
         shutil.rmtree(folder)
-    assert agent.asked(requests.Plan)[-1].ve.vms[0].cloud_init.user_data == "#!/bin/sh\n"
-
-
-def test_rules_bind_vms_of_other_ves_only_when_asked(agent: FakeAgent, luc: Luc, file: Path) -> None:
-    file.write_text(f"{VE}[constraints]\nplasma = 'runningCapacity(@h1, 2); overbook(@h1, cpu_pct, 2);'\n")
-    for command, kind in (("plan", requests.Plan), ("run", requests.Run)):
-        ran = luc(command, file)
-        assert "overbook({h1}, cpu_pct, 2)" in ran.err
-        assert "--rules-for-all has it bind them" in ran.err
-        (rule,) = agent.asked(kind)[-1].ve.constraints
-        assert rule.vms == ("shop.db",)
-        assert luc(command, file, "--rules-for-all").err.count("overbook") == 0
-        rules = agent.asked(kind)[-1].ve.constraints
-        assert [rule.vms for rule in rules] == [(), ()]
+    assert agent.asked(requests.Plan)[-1].file.files == {"secret.sh": "#!/bin/sh\n"}
 
 
 def test_plan_without_a_file_asks_for_the_whole_luc(agent: FakeAgent, luc: Luc) -> None:
@@ -158,7 +145,7 @@ def test_apply_shows_and_does_the_plan_it_showed(agent: FakeAgent, luc: Luc, fil
     assert "2 actions in about 8.5 s" in ran.out
     assert "violation.start" in ran.err
     (request,) = agent.asked(requests.Apply)
-    assert (request.ve.name, request.plan) == ("shop", PLAN)
+    assert (request.file.text, request.plan) == (VE, PLAN)
 
 
 def test_apply_asks_first(agent: FakeAgent, luc: Luc, file: Path) -> None:
@@ -216,19 +203,6 @@ def test_what_cannot_be_placed_is_refused_with_its_conflict(agent: FakeAgent, lu
     ran = luc("plan", file)
     assert ran.code == 5
     assert "4 VMs of 900 MiB must run" in ran.err
-
-
-def test_more_cpus_than_any_host_has_get_a_warning(agent: FakeAgent, luc: Luc, file: Path) -> None:
-    agent.answers["plan"] = PROPOSAL
-    agent.answers["nodes"] = [NodeRow("h1", "", "alive", "192.0.2.1", cpu_capacity_pct=350.0)]
-    for cpu, warned in ((4, False), (64, True)):
-        file.write_text(f'[ve]\nname = "shop"\nimage = "mini"\n[[vm]]\nname = "db"\ncpu = {cpu}\n')
-        said = luc("plan", str(file)).err
-        assert (f"shop.db asks for {cpu} CPUs, and the largest host has 4" in said) is warned
-    agent.requests.clear()
-    agent.answers["ping"] = {"cpus": 64}
-    assert luc("plan", file).code == 0
-    assert not agent.asked(requests.Nodes), "the asked host is large enough"
 
 
 def test_plan_and_drain_say_how_much_of_disks_is_copied(agent: FakeAgent, luc: Luc, file: Path) -> None:

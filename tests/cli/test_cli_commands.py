@@ -6,7 +6,6 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
-from unittest.mock import ANY
 
 import msgspec
 import pytest
@@ -20,7 +19,6 @@ from lucos.api.answers import DrainReport, GuestRan, Info, Outcome
 from lucos.cli.main import app
 from lucos.cli.render import event_printer, table
 from lucos.cli.rows import VM_COLUMNS
-from lucos.environments.vefile import parse_ve
 from lucos.errors import Refused, UnknownObject
 from lucos.model import Event, VmSpec
 
@@ -163,14 +161,14 @@ def test_top_once(agent: FakeAgent, luc: Luc) -> None:
     assert max(map(len, lines)) <= 100
 
 
-def test_run_sends_the_ve_and_shows_its_vms(agent: FakeAgent, luc: Luc) -> None:
+def test_run_sends_the_file_and_shows_its_vms(agent: FakeAgent, luc: Luc) -> None:
     file = Path(__file__).parents[2] / "examples" / "web.luc"
     ran = luc("run", file, "--watch", "--timeout", "60")
     assert ran.code == 0
     assert "violation.start" in ran.err
     assert "shop.web1  running" in ran.out
     (asked,) = agent.asked(requests.Run)
-    assert (asked.timeout_s, asked.ve.name, len(asked.ve.vms)) == (60, "shop", 6)
+    assert (asked.timeout_s, asked.ve, asked.file.text) == (60, None, file.read_text())
     assert msgspec.json.decode(luc("run", file, "-o", "json").out) == [
         msgspec.json.decode(msgspec.json.encode(SHOP))
     ]
@@ -204,13 +202,7 @@ def test_migrate_and_load(agent: FakeAgent, luc: Luc) -> None:
     assert out.splitlines()[1].split() == ["shop.web1", "ok", "running", "h3", "2.9", "s", "61", "ms"]
     assert agent.asked(requests.Migrate) == [requests.Migrate("web1", "h3", force=True)]
     assert luc("load", "web1", "tick+cpu:20").code == 0
-    assert agent.asked(requests.Load) == [requests.Load("web1", "tick+cpu:20", 300.0)]
-
-
-@pytest.mark.parametrize(("target", "vms"), [("h2", ["web2", "db"]), ("shop", ["web1", "web2", "db"])])
-def test_load_for_all_vms_of_a_host_or_ve(agent: FakeAgent, luc: Luc, target: str, vms: list[str]) -> None:
-    assert luc("load", target, "cpu:20", "--timeout", "9").code == 0
-    assert agent.asked(requests.Load) == [requests.Load(f"shop.{vm}", "cpu:20", 9.0) for vm in vms]
+    assert agent.asked(requests.Workload) == [requests.Workload("web1", "tick+cpu:20", 300.0)]
     ran = luc("load", "web1", "cpu:200")
     assert ran.code == 2
     assert "cpu needs a whole number from 1 to 100" in ran.err
@@ -308,27 +300,6 @@ def test_data_disks(agent: FakeAgent, luc: Luc) -> None:
         assert said in ran.err
 
 
-def test_one_line_starts_a_vm_and_stands_for_a_file(
-    agent: FakeAgent, luc: Luc, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    key = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIA anna@laptop"
-    (tmp_path / ".ssh").mkdir()
-    (tmp_path / ".ssh" / "authorized_keys").write_text(f"# who may log in here\n{key}\n")
-    monkeypatch.setenv("HOME", str(tmp_path))
-    ran = luc(
-        "launch", "debian", "web", "--cpu", 2, "--memory", "2G", "--disk", "20.5 GiB", "--publish", "443:8443"
-    )
-    assert ran.code == 0, ran.err
-    (asked,) = agent.asked(requests.Run)
-    (vm,) = asked.ve.vms
-    assert (vm.id, vm.image, vm.cpu, vm.memory_mib, vm.disk_gib) == ("web.web", "debian", 2, 2048, 21)
-    assert vm.cloud_init is not None
-    assert vm.cloud_init.ssh_keys == (key,)
-    assert [(entry.port, entry.at) for entry in asked.ve.publish] == [(443, 8443)]
-    agent.answers["info"] = msgspec.structs.replace(ANSWERS["info"], file=asked.ve.source)
-    assert parse_ve(luc("info", "web", "--file").out) == msgspec.structs.replace(asked.ve, source=ANY)
-
-
 @pytest.mark.parametrize(
     ("typed", "restart"),
     [
@@ -341,23 +312,8 @@ def test_one_line_starts_a_vm_and_stands_for_a_file(
 )
 def test_one_line_says_when_its_vm_restarts(agent: FakeAgent, luc: Luc, typed: str, restart: str) -> None:
     assert luc("launch", *typed.split()).code == 0
-    (asked,) = agent.asked(requests.Run)
-    assert asked.ve.reliability.restart == restart
-    assert "durability" not in asked.ve.source
-
-
-@pytest.mark.parametrize(
-    ("typed", "said"),
-    [
-        (("--memory", "2"), "write 512m or 2g"),
-        (("--publish", "http"), "'http' is not a port"),
-        (("--publish", "443:99999"), "--publish: '443:99999' is not a port"),
-        (("--disk", "99999g"), "error: vm.disk_gib: "),
-    ],
-)
-def test_one_line_with_a_mistake_says_what_to_write(luc: Luc, typed: tuple[str, ...], said: str) -> None:
-    ran = luc("launch", "debian", "web", *typed)
-    assert (ran.code, said in ran.err) == (2, True)
+    (asked,) = agent.asked(requests.Launch)
+    assert (asked.restart or "never") == restart
 
 
 def test_a_command_in_one_guest_is_as_if_it_ran_here(agent: FakeAgent, luc: Luc) -> None:

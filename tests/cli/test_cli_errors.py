@@ -89,13 +89,14 @@ def test_words_of_other_tools_lead_to_commands_that_exist() -> None:
         assert named or "luc --" in hint
 
 
-def test_a_ve_that_no_agent_takes_is_refused_before_it_is_sent(
+def test_a_request_that_no_agent_takes_is_refused_before_it_is_sent(
     luc: Luc, agent: FakeAgent, tmp_path: Path
 ) -> None:
-    """Each VM is sent with its rules, and each rule with its VMs."""
     file = tmp_path / "many.luc"
-    head = '[ve]\nname = "many"\nimage = "mini"\n[[vm]]\nname = "web"\ncount = 1000\n'
-    file.write_text(f"{head}[constraints]\nplasma = 'spread(web[1..1000]);'")
+    for name in "abc":
+        (tmp_path / name).write_text(f"#{'-' * 1_500_000}\nssh-ed25519 AAAA")
+    head = '[ve]\nname = "many"\nimage = "mini"\n[[vm]]\nname = "web"\n'
+    file.write_text(f'{head}[cloud-init]\nssh_keys = ["a", "b", "c"]\n')
     ran = luc("run", file)
     assert ran.code == 2
     assert re.search(r"too large: what run sends has \d+ MiB, and an agent takes 4\nhint: ", ran.err)

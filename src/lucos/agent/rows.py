@@ -37,7 +37,12 @@ def vm_rows(survey: Surveyed, ve: str = "", *, stopped: bool = False) -> list[Vm
         rows.update({vm: _row(specs[vm], "running", node) for vm in snapshot.incoming if vm in specs})
     for node, snapshot in survey.snapshots.items():
         rows.update({view.instance.spec.id: _present_row(view, node) for view in snapshot.vms})
-    return sorted((r for r in rows.values() if ve in ("", r.ve)), key=lambda r: r.id)
+    marked = {record.name: record for record in survey.ves if record.owner or record.tags}
+    return [
+        replace(row, owner=marked[row.ve].owner, tags=marked[row.ve].tags or ()) if row.ve in marked else row
+        for _, row in sorted(rows.items())
+        if ve in ("", row.ve)
+    ]
 
 
 def _present_row(view: VmView, node: str) -> VmRow:
@@ -153,6 +158,8 @@ def ve_rows(survey: Surveyed, room: Mapping[str, int] | None = None) -> list[VeR
             sum(states.get(vm.id) is VmState.RUNNING for vm in ve.vms),
             tuple(sorted({where[vm.id] for vm in ve.vms if vm.id in where})),
             sum((room or {}).get(vm, 0) for vm in ve.off) / 2**20,
+            ve.owner,
+            ve.tags or (),
         )
         for ve in survey.ves
     ]

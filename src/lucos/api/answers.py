@@ -28,6 +28,7 @@ class VmRow(msgspec.Struct, frozen=True, tag="vm"):
     `no_heartbeat`: why a VM with `heartbeat_s` has no heartbeat.
     `doing`: the action under way, such as `shutdown`, `reboot` or `suspend`.
     `at_risk`: why a replicated VM is not as safe as its file asks.
+    `owner`: that of its VE, as are the `tags`.
     """
 
     id: str
@@ -46,6 +47,8 @@ class VmRow(msgspec.Struct, frozen=True, tag="vm"):
     no_heartbeat: str = ""
     doing: str = ""
     at_risk: str = ""
+    owner: str = ""
+    tags: tuple[str, ...] = ()
 
 
 @ready
@@ -83,6 +86,7 @@ class VeRow(msgspec.Struct, frozen=True, tag="ve"):
     """A virtual environment.
 
     `disk_mib`: what the disks of VMs that are stopped take in the image store.
+    `owner`: the user who started it first; empty if an earlier release wrote its record.
     """
 
     name: str
@@ -91,6 +95,8 @@ class VeRow(msgspec.Struct, frozen=True, tag="ve"):
     running: int
     nodes: tuple[str, ...] = ()
     disk_mib: float = 0.0
+    owner: str = ""
+    tags: tuple[str, ...] = ()
 
 
 @ready
@@ -126,6 +132,7 @@ class DiskRow(msgspec.Struct, frozen=True):
     `why`: why it is set aside.
     `expires_s`: in how many seconds it is then deleted; null if no time runs.
     `kept_for`: the checkpoint that needs it, and so keeps it from being deleted.
+    `owner`: the user who made the data disk.
     """
 
     name: str
@@ -144,6 +151,8 @@ class DiskRow(msgspec.Struct, frozen=True):
     why: str = ""
     expires_s: float | None = None
     kept_for: str = ""
+    owner: str = ""
+    tags: tuple[str, ...] = ()
 
 
 @ready

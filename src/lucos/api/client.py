@@ -29,6 +29,7 @@ ANSWER_TIMEOUT_S = 10.0
 # The VM's host may first have to enter its network.
 CONNECT_TIMEOUT_S = 30.0
 START_S = 10.0
+_OLDER_AGENT = "the agent is of an earlier release: upgrade this host, or systemctl restart luc-agent"
 
 T = TypeVar("T")
 OnEvent = Callable[[Event], None]
@@ -144,7 +145,10 @@ class _Connection:
             if on_event and answer.item is not msgspec.UNSET:
                 on_event(self._decoded(op, answer.item, Event))
         if not answer.ok:
-            unknown = UnknownOperation(op, hint="the agent is of an earlier release: upgrade this host")
+            unknown = UnknownOperation(op, hint=_OLDER_AGENT)
+            # This client sends only arguments that the agent of its own release knows.
+            if answer.error.message.startswith(f"{op}: Object contains unknown field"):
+                raise InputError(f"the agent does not know this form of {op}", hint=_OLDER_AGENT)
             raise unknown if answer.error.message == unknown.message else answer.error.error()
         return self._decoded(op, answer.result, request.result_type())
 

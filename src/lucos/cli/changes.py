@@ -16,7 +16,7 @@ from lucos.cli.control import act, report
 from lucos.cli.options import ForAll, Format, Output, Socket, WaitS, Watch, Yes, confirm, examples
 from lucos.cli.render import Column, colours_on, rows_for_people, say, show, width_of, working
 from lucos.cli.rows import disks_copied, seconds
-from lucos.cli.vefiles import Described, described_by, warn_of_cpus
+from lucos.cli.vefiles import Packed, client_for, packed
 from lucos.errors import OperationFailed, Refused
 from lucos.placement import gantt
 from lucos.placement.judging.timeline import kind_of
@@ -42,15 +42,20 @@ def plan(
     socket: Socket = "",
 ) -> None:
     """Show what luc apply would do: where VMs boot, what must move and why, and when."""
-    described = described_by(file, for_all=for_all) if file else None
-    proposal = _proposed(Client(socket), described)
+    described = packed(file, for_all=for_all) if file else None
+    proposal = _proposed(client_for(described.file if described else None, socket), described)
     _show(proposal, output, svg)
+    if output is Format.TABLE and proposal.changes and proposal.revision:
+        say(f"luc apply --revision {proposal.revision} refuses if {proposal.ve} changes until then")
 
 
 @app.command(epilog=examples("luc apply web.luc", "luc apply web.luc --yes --watch"))
 def apply(
     file: Annotated[Path, typer.Argument(help="The VE file (.luc).")],
     yes: Yes = False,
+    revision: Annotated[
+        str, typer.Option(help="Refuse unless the VE is as luc plan saw it.", show_default=False)
+    ] = "",
     watch: Watch = False,
     timeout_s: WaitS = None,
     svg: Svg = None,
@@ -59,18 +64,22 @@ def apply(
     socket: Socket = "",
 ) -> None:
     """Update a virtual environment to match its file: show the plan, ask, then carry it out."""
-    client, described = Client(socket), described_by(file, for_all=for_all)
-    ve = described.ve
+    described = packed(file, for_all=for_all)
+    client, name = client_for(described.file, socket), described.name
     for attempt in range(PLANS_MAX):
         proposal = _proposed(client, described)
+        if revision not in ("", proposal.revision):
+            why = f"it has the revision {proposal.revision}, not {revision}"
+            hint = "luc events shows who changed it, and luc plan what would be done now"
+            raise Refused(f"{name} has changed since the plan was made: {why}", hint=hint)
         if output is Format.TABLE:
             _show(proposal, output, svg)
         if not proposal.changes:
             break
-        confirm(f"do this to {ve.name}?", yes)
+        confirm(f"do this to {name}?", yes)
         try:
-            request = requests.Apply(ve, proposal.plan, timeout_s)
-            outcomes = act(request, f"changing {ve.name}", watch, client.path)
+            request = requests.Apply(None, proposal.plan, timeout_s, described.file, proposal.revision)
+            outcomes = act(request, f"changing {name}", watch, client.path)
         except Refused as refusal:
             if attempt + 1 == PLANS_MAX:
                 raise
@@ -79,18 +88,16 @@ def apply(
         if outcomes or output is not Format.TABLE:
             report(outcomes, output)
         else:
-            print(f"{ve.name} is now as its file says")
+            print(f"{name} is now as its file says")
         return
     if output is not Format.TABLE:
         show([], output, list)
 
 
-def _proposed(client: Client, described: Described | None) -> Proposal:
-    ve, files = (described.ve, described.files) if described else (None, ())
-    if ve:
-        warn_of_cpus(client, ve)
+def _proposed(client: Client, described: Packed | None) -> Proposal:
+    file, files = (described.file, described.told) if described else (None, ())
     with working("planning") as tell:
-        proposal = client.call(requests.Plan(ve), on_event=tell, answer_timeout_s=PLANNING_TIMEOUT_S)
+        proposal = client.call(requests.Plan(file=file), on_event=tell, answer_timeout_s=PLANNING_TIMEOUT_S)
     return msgspec.structs.replace(proposal, files=files)
 
 

@@ -9,27 +9,38 @@ from typing import Annotated, TypeVar
 import typer
 
 from lucos.api import requests
-from lucos.api.answers import Outcome
+from lucos.api.answers import Outcome, VeRow
 from lucos.api.client import Client
 from lucos.api.requests import Request
-from lucos.cli.options import ForAll, Format, Output, Socket, TimeoutS, WaitS, Watch, Yes, confirm, examples
+from lucos.cli.options import (
+    ForAll,
+    Format,
+    Output,
+    Socket,
+    Tagged,
+    TimeoutS,
+    WaitS,
+    Watch,
+    Yes,
+    confirm,
+    examples,
+    tags_of,
+)
 from lucos.cli.render import say, show_rows, working
 from lucos.cli.rows import OUTCOME_COLUMNS, VE_COLUMNS, VM_COLUMNS
-from lucos.cli.vefiles import described_by, warn_of_cpus
+from lucos.cli.vefiles import client_for, packed
 from lucos.cli.view import fact
-from lucos.errors import OperationFailed
-from lucos.model import VirtualEnvironment
+from lucos.errors import InputError, OperationFailed
 from lucos.model.vmfields import SHUTDOWN_MAX_S
-from lucos.plain import one_line
+from lucos.plain import counted, one_line
 
 app = typer.Typer()
 
 # How long the agent may say nothing. One of an earlier release says nothing during an action.
 ACTION_TIMEOUT_S = 915.0
-GRACE_S = 15.0
 
 T = TypeVar("T")
-Target = Annotated[str, typer.Argument(help="A VM, or a VE for all its VMs.")]
+Target = Annotated[str, typer.Argument(help="A VM, or a VE for all its VMs.", show_default=False)]
 Vm = Annotated[str, typer.Argument(help="The VM: VE.NAME, or NAME when only one VM has it.")]
 
 
@@ -46,20 +57,21 @@ def run(
 
     A stopped VE starts with its existing disks.
     """
-    ve, told = described_by(file, for_all=for_all)
+    name, described, told, _ = packed(file, for_all=for_all)
     for path in told:
-        say(f"{ve.name}: its VMs get the contents of {one_line(path)}")
-    begin(ve, watch, timeout_s, output, socket)
+        say(f"{name}: its VMs get the contents of {one_line(path)}")
+    request = requests.Run(timeout_s=timeout_s, file=described)
+    begin(request, name, watch, output, client_for(described, socket).path)
 
 
-def begin(ve: VirtualEnvironment, watch: bool, timeout_s: float | None, output: Format, socket: str) -> None:
-    """Start it, and show how to reach it."""
+def begin(request: Request[VeRow], name: str, watch: bool, output: Format, socket: str) -> None:
+    """Start a VE, and show how to reach it."""
     client = Client(socket)
-    warn_of_cpus(client, ve)
-    row = act(requests.Run(ve, timeout_s), f"starting {ve.name}", watch, client.path)
+    row = act(request, f"starting {name}", watch, client.path)
     if output is Format.TABLE:
-        show_rows(client.call(requests.Ps(row.name)), VM_COLUMNS, output)
-        if ve.network:
+        vms = client.call(requests.Ps(row.name))
+        show_rows(vms, VM_COLUMNS, output)
+        if any(vm.address for vm in vms):
             for what, value in client.call(requests.Info(row.name)).facts.items():
                 say(f"{what}: {one_line(fact(value))}")
     else:
@@ -67,39 +79,57 @@ def begin(ve: VirtualEnvironment, watch: bool, timeout_s: float | None, output: 
 
 
 @app.command(epilog=examples("luc pause shop", "luc pause shop.web1"))
-def pause(target: Target, watch: Watch = False, output: Output = Format.TABLE, socket: Socket = "") -> None:
+def pause(
+    target: Target = "",
+    tag: Tagged = None,
+    watch: Watch = False,
+    output: Output = Format.TABLE,
+    socket: Socket = "",
+) -> None:
     """Freeze VMs. They keep their memory and use no CPU."""
-    report(act(requests.Pause(target), f"pausing {target}", watch, socket), output)
+    tags, what = selection(target, tag)
+    report(act(requests.Pause(target, tags), f"pausing {what}", watch, socket), output)
 
 
 @app.command(epilog=examples("luc suspend shop", "luc suspend shop --watch"))
 def suspend(
-    ve: Annotated[str, typer.Argument(help="The VE.")],
+    ve: Annotated[str, typer.Argument(help="The VE.", show_default=False)] = "",
+    tag: Tagged = None,
     watch: Watch = False,
     output: Output = Format.TABLE,
     socket: Socket = "",
 ) -> None:
     """Save the memory of a whole VE and free its hosts, until luc resume."""
-    report(act(requests.Suspend(ve), f"suspending {ve}", watch, socket), output)
+    tags, what = selection(ve, tag)
+    report(act(requests.Suspend(ve, tags), f"suspending {what}", watch, socket), output)
 
 
 @app.command(epilog=examples("luc resume shop", "luc resume shop.web1"))
-def resume(target: Target, watch: Watch = False, output: Output = Format.TABLE, socket: Socket = "") -> None:
+def resume(
+    target: Target = "",
+    tag: Tagged = None,
+    watch: Watch = False,
+    output: Output = Format.TABLE,
+    socket: Socket = "",
+) -> None:
     """Resume a suspended VE, or paused VMs."""
-    report(act(requests.Resume(target), f"resuming {target}", watch, socket), output)
+    tags, what = selection(target, tag)
+    report(act(requests.Resume(target, tags), f"resuming {what}", watch, socket), output)
 
 
 @app.command(
     epilog=examples(
         "luc stop shop",
         "luc stop shop.db2",
+        "luc stop --tag test",
         "luc stop shop --keep",
         "luc stop shop --store",
         "luc stop shop --timeout 3600",
     )
 )
 def stop(
-    target: Target,
+    target: Target = "",
+    tag: Tagged = None,
     keep: Annotated[bool, typer.Option("--keep", help="Make a checkpoint first, for luc restore.")] = False,
     store: Annotated[
         bool, typer.Option("--store", help="Wait until the image store has their disks.")
@@ -123,16 +153,20 @@ def stop(
     Their disks stay on their hosts for luc start, unless the VE file says disk = "fresh".
     After ten minutes the hosts bring them to the image store.
     """
+    tags, what = selection(target, tag)
     if keep:
-        kept = act(requests.Checkpoint(target), f"keeping {target}", watch, socket)
+        kept = act(requests.Checkpoint(target, tags=tags), f"keeping {what}", watch, socket)
         if not all(outcome.ok for outcome in kept):
             report(kept, output)
-    report(act(requests.Stop(target, timeout_s or 0.0, store), f"stopping {target}", watch, socket), output)
+    report(
+        act(requests.Stop(target, timeout_s or 0.0, store, tags), f"stopping {what}", watch, socket), output
+    )
 
 
 @app.command(epilog=examples("luc start shop", "luc start shop.db2"))
 def start(
-    target: Target,
+    target: Target = "",
+    tag: Tagged = None,
     from_store: Annotated[
         bool,
         typer.Option(
@@ -144,13 +178,18 @@ def start(
     socket: Socket = "",
 ) -> None:
     """Start stopped or failed VMs with their disks, on any host."""
-    outcomes = act(requests.Start(target, from_store), f"starting {target}", watch, socket)
-    report(outcomes, output, empty=f"{target} is started already; luc ps shows its state")
+    tags, what = selection(target, tag)
+    outcomes = act(requests.Start(target, from_store, tags), f"starting {what}", watch, socket)
+    started = f"{what} are started already" if tags else f"{what} is started already"
+    report(outcomes, output, empty=f"{started}; luc ps shows {'their' if tags else 'its'} state")
 
 
-@app.command(epilog=examples("luc rm shop", "luc rm shop --keep-disks", "luc rm shop.db2 --yes"))
+@app.command(
+    epilog=examples("luc rm shop", "luc rm shop --keep-disks", "luc rm shop.db2 --yes", "luc rm --tag test")
+)
 def rm(
-    target: Target,
+    target: Target = "",
+    tag: Tagged = None,
     keep_disks: Annotated[
         bool,
         typer.Option("--keep-disks", help="Make images of the disks: shop.db2 becomes the image shop-db2."),
@@ -164,11 +203,13 @@ def rm(
 
     luc undo takes it back for a day. The disks take room until then, or until luc disk purge.
     """
-    what = "and make images of its disks" if keep_disks else "with its disks"
-    confirm_known(target, socket, f"delete {target} {what}? its checkpoints go, too", yes)
-    request = requests.Delete(target, keep_disks)
-    report(act(request, f"deleting {target}", watch, socket), output)
-    say_undo(target, output)
+    tags, what = selection(target, tag)
+    its = "their" if tags else "its"
+    how = f"and make images of {its} disks" if keep_disks else f"with {its} disks"
+    seen = confirm_selection(target, tags, socket, f"delete {what} {how}? {its} checkpoints go, too", yes)
+    request = requests.Delete(target, keep_disks, tags, seen)
+    report(act(request, f"deleting {what}", watch, socket), output)
+    say_undo(target or "VE", output)
 
 
 def say_undo(target: str, output: Format) -> None:
@@ -177,35 +218,48 @@ def say_undo(target: str, output: Format) -> None:
 
 
 @app.command(epilog=examples("luc reboot shop.web1", "luc reboot shop"))
-def reboot(target: Target, watch: Watch = False, output: Output = Format.TABLE, socket: Socket = "") -> None:
+def reboot(
+    target: Target = "",
+    tag: Tagged = None,
+    watch: Watch = False,
+    output: Output = Format.TABLE,
+    socket: Socket = "",
+) -> None:
     """Reboot VMs: their guests shut down cleanly, and boot again."""
-    report(act(requests.Reboot(target), f"rebooting {target}", watch, socket), output)
+    tags, what = selection(target, tag)
+    report(act(requests.Reboot(target, tags=tags), f"rebooting {what}", watch, socket), output)
 
 
 @app.command(epilog=examples("luc reset shop.web1 --yes"))
 def reset(
-    target: Target,
+    target: Target = "",
+    tag: Tagged = None,
     yes: Yes = False,
     watch: Watch = False,
     output: Output = Format.TABLE,
     socket: Socket = "",
 ) -> None:
     """Reset VMs that hang, as their reset button would."""
-    confirm_known(target, socket, f"reset {target}? what it has not written to its disk yet is lost", yes)
-    report(act(requests.Reboot(target, hard=True), f"resetting {target}", watch, socket), output)
+    tags, what = selection(target, tag)
+    lost = "they have not written to their disks" if tags else "it has not written to its disk"
+    seen = confirm_selection(target, tags, socket, f"reset {what}? what {lost} yet is lost", yes)
+    report(act(requests.Reboot(target, True, tags, seen), f"resetting {what}", watch, socket), output)
 
 
 @app.command(epilog=examples("luc kill shop.web1 --yes"))
 def kill(
-    target: Target,
+    target: Target = "",
+    tag: Tagged = None,
     yes: Yes = False,
     watch: Watch = False,
     output: Output = Format.TABLE,
     socket: Socket = "",
 ) -> None:
     """End VMs at once, as if their power was cut. Their disks are kept for luc start."""
-    confirm(f"cut the power of {target}?", yes)
-    report(act(requests.Kill(target), f"killing {target}", watch, socket), output)
+    tags, what = selection(target, tag)
+    seen = _show_selected(tags, socket) if tags else ()
+    confirm(f"cut the power of {what}?", yes)
+    report(act(requests.Kill(target, tags, seen), f"killing {what}", watch, socket), output)
 
 
 @app.command(
@@ -216,7 +270,8 @@ def kill(
     )
 )
 def checkpoint(
-    target: Target,
+    target: Target = "",
+    tag: Tagged = None,
     note: Annotated[str, typer.Option(help="A few words, for luc image log.")] = "",
     memory: Annotated[
         bool,
@@ -232,7 +287,8 @@ def checkpoint(
 
     luc restore goes back to it. Other VMs can boot from it: image = "shop.db1@2".
     """
-    kept = act(requests.Checkpoint(target, note, memory), f"keeping {target}", watch, socket)
+    tags, what = selection(target, tag)
+    kept = act(requests.Checkpoint(target, note, memory, tags), f"keeping {what}", watch, socket)
     report(kept, output)
     if output is Format.TABLE and kept and kept[0].vm.startswith(f"{target}."):
         rows = Client(socket).call(requests.Checkpoints(target))
@@ -276,19 +332,11 @@ def load(
     from lucos.model.workload import check_workload
 
     check_workload(workload)
-    client = Client(socket)
-    rows = client.call(requests.Ps())
-    # What is no VE and no host the agent takes for a VM, and knows what to say if it is none.
-    several = [row.id for row in rows if vm == row.ve] or [row.id for row in rows if vm == row.node]
-    answer_s = timeout_s + 2 * GRACE_S
-    outcomes = [
-        client.call(
-            requests.Load(each, workload, timeout_s),
-            on_event=lambda event: say(one_line(event.text)),
-            answer_timeout_s=answer_s,
-        )
-        for each in several or [vm]
-    ]
+    outcomes = Client(socket).call(
+        requests.Workload(vm, workload, timeout_s),
+        on_event=lambda event: say(one_line(event.text)),
+        answer_timeout_s=ACTION_TIMEOUT_S,
+    )
     report(outcomes, output)
 
 
@@ -316,6 +364,35 @@ def report(outcomes: list[Outcome], output: Format, empty: str = "nothing") -> N
         first = f"{failed[0].vm}: {failed[0].error or 'no reason given'}"
         what = f"{len(failed)} of {len(outcomes)} VMs, {first}" if len(outcomes) > 1 else first
         raise OperationFailed(f"failed for {what}", hint=f"luc events and luc info {failed[0].vm} say more")
+
+
+def selection(target: str, tag: list[str] | None) -> tuple[tuple[str, ...], str]:
+    """The tags that select VEs in place of a `target`, and what a message calls either."""
+    tags = tags_of(tag)
+    if not (target or tags):
+        raise InputError("no VM or VE is named", hint="give a name, or --tag; luc ps -a lists all VMs")
+    if target and tags:
+        raise InputError(f"both {target} and --tag are given", hint="leave one of them out")
+    return tags, target or f"the VEs tagged {' and '.join(tags)}"
+
+
+def confirm_selection(
+    target: str, tags: tuple[str, ...], socket: str, question: str, yes: bool
+) -> tuple[str, ...]:
+    """As `confirm_known`. Returns the VEs that the `tags` select, which it shows first."""
+    if not tags:
+        confirm_known(target, socket, question, yes)
+        return ()
+    seen = _show_selected(tags, socket)
+    confirm(question, yes)
+    return seen
+
+
+def _show_selected(tags: tuple[str, ...], socket: str) -> tuple[str, ...]:
+    rows = Client(socket).call(requests.Ves(tags))
+    for row in rows:
+        say(f"selected: {row.name}, with {counted(row.vms, 'VM')}")
+    return tuple(row.name for row in rows)
 
 
 def confirm_known(name: str, socket: str, question: str, yes: bool) -> None:

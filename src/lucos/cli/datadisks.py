@@ -11,7 +11,21 @@ import typer
 from lucos.api import requests
 from lucos.api.client import Client
 from lucos.cli.control import Vm, act, confirm_known
-from lucos.cli.options import Format, Output, Socket, Yes, confirm, examples, group, mib_of
+from lucos.cli.options import (
+    AddedTags,
+    Format,
+    NewTags,
+    Output,
+    RemovedTags,
+    Socket,
+    Tagged,
+    Yes,
+    confirm,
+    examples,
+    group,
+    mib_of,
+    tags_of,
+)
 from lucos.cli.render import show, show_rows
 from lucos.cli.rows import ASIDE_COLUMNS, DISK_COLUMNS
 from lucos.errors import InputError
@@ -35,11 +49,12 @@ def disk_ls(
     set_aside: Annotated[
         bool, typer.Option("--set-aside", help="List the disks that were removed, or lost against others.")
     ] = False,
+    tag: Tagged = None,
     output: Output = Format.TABLE,
     socket: Socket = "",
 ) -> None:
     """List all disks: which VM has each, where it lies, and how safe it is now."""
-    rows = Client(socket).call(requests.Disks(volumes=not set_aside, set_aside=set_aside))
+    rows = Client(socket).call(requests.Disks(volumes=not set_aside, set_aside=set_aside, tags=tags_of(tag)))
     if set_aside:
         show_rows(rows, ASIDE_COLUMNS, output, empty="no disk is set aside")
     else:
@@ -86,6 +101,7 @@ def create(
     name: Name,
     size: Annotated[str, typer.Option(help=_SIZE, show_default=False)] = "0",
     image: Annotated[str, typer.Option(help="Create the disk from this image.", show_default=False)] = "",
+    tag: NewTags = None,
     output: Output = Format.TABLE,
     socket: Socket = "",
 ) -> None:
@@ -94,7 +110,22 @@ def create(
     size_gib = _gib(size, "--size", least=0)
     if not size_gib and not image:
         raise InputError("how large?", hint=f"luc disk create {name} --size 100")
-    _do(requests.CreateDisk(name, size_gib, image), f"creating {name}", f"made {name}", output, socket)
+    request = requests.CreateDisk(name, size_gib, image, tags_of(tag))
+    _do(request, f"creating {name}", f"made {name}", output, socket)
+
+
+@disk.command("tag", epilog=examples("luc disk tag data prod", "luc disk tag data --remove prod"))
+def disk_tag(
+    name: Name,
+    tags: AddedTags = None,
+    remove: RemovedTags = None,
+    output: Output = Format.TABLE,
+    socket: Socket = "",
+) -> None:
+    """Add or remove tags of a data disk. luc disk ls --tag selects by them."""
+    _check_name(name)
+    outcome = act(requests.TagDisk(name, tags_of(tags), tags_of(remove)), f"tagging {name}", False, socket)
+    show(outcome, output, lambda: [f"{name} {outcome.note}"])
 
 
 @disk.command(epilog=examples("luc disk resize data 200"))

@@ -12,12 +12,11 @@ from lucos.api.client import Client
 from lucos.cli.executing import named
 from lucos.cli.options import ForAll, Format, Output, Socket, Watch, examples
 from lucos.cli.render import say, show, working
-from lucos.cli.vefiles import read_as_typed
-from lucos.environments.reading import Reading
+from lucos.cli.vefiles import packed
+from lucos.environments.reading import reading_of
 from lucos.errors import InputError, OperationFailed
 from lucos.model import Outcome
 from lucos.plain import counted, one_line
-from lucos.texts import read_text
 
 app = typer.Typer()
 
@@ -49,24 +48,26 @@ def deploy(
 
     A VM that fails is tried on other hosts, and the rest goes on.
     """
-    from lucos.environments.vefile import parse_fleet
-
     if not simulated and (hosts or cores or memory_mib):
         raise InputError("--hosts, --cores and --memory-mib describe simulated hosts", hint="add --simulated")
-    reading = Reading(read_as_typed, for_all)
-    fleet = parse_fleet(read_text(file), file=str(file), reading=reading, count=count or 0)
-    name = fleet.ve.name
-    for note in (*reading.notes, *(f"{name}: its VMs get what is in {path}" for path in reading.files)):
-        say(one_line(note))
+    name, described, told, _ = packed(file, for_all=for_all)
+    for path in told:
+        say(f"{name}: its VMs get what is in {one_line(path)}")
     with working("deploying", watch=watch) as tell:
         if simulated:
+            from lucos.environments.vefile import parse_fleet
             from lucos.simulator.fleets import deploy_simulated, simulated_hosts, unplugged
 
+            reading = reading_of(described, [])
+            fleet = parse_fleet(described.text, file=described.name, reading=reading, count=count or 0)
+            for note in reading.notes:
+                say(one_line(note))
             luc = simulated_hosts(hosts or -(-len(fleet.ve.vms) // 20), cores or 8, memory_mib or 32768)
             outcomes = deploy_simulated(luc, unplugged(fleet), tell)
         else:
+            request = requests.Deploy(file=described, count=count or 0)
             try:
-                outcomes = Client(socket).call(requests.Deploy(fleet), on_event=tell, answer_timeout_s=None)
+                outcomes = Client(socket).call(request, on_event=tell, answer_timeout_s=None)
             except KeyboardInterrupt:
                 say(f"no more VMs start; if some are up, they stay until luc rm {name}")
                 raise

@@ -18,10 +18,10 @@ from typer.core import TyperCommand
 from lucos.api import requests
 from lucos.api.answers import GuestRan
 from lucos.api.client import Client
-from lucos.cli.options import Format, Output, Socket, TimeoutS, examples
+from lucos.cli.options import Format, Output, Socket, Tagged, TimeoutS, examples, tags_of
 from lucos.cli.reaching import ssh_command
 from lucos.cli.render import say, show
-from lucos.errors import InputError, OperationFailed
+from lucos.errors import InputError, OperationFailed, UnknownObject
 from lucos.model.names import matches
 from lucos.plain import one_line, plain
 
@@ -48,6 +48,8 @@ class _ExecCommand(TyperCommand):
             return at
 
         target = end_of_options(0)
+        if any(word.partition("=")[0] == "--tag" for word in args[:target]):  # it stands for the target
+            return super().parse_args(ctx, [*args[:target], "", *args[target:]])
         command = end_of_options(target + 1)
         if command <= len(args):
             args = [*args[:target], *args[target + 1 : command], args[target], *args[command:]]
@@ -62,15 +64,18 @@ class _ExecCommand(TyperCommand):
         "luc exec web1 uptime",
         "luc exec web1 --timeout 600 -- apt-get -y upgrade",
         "luc exec 'shop.web*' 'df -h / | tail -1'",
+        "luc exec --tag prod -- uptime",
     ),
 )
 def execute(
     target: Annotated[
-        str, typer.Argument(help="A VM, a VE for all its VMs, or a pattern such as 'shop.w*'.")
+        str,
+        typer.Argument(help="A VM, a VE for all its VMs, or a pattern such as 'shop.w*'. Not with --tag."),
     ],
     command: Annotated[
         list[str], typer.Argument(help="What to run there. A single word is a line of the shell.")
     ],
+    tag: Tagged = None,
     parallel: Annotated[int, typer.Option(min=0, help="In so many VMs at a time; 0: in all.")] = 0,
     ssh: Annotated[
         bool, typer.Option("--ssh", help="Log in as luc ssh does; USER@TARGET names the user.")
@@ -92,11 +97,14 @@ def execute(
         hint = f"write luc exec {shlex.quote(target)} --timeout 60 -- COMMAND"
         raise InputError("a command must follow the VMs", hint=hint)
     line = words[0] if len(words) == 1 else shlex.join(words)
+    tags = tags_of(tag)
+    if target and tags:
+        raise InputError(f"both {target} and --tag are given", hint="leave one of them out")
     if ssh:
-        results = _by_ssh(Client(socket), target, line, timeout_s, parallel)
+        results = _by_ssh(Client(socket), target, tags, line, timeout_s, parallel)
     else:
         # The time-out is that of each VM, and some wait for their turn.
-        request = requests.Exec(target, line, timeout_s, parallel, shell="any")
+        request = requests.Exec(target, line, timeout_s, parallel, shell="any", tags=tags)
         try:
             results = Client(socket).call(request, answer_timeout_s=None)
         except KeyboardInterrupt:
@@ -119,10 +127,16 @@ def execute(
         raise OperationFailed(f"failed for {len(failed)} of {len(results)} VMs: {summed}", hint=hint)
 
 
-def _by_ssh(client: Client, target: str, line: str, timeout_s: float, parallel: int) -> list[GuestRan]:
+def _by_ssh(
+    client: Client, target: str, tags: tuple[str, ...], line: str, timeout_s: float, parallel: int
+) -> list[GuestRan]:
     user, _, name = target.rpartition("@")
-    rows = client.call(requests.Ps())
-    vms = [row.id for row in rows if row.ve == name or (set(name) & set("*?[") and matches(row.id, name))]
+    rows = client.call(requests.Ps(tags=tags))
+    if tags and not rows:
+        raise UnknownObject("no VM of the selected VEs runs", hint="luc ps -a lists stopped VMs, too")
+    vms = [
+        row.id for row in rows if tags or row.ve == name or (set(name) & set("*?[") and matches(row.id, name))
+    ]
 
     def one(vm: str) -> GuestRan:
         command = [*ssh_command(client, vm, user, "BatchMode=yes"), line]

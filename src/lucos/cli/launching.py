@@ -2,18 +2,17 @@
 
 from __future__ import annotations
 
-import re
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
+from lucos.api import requests
 from lucos.cli.control import begin
-from lucos.cli.options import Format, Output, Socket, WaitS, Watch, examples, mib_of
+from lucos.cli.options import Format, NewTags, Output, Socket, WaitS, Watch, examples, mib_of, tags_of
 from lucos.cli.render import say
 from lucos.cli.restart import RestartCommand, Restarts
 from lucos.cli.vefiles import read_as_typed
-from lucos.environments.writing import Rows, Table, toml_of
 from lucos.errors import AlreadyExists, InputError
 
 app = typer.Typer()
@@ -26,7 +25,7 @@ _KEYS = ("id_ed25519.pub", "id_ecdsa.pub", "id_rsa.pub", "authorized_keys")
     epilog=examples(
         "luc launch debian web --cpu 2 --memory 2g --disk 20g --publish 443:8443",
         "luc launch debian files --lan office --restart",
-        "luc launch mini try",
+        "luc launch mini try --tag test",
     ),
 )
 def launch(
@@ -41,6 +40,7 @@ def launch(
     ] = None,
     lan: Annotated[str, typer.Option(help="Put it on this LAN of the hosts.")] = "",
     restart: Restarts = None,
+    tag: NewTags = None,
     watch: Watch = False,
     timeout_s: WaitS = None,
     output: Output = Format.TABLE,
@@ -50,46 +50,27 @@ def launch(
 
     luc info NAME --file prints the VE file that this stands for; luc apply changes the VM.
     """
-    from lucos.environments.vefile import parse_ve
-
-    memory_mib = mib_of(memory, "--memory") if memory else None
-    disk_mib = mib_of(disk, "--disk") if disk else 0
     keys = _own_keys()
-    disk_gib = -(-disk_mib // 1024)
-    vm: Rows = {"cpu": cpu, "memory_mib": memory_mib, "disk_gib": disk_gib or None, "lan": lan or None}
-    text = _described(image, name, vm, publish or [], keys, restart or "")
+    request = requests.Launch(
+        image,
+        name,
+        cpu,
+        memory_mib=mib_of(memory, "--memory") if memory else None,
+        disk_gib=-(-mib_of(disk, "--disk") // 1024) if disk else 0,
+        publish=tuple(publish or ()),
+        lan=lan,
+        restart=restart,
+        ssh_keys=tuple(keys),
+        tags=tags_of(tag),
+        timeout_s=timeout_s,
+    )
     try:
-        ve = parse_ve(text)
-    except InputError as error:  # there is no file in which to look for a line
-        raise InputError(re.sub(r"^\d+:\d+: ", "", error.message), hint=error.hint) from None
-    try:
-        begin(ve, watch, timeout_s, output, socket)
+        begin(request, name, watch, output, socket)
     except AlreadyExists as error:
         hint = f"choose another name; luc info {name} shows that one"
         raise AlreadyExists(error.message, hint=hint) from None
     if not keys:
         say(f"you have no ssh key here: ssh-keygen makes one; luc console {name} needs none")
-
-
-def _described(image: str, name: str, vm: Rows, publish: list[str], keys: list[str], restart: str) -> str:
-    """The VE file."""
-    tables: list[Table] = [("[ve]", {"name": name, "image": image}), ("[[vm]]", {"name": name, **vm})]
-    if publish or not vm["lan"]:
-        tables.append(("[network]", {"uplink": True}))
-    for ports in publish:
-        port, _, at = ports.partition(":")
-        if not (_is_port(port) and (_is_port(at) or ":" not in ports)):
-            raise InputError(f"--publish: {ports!r} is not a port", hint="write 443, or 443:8443")
-        tables.append(("[[publish]]", {"port": int(port), "to": f"{name}:{at or port}"}))
-    if restart:
-        tables.append(("[reliability]", {"restart": restart}))
-    if keys:
-        tables.append(("[cloud-init]", {"ssh_keys": keys}))
-    return toml_of(tables)
-
-
-def _is_port(text: str) -> bool:
-    return text.isdecimal() and 0 < int(text) < 65536
 
 
 def _own_keys() -> list[str]:

@@ -10,7 +10,21 @@ from lucos.api import requests
 from lucos.api.answers import DrainReport
 from lucos.api.client import Client
 from lucos.cli.control import act
-from lucos.cli.options import Format, Output, Socket, WaitS, Watch, Yes, confirm, examples, group
+from lucos.cli.options import (
+    AddedTags,
+    Format,
+    Output,
+    RemovedTags,
+    Socket,
+    Tagged,
+    WaitS,
+    Watch,
+    Yes,
+    confirm,
+    examples,
+    group,
+    tags_of,
+)
 from lucos.cli.render import say, show, show_rows, warn
 from lucos.cli.rows import NODE_COLUMNS, VE_COLUMNS, disks_copied
 from lucos.errors import OperationFailed
@@ -34,10 +48,24 @@ def node_ls(output: Output = Format.TABLE, socket: Socket = "") -> None:
     show_rows(rows, NODE_COLUMNS, output, empty="no host")
 
 
-@ve.command("ls", epilog=examples("luc ve ls"))
-def ve_ls(output: Output = Format.TABLE, socket: Socket = "") -> None:
+@ve.command("ls", epilog=examples("luc ve ls", "luc ve ls --tag prod"))
+def ve_ls(tag: Tagged = None, output: Output = Format.TABLE, socket: Socket = "") -> None:
     """List virtual environments, their running VMs, and the disk space of their stopped VMs."""
-    show_rows(Client(socket).call(requests.Ves()), VE_COLUMNS, output, empty="no VE; luc run FILE starts one")
+    rows = Client(socket).call(requests.Ves(tags_of(tag)))
+    show_rows(rows, VE_COLUMNS, output, empty="no VE; luc run FILE starts one")
+
+
+@ve.command("tag", epilog=examples("luc ve tag shop prod team=web", "luc ve tag shop --remove prod"))
+def ve_tag(
+    name: Annotated[str, typer.Argument(help="The VE.")],
+    tags: AddedTags = None,
+    remove: RemovedTags = None,
+    output: Output = Format.TABLE,
+    socket: Socket = "",
+) -> None:
+    """Add or remove tags of a VE. With --tag, commands such as luc ps and luc stop select by them."""
+    outcome = act(requests.TagVe(name, tags_of(tags), tags_of(remove)), f"tagging {name}", False, socket)
+    show(outcome, output, lambda: [f"{outcome.vm} {outcome.note}"])
 
 
 @node.command(epilog=examples("luc node drain h2", "luc node drain h2 --timeout 120 --watch"))

@@ -12,6 +12,7 @@ import typer
 from typer.core import TyperGroup
 
 from lucos.errors import InputError
+from lucos.model.tags import checked_tags
 
 DIRECTORY = Path("/etc/luc")
 CONFIG = DIRECTORY / "agent.toml"
@@ -33,6 +34,17 @@ Yes = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmat
 Watch = Annotated[bool, typer.Option("--watch", "-w", help="Print every event while it happens.")]
 ForAll = Annotated[
     bool, typer.Option("--rules-for-all", help="Make the file's rules bind the VMs of all VEs.")
+]
+Tagged = Annotated[
+    list[str] | None,
+    typer.Option("--tag", help="Select by this tag. With several, all must match.", show_default=False),
+]
+NewTags = Annotated[
+    list[str] | None, typer.Option("--tag", help="Give it this tag. May be repeated.", show_default=False)
+]
+AddedTags = Annotated[list[str] | None, typer.Argument(help="The tags to add.", show_default=False)]
+RemovedTags = Annotated[
+    list[str] | None, typer.Option("--remove", help="Remove this tag. May be repeated.", show_default=False)
 ]
 WaitS = Annotated[
     float | None,
@@ -56,6 +68,10 @@ def group(summary: str, example: str) -> typer.Typer:
 def examples(*lines: str) -> str:
     """The end of a command's help: lines to copy."""
     return "\b\nExample:\n" + "\n".join(f"  {line}" for line in lines)
+
+
+def tags_of(typed: list[str] | None) -> tuple[str, ...]:
+    return checked_tags(typed or ())
 
 
 def mib_of(text: str, option: str) -> int:

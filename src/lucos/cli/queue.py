@@ -20,7 +20,7 @@ from lucos.api.client import Client
 from lucos.cli.options import ForAll, Format, Output, Socket, Yes, confirm, examples, group
 from lucos.cli.render import Column, rows_for_people, say, show, show_rows, working
 from lucos.cli.rows import VJOB_COLUMNS, mib, state_word, whole_seconds
-from lucos.cli.vefiles import jobs_of, user_of_sudo
+from lucos.cli.vefiles import packed, user_of_sudo
 from lucos.cli.view import duration_s
 from lucos.errors import InputError, OperationFailed, Refused, Unreachable
 from lucos.model import Event
@@ -90,24 +90,22 @@ def submit(
     """Add jobs to the queue, all or none. Options replace the job tables of the files."""
     if name and len(files) > 1:
         raise InputError(f"--name {name} is for one file, and there are {len(files)}")
-    said: dict[str, float] = {} if priority is None else {"priority": priority}
-    said |= {"duration_s": duration_s(duration)} if duration else {}
-    said |= {"deadline_s": duration_s(deadline)} if deadline else {}
+    duration_max_s, due_s = (duration_s(text) if text else None for text in (duration, deadline))
     typing = user_of_sudo()
     user = user or (typing.pw_name if typing else getpass.getuser())
     if not re.fullmatch(r"[\w.@$\\-]{1,64}", user):
         raise InputError(f"{user!r} is not a user's name", hint="give --user up to 64 letters and digits")
-    described = [jobs_of(file, name, _indexes(only), for_all=for_all) for file in files]
-    client, vjobs = Client(socket), []
-    for file, (jobs, inputs) in zip(files, described, strict=True):
-        command = jobs[0].command
-        if command and inputs:
+    indexes, described = tuple(_indexes(only)), [packed(file, for_all=for_all) for file in files]
+    client, jobs = Client(socket), []
+    for file, each in zip(files, described, strict=True):
+        stored = ""
+        if each.inputs:
             from lucos.cli.jobfiles import upload
 
-            command = replace(command, input=upload(client, file, inputs))
-        vjobs += [replace(job, command=command, user=user, **said) for job in jobs]
-    with working("submitting", goes_on=True):
-        rows = client.call(requests.Submit(vjobs), answer_timeout_s=TIMEOUT_S)
+            stored = upload(client, file, each.inputs)
+        jobs.append(requests.JobFile(each.file, name, indexes, stored, user, priority, duration_max_s, due_s))
+    with working("submitting", goes_on=True) as tell:
+        rows = client.call(requests.Submit(files=tuple(jobs)), on_event=tell, answer_timeout_s=TIMEOUT_S)
     show(rows, output, lambda: _table(rows))
 
 

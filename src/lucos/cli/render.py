@@ -134,7 +134,7 @@ def event_line(event: Event, stream: TextIO) -> str:
             f"{event.node:<6}",
             paint(f"{event.kind:<20}", style, stream),
             f"{one_line(event.subject):<14}",
-            one_line(event.text),
+            one_line(f"{event.text} (by {event.by})" if event.by else event.text),
         )
     ).rstrip()
 

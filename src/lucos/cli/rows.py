@@ -120,6 +120,7 @@ VM_COLUMNS = (
     Column("MEMORY", lambda r: mib(r.memory_mib), right=True),
     Column("IMAGE", lambda r: r.image),
     Column("WORKLOAD", lambda r: workload_word(r.workload)),
+    Column("TAGS", lambda r: ", ".join(r.tags)),
 )
 
 NODE_COLUMNS = (
@@ -151,6 +152,8 @@ VE_COLUMNS = (
     Column("RUNNING", lambda r: f"{r.running} of {r.vms}", right=True),
     Column("DISKS", lambda r: size(round(r.disk_mib * 2**20)) if r.disk_mib else "", right=True),
     Column("NODES", lambda r: ", ".join(r.nodes)),
+    Column("OWNER", lambda r: r.owner),
+    Column("TAGS", lambda r: ", ".join(r.tags)),
 )
 
 VJOB_COLUMNS = (
@@ -178,6 +181,8 @@ DISK_COLUMNS = (
     Column("IN STORE", lambda r: mib(r.room_mib) if r.kind == "data" else "", right=True),
     Column("IMAGE", lambda r: r.image),
     Column("ID", lambda r: r.id),
+    Column("OWNER", lambda r: r.owner),
+    Column("TAGS", lambda r: ", ".join(r.tags)),
 )
 
 ASIDE_COLUMNS = (

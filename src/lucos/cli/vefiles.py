@@ -2,78 +2,49 @@
 
 from __future__ import annotations
 
-import math
 import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
-from msgspec.structs import replace
-
-from lucos.api import requests
 from lucos.api.client import Client
-from lucos.cli.render import say
-from lucos.environments.reading import Reading, read_file
-from lucos.errors import InputError
-from lucos.model import VirtualEnvironment, Vjob
-from lucos.plain import one_line
+from lucos.environments.reading import Reading, read_file, reading_of
+from lucos.errors import InputError, Unreachable
+from lucos.model.vefile import VeFile
 
 if TYPE_CHECKING:
     import pwd
 
 
-class Described(NamedTuple):
-    """A VE, and the files whose text its VMs get."""
+class Packed(NamedTuple):
+    """A VE file for the agent, which checks it. The VMs get the text of the files in `told`."""
 
-    ve: VirtualEnvironment
-    files: tuple[str, ...]
-
-
-def described_by(file: Path, *, for_all: bool = False) -> Described:
-    """What a file describes. Its rules bind the VMs of other VEs only if they are `for_all`."""
-    from lucos.environments.vefile import load_ve
-
-    reading = Reading(read_as_typed, for_all)
-    ve = load_ve(file, reading)
-    _tell(reading)
-    return Described(ve, tuple(str(path) for path in reading.files))
+    name: str
+    file: VeFile
+    told: tuple[str, ...]
+    inputs: list[str]
 
 
-def jobs_of(
-    file: Path, name: str, only: Sequence[int] = (), *, for_all: bool = False
-) -> tuple[list[Vjob], list[str]]:
-    """The same for the queue: one job, or those of an array (all, or `only` some), and their `input`."""
-    from lucos.environments.vefile import load_vjob
+def packed(path: Path, *, for_all: bool = False) -> Packed:
+    """Read a VE file and the files that it names. Its rules bind other VEs only if they are `for_all`."""
+    from lucos.environments.vefile import pack
 
     reading = Reading(read_as_typed, for_all)
-    vjob = load_vjob(file, name, reading)
-    _tell(reading)
-    indexes = range(1, vjob.array_size + 1)
-    if beyond := [index for index in only if index not in indexes]:
-        has = f"has the jobs 1 to {vjob.array_size}" if indexes else "is no array"
-        raise InputError(f"--only {beyond[0]}: {vjob.name} {has}", file=str(file))
-    jobs = [
-        replace(load_vjob(file, f"{vjob.name}-{index}", reading), array=vjob.name, index=index)
-        for index in only or indexes
-    ]
-    return jobs or [vjob], reading.inputs
+    name, file = pack(path, reading)
+    return Packed(name, file, tuple(map(str, reading.files)), reading.inputs)
 
 
-def warn_of_cpus(client: Client, ve: VirtualEnvironment) -> None:
-    """Say so when a VM has more CPUs than any host. Such a VM runs, so its file stays valid."""
-    largest = max(ve.vms, key=lambda vm: vm.cpu)
-    if largest.cpu > 1 and largest.cpu > client.call(requests.Ping()).get("cpus", 0):
-        rows = client.call(requests.Nodes())
-        most = math.ceil(max((row.cpu_capacity_pct + row.cpu_others_pct for row in rows), default=0) / 100)
-        if 0 < most < largest.cpu:
-            slow = f"it runs more slowly than with cpu = {most}"
-            say(f"warning: {largest.id} asks for {largest.cpu} CPUs, and the largest host has {most}; {slow}")
+def client_for(file: VeFile | None, socket: str) -> Client:
+    """The agent that checks the file. Where there is none, the file's errors come before that one."""
+    try:
+        return Client(socket)
+    except Unreachable:
+        if file:
+            from lucos.environments.vefile import parse_ve
 
-
-def _tell(reading: Reading) -> None:
-    for note in reading.notes:
-        say(f"{one_line(note)}; --rules-for-all has it bind them")
+            parse_ve(file.text, file=file.name, reading=reading_of(file, []))
+        raise
 
 
 def read_as_typed(path: Path) -> str:

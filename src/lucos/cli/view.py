@@ -14,7 +14,7 @@ from lucos.api import requests
 from lucos.api.answers import WARNING, Info, VmRow
 from lucos.api.client import Client
 from lucos.cli.executing import named
-from lucos.cli.options import Format, Output, Socket, examples
+from lucos.cli.options import Format, Output, Socket, Tagged, examples, tags_of
 from lucos.cli.render import event_line, fact_lines, rows_for_people, show, show_rows, warn
 from lucos.cli.rows import COLUMNS, VM_COLUMNS, workload_word
 from lucos.errors import InputError
@@ -27,18 +27,21 @@ app = typer.Typer()
 _SECONDS = {"s": 1, "m": 60, "h": 3600, "d": 86400}
 
 
-@app.command(epilog=examples("luc ps", "luc ps shop -o json", "luc ps -a"))
+@app.command(epilog=examples("luc ps", "luc ps shop -o json", "luc ps -a --tag prod"))
 def ps(
     ve: Annotated[str, typer.Argument(help="Only the VMs of this VE.", show_default=False)] = "",
     everything: Annotated[bool, typer.Option("--all", "-a", help="Also list stopped VMs.")] = False,
+    tag: Tagged = None,
     output: Output = Format.TABLE,
     socket: Socket = "",
 ) -> None:
     """List VMs with their hosts, states, and CPU demand and use."""
-    client, warnings = Client(socket), list[Event]()
+    tags, client, warnings = tags_of(tag), Client(socket), list[Event]()
 
     def ask(quick: bool) -> list[VmRow]:
-        return client.call(requests.Ps(ve, everything, quick), on_event=None if quick else warnings.append)
+        return client.call(
+            requests.Ps(ve, everything, quick, tags), on_event=None if quick else warnings.append
+        )
 
     try:
         if sys.stdout.isatty():
@@ -97,6 +100,7 @@ def _info_lines(found: Info) -> list[str]:
     elif found.spec:
         pairs = {"image": found.spec.image, "workload": workload_word(found.spec.workload)}
     if isinstance(row, VmRow):
+        pairs["owner"] = row.owner
         pairs["trouble"] = row.trouble
         pairs["at risk"] = row.at_risk
         pairs["heartbeat"] = row.no_heartbeat and f"none: {row.no_heartbeat}"

@@ -35,9 +35,9 @@ class Reading(msgspec.Struct):
     texts: dict[str, str] = {}
 
 
-def reading_of(file: VeFile) -> Reading:
+def reading_of(file: VeFile, notes: list[str]) -> Reading:
     """For a file that a client sent. Nothing is read from this machine."""
-    return Reading(_not_sent, file.rules_for_all, texts=dict(file.files))
+    return Reading(_not_sent, file.rules_for_all, notes=notes, texts=dict(file.files))
 
 
 def _not_sent(path: Path) -> str:

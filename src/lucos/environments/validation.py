@@ -8,6 +8,7 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
+from lucos.environments.ownrules import by_vm
 from lucos.environments.vefile import VMS_MAX, Cd, CpuModel, Image
 from lucos.errors import InputError
 from lucos.model import Constraint, DataDisk, Network, Restart, VirtualEnvironment, Vjob, VmSpec
@@ -39,11 +40,10 @@ def checked_ve(ve: VirtualEnvironment) -> VirtualEnvironment:
     _check_rules(ve.name, ve.constraints, ids)
     for entry in ve.publish:
         _check_own(ve.name, f"the published port {entry.port}", entry.vms, ids)
-    if ve.reliability.restart is not Restart.NEVER:
-        vms = tuple(replace(vm, leased=True) for vm in vms)
+    binding, restarts = by_vm(ve.constraints, ids), ve.reliability.restart is not Restart.NEVER
     return VirtualEnvironment(
         ve.name,
-        vms,
+        tuple(replace(vm, constraints=binding[vm.id], leased=vm.leased or restarts) for vm in vms),
         ve.constraints,
         source=ve.source,
         reliability=ve.reliability,

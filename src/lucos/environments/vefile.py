@@ -193,6 +193,8 @@ def parse_vjobs(text: str, *, file: str, name: str, only: Sequence[int], reading
     if beyond := [index for index in only if index not in indexes]:
         has = f"has the jobs 1 to {vjob.array_size}" if indexes else "is no array"
         raise InputError(f"--only {beyond[0]}: {vjob.name} {has}", file=file)
+    if (total := len(only or indexes) * len(vjob.vms)) > VMS_MAX:
+        raise InputError(f"{total:,} VMs: the jobs of an array may have {VMS_MAX:,}", file=file)
     quiet = replace(reading, notes=[], files=[])
     jobs = [
         replace(parse_vjob(text, file=file, name=f"{vjob.name}-{n}", reading=quiet), array=vjob.name, index=n)

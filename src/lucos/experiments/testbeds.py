@@ -116,7 +116,7 @@ class Simulator(Testbed):
         return self._agent.run(work())
 
     async def call(self, request: Request[T]) -> T:
-        if isinstance(request, Deploy):
+        if isinstance(request, Deploy) and request.fleet:
             request = cast("Request[T]", Deploy(unplugged(request.fleet)))
         return await self._agent.call(request)
 

@@ -8,6 +8,7 @@ from lucos.actors.ports import Checkpoint
 from lucos.agent.asking import documents_of, lineages_of, survey_of
 from lucos.agent.operations.context import Context, Permission
 from lucos.agent.operations.jobs import check_name
+from lucos.agent.operations.selection import for_each
 from lucos.agent.operations.table import operation
 from lucos.agent.operations.trackers import ask_hosts, managed, placed
 from lucos.api import requests
@@ -22,8 +23,12 @@ from lucos.resources.orders import SILENCE_S
 
 @operation(requests.Checkpoint, needs=Permission.OPERATE)
 async def checkpoint(context: Context, request: requests.Checkpoint) -> list[Outcome]:
+    act = partial(_checkpoint, context, request.note, request.memory)
+    return await for_each(context, request.target, request.tags, act)
+
+
+async def _checkpoint(context: Context, note: str, memory: bool, target: str) -> list[Outcome]:
     """Checkpoint the disk of one VM, or all VMs of a VE at one instant."""
-    target, note, memory = request.target, request.note, request.memory
     survey = await survey_of(context.agent, ve_of(target))
     where = locations(survey)
     vms = resolve_target(survey, target)
@@ -33,7 +38,9 @@ async def checkpoint(context: Context, request: requests.Checkpoint) -> list[Out
     if memory:
         raise Refused("--memory needs a VE, not a VM", hint=f"luc checkpoint {ve_of(target)} --memory")
 
-    return await ask_hosts(context, vms, where, partial(Checkpoint, note=note), SILENCE_S)
+    return await ask_hosts(
+        context, vms, where, partial(Checkpoint, note=note, by=context.caller.name), SILENCE_S
+    )
 
 
 @operation(requests.Checkpoints, needs=Permission.LOOK)

@@ -12,9 +12,10 @@ from lucos.agent.operations.table import answer, operation
 from lucos.agent.operations.trackers import managed
 from lucos.agent.operations.volumes import store
 from lucos.api import requests
-from lucos.environments.messages import ManageDisk
+from lucos.environments.messages import ManageDisk, TagDisk
 from lucos.errors import InputError
 from lucos.model import DataDisk, Outcome
+from lucos.model.tags import checked_tags
 
 _BY_VERB: dict[str, type[requests.Request[Outcome]]] = {
     "create": requests.CreateDisk,
@@ -32,7 +33,8 @@ async def create_disk(context: Context, request: requests.CreateDisk) -> Outcome
     if request.image:
         await store(context, requests.Store(request.image))
         await context.agent.check_image(request.image)
-    return await _manage(context, "create", DataDisk(request.disk, request.size_gib, request.image))
+    new = DataDisk(request.disk, request.size_gib, request.image)
+    return await _manage(context, "create", new, tags=checked_tags(request.tags))
 
 
 @operation(requests.AttachDisk, needs=Permission.OPERATE)
@@ -67,12 +69,20 @@ async def delete_disk(context: Context, request: requests.DeleteDisk) -> Outcome
     return await _manage(context, "rm", DataDisk(request.disk))
 
 
+@operation(requests.TagDisk, needs=Permission.OPERATE)
+async def tag_disk(context: Context, request: requests.TagDisk) -> Outcome:
+    question = partial(TagDisk, disk=request.disk, add=request.add, remove=request.remove)
+    return (await managed(context, question, {request.disk}))[0]
+
+
 @operation(requests.Disk, needs=Permission.OPERATE)
 async def disk(context: Context, request: requests.Disk) -> Outcome:
     if request.verb not in _BY_VERB:
         raise InputError(f"no such action: {request.verb}", hint=f"there are: {', '.join(_BY_VERB)}")
     kind, given = _BY_VERB[request.verb], asdict(request)
-    return await answer(context, kind(**{field: given[field] for field in kind.__struct_fields__}))
+    return await answer(
+        context, kind(**{field: given[field] for field in kind.__struct_fields__ if field in given})
+    )
 
 
 async def _manage(context: Context, verb: str, disk: DataDisk, vm: str = "", **more: Any) -> Outcome:

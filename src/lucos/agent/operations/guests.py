@@ -7,6 +7,8 @@ import time
 from contextlib import suppress
 from functools import partial
 
+from msgspec.structs import replace
+
 from lucos.actors.ports import SetWorkload
 from lucos.agent.asking import (
     survey_of,
@@ -15,25 +17,34 @@ from lucos.agent.calling import Called, call_from, carry
 from lucos.agent.console import pump
 from lucos.agent.executing import run_in_guests
 from lucos.agent.operations.context import Context, Permission
+from lucos.agent.operations.selection import selected
 from lucos.agent.operations.table import operation
-from lucos.agent.operations.trackers import executed, locate
+from lucos.agent.operations.trackers import executed, locate, narrated
 from lucos.agent.rows import address_of
 from lucos.api import requests
 from lucos.api.answers import GuestRan, Login, Outcome
 from lucos.environments.survey import (
     find_ve,
+    locations,
     resolve_vm,
+    ve_of,
 )
-from lucos.errors import LucError, Refused, Unreachable
+from lucos.errors import LucError, Refused, UnknownObject, Unreachable
 from lucos.hypervisors.hostkeys import host_key
 from lucos.model import Event
 from lucos.model.workload import check_workload
 
 AGAIN_S = 0.5
+LOADS_AT_ONCE = 8
 
 
 @operation(requests.Exec, needs=Permission.OPERATE, interruptible=True, recorded=False)
 async def execute(context: Context, request: requests.Exec) -> list[GuestRan]:
+    if request.tags:
+        ves = await selected(context, request.target, request.tags)
+        request = replace(request, vms=tuple(vm.id for ve in ves for vm in ve.vms if vm.id not in ve.off))
+        if not request.vms:
+            raise UnknownObject("no VM of the selected VEs runs", hint="luc ps -a lists stopped VMs, too")
     return await run_in_guests(context.agent, request)
 
 
@@ -46,7 +57,12 @@ async def load(context: Context, request: requests.Load) -> Outcome:
     while True:
         spec, node = await locate(context, request.vm)
         try:
-            await executed(context, node, partial(SetWorkload, vm=spec.id, workload=workload), 30.0)
+            await executed(
+                context,
+                node,
+                partial(SetWorkload, vm=spec.id, workload=workload, by=context.caller.name),
+                30.0,
+            )
             return Outcome(spec.id, True, "running", node)
         except Unreachable:
             if time.monotonic() >= deadline_s:
@@ -56,6 +72,25 @@ async def load(context: Context, request: requests.Load) -> Outcome:
             await context.emit(Event(time.time(), node, "vm.starting", spec.id, text))
             told = True
         await asyncio.sleep(AGAIN_S)
+
+
+@operation(requests.Workload, needs=Permission.OPERATE, interruptible=True, recorded=False)
+async def set_workloads(context: Context, request: requests.Workload) -> list[Outcome]:
+    check_workload(request.workload)
+    target, where = request.target, locations(await survey_of(context.agent))
+    vms = [vm for vm in where if ve_of(vm) == target] or [vm for vm in where if where[vm] == target]
+    if not vms:  # one VM, or a name of which `load` knows what to say
+        return [await load(context, requests.Load(target, request.workload, request.wait_s))]
+    turn = asyncio.Semaphore(LOADS_AT_ONCE)
+
+    async def one(vm: str) -> Outcome:
+        async with turn:
+            try:
+                return await load(context, requests.Load(vm, request.workload, request.wait_s))
+            except LucError as error:
+                return Outcome(vm, False, node=where[vm], error=error.message)
+
+    return list(await narrated(context, asyncio.gather(*map(one, sorted(vms))), set()))
 
 
 @operation(requests.Console, needs=Permission.OPERATE)

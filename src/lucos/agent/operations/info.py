@@ -50,6 +50,7 @@ async def info(context: Context, request: requests.Info) -> Info:
                 "vm": row.vm or "none",
             }
             facts |= {"node": row.node, "in store": f"{row.room_mib:.1f} MiB"}
+            facts |= {"owner": row.owner, "tags": list(row.tags)}
             if row.node:
                 facts |= await tell_risk(context.agent.runtime, row.vm, row.node, name)
     return Info("disk", name, facts=facts)

@@ -20,6 +20,7 @@ from lucos.agent.asking import (
 from lucos.agent.media import check_images, with_memory
 from lucos.agent.operations.context import Context, Permission
 from lucos.agent.operations.table import operation
+from lucos.agent.operations.vefiles import vjobs_from
 from lucos.api import requests
 from lucos.environments.jobnetworks import AddressVjobs, VjobsAddressed
 from lucos.environments.machines import with_board
@@ -65,11 +66,12 @@ async def queue(context: Context, _: requests.Queue) -> list[VjobRow]:
 
 @operation(requests.Submit, needs=Permission.OPERATE)
 async def submit(context: Context, request: requests.Submit) -> list[VjobRow]:
-    if len(await _ask(context, ListVjobs)) + len(request.vjobs) > VJOBS_MAX:
+    asked = await vjobs_from(context, request)
+    if len(await _ask(context, ListVjobs)) + len(asked) > VJOBS_MAX:
         raise Refused(f"the queue has room for {VJOBS_MAX} vjobs", hint="luc queue ls lists the jobs")
-    if not request.vjobs:
+    if not asked:
         return []
-    vjobs = await _completed(context, request.vjobs)
+    vjobs = await _completed(context, asked)
     arrays: set[str] = set()
     survey = await survey_of(context.agent)
     nodes = [snapshot.node for snapshot in survey.snapshots.values()]

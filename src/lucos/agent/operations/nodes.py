@@ -243,7 +243,7 @@ async def _drained(
     why, nowhere = "has not moved yet", False
     told: dict[str, str] = {}
     try:
-        await executed(context, node, lambda c: SetDraining(c, True), 5.0)
+        await executed(context, node, lambda c: SetDraining(c, True, by=context.caller.name), 5.0)
         deadline_s = time.monotonic() + (DRAIN_IDLE_S if timeout_s is None else timeout_s)
         snapshot = (await survey_of(context.agent)).snapshots.get(node) if wait else None
         left = before | set(_vms_here(snapshot) if snapshot else ())
@@ -272,7 +272,7 @@ async def _drained(
 @operation(requests.Undrain, needs=Permission.GOVERN)
 async def undrain(context: Context, request: requests.Undrain) -> None:
     await _vms_on(context, request.node)
-    await executed(context, request.node, lambda c: SetDraining(c, False), 5.0)
+    await executed(context, request.node, lambda c: SetDraining(c, False, by=context.caller.name), 5.0)
 
 
 @operation(requests.Evacuate, needs=Permission.GOVERN, interruptible=True)

@@ -19,6 +19,7 @@ from lucos.api.answers import Outcome
 from lucos.environments.luc import ACTION_TIMEOUT_S
 from lucos.environments.messages import (
     ENVIRONMENTS,
+    ForUser,
     Managed,
     SwitchVe,
 )
@@ -73,7 +74,9 @@ async def managed(
     context.begin_step()
     try:
         async with asyncio.timeout(limit_s):
-            asked = context.agent.runtime.ask(ENVIRONMENTS, question, ACTION_TIMEOUT_S)
+            asked = context.agent.runtime.ask(
+                ENVIRONMENTS, lambda c: ForUser(context.caller.name, question(c)), ACTION_TIMEOUT_S
+            )
             answer = await narrated(context, asked, about)
     except TimeoutError:
         hint = "the hosts go on; luc events --follow shows what they do"

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import math
+import os
 from collections import Counter
 from contextlib import suppress
 from functools import partial
@@ -11,6 +13,7 @@ from msgspec.structs import replace
 
 from lucos.agent.asking import (
     SURVEY_TIMEOUT_S,
+    documents_of,
     explained,
     lineages_of,
     survey_of,
@@ -19,8 +22,10 @@ from lucos.agent.doctor.replicas import examine_replicas
 from lucos.agent.media import check_images, warn_of_firmware, with_memory
 from lucos.agent.operations.context import Context, Permission
 from lucos.agent.operations.jobs import check_name
+from lucos.agent.operations.selection import for_each
 from lucos.agent.operations.table import operation
-from lucos.agent.operations.trackers import narrated, placed, switch
+from lucos.agent.operations.trackers import managed, narrated, placed, switch
+from lucos.agent.operations.vefiles import fleet_from, launched, ve_from
 from lucos.agent.rows import ve_rows
 from lucos.api import requests
 from lucos.api.answers import Outcome, VeRow
@@ -32,13 +37,16 @@ from lucos.environments.messages import (
     Planned,
     PlanVe,
     RunVe,
+    TagVe,
 )
+from lucos.environments.ownership import select
 from lucos.environments.placing import SOLVE_TIMEOUT_S
 from lucos.environments.protection import has_kept_disks
+from lucos.environments.records import PREFIX
 from lucos.environments.survey import (
     find_ve,
 )
-from lucos.errors import LucError
+from lucos.errors import InputError, LucError
 from lucos.hypervisors.hostkeys import with_host_seed
 from lucos.model import VirtualEnvironment
 from lucos.model.durability import REPLICATED
@@ -48,8 +56,10 @@ from lucos.plain import listed
 
 
 @operation(requests.Ves, needs=Permission.LOOK)
-async def ves(context: Context, _: requests.Ves) -> list[VeRow]:
+async def ves(context: Context, request: requests.Ves) -> list[VeRow]:
     survey = await survey_of(context.agent)
+    if request.tags:
+        survey = replace(survey, ves=tuple(select(survey.ves, request.tags)))
     off = [vm for ve in survey.ves for vm in ve.off]
     room = Counter(await context.agent.image_room(off) if off else {})
     for name, lineage in (await lineages_of(context.agent)).items() if off else ():
@@ -59,18 +69,33 @@ async def ves(context: Context, _: requests.Ves) -> list[VeRow]:
 
 @operation(requests.Run, needs=Permission.OPERATE)
 async def run(context: Context, request: requests.Run) -> VeRow:
-    ve = await checked(context, with_host_seed(request.ve))
+    return await _run(context, await ve_from(context, request.ve, request.file), request.timeout_s)
+
+
+@operation(requests.Launch, needs=Permission.OPERATE)
+async def launch(context: Context, request: requests.Launch) -> VeRow:
+    return await _run(context, await launched(context, request), request.timeout_s)
+
+
+async def _run(context: Context, described: VirtualEnvironment, timeout_s: float | None) -> VeRow:
+    ve = await checked(context, with_host_seed(described))
     about = {ve.name, f"{ve.name}.*"}
-    outcomes = await placed(context, lambda c: RunVe(c, ve), about, request.timeout_s)
+    outcomes = await placed(context, lambda c: RunVe(c, ve), about, timeout_s)
     await _warn_of_waiting(context, ve)
     nodes = tuple(sorted({o.node for o in outcomes}))
-    return VeRow(ve.name, "running", len(ve.vms), len(outcomes), nodes)
+    row = VeRow(ve.name, "running", len(ve.vms), len(outcomes), nodes)
+    with suppress(LucError):  # the command has done its work all the same
+        for record in await documents_of(context.agent, PREFIX + ve.name, VirtualEnvironment):
+            if record.name == ve.name:  # one that was stopped has kept its owner
+                return replace(row, owner=record.owner, tags=record.tags or ())
+    return row
 
 
 @operation(requests.Deploy, needs=Permission.OPERATE, interruptible=True)
 async def deploy(context: Context, request: requests.Deploy) -> list[Outcome]:
-    ve = await checked(context, with_host_seed(request.fleet.ve))
-    question = partial(DeployFleet, fleet=Fleet(ve, request.fleet.rollout))
+    fleet = await fleet_from(context, request.fleet, request.file, request.count)
+    ve = await checked(context, with_host_seed(fleet.ve))
+    question = partial(DeployFleet, fleet=Fleet(ve, fleet.rollout))
     try:
         return await placed(context, question, {ve.name})
     except (asyncio.CancelledError, ConnectionError):
@@ -80,7 +105,8 @@ async def deploy(context: Context, request: requests.Deploy) -> list[Outcome]:
 
 @operation(requests.Plan, needs=Permission.LOOK)
 async def plan(context: Context, request: requests.Plan) -> Proposal:
-    question = partial(PlanVe, ve=request.ve and await checked(context, request.ve))
+    ve = await ve_from(context, request.ve, request.file) if request.ve or request.file else None
+    question = partial(PlanVe, ve=ve and await checked(context, ve))
     answer = await context.agent.runtime.ask(ENVIRONMENTS, question, SURVEY_TIMEOUT_S + SOLVE_TIMEOUT_S)
     assert isinstance(answer, Planned)
     if answer.proposal is None:
@@ -90,16 +116,38 @@ async def plan(context: Context, request: requests.Plan) -> Proposal:
 
 @operation(requests.Apply, needs=Permission.OPERATE)
 async def apply(context: Context, request: requests.Apply) -> list[Outcome]:
-    ve, plan = await checked(context, with_host_seed(request.ve), warn=False), request.plan
+    if (plan := request.plan) is None:
+        raise InputError("apply needs a plan", hint="send the `plan` that the operation plan answers")
+    described = await ve_from(context, request.ve, request.file, warn=False)
+    ve = await checked(context, with_host_seed(described), warn=False)
     about = {ve.name, f"{ve.name}.*", *(step.action.vm for step in plan.actions)}
-    outcomes = await placed(context, lambda c: ApplyVe(c, ve, plan), about, request.timeout_s)
+    outcomes = await placed(
+        context, lambda c: ApplyVe(c, ve, plan, request.revision), about, request.timeout_s
+    )
     await _warn_of_waiting(context, ve)
     return outcomes
 
 
 @operation(requests.Suspend, needs=Permission.OPERATE)
 async def suspend(context: Context, request: requests.Suspend) -> list[Outcome]:
-    return await switch(context, "suspend", request.ve)
+    return await for_each(context, request.ve, request.tags, partial(switch, context, "suspend"))
+
+
+@operation(requests.TagVe, needs=Permission.OPERATE)
+async def tag_ve(context: Context, request: requests.TagVe) -> Outcome:
+    question = partial(TagVe, ve=request.ve, add=request.add, remove=request.remove)
+    return (await managed(context, question, {request.ve}))[0]
+
+
+async def _warn_of_cpus(context: Context, ve: VirtualEnvironment) -> None:
+    """Say so when a VM has more CPUs than any host. Such a VM runs, so its file stays valid."""
+    largest = max(ve.vms, key=lambda vm: vm.cpu, default=None)
+    if largest and largest.cpu > (context.agent.config.host.cpus or os.cpu_count() or 1):
+        hosts = (await survey_of(context.agent)).snapshots.values()
+        most = math.ceil(max((h.node.capacity.cpu_pct + h.others.cpu_pct for h in hosts), default=0) / 100)
+        if 0 < most < largest.cpu:
+            text = f"{largest.id} asks for {largest.cpu} CPUs, and the largest host has {most}"
+            await context.warn(largest.id, f"{text}; it runs more slowly than with cpu = {most}")
 
 
 async def _warn_of_waiting(context: Context, ve: VirtualEnvironment) -> None:
@@ -124,6 +172,7 @@ async def checked(context: Context, ve: VirtualEnvironment, *, warn: bool = True
     await (narrated(context, checking, {vm.image for vm in ve.vms}) if warn else checking)
     await check_name(context, ve.name)
     if warn:
+        await _warn_of_cpus(context, ve)
         await warn_of_firmware(context.agent, ve.vms, context.emit)
         for lack in examine_replicas(context.agent, ve.vms):
             await context.warn(ve.name, f"{lack.text} ({lack.fix})")

@@ -14,6 +14,7 @@ from lucos.agent.asking import (
 from lucos.agent.media import check_cd
 from lucos.agent.operations.context import Context, Permission
 from lucos.agent.operations.jobs import check_name, vjobs_of
+from lucos.agent.operations.selection import for_each
 from lucos.agent.operations.table import operation
 from lucos.agent.operations.trackers import ask_hosts, managed, placed, switch
 from lucos.agent.rows import vm_rows
@@ -28,6 +29,7 @@ from lucos.environments.messages import (
     ReleaseVm,
     SwitchVe,
 )
+from lucos.environments.ownership import select
 from lucos.environments.survey import (
     find_ve,
     locations,
@@ -36,6 +38,7 @@ from lucos.environments.survey import (
     unknown,
     ve_of,
 )
+from lucos.errors import Unreachable
 from lucos.model import VeState, VmState
 from lucos.resources.orders import SILENCE_S
 
@@ -49,6 +52,13 @@ async def ps(context: Context, request: requests.Ps) -> list[VmRow]:
         vjobs = await vjobs_of(context)
         if ve not in vjobs:
             raise unknown("VE", ve, [*vjobs, *(v.name for v in survey.ves)])
+    if request.tags:
+        if survey.error:
+            raise Unreachable(
+                "the registry has the tags, and it does not answer", hint="luc ps lists all VMs"
+            )
+        names = {each.name for each in select(survey.ves, request.tags)}
+        return [row for row in rows if row.ve in names]
     return rows
 
 
@@ -67,13 +77,16 @@ async def _manage(
 
 @operation(requests.Pause, needs=Permission.OPERATE)
 async def pause(context: Context, request: requests.Pause) -> list[Outcome]:
-    return await _manage(context, "pause", request.target)
+    return await for_each(context, request.target, request.tags, partial(_manage, context, "pause"))
 
 
 @operation(requests.Resume, needs=Permission.OPERATE)
 async def resume(context: Context, request: requests.Resume) -> list[Outcome]:
+    return await for_each(context, request.target, request.tags, partial(_resume, context))
+
+
+async def _resume(context: Context, target: str) -> list[Outcome]:
     """Resume a suspended VE, or unpause VMs."""
-    target = request.target
     ve = find_ve(await survey_of(context.agent, ve_of(target)), target)
     if ve is not None and ve.state is VeState.SLEEPING:
         return await switch(context, "resume", target)
@@ -82,43 +95,56 @@ async def resume(context: Context, request: requests.Resume) -> list[Outcome]:
 
 @operation(requests.Stop, needs=Permission.OPERATE)
 async def stop(context: Context, request: requests.Stop) -> list[Outcome]:
-    return await _manage(
-        context, "shutdown", request.target, shutdown_s=request.timeout_s, store=request.store
-    )
+    act = partial(_manage, context, "shutdown", shutdown_s=request.timeout_s, store=request.store)
+    return await for_each(context, request.target, request.tags, act)
 
 
 @operation(requests.Kill, needs=Permission.OPERATE)
 async def kill(context: Context, request: requests.Kill) -> list[Outcome]:
-    return await _manage(context, "kill", request.target)
+    act = partial(_manage, context, "kill")
+    return await for_each(context, request.target, request.tags, act, request.confirmed)
 
 
 @operation(requests.Start, needs=Permission.OPERATE)
 async def start(context: Context, request: requests.Start) -> list[Outcome]:
+    return await for_each(context, request.target, request.tags, partial(_start, context, request.from_store))
+
+
+async def _start(context: Context, from_store: bool, target: str) -> list[Outcome]:
     """Start stopped or failed VMs with their disks."""
-    survey = await survey_of(context.agent, ve_of(request.target))
-    vms = resolve_target(survey, request.target)
+    vms = resolve_target(await survey_of(context.agent, ve_of(target)), target)
     ve = ve_of(vms[0])
-    lost = tuple(vms) if request.from_store else ()
-    question = partial(SwitchVe, ve=ve, event="start", restart=tuple(vms), lost=lost)
+    question = partial(
+        SwitchVe, ve=ve, event="start", restart=tuple(vms), lost=tuple(vms) if from_store else ()
+    )
     return await placed(context, question, {ve, *vms})
 
 
 @operation(requests.Delete, needs=Permission.OPERATE)
 async def delete(context: Context, request: requests.Delete) -> list[Outcome]:
-    if request.keep_disks:
-        stopped = await _manage(context, "shutdown", request.target)
+    act = partial(_delete, context, request.keep_disks)
+    return await for_each(context, request.target, request.tags, act, request.confirmed)
+
+
+async def _delete(context: Context, keep_disks: bool, target: str) -> list[Outcome]:
+    if keep_disks:
+        stopped = await _manage(context, "shutdown", target)
         if not all(outcome.ok for outcome in stopped):
             return stopped
-    return await _manage(context, "remove", request.target, keep=request.keep_disks)
+    return await _manage(context, "remove", target, keep=keep_disks)
 
 
 @operation(requests.Reboot, needs=Permission.OPERATE)
 async def reboot(context: Context, request: requests.Reboot) -> list[Outcome]:
-    survey = await survey_of(context.agent, ve_of(request.target))
-    where, vms = locations(survey), resolve_target(survey, request.target)
+    act = partial(_reboot, context, request.hard)
+    return await for_each(context, request.target, request.tags, act, request.confirmed)
+
+
+async def _reboot(context: Context, hard: bool, target: str) -> list[Outcome]:
+    survey = await survey_of(context.agent, ve_of(target))
+    where, vms = locations(survey), resolve_target(survey, target)
     on = [vm for vm in vms if vm in where] or vms
-    question = partial(Reboot, hard=request.hard)
-    outcomes = await ask_hosts(context, on, where, question, SILENCE_S)
+    outcomes = await ask_hosts(context, on, where, partial(Reboot, hard=hard), SILENCE_S)
     return [msgspec.structs.replace(o, state=VmState.RUNNING if o.ok else "") for o in outcomes]
 
 

@@ -22,14 +22,16 @@ from lucos.api.answers import DiskRow, Outcome
 from lucos.environments import checkpoints
 from lucos.environments.diskclaims import DISKS, DiskRecord
 from lucos.environments.messages import ListLosses, ManageAside, UndoVe
+from lucos.environments.ownership import none_tagged
 from lucos.environments.protection import volumes_of
 from lucos.environments.survey import locations, ve_of
 from lucos.environments.undolog import UNDO, Undo
-from lucos.errors import LucError
+from lucos.errors import InputError, LucError
 from lucos.model import VeCheckpoint
 from lucos.model.datadisk import OF_DISK
 from lucos.model.lifecycle import VolumeState
 from lucos.model.names import spelled
+from lucos.model.tags import has_tags
 from lucos.volumes.lineage import Lineage, Volume
 from lucos.volumes.safety import REASONS, UNTRACKED, safety
 
@@ -76,8 +78,13 @@ class VolumeRows:
 @operation(requests.Disks, needs=Permission.LOOK)
 async def disks(context: Context, request: requests.Disks) -> list[DiskRow]:
     if request.set_aside:
+        if request.tags:
+            raise InputError("disks that are set aside have no tags", hint="leave --tag out")
         return await _volume_rows(context, aside=True)
-    found = await documents_of(context.agent, DISKS, DiskRecord)
+    every = await documents_of(context.agent, DISKS, DiskRecord)
+    found = [record for record in every if has_tags(record.tags, request.tags)]
+    if request.tags and not found:
+        raise none_tagged("disk", request.tags, (tag for record in every for tag in record.tags))
     where = locations(await survey_of(context.agent)) if any(record.vm for record in found) else {}
     kept = [record.disk.kept for record in found]
     room = await context.agent.image_room(kept) if kept else {}
@@ -96,12 +103,14 @@ async def disks(context: Context, request: requests.Disks) -> list[DiskRow]:
             vm=record.vm,
             node=where.get(record.vm, ""),
             image=disk.image,
+            owner=record.owner,
+            tags=record.tags,
             room_mib=room.get(disk.kept, 0) / 2**20,
             size_mib=max(1024.0 * disk.size_gib, sizes.get(disk.kept, sizes.get(disk.image, 0)) / 2**20),
         )
 
     data = [*map(data_row, found)]
-    return [*data, *others.values()] if request.volumes else data
+    return [*data, *others.values()] if request.volumes and not request.tags else data
 
 
 async def _volume_rows(context: Context, *, aside: bool) -> list[DiskRow]:

@@ -31,12 +31,12 @@ class Request(msgspec.Struct, Generic[R], frozen=True, forbid_unknown_fields=Tru
     @property
     def subject(self) -> str:
         """The name of what the request is about; "" if it has none."""
-        for field in ("target", "disk", "vm", "ve", "fleet", "name", "node", "image"):
+        for field in ("target", "disk", "vm", "ve", "fleet", "name", "node", "image", "file"):
             value = getattr(self, field, None)
             value = getattr(value, "ve", value)
             if isinstance(name := getattr(value, "name", value), str) and name:
                 return name
-        return ""
+        return " ".join(f"--tag {tag}" for tag in getattr(self, "tags", ()))
 
     @classmethod
     def result_type(cls) -> type[R]:

@@ -7,12 +7,14 @@ from lucos.api.answers import (
     Outcome,
 )
 from lucos.api.requests.base import Request
+from lucos.model.tags import Tags
 
 
 class Checkpoint(Request[list[Outcome]], frozen=True):
-    target: str
+    target: str = ""
     note: str = ""
     memory: bool = False
+    tags: Tags = ()
 
 
 class Checkpoints(Request[list[CheckpointRow]], frozen=True):

@@ -13,14 +13,16 @@ from lucos.api.answers import (
 from lucos.api.requests.base import Request
 from lucos.model.commands import FilePiece, Shell
 from lucos.model.network import TcpPort
+from lucos.model.tags import Tags
 
 
 class Exec(Request[list[answers.GuestRan]], frozen=True):
     """Run a `line` of the shell in guests. `target` may be a pattern, such as `shop.web*`.
 
     `parallel`: in so many at a time; 0: in all. `data`: its standard input. `binary`: `out` is in base64.
-    `vms`: exactly these, instead of `target`. `shell`: `sh`, `powershell`, or `any`: PowerShell on Windows
-    and sh elsewhere. `piece`: append `data` to a file, or read from it, instead of running `line`.
+    `vms`: exactly these, instead of `target`. With `tags`, `target` is "". `shell`: `sh`, `powershell`, or
+    `any`: PowerShell on Windows and sh elsewhere.
+    `piece`: append `data` to a file, or read from it, instead of running `line`.
     """
 
     target: str
@@ -32,12 +34,21 @@ class Exec(Request[list[answers.GuestRan]], frozen=True):
     vms: tuple[str, ...] = ()
     shell: Shell = "sh"
     piece: FilePiece | None = None
+    tags: Tags = ()
 
 
 class Load(Request[Outcome], frozen=True):
     """`wait_s`: how long to wait for a guest that is still starting."""
 
     vm: str
+    workload: str
+    wait_s: float = 300.0
+
+
+class Workload(Request[list[Outcome]], frozen=True):
+    """As `load`, for a `target` that is a VM, a VE or a host."""
+
+    target: str
     workload: str
     wait_s: float = 300.0
 

@@ -2,22 +2,43 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Annotated
 
 import msgspec
 
 from lucos.api.requests.base import Request
 from lucos.model import Vjob, VjobRow
+from lucos.model.vefile import VeFile
 
 
 class Queue(Request[list[VjobRow]], frozen=True):
     pass
 
 
-class Submit(Request[list[VjobRow]], frozen=True):
-    """Submits all jobs, or none if one is invalid."""
+class JobFile(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
+    """A VE file as a batch job. `name`, `priority` and the times replace those in the file.
 
-    vjobs: list[Vjob]
+    `only`: these jobs of its array.
+    `input`: what `upload` answered, if the file names an input.
+    `user`: whose share it uses; by default, that of who asks.
+    """
+
+    file: VeFile
+    name: str = ""
+    only: tuple[int, ...] = ()
+    input: Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f]*\Z")] = ""
+    user: Annotated[str, msgspec.Meta(max_length=64)] = ""
+    priority: Annotated[int, msgspec.Meta(ge=-1000, le=1000)] | None = None
+    duration_s: Annotated[float, msgspec.Meta(ge=0)] | None = None
+    deadline_s: Annotated[float, msgspec.Meta(ge=0)] | None = None
+
+
+class Submit(Request[list[VjobRow]], frozen=True):
+    """Submits the jobs of all `files`, or none if one is invalid. `vjobs`: records instead of files."""
+
+    vjobs: Sequence[Vjob] = ()
+    files: tuple[JobFile, ...] = ()
 
 
 class Cancel(Request[VjobRow], frozen=True):

@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+from typing import Annotated
+
+import msgspec
+
 from lucos.api import answers
 from lucos.api.answers import (
     Outcome,
@@ -9,40 +13,78 @@ from lucos.api.answers import (
 )
 from lucos.api.requests.base import Request
 from lucos.model import Plan as PlanToApply
-from lucos.model import VirtualEnvironment
+from lucos.model import Restart, VirtualEnvironment
 from lucos.model.fleet import Fleet
+from lucos.model.tags import Tags
+from lucos.model.vefile import VeFile as VeFile
 
 
 class Ves(Request[list[VeRow]], frozen=True):
-    pass
+    """`tags`, here and below: select the VEs that have all of them. It is an error if there is none."""
+
+    tags: Tags = ()
 
 
 class Run(Request[VeRow], frozen=True):
-    """Start a VE. After `timeout_s`, if it is given, the agent stops waiting for the hosts."""
+    """Start the VE of a `file`. After `timeout_s`, if it is given, the agent stops waiting for the hosts.
 
-    ve: VirtualEnvironment
+    `ve`, here and below: a record instead of the file. The agent checks it alike, and ignores its state.
+    """
+
+    ve: VirtualEnvironment | None = None
+    timeout_s: float | None = None
+    file: VeFile | None = None
+
+
+class Launch(Request[VeRow], frozen=True):
+    """Start a VE with one VM. `publish`: each is `PORT` or `PORT:PORT`. The VE gets the `tags`."""
+
+    image: str
+    name: str
+    cpu: int = 1
+    memory_mib: int | None = None
+    disk_gib: int = 0
+    publish: tuple[str, ...] = ()
+    lan: str = ""
+    restart: Restart | None = None
+    ssh_keys: tuple[str, ...] = ()
+    tags: Tags = ()
     timeout_s: float | None = None
 
 
 class Deploy(Request[list[Outcome]], frozen=True):
-    """When the client goes away, no more VMs start."""
+    """When the client goes away, no more VMs start. A `count` replaces those in the `file`."""
 
-    fleet: Fleet
+    fleet: Fleet | None = None
+    file: VeFile | None = None
+    count: Annotated[int, msgspec.Meta(ge=0)] = 0
 
 
 class Plan(Request[answers.Proposal], frozen=True):
     """Without a VE: a plan that ends all violations."""
 
     ve: VirtualEnvironment | None = None
+    file: VeFile | None = None
 
 
 class Apply(Request[list[Outcome]], frozen=True):
-    """`plan`: that of a `Proposal`."""
+    """`plan`, `revision`: those of a `Proposal`. It is refused if the VE has another revision by now."""
 
-    ve: VirtualEnvironment
-    plan: PlanToApply
+    ve: VirtualEnvironment | None = None
+    plan: PlanToApply | None = None
     timeout_s: float | None = None
+    file: VeFile | None = None
+    revision: str = ""
 
 
 class Suspend(Request[list[Outcome]], frozen=True):
+    ve: str = ""
+    tags: Tags = ()
+
+
+class TagVe(Request[Outcome], frozen=True):
+    """Add and remove tags of a VE."""
+
     ve: str
+    add: Tags = ()
+    remove: Tags = ()

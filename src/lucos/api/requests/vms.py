@@ -13,6 +13,7 @@ from lucos.api.answers import (
 )
 from lucos.api.requests.base import Request
 from lucos.model.hardware import CD_DRIVES
+from lucos.model.tags import Tags
 from lucos.model.vmfields import SHUTDOWN_MAX_S
 
 
@@ -22,6 +23,7 @@ class Ps(Request[list[VmRow]], frozen=True):
     ve: str = ""
     stopped: bool = False
     quick: bool = False
+    tags: Tags = ()
 
 
 class Info(Request[answers.Info], frozen=True):
@@ -31,13 +33,15 @@ class Info(Request[answers.Info], frozen=True):
 
 
 class Pause(Request[list[Outcome]], frozen=True):
-    """`target`, here and below: a VM, or a VE for all its VMs."""
+    """`target`, here and below: a VM, or a VE for all its VMs. `tags` select VEs instead."""
 
-    target: str
+    target: str = ""
+    tags: Tags = ()
 
 
 class Resume(Request[list[Outcome]], frozen=True):
-    target: str
+    target: str = ""
+    tags: Tags = ()
 
 
 class Stop(Request[list[Outcome]], frozen=True):
@@ -46,34 +50,44 @@ class Stop(Request[list[Outcome]], frozen=True):
     Their disks stay on their hosts. With `store`, it ends when the image store has them.
     """
 
-    target: str
+    target: str = ""
     timeout_s: Annotated[float, msgspec.Meta(ge=0, le=SHUTDOWN_MAX_S)] = 0.0
     store: bool = False
+    tags: Tags = ()
 
 
 class Kill(Request[list[Outcome]], frozen=True):
-    target: str
+    """`confirmed`, here and below: the VEs that the user saw. It is refused if `tags` select more."""
+
+    target: str = ""
+    tags: Tags = ()
+    confirmed: tuple[str, ...] = ()
 
 
 class Reboot(Request[list[Outcome]], frozen=True):
     """`hard`: reset the VMs without shutting their guests down."""
 
-    target: str
+    target: str = ""
     hard: bool = False
+    tags: Tags = ()
+    confirmed: tuple[str, ...] = ()
 
 
 class Start(Request[list[Outcome]], frozen=True):
     """`from_store`: use the stored disks, even if a lost host had newer data."""
 
-    target: str
+    target: str = ""
     from_store: bool = False
+    tags: Tags = ()
 
 
 class Delete(Request[list[Outcome]], frozen=True):
     """Delete VMs. With `keep_disks`, their disks become images."""
 
-    target: str
+    target: str = ""
     keep_disks: bool = False
+    tags: Tags = ()
+    confirmed: tuple[str, ...] = ()
 
 
 class Adopt(Request[Outcome], frozen=True):

@@ -12,15 +12,20 @@ from lucos.api.answers import (
 )
 from lucos.api.requests.base import Request
 from lucos.model.datadisk import DiskName
+from lucos.model.tags import Tags
 
 VolumeId = Annotated[str, msgspec.Meta(pattern=r"^[A-Za-z0-9_-]{0,20}\Z")]
 
 
 class Disks(Request[list[DiskRow]], frozen=True):
-    """The data disks. `volumes`: the disks of VMs too. `set_aside`: only those that are set aside."""
+    """The data disks. `volumes`: the disks of VMs too. `set_aside`: only those that are set aside.
+
+    `tags`: only the data disks that have all of them.
+    """
 
     volumes: bool = False
     set_aside: bool = False
+    tags: Tags = ()
 
 
 class CreateDisk(Request[Outcome], frozen=True):
@@ -29,9 +34,10 @@ class CreateDisk(Request[Outcome], frozen=True):
     disk: DiskName
     size_gib: int = 0
     image: str = ""
+    tags: Tags = ()
 
-    def for_older_agent(self) -> Disk:
-        return Disk("create", **self.args)
+    def for_older_agent(self) -> Disk | None:
+        return None if self.tags else Disk("create", **self.args)
 
 
 class AttachDisk(Request[Outcome], frozen=True):
@@ -101,6 +107,14 @@ class Disk(Request[Outcome], frozen=True):
     version: int = 0
     note: str = ""
     from_store: bool = False
+
+
+class TagDisk(Request[Outcome], frozen=True):
+    """Add and remove tags of a data disk."""
+
+    disk: DiskName
+    add: Tags = ()
+    remove: Tags = ()
 
 
 class Recover(Request[Outcome], frozen=True):

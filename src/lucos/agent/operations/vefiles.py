@@ -1,0 +1,156 @@
+"""Turns what clients send into VEs and batch jobs that are checked: VE files, or records of their own."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Callable, Iterable
+from concurrent.futures import ThreadPoolExecutor
+from typing import TypeVar
+
+import msgspec
+from msgspec.structs import replace
+
+from lucos.agent.operations.context import Context, Permission
+from lucos.api import requests
+from lucos.api.protocol import REQUEST_BYTES_MAX
+from lucos.environments.ownrules import own_rules
+from lucos.environments.reading import Reading, reading_of
+from lucos.environments.validation import checked_ve, checked_vjob
+from lucos.environments.vefile import parse_fleet, parse_ve, parse_vjobs
+from lucos.environments.writing import Rows, Table, toml_of
+from lucos.errors import InputError, Refused
+from lucos.model import Constraint, VirtualEnvironment, Vjob, VmSpec
+from lucos.model.fleet import Fleet, Rollout
+from lucos.model.vefile import VeFile
+
+T = TypeVar("T")
+# A large file takes seconds. In the loop it would stall membership, and in the loop's own threads, disks.
+_PARSER = ThreadPoolExecutor(1, "ve-files")
+
+
+async def ve_from(
+    context: Context, record: VirtualEnvironment | None, file: VeFile | None, *, warn: bool = True
+) -> VirtualEnvironment:
+    """The VE of a request, which has one of the two."""
+
+    def read(notes: list[str]) -> VirtualEnvironment:
+        if file and not record:
+            reading = reading_of(file, notes if warn else [])
+            return _allowed(context, parse_ve(file.text, file=file.name, reading=reading))
+        if record and not file:
+            return _allowed(context, checked_ve(record))
+        raise InputError("the request must describe its VMs exactly once", hint="send a VE file as `file`")
+
+    return await _off_loop(context, read)
+
+
+async def fleet_from(context: Context, record: Fleet | None, file: VeFile | None, count: int) -> Fleet:
+    """As `ve_from`. A `count` replaces those in the file."""
+    if record or not file:
+        ve = await ve_from(context, record.ve if record else None, file)
+        return Fleet(ve, record.rollout if record else Rollout())
+
+    def read(notes: list[str]) -> Fleet:
+        fleet = parse_fleet(file.text, file=file.name, reading=reading_of(file, notes), count=count)
+        return replace(fleet, ve=_allowed(context, fleet.ve))
+
+    return await _off_loop(context, read)
+
+
+async def vjobs_from(context: Context, request: requests.Submit) -> list[Vjob]:
+    def read(notes: list[str]) -> list[Vjob]:
+        vjobs = [*map(checked_vjob, request.vjobs)]
+        room_bytes = REQUEST_BYTES_MAX
+        for job in request.files:
+            more = _vjobs_of(job, reading_of(job.file, notes))
+            room_bytes = _room_after("the batch jobs", (vm for each in more for vm in each.vms), room_bytes)
+            vjobs += more
+        for vjob in vjobs:
+            _check_reach(context, {rule: None for vm in vjob.vms for rule in vm.constraints}, vjob.vms)
+        return [replace(vjob, user=vjob.user or context.caller.name) for vjob in vjobs]
+
+    return await _off_loop(context, read)
+
+
+def _vjobs_of(job: requests.JobFile, reading: Reading) -> list[Vjob]:
+    vjobs = parse_vjobs(job.file.text, file=job.file.name, name=job.name, only=job.only, reading=reading)
+    if reading.inputs and not job.input:
+        raise InputError("its input was not sent", file=job.file.name, hint="upload it first")
+    given = {"priority": job.priority, "duration_s": job.duration_s, "deadline_s": job.deadline_s}
+    said = {field: value for field, value in given.items() if value is not None}
+    command = vjobs[0].command and replace(vjobs[0].command, input=job.input)
+    return [replace(vjob, command=command, user=job.user, **said) for vjob in vjobs]
+
+
+async def launched(context: Context, request: requests.Launch) -> VirtualEnvironment:
+    """The VE of the file that the request stands for."""
+    text = _file_of(request)
+
+    def no_key(name: object) -> str:
+        raise InputError(f"{str(name)[:40]!r} is not a public key", hint="take that line out of ~/.ssh")
+
+    try:
+        return await _off_loop(context, lambda _: parse_ve(text, reading=Reading(no_key)))
+    except InputError as error:  # there is no file in which to look for a line
+        raise InputError(re.sub(r"^\d+:\d+: ", "", error.message), hint=error.hint) from None
+
+
+def _file_of(request: requests.Launch) -> str:
+    name = request.name
+    vm: Rows = {"name": name, "cpu": request.cpu, "memory_mib": request.memory_mib}
+    vm |= {"disk_gib": request.disk_gib or None, "lan": request.lan or None}
+    ve: Rows = {"name": name, "image": request.image, "tags": list(request.tags) or None}
+    tables: list[Table] = [("[ve]", ve), ("[[vm]]", vm)]
+    if request.publish or not request.lan:
+        tables.append(("[network]", {"uplink": True}))
+    for ports in request.publish:
+        port, _, at = ports.partition(":")
+        if not (_is_port(port) and (_is_port(at) or ":" not in ports)):
+            raise InputError(f"--publish: {ports!r} is not a port", hint="write 443, or 443:8443")
+        tables.append(("[[publish]]", {"port": int(port), "to": f"{name}:{at or port}"}))
+    if request.restart:
+        tables.append(("[reliability]", {"restart": request.restart}))
+    if request.ssh_keys:
+        tables.append(("[cloud-init]", {"ssh_keys": list(request.ssh_keys)}))
+    return toml_of(tables)
+
+
+def _is_port(text: str) -> bool:
+    return text.isdecimal() and len(text) < 10 and 0 < int(text) < 65536
+
+
+async def _off_loop(context: Context, read: Callable[[list[str]], T]) -> T:
+    """Run `read` in the parser's thread, and pass on its notes about rules."""
+    notes: list[str] = []
+    found = await asyncio.get_running_loop().run_in_executor(_PARSER, read, notes)
+    for note in notes:
+        await context.warn("rules", f"{note}; --rules-for-all has it bind them")
+    return found
+
+
+def _allowed(context: Context, ve: VirtualEnvironment) -> VirtualEnvironment:
+    _room_after(ve.name, ve.vms)
+    _check_reach(context, ve.constraints, ve.vms)
+    return ve
+
+
+def _room_after(what: str, vms: Iterable[VmSpec], room_bytes: int = REQUEST_BYTES_MAX) -> int:
+    """A short file can describe gigabytes, as each VM carries its rules. So this adds them up VM by VM."""
+    for vm in vms:
+        if (room_bytes := room_bytes - len(msgspec.json.encode(vm))) < 0:
+            limit = f"more than the {REQUEST_BYTES_MAX >> 20} MiB that an agent takes"
+            hint = "describe the VMs in several VEs, or with fewer rules"
+            raise InputError(f"too large: the VMs of {what} and their rules have {limit}", hint=hint)
+    return room_bytes
+
+
+def _check_reach(context: Context, rules: Iterable[Constraint], vms: Iterable[VmSpec]) -> None:
+    """Rules that bind the VMs of other VEs concern all owners."""
+    if Permission.GOVERN in context.caller.permissions:
+        return
+    ids = [vm.id for vm in vms]
+    for rule in rules:
+        if own_rules([rule], ids, []) != [rule]:
+            why = f"{rule} binds the VMs of all VEs, and {context.caller.name} lacks the permission to govern"
+            raise Refused(why, hint="leave --rules-for-all out")
