@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from lucos.agent.disks import LEAVES_TAG, PEERS_MAX, SITE_PEERS, peers_of
-from lucos.agent.doctor.replicas import judge_replicas
+from lucos.agent.doctor.replicas import judge_replicas, judge_store_sites
 from lucos.environments.vefile import parse_ve
 from lucos.errors import InputError
 from lucos.hypervisors.disks import Disks
@@ -79,3 +79,11 @@ def test_a_luc_says_what_it_lacks_to_outlive_a_site(sites: str, lack: str) -> No
     hosts = {f"h{number}": site for number, site in enumerate(sites)}
     found = [finding.text for finding in judge_replicas("h0", [db(FAR)], hosts, hosts)]
     assert [lack in text for text in found] == [True] * bool(lack)
+
+
+def test_the_doctor_says_when_images_have_yet_to_reach_a_second_site() -> None:
+    (found,) = judge_store_sites("h0", [db(FAR)], ["paris"])
+    assert found.text.startswith("shop.db: images are not yet on two sites")
+    assert not judge_store_sites("h0", [db()], ["paris"])
+    assert not judge_store_sites("h0", [db(FAR)], ["lyon", "paris"])
+    assert not judge_store_sites("h0", [db(FAR)], None)

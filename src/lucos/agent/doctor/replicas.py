@@ -4,12 +4,16 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping
+from contextlib import suppress
 
+from lucos.agent.disks import disks_dir
 from lucos.agent.registry import known
 from lucos.agent.registry.steps import majority
 from lucos.agent.surroundings import Surroundings
 from lucos.api.answers import Finding, Status
 from lucos.environments.protection import has_kept_disks
+from lucos.errors import LucError
+from lucos.images.serving import control, protocol
 from lucos.model import VmSpec
 from lucos.model.durability import REPLICATED
 from lucos.overlay.members import Status as MemberStatus
@@ -23,6 +27,24 @@ def examine_replicas(agent: Surroundings, vms: Collection[VmSpec]) -> list[Findi
     sites = {m.node: m.site for m in agent.members() if m.status is not MemberStatus.LEFT}
     keepers = known(agent.config).members if agent.config.registry.managed else ()
     return [*judge_replicas(agent.node, vms, sites, keepers)]
+
+
+def examine_store_sites(agent: Surroundings, vms: Collection[VmSpec]) -> list[Finding]:
+    """Blocks. Nothing while the disk service or the registry is away: other checks say that."""
+    if any(vm.other_site for vm in vms) and len({member.site for member in agent.members()}) > 1:
+        with suppress(LucError):
+            sites = control.ask(disks_dir(agent.config), protocol.StoreSites())
+            return judge_store_sites(agent.node, vms, sites)
+    return []
+
+
+def judge_store_sites(node: str, vms: Collection[VmSpec], sites: Collection[str] | None) -> list[Finding]:
+    """`sites` have copies of all images; None for stores that the administrator chose."""
+    apart = [vm.id for vm in vms if vm.other_site]
+    if sites is None or len(sites) > 1 or not apart:
+        return []
+    text = f"{listed(apart, 3)}: images are not yet on two sites, so a restart may wait for a lost site"
+    return [Finding(node, CHECK, Status.WARNING, text, "hosts copy them by themselves; luc doctor, later")]
 
 
 def judge_risks(snapshots: Mapping[str, Snapshot]) -> Iterator[Finding]:

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 
 from lucos.agent.asking import lineages_of, reports_of, survey_of
-from lucos.agent.doctor.replicas import examine_replicas, judge_risks
+from lucos.agent.doctor.replicas import examine_replicas, examine_store_sites, judge_risks
 from lucos.agent.surroundings import Surroundings
 from lucos.api.answers import Finding, Status
 from lucos.environments.protection import REPLICATING_HOSTS, has_kept_disks, may_go_back
@@ -32,9 +33,11 @@ async def examine_volumes(agent: Surroundings) -> list[Finding]:
         return []
     hosts = {host for lineage in lineages.values() for volume in lineage.volumes for host in volume.hosts}
     reports = await reports_of(agent, hosts & survey.snapshots.keys())
+    vms = [vm for ve in survey.ves for vm in ve.on]
     found = [
         *judge_volumes(agent.node, lineages.values(), reports, hosts - reports.keys()),
-        *examine_replicas(agent, [vm for ve in survey.ves for vm in ve.on]),
+        *examine_replicas(agent, vms),
+        *await asyncio.to_thread(examine_store_sites, agent, vms),
         *judge_risks(survey.snapshots),
         *judge_ves(agent.node, survey.ves, len(survey.snapshots)),
     ]
