@@ -18,9 +18,10 @@ from typer.main import get_command
 
 from lucos import errors
 from lucos.agent import config
+from lucos.agent.operations import TABLE
 from lucos.api import answers, protocol
-from lucos.api.requests import REQUESTS
-from lucos.cli.main import SECTIONS, app
+from lucos.api.requests import REQUESTS, OperationRow
+from lucos.cli.main import app, sections
 from lucos.deprecated import MOVED
 from lucos.model import VE_LIFE, VM_LIFE, Event, mermaid
 from lucos.model.lifecycle import VOLUME_LIFE
@@ -123,6 +124,7 @@ def api_structs() -> str:
         answers.Outcome,
         answers.DrainReport,
         answers.Proposal,
+        OperationRow,
         Event,
     )
     return "\n".join(section(struct) for struct in structs)
@@ -130,7 +132,7 @@ def api_structs() -> str:
 
 def operations() -> str:
     """A table of what an agent can be asked; arguments with a default may be left out."""
-    rows = ["| op | args | result | |", "| --- | --- | --- | --- |"]
+    rows = ["| op | args | result | needs | id | |", "| --- " * 6 + "|"]
     for op, request in REQUESTS.items():
         fields = [
             field.name if field.required else f"{field.name} = {msgspec.json.encode(field.default).decode()}"
@@ -139,7 +141,10 @@ def operations() -> str:
         kind = request.result_type()
         result = re.sub(r"\w+\.", "", str(kind) if get_args(kind) else kind.__name__)
         about = " ".join((vars(request)["__doc__"] or "").split())  # a table's row is one line
-        rows.append(f"| `{op}` | {', '.join(f'`{field}`' for field in fields)} | `{result}` | {about} |")
+        args, entry = ", ".join(f"`{field}`" for field in fields), TABLE[request]
+        rows.append(
+            f"| `{op}` | {args} | `{result}` | {entry.needs} | {'yes' if entry.recorded else ''} | {about} |"
+        )
     return "\n".join(rows).replace("`NoneType`", "null") + "\n"
 
 
@@ -162,7 +167,7 @@ def commands() -> str:
 
     return "\n".join(
         f"## {title}\n\n" + table([["command", "what it does"], *rows(get_command(app), names, "luc")])
-        for title, names in SECTIONS.items()
+        for title, names in sections().items()
     )
 
 

@@ -19,22 +19,30 @@ from support.asking import Client
 class SimulatedAgent(agent.SimulatedAgent):
     """The agent of `h1` in a simulated LUC, whose time passes only while somebody asks, or by `pass_time`."""
 
-    def __init__(self, socket: Path, scheduler: SchedulerSettings, nodes: int = 2) -> None:
-        luc = SimulatedLuc.small(1, nodes, scheduler=scheduler)
-        luc.settle()
-        super().__init__(luc, "h1")
-        self._client = Client(self.luc)
-        self._loop = asyncio.new_event_loop()
+    def __init__(
+        self, socket: Path, scheduler: SchedulerSettings, nodes: int = 2, beside: SimulatedAgent | None = None
+    ) -> None:
+        """`beside` another, this is the agent of `h2` in that one's LUC. Close it first."""
+        self._thread: threading.Thread | None = None
+        if beside:
+            super().__init__(beside.luc, "h2")
+            self._client, self._loop = beside._client, beside._loop
+        else:
+            luc = SimulatedLuc.small(1, nodes, scheduler=scheduler)
+            luc.settle()
+            super().__init__(luc, "h1")
+            self._client, self._loop = Client(self.luc), asyncio.new_event_loop()
+            self._thread = threading.Thread(target=self._loop.run_forever)
+            self._thread.start()
         self._api = Api(self, socket)  # type: ignore[arg-type]
-        self._thread = threading.Thread(target=self._loop.run_forever)
-        self._thread.start()
         self._in_loop(self._api.start())
 
     def close(self) -> None:
         self._in_loop(self._api.close())
-        self._loop.call_soon_threadsafe(self._loop.stop)
-        self._thread.join(10)
-        self._loop.close()
+        if self._thread:
+            self._loop.call_soon_threadsafe(self._loop.stop)
+            self._thread.join(10)
+            self._loop.close()
 
     def _in_loop(self, work: Any) -> None:
         asyncio.run_coroutine_threadsafe(work, self._loop).result(600)

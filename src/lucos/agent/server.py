@@ -9,7 +9,7 @@ import socket
 import struct
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from functools import partial
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -17,6 +17,7 @@ import msgspec
 
 from lucos.agent.console import SocketStream
 from lucos.agent.operations import TABLE, Caller, Context, Permission, answer
+from lucos.agent.operations.journal import Run
 from lucos.agent.operations.names import respelled
 from lucos.agent.operations.records import repeated
 from lucos.agent.operations.table import check_permission
@@ -155,7 +156,23 @@ async def _result(
     if entry.needs is Permission.LOOK or not (entry.recorded or key):
         return await _while_connected(_in_any_case(context, request), reader)
     check_permission(context, request)
-    run = await context.agent.journal.start(context, request, key, partial(_in_any_case, request=request))
+
+    async def work(run: Run) -> T:
+        async def emit(event: Event) -> None:
+            run.tell(event)
+            await context.emit(event)
+
+        own = replace(context, id=run.row.id, emit=emit, cancellation=run.cancellation)
+        return await _in_any_case(own, request)
+
+    run = await context.agent.journal.start(
+        context.caller.name,
+        request,
+        key,
+        work,
+        keeps_result=entry.recorded,
+        interruptible=entry.interruptible,
+    )
     if isinstance(run, str):
         tell_id(run)
         return await _while_connected(repeated(context, request, run), reader)

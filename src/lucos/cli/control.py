@@ -352,8 +352,14 @@ def console(vm: Vm, socket: Socket = "") -> None:
 
 def act(request: Request[T], doing: str, watch: bool, socket: str, timeout_s: float = ACTION_TIMEOUT_S) -> T:
     """Ask the agent for a change, and show its events meanwhile."""
-    with working(doing, watch=watch, goes_on=True) as tell:
-        return Client(socket).call(request, on_event=tell, answer_timeout_s=timeout_s)
+    client = Client(socket)
+    try:
+        with working(doing, watch=watch, goes_on=True) as tell:
+            return client.call(request, on_event=tell, answer_timeout_s=timeout_s)
+    except KeyboardInterrupt:
+        if client.operation_id:
+            say(f"luc operation wait {client.operation_id} shows how it ends")
+        raise
 
 
 def report(outcomes: list[Outcome], output: Format, empty: str = "nothing") -> None:

@@ -5,6 +5,8 @@ from __future__ import annotations
 import io
 import os
 import sys
+from collections.abc import Callable
+from functools import partial
 from importlib import import_module
 from typing import Any
 
@@ -42,6 +44,7 @@ SECTIONS: dict[str, dict[str, str]] = {
         "kill": "control",
         "ve": "nodes",
         "queue": "queue",
+        "operation": "operations",
     },
     "Reach guests": {
         "exec": "executing",
@@ -89,6 +92,8 @@ SECTIONS: dict[str, dict[str, str]] = {
     },
 }
 COMMANDS = {name: module for section in SECTIONS.values() for name, module in section.items()}
+MORE = "More"
+"""The heading of the commands that requests declare outside a group."""
 
 EPILOG = """\b
 Example:
@@ -109,22 +114,42 @@ luc solve, check and explain have other codes: their --help lists them.
 """
 
 
+def _declared(*group: str) -> dict[str, Callable[[], Any]]:
+    """What makes each command that a request declares in this group, or at the top."""
+    from lucos.cli.declared import declared, make_command
+
+    return {name: partial(make_command, name, kind) for name, kind in declared(*group).items()}
+
+
+def sections() -> dict[str, list[str]]:
+    """The names of all commands, by their headings."""
+    found = {title: list(names) for title, names in (SECTIONS | {MORE: _declared()}).items()}
+    return {title: names for title, names in found.items() if names}
+
+
 class LazyGroup(HelpfulGroup):
     """The commands of `COMMANDS`, each built when it is asked for: `luc ps` imports nothing of `luc lab`."""
 
     def list_commands(self, ctx: Any) -> list[str]:  # noqa: ARG002
-        return list(COMMANDS)
+        return [*COMMANDS, *_declared()]
 
     def get_command(self, ctx: Any, cmd_name: str) -> Any:  # noqa: ARG002
+        command: Any
         if cmd_name not in COMMANDS:
+            if make := _declared().get(cmd_name):
+                command = make()
+                command.rich_help_panel = MORE
+                return command
             return None
         module = import_module(f"lucos.cli.{COMMANDS[cmd_name]}")
-        command: Any = get_group(module.app).commands[cmd_name]
+        command = get_group(module.app).commands[cmd_name]
+        if isinstance(command, HelpfulGroup):
+            command.commands.update({name: make() for name, make in _declared(cmd_name).items()})
         command.rich_help_panel = next(title for title, names in SECTIONS.items() if cmd_name in names)
         return command
 
     def resolve_command(self, ctx: Any, args: list[str]) -> Any:
-        if args and not args[0].startswith("-") and args[0] not in COMMANDS:
+        if args and not args[0].startswith("-") and args[0] not in COMMANDS and args[0] not in _declared():
             from lucos.cli.words import hint_for
 
             raise InputError(f"there is no command {args[0]!r}", hint=hint_for(args[0], COMMANDS))

@@ -5,13 +5,14 @@ from __future__ import annotations
 import time
 
 from lucos.api.answers import CheckpointRow, DiskRow, NodeRow, Outcome, VeRow, VjobRow, VmRow
+from lucos.api.requests import OperationRow
 from lucos.cli.render import Column
 from lucos.model.moving import LARGE_MIB
 from lucos.plain import amount, lasted, listed
 
 _STYLES = {
-    "green": ("running", "alive", "up", "ok"),
-    "yellow": ("paused", "suspect", "waiting", "restoring", "stopping", "unconfirmed", "cut"),
+    "green": ("running", "alive", "up", "ok", "done"),
+    "yellow": ("paused", "suspect", "waiting", "restoring", "stopping", "unconfirmed", "cut", "unknown"),
     "red": ("dead", "killed", "crashed", "failed", "stuck"),
     "blue": ("sleeping",),
     "dim": ("ready", "left", "stopped", "terminated"),
@@ -218,6 +219,24 @@ OUTCOME_COLUMNS = (
     Column("WHY", lambda r: r.error or r.note),
 )
 
+
+def _operation_note(row: OperationRow) -> str:
+    if row.error:
+        return row.error.message
+    return row.note or (f"{row.progress.subject} {row.progress.text}" if row.progress else "")
+
+
+OPERATION_COLUMNS = (
+    Column("ID", lambda r: r.id, keep=True),
+    Column("OPERATION", lambda r: f"{r.op} {r.subject}".rstrip()),
+    Column("STATE", lambda r: r.state, lambda r: state_style(r.state), keep=True),
+    Column("BY", lambda r: r.caller),
+    Column("NODE", lambda r: r.node),
+    Column("STARTED", lambda r: moment(r.started_s), keep=True),
+    Column("TOOK", lambda r: seconds(r.ended_s - r.started_s) if r.ended_s else "", right=True),
+    Column("NOTE", _operation_note),
+)
+
 COLUMNS: dict[type, tuple[Column, ...]] = {
     VmRow: VM_COLUMNS,
     NodeRow: NODE_COLUMNS,
@@ -226,6 +245,7 @@ COLUMNS: dict[type, tuple[Column, ...]] = {
     CheckpointRow: CHECKPOINT_COLUMNS,
     DiskRow: DISK_COLUMNS,
     Outcome: OUTCOME_COLUMNS,
+    OperationRow: OPERATION_COLUMNS,
 }
 
 

@@ -10,6 +10,7 @@ from enum import StrEnum
 from lucos.actors.process import user_name
 from lucos.agent.asking import Emit
 from lucos.agent.console import ByteStream
+from lucos.agent.operations.journal import Cancellation
 from lucos.agent.parts import Parts
 from lucos.api.answers import WARNING
 from lucos.errors import InputError
@@ -37,20 +38,6 @@ class Caller:
     def local(cls, uid: int) -> Caller:
         """A user of this host. Whoever can open the agent's socket has all permissions."""
         return cls(user_name(uid), uid, frozenset(Permission))
-
-
-@dataclass
-class Cancellation:
-    """`why`: somebody wants the operation to end. `begun`: the hosts have got an order."""
-
-    interruptible: bool = True
-    why: str = ""
-    begun: bool = False
-
-    @property
-    def ordered(self) -> bool:
-        """Whether the handler must go on, to learn what comes of its order."""
-        return self.begun and not self.interruptible
 
 
 @dataclass(frozen=True)

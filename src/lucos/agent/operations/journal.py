@@ -15,7 +15,6 @@ import time
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from dataclasses import dataclass, field
-from dataclasses import replace as with_fields
 from functools import partial
 from hashlib import sha256
 from typing import Any
@@ -26,8 +25,6 @@ from msgspec.structs import replace
 from lucos.actors import Message, address
 from lucos.actors.ports import REGISTRY, RegistryGet, RegistryReply
 from lucos.agent.asking import explained
-from lucos.agent.operations.context import Cancellation, Context
-from lucos.agent.operations.table import TABLE
 from lucos.agent.surroundings import Surroundings
 from lucos.api.answers import DrainReport
 from lucos.api.errors import Failure, defect
@@ -58,7 +55,6 @@ RETRY_S = 2.0
 RECORD_WAIT_S = 1.0
 
 log = logging.getLogger("lucos.api")
-Work = Callable[[Context], Coroutine[Any, Any, Any]]
 
 
 class AskOperation(Message, frozen=True):
@@ -84,6 +80,20 @@ class _Stored(msgspec.Struct, frozen=True):
 
 
 @dataclass
+class Cancellation:
+    """`why`: somebody wants the operation to end. `begun`: the hosts have got an order."""
+
+    interruptible: bool = True
+    why: str = ""
+    begun: bool = False
+
+    @property
+    def ordered(self) -> bool:
+        """Whether the handler must go on, to learn what comes of its order."""
+        return self.begun and not self.interruptible
+
+
+@dataclass
 class Run:
     """An operation of this agent. `work` has the whole result, and `row` what all may see of it."""
 
@@ -94,6 +104,10 @@ class Run:
     keeping: asyncio.Task[None] = field(init=False)
     version: int = 0
     raised: LucError | None = None
+
+    def tell(self, progress: Event) -> None:
+        if not self.row.ended_s:
+            self.row = replace(self.row, progress=progress)
 
     def cancel(self, why: str) -> None:
         if self.work.done() or self.cancellation.why:
@@ -125,28 +139,30 @@ class Journal:
 
     # --- running ----------------------------------------------------------------------------------------
 
-    async def start(self, context: Context, request: Request[Any], key: str, work: Work) -> Run | str:
+    async def start(
+        self,
+        caller: str,
+        request: Request[Any],
+        key: str,
+        work: Callable[[Run], Coroutine[Any, Any, Any]],
+        *,
+        keeps_result: bool,
+        interruptible: bool,
+    ) -> Run | str:
         """Start `work`. If the caller has used the `key` before, return the id of that operation instead.
 
         Without a key, the operation does not wait for the registry.
         """
         self._make_room()
-        caller = context.caller.name
         name = _digest(caller, key)[:12] if key else secrets.token_hex(6)
         row = OperationRow(name, request.op, request.subject[:200], caller, self._agent.node, time.time())
         digest = _digest(request.op, request.args) if key else ""
-        run = Run(row, digest, Cancellation(TABLE[type(request)].interruptible))
+        run = Run(row, digest, Cancellation(interruptible))
         if key and not await self._claim(run):
             return name
-
-        async def emit(event: Event) -> None:
-            run.row = replace(run.row, progress=event)
-            await context.emit(event)
-
         self._runs[name] = run
-        own = with_fields(context, id=name, emit=emit, cancellation=run.cancellation)
-        run.work = asyncio.create_task(work(own))
-        run.work.add_done_callback(partial(_note_end, run, TABLE[type(request)].recorded))
+        run.work = asyncio.create_task(work(run))
+        run.work.add_done_callback(partial(_note_end, run, keeps_result))
         run.keeping = asyncio.create_task(self._keep(run))
         return run
 
@@ -256,9 +272,10 @@ class Journal:
         if here := self._here(name, cancel):
             return here
         for row in await self._read(name):
-            return await self._now(row, cancel)
+            if row.id == name:
+                return await self._now(row, cancel)
         raise UnknownObject(
-            f"there is no operation {name}", hint="luc operation ls lists those that are kept"
+            f"there is no operation {name!r}", hint="luc operation ls lists those that are kept"
         )
 
     def _here(self, name: str, cancel: str) -> OperationRow | None:
@@ -311,8 +328,8 @@ def _digest(*values: object) -> str:
 
 
 def _unknown(row: OperationRow, why: str) -> OperationRow:
-    shows = f"luc info {row.subject} and luc events show" if row.subject else "luc events shows"
-    error = Unreachable(f"the result of operation {row.id} is unknown: {why}", hint=f"{shows} what was done")
+    hint = "luc events and luc ps -a show what was done"
+    error = Unreachable(f"the result of operation {row.id} is unknown: {why}", hint=hint)
     return replace(row, state=OperationState.UNKNOWN, error=Failure.of(error))
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from typing import TypeVar
 
 import msgspec
@@ -10,9 +11,11 @@ from msgspec.structs import replace
 
 from lucos.agent.operations.context import Context, Permission
 from lucos.agent.operations.table import operation
+from lucos.agent.operations.trackers import QUIET_S
 from lucos.api import requests
 from lucos.api.requests import OperationRow, OperationState
 from lucos.errors import Refused, ResultLost, Unreachable
+from lucos.model import Event
 
 POLL_S = 0.5
 T = TypeVar("T")
@@ -70,10 +73,15 @@ async def repeated(context: Context, request: requests.Request[T], name: str) ->
 
 async def _ended(context: Context, name: str) -> OperationRow:
     """Pass on the operation's progress until it runs no longer."""
-    told = None
+    clock = asyncio.get_running_loop().time
+    told, told_s = None, clock()
     while _runs(row := await context.agent.journal.find(name)):
         if row.progress and row.progress != told:
-            await context.emit(told := row.progress)
+            told, told_s = row.progress, clock()
+            await context.emit(told)
+        elif clock() > told_s + QUIET_S:
+            told_s = clock()
+            await context.emit(Event(time.time(), row.node, "vm.progress", row.subject, "under way"))
         await asyncio.sleep(POLL_S)
     return row
 

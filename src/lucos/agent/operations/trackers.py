@@ -46,7 +46,10 @@ async def narrated(context: Context, work: Awaitable[Any], about: set[str]) -> A
     try:
         while not task.done() or not queue.empty():
             getter = asyncio.ensure_future(queue.get())
-            await asyncio.wait({task, getter}, timeout=QUIET_S, return_when=asyncio.FIRST_COMPLETED)
+            try:
+                await asyncio.wait({task, getter}, timeout=QUIET_S, return_when=asyncio.FIRST_COMPLETED)
+            finally:
+                getter.cancel()
             now_s = task.get_loop().time()
             if getter.done():
                 event = getter.result()
@@ -54,8 +57,6 @@ async def narrated(context: Context, work: Awaitable[Any], about: set[str]) -> A
                 if event.subject in about or (dot and about & {f"{ve}.*", f"*.{name}"}):
                     said_s = now_s
                     await context.emit(event)
-            else:
-                getter.cancel()
             if now_s >= said_s + QUIET_S:
                 said_s, subject = now_s, min(about, default="")
                 await context.emit(

@@ -31,7 +31,7 @@ class Request(msgspec.Struct, Generic[R], frozen=True, forbid_unknown_fields=Tru
     @property
     def subject(self) -> str:
         """The name of what the request is about; "" if it has none."""
-        for field in ("target", "disk", "vm", "ve", "fleet", "name", "node", "image", "file"):
+        for field in ("target", "disk", "vm", "ve", "fleet", "name", "node", "image", "reference", "file"):
             value = getattr(self, field, None)
             value = getattr(value, "ve", value)
             if isinstance(name := getattr(value, "name", value), str) and name:

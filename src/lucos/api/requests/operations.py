@@ -12,8 +12,6 @@ from lucos.api.requests.base import Command, Request
 from lucos.model import Event
 from lucos.model.ready import ready
 
-OperationId = Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f]{12}\Z")]
-
 
 class OperationState(StrEnum):
     RUNNING = "running"
@@ -27,7 +25,7 @@ class OperationState(StrEnum):
 class OperationRow(msgspec.Struct, frozen=True):
     """An operation that has an id.
 
-    `subject`: the VM, VE, disk, job or host that it is about.
+    `subject`: what it is about, such as a VM, a host or a VE file.
     `caller`: who asked for it.
     `node`: the host that was asked, and runs it.
     `started_s`: Unix time.
@@ -71,7 +69,7 @@ class ShowOperation(Request[OperationRow], frozen=True):
     """
 
     command: ClassVar = Command("operation show", example="3f9c01d27ab4")
-    id: OperationId
+    id: str
 
 
 class WaitOperation(Request[OperationRow], frozen=True):
@@ -82,7 +80,7 @@ class WaitOperation(Request[OperationRow], frozen=True):
     """
 
     command: ClassVar = Command("operation wait", example="3f9c01d27ab4")
-    id: OperationId
+    id: str
     timeout_s: Annotated[float, msgspec.Meta(ge=0)] | None = None
 
 
@@ -93,4 +91,4 @@ class CancelOperation(Request[OperationRow], frozen=True):
     """
 
     command: ClassVar = Command("operation cancel", example="3f9c01d27ab4")
-    id: OperationId
+    id: str

@@ -1,0 +1,13 @@
+"""The group luc operation. The requests in `lucos.api.requests.operations` declare its commands."""
+
+from __future__ import annotations
+
+import typer
+
+from lucos.cli.options import group
+
+app = typer.Typer()
+app.add_typer(
+    group("Work that was asked of any host: how it stands, and how it ended.", "luc operation ls"),
+    name="operation",
+)
