@@ -16,7 +16,30 @@ A message says what is at fault and what to do; `hint` is printed on a line of i
 
 from __future__ import annotations
 
+from enum import StrEnum
+
 from lucos.plain import one_line
+
+
+class ErrorKind(StrEnum):
+    """The class of an error, in a reply that has its text. `NONE` is for a reply without an error."""
+
+    NONE = ""
+    OTHER = "LucError"
+    INPUT_ERROR = "InputError"
+    UNKNOWN_OBJECT = "UnknownObject"
+    ALREADY_EXISTS = "AlreadyExists"
+    ENVIRONMENT_MISSING = "EnvironmentMissing"
+    UNREACHABLE = "Unreachable"
+    REGISTRY_FAILED = "RegistryFailed"
+    REFUSED = "Refused"
+    OPERATION_FAILED = "OperationFailed"
+    RESULT_LOST = "ResultLost"
+
+    @classmethod
+    def _missing_(cls, _value: object) -> ErrorKind:
+        """A host of a later release may have more kinds, and its reply must not be dropped."""
+        return cls.OTHER
 
 
 class LucError(Exception):
@@ -35,9 +58,9 @@ class LucError(Exception):
         return f"{self.message} ({self.hint})" if self.hint else self.message
 
     @property
-    def kind(self) -> str:
+    def kind(self) -> ErrorKind:
         """The name that travels on the wire, of the nearest class of this module; see `from_wire`."""
-        return next(cls.__name__ for cls in type(self).__mro__ if cls.__name__ in _BY_NAME)
+        return ErrorKind(next(cls.__name__ for cls in type(self).__mro__ if cls.__name__ in _BY_NAME))
 
 
 class InputError(LucError):

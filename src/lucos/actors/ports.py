@@ -21,6 +21,7 @@ import msgspec
 from lucos.actors.attribution import By
 from lucos.actors.keeping import Attachment
 from lucos.actors.message import Message, Reminder
+from lucos.errors import ErrorKind
 from lucos.model import AnyAction, Resume, VmSpec, VmState
 from lucos.model.commands import FilePiece, Shell
 from lucos.placement.problem import Budget, Problem, Solution
@@ -100,7 +101,7 @@ class Performed(Message, frozen=True):
     call_id: int
     ok: bool
     error: str = ""
-    kind: str = ""
+    kind: ErrorKind = ErrorKind.NONE
     duration_s: float = 0.0
     downtime_ms: float = 0.0
     version: int = 0
@@ -458,4 +459,4 @@ class Solved(Message, frozen=True):
     call_id: int
     solution: Solution | None = None
     error: str = ""
-    kind: str = ""
+    kind: ErrorKind = ErrorKind.NONE

@@ -14,7 +14,7 @@ from lucos.actors.ports import REGISTRY, RegistryGet, RegistryReply
 from lucos.agent.registry import health
 from lucos.agent.surroundings import Surroundings
 from lucos.environments.messages import ENVIRONMENTS, Survey, Surveyed
-from lucos.errors import LucError, RegistryFailed, Unreachable, from_wire
+from lucos.errors import ErrorKind, LucError, Unreachable, from_wire
 from lucos.model import Event
 from lucos.model.events import EventKind
 from lucos.model.overload import Overload, overload_of
@@ -43,7 +43,7 @@ async def survey_of(agent: Surroundings, ve: str = "") -> Surveyed:
     """All hosts that answer and all VEs on record, or at least those of `ve`. Raises `Unreachable`."""
     answer = await _survey(agent, ve)
     if answer.error:
-        raise await explained(agent, RegistryFailed.__name__, answer.error)
+        raise await explained(agent, ErrorKind.REGISTRY_FAILED, answer.error)
     return answer
 
 
@@ -121,7 +121,7 @@ async def documents_of(agent: Surroundings, prefix: str, kind: type[T]) -> tuple
     assert isinstance(reply, RegistryReply)
     found, error = decode(reply, kind)
     if error:
-        raise await explained(agent, RegistryFailed.__name__, error)
+        raise await explained(agent, ErrorKind.REGISTRY_FAILED, error)
     return found
 
 
@@ -133,7 +133,7 @@ async def _survey(agent: Surroundings, ve: str = "", *, quick: bool = False) -> 
 
 async def explained(agent: Surroundings, kind: str, error: str, hint: str = "") -> LucError:
     """Turn a tracker's error into one for users. A registry failure names the members that are down."""
-    if kind == RegistryFailed.__name__:
+    if kind == ErrorKind.REGISTRY_FAILED:
         return Unreachable(await _blame(agent, error), hint=hint or "luc doctor says what to do")
     return from_wire(kind, error, hint)
 

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import msgspec
 
-from lucos.errors import InputError, LucError, Refused, from_wire
+from lucos.errors import ErrorKind, InputError, LucError, Refused, from_wire
 from lucos.model.ready import ready
 
 
@@ -24,7 +24,7 @@ class UnknownOperation(InputError):
 class Failure(msgspec.Struct, frozen=True):
     """An error on the wire. `kind` is the name of its class in `lucos.errors`."""
 
-    kind: str = "LucError"
+    kind: ErrorKind = ErrorKind.OTHER
     message: str = ""
     hint: str = ""
 

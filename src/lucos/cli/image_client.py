@@ -16,13 +16,14 @@ import msgspec
 
 from lucos.agent import admin
 from lucos.api import requests
-from lucos.api.answers import WARNING, ImageVersion
+from lucos.api.answers import ImageVersion
 from lucos.api.client import Client, OnEvent
 from lucos.api.diskstream import export_image, import_image
 from lucos.api.errors import UnknownOperation
 from lucos.cli.options import CONFIG
 from lucos.cli.render import say, working
 from lucos.errors import EnvironmentMissing, LucError
+from lucos.model.events import EventKind
 from lucos.plain import one_line
 
 if TYPE_CHECKING:
@@ -116,7 +117,7 @@ class ImageClient:
             tell = held.enter_context(working(doing or "waiting for the image store")) if shown else None
 
             def told(event: Event) -> None:
-                if tell and event.kind == WARNING:
+                if tell and event.kind == EventKind.WARNING:
                     say(one_line(event.text))
                 elif tell:
                     tell(event)

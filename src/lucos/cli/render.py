@@ -15,6 +15,7 @@ import msgspec
 
 from lucos.cli.options import Format
 from lucos.model import Event
+from lucos.model.events import EventKind
 from lucos.plain import one_line
 
 WIDTH_MAX = 100
@@ -151,13 +152,14 @@ def working(what: str, *, watch: bool = False, goes_on: bool = False) -> Iterato
     With `watch` events are lines of their own; else a terminal shows the last one beside a spinner.
     Work that `goes_on` does not end with this process.
     """
-    from lucos.api.answers import WARNING
 
     try:
         with _shown(what, watch) as tell:
             yield (
                 lambda event: (
-                    say(f"warning: {one_line(event.text)}") if event.kind == WARNING else tell(event)
+                    say(f"warning: {one_line(event.text)}")
+                    if event.kind == EventKind.WARNING
+                    else tell(event)
                 )
             )
     except KeyboardInterrupt:
@@ -168,7 +170,7 @@ def working(what: str, *, watch: bool = False, goes_on: bool = False) -> Iterato
 
 def event_printer() -> Callable[[Event], None]:
     """Prints events as lines. Progress that differs only in its figures gets one each `PROGRESS_S`."""
-    from lucos.model.actions import PROGRESS_KINDS
+    from lucos.model.events import PROGRESS_KINDS
 
     last: dict[str, tuple[str, float]] = {}
 

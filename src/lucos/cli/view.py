@@ -11,7 +11,7 @@ import msgspec
 import typer
 
 from lucos.api import requests
-from lucos.api.answers import WARNING, Info, VmRow
+from lucos.api.answers import Info, VmRow
 from lucos.api.client import Client
 from lucos.cli.executing import named
 from lucos.cli.options import Format, Output, Socket, Tagged, examples, tags_of
@@ -19,6 +19,7 @@ from lucos.cli.render import event_line, fact_lines, rows_for_people, show, show
 from lucos.cli.rows import COLUMNS, VM_COLUMNS, workload_word
 from lucos.errors import InputError
 from lucos.model import Event
+from lucos.model.events import EventKind
 from lucos.model.limits import NO_LIMITS
 from lucos.plain import one_line, plain
 
@@ -164,7 +165,7 @@ def events(
     since_s = time.time() - duration_s(since)
 
     def tell(event: Event) -> None:
-        if event.kind == WARNING:
+        if event.kind == EventKind.WARNING:
             warn(event)
             return
         if output is Format.JSON:

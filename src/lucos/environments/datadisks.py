@@ -38,7 +38,7 @@ from lucos.environments.survey import (
     ve_of,
 )
 from lucos.environments.termination import check_ended
-from lucos.errors import AlreadyExists, InputError, LucError, OperationFailed, Refused, from_wire
+from lucos.errors import AlreadyExists, ErrorKind, InputError, LucError, OperationFailed, Refused, from_wire
 from lucos.model import DataDisk, Outcome, VirtualEnvironment, VmSpec
 from lucos.model.datadisk import DISKS_MAX
 from lucos.model.events import EventKind
@@ -52,7 +52,7 @@ from lucos.volumes.transfers import wait_stored
 
 TELLING_S = 40.0
 STORE_S = 60.0
-UNSURE = ("OperationFailed", "Unreachable")
+UNSURE = (ErrorKind.OPERATION_FAILED, ErrorKind.UNREACHABLE)
 """Kinds of error after which the host may still have carried out the order."""
 
 Verb = Callable[[Luc, ManageDisk, DiskRecord], Coroutine[Any, Any, Outcome]]
@@ -258,7 +258,9 @@ async def _check_stored(luc: Luc, disk: DataDisk) -> None:
 async def _in_store(luc: Luc, question: Callable[[int], Any]) -> Performed:
     answer: Performed | None = await luc.calls.reply(HYPERVISOR, question, STORE_S)
     if answer is None or not answer.ok:
-        raise from_wire(*(answer.kind, answer.error) if answer else ("Unreachable", "no answer in time"))
+        raise from_wire(
+            *(answer.kind, answer.error) if answer else (ErrorKind.UNREACHABLE, "no answer in time")
+        )
     return answer
 
 

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 from lucos.actors import Message
 from lucos.environments.addressing import give_addresses
 from lucos.environments.luc import Luc
-from lucos.errors import LucError, Refused
+from lucos.errors import ErrorKind, LucError, Refused
 from lucos.model import VirtualEnvironment, Vjob
 
 
@@ -22,7 +22,7 @@ class VjobsAddressed(Message, frozen=True):
     call_id: int
     vjobs: tuple[Vjob, ...] = ()
     error: str = ""
-    kind: str = ""
+    kind: ErrorKind = ErrorKind.NONE
     hint: str = ""
 
 

@@ -18,7 +18,7 @@ from lucos.environments.placing import Placer, hosts_named
 from lucos.environments.records import PREFIX, decode
 from lucos.environments.survey import left_behind, locations, once_each
 from lucos.environments.surveying import Surveyor
-from lucos.errors import OperationFailed, RegistryFailed
+from lucos.errors import ErrorKind, OperationFailed, RegistryFailed
 from lucos.model import AnyAction, Outcome, Plan, VirtualEnvironment, VmSpec
 from lucos.overlay.members import Member, Status
 from lucos.overlay.messages import MEMBERSHIP, Attend, MembersChanged
@@ -265,7 +265,7 @@ class Luc:
     async def ask_host(self, node: str, order: Callable[[int], Message], timeout_s: float) -> Executed:
         """Give one order. A host that does not answer counts as a failure of the kind `Unreachable`."""
         answer = (await self.ask_hosts({node: order}, {node: node}, timeout_s))[node]
-        return answer or Executed(0, False, f"{node} did not answer", "Unreachable")
+        return answer or Executed(0, False, f"{node} did not answer", ErrorKind.UNREACHABLE)
 
     async def carry_out(
         self,

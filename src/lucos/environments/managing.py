@@ -38,7 +38,7 @@ from lucos.environments.termination import (
     whereabouts,
 )
 from lucos.environments.undolog import Undo, drop_undo, note_undo
-from lucos.errors import InputError, LucError, Refused
+from lucos.errors import ErrorKind, InputError, LucError, Refused
 from lucos.model import (
     Kill,
     Migrate,
@@ -264,7 +264,7 @@ async def _move_anywhere(luc: Luc, request: MoveVm) -> tuple[Outcome]:
             continue
         action = {vm: Migrate(vm, here, node)}
         answer = (await luc.act(action, {vm: here}, "asked to migrate", force=request.force))[vm]
-        if answer is None or answer.ok or answer.kind != Refused.__name__:
+        if answer is None or answer.ok or answer.kind != ErrorKind.REFUSED:
             outcome = outcome_of(vm, node, answer, VmState.RUNNING)
             return (outcome if outcome.ok else replace(outcome, node=here),)
         refusals[answer.error] = None

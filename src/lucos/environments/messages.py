@@ -7,6 +7,7 @@ from math import inf
 import msgspec
 
 from lucos.actors import Message, Reminder
+from lucos.errors import ErrorKind
 from lucos.model import DataDisk, Outcome, Plan, VirtualEnvironment
 from lucos.model.fleet import Fleet
 from lucos.model.proposal import Proposal
@@ -262,7 +263,7 @@ class Planned(Message, frozen=True):
     call_id: int
     proposal: Proposal | None = None
     error: str = ""
-    kind: str = ""
+    kind: ErrorKind = ErrorKind.NONE
     hint: str = ""
 
 
@@ -284,7 +285,7 @@ class Managed(Message, frozen=True):
     call_id: int
     outcomes: tuple[Outcome, ...] = ()
     error: str = ""
-    kind: str = ""
+    kind: ErrorKind = ErrorKind.NONE
     hint: str = ""
 
 

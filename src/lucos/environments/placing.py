@@ -15,7 +15,7 @@ from lucos.actors.ports import SOLVER, Solve, Solved
 from lucos.environments.messages import Surveyed
 from lucos.environments.ownrules import by_vm
 from lucos.environments.survey import locations
-from lucos.errors import InputError, LucError, from_wire
+from lucos.errors import ErrorKind, InputError, LucError, from_wire
 from lucos.model import (
     Boot,
     Configuration,
@@ -196,7 +196,7 @@ def solution_of(answer: Solved | None, problem: Problem, what: str) -> Solution:
     """Return the solution, or raise an error with the text `what` and the solver's reason."""
     why = why_not(answer)
     if why or answer is None or answer.solution is None:
-        kind = answer.kind or "Refused" if answer else "Unreachable"
+        kind = answer.kind or ErrorKind.REFUSED if answer else ErrorKind.UNREACHABLE
         core = answer.solution.core if answer and answer.solution else None
         full = core is not None and any(capacity.resource == "memory_mib" for capacity in core.capacities)
         hint = nodes_left_out(problem) or (_most_memory(problem) if full else "")

@@ -21,7 +21,7 @@ from lucos.environments.records import amend, create, overwrite
 from lucos.environments.removal import only, retire
 from lucos.environments.survey import check_placeable, find_ve, locations
 from lucos.environments.switching import switch
-from lucos.errors import AlreadyExists, LucError, OperationFailed, Refused, Unreachable, from_wire
+from lucos.errors import AlreadyExists, ErrorKind, LucError, OperationFailed, Refused, Unreachable, from_wire
 from lucos.model import Boot, Kill, Outcome, Plan, PlannedAction, VeState, VirtualEnvironment, VmState
 from lucos.model.events import EventKind
 from lucos.plain import counted
@@ -158,7 +158,7 @@ async def _place_and_boot(luc: Luc, ve: VirtualEnvironment, survey: Surveyed, wh
         failed = {boots[n]: answer for n, answer in sorted(answers.items()) if not (answer and answer.ok)}
         if not failed:
             return
-        refused = all(answer is not None and answer.kind == Refused.__name__ for answer in failed.values())
+        refused = all(answer is not None and answer.kind == ErrorKind.REFUSED for answer in failed.values())
         if placement == PLACEMENTS_MAX or not refused:
             action, answer = next(iter(failed.items()))
             if answer and answer.kind:
@@ -167,7 +167,7 @@ async def _place_and_boot(luc: Luc, ve: VirtualEnvironment, survey: Surveyed, wh
             raise OperationFailed(f"{action.vm}: {action.node} did not answer", hint=hint)
         # A host has given its room to other VMs meanwhile: survey again and place the rest.
         survey = await luc.survey_for(ve)
-        cut_off |= {action.node for action, answer in failed.items() if answer and "registry" in answer.error}
+        cut_off |= {action.node for action, answer in failed.items() if answer and answer.lacks_registry}
         if others := {node: each for node, each in survey.snapshots.items() if node not in cut_off}:
             survey = replace(
                 survey,

@@ -50,7 +50,15 @@ from lucos.actors.ports import (
     SetWorkload,
     Subscribe,
 )
-from lucos.errors import EnvironmentMissing, InputError, LucError, OperationFailed, Refused, Unreachable
+from lucos.errors import (
+    EnvironmentMissing,
+    ErrorKind,
+    InputError,
+    LucError,
+    OperationFailed,
+    Refused,
+    Unreachable,
+)
 from lucos.hypervisors import accel
 from lucos.hypervisors.boots import Boots
 from lucos.hypervisors.changing import Changing
@@ -319,7 +327,7 @@ class LibvirtHypervisor:
         started_s = time.monotonic()
 
         def reply(error: LucError | None, done: _Done = _Done()) -> None:  # noqa: B008 - immutable
-            why = (error.in_full, error.kind) if error else ("", "")
+            why = (error.in_full, error.kind) if error else ("", ErrorKind.NONE)
             took_s = time.monotonic() - started_s
             ok, time_s = error is None, time.time()
             self._deliver(sender, Performed(call_id, ok, *why, took_s, **done._asdict(), time_s=time_s))

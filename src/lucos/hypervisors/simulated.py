@@ -52,7 +52,7 @@ from lucos.actors.ports import (
     Subscribe,
 )
 from lucos.actors.world import Timer
-from lucos.errors import LucError, Refused
+from lucos.errors import ErrorKind, LucError, Refused
 from lucos.hypervisors.simulated_disks import Superseded
 from lucos.hypervisors.simulated_fleet import SimulatedFleet
 
@@ -240,7 +240,7 @@ class SimulatedHypervisor(Actor):
             self._answer(call_id, sender)
 
     def _answer(self, call_id: int, sender: str, error: LucError | None = None) -> None:
-        why = (error.message, error.kind) if error else ("", "")
+        why = (error.message, error.kind) if error else ("", ErrorKind.NONE)
         done = Performed(call_id, error is None, *why, time_s=self.world.now_s())
         self.world.send(sender, done)
 

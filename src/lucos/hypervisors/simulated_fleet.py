@@ -15,7 +15,7 @@ import msgspec
 from lucos.actors.keeping import Attachment
 from lucos.actors.ports import DISK_FAILED, DISK_RECOVERED, DISK_TROUBLE, Perform, Performed, VmSample
 from lucos.actors.simulated import Simulation
-from lucos.errors import InputError, LucError, OperationFailed, Refused, UnknownObject
+from lucos.errors import ErrorKind, InputError, LucError, OperationFailed, Refused, UnknownObject
 from lucos.hypervisors.power import Meter, Power
 from lucos.hypervisors.program import Program
 from lucos.hypervisors.simulated_checkpoints import HELD, Checkpoints
@@ -330,7 +330,7 @@ class SimulatedFleet:
         started_s, here = self.simulation.now_s, self._hosts[host]
 
         def finish(error: LucError | None, downtime_ms: float, note: str = "") -> None:
-            why = (error.message, error.kind) if error else ("", "")
+            why = (error.message, error.kind) if error else ("", ErrorKind.NONE)
             took_s = self.simulation.now_s - started_s
             if here.up:
                 done(Performed(request.call_id, error is None, *why, took_s, downtime_ms, note=note))

@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 import msgspec
 
 from lucos.api import answers, requests
-from lucos.api.answers import WARNING, ImageVersion
+from lucos.api.answers import ImageVersion
 from lucos.api.client import Client, OnEvent
 from lucos.api.diskstream import IncomingDisk
 from lucos.errors import InputError, LucError, Refused
@@ -29,6 +29,7 @@ from lucos.images.formats.qemu import Progress
 from lucos.images.library import Library, Source
 from lucos.images.serving.lives import Lives
 from lucos.model import Event
+from lucos.model.events import EventKind
 from lucos.model.tags import changed_tags, checked_tags, has_tags
 from lucos.model.volume import may_be_volume
 
@@ -76,7 +77,7 @@ class ImageOperations:
                 raise
         if lives.has_newer(reference):
             text = f"{reference} is as it was last stored, without what its VM has written since"
-            self.emit(Event(time.time(), self.images.blobs.node, WARNING, reference, text))
+            self.emit(Event(time.time(), self.images.blobs.node, EventKind.WARNING, reference, text))
 
     # --- Import and export ------------------------------------------------------------------------------
 

@@ -38,6 +38,7 @@ from lucos.model.entities import (
     VirtualEnvironment,
     VmSpec,
 )
+from lucos.model.events import EventKind
 from lucos.model.hardware import Hardware
 from lucos.model.lifecycle import (
     VE_LIFE,
@@ -73,6 +74,7 @@ __all__ = [
     "DataDisk",
     "Detail",
     "Event",
+    "EventKind",
     "Hardware",
     "Instance",
     "Interface",

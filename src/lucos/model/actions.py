@@ -5,7 +5,6 @@ from __future__ import annotations
 import msgspec
 
 from lucos.model.checked import VmId
-from lucos.model.events import PROGRESS_KINDS as PROGRESS_KINDS
 from lucos.model.ready import ready
 
 Detail = str | int | float | bool | None | list[str]

@@ -15,7 +15,7 @@ from typing import BinaryIO
 
 import msgspec
 
-from lucos.errors import LucError
+from lucos.errors import ErrorKind, LucError
 from lucos.placement.problem import Budget, Problem, Solution
 
 # Behind the guests, but not last: on a host full of busy guests the last would get nothing at all, and its
@@ -37,7 +37,7 @@ class Reply(msgspec.Struct, frozen=True):
 
     solution: Solution | None = None
     error: str = ""
-    kind: str = ""
+    kind: ErrorKind = ErrorKind.NONE
 
 
 def frame(message: Request | Reply) -> bytes:

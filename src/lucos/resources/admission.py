@@ -10,6 +10,7 @@ from collections.abc import Callable
 from msgspec import UNSET
 
 from lucos.actors import Calls, World
+from lucos.errors import ErrorKind
 from lucos.model import BootNode, Migrate, Resources, Resume, ShutdownNode, Suspend
 from lucos.model.events import EventKind
 from lucos.model.overload import overload_of
@@ -130,9 +131,9 @@ class Admission:
                 self.tell_overload(vm)
             then(answer.error)
 
-        def claimed(why: str) -> None:
+        def claimed(why: str, kind: ErrorKind = ErrorKind.REFUSED) -> None:
             if why:
-                prepared(VolumesPrepared(0, error=why))
+                prepared(VolumesPrepared(0, error=why, kind=kind))
             else:
                 self._volumes.prepare(Purpose.EXPECT, request.spec, prepared, source=request.source)
 

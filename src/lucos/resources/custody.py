@@ -25,7 +25,7 @@ from lucos.actors.ports import (
     RegistryLease,
     RegistryReply,
 )
-from lucos.errors import LucError, Refused
+from lucos.errors import ErrorKind, LucError, Refused, RegistryFailed
 from lucos.model import Kill
 from lucos.model.events import EventKind
 from lucos.resources.claims import HOSTS, VMS, Claim, leave_note, naming, without
@@ -33,6 +33,9 @@ from lucos.resources.inventory import Inventory
 from lucos.resources.records import TIMEOUT_S, amend, failure, read, record_of, write
 
 KILL_TIMEOUT_S = 60.0
+
+Claimed = Callable[[str, ErrorKind], None]
+_Done = Callable[[LucError | None], None]
 
 
 class LeaseSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -120,8 +123,8 @@ class Custody:
 
     # --- calls from the host actor ------------------------------------------------------------------------
 
-    def begin(self, vm: str, then: Callable[[str], None]) -> None:
-        """Take ownership of a VM before it starts here. Calls `then` with an error text, or with ""."""
+    def begin(self, vm: str, then: Claimed) -> None:
+        """Take ownership of a VM before it starts here. `then` gets an error and its kind, or ""."""
         here = self._world.node
 
         def claim(before: Claim | None) -> Claim:
@@ -130,9 +133,9 @@ class Custody:
             joined = (before or Claim()).joined(here)
             return msgspec.structs.replace(joined, epoch=joined.epoch + 1)
 
-        self._have_lease(lambda why: then(why) if why else self._write(vm, claim, then))
+        self._own(vm, claim, then)
 
-    def expect(self, vm: str, source: str, then: Callable[[str], None]) -> None:
+    def expect(self, vm: str, source: str, then: Claimed) -> None:
         """Add this host to the record of a VM that will migrate from `source`; `then` as in `begin`."""
 
         def join(before: Claim | None) -> Claim:
@@ -141,7 +144,7 @@ class Custody:
             return before.joined(self._world.node)
 
         self._shared.add(vm)
-        self._have_lease(lambda why: then(why) if why else self._write(vm, join, then))
+        self._own(vm, join, then)
 
     def check(self, vm: str) -> None:
         """Reread the VM's record at the next beat: a migration failed, or another host changed it."""
@@ -169,20 +172,22 @@ class Custody:
         self._beating = bool(self._has_leased or self._held or self._leaving or self._fenced)
         if self._beating:
             self._world.after(self._settings.ttl_s / 4, Beat())
-            self._renew(lambda why: self._mend() if self._seen and not why else None)
+            self._renew(lambda error: self._mend() if self._seen and not error else None)
 
     def lengthen(self) -> None:
         """Take the long lease now. The registry's hosts may shut down before the VMs here are saved."""
         if self._held and self._ttl_s < self._settings.stopped_s:
             self._ttl_s = self._settings.stopped_s
-            self._renew(lambda why: None if why else self._mend())
+            self._renew(lambda error: None if error else self._mend())
 
     def step_aside(self, then: Callable[[float, str], None]) -> None:
         """Take a long lease before the agent stops. `then` gets its duration and an error text."""
 
-        def renewed(why: str) -> None:
-            if why or not self._seen:
-                self._stepped_aside(why or f"{self._world.node} has not read its VMs yet")
+        def renewed(error: LucError | None) -> None:
+            if error or not self._seen:
+                self._stepped_aside(
+                    error.message if error else f"{self._world.node} has not read its VMs yet"
+                )
             else:
                 self._mend()
 
@@ -205,21 +210,21 @@ class Custody:
 
     # --- the lease --------------------------------------------------------------------------------------
 
-    def _have_lease(self, then: Callable[[str], None]) -> None:
+    def _have_lease(self, then: _Done) -> None:
         if not self._seen:
             # A frozen VM of the same name may be here, and taking ownership would unfreeze it.
-            then(f"{self._world.node} has not read its VMs yet")
+            then(Refused(f"{self._world.node} has not read its VMs yet"))
             return
         renewed = self._beating and self.lasts  # one that nobody renews may end before the first beat
         if not self._beating:
             self._beating = True
             self._world.after(self._settings.ttl_s / 4, Beat())
         if renewed:
-            then("")
+            then(None)
         else:
             self._renew(then)
 
-    def _renew(self, then: Callable[[str], None]) -> None:
+    def _renew(self, then: _Done) -> None:
         if not self._curbed:
             self._curb(then)
             return
@@ -227,23 +232,23 @@ class Custody:
 
         def leased(reply: RegistryReply | None) -> None:
             if why := failure(reply):
-                then(why)
+                then(RegistryFailed(why))
             elif reply is not None and reply.ok:
                 self._renewed(asked_s + self._settings.safe_part_s(ttl_s))
-                then("")
+                then(None)
             else:
                 self._calls.ask(REGISTRY, write(HOSTS + here, b"", 0), TIMEOUT_S, made)
 
         def made(reply: RegistryReply | None) -> None:
             if why := failure(reply):
-                then(why)
+                then(RegistryFailed(why))
             else:
                 self._renew(then)
 
         lease = partial(RegistryLease, key=HOSTS + here, holder=here, ttl_s=ttl_s)
         self._calls.ask(REGISTRY, lease, self._settings.ttl_s / 4, leased)
 
-    def _curb(self, then: Callable[[str], None]) -> None:
+    def _curb(self, then: _Done) -> None:
         """Before the first renewal, which shortens any long lease that the previous agent left.
 
         The hypervisor's deadline is shortened first, so that no VM outlives the lease. While the registry
@@ -254,7 +259,7 @@ class Custody:
         def found(reply: RegistryReply | None) -> None:
             record = record_of(reply, HOSTS + here)
             if why := failure(reply):
-                then(why)
+                then(RegistryFailed(why))
             elif record is None or record.holder != here:
                 curbed(None)
             else:
@@ -263,7 +268,7 @@ class Custody:
 
         def told(done: Performed | None) -> None:
             if done is None or not done.ok:
-                then(done.error if done else "the hypervisor did not answer in time")
+                then(Refused(done.error if done else "the hypervisor did not answer in time"))
             else:
                 curbed(done)
 
@@ -304,7 +309,13 @@ class Custody:
 
     # --- the ownership records --------------------------------------------------------------------------
 
-    def _write(self, vm: str, change: Callable[[Claim | None], Claim], then: Callable[[str], None]) -> None:
+    def _own(self, vm: str, change: Callable[[Claim | None], Claim], then: Claimed) -> None:
+        def done(error: LucError | None) -> None:
+            then(error.message, error.kind) if error else then("", ErrorKind.NONE)
+
+        self._have_lease(lambda error: done(error) if error else self._write(vm, change, done))
+
+    def _write(self, vm: str, change: Callable[[Claim | None], Claim], then: _Done) -> None:
         """Write the ownership record, and let the VM run."""
 
         def written(error: LucError | None, _claim: Claim | None) -> None:
@@ -313,7 +324,7 @@ class Custody:
             if error is None:
                 self._held.add(vm)
                 self._guard()
-            then(error.message if error else "")
+            then(error)
 
         self._leaving.pop(vm, None)
         amend(self._calls, VMS + vm, Claim, change, written)

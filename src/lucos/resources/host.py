@@ -28,6 +28,7 @@ from lucos.actors.ports import (
     Sampled,
     Subscribe,
 )
+from lucos.errors import ErrorKind
 from lucos.model import (
     Boot,
     BootNode,
@@ -58,6 +59,7 @@ from lucos.resources.messages import (
     ENVIRONMENTS,
     HOST,
     SCHEDULER,
+    Cause,
     CheckClaim,
     DriveMeasured,
     Execute,
@@ -274,7 +276,7 @@ class Host(Actor):
         refusal = self._admission.objection(order)
         if refusal:
             absent = isinstance(order.action, Kill) and not (vm in self._flights or self._inventory.get(vm))
-            kind = "UnknownObject" if absent else "Refused"
+            kind = ErrorKind.UNKNOWN_OBJECT if absent else ErrorKind.REFUSED
             self.world.send(sender, Executed(order.call_id, False, refusal, kind))
             return
         destination = order.action.destination if isinstance(order.action, Migrate) else ""
@@ -316,14 +318,19 @@ class Host(Actor):
 
         def prepared(answer: VolumesPrepared) -> None:
             if answer.error:
-                self._finish(order, sender, Performed(order.call_id, False, answer.error, "Refused"))
+                self._finish(
+                    order,
+                    sender,
+                    Performed(order.call_id, False, answer.error, ErrorKind.REFUSED),
+                    answer.kind,
+                )
             else:
                 then(answer.volumes)
 
-        def claimed(why: str) -> None:
+        def claimed(why: str, kind: ErrorKind = ErrorKind.REFUSED) -> None:
             # The queue keeps track of the VMs of its jobs, whose disks are all fresh.
             if why or (spec.fresh and not spec.disks and actor_of(sender) != ENVIRONMENTS):
-                prepared(VolumesPrepared(0, error=why))
+                prepared(VolumesPrepared(0, error=why, kind=kind))
             else:
                 purpose = Purpose.OPEN if order.brings else Purpose.RESUME
                 self._volumes.prepare(purpose, spec, prepared, image=order.image)
@@ -371,7 +378,7 @@ class Host(Actor):
                 limit_s = migration_limit_s(sample.spec.memory_mib, cap_mibps)
                 self._perform(order, sender, self._settings.migration_timeout_s or limit_s, answer)
                 return
-            self._finish(order, sender, Performed(order.call_id, False, refusal, "Refused"))
+            self._finish(order, sender, Performed(order.call_id, False, refusal, ErrorKind.REFUSED))
 
         spec = msgspec.structs.replace(sample.spec, vendor=self._inventory.node.platform.vendor)
         reserve = partial(
@@ -449,14 +456,16 @@ class Host(Actor):
             told=told,
         )
 
-    def _finish(self, order: Execute, sender: str, answer: Performed | None) -> None:
+    def _finish(
+        self, order: Execute, sender: str, answer: Performed | None, cause: Cause = msgspec.UNSET
+    ) -> None:
         vm, action, unsure = order.action.vm, order.action, answer is None or answer.unsure
         self._flights.pop(vm, None)
         self._reservations.pop(vm, None)
         self._inventory.loading.pop(vm, None)
         if answer is None:
             answer = Performed(
-                order.call_id, False, "the hypervisor gave no answer in time", "OperationFailed"
+                order.call_id, False, "the hypervisor gave no answer in time", ErrorKind.OPERATION_FAILED
             )
         what = type(action).__name__.lower()
         world = on_behalf(self.world, order.by)
@@ -518,7 +527,9 @@ class Host(Actor):
                 world.emit(EventKind(f"vm.{what}" if answer.ok else f"vm.{what}-failed"), vm, text)
         times = answer.duration_s, answer.downtime_ms
         why = answer.error, answer.kind
-        executed = Executed(order.call_id, answer.ok, *why, *times, unsure=unsure, note=answer.note)
+        executed = Executed(
+            order.call_id, answer.ok, *why, *times, unsure=unsure, note=answer.note, cause=cause
+        )
         self._flights.keep((sender, order.call_id), executed)
         self.world.send(sender, executed)
         self._tell_flights()

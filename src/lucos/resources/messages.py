@@ -11,7 +11,7 @@ from lucos.actors import Message
 from lucos.actors.attribution import By
 from lucos.actors.keeping import Attachment
 from lucos.actors.ports import Performed
-from lucos.errors import UnknownObject
+from lucos.errors import ErrorKind
 from lucos.model import AnyAction, Boot, Instance, Node, Resources, Resume, VmSpec
 
 HOST = "host"
@@ -52,13 +52,28 @@ class Execute(Message, frozen=True):
         return isinstance(self.action, Boot) or (isinstance(self.action, Resume) and bool(self.image))
 
 
+Cause = ErrorKind | UnsetType
+
+
 class Executed(Performed, frozen=True):
-    """The host actor's answer to `Execute`, and to the port's messages that it forwards (`orders.Order`)."""
+    """The host actor's answer to `Execute`, and to the port's messages that it forwards (`orders.Order`).
+
+    `cause` is why a VM was refused its ownership record or its volumes. Hosts of b20ff81 do not send it.
+    """
+
+    cause: Cause = UNSET
+
+    @property
+    def lacks_registry(self) -> bool:
+        """Whether the host refused because it cannot use the registry."""
+        if self.cause is UNSET:
+            return self.error.startswith("registry: ")
+        return self.cause is ErrorKind.REGISTRY_FAILED
 
     @property
     def gone(self) -> bool:
         """For the answer to a kill: whether the VM is known not to be on the host."""
-        return self.ok or self.kind == UnknownObject.__name__
+        return self.ok or self.kind == ErrorKind.UNKNOWN_OBJECT
 
 
 class Reserve(Message, frozen=True):
@@ -227,6 +242,7 @@ class VolumesPrepared(Message, frozen=True):
     call_id: int
     volumes: dict[str, Attachment] = {}
     error: str = ""
+    kind: ErrorKind = ErrorKind.NONE
 
 
 class VolumesChanged(Message, frozen=True):

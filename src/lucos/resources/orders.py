@@ -20,6 +20,7 @@ from lucos.actors.ports import (
     SetSpec,
     SetWorkload,
 )
+from lucos.errors import ErrorKind
 from lucos.model.datadisk import OF_DISK
 from lucos.model.events import EventKind
 from lucos.networks.messages import NETWORKS, Described
@@ -76,16 +77,16 @@ class Orders:
         sample = self._inventory.get(vm)
         if sample is None:
             error = f"{vm} is not on {self._world.node}"
-            self._world.send(sender, Executed(order.call_id, False, error, "UnknownObject"))
+            self._world.send(sender, Executed(order.call_id, False, error, ErrorKind.UNKNOWN_OBJECT))
             return
         if sample.spec.adopted and isinstance(order, SetWorkload | Hold | Checkpoint):
             what = "takes no workload" if isinstance(order, SetWorkload) else "has no checkpoints"
             error = f"{vm} {what}: it was adopted from libvirt, with a disk that is no image of the LUC"
-            self._world.send(sender, Executed(order.call_id, False, error, "Refused"))
+            self._world.send(sender, Executed(order.call_id, False, error, ErrorKind.REFUSED))
             return
         if self.closing and isinstance(order, Hold):
             error = f"{self._world.node} shuts down"
-            self._world.send(sender, Executed(order.call_id, False, error, "Refused"))
+            self._world.send(sender, Executed(order.call_id, False, error, ErrorKind.REFUSED))
             return
         if isinstance(order, Hold):
             self._holds = {each: hold for each, hold in self._holds.items() if self._inventory.get(each)}
@@ -104,7 +105,7 @@ class Orders:
             if isinstance(order, Hold) and self._world.now_s() > began_s + FLUSH_MAX_S:
                 self._calls.forget(call_id)
                 error = f"its disks have not taken its writes within {FLUSH_MAX_S:g} s"
-                done(Performed(order.call_id, False, error, "OperationFailed"))
+                done(Performed(order.call_id, False, error, ErrorKind.OPERATION_FAILED))
             elif not actor_of(sender).startswith(_IMPATIENT):
                 self._world.send(sender, UnderWay(order.call_id))
 
@@ -113,7 +114,7 @@ class Orders:
                 del self._under_way[vm]
             if answer is None:
                 error = f"{vm}: no answer within {timeout_s:g} s"
-                answer = Performed(order.call_id, False, error, "OperationFailed")
+                answer = Performed(order.call_id, False, error, ErrorKind.OPERATION_FAILED)
             elif answer.ok:
                 self._note(order, answer)
             if gets_lease:
@@ -127,18 +128,18 @@ class Orders:
         def prepared(answer: VolumesPrepared) -> None:
             nonlocal call_id
             if answer.error:
-                done(Performed(order.call_id, False, answer.error, "Refused"))
+                done(Performed(order.call_id, False, answer.error, ErrorKind.REFUSED))
             else:
                 ready = replace(order, volumes=answer.volumes) if isinstance(order, SetSpec) else order
                 call_id = self._calls.ask(
                     HYPERVISOR, lambda c: replace(ready, call_id=c), timeout_s, done, told=told
                 )
 
-        def claimed(why: str) -> None:
+        def claimed(why: str, kind: ErrorKind = ErrorKind.REFUSED) -> None:
             had = {disk.name for disk in sample.spec.disks}
             new = tuple(disk.kept for disk in spec.disks if disk.name not in had)
             if why or not new or (isinstance(order, SetSpec) and order.only and "disks" not in order.only):
-                prepared(VolumesPrepared(0, error=why))
+                prepared(VolumesPrepared(0, error=why, kind=kind))
             else:
                 self._volumes.prepare(Purpose.OPEN, spec, prepared, only=new, asker=(sender, order.call_id))
 

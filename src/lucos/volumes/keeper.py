@@ -172,7 +172,7 @@ class VolumeKeeper(Actor):
                     await change(self._calls, name, partial(_prepared, request, self.world.node))
             answer = VolumesPrepared(request.call_id, volumes)
         except LucError as error:
-            answer = VolumesPrepared(request.call_id, error=error.in_full)
+            answer = VolumesPrepared(request.call_id, error=error.in_full, kind=error.kind)
         self._answer(sender, answer)
 
     async def _done(self, vm: str, *, failed: bool) -> None:

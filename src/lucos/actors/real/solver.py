@@ -17,6 +17,7 @@ import msgspec
 
 from lucos.actors.message import Message
 from lucos.actors.ports import Solve, Solved, Warm
+from lucos.errors import ErrorKind
 from lucos.placement.worker import LENGTH_BYTES, Reply, Request, frame
 
 IDLE_S = 120.0
@@ -63,7 +64,7 @@ class SolverProcess:
                 self._queue.put_nowait(None)
             case Solve() if self._queue.full():
                 error = f"{PENDING_MAX} problems wait for the solver already"
-                self._deliver(sender, Solved(message.call_id, error=error, kind="Refused"))
+                self._deliver(sender, Solved(message.call_id, error=error, kind=ErrorKind.REFUSED))
                 return
             case Solve():
                 until_s = asyncio.get_running_loop().time() + message.deadline_s
@@ -102,9 +103,9 @@ class SolverProcess:
             async with asyncio.timeout(left_s):
                 reply = await self._exchange(Request(request.problem, request.budget, left_s))
         except TimeoutError:
-            error, kind = f"it did not answer within {request.deadline_s:g} s", "Unreachable"
+            error, kind = f"it did not answer within {request.deadline_s:g} s", ErrorKind.UNREACHABLE
         except (OSError, asyncio.IncompleteReadError, msgspec.MsgspecError) as why:
-            error, kind = f"its process failed: {why}", "OperationFailed"
+            error, kind = f"its process failed: {why}", ErrorKind.OPERATION_FAILED
         finally:
             if reply is None:  # a late reply would be taken for that of the next problem
                 await self._end()

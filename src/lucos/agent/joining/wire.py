@@ -13,7 +13,7 @@ import msgspec
 
 from lucos.agent.config import RegistryConfig
 from lucos.agent.registry import KnownRegistry
-from lucos.errors import LucError, from_wire
+from lucos.errors import ErrorKind, LucError, from_wire
 from lucos.model.ready import ready
 
 JOINING_OFFSET = 3
@@ -74,7 +74,7 @@ class Membership(msgspec.Struct, frozen=True):
 @ready
 class Answer(msgspec.Struct, frozen=True):
     membership: Membership | None = None
-    kind: str = ""
+    kind: ErrorKind = ErrorKind.NONE
     error: str = ""
     hint: str = ""
 

@@ -32,6 +32,7 @@ from lucos.environments.survey import (
 from lucos.errors import LucError, Refused, UnknownObject, Unreachable
 from lucos.hypervisors.hostkeys import host_key
 from lucos.model import Event
+from lucos.model.events import EventKind
 from lucos.model.workload import check_workload
 
 AGAIN_S = 0.5
@@ -69,7 +70,7 @@ async def load(context: Context, request: requests.Load) -> Outcome:
                 raise
         if not told:
             text = f"{spec.id} does not answer yet: waiting until it has started, {wait_s:.0f} s at most"
-            await context.emit(Event(time.time(), node, "vm.starting", spec.id, text))
+            await context.emit(Event(time.time(), node, EventKind.VM_STARTING, spec.id, text))
             told = True
         await asyncio.sleep(AGAIN_S)
 

@@ -51,6 +51,7 @@ from lucos.environments.survey import (
 )
 from lucos.errors import LucError, Refused, Unreachable
 from lucos.model import Event, Instance, VmState
+from lucos.model.events import EventKind
 from lucos.model.moving import move_cost
 from lucos.model.places import at_port
 from lucos.networks.messages import NETWORKS, PORTS, TakePorts
@@ -250,11 +251,11 @@ async def _drained(
         while wait and left and time.monotonic() < deadline_s and not nowhere:
             try:
                 event = await asyncio.wait_for(queue.get(), 1.0)
-                if event.kind == "violation.unresolved" and event.subject == node:
+                if event.kind == EventKind.VIOLATION_UNRESOLVED and event.subject == node:
                     if event.data.get("no_drain"):  # the end of a search that began before the drain
                         continue
                     why, nowhere = event.text, bool(event.data.get("nowhere"))
-                elif event.kind not in ("migration.end", "vm.left"):
+                elif event.kind not in (EventKind.MIGRATION_END, EventKind.VM_LEFT):
                     continue
             except TimeoutError:
                 pass

@@ -14,7 +14,7 @@ from typing import Any, ClassVar, Generic, NamedTuple, ParamSpec, TypeVar, get_a
 
 import msgspec
 
-from lucos.errors import LucError, Refused, Unreachable, from_wire
+from lucos.errors import ErrorKind, LucError, Refused, Unreachable, from_wire
 from lucos.model.ready import ready
 
 NAME = "control.sock"
@@ -133,7 +133,7 @@ def ask(folder: Path, request: Request[T], silence_s: float | None = None) -> T:
         raise NoAnswer(f"no process serves the disk in {folder}") from None
     if answer.error:
         kind, message, hint = answer.error
-        if answer.unsupported or (answer.unsupported is None and kind == LucError.__name__ and _is_new(call)):
+        if answer.unsupported or (answer.unsupported is None and kind == ErrorKind.OTHER and _is_new(call)):
             raise Unsupported(message, hint=hint)
         raise from_wire(kind, message, hint)
     result: T = request.answers.decode(answer.result)
@@ -188,7 +188,7 @@ class _Handler(StreamRequestHandler):
         except Exception as error:
             log.exception("request failed")
             message = f"internal error: {type(error).__name__}: {error}"
-            answer = _Answer(error=(LucError.__name__, message, ""), unsupported=False)
+            answer = _Answer(error=(ErrorKind.OTHER, message, ""), unsupported=False)
         with suppress(ConnectionError):  # nobody waits for it any more
             self.wfile.write(msgspec.json.encode(answer) + b"\n")
 

@@ -21,6 +21,7 @@ from lucos.actors.ports import (
     Subscribe,
     VmSample,
 )
+from lucos.errors import ErrorKind
 from lucos.model import Migrate, VmSpec, VmState
 from lucos.overlay import Change, Member, MembersChanged, Status
 from lucos.overlay.messages import Watch
@@ -73,7 +74,7 @@ class Hypervisor(Actor):
             case Perform(call_id=call_id, action=Migrate() as action):
                 self._migrate(action, call_id, sender)
             case Perform(call_id=call_id):
-                self.world.send(sender, Performed(call_id, False, "only migrations here", "Refused"))
+                self.world.send(sender, Performed(call_id, False, "only migrations here", ErrorKind.REFUSED))
             case Carry(spec=spec):
                 self._take_in(spec, node_of(sender))
             case Arrive(vm=vm, source=source):
@@ -94,7 +95,9 @@ class Hypervisor(Actor):
     def _migrate(self, action: Migrate, call_id: int, asker: str) -> None:
         domain = self.domains.get(action.vm)
         if domain is None or domain.moving:
-            self.world.send(asker, Performed(call_id, False, f"{action.vm} is not here or busy", "Refused"))
+            self.world.send(
+                asker, Performed(call_id, False, f"{action.vm} is not here or busy", ErrorKind.REFUSED)
+            )
             return
         domain.moving = "out"
         self._asked[action.vm] = asker, call_id

@@ -9,6 +9,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 
 import msgspec
 
+from lucos.errors import ErrorKind
 from lucos.model import (
     Boot,
     Configuration,
@@ -203,7 +204,7 @@ def ended_switch(
     # An answer without a kind stands for a host that is gone, which may have booted the VM.
     refused = {vm: answer for vm, answer in boots.items() if answer and answer.kind}
     for vm, answer in refused.items():
-        if vm in record.places and answer.kind in ("InputError", "UnknownObject"):
+        if vm in record.places and answer.kind in (ErrorKind.INPUT_ERROR, ErrorKind.UNKNOWN_OBJECT):
             record = msgspec.structs.replace(record, failed=True, cause=f"{vm} cannot boot: {answer.error}")
     begun = tuple(spec.id for spec in record.vjob.vms if spec.id in worked or spec.id in record.begun)
     places = {vm: node for vm, node in record.places.items() if vm not in refused}

@@ -5,6 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from lucos.actors import Message
+from lucos.errors import ErrorKind
 from lucos.model import VeState, Vjob, VjobRow
 from lucos.model.vjob import Exit
 
@@ -187,5 +188,5 @@ class Queued(Message, frozen=True):
     call_id: int
     vjobs: tuple[VjobRow, ...] = ()
     error: str = ""
-    kind: str = ""
+    kind: ErrorKind = ErrorKind.NONE
     hint: str = ""

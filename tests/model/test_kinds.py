@@ -1,0 +1,61 @@
+"""Kinds of events and of errors, also between hosts of different releases."""
+
+from __future__ import annotations
+
+import io
+
+import msgspec
+import pytest
+
+from lucos import errors
+from lucos.actors.supervision import Decision
+from lucos.cli.render import event_line
+from lucos.errors import ErrorKind, LucError, from_wire
+from lucos.model import Action, AnyAction, BootNode, Event, Migrate, ShutdownNode, VeState
+from lucos.model.events import EventKind
+from lucos.resources.messages import Executed
+
+
+def test_kinds_that_are_made_from_other_names_exist() -> None:
+    on_vms: set[type[Action]] = {*AnyAction.__args__} - {Migrate, BootNode, ShutdownNode}
+    made = [f"vm.{action.__name__.lower()}{end}" for action in on_vms for end in ("", "-failed")]
+    made += [f"ve.{state}" for state in VeState] + [f"actor.{decision}" for decision in Decision]
+    assert set(made) <= set(EventKind)
+
+
+def test_an_event_of_another_release_is_shown() -> None:
+    line = b'{"time_s": 1, "node": "h2", "kind": "vm.teleported", "subject": "shop.db", "text": "far"}'
+    assert "vm.teleported" in event_line(msgspec.json.decode(line, type=Event), io.StringIO())
+
+
+def test_each_class_of_errors_has_its_kind() -> None:
+    classes = [
+        each for each in vars(errors).values() if isinstance(each, type) and issubclass(each, LucError)
+    ]
+    assert {each("").kind for each in classes} == set(ErrorKind) - {ErrorKind.NONE}
+    assert all(type(from_wire(each("").kind, "")) is each for each in classes)
+
+
+def executed(**fields: str) -> Executed:
+    return msgspec.msgpack.decode(
+        msgspec.msgpack.encode({"call_id": 1, "ok": False, **fields}), type=Executed
+    )
+
+
+def test_a_reply_with_an_error_of_a_later_release_is_read() -> None:
+    assert executed(error="too hot", kind="Overheated").kind is ErrorKind.OTHER
+
+
+@pytest.mark.parametrize(
+    ("fields", "lacks"),
+    [
+        ({"error": "in any words", "cause": "RegistryFailed"}, True),
+        ({"error": "registry: may still run on h2", "cause": "Refused"}, False),
+        ({"error": "registry: no answer"}, True),  # from a host of b20ff81
+        ({"error": "h1 has no room for docker.registry"}, False),
+    ],
+)
+def test_a_host_without_the_registry_is_told_from_one_without_room(
+    fields: dict[str, str], lacks: bool
+) -> None:
+    assert executed(kind="Refused", **fields).lacks_registry is lacks
