@@ -47,7 +47,7 @@ class Task(msgspec.Struct, frozen=True):
     config: AgentConfig
     user: str
     op: str
-    args: msgspec.Raw
+    args: bytes
     connection: int = -1
 
 
@@ -68,7 +68,7 @@ async def run_worker(
     connection: int = -1,
 ) -> T:
     """The answer to a request, from a new worker. Cancelling this stops the worker as ctrl-C would."""
-    task = Task(config, user, request.op, msgspec.Raw(msgspec.json.encode(request)), connection)
+    task = Task(config, user, request.op, msgspec.json.encode(request), connection)
     worker = await asyncio.create_subprocess_exec(
         *(sys.executable, "-P", "-m", __name__),
         stdin=asyncio.subprocess.PIPE,
@@ -80,7 +80,7 @@ async def run_worker(
     assert worker.stdin is not None
     assert worker.stdout is not None
     try:
-        worker.stdin.write(msgspec.json.encode(task))
+        worker.stdin.write(msgspec.msgpack.encode(task))  # JSON has no inf, which settings may have
         worker.stdin.close()
         while (line := await worker.stdout.readline()).endswith(b"\n"):
             report = msgspec.json.decode(line, type=Report)
@@ -142,7 +142,7 @@ def _report(report: Report) -> None:
 
 def main() -> None:
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    task = msgspec.json.decode(sys.stdin.buffer.read(), type=Task)
+    task = msgspec.msgpack.decode(sys.stdin.buffer.read(), type=Task)
     request = msgspec.json.decode(task.args, type=requests.REQUESTS[task.op])
     try:
         with closing(operations_of(task.config, task.user)) as operations:
