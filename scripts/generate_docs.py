@@ -19,7 +19,7 @@ from typer.main import get_command
 from lucos import errors
 from lucos.agent import config
 from lucos.agent.operations import TABLE
-from lucos.api import answers, protocol
+from lucos.api import answers, diskstream, protocol
 from lucos.api.requests import REQUESTS, OperationRow
 from lucos.cli.main import app, sections
 from lucos.deprecated import MOVED
@@ -61,6 +61,8 @@ def shown(value: Any) -> str:
     """A default as people write it; nothing for a field that must be given."""
     if value is msgspec.NODEFAULT:
         return ""
+    if value is msgspec.UNSET:
+        return "left out"
     return f"`{value:g}`" if isinstance(value, float) else f"`{msgspec.json.encode(value).decode()}`"
 
 
@@ -72,7 +74,7 @@ def fields_table(struct: type[msgspec.Struct]) -> str:
     _, meanings = told(struct)
     rows = [["field", "type", "default", "meaning"]]
     for field in msgspec.structs.fields(struct):
-        kind = f"`{kinds[field.name]}`".replace("|", r"\|")
+        kind = f"`{kinds[field.name]}`".replace(" | msgspec.UnsetType", "").replace("|", r"\|")
         rows.append([f"`{field.encode_name}`", kind, shown(default_of(field)), meanings.get(field.name, "")])
     return table(rows)
 
@@ -124,6 +126,16 @@ def api_structs() -> str:
         answers.Outcome,
         answers.DrainReport,
         answers.Proposal,
+        answers.ImageList,
+        answers.ImageRow,
+        answers.ImageDetails,
+        answers.ImageVersion,
+        answers.VersionRow,
+        answers.ImageDiff,
+        answers.ByteRange,
+        answers.ImageCollection,
+        answers.ImageVerification,
+        answers.DamageRow,
         OperationRow,
         Event,
     )
@@ -186,6 +198,7 @@ def blocks() -> dict[str, str]:
         "commands": commands(),
         "moved-modules": moved_modules(),
         "exit-codes": f"```text\n{module_text(errors).partition(NEXT)[0]}\n```\n",
+        "disk-stream": module_text(diskstream),
         "api": f"{module_text(protocol)}\n{operations()}",
         "api-structs": api_structs(),
         "membership-settings": f"{told(MembershipSettings)[0]}\n\n{fields_table(MembershipSettings)}",

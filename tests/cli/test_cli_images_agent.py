@@ -60,7 +60,8 @@ def test_a_disk_goes_through_the_agent_with_its_holes(client: Client, luc: Luc, 
     assert (copy.stat().st_size, copy.stat().st_blocks * 512 < 2 * MIB) == (2**40, True)
     ran = luc("image", "rm", "shop.db", "--yes")
     assert (ran.code, "is the disk of a VM that runs" in ran.err) == (5, True)
-    assert [row.op for row in client.call(requests.Operations())] == ["deleteimage"]
+    (record,) = client.call(requests.Operations())
+    assert (record.op, record.subject) == ("deleteimage", "shop.db")
 
 
 def test_a_program_sends_pieces_and_only_whole_disks_are_kept(client: Client, tmp_path: Path) -> None:
