@@ -5,8 +5,10 @@ from __future__ import annotations
 import asyncio
 import socket
 
-from lucos.agent.calling import carry
-from lucos.agent.console import SocketStream
+import pytest
+
+from lucos.agent.calling import SILENCE_S
+from lucos.agent.streams import SocketStream, pump
 
 
 async def _pair() -> tuple[SocketStream, socket.socket]:
@@ -18,7 +20,7 @@ async def _pair() -> tuple[SocketStream, socket.socket]:
 def test_who_has_said_all_still_gets_his_answer() -> None:
     async def tell() -> bytes:
         (caller, client), (vm, server) = await _pair(), await _pair()
-        carrying = asyncio.create_task(carry(caller, vm))
+        carrying = asyncio.create_task(pump(caller, vm, SILENCE_S))
 
         def serve() -> None:
             with server, server.makefile("rb") as request:
@@ -36,3 +38,17 @@ def test_who_has_said_all_still_gets_his_answer() -> None:
         return answer
 
     assert asyncio.run(tell()) == b"heard question"
+
+
+@pytest.mark.parametrize("linger_s", [0.0, 0.01])
+def test_a_silent_guest_is_let_go_after_its_client(linger_s: float) -> None:
+    async def tell() -> bytes:
+        (caller, client), (vm, server) = await _pair(), await _pair()
+        with client, server, server.makefile("rb") as heard:
+            client.sendall(b"last words")
+            client.shutdown(socket.SHUT_WR)
+            await pump(caller, vm, linger_s)
+            await caller.close()
+            return await asyncio.to_thread(heard.read)
+
+    assert asyncio.run(tell()) == b"last words"

@@ -13,8 +13,8 @@ from functools import partial
 
 import msgspec
 
-from lucos.agent.console import ByteStream, SocketStream
 from lucos.agent.parts import Parts
+from lucos.agent.streams import ByteStream, SocketStream, pump
 from lucos.errors import InputError, OperationFailed, Refused, Unreachable
 from lucos.hypervisors.links import host_device
 from lucos.hypervisors.reaching import connect
@@ -58,7 +58,7 @@ async def answer_call(agent: Parts, argument: str, tunnel: ByteStream) -> None:
         raise InputError(f"not a call: {error}") from None
     vm = await call(agent, called)
     await tunnel.write(b"answered")
-    await carry(tunnel, vm)
+    await pump(tunnel, vm, SILENCE_S)
 
 
 class _Visit(SocketStream):
@@ -100,32 +100,3 @@ async def call(agent: Parts, called: Called) -> ByteStream:
         agent.runtime.deliver(NETWORKS, Exit(link.network), CALL)
         raise
     return _Visit(agent, link.network, *streams)
-
-
-async def carry(caller: ByteStream, vm: ByteStream) -> None:
-    """Carry bytes both ways until the VM closes its side, then close `vm`."""
-    silent = False
-
-    async def there() -> None:
-        nonlocal silent
-        while data := await caller.read():
-            await vm.write(data)
-        silent = True
-        await vm.finish()
-
-    speaking = asyncio.ensure_future(there())
-    try:
-        while True:
-            hearing = asyncio.ensure_future(vm.read())
-            while not hearing.done():
-                await asyncio.wait({hearing}, timeout=SILENCE_S)
-                if silent and not hearing.done():
-                    hearing.cancel()
-                    return
-            if not (data := hearing.result()):
-                return
-            await caller.write(data)
-    finally:
-        speaking.cancel()
-        await asyncio.gather(speaking, return_exceptions=True)
-        await vm.close()

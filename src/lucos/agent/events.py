@@ -10,6 +10,7 @@ from pathlib import Path
 import msgspec
 
 from lucos.actors import Message, address
+from lucos.jsonlines import encode_line
 from lucos.model import Event
 from lucos.model.events import PROGRESS_KINDS, EventKind
 
@@ -92,7 +93,7 @@ class EventLog:
             if self._file.exists() and self._file.stat().st_size > FILE_BYTES_MAX:
                 self._file.replace(self._file.with_suffix(".1"))
             with self._file.open("ab") as file:
-                file.write(msgspec.json.encode(event) + b"\n")
+                file.write(encode_line(event))
         except OSError:
             pass
 

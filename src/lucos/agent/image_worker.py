@@ -22,12 +22,11 @@ import msgspec
 from lucos.agent.config import AgentConfig
 from lucos.agent.disks import member_names, open_images
 from lucos.api import requests
-from lucos.api.client import LINE_BYTES_MAX
 from lucos.api.diskstream import DiskStream, IncomingDisk
-from lucos.api.errors import Failure
 from lucos.errors import LucError, OperationFailed
 from lucos.images.formats.exporting import blocks_of
 from lucos.images.operations import ImageOperations, StreamedSource
+from lucos.jsonlines import LINE_BYTES_MAX, Failure, encode_line
 from lucos.model import Event
 from lucos.model.ready import ready
 
@@ -136,7 +135,7 @@ def _carry(operations: ImageOperations, request: Request[Any], descriptor: int) 
 
 
 def _report(report: Report) -> None:
-    sys.stdout.buffer.write(msgspec.json.encode(report) + b"\n")
+    sys.stdout.buffer.write(encode_line(report))
     sys.stdout.buffer.flush()
 
 

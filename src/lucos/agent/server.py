@@ -13,19 +13,17 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, TypeVar
 
-import msgspec
-
-from lucos.agent.console import SocketStream
 from lucos.agent.operations import TABLE, Caller, Context, Permission, answer
 from lucos.agent.operations.journal import Run
 from lucos.agent.operations.names import respelled
 from lucos.agent.operations.records import repeated
 from lucos.agent.operations.table import check_permission
 from lucos.agent.parts import Parts
-from lucos.api.errors import Failure, defect
+from lucos.agent.streams import SocketStream
 from lucos.api.protocol import REQUEST_BYTES_MAX, open_envelope
 from lucos.api.requests import Request
 from lucos.errors import InputError, LucError, Refused, UnknownObject
+from lucos.jsonlines import Failure, defect, encode_line
 from lucos.model import Event
 
 CONNECTIONS_MAX = 64
@@ -89,7 +87,7 @@ class Api:
 
     async def _answer(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         async def line(value: Any) -> None:
-            writer.write(msgspec.json.encode(value) + b"\n")
+            writer.write(encode_line(value))
             await writer.drain()
 
         async def emit(event: Event) -> None:
@@ -99,7 +97,7 @@ class Api:
 
         def tell_id(name: str) -> None:
             if envelope.tell_id:
-                writer.write(msgspec.json.encode({"operation": name}) + b"\n")
+                writer.write(encode_line({"operation": name}))
 
         try:
             if len(self._open) - self._carried > CONNECTIONS_MAX:

@@ -29,7 +29,7 @@ from lucos.agent.asking import all_hosts
 from lucos.agent.calling import CALL, answer_call
 from lucos.agent.capacity import capacity, machine
 from lucos.agent.config import AgentConfig
-from lucos.agent.console import join, open_line
+from lucos.agent.console import open_line
 from lucos.agent.description import AGENT, Describe, Description
 from lucos.agent.disks import (
     LEAVES_TAG,
@@ -60,6 +60,7 @@ from lucos.agent.replicas import stay_if_undrained
 from lucos.agent.risk import AskRisk, risk_of
 from lucos.agent.security import read_keyring
 from lucos.agent.server import Api
+from lucos.agent.streams import pump
 from lucos.environments.messages import ENVIRONMENTS
 from lucos.environments.publisher import Publisher
 from lucos.environments.reconciler import RECONCILER, Reconciler
@@ -422,7 +423,7 @@ class Agent:
         if kind == CALL:
             await answer_call(self, argument, tunnel)
         elif kind in ("console", "screen"):
-            await join(tunnel, await open_line(self, kind, argument))
+            await pump(tunnel, await open_line(self, kind, argument))
         else:
             raise UnknownObject(f"no tunnel of kind {kind}")
 

@@ -9,6 +9,7 @@ import msgspec
 from lucos.model import Constraint, Detail, VmSpec
 from lucos.model import Outcome as Outcome
 from lucos.model import VjobRow as VjobRow
+from lucos.model.events import EventKind
 from lucos.model.proposal import Proposal as Proposal
 from lucos.model.ready import ready
 
@@ -221,8 +222,8 @@ class DrainReport(msgspec.Struct, frozen=True):
     disk_mib: dict[str, int] = {}
 
 
-WARNING = "warning"
-"""The kind of event that warns of an incomplete answer."""
+WARNING = EventKind.WARNING
+"""The kind of event that warns of an incomplete answer, by the name that programs know."""
 
 
 class Status(StrEnum):

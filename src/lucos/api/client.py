@@ -13,10 +13,11 @@ from typing import TypeVar
 
 import msgspec
 
-from lucos.api.errors import Failure, UnknownOperation, read_ending
+from lucos.api.errors import UnknownOperation, read_ending
 from lucos.api.protocol import API_VERSION, REQUEST_BYTES_MAX
 from lucos.api.requests import Connect, Console, Request, Screen
 from lucos.errors import InputError, OperationFailed, Unreachable
+from lucos.jsonlines import Failure, LineReader, LineTooLong, encode_line
 from lucos.model import Event
 from lucos.model.ready import ready
 
@@ -24,7 +25,6 @@ DEFAULT_SOCKET = Path("/run/luc/agent.sock")
 CONFIGURATION = Path("/etc/luc/agent.toml")
 # The sockets of lucos.lab's agents. Importing that module would more than double the time of `luc ps`.
 LAB_SOCKETS = (Path("/run/luc-lab"), "*/*/luc/agent.sock")
-LINE_BYTES_MAX = 64 * 1024 * 1024
 ANSWER_TIMEOUT_S = 10.0
 # The VM's host may first have to enter its network.
 CONNECT_TIMEOUT_S = 30.0
@@ -112,16 +112,16 @@ class Client:
             connection.close()
             raise
         connection.socket.settimeout(None)
-        return answer, connection.socket, bytes(connection.pending)
+        return answer, connection.socket, bytes(connection.lines.pending)
 
 
 class _Connection:
     def __init__(self, path: str, timeout_s: float | None) -> None:
         self._path = path
-        self.pending = bytearray()
         self.operation_id = ""
         self.socket = _connect(path)
         self.socket.settimeout(timeout_s)
+        self.lines = LineReader(self.socket)
 
     def close(self) -> None:
         self.socket.close()
@@ -130,7 +130,7 @@ class _Connection:
         op = request.op
         envelope = {"v": API_VERSION, "op": op, "args": request.args, "key": key, "tell_id": True}
         try:
-            line = msgspec.json.encode(envelope) + b"\n"
+            line = encode_line(envelope)
         except UnicodeEncodeError:
             hint = "set the terminal to UTF-8; luc cp copies binary data"
             raise InputError(f"an argument of {op} is not UTF-8 text", hint=hint) from None
@@ -153,19 +153,14 @@ class _Connection:
         return self._decoded(op, answer.result, request.result_type())
 
     def _line(self, op: str) -> _Line:
-        searched = 0
-        while (end := self.pending.find(b"\n", searched)) < 0:
-            searched = len(self.pending)
+        try:
             with self._explained(op):
-                data = self.socket.recv(65536)
-            if not data or searched > LINE_BYTES_MAX:
-                raise Unreachable(
-                    f"the agent at {self._path} ended the connection before it answered {op}",
-                    hint=self._hint("it may have just stopped: luc doctor says more"),
-                )
-            self.pending += data
-        line = bytes(self.pending[:end])
-        del self.pending[: end + 1]
+                line = self.lines.read()
+        except (EOFError, LineTooLong):
+            raise Unreachable(
+                f"the agent at {self._path} ended the connection before it answered {op}",
+                hint=self._hint("it may have just stopped: luc doctor says more"),
+            ) from None
         return self._decoded(op, line, _Line)
 
     def _hint(self, otherwise: str) -> str:

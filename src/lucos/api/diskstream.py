@@ -18,10 +18,10 @@ from contextlib import contextmanager, suppress
 import msgspec
 
 from lucos.api.answers import ImageVersion
-from lucos.api.client import LINE_BYTES_MAX, Client, OnEvent
-from lucos.api.errors import Failure
+from lucos.api.client import Client, OnEvent
 from lucos.api.requests import ExportImage, ImportImage
 from lucos.errors import InputError, Unreachable
+from lucos.jsonlines import Failure, LineReader, LineTooLong, encode_line
 from lucos.model.ready import ready
 
 Pieces = Iterable[tuple[int, bytes | memoryview]]
@@ -45,10 +45,10 @@ class DiskStream:
     def __init__(self, connection: socket.socket, pending: bytes = b"") -> None:
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _SEND_BUFFER_BYTES)
         self._connection = connection
-        self._pending = bytearray(pending)
+        self._lines = LineReader(connection, pending=pending)
 
     def send_line(self, value: object) -> None:
-        self._send(msgspec.json.encode(value) + b"\n")
+        self._send(encode_line(value))
 
     def send_disk(self, pieces: Pieces) -> None:
         for offset, data in pieces:
@@ -58,24 +58,23 @@ class DiskStream:
 
     def receive_line(self) -> _Line:
         """Raises the error that the line tells of."""
-        some = memoryview(bytearray(4096))
-        while (end := self._pending.find(b"\n")) < 0:
-            if len(self._pending) > LINE_BYTES_MAX:
-                raise InputError("not a disk: its line has no end")
-            self._pending += some[: self._receive(some)]
         try:
-            line = msgspec.json.decode(self._pending[:end], type=_Line)
+            line = msgspec.json.decode(self._lines.read(), type=_Line)
+        except (EOFError, OSError):
+            raise _Ended from None
+        except LineTooLong:
+            raise InputError("not a disk: its line has no end") from None
         except msgspec.MsgspecError as error:
             raise InputError(f"not a piece of a disk: {error}") from None
-        del self._pending[: end + 1]
         if line.ok is False:
             raise line.error.error()
         return line
 
     def fill(self, buffer: memoryview) -> None:
-        done = min(len(self._pending), len(buffer))
-        buffer[:done] = self._pending[:done]
-        del self._pending[:done]
+        pending = self._lines.pending
+        done = min(len(pending), len(buffer))
+        buffer[:done] = pending[:done]
+        del pending[:done]
         while done < len(buffer):
             done += self._receive(buffer[done:])
 

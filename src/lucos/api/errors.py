@@ -1,6 +1,6 @@
-"""How errors reach a client: in an answer, or in a file beside the socket of an agent that has ended.
+"""The API's own errors, and the file beside the socket that says why an agent has ended.
 
-`lucos.errors` has the classes of errors.
+`lucos.errors` has the other classes of errors. In an answer, each is a `lucos.jsonlines.Failure`.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from pathlib import Path
 
 import msgspec
 
-from lucos.errors import ErrorKind, InputError, LucError, Refused, from_wire
+from lucos.errors import InputError, LucError, Refused
 from lucos.model.ready import ready
 
 
@@ -19,27 +19,6 @@ class UnknownOperation(InputError):
 
     def __init__(self, op: str, *, hint: str = "") -> None:
         super().__init__(f"no operation {op!r}", hint=hint)
-
-
-class Failure(msgspec.Struct, frozen=True):
-    """An error on the wire. `kind` is the name of its class in `lucos.errors`."""
-
-    kind: ErrorKind = ErrorKind.OTHER
-    message: str = ""
-    hint: str = ""
-
-    @classmethod
-    def of(cls, error: LucError) -> Failure:
-        return cls(error.kind, error.message, error.hint)
-
-    def error(self) -> LucError:
-        return from_wire(self.kind, self.message, self.hint)
-
-
-def defect(error: BaseException) -> LucError:
-    """What a client learns of an exception that nobody expected."""
-    hint = "the agent's log has the details; this is a defect worth reporting"
-    return LucError(f"internal error: {type(error).__name__}: {error}", hint=hint)
 
 
 class Removed(Refused):

@@ -19,13 +19,12 @@ from lucos.api import requests
 from lucos.api.client import Client
 from lucos.cli.options import Socket, examples
 from lucos.cli.render import say
-from lucos.cli.terminal import write_all
+from lucos.cli.streams import READ_BYTES, pump, write_all
 from lucos.errors import EnvironmentMissing, InputError, LucError, Refused
 from lucos.plain import one_line
 
 app = typer.Typer()
 
-_PIECE_BYTES = 65536
 _WORDS = {"ignore_unknown_options": True, "allow_interspersed_args": False}
 
 
@@ -89,7 +88,7 @@ def forward(
     if here == "-":
         line, said = client.connect(vm, port)
         with line:
-            _carry(line, said, lambda: os.read(0, _PIECE_BYTES), partial(write_all, 1))
+            _carry(line, said, lambda: os.read(0, READ_BYTES), partial(write_all, 1))
         return
     full = client.call(requests.Login(vm)).vm
     address, own = _place(here if ":" in here else f"127.0.0.1:{here}", "PORT or ADDRESS:PORT")
@@ -120,22 +119,11 @@ def _serve(client: Client, caller: sockets.socket, vm: str, port: int) -> None:
             say(one_line(error.message))
             return
         with line:
-            _carry(line, said, lambda: caller.recv(_PIECE_BYTES), caller.sendall)
+            _carry(line, said, lambda: caller.recv(READ_BYTES), caller.sendall)
 
 
 def _carry(
     line: sockets.socket, said: bytes, read: Callable[[], bytes], write: Callable[[bytes], object]
 ) -> None:
-    """Carry bytes both ways until the VM has said all."""
-
-    def send() -> None:
-        with suppress(OSError):
-            while data := read():
-                line.sendall(data)
-            line.shutdown(sockets.SHUT_WR)
-
-    threading.Thread(target=send, daemon=True).start()
-    with suppress(OSError):
-        write(said)
-        while data := line.recv(_PIECE_BYTES):
-            write(data)
+    with suppress(OSError):  # a connection that breaks has ended
+        pump(line, said, iter(read, b""), write, half_close=True)

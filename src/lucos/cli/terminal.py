@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import os
-import select
 import socket
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 
 from lucos.cli.render import say
+from lucos.cli.streams import READ_BYTES, pump, write_all
 
 DETACH = b"\x1d"  # ctrl-]
 
@@ -20,32 +21,20 @@ def attach(line: socket.socket, said: bytes, vm: str) -> None:
     interactive = sys.stdin.isatty()
     if interactive:
         say(f"console of {vm}; ctrl-] leaves")
-    sources: list[int | socket.socket] = [line, keyboard]
+
+    def typed() -> Iterator[bytes]:
+        while keys := os.read(keyboard, READ_BYTES):
+            kept, detach, _ = keys.partition(DETACH) if interactive else (keys, b"", b"")
+            yield kept
+            if detach:
+                line.shutdown(socket.SHUT_RDWR)
+                return
+
     # A line that breaks is a line that ended.
     with key_by_key(raw=True), suppress(ConnectionResetError):
-        write_all(screen, said)
-        while True:
-            ready, _, _ = select.select(sources, [], [])
-            if line in ready:
-                data = line.recv(65536)
-                if not data:
-                    break
-                write_all(screen, data)
-            if keyboard in ready:
-                typed = os.read(keyboard, 4096)
-                kept, detach, _ = typed.partition(DETACH) if interactive else (typed, b"", b"")
-                line.sendall(kept)
-                if detach:
-                    break
-                if not typed:
-                    sources.remove(keyboard)
+        pump(line, said, typed(), partial(write_all, screen), half_close=False)
     if interactive:
         say(f"\nleft the console of {vm}; it runs on")
-
-
-def write_all(file: int, data: bytes) -> None:
-    while data:
-        data = data[os.write(file, data) :]
 
 
 @contextmanager

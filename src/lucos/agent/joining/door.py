@@ -38,6 +38,7 @@ from lucos.agent.joining.wire import (
 from lucos.agent.registry import known
 from lucos.agent.registry.releases import refuse_too_old, releases_of
 from lucos.errors import AlreadyExists, InputError, LucError, Refused
+from lucos.jsonlines import encode_line
 from lucos.model.events import EventKind
 from lucos.model.places import at_port
 from lucos.overlay import Member
@@ -163,7 +164,7 @@ class Door:
     async def _talk(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         node, ca = self._config.agent.node, Path(self._config.security.ca).read_text()
         former = former_luc(Path(self._config.agent.state_dir))
-        writer.write(msgspec.json.encode(Greeting(node, ca, time.time(), lucos.__version__, former)) + b"\n")
+        writer.write(encode_line(Greeting(node, ca, time.time(), lucos.__version__, former)))
         await writer.drain()
         line = await reader.readline()
         if not line:
@@ -174,7 +175,7 @@ class Door:
             answer = refusal(error)
         except (msgspec.MsgspecError, RecursionError) as error:
             answer = refusal(InputError(f"not a request to join: {error}"))
-        writer.write(msgspec.json.encode(answer) + b"\n")
+        writer.write(encode_line(answer))
         await writer.drain()
 
     async def _admit(self, plea: Plea) -> Membership:

@@ -29,6 +29,7 @@ from lucos.agent.joining.wire import (
 from lucos.agent.registry.releases import installed_release
 from lucos.agent.security import request_certificate
 from lucos.errors import InputError, Refused, Unreachable
+from lucos.jsonlines import LineReader, LineTooLong, encode_line
 
 CONNECT_S = 5.0
 ANSWER_S = 50.0
@@ -109,7 +110,7 @@ def join(
         server = connection.getpeercert(binary_form=True)
         assert server is not None
         signature = token.key.sign(signed_part(server, application))
-        connection.sendall(msgspec.json.encode(Plea(token.public, application, signature)) + b"\n")
+        connection.sendall(encode_line(Plea(token.public, application, signature)))
         membership = accepted(_read(connection, Answer))
     _check_certificate(membership, greeting, key)
     return membership
@@ -169,14 +170,11 @@ def _connected(place: Place, context: ssl.SSLContext) -> Iterator[ssl.SSLSocket]
 
 
 def _read(connection: ssl.SSLSocket, kind: type[T]) -> T:
-    line = bytearray()
-    while not line.endswith(b"\n"):
-        data = connection.recv(65536)
-        line += data
-        if not data or len(line) > ANSWER_BYTES_MAX:
-            raise ConnectionError("no whole line came")
+    """The agent sends one line at a time, so nothing is left over."""
     try:
-        return msgspec.json.decode(line, type=kind)
+        return msgspec.json.decode(LineReader(connection, ANSWER_BYTES_MAX).read(), type=kind)
+    except (EOFError, LineTooLong):
+        raise ConnectionError("no whole line came") from None
     except msgspec.MsgspecError:
         raise ConnectionError("not a line that we know") from None
 

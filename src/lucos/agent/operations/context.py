@@ -9,12 +9,12 @@ from enum import StrEnum
 
 from lucos.actors.process import user_name
 from lucos.agent.asking import Emit
-from lucos.agent.console import ByteStream
 from lucos.agent.operations.journal import Cancellation
 from lucos.agent.parts import Parts
-from lucos.api.answers import WARNING
+from lucos.agent.streams import ByteStream
 from lucos.errors import InputError
 from lucos.model import Event
+from lucos.model.events import EventKind
 
 
 class Permission(StrEnum):
@@ -65,4 +65,4 @@ class Context:
         self.cancellation.begun = True
 
     async def warn(self, subject: str, text: str) -> None:
-        await self.emit(Event(time.time(), self.agent.node, WARNING, subject, text))
+        await self.emit(Event(time.time(), self.agent.node, EventKind.WARNING, subject, text))

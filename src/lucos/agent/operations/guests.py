@@ -13,14 +13,15 @@ from lucos.actors.ports import SetWorkload
 from lucos.agent.asking import (
     survey_of,
 )
-from lucos.agent.calling import Called, call_from, carry
-from lucos.agent.console import pump
+from lucos.agent.calling import SILENCE_S, Called, call_from
+from lucos.agent.console import serve_line
 from lucos.agent.executing import run_in_guests
 from lucos.agent.operations.context import Context, Permission
 from lucos.agent.operations.selection import selected
 from lucos.agent.operations.table import operation
 from lucos.agent.operations.trackers import executed, locate, narrated
 from lucos.agent.rows import address_of
+from lucos.agent.streams import OPENED, pump
 from lucos.api import requests
 from lucos.api.answers import GuestRan, Login, Outcome
 from lucos.environments.survey import (
@@ -97,25 +98,25 @@ async def set_workloads(context: Context, request: requests.Workload) -> list[Ou
 @operation(requests.Console, needs=Permission.OPERATE)
 async def console(context: Context, request: requests.Console) -> None:
     spec, node = await locate(context, request.vm)
-    await pump(context.agent, request.op, spec.id, node, context.stream)
+    await serve_line(context.agent, request.op, spec.id, node, context.stream)
 
 
 @operation(requests.Screen, needs=Permission.OPERATE)
 async def screen(context: Context, request: requests.Screen) -> None:
     spec, node = await locate(context, request.vm)
-    await pump(context.agent, request.op, spec.id, node, context.stream)
+    await serve_line(context.agent, request.op, spec.id, node, context.stream)
 
 
 @operation(requests.Connect, needs=Permission.OPERATE)
 async def connect(context: Context, request: requests.Connect) -> None:
     vm = await call_from(context.agent, *await _called(context, request))
     try:
-        await context.stream.write(b'{"ok":true,"result":null}\n')
+        await context.stream.write(OPENED)
     except BaseException:
         await vm.close()
         raise
     with suppress(LucError):  # the raw stream cannot carry an error message
-        await carry(context.stream, vm)
+        await pump(context.stream, vm, SILENCE_S)
 
 
 async def _called(context: Context, request: requests.Connect) -> tuple[str, Called]:

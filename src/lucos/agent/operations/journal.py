@@ -27,17 +27,17 @@ from lucos.actors.ports import REGISTRY, RegistryGet, RegistryReply
 from lucos.agent.asking import explained
 from lucos.agent.surroundings import Surroundings
 from lucos.api.answers import DrainReport
-from lucos.api.errors import Failure, defect
 from lucos.api.requests import OperationRow, OperationState, Request
 from lucos.errors import (
+    ErrorKind,
     InputError,
     LucError,
     OperationFailed,
     Refused,
-    RegistryFailed,
     UnknownObject,
     Unreachable,
 )
+from lucos.jsonlines import Failure, defect
 from lucos.model import Event, Outcome
 from lucos.resources.records import TIMEOUT_S, failure, value_of, write
 
@@ -312,7 +312,7 @@ class Journal:
         try:
             reply = await self._ask(partial(RegistryGet, prefix=PREFIX + name))
         except Unreachable as error:
-            raise await explained(self._agent, RegistryFailed.__name__, error.message) from None
+            raise await explained(self._agent, ErrorKind.REGISTRY_FAILED, error.message) from None
         return [value_of(record, _Stored).row for record in reply.records]
 
     async def _ask(self, question: Callable[[int], Message]) -> RegistryReply:

@@ -32,7 +32,6 @@ from lucos.agent.replicas import FORCE, check_primaries, hand_replicas_over, war
 from lucos.agent.rows import node_rows
 from lucos.api import requests
 from lucos.api.answers import (
-    WARNING,
     DrainReport,
     Finding,
     Invitation,
@@ -228,7 +227,7 @@ async def _disks_gone(context: Context, node: str, limit_s: float | None) -> dic
     snapshot = (await survey_of(context.agent)).snapshots.get(node)
     if snapshot and not snapshot.tracks:
         text = f"{node} runs an earlier release, and may have parts of disks: upgrade it before it leaves"
-        await context.emit(Event(time.time(), node, WARNING, node, text))
+        await context.emit(Event(time.time(), node, EventKind.WARNING, node, text))
         return {}
     try:
         stuck = await managed(context, partial(EmptyHost, node=node, evacuate=True), {node}, limit_s)
@@ -302,7 +301,7 @@ async def evacuate(context: Context, request: requests.Evacuate) -> list[Outcome
         why = f"it may have parts of disks that no other host has: {error.message}"
         stuck = [Outcome(me, False, error=why)]
     for outcome in stuck:
-        await context.emit(Event(time.time(), me, WARNING, outcome.vm, outcome.error))
+        await context.emit(Event(time.time(), me, EventKind.WARNING, outcome.vm, outcome.error))
     moved = (outcome.node for outcome in found.values() if outcome.state == VmState.RUNNING)
     await warn_of_overloads(context.agent, moved, context.emit)
     with suppress(LucError):  # all hosts may be shutting down

@@ -16,6 +16,7 @@ from lucos.api import requests
 from lucos.api.requests import OperationRow, OperationState
 from lucos.errors import Refused, ResultLost, Unreachable
 from lucos.model import Event
+from lucos.model.events import EventKind
 
 POLL_S = 0.5
 T = TypeVar("T")
@@ -81,7 +82,7 @@ async def _ended(context: Context, name: str) -> OperationRow:
             await context.emit(told)
         elif clock() > told_s + QUIET_S:
             told_s = clock()
-            await context.emit(Event(time.time(), row.node, "vm.progress", row.subject, "under way"))
+            await context.emit(Event(time.time(), row.node, EventKind.VM_PROGRESS, row.subject, "under way"))
         await asyncio.sleep(POLL_S)
     return row
 

@@ -30,6 +30,7 @@ from lucos.environments.survey import (
 )
 from lucos.errors import LucError, Refused, Unreachable, from_wire
 from lucos.model import Event, VmSpec, VmState
+from lucos.model.events import EventKind
 from lucos.resources.messages import HOST, Executed
 
 # Clients give up on an agent that says nothing, so it is never quiet for longer than this.
@@ -60,7 +61,7 @@ async def narrated(context: Context, work: Awaitable[Any], about: set[str]) -> A
             if now_s >= said_s + QUIET_S:
                 said_s, subject = now_s, min(about, default="")
                 await context.emit(
-                    Event(time.time(), context.agent.node, "vm.progress", subject, "under way")
+                    Event(time.time(), context.agent.node, EventKind.VM_PROGRESS, subject, "under way")
                 )
         return await task
     finally:

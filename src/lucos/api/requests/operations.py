@@ -7,8 +7,8 @@ from typing import Annotated, Any, ClassVar
 
 import msgspec
 
-from lucos.api.errors import Failure
 from lucos.api.requests.base import Command, Request
+from lucos.jsonlines import Failure
 from lucos.model import Event
 from lucos.model.ready import ready
 

@@ -8,13 +8,14 @@ import socket
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from socketserver import StreamRequestHandler, ThreadingUnixStreamServer
+from socketserver import BaseRequestHandler, ThreadingUnixStreamServer
 from threading import Thread
 from typing import Any, ClassVar, Generic, NamedTuple, ParamSpec, TypeVar, get_args
 
 import msgspec
 
-from lucos.errors import ErrorKind, LucError, Refused, Unreachable, from_wire
+from lucos.errors import ErrorKind, LucError, Refused, Unreachable
+from lucos.jsonlines import Failure, LineReader, LineTooLong, defect, encode_line
 from lucos.model.ready import ready
 
 NAME = "control.sock"
@@ -92,11 +93,14 @@ class _Call(msgspec.Struct):
     args: dict[str, Any] = {}
 
 
+class _Failure(Failure, frozen=True, array_like=True):
+    """On this socket it has always been a list."""
+
+
 @ready
 class _Answer(msgspec.Struct, omit_defaults=True):
     result: msgspec.Raw = msgspec.Raw(b"null")
-    error: tuple[str, str, str] | None = None
-    """Kind, message and hint of a `LucError`."""
+    error: _Failure | None = None
     unsupported: bool | None = None
     """With an error: whether it is `Unsupported`. A process of b20ff81 does not say."""
 
@@ -126,22 +130,22 @@ def ask(folder: Path, request: Request[T], silence_s: float | None = None) -> T:
         with _address(folder) as address, socket.socket(socket.AF_UNIX) as connection:
             connection.settimeout(silence_s)
             connection.connect(address)
-            connection.sendall(msgspec.json.encode(call) + b"\n")
-            with connection.makefile("rb") as lines:
-                answer = msgspec.json.decode(lines.readline(), type=_Answer)
-    except (OSError, msgspec.DecodeError):
+            connection.sendall(encode_line(call))
+            answer = msgspec.json.decode(LineReader(connection).read(), type=_Answer)
+    except (OSError, EOFError, LineTooLong, msgspec.DecodeError):
         raise NoAnswer(f"no process serves the disk in {folder}") from None
-    if answer.error:
-        kind, message, hint = answer.error
-        if answer.unsupported or (answer.unsupported is None and kind == ErrorKind.OTHER and _is_new(call)):
-            raise Unsupported(message, hint=hint)
-        raise from_wire(kind, message, hint)
+    if failure := answer.error:
+        if answer.unsupported or (answer.unsupported is None and _is_too_new(call, failure)):
+            raise Unsupported(failure.message, hint=failure.hint)
+        raise failure.error()
     result: T = request.answers.decode(answer.result)
     return result
 
 
-def _is_new(call: _Call) -> bool:
-    return call.op not in _FIRST_OPERATIONS or not _LATER_ARGUMENTS.isdisjoint(call.args)
+def _is_too_new(call: _Call, failure: Failure) -> bool:
+    """A process of b20ff81 answers what it does not know with an internal error."""
+    new = call.op not in _FIRST_OPERATIONS or not _LATER_ARGUMENTS.isdisjoint(call.args)
+    return new and failure.kind is ErrorKind.OTHER
 
 
 def answers(folder: Path) -> bool:
@@ -171,26 +175,26 @@ class _Server(ThreadingUnixStreamServer):
         self.operations = {each.kind.op: each for each in operations}
 
 
-class _Handler(StreamRequestHandler):
+class _Handler(BaseRequestHandler):
     server: _Server
 
     def handle(self) -> None:
-        line = self.rfile.readline(REQUEST_BYTES_MAX)
-        if not line:
+        try:
+            line = LineReader(self.request, REQUEST_BYTES_MAX).read()
+        except (EOFError, ConnectionError):
             return  # somebody looked whether this process is there
+        except LineTooLong:
+            line = b""  # no request either
         try:
             result = self._perform(msgspec.json.decode(line, type=_Call))
             answer = _Answer(msgspec.Raw(msgspec.json.encode(result)))
         except LucError as error:
-            answer = _Answer(
-                error=(error.kind, error.message, error.hint), unsupported=isinstance(error, Unsupported)
-            )
+            answer = _Answer(error=_Failure.of(error), unsupported=isinstance(error, Unsupported))
         except Exception as error:
             log.exception("request failed")
-            message = f"internal error: {type(error).__name__}: {error}"
-            answer = _Answer(error=(ErrorKind.OTHER, message, ""), unsupported=False)
+            answer = _Answer(error=_Failure.of(defect(error, "the disk service's log")), unsupported=False)
         with suppress(ConnectionError):  # nobody waits for it any more
-            self.wfile.write(msgspec.json.encode(answer) + b"\n")
+            self.request.sendall(encode_line(answer))
 
     def _perform(self, call: _Call) -> object:
         # Agents of b20ff81 look for the words "KeyError: 'OP'" and "unexpected keyword".

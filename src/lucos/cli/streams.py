@@ -1,0 +1,42 @@
+"""Carries raw bytes between the user and a VM's console or port. `agent/streams.py` has the agent's half."""
+
+from __future__ import annotations
+
+import os
+import socket
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from threading import Thread
+
+READ_BYTES = 65536
+
+
+def pump(
+    line: socket.socket,
+    said: bytes,
+    source: Iterable[bytes],
+    write: Callable[[bytes], object],
+    *,
+    half_close: bool,
+) -> None:
+    """Send `source` to the `line`. Meanwhile `write` what it has `said` and all that follows, until it ends.
+
+    With `half_close`, the other end learns when the source has ended.
+    """
+
+    def send() -> None:
+        with suppress(OSError):  # the other end may still have something to say
+            for data in source:
+                line.sendall(data)
+            if half_close:
+                line.shutdown(socket.SHUT_WR)
+
+    Thread(target=send, daemon=True).start()
+    write(said)
+    while data := line.recv(READ_BYTES):
+        write(data)
+
+
+def write_all(file: int, data: bytes) -> None:
+    while data:
+        data = data[os.write(file, data) :]
