@@ -20,7 +20,7 @@ from lucos import errors
 from lucos.agent import config
 from lucos.agent.operations import TABLE
 from lucos.api import answers, diskstream, protocol
-from lucos.api.requests import REQUESTS, OperationRow
+from lucos.api.requests import REQUESTS, JobFile, OperationRow, VeFile
 from lucos.cli.main import app, sections
 from lucos.deprecated import MOVED
 from lucos.model import VE_LIFE, VM_LIFE, Event, mermaid
@@ -136,6 +136,8 @@ def api_structs() -> str:
         answers.ImageCollection,
         answers.ImageVerification,
         answers.DamageRow,
+        VeFile,
+        JobFile,
         OperationRow,
         Event,
     )

@@ -173,6 +173,9 @@ def test_what_a_plan_shows_is_what_apply_does(luc: LiveLuc, tmp_path: Path) -> N
         assert planned("h1") == {"type": "migrate", "vm": "extra.x", "source": "h2", "destination": "h1"}
         assert luc.running()["extra.x"] == ["h2"]
         applied("h1")
+        events = map(json.loads, luc.luc("events", "--limit", "1000", "-o", "json").stdout.splitlines())
+        causes = {(e["kind"], e["node"], e["data"].get("by")) for e in events if e["subject"] == "extra.x"}
+        assert {("vm.boot", "h2", "root"), ("migration.end", "h2", "root")} <= causes
         again = luc.luc("apply", str(extra(tmp_path, "h1")))
         assert (again.returncode, "nothing to do" in again.stdout) == (0, True)
     finally:
