@@ -10,7 +10,8 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from fake_agent import FakeAgent
+from fake_agent import WEB1, FakeAgent
+from msgspec.structs import replace
 
 from lucos.agent.rows import ways_to
 from lucos.api import requests
@@ -86,6 +87,7 @@ def test_run_ends_with_how_to_reach_what_it_started(
         f'{text}publish = [{{port = 443, to = "web:8443"}}, {{port = 80, to = "web", address = "192.0.2.9"}}]'
     )
     agent.answers["info"] = Info("ve", "shop", facts=ways_to(ve, "192.0.2.1"))
+    agent.answers["ps"] = [replace(WEB1, address="10.64.1.2")]
     (tmp_path / "shop.luc").write_text(ve.source)
     code, _, said = luc("run", tmp_path / "shop.luc")
     assert code == 0
