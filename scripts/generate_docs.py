@@ -20,7 +20,7 @@ from lucos import errors
 from lucos.agent import config
 from lucos.agent.operations import TABLE
 from lucos.api import answers, diskstream, protocol
-from lucos.api.requests import REQUESTS, JobFile, OperationRow, VeFile
+from lucos.api.requests import REQUESTS, JobFile, VeFile
 from lucos.cli.main import app, sections
 from lucos.deprecated import MOVED
 from lucos.model import VE_LIFE, VM_LIFE, Event, mermaid
@@ -138,7 +138,7 @@ def api_structs() -> str:
         answers.DamageRow,
         VeFile,
         JobFile,
-        OperationRow,
+        answers.OperationRow,
         Event,
     )
     return "\n".join(section(struct) for struct in structs)

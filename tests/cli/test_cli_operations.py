@@ -19,7 +19,7 @@ from lucos.actors.ports import REGISTRY
 from lucos.agent.operations import TABLE, Caller, Context, Permission, journal, records
 from lucos.agent.operations.journal import AskOperation, Journal, OperationTold
 from lucos.agent.operations.table import Entry
-from lucos.api import Client, requests
+from lucos.api import Client, answers, requests
 from lucos.api.requests.base import Command
 from lucos.environments.messages import ENVIRONMENTS, Survey
 from lucos.errors import InputError, OperationFailed, Unreachable
@@ -74,7 +74,7 @@ class Host(SimulatedAgent):
         assert self.ordered.wait(PATIENCE_S)
         return client, answer, self.latest().id
 
-    def latest(self) -> requests.OperationRow:
+    def latest(self) -> answers.OperationRow:
         return Client(self.socket).call(requests.Operations())[-1]
 
     def finish(self) -> None:

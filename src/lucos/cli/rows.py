@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import time
 
-from lucos.api.answers import CheckpointRow, DiskRow, NodeRow, Outcome, VeRow, VjobRow, VmRow
-from lucos.api.requests import OperationRow
+from lucos.api.answers import CheckpointRow, DiskRow, NodeRow, OperationRow, Outcome, VeRow, VjobRow, VmRow
 from lucos.cli.render import Column
 from lucos.model.moving import LARGE_MIB
 from lucos.plain import amount, lasted, listed

@@ -26,8 +26,8 @@ from lucos.actors import Message, address
 from lucos.actors.ports import REGISTRY, RegistryGet, RegistryReply
 from lucos.agent.asking import explained
 from lucos.agent.surroundings import Surroundings
-from lucos.api.answers import DrainReport
-from lucos.api.requests import OperationRow, OperationState, Request
+from lucos.api.answers import DrainReport, OperationRow, OperationState
+from lucos.api.requests import Request
 from lucos.errors import (
     ErrorKind,
     InputError,

@@ -13,7 +13,7 @@ from lucos.agent.operations.context import Context, Permission
 from lucos.agent.operations.table import operation
 from lucos.agent.operations.trackers import QUIET_S
 from lucos.api import requests
-from lucos.api.requests import OperationRow, OperationState
+from lucos.api.answers import OperationRow, OperationState
 from lucos.errors import Refused, ResultLost, Unreachable
 from lucos.model import Event
 from lucos.model.events import EventKind

@@ -2,54 +2,12 @@
 
 from __future__ import annotations
 
-from enum import StrEnum
-from typing import Annotated, Any, ClassVar
+from typing import Annotated, ClassVar
 
 import msgspec
 
+from lucos.api.answers import OperationRow
 from lucos.api.requests.base import Command, Request
-from lucos.jsonlines import Failure
-from lucos.model import Event
-from lucos.model.ready import ready
-
-
-class OperationState(StrEnum):
-    RUNNING = "running"
-    DONE = "done"
-    FAILED = "failed"
-    CANCELLED = "cancelled"
-    UNKNOWN = "unknown"
-
-
-@ready
-class OperationRow(msgspec.Struct, frozen=True):
-    """An operation that has an id.
-
-    `subject`: what it is about, such as a VM, a host or a VE file.
-    `caller`: who asked for it.
-    `node`: the host that was asked, and runs it.
-    `started_s`: Unix time.
-    `state`: `running`, `done`, `failed`, `cancelled` or `unknown`.
-    `ended_s`: Unix time; 0 if its host has told no end.
-    `progress`: its latest event, while it runs.
-    `note`: why it was to end early, although the hosts had its order.
-    `error`: why it is not `done`: `kind`, `message` and `hint`.
-    `has_result`: whether `result` is there. Lists leave it out.
-    """
-
-    id: str
-    op: str
-    subject: str
-    caller: str
-    node: str
-    started_s: float
-    state: OperationState = OperationState.RUNNING
-    ended_s: float = 0.0
-    progress: Event | None = None
-    note: str = ""
-    error: Failure | None = None
-    has_result: bool = False
-    result: Any = None
 
 
 class Operations(Request[list[OperationRow]], frozen=True):
