@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import io
+import re
+from pathlib import Path
 
 import msgspec
 import pytest
@@ -14,6 +16,17 @@ from lucos.errors import ErrorKind, LucError, from_wire
 from lucos.model import Action, AnyAction, BootNode, Event, Migrate, ShutdownNode, VeState
 from lucos.model.events import EventKind
 from lucos.resources.messages import Executed
+
+
+def test_the_manual_lists_each_kind_of_event_once() -> None:
+    page = (Path(__file__).parents[2] / "docs/api.md").read_text()
+    table = page.partition("## Kinds of events")[2].partition("\n## ")[0]
+    listed, family = [], ""
+    for row in re.findall(r"^\| (`.*?) \|", table, re.MULTILINE):
+        for kind in re.findall(r"`(.*?)`", row):
+            family = kind.partition(".")[0] or family
+            listed.append(family + kind if kind.startswith(".") else kind)
+    assert sorted(listed) == sorted(EventKind)
 
 
 def test_kinds_that_are_made_from_other_names_exist() -> None:

@@ -67,7 +67,6 @@ class EventKind(StrEnum):
     VM_LOST = "vm.lost"
     VM_FENCED = "vm.fenced"
     VM_OFF = "vm.off"
-    VM_LEFT = "vm.left"
     VM_REBOOTED = "vm.rebooted"
     VM_STUCK = "vm.stuck"
     VM_UNSTUCK = "vm.unstuck"

@@ -254,7 +254,7 @@ async def _drained(
                     if event.data.get("no_drain"):  # the end of a search that began before the drain
                         continue
                     why, nowhere = event.text, bool(event.data.get("nowhere"))
-                elif event.kind not in (EventKind.MIGRATION_END, EventKind.VM_LEFT):
+                elif event.kind != EventKind.MIGRATION_END:
                     continue
             except TimeoutError:
                 pass
