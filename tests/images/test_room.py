@@ -18,7 +18,7 @@ from lucos.images.blobs.collect import clear_dead, collect, last_collection
 from lucos.images.blobs.pins import orphans, pins_of, release_removed
 from lucos.images.mirrors import Mirror
 from lucos.images.mirrors.pins import renew_pins
-from lucos.images.serving import collector
+from lucos.images.serving import collector, protocol
 from lucos.images.serving.collector import Collector
 from lucos.images.serving.upkeep import release
 from lucos.images.stores import StoreAway, StoreFailed
@@ -67,10 +67,10 @@ def test_a_service_names_its_pins_and_frees_what_a_removed_host_held(host: Host,
         blobs.node = "h2"
         closed_disk(blobs, tmp_path / "lost")
         chunks = len([*blobs.providers.all[0].store.list("chunks/")])
-        host.ask("forget_host", node="h2")
+        host.ask(protocol.ForgetHost("h2"))
         assert sorted(pins_of(blobs).values()) == ["h1", "h2"]
         for gone in ("h1", "h2"):
-            host.ask("change", task=ImageTask(Verb.UNPIN, source=gone))
+            host.ask(protocol.Change(ImageTask(Verb.UNPIN, source=gone)))
         assert [*pins_of(blobs).values()] == ["h1"]
         store = blobs.providers.all[0].store
         wait_until(lambda: len([*store.list("chunks/")]) == chunks // 2, 60.0, "a collection")
