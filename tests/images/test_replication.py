@@ -569,6 +569,15 @@ def test_a_disk_does_not_begin_again_while_a_write_of_its_last_guest_hangs(
     vm.lose_host(cut_off=False)
 
 
+def test_a_stopped_vm_starts_on_a_host_that_does_not_have_its_own_among_the_nearest(vm: VmHistory) -> None:
+    h1, h2, h3 = vm.hosts
+    h3.peers.know([h2.peer])
+    h1.disks.end(vm.names[ROOT], ROOT, "base")
+    how = {"again": True, "former": vm.names[ROOT], "source": "h1", "source_address": h1.address}
+    h3.disks.attach("next", "base", ROOT, **how)
+    assert read(h3.served("next"))[:CELL] == PAID
+
+
 def test_a_replica_moves_to_another_site_without_a_gap(vm: VmHistory) -> None:
     h1, h2, h3 = vm.hosts
     name = vm.names[ROOT]

@@ -17,7 +17,7 @@ from lucos.images.blobs import Blobs
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.disk import Disk
 from lucos.images.peers import Peer, Peers
-from lucos.images.replicas import link, primary
+from lucos.images.replicas import link, primary, secondaries
 from lucos.images.serving.chunkserver import ChunkServer, Handler
 from lucos.images.serving.durability import Durability
 from lucos.images.serving.guests import GuestDisks
@@ -87,6 +87,14 @@ class Host:
 
     def stop(self) -> None:
         self._stack.close()
+
+    def sweep(self) -> None:
+        """As after a quarter of an hour in which no replica was written."""
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(secondaries, "SILENT_S", -1.0)
+            patch.setattr(secondaries, "PARTIAL_S", 0.0)
+            for _ in range(2):
+                self.disks.replication.sweep()
 
     def served(self, disk: str) -> Disk:
         return self.disks.mirror(disk)

@@ -490,9 +490,14 @@ class StoreHistory:
             self._do(self.expire)
         while self.images:
             self._do(partial(self.remove_image, self.images[0]))
+        for host in self.hosts:
+            host.sweep()
         self._do(self.collect)
         left = sorted(key for key in self._keys() if not key.startswith(STAYS))
         left += [f"{host.name}: {path.name}" for host in self.hosts for path in host.disks_dir.glob("*-*")]
+        left += [
+            f"{host.name}: {path.name}" for host in self.hosts for path in host.folder.glob("replicas/*")
+        ]
         if left:
             self.fail(f"after everything was deleted, there is still: {', '.join(left)}")
 

@@ -127,12 +127,16 @@ def open_images(config: AgentConfig) -> Library:
     return Library(Path(config.agent.state_dir), service_settings(config).open_blobs())
 
 
+def storage_address(member: Member) -> str:
+    return member.tags.get(STORAGE_TAG, member.address)
+
+
 def peers_of(me: Member, members: Iterable[Member], port: int) -> list[Peer]:
     """The nearest present hosts, the nearest few of each site however far it is, and all that leave."""
     peers = [
         Peer(
             other.node,
-            other.tags.get(STORAGE_TAG, other.address),
+            storage_address(other),
             port,
             distance_s(me.coordinate, other.coordinate)
             if me.coordinate and other.coordinate

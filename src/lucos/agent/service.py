@@ -25,7 +25,7 @@ from lucos.actors.real import (
     SolverProcess,
 )
 from lucos.actors.real.tunnel import Tunnel
-from lucos.agent.asking import all_hosts
+from lucos.agent.asking import LOOKUP_S, all_hosts, member_of
 from lucos.agent.calling import CALL, answer_call
 from lucos.agent.capacity import capacity, machine
 from lucos.agent.config import AgentConfig
@@ -39,6 +39,7 @@ from lucos.agent.disks import (
     disks_socket,
     guard_file,
     open_images,
+    storage_address,
 )
 from lucos.agent.doctor.messages import DOCTOR
 from lucos.agent.doctor.visits import Doctor
@@ -193,6 +194,7 @@ class Agent:
             ),
             lambda to, message: self.runtime.deliver(to, message, HYPERVISOR),
         )
+        self.hypervisor.disks.locate = self._locate
         complain = partial(self._note, EventKind.NETWORK_FAILED)
         self._links = LinuxLinks(
             lambda to, message: self.runtime.deliver(to, message, LINKS),
@@ -274,6 +276,14 @@ class Agent:
             if (voided := self.exclusion.voided()) is not None:
                 await asyncio.to_thread(self.disk_service.void, voided)
                 await self.keeper.revoke(self.exclusion.serials())
+
+    def _locate(self, node: str) -> str:
+        """See `Disks.locate`. For threads."""
+        found = asyncio.run_coroutine_threadsafe(member_of(self, node), self.runtime.loop)
+        with suppress(TimeoutError):  # the agent stops
+            if member := found.result(2 * LOOKUP_S):
+                return storage_address(member)
+        return ""
 
     def mark_leaving(self, leaving: bool) -> None:
         self.runtime.deliver(MEMBERSHIP, SetTags({LEAVES_TAG: "1" if leaving else ""}), AGENT)

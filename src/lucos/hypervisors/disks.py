@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TypeVar
@@ -57,6 +57,8 @@ class Disks:
         self._port = port
         self.promised: dict[str, VmSpec] = {}
         """The disks that VMs are about to get, of which libvirt may not know yet."""
+        self.locate: Callable[[str], str] = lambda _: ""
+        """The address of a host for the data of disks; "" if it is unknown. Blocks."""
 
     def describe(self, image: str) -> dict[str, str]:
         """An image's metadata. Raises `UnknownObject`, which lists the existing images."""
@@ -67,6 +69,8 @@ class Disks:
 
         The files of a `seed` are served beside it as the disk `DISK.seed`.
         """
+        if request.source and (host := self.locate(request.source)):
+            request = msgspec.structs.replace(request, source_address=f"{host}:{self._port}")
         about = self._ask(request)
         disk, vm, image = request.disk, request.vm, request.image
         try:

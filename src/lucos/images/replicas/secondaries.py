@@ -153,6 +153,8 @@ class Secondaries:
         self._sessions: dict[str, Session] = {}
         self._unwanted_s: dict[str, float] = {}
         self._thread = local()
+        self.gone = True
+        """Set whenever a replica goes, for whoever keeps track of them."""
         self.leaves = False
         """This host is about to leave its LUC, so it takes no new replica."""
         self.handlers: dict[int, Handler] = {
@@ -198,6 +200,7 @@ class Secondaries:
         with self._alone(replica, base.size_bytes) as mirror:
             mirror.promote(folder, base, epoch, own=own, lacking=lacking)
             del self._mirrors[replica]
+            self.gone = True
             for mark in (PARTIAL, SEALED, COUNTED):
                 (folder / mark).unlink(missing_ok=True)
             return mirror
@@ -214,6 +217,7 @@ class Secondaries:
             with suppress(UnknownObject):
                 Mirror.delete(folder, self._blobs)
             shutil.rmtree(folder, ignore_errors=True)
+        self.gone = True
 
     def drop_idle(self, replica: str) -> None:
         with self._locks.held(replica):

@@ -149,12 +149,14 @@ class GuestDisks:
         source: str = "",
         other_site: bool = False,
         group: str = "",
+        source_address: str = "",
     ) -> dict[str, str]:
         """Make and serve the disk of `vm`, which boots from `image`; what that image says of itself.
 
         Earlier disks of the VM can commit nothing from then on. One that begins `again` goes on as it was:
         see `keeping.Attachment`. A `fresh` one is deleted when the VM ends. The files of a `seed` are
         served beside it on a small disk of their own, read-only. The disk has `size_bytes` at least.
+        `source_address` is that of `source`, as this service knows only the nearest hosts.
         """
         cidata = seed_disk(seed, self._root) if seed else b""
         folder, label = self.folder(disk), Label(vm, image, fresh)
@@ -166,7 +168,8 @@ class GuestDisks:
                 self._mark_replicated(folder, owner, Policy(other_site, group))
                 if again and former and source:
                     about = self.beginnings.about(vm, image)
-                    mirror = self._fetch(source, former, folder, label, size_bytes)
+                    address = self.replication.address_of(source, source_address)
+                    mirror = self._fetch(address, former, folder, label, size_bytes)
                 elif again and former:
                     about = self.beginnings.about(vm, image)
                     mirror = self._revive(self.folder(former), folder, label, size_bytes, alone=alone)
@@ -650,9 +653,9 @@ class GuestDisks:
                 raise
         return self._open_grown(folder, label, size_bytes)
 
-    def _fetch(self, node: str, former: str, folder: DiskFolder, label: Label, size_bytes: int) -> Mirror:
+    def _fetch(self, address: str, former: str, folder: DiskFolder, label: Label, size_bytes: int) -> Mirror:
         """Take over the ended disk `former` of another host."""
-        vm, address = label.volume, self.replication.address_of(node)
+        vm = label.volume
         self._lives.check(vm, folder.name)
         files = RemoteDisk(self.reach(address), former).rename(folder.name, label)
         folder.write_label(label)

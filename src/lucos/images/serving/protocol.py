@@ -37,6 +37,7 @@ class Attach(Request[dict[str, str]]):
     source: str = ""
     other_site: bool = False
     group: str = ""
+    source_address: str = ""
 
     def arguments(self) -> dict[str, Any]:
         # A service of b20ff81 would choose by itself which data goes on `again`. `former` makes it refuse.

@@ -61,7 +61,6 @@ class Replication:
         self._address = address
         self._peers = peers
         self._set_aside = set_aside
-        self._had: set[str] | None = None
         self._closing = Event()
         self._thread = Thread(target=self._run, name="replicas", daemon=True)
         self._thread.start()
@@ -166,10 +165,14 @@ class Replication:
                 self._set_aside(replica)
             except (LucError, NoObject, OSError) as error:
                 log.error("the replica %s stays where it is: %s", replica, error)
-        if (here := secondaries.ids()) != self._had:
-            # In this order: a replica is there before its witness.
-            self.lives.drop_witnesses(self.node, self.lives.witnesses(self.node) - secondaries.ids())
-            self._had = here
+        if secondaries.gone:
+            secondaries.gone = False
+            try:
+                # In this order: a replica is there before its witness.
+                self.lives.drop_witnesses(self.node, self.lives.witnesses(self.node) - secondaries.ids())
+            except LucError:
+                secondaries.gone = True
+                raise
 
     def close(self) -> None:
         self._closing.set()

@@ -16,7 +16,6 @@ from lucos.images.blobs.standby import Standby
 from lucos.images.peers import Peers
 from lucos.images.serving.guests import GuestDisks
 from lucos.images.serving.keepers import Keepers
-from lucos.images.serving.lives import Lives
 from lucos.images.serving.mending import Mending
 from lucos.images.stores import FileStore, NoObject
 
@@ -37,8 +36,6 @@ log = logging.getLogger(__name__)
 def release(blobs: Blobs, node: str) -> None:
     """End the intents of a removed host, and a collection that it ran. Its pins wait for `Verb.UNPIN`."""
     mark_removed(blobs, node)
-    lives = Lives(blobs)
-    lives.drop_witnesses(node, lives.witnesses(node))
     clear_dead(blobs, removed=node)
     blobs.freed()
 
