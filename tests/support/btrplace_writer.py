@@ -10,7 +10,7 @@ from lucos.errors import InputError
 from lucos.model import Constraint
 from lucos.model.signature import Role
 from lucos.placement import SIGNATURES, Objective, Problem
-from lucos.placement.interchange.btrplace_model import model_of
+from lucos.placement.interchange.btrplace_plan import model_of
 from lucos.placement.interchange.btrplace_rules import KIND_OF, OBJECTIVES, whole
 from lucos.placement.interchange.numbers import numbers_of
 

@@ -14,7 +14,7 @@ from collections.abc import Collection, Iterator
 
 import msgspec
 
-from lucos.actors import Actor, Calls, Message, World, address, node_of, perform
+from lucos.actors import Actor, Calls, Message, Reminder, World, address, node_of, perform
 from lucos.actors.links import Arrange, Arranged, Neighbour, Passing, Segment
 from lucos.actors.ports import HYPERVISOR, LINKS, DomainChanged, Sample, Sampled, Subscribe
 from lucos.model import Interface, VmSpec, VmState
@@ -34,7 +34,6 @@ from lucos.networks.messages import (
     TakePart,
     TakingPart,
 )
-from lucos.networks.reminders import ArrangeDue, AwayTooLong, CompareDue, SampleAgain
 from lucos.networks.standing import Standing
 from lucos.networks.whereabouts import Whereabouts
 from lucos.overlay.members import Member
@@ -58,6 +57,25 @@ SAMPLE_TIMEOUT_S = 10.0
 RETRY_S = 3.0
 
 _GONE = ("left", "stopped", "crashed", "suspended")
+
+
+class CompareDue(Reminder, frozen=True):
+    """Check with the other hosts where VMs are."""
+
+
+class ArrangeDue(Reminder, frozen=True):
+    """Set up the devices: at the start, or after a failure."""
+
+
+class AwayTooLong(Reminder, frozen=True):
+    """Forget the VMs of `node`, if it has been away ever since `since_s`."""
+
+    node: str
+    since_s: float
+
+
+class SampleAgain(Reminder, frozen=True):
+    """Ask the hypervisor again which VMs are here."""
 
 
 def _link(spec: VmSpec | None) -> Interface | None:

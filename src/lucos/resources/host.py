@@ -12,7 +12,7 @@ from functools import partial
 
 import msgspec
 
-from lucos.actors import Actor, Calls, Message, UnderWay, World, address
+from lucos.actors import Actor, Calls, Message, Reminder, UnderWay, World, address
 from lucos.actors.attribution import on_behalf
 from lucos.actors.keeping import Attachment
 from lucos.actors.message import actor_of, node_of
@@ -28,6 +28,7 @@ from lucos.actors.ports import (
     Sampled,
     Subscribe,
 )
+from lucos.actors.world import Timer
 from lucos.errors import ErrorKind
 from lucos.model import (
     Boot,
@@ -83,7 +84,6 @@ from lucos.resources.monitor import Monitor
 from lucos.resources.orders import Order, Orders
 from lucos.resources.platforms import Platforms
 from lucos.resources.snapshots import AskRoom, Snapshots
-from lucos.resources.ticks import Tick, Ticks
 from lucos.resources.volumes import Volumes
 
 # Extra time around an action: admission, libvirt's own calls, an abort.
@@ -91,6 +91,30 @@ MARGIN_S = 30.0
 # How long a reservation lasts if the hypervisor does not see the migration begin.
 RESERVATION_S = 20.0
 _ENDINGS = ("kill", "shutdown")
+
+
+class Tick(Reminder, frozen=True):
+    pass
+
+
+class Ticks:
+    """At most one `Tick` is pending. The first comes at once."""
+
+    def __init__(self, world: World, period_s: float) -> None:
+        self._world = world
+        self._period_s = period_s
+        self._timer: Timer = world.after(0.0, Tick())
+        self._soon = True
+
+    def came(self) -> None:
+        self._soon = False
+
+    def after(self, delay_s: float = 0.0) -> None:
+        """Schedule the next tick after `delay_s`, or within a period if that is longer."""
+        soon = delay_s <= self._period_s
+        if not (soon and self._soon):
+            self._timer.cancel()
+            self._timer, self._soon = self._world.after(max(delay_s, self._period_s), Tick()), soon
 
 
 class Host(Actor):

@@ -6,8 +6,8 @@ import msgspec
 import pytest
 
 from lucos.actors.real.etcd_cluster import EtcdMember, EtcdStatus
-from lucos.agent.registry.comparing import odd_one_out
 from lucos.agent.registry.health import MemberHealth, judge, survival
+from lucos.agent.registry.identity import odd_one_out
 from lucos.agent.registry.survey import MemberState
 from lucos.agent.registry.upkeep import next_to_shrink
 

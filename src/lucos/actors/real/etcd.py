@@ -24,6 +24,7 @@ import asyncio
 import math
 import ssl
 import time
+import zlib
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
@@ -45,7 +46,6 @@ from lucos.actors.ports import (
 )
 from lucos.actors.real.etcd_client import EtcdClient, EtcdFailed
 from lucos.actors.real.etcd_watch import watch
-from lucos.actors.real.packing import packed, unpacked
 from lucos.actors.real.revisions import Revisions
 from lucos.actors.real.workers import Deliver, ThreadedRegistry
 from lucos.actors.records import Request
@@ -62,6 +62,25 @@ DOUBT_S = 3.0
 ENDED_AT_ONCE = 100
 LASTS = b"\0lasts"
 RECORD, HOLDER, EPOCH = _SPACES = ("luc/record/", "luc/holder/", "luc/epoch/")
+
+
+# Of one request; etcd's own limit is 1.5 MiB.
+VALUE_BYTES_MAX = 1_500_000
+_PACKED = b"\0zlib\0"
+
+
+def packed(key: str, value: bytes) -> bytes:
+    """The value itself if it fits into etcd, else compressed. Raises `EtcdFailed` if that is too large."""
+    if len(value) <= VALUE_BYTES_MAX:
+        return value
+    small = _PACKED + zlib.compress(value, 1)
+    if len(small) > VALUE_BYTES_MAX:
+        raise EtcdFailed(f"too large: {key} has {len(small):,} bytes, and one may have {VALUE_BYTES_MAX:,}")
+    return small
+
+
+def unpacked(value: bytes) -> bytes:
+    return zlib.decompress(value[len(_PACKED) :]) if value.startswith(_PACKED) else value
 
 
 class EtcdRegistry(ThreadedRegistry):

@@ -22,7 +22,7 @@ from lucos.actors.real.etcd_cluster import EtcdCluster
 from lucos.actors.records import Request
 from lucos.agent.registry import identity, member
 from lucos.agent.registry.care import Care
-from lucos.agent.registry.comparing import odd_one_out
+from lucos.agent.registry.identity import odd_one_out
 from lucos.agent.registry.known import KnownRegistry, endpoints_of, known, nearest_first, remember
 from lucos.agent.registry.messages import KEEPER, Keeping, KeepRegistry, ThisRegistry, WhichRegistry
 from lucos.agent.registry.opening import place_of
