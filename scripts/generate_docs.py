@@ -25,7 +25,7 @@ from lucos.cli.main import app, sections
 from lucos.deprecated import MOVED
 from lucos.model import VE_LIFE, VM_LIFE, Event, mermaid
 from lucos.model.lifecycle import VOLUME_LIFE
-from lucos.model.vjob import Exit
+from lucos.model.ve.vjob import Exit
 from lucos.overlay import MembershipSettings
 
 DOCS = Path(__file__).resolve().parents[1] / "docs"

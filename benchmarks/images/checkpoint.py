@@ -16,7 +16,7 @@ from benchmarks.sim.runs import verdict
 from rich.console import Console
 from rich.table import Table
 
-from lucos.model.durability import HOST
+from lucos.model.vm.durability import HOST
 
 ROUNDS = 3
 

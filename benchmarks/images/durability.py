@@ -41,7 +41,7 @@ from lucos.images.serving.upkeep import LOOK_S
 from lucos.images.stores.opening import SHARED
 from lucos.images.stores.wire import Certificates
 from lucos.lab.processes import wait_until
-from lucos.model.durability import HOST, REPLICATED
+from lucos.model.vm.durability import HOST, REPLICATED
 
 ADDRESS = "127.0.0.1"
 SIZE_BYTES = 256 * MIB

@@ -28,7 +28,7 @@ from rich.table import Table
 
 from lucos.images.mirrors.masks import DIRTY
 from lucos.images.serving import control, protocol
-from lucos.model.durability import HOST, REPLICATED
+from lucos.model.vm.durability import HOST, REPLICATED
 
 COPY_BYTES = 1024 * MIB
 ROUNDS = 5

@@ -21,7 +21,7 @@ from lucos.agent import jobs
 from lucos.errors import OperationFailed, UnknownObject
 from lucos.images.jobfiles import JobFiles
 from lucos.images.library import Library
-from lucos.model.vjob import Command, Exit
+from lucos.model.ve.vjob import Command, Exit
 
 
 class Guest:

@@ -17,7 +17,7 @@ from lucos.api.protocol import read_request
 from lucos.api.requests import Request
 from lucos.errors import LucError
 from lucos.model import Boot, Constraint, Event, Migrate, Plan, PlannedAction, VmSpec
-from lucos.model.proposal import Proposal
+from lucos.model.ve.proposal import Proposal
 
 WEB1 = VmRow("shop.web1", "shop", "running", "h1", 1, 96, 83.4, 41.0, "mini", "cpu:80")
 WEB2 = VmRow("shop.web2", "shop", "running", "h2", 1, 1536, 5.0, 5.0, "mini", "tick+cpu:5", "h3")

@@ -20,7 +20,7 @@ from lucos.api import requests
 from lucos.api.answers import DrainReport, Outcome
 from lucos.errors import Refused
 from lucos.model import Plan
-from lucos.model.proposal import Proposal
+from lucos.model.ve.proposal import Proposal
 
 Luc = Callable[..., Any]
 

@@ -14,7 +14,7 @@ from fake_agent import FakeAgent
 
 from lucos.api.answers import VjobRow
 from lucos.api.client import Client
-from lucos.model.vjob import Exit
+from lucos.model.ve.vjob import Exit
 from lucos.resources.schedulers.queue import QueueSettings
 from lucos.resources.schedulers.strategies import SchedulerSettings
 from support.simulated_agent import SimulatedAgent

@@ -23,8 +23,8 @@ from lucos.model import (
     VirtualEnvironment,
     VmSpec,
 )
-from lucos.model.proposal import Proposal
-from lucos.model.vmfields import VM_FIELDS
+from lucos.model.ve.proposal import Proposal
+from lucos.model.vm.fields import VM_FIELDS
 from lucos.resources.messages import HOST, SetDraining
 
 

@@ -8,7 +8,7 @@ from ve_stories import Story, environment
 
 from lucos.environments.messages import ENVIRONMENTS, CheckpointVe, DeployFleet, RestoreVe
 from lucos.model import Constraint, Platform, Resources, Restart, VirtualEnvironment, VmSpec
-from lucos.model.fleet import Fleet, Rollout
+from lucos.model.ve.fleet import Fleet, Rollout
 from lucos.resources.messages import HOST, Reserve, SetDraining
 
 NEW = Platform(("EPYC", "EPYC-Rome", "Westmere"), "EPYC-Rome a1", "pc-i440fx-10.0", "kvm")

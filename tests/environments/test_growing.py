@@ -8,7 +8,7 @@ from ve_stories import Story
 
 from lucos.environments.vefile import parse_ve
 from lucos.errors import InputError
-from lucos.model.limits import Limits
+from lucos.model.vm.limits import Limits
 
 FILE = """
 [ve]

@@ -9,7 +9,7 @@ import pytest
 from lucos.environments.vefile import load_ve, load_vjob, parse_ve
 from lucos.errors import InputError
 from lucos.model import CloudInit, Constraint, VmSpec
-from lucos.model.workload import Step, Workload, parse_workload
+from lucos.model.vm.workload import Step, Workload, parse_workload
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 HEAD = '[ve]\nname = "shop"\nimage = "mini"\n'

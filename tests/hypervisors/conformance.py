@@ -54,7 +54,7 @@ from lucos.model import (
     VmSpec,
     VmState,
 )
-from lucos.model.volume import Token
+from lucos.model.vm.volume import Token
 
 BOARD = "11111111-2222-3333-4444-555555555555"
 VM = "ve.a"

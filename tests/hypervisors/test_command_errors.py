@@ -19,7 +19,7 @@ from lucos.errors import EnvironmentMissing, InputError, LucError, OperationFail
 from lucos.hypervisors import powershell
 from lucos.hypervisors.commands import Commands
 from lucos.hypervisors.guest_agent import GuestAgents
-from lucos.model.commands import FilePiece
+from lucos.model.vm.guest_commands import FilePiece
 
 FROZEN = ("ping", "info", "sync", "fsfreeze-status", "fsfreeze-thaw")
 RED_HAT = (*FROZEN, "fsfreeze-freeze", "get-osinfo")

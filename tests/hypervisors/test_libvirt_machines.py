@@ -16,7 +16,7 @@ from test_libvirt import LibvirtDriver, Play, play, runner  # noqa: F401
 from lucos.actors.ports import RunCommand
 from lucos.hypervisors.taps import lan_bridge
 from lucos.model import DataDisk, Kill, Migrate, Resume, Suspend, VmSpec
-from lucos.model.network import LanLink
+from lucos.model.ve.network import LanLink
 
 pytestmark = pytest.mark.lab
 

@@ -6,7 +6,7 @@ import pytest
 
 from lucos.errors import OperationFailed
 from lucos.hypervisors.pace import BEGINNING_S, STALLED_S, MigrationProgress, Pace
-from lucos.model.moving import migration_limit_s
+from lucos.model.migration_cost import migration_limit_s
 
 MEMORY_MIB = 8192.0
 

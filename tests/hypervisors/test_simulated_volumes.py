@@ -21,7 +21,7 @@ from lucos.actors.keeping import (
 from lucos.actors.ports import LEFT, Checkpoint, Performed, SetSpec
 from lucos.hypervisors.simulated_host import Disk, FleetSettings
 from lucos.model import Boot, DataDisk, Kill, VmSpec
-from lucos.model.volume import Token
+from lucos.model.vm.volume import Token
 
 VM, ASIDE = "ve.a", "0123+aside"
 

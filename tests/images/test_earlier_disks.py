@@ -19,7 +19,7 @@ from lucos.images.serving.lives import Lives
 from lucos.images.stores import StoreAway
 from lucos.images.stores.wire import Op
 from lucos.lab.processes import wait_until
-from lucos.model.volume import NAMELESS
+from lucos.model.vm.volume import NAMELESS
 from lucos.volumes.lineage import Lineage, Why
 from lucos.volumes.reports import reported
 

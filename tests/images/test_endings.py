@@ -33,7 +33,7 @@ from lucos.images.stores import StoreAway
 from lucos.images.stores.wire import Op
 from lucos.lab.processes import wait_until
 from lucos.model import VmSpec
-from lucos.model.volume import Token
+from lucos.model.vm.volume import Token
 from support.memory_store import HookedStore, MemoryStore
 
 VM, ASIDE = "shop.db", "1+aside"

@@ -13,7 +13,7 @@ from lucos.errors import EnvironmentMissing, InputError, LucError, OperationFail
 from lucos.images import mini
 from lucos.images.cpio import Cpio
 from lucos.images.library import Library
-from lucos.model.workload import parse_workload
+from lucos.model.vm.workload import parse_workload
 
 
 def test_cpio_is_read_by_cpio(tmp_path: Path) -> None:

@@ -31,7 +31,7 @@ from lucos.images.serving.nbd import NbdServer
 from lucos.images.stores.wire import Op
 from lucos.lab.processes import wait_until
 from lucos.model import VmSpec
-from lucos.model.volume import NAMELESS
+from lucos.model.vm.volume import NAMELESS
 from support.disk_hosts import CELL, CHUNK, ROOT, VmHistory
 from support.mirrors import read
 from support.nbd_client import Client

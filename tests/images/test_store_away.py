@@ -23,7 +23,7 @@ from lucos.images.serving import nbdwire as wire
 from lucos.images.serving.service import ServiceSettings, serve
 from lucos.images.stores import FileStore
 from lucos.lab.processes import wait_until
-from lucos.model.volume import Token
+from lucos.model.vm.volume import Token
 from support.nbd_client import Client
 
 CHUNK = 64 * 1024

@@ -11,7 +11,7 @@ from network_stories import Story, spec
 from lucos.actors.links import Arrange
 from lucos.hypervisors.simulated_links import SimulatedLinks
 from lucos.model import Boot
-from lucos.model.limits import Limits
+from lucos.model.vm.limits import Limits
 
 
 def test_shares_follow_their_vm(monkeypatch: pytest.MonkeyPatch) -> None:

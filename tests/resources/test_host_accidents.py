@@ -8,7 +8,7 @@ from host_stories import Story
 from lucos.actors import Actor, Message
 from lucos.actors.ports import HYPERVISOR, Sample
 from lucos.model import Pause, Resources
-from lucos.model.moving import COPIES_MAX
+from lucos.model.migration_cost import COPIES_MAX
 from lucos.resources.messages import HOST, SetDraining
 
 

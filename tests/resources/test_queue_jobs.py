@@ -15,7 +15,7 @@ from lucos.actors.jobs import JOBS, KeepJobFiles, RunTasks, Task, TaskState, Tas
 from lucos.actors.ports import REGISTRY, RegistryPut
 from lucos.hypervisors.program import Phase, Program
 from lucos.model import Vjob, VjobRow, VmSpec
-from lucos.model.vjob import Command, Exit
+from lucos.model.ve.vjob import Command, Exit
 from lucos.resources.schedulers.queue import ListVjobs, SubmitVjob
 from lucos.resources.schedulers.queue.vjob import PrioritizeVjob
 

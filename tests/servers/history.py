@@ -25,7 +25,7 @@ from lucos.api.answers import DiskRow
 from lucos.errors import LucError
 from lucos.images.stores.packs import Packs
 from lucos.lab.campaign.ledger import Blocks, Ledger, lacking, read_blocks
-from lucos.model.datadisk import OF_DISK
+from lucos.model.vm.data_disk import OF_DISK
 from lucos.simulator.campaign import Kind
 from servers import Servers
 

@@ -35,8 +35,8 @@ from lucos.images.library import Library
 from lucos.images.mirrors.pins import renew_pins
 from lucos.images.serving.upkeep import release
 from lucos.images.stores import StoreFailed
-from lucos.model.datadisk import OF_DISK
-from lucos.model.volume import OF_ASIDE, Token
+from lucos.model.vm.data_disk import OF_DISK
+from lucos.model.vm.volume import OF_ASIDE, Token
 from lucos.simulator.laws import LawBroken
 from support.disk_hosts import Host, hurry
 from support.memory_store import HookedStore, MemoryStore

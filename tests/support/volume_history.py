@@ -25,8 +25,8 @@ from lucos.environments.vefile import parse_ve
 from lucos.errors import LucError
 from lucos.hypervisors.simulated_host import FleetSettings
 from lucos.model import Event, Outcome, Resources, VeCheckpoint, VeState, VirtualEnvironment
-from lucos.model.datadisk import OF_DISK
 from lucos.model.lifecycle import VolumeState
+from lucos.model.vm.data_disk import OF_DISK
 from lucos.resources.host_settings import HostSettings
 from lucos.resources.records import value_of
 from lucos.simulator.agent import SimulatedAgent

@@ -12,7 +12,7 @@ from lucos.api import protocol
 from lucos.environments import cloudtable, vefile
 from lucos.environments.vefile import parse_ve
 from lucos.images.formats import importing, ova
-from lucos.model import vjob
+from lucos.model.ve import vjob
 from lucos.placement.interchange import reading
 from lucos.plasma import compiler, modules, syntax, values
 from lucos.simulator import loadtraces, tables

@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from lucos.actors.message import Message
-from lucos.model.vjob import Command, Exit
+from lucos.model.ve.vjob import Command, Exit
 
 JOBS = "jobs"
 

@@ -211,7 +211,7 @@ BEHIND = "behind"
 class ImageTask(msgspec.Struct, frozen=True, omit_defaults=True):
     """A change to the store. Several hosts may carry it out, also at once or late.
 
-    `fence` is a disk's name (`model.volume.Token`). `rename`, `revert`, `forget`, `recover` and `promote`
+    `fence` is a disk's name (`model.vm.volume.Token`). `rename`, `revert`, `forget`, `recover` and `promote`
     change nothing if the volume's writer is later than that. Else all but `forget` make it the writer, ended.
     `held`: a host has all of the volume's disk, so `copy` and `rename` commit no replica.
     """

@@ -20,7 +20,7 @@ class Segment(msgspec.Struct, frozen=True):
 
     `gateway` (with prefix length) is the address at which the host routes outbound traffic, "" for none.
     `host` is the host's own address in the network. `guests` maps the MAC addresses of local VMs to the
-    address and name that DHCP gives them. `allow` maps them to access rules (`model.access`), from which the
+    address and name that DHCP gives them. `allow` maps them to access rules (`allow_rules`), from which the
     MAC addresses in `hosts` are exempt. `own` has all addresses of the VMs that are on this host or about to
     arrive.
     """

@@ -23,7 +23,7 @@ from lucos.actors.keeping import Attachment
 from lucos.actors.message import Message, Reminder
 from lucos.errors import ErrorKind
 from lucos.model import AnyAction, Resume, VmSpec, VmState
-from lucos.model.commands import FilePiece, Shell
+from lucos.model.vm.guest_commands import FilePiece, Shell
 from lucos.placement.problem import Budget, Problem, Solution
 from lucos.plain import one_line
 

@@ -19,7 +19,7 @@ from lucos.errors import InputError, OperationFailed, Refused, Unreachable
 from lucos.hypervisors.links import host_device
 from lucos.hypervisors.reaching import connect
 from lucos.model import Interface
-from lucos.model.network import TcpPort
+from lucos.model.ve.network import TcpPort
 from lucos.networks.messages import NETWORKS, Enter, Entered, Exit
 
 CALL = "call"

@@ -11,8 +11,8 @@ import msgspec
 
 from lucos.errors import InputError
 from lucos.hypervisors.settings import DISKS_PORT
-from lucos.model.checked import LanName
 from lucos.model.ready import ready
+from lucos.model.safe_strings import LanName
 from lucos.resources.custody import LeaseSettings
 from lucos.resources.monitor import MonitorSettings
 from lucos.resources.schedulers.strategies import SchedulerSettings

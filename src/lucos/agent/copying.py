@@ -23,7 +23,7 @@ from lucos.api import requests
 from lucos.api.client import Client
 from lucos.errors import InputError, LucError
 from lucos.hypervisors import powershell
-from lucos.model.commands import FilePiece, Shell
+from lucos.model.vm.guest_commands import FilePiece, Shell
 
 # Pieces grow while a transfer takes under `QUICK_S`, so that a slow guest agent does not time out.
 PIECE_MIN_BYTES, PIECE_MAX_BYTES = 64 * 1024, 1024 * 1024

@@ -17,8 +17,8 @@ from lucos.agent.asking import survey_of
 from lucos.api.answers import GuestRan
 from lucos.environments.survey import known_vms, locations, resolve_target
 from lucos.errors import LucError, OperationFailed, ResultLost, UnknownObject, Unreachable, from_wire
-from lucos.model.commands import FilePiece, Shell
 from lucos.model.names import matches
+from lucos.model.vm.guest_commands import FilePiece, Shell
 from lucos.resources.messages import HOST, Executed
 from lucos.resources.orders import COMMAND_MARGIN_S
 

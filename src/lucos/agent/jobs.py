@@ -22,7 +22,7 @@ from lucos.actors.jobs import KeepJobFiles, RunTasks, Task, TaskChanged, TaskSta
 from lucos.actors.ports import Ran
 from lucos.errors import EnvironmentMissing, LucError, UnknownObject
 from lucos.images.jobfiles import JobFiles
-from lucos.model.vjob import GUEST_FILES, LOG_BYTES_MAX, RESULTS_BYTES_MAX, Exit
+from lucos.model.ve.vjob import GUEST_FILES, LOG_BYTES_MAX, RESULTS_BYTES_MAX, Exit
 
 log = logging.getLogger("lucos.jobs")
 

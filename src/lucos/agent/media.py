@@ -17,8 +17,8 @@ from lucos.errors import InputError, UnknownObject
 from lucos.images.booting import CD, lacks_loader
 from lucos.model import Event, VmSpec
 from lucos.model.events import EventKind
-from lucos.model.vmfields import SMALL_MIB
-from lucos.model.volume import may_be_volume
+from lucos.model.vm.fields import SMALL_MIB
+from lucos.model.vm.volume import may_be_volume
 
 USUAL_MIB, WINDOWS_MIB = 1024, 4096
 

@@ -15,9 +15,9 @@ from lucos.agent.parts import Parts
 from lucos.environments.messages import Surveyed
 from lucos.errors import Refused
 from lucos.model import Event
-from lucos.model.durability import REPLICATED
 from lucos.model.events import EventKind
 from lucos.model.lifecycle import VolumeState
+from lucos.model.vm.durability import REPLICATED
 from lucos.plain import amount, listed
 from lucos.resources.messages import HOST, KEEPER, Snapshot, TakeSnapshot
 from lucos.volumes.lineage import Lineage, said

@@ -76,7 +76,7 @@ from lucos.hypervisors.rates import Queues
 from lucos.images.jobfiles import JobFiles
 from lucos.model import Detail, Event
 from lucos.model.events import EventKind
-from lucos.model.places import at_port
+from lucos.model.host_port import at_port
 from lucos.networks.messages import NETWORKS, PORTS
 from lucos.networks.tracker import Networks
 from lucos.networks.underlay import MTU_TAG, MTU_USUAL

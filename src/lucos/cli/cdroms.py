@@ -11,7 +11,7 @@ from lucos.api.client import Client
 from lucos.cli.control import ACTION_TIMEOUT_S, Vm
 from lucos.cli.options import Format, Output, Socket, examples, group
 from lucos.cli.render import show
-from lucos.model.hardware import CD_DRIVES
+from lucos.model.vm.hardware import CD_DRIVES
 
 app = typer.Typer()
 cdrom = group("The CD drives of VMs.", "luc cdrom insert win drivers --drive 2")

@@ -31,7 +31,7 @@ from lucos.cli.rows import OUTCOME_COLUMNS, VE_COLUMNS, VM_COLUMNS
 from lucos.cli.vefiles import client_for, packed
 from lucos.cli.view import fact
 from lucos.errors import InputError, OperationFailed
-from lucos.model.vmfields import SHUTDOWN_MAX_S
+from lucos.model.vm.fields import SHUTDOWN_MAX_S
 from lucos.plain import counted, one_line
 
 app = typer.Typer()
@@ -329,7 +329,7 @@ def load(
     socket: Socket = "",
 ) -> None:
     """Change the workload of VMs that run the mini image."""
-    from lucos.model.workload import check_workload
+    from lucos.model.vm.workload import check_workload
 
     check_workload(workload)
     outcomes = Client(socket).call(

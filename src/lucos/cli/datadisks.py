@@ -30,8 +30,8 @@ from lucos.cli.render import show, show_rows
 from lucos.cli.rows import ASIDE_COLUMNS, DISK_COLUMNS
 from lucos.errors import InputError
 from lucos.model import Outcome
-from lucos.model.datadisk import DISK_NAME_RULE, OF_DISK, DiskName
 from lucos.model.lifecycle import VolumeState
+from lucos.model.vm.data_disk import DISK_NAME_RULE, OF_DISK, DiskName
 from lucos.plain import counted
 
 app = typer.Typer()

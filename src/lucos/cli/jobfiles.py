@@ -18,7 +18,7 @@ from lucos.cli.render import byte_bar, say
 from lucos.cli.vefiles import as_typed, user_of_sudo
 from lucos.errors import InputError, OperationFailed
 from lucos.model import VjobRow
-from lucos.model.vjob import GUEST_FILES, INPUT_BYTES_MAX, PIECE_BYTES
+from lucos.model.ve.vjob import GUEST_FILES, INPUT_BYTES_MAX, PIECE_BYTES
 from lucos.plain import one_line, plain
 
 TIMEOUT_S = 120.0

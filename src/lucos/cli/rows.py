@@ -6,7 +6,7 @@ import time
 
 from lucos.api.answers import CheckpointRow, DiskRow, NodeRow, OperationRow, Outcome, VeRow, VjobRow, VmRow
 from lucos.cli.render import Column
-from lucos.model.moving import LARGE_MIB
+from lucos.model.migration_cost import LARGE_MIB
 from lucos.plain import amount, lasted, listed
 
 _STYLES = {

@@ -20,7 +20,7 @@ from lucos.cli.rows import COLUMNS, VM_COLUMNS, workload_word
 from lucos.errors import InputError
 from lucos.model import Event
 from lucos.model.events import EventKind
-from lucos.model.limits import NO_LIMITS
+from lucos.model.vm.limits import NO_LIMITS
 from lucos.plain import one_line, plain
 
 app = typer.Typer()

@@ -20,8 +20,8 @@ from lucos.environments.records import PREFIX
 from lucos.environments.survey import find_ve
 from lucos.errors import InputError, Refused
 from lucos.model import Interface, Network, Row, VirtualEnvironment, mac_of
-from lucos.model.access import within
 from lucos.model.names import host_name
+from lucos.model.ve.allow_rules import within
 from lucos.networks.underlay import guest_mtu
 from lucos.resources.records import amended, records, value_of
 

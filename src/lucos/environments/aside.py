@@ -23,10 +23,10 @@ from lucos.environments.termination import check_ended
 from lucos.environments.undolog import Undo, drop_undo, read_undos
 from lucos.errors import AlreadyExists, LucError, Refused, UnknownObject
 from lucos.model import DataDisk, Outcome, VeState
-from lucos.model.datadisk import OF_DISK
 from lucos.model.events import EventKind
 from lucos.model.lifecycle import VolumeState
-from lucos.model.volume import OF_ASIDE
+from lucos.model.vm.data_disk import OF_DISK
+from lucos.model.vm.volume import OF_ASIDE
 from lucos.plain import listed
 from lucos.resources.records import amended
 from lucos.volumes.lineage import Lineage, Volume, Why, said

@@ -48,8 +48,8 @@ from lucos.model import (
     VmState,
 )
 from lucos.model.events import EventKind
-from lucos.model.moving import LARGE_MIB, move_cost
-from lucos.model.proposal import Proposal
+from lucos.model.migration_cost import LARGE_MIB, move_cost
+from lucos.model.ve.proposal import Proposal
 from lucos.placement.judging.checker import check
 from lucos.placement.live import CPU
 from lucos.placement.overload import overloads

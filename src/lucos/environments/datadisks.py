@@ -40,8 +40,8 @@ from lucos.environments.survey import (
 from lucos.environments.termination import check_ended
 from lucos.errors import AlreadyExists, ErrorKind, InputError, LucError, OperationFailed, Refused, from_wire
 from lucos.model import DataDisk, Outcome, VirtualEnvironment, VmSpec
-from lucos.model.datadisk import DISKS_MAX
 from lucos.model.events import EventKind
+from lucos.model.vm.data_disk import DISKS_MAX
 from lucos.resources.messages import HOST, Executed
 from lucos.resources.orders import SILENCE_S
 from lucos.resources.records import amended

@@ -29,7 +29,7 @@ from lucos.environments.survey import check_placeable, find_ve, locations
 from lucos.errors import AlreadyExists, InputError, LucError, OperationFailed
 from lucos.model import Boot, Constraint, Outcome, VeState, VirtualEnvironment, VmSpec
 from lucos.model.events import EventKind
-from lucos.model.fleet import Fleet, check_memory
+from lucos.model.ve.fleet import Fleet, check_memory
 from lucos.placement.constraints.overbook import overbooking
 from lucos.plain import counted
 from lucos.resources import claims

@@ -12,9 +12,9 @@ from lucos.environments.protection import may_go_back
 from lucos.environments.survey import check_seen, find_ve, instances_of
 from lucos.errors import Refused
 from lucos.model import Constraint, Reliability, VirtualEnvironment, VmSpec
-from lucos.model.durability import REPLICATED
-from lucos.model.limits import MEMORY_STEP_MIB
-from lucos.model.vmfields import VM_FIELDS, Changes
+from lucos.model.vm.durability import REPLICATED
+from lucos.model.vm.fields import VM_FIELDS, Changes
+from lucos.model.vm.limits import MEMORY_STEP_MIB
 
 
 class Difference(msgspec.Struct, frozen=True):

@@ -9,8 +9,8 @@ from msgspec import Meta
 
 from lucos.model import VirtualEnvironment, Vjob
 from lucos.model.names import VeName
-from lucos.model.vjob import KEEP_S, VJOBS_MAX, Command
-from lucos.model.workload import parse_workload
+from lucos.model.ve.vjob import KEEP_S, VJOBS_MAX, Command
+from lucos.model.vm.workload import parse_workload
 from lucos.tomlfile import Places
 
 _Line = Annotated[

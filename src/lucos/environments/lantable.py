@@ -12,7 +12,7 @@ import msgspec
 
 from lucos.errors import InputError
 from lucos.model import LanLink
-from lucos.model.checked import LanName
+from lucos.model.safe_strings import LanName
 from lucos.tomlfile import Places
 
 CARDS_MAX = 8

@@ -51,9 +51,9 @@ from lucos.model import (
     VmState,
     after_ve_event,
 )
-from lucos.model.durability import HOST
 from lucos.model.events import EventKind
-from lucos.model.moving import move_cost
+from lucos.model.migration_cost import move_cost
+from lucos.model.vm.durability import HOST
 from lucos.resources.repair import holding
 from lucos.volumes.lineage import Why
 from lucos.volumes.transfers import store_images

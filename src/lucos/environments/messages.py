@@ -9,8 +9,8 @@ import msgspec
 from lucos.actors import Message, Reminder
 from lucos.errors import ErrorKind
 from lucos.model import DataDisk, Outcome, Plan, VirtualEnvironment
-from lucos.model.fleet import Fleet
-from lucos.model.proposal import Proposal
+from lucos.model.ve.fleet import Fleet
+from lucos.model.ve.proposal import Proposal
 from lucos.overlay.members import Member
 from lucos.resources.messages import ENVIRONMENTS as ENVIRONMENTS
 from lucos.resources.messages import Snapshot

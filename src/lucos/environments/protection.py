@@ -10,8 +10,8 @@ from msgspec.structs import replace
 from lucos.environments.messages import Surveyed
 from lucos.environments.survey import find_ve
 from lucos.model import RestartFrom, VirtualEnvironment, VmSpec
-from lucos.model.durability import HOST, REPLICATED
 from lucos.model.lifecycle import VolumeState
+from lucos.model.vm.durability import HOST, REPLICATED
 from lucos.plain import listed
 from lucos.volumes.lineage import Lineage, said
 

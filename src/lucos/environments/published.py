@@ -19,9 +19,9 @@ from lucos.environments.messages import LookAgain
 from lucos.environments.records import PREFIX
 from lucos.errors import LucError, Refused
 from lucos.model import Publish, Row, VirtualEnvironment
-from lucos.model.access import callers
 from lucos.model.names import host_name
-from lucos.model.network import TCP
+from lucos.model.ve.allow_rules import callers
+from lucos.model.ve.network import TCP
 from lucos.networks.messages import PORTS, Entrance
 from lucos.resources.records import amended, find_record, put, value_of
 

@@ -21,9 +21,9 @@ from lucos.environments.termination import AGAIN, end_vms, has_ended, stop_vms
 from lucos.environments.undolog import park_checkpoints, undo_key_of
 from lucos.errors import Refused
 from lucos.model import Kill, Outcome, VeState, VirtualEnvironment
-from lucos.model.datadisk import OF_DISK
 from lucos.model.events import EventKind
 from lucos.model.lifecycle import VolumeState
+from lucos.model.vm.data_disk import OF_DISK
 from lucos.volumes.lineage import Lineage, Why, said
 from lucos.volumes.records import AT_ONCE, change, change_image, finish_tasks, look_up, read_named
 from lucos.volumes.transfers import held_disks, notify, wait_stored

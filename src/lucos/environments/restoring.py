@@ -30,8 +30,8 @@ from lucos.environments.undolog import Undo, note_undo, undo_key_of
 from lucos.environments.waking import GOES_ON, go_on_plan, kill_vms, starts_of
 from lucos.errors import LucError, Refused
 from lucos.model import Outcome, VeCheckpoint, VeState, VirtualEnvironment, VmState, after_ve_event
-from lucos.model.datadisk import OF_DISK
 from lucos.model.events import EventKind
+from lucos.model.vm.data_disk import OF_DISK
 from lucos.volumes.lineage import Lineage, Why, said
 from lucos.volumes.records import AT_ONCE, change, finish_tasks, read_named
 from lucos.volumes.transfers import held_disks, notify

@@ -30,7 +30,7 @@ from lucos.errors import (
 )
 from lucos.model import Boot, Kill, Node, Outcome, Resume, VmSpec, VmState
 from lucos.model.events import EventKind
-from lucos.model.fleet import Fleet
+from lucos.model.ve.fleet import Fleet
 from lucos.resources import claims
 from lucos.resources.execution import AGAIN_S
 from lucos.resources.messages import Execute, Executed

@@ -18,9 +18,9 @@ from lucos.environments.records import Gone, amend
 from lucos.environments.survey import find_ve, hidden, instances_of, locations
 from lucos.errors import LucError, Refused
 from lucos.model import AnyAction, Kill, Outcome, Shutdown, VeState, VirtualEnvironment, VmSpec, VmState
-from lucos.model.durability import every_s
 from lucos.model.events import EventKind
 from lucos.model.lifecycle import VolumeState
+from lucos.model.vm.durability import every_s
 from lucos.plain import listed
 from lucos.resources import claims
 from lucos.resources.messages import KEEPER

@@ -26,8 +26,8 @@ from lucos.environments.termination import check_ended, has_ended, stop_vms
 from lucos.environments.undolog import Undo, drop_undo, read_undos, unpark_checkpoints
 from lucos.errors import OperationFailed, Refused, UnknownObject
 from lucos.model import Kill, Outcome, VeState, VirtualEnvironment, VmSpec, VmState
-from lucos.model.datadisk import OF_DISK
 from lucos.model.events import EventKind
+from lucos.model.vm.data_disk import OF_DISK
 from lucos.plain import listed
 from lucos.volumes.lineage import Volume, Why, said
 from lucos.volumes.records import read_named

@@ -12,13 +12,13 @@ from lucos.environments.ownrules import by_vm
 from lucos.environments.vefile import VMS_MAX, Cd, CpuModel, Image
 from lucos.errors import InputError
 from lucos.model import Constraint, DataDisk, Network, Restart, VirtualEnvironment, Vjob, VmSpec
-from lucos.model.datadisk import DISKS_MAX, DiskGib
-from lucos.model.durability import Durability
-from lucos.model.hardware import CD_DRIVES
 from lucos.model.names import VeName, VmName, host_name
 from lucos.model.tags import checked_tags
-from lucos.model.vmfields import Cpu, MemoryMib, ShutdownTimeoutS
-from lucos.model.workload import check_workload
+from lucos.model.vm.data_disk import DISKS_MAX, DiskGib
+from lucos.model.vm.durability import Durability
+from lucos.model.vm.fields import Cpu, MemoryMib, ShutdownTimeoutS
+from lucos.model.vm.hardware import CD_DRIVES
+from lucos.model.vm.workload import check_workload
 from lucos.placement.constraints import KINDS
 
 # The types that these fields have in a file. The second ones may be empty.

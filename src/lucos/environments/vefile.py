@@ -40,19 +40,19 @@ from lucos.model import (
     Vjob,
     VmSpec,
 )
-from lucos.model.access import Allow
-from lucos.model.checked import LanName, Uuid
-from lucos.model.datadisk import DISKS_MAX, DiskGib, DiskName
-from lucos.model.durability import HOST, OTHER_SITE, REPLICATED, Durability, Replica
-from lucos.model.fleet import Fleet, Rollout
-from lucos.model.hardware import CD_DRIVES
-from lucos.model.limits import Limits
 from lucos.model.names import NAME_MAX, VE_NAME_RULE, VeName, VmName, host_name, is_ve_name
 from lucos.model.ready import ready
+from lucos.model.safe_strings import LanName, Uuid
 from lucos.model.tags import Tags, checked_tags
+from lucos.model.ve.allow_rules import Allow
+from lucos.model.ve.fleet import Fleet, Rollout
 from lucos.model.vefile import VeFile
-from lucos.model.vmfields import SMALL_MIB, VmTable
-from lucos.model.workload import check_workload
+from lucos.model.vm.data_disk import DISKS_MAX, DiskGib, DiskName
+from lucos.model.vm.durability import HOST, OTHER_SITE, REPLICATED, Durability, Replica
+from lucos.model.vm.fields import SMALL_MIB, VmTable
+from lucos.model.vm.hardware import CD_DRIVES
+from lucos.model.vm.limits import Limits
+from lucos.model.vm.workload import check_workload
 from lucos.plasma import Source, compile_script, format_script
 from lucos.texts import parse_toml, read_text
 from lucos.tomlfile import Document, Places

@@ -12,8 +12,8 @@ from msgspec.structs import replace
 from lucos.environments.addressing import NUMBER_BITS, NoAddress, number_vms
 from lucos.errors import InputError
 from lucos.model import Network, Publish, VmSpec
-from lucos.model.access import Allow, callers, rule_of
-from lucos.model.network import TCP, TcpPort
+from lucos.model.ve.allow_rules import Allow, callers, rule_of
+from lucos.model.ve.network import TCP, TcpPort
 from lucos.tomlfile import Places
 
 T = TypeVar("T")

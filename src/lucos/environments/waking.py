@@ -33,10 +33,10 @@ from lucos.model import (
     VmSpec,
     VmState,
 )
-from lucos.model.durability import HOST, REPLICATED
 from lucos.model.events import EventKind
 from lucos.model.lifecycle import VolumeState
-from lucos.model.moving import LARGE_MIB
+from lucos.model.migration_cost import LARGE_MIB
+from lucos.model.vm.durability import HOST, REPLICATED
 from lucos.placement.live import copy_wish, with_lesser
 from lucos.resources import claims
 from lucos.resources.execution import nodes_of

@@ -12,7 +12,7 @@ from msgspec import Meta
 
 from lucos.hypervisors.simulated_host import FleetSettings
 from lucos.model import Vjob, VmSpec
-from lucos.model.fleet import Fleet
+from lucos.model.ve.fleet import Fleet
 from lucos.resources.schedulers.strategies import SchedulerSettings
 from lucos.simulator import experiment
 

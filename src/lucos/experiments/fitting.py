@@ -22,7 +22,7 @@ from lucos.experiments.testbeds import Simulator
 from lucos.hypervisors.simulated_fleet import SimulatedFleet
 from lucos.hypervisors.simulated_host import FleetSettings
 from lucos.model import Boot, Migrate, Resources, VmSpec
-from lucos.model.workload import parse_workload
+from lucos.model.vm.workload import parse_workload
 
 FOLDS = 4
 _START = {

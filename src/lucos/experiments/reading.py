@@ -20,7 +20,7 @@ from lucos.errors import InputError
 from lucos.experiments.file import EVERY_STEP, RUNS_MAX, STEP_FIELDS, Run, Step, Tables, Value, label_of
 from lucos.hypervisors.simulated_host import FleetSettings
 from lucos.model.names import matches
-from lucos.model.workload import check_workload
+from lucos.model.vm.workload import check_workload
 from lucos.plain import counted
 from lucos.texts import read_text, suggestion
 from lucos.tomlfile import Document

@@ -13,7 +13,7 @@ from lucos.api.requests import Deploy, Request
 from lucos.errors import InputError, Refused
 from lucos.experiments.file import Run
 from lucos.model import Resources
-from lucos.model.fleet import check_memory
+from lucos.model.ve.fleet import check_memory
 from lucos.resources.host_settings import HostSettings
 from lucos.simulator import SimulatedLuc
 from lucos.simulator.agent import SimulatedAgent

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator
 
 from lucos.actors.links import LanGuest, Segment
 from lucos.hypervisors.taps import lan_tap
-from lucos.model.access import rule_of
+from lucos.model.ve.allow_rules import rule_of
 
 NO_RULES = "table bridge luc_allow\ndelete table bridge luc_allow\n"
 NO_LAN_RULES = "table bridge luc_lan_allow\ndelete table bridge luc_lan_allow\n"

@@ -32,8 +32,8 @@ from lucos.hypervisors.domain_xml import (
 from lucos.hypervisors.domains import Domains
 from lucos.hypervisors.migration import Call
 from lucos.model import DataDisk, VmSpec
-from lucos.model.durability import REPLICATED
-from lucos.model.workload import parse_workload
+from lucos.model.vm.durability import REPLICATED
+from lucos.model.vm.workload import parse_workload
 
 _GUEST_S = 8.0
 _LETS_GO_S, _LOOK_S = 12.0, 0.2

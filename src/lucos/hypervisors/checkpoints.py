@@ -25,7 +25,7 @@ from lucos.hypervisors.freezes import Freezes
 from lucos.hypervisors.guest_agent import GuestAgents
 from lucos.hypervisors.migration import Call
 from lucos.model import Pause, Unpause, VmState
-from lucos.model.datadisk import OF_DISK
+from lucos.model.vm.data_disk import OF_DISK
 
 MARK = ".held"
 """Suffix of the marker file of a VM that must be resumed."""

@@ -22,7 +22,7 @@ from lucos.errors import (
 )
 from lucos.hypervisors import powershell
 from lucos.hypervisors.guest_agent import GuestAgents, NoAgent, NoAnswer, Rejected
-from lucos.model.commands import FilePiece
+from lucos.model.vm.guest_commands import FilePiece
 
 # Both streams, in base64, must fit into one message between agents.
 STREAM_BYTES_MAX = 1024 * 1024

@@ -19,7 +19,7 @@ from lucos.images.serving import control, protocol
 from lucos.images.serving.folders import Label
 from lucos.images.serving.tunnel import Way
 from lucos.model import DataDisk, VmSpec
-from lucos.model.durability import REPLICATED
+from lucos.model.vm.durability import REPLICATED
 
 T = TypeVar("T")
 Volumes = Mapping[str, Attachment]

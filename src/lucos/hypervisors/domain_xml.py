@@ -33,8 +33,8 @@ from lucos.hypervisors.sizing import sized
 from lucos.hypervisors.taps import lan_bridge, lan_tap, ve_tap
 from lucos.images.serving.seeds import SEED
 from lucos.model import HOST_CPU, CloudInit, DataDisk, Hardware, VmSpec, from_json, to_json
-from lucos.model.hardware import CD_EXPORT
 from lucos.model.names import NAME_MAX, host_name
+from lucos.model.vm.hardware import CD_EXPORT
 
 METADATA_URI = "urn:lucos:vm:1"
 METADATA_KEY = "lucos"

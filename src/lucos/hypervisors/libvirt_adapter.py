@@ -86,7 +86,7 @@ from lucos.hypervisors.settings import HypervisorSettings
 from lucos.hypervisors.storage import Storage
 from lucos.images.serving.access import QemuUser, admit
 from lucos.model import Boot, Kill, Migrate, Pause, Platform, Resume, Shutdown, Suspend, Unpause
-from lucos.model.workload import parse_workload
+from lucos.model.vm.workload import parse_workload
 
 _TASKS_MAX = 256
 _ACTION_THREADS = 8

@@ -7,7 +7,7 @@ from math import inf
 import msgspec
 
 from lucos.errors import OperationFailed
-from lucos.model.moving import COPIES_MAX, SLOWEST_MIBPS
+from lucos.model.migration_cost import COPIES_MAX, SLOWEST_MIBPS
 
 STALLED_S = 30.0
 """A migration that sends nothing for this long has failed."""

@@ -6,7 +6,7 @@ import msgspec
 
 from lucos.actors.simulated.runtime import Scheduled
 from lucos.errors import InputError
-from lucos.model.workload import parse_workload
+from lucos.model.vm.workload import parse_workload
 
 
 class Phase(msgspec.Struct, frozen=True):

@@ -16,8 +16,8 @@ from lucos.hypervisors.disks import Disks, lasting, names_of
 from lucos.hypervisors.domains import Domains
 from lucos.hypervisors.migration import Call
 from lucos.model import VmSpec
-from lucos.model.durability import REPLICATED, every_s
-from lucos.model.limits import USUAL_SHARES
+from lucos.model.vm.durability import REPLICATED, every_s
+from lucos.model.vm.limits import USUAL_SHARES
 
 LOOK_S, RETRY_S = 5.0, 30.0
 _AT_ONCE = 2

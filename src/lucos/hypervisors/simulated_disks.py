@@ -22,9 +22,9 @@ from lucos.hypervisors.simulated_host import Disk, Domain, FleetSettings, Host
 from lucos.hypervisors.simulated_progress import Tell, Then
 from lucos.hypervisors.simulated_store import Instant, Replica, Store, Version, Writer
 from lucos.model import VmSpec, VmState
-from lucos.model.datadisk import DataDisk
-from lucos.model.durability import HOST, REPLICATED, every_s
-from lucos.model.volume import OF_ASIDE, is_later, may_commit
+from lucos.model.vm.data_disk import DataDisk
+from lucos.model.vm.durability import HOST, REPLICATED, every_s
+from lucos.model.vm.volume import OF_ASIDE, is_later, may_commit
 
 STEP_S = 5.0
 """A long copy reports, and notices a fault, so often."""

@@ -43,7 +43,7 @@ from lucos.model import (
     VmState,
     after_vm_event,
 )
-from lucos.model.workload import parse_workload
+from lucos.model.vm.workload import parse_workload
 
 
 class SimulatedFleet:

@@ -14,7 +14,7 @@ from lucos.hypervisors.flows import Link
 from lucos.hypervisors.power import Meter, Power
 from lucos.hypervisors.program import Run
 from lucos.model import Resources, VmSpec, VmState
-from lucos.model.workload import parse_workload
+from lucos.model.vm.workload import parse_workload
 
 Listener = Callable[[DomainChanged], None]
 _Amount = Annotated[float, msgspec.Meta(ge=0, le=1e9)]

@@ -21,8 +21,8 @@ from lucos.hypervisors.simulated_host import Domain, FleetSettings, Host
 from lucos.hypervisors.simulated_progress import Tell
 from lucos.hypervisors.simulated_work import SharedWork, cores_each
 from lucos.model import Migrate, VmState, after_vm_event
-from lucos.model.moving import COPIES_MAX
-from lucos.model.workload import parse_workload
+from lucos.model.migration_cost import COPIES_MAX
+from lucos.model.vm.workload import parse_workload
 
 # Called once at the end of an action: why it failed (None: done), downtime in milliseconds.
 Finish = Callable[[LucError | None, float], None]

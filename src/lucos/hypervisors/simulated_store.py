@@ -12,7 +12,7 @@ from lucos.actors.keeping import BEHIND, ImageTask, StoredImage, Verb
 from lucos.actors.simulated import Simulation
 from lucos.errors import AlreadyExists, Refused, UnknownObject, Unreachable
 from lucos.hypervisors.simulated_host import Disk, Domain, Host
-from lucos.model.volume import OF_ASIDE, is_later
+from lucos.model.vm.volume import OF_ASIDE, is_later
 
 
 class Instant(msgspec.Struct, frozen=True):

@@ -10,7 +10,7 @@ from lucos.actors.simulated.runtime import Scheduled
 from lucos.hypervisors.simulated_guests import Guests
 from lucos.hypervisors.simulated_host import Domain, FleetSettings, Host
 from lucos.model import VmState
-from lucos.model.workload import parse_workload
+from lucos.model.vm.workload import parse_workload
 
 
 def cores_each(settings: FleetSettings, host: Host, tasks: int) -> float:

@@ -14,7 +14,7 @@ from xml.etree.ElementTree import Element, SubElement
 from lucos.errors import Refused
 from lucos.hypervisors.connection import libvirt
 from lucos.model import VmSpec
-from lucos.model.limits import MEMORY_STEP_MIB, NO_LIMITS, USUAL_SHARES, Limits
+from lucos.model.vm.limits import MEMORY_STEP_MIB, NO_LIMITS, USUAL_SHARES, Limits
 
 _PERIOD_US = 100_000
 _SLOTS_MAX = 32

@@ -11,7 +11,7 @@ from uuid import UUID
 
 from lucos.errors import InputError
 from lucos.images.blobs import Snapshot
-from lucos.model.hardware import WINDOWS
+from lucos.model.vm.hardware import WINDOWS
 
 CD = "cd"
 """A key in the `about` of an image that was an ISO file."""

@@ -29,8 +29,8 @@ from lucos.images.mirrors.base import FILE as MIRROR_STATE
 from lucos.images.serving import control
 from lucos.images.serving.lives import Lives
 from lucos.images.stores.files import FileStore
-from lucos.model.datadisk import OF_DISK
-from lucos.model.volume import OF_ASIDE
+from lucos.model.vm.data_disk import OF_DISK
+from lucos.model.vm.volume import OF_ASIDE
 
 DOWNLOADS = "downloads"
 _FETCHED_AT_ONCE_BYTES = 16 * 1024 * 1024

@@ -31,7 +31,7 @@ from lucos.images.serving.lives import Lives
 from lucos.model import Event
 from lucos.model.events import EventKind
 from lucos.model.tags import changed_tags, checked_tags, has_tags
-from lucos.model.volume import may_be_volume
+from lucos.model.vm.volume import may_be_volume
 
 RANGES_MAX, DAMAGES_MAX = 50_000, 10_000
 """In one answer, which passes through the agent."""

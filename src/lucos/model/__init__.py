@@ -24,7 +24,6 @@ from lucos.model.actions import (
     Suspend,
     Unpause,
 )
-from lucos.model.datadisk import DataDisk
 from lucos.model.entities import (
     Adopted,
     CloudInit,
@@ -39,7 +38,6 @@ from lucos.model.entities import (
     VmSpec,
 )
 from lucos.model.events import EventKind
-from lucos.model.hardware import Hardware
 from lucos.model.lifecycle import (
     VE_LIFE,
     VM_LIFE,
@@ -51,9 +49,11 @@ from lucos.model.lifecycle import (
     after_vm_event,
     mermaid,
 )
-from lucos.model.network import Interface, LanLink, Network, Publish, Row, lan_mac, mac_at, mac_of
 from lucos.model.platform import HOST_CPU, Platform, shared
-from lucos.model.vjob import Vjob, VjobRow
+from lucos.model.ve.network import Interface, LanLink, Network, Publish, Row, lan_mac, mac_at, mac_of
+from lucos.model.ve.vjob import Vjob, VjobRow
+from lucos.model.vm.data_disk import DataDisk
+from lucos.model.vm.hardware import Hardware
 from lucos.model.wire import WIRE_VERSION, from_json, to_json
 
 __all__ = [

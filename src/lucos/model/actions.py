@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import msgspec
 
-from lucos.model.checked import VmId
 from lucos.model.ready import ready
+from lucos.model.safe_strings import VmId
 
 Detail = str | int | float | bool | None | list[str]
 

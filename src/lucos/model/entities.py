@@ -8,15 +8,15 @@ from typing import Annotated
 
 import msgspec
 
-from lucos.model.access import Allow
-from lucos.model.checked import Address, MacAddress, Uuid, VmId
-from lucos.model.datadisk import DataDisk
-from lucos.model.durability import HOST
-from lucos.model.hardware import Hardware
 from lucos.model.lifecycle import Restart, RestartFrom, VeState, VmState
-from lucos.model.limits import NO_LIMITS, Limits
-from lucos.model.network import Interface, LanLink, Network, Publish
 from lucos.model.platform import Platform
+from lucos.model.safe_strings import Address, MacAddress, Uuid, VmId
+from lucos.model.ve.allow_rules import Allow
+from lucos.model.ve.network import Interface, LanLink, Network, Publish
+from lucos.model.vm.data_disk import DataDisk
+from lucos.model.vm.durability import HOST
+from lucos.model.vm.hardware import Hardware
+from lucos.model.vm.limits import NO_LIMITS, Limits
 
 
 class Resources(msgspec.Struct, frozen=True):
@@ -186,7 +186,7 @@ class Node(msgspec.Struct, frozen=True):
 class Instance(msgspec.Struct, frozen=True, omit_defaults=True):
     """A VM in a configuration: where (None when it holds no node), its state and what it demands now.
 
-    `disk_mib`: how much of its disks its host has; 0 if unknown. `moving.move_cost` says what a move copies.
+    `disk_mib`: how much of its disks its host has; 0 if unknown. `move_cost` says what a move copies.
     `anchored`: its disks are large, and no overload of its host has lasted as long as their copy would.
     `replica`: the host that has the most of its disks in step, which is `replica_mib`; "" if none has any.
     `tethered`: it is anchored, but may move to `replica`, as that copies little.

@@ -15,7 +15,7 @@ from lucos.actors import Calls, Message, Reminder, World
 from lucos.actors.links import FindLeases, LanGuest, Leases, Rate
 from lucos.actors.ports import HYPERVISOR, LINKS, DomainChanged, Performed, SetSpec
 from lucos.model import VmSpec
-from lucos.model.limits import USUAL_SHARES
+from lucos.model.vm.limits import USUAL_SHARES
 
 LEASES_S = 10.0
 # How long the rules for an announced VM are kept while it has not begun to arrive.

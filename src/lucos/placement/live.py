@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from lucos.model import HOST_CPU, Configuration, Constraint, Instance, Resources
 from lucos.model.lifecycle import HOLDING
-from lucos.model.moving import MOVE_MIBPS, SETUP_S, MoveCost, favours_replica, move_cost
+from lucos.model.migration_cost import MOVE_MIBPS, SETUP_S, MoveCost, favours_replica, move_cost
 from lucos.model.signature import Role
 from lucos.placement.cluster import Cluster, Node, Quantities, Vm
 from lucos.placement.constraints import KINDS, meaning_of

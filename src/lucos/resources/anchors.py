@@ -6,7 +6,7 @@ from collections.abc import Iterable, Sequence
 
 from lucos.model import Instance, VmState
 from lucos.model.lifecycle import HOLDING
-from lucos.model.moving import move_cost
+from lucos.model.migration_cost import move_cost
 from lucos.plain import amount, lasted
 from lucos.resources.demand import IDLE_CPU_PCT, OVERLOAD_END
 

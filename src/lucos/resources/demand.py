@@ -11,7 +11,7 @@ import msgspec
 from lucos.actors.ports import VmSample
 from lucos.errors import InputError
 from lucos.model import Resources, VmSpec, VmState
-from lucos.model.workload import parse_workload
+from lucos.model.vm.workload import parse_workload
 
 IDLE_CPU_PCT = 2.0
 # A VM above this demand after its warm-up counts as still booting, for at most BOOT_S_MAX.

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from lucos.model.moving import LARGE_MIB
+from lucos.model.migration_cost import LARGE_MIB
 from lucos.resources.messages import DriveMeasured
 
 

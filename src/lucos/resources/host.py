@@ -46,7 +46,7 @@ from lucos.model import (
     VmState,
 )
 from lucos.model.events import EventKind
-from lucos.model.moving import migration_limit_s, move_cost
+from lucos.model.migration_cost import migration_limit_s, move_cost
 from lucos.networks.connecting import connect
 from lucos.plain import amount
 from lucos.resources.admission import Admission

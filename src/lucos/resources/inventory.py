@@ -12,7 +12,7 @@ import msgspec
 
 from lucos.actors.ports import Sampled, VmSample
 from lucos.model import Configuration, Constraint, Instance, Node, Resources, VmSpec, VmState
-from lucos.model.moving import MoveCost, move_cost
+from lucos.model.migration_cost import MoveCost, move_cost
 from lucos.placement.judging.instants import broken, speaks_of
 from lucos.placement.live import CPU, judged, moment_of, overbooked
 from lucos.placement.overload import forbids_overload

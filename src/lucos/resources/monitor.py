@@ -13,7 +13,7 @@ import msgspec
 from lucos.actors import World
 from lucos.model import Instance, Resources, VmState
 from lucos.model.events import EventKind
-from lucos.model.moving import move_cost
+from lucos.model.migration_cost import move_cost
 from lucos.networks.messages import PORTS, StandBack
 from lucos.plain import counted
 from lucos.resources.anchors import OverloadClock, deferred, why_anchored

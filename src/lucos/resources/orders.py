@@ -21,8 +21,8 @@ from lucos.actors.ports import (
     SetWorkload,
 )
 from lucos.errors import ErrorKind
-from lucos.model.datadisk import OF_DISK
 from lucos.model.events import EventKind
+from lucos.model.vm.data_disk import OF_DISK
 from lucos.networks.messages import NETWORKS, Described
 from lucos.resources.custody import Custody
 from lucos.resources.flights import Flight, Flights

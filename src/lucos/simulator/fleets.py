@@ -9,7 +9,7 @@ import msgspec
 from lucos.api.requests import Deploy
 from lucos.hypervisors.simulated_host import FleetSettings
 from lucos.model import Event, Outcome, Resources
-from lucos.model.fleet import Fleet
+from lucos.model.ve.fleet import Fleet
 from lucos.resources.host_settings import HostSettings
 from lucos.simulator.agent import SimulatedAgent
 from lucos.simulator.cluster import SimulatedLuc

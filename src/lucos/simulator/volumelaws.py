@@ -13,9 +13,9 @@ from lucos.actors.keeping import Verb
 from lucos.hypervisors.simulated_disks import HostDisk
 from lucos.hypervisors.simulated_host import Disk, Domain
 from lucos.model import VmState
-from lucos.model.durability import REPLICATED
 from lucos.model.lifecycle import VolumeState
-from lucos.model.volume import OF_ASIDE
+from lucos.model.vm.durability import REPLICATED
+from lucos.model.vm.volume import OF_ASIDE
 from lucos.resources.records import value_of
 from lucos.simulator.cluster import SimulatedLuc
 from lucos.simulator.velaws import Fail

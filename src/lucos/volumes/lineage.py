@@ -14,9 +14,9 @@ import msgspec
 from msgspec.structs import replace
 
 from lucos.actors.keeping import ImageTask, LocalDisk, Verb
-from lucos.model.datadisk import OF_DISK
 from lucos.model.lifecycle import VolumeState, after_volume_event
-from lucos.model.volume import OF_ASIDE, Token
+from lucos.model.vm.data_disk import OF_DISK
+from lucos.model.vm.volume import OF_ASIDE, Token
 
 
 class Why(StrEnum):

@@ -14,10 +14,10 @@ from lucos.actors.keeping import BEHIND, Attachment, DisksListed, ImageTask, Lis
 from lucos.actors.ports import HYPERVISOR, LAST, LEFT
 from lucos.errors import LucError, Refused, Unreachable
 from lucos.model import VmSpec
-from lucos.model.datadisk import OF_DISK
-from lucos.model.durability import REPLICATED
 from lucos.model.events import EventKind
 from lucos.model.lifecycle import VolumeState
+from lucos.model.vm.data_disk import OF_DISK
+from lucos.model.vm.durability import REPLICATED
 from lucos.plain import amount, lasted, listed
 from lucos.resources.claims import HOSTS
 from lucos.resources.records import find_record

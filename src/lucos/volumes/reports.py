@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from lucos.actors.keeping import LocalDisk, StoredImage
 from lucos.model.lifecycle import VolumeState
-from lucos.model.volume import NAMELESS, token_of
+from lucos.model.vm.volume import NAMELESS, token_of
 from lucos.volumes.lineage import Lineage, Volume, Why
 
 

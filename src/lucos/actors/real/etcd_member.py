@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from pathlib import Path
 
-from lucos.model.places import at_port
+from lucos.model.host_port import at_port
 
 # Long enough that a busy machine does not lose its leader. Leases last at least 1.5 times this, and a new
 # leader prolongs them by it.

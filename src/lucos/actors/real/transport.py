@@ -27,7 +27,7 @@ from lucos.actors.real.limits import PeerStatistics, TransportLimits
 from lucos.actors.real.link import FRAMES, SERVICE, Dialler, Link, Secrets, common_options
 from lucos.actors.real.tunnel import TUNNEL, OnTunnel, Tunnel, open_tunnel, serve_tunnel
 from lucos.errors import Refused, UnknownObject
-from lucos.model.places import at_port
+from lucos.model.host_port import at_port
 
 SHUTDOWN_GRACE_S = 0.2
 

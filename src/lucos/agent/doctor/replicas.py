@@ -15,7 +15,7 @@ from lucos.environments.protection import has_kept_disks
 from lucos.errors import LucError
 from lucos.images.serving import control, protocol
 from lucos.model import VmSpec
-from lucos.model.durability import REPLICATED
+from lucos.model.vm.durability import REPLICATED
 from lucos.overlay.members import Status as MemberStatus
 from lucos.plain import listed
 from lucos.resources.messages import Snapshot

@@ -13,8 +13,8 @@ from lucos.api.answers import Finding, Status
 from lucos.environments.protection import REPLICATING_HOSTS, has_kept_disks, may_go_back
 from lucos.errors import LucError
 from lucos.model import VirtualEnvironment
-from lucos.model.durability import HOST
 from lucos.model.lifecycle import VolumeState
+from lucos.model.vm.durability import HOST
 from lucos.plain import counted, listed
 from lucos.texts import parse_toml
 from lucos.volumes.lineage import Lineage, said

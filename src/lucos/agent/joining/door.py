@@ -40,7 +40,7 @@ from lucos.agent.registry.releases import refuse_too_old, releases_of
 from lucos.errors import AlreadyExists, InputError, LucError, Refused
 from lucos.jsonlines import encode_line
 from lucos.model.events import EventKind
-from lucos.model.places import at_port
+from lucos.model.host_port import at_port
 from lucos.overlay import Member
 
 VALID_S = 3600.0

@@ -36,7 +36,7 @@ from lucos.agent.joining.wire import Membership
 from lucos.errors import AlreadyExists, InputError, Refused
 from lucos.images.stores.opening import SHARED
 from lucos.images.stores.packs import link_packs
-from lucos.model.places import at_port
+from lucos.model.host_port import at_port
 
 Say = Callable[[str], None]
 

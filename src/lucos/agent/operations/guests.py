@@ -34,7 +34,7 @@ from lucos.errors import LucError, Refused, UnknownObject, Unreachable
 from lucos.hypervisors.hostkeys import host_key
 from lucos.model import Event
 from lucos.model.events import EventKind
-from lucos.model.workload import check_workload
+from lucos.model.vm.workload import check_workload
 
 AGAIN_S = 0.5
 LOADS_AT_ONCE = 8

@@ -26,7 +26,7 @@ from lucos.environments.survey import (
 )
 from lucos.errors import UnknownObject
 from lucos.model import Detail
-from lucos.model.datadisk import OF_DISK
+from lucos.model.vm.data_disk import OF_DISK
 
 
 @operation(requests.Info, needs=Permission.LOOK)

@@ -35,7 +35,7 @@ from lucos.environments.survey import (
 from lucos.errors import AlreadyExists, Refused, UnknownObject
 from lucos.model import VirtualEnvironment, Vjob, VjobRow
 from lucos.model.names import spelled
-from lucos.model.vjob import INPUT_BYTES_MAX, PIECE_BYTES, VJOBS_MAX, meant_by
+from lucos.model.ve.vjob import INPUT_BYTES_MAX, PIECE_BYTES, VJOBS_MAX, meant_by
 from lucos.plain import counted
 from lucos.resources.messages import SCHEDULER
 from lucos.resources.schedulers.queue import CancelVjob, ListVjobs, Queued, SubmitVjob

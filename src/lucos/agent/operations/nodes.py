@@ -51,8 +51,8 @@ from lucos.environments.survey import (
 from lucos.errors import LucError, Refused, Unreachable
 from lucos.model import Event, Instance, VmState
 from lucos.model.events import EventKind
-from lucos.model.moving import move_cost
-from lucos.model.places import at_port
+from lucos.model.host_port import at_port
+from lucos.model.migration_cost import move_cost
 from lucos.networks.messages import NETWORKS, PORTS, TakePorts
 from lucos.overlay.messages import MEMBERSHIP, Remove, Removed
 from lucos.resources.messages import HOST, SetDraining, Snapshot, TakeSnapshot, VmView

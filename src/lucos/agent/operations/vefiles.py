@@ -21,7 +21,7 @@ from lucos.environments.vefile import parse_fleet, parse_ve, parse_vjobs
 from lucos.environments.writing import Rows, Table, toml_of
 from lucos.errors import InputError, Refused
 from lucos.model import Constraint, VirtualEnvironment, Vjob, VmSpec
-from lucos.model.fleet import Fleet, Rollout
+from lucos.model.ve.fleet import Fleet, Rollout
 from lucos.model.vefile import VeFile
 
 T = TypeVar("T")

@@ -49,9 +49,9 @@ from lucos.environments.survey import (
 from lucos.errors import InputError, LucError
 from lucos.hypervisors.hostkeys import with_host_seed
 from lucos.model import VirtualEnvironment
-from lucos.model.durability import REPLICATED
-from lucos.model.fleet import Fleet
-from lucos.model.proposal import Proposal
+from lucos.model.ve.fleet import Fleet
+from lucos.model.ve.proposal import Proposal
+from lucos.model.vm.durability import REPLICATED
 from lucos.plain import listed
 
 

@@ -28,10 +28,10 @@ from lucos.environments.survey import locations, ve_of
 from lucos.environments.undolog import UNDO, Undo
 from lucos.errors import InputError, LucError
 from lucos.model import VeCheckpoint
-from lucos.model.datadisk import OF_DISK
 from lucos.model.lifecycle import VolumeState
 from lucos.model.names import spelled
 from lucos.model.tags import has_tags
+from lucos.model.vm.data_disk import OF_DISK
 from lucos.volumes.lineage import Lineage, Volume
 from lucos.volumes.safety import REASONS, UNTRACKED, safety
 

@@ -11,9 +11,9 @@ from lucos.api.answers import (
     Outcome,
 )
 from lucos.api.requests.base import Request
-from lucos.model.commands import FilePiece, Shell
-from lucos.model.network import TcpPort
 from lucos.model.tags import Tags
+from lucos.model.ve.network import TcpPort
+from lucos.model.vm.guest_commands import FilePiece, Shell
 
 
 class Exec(Request[list[answers.GuestRan]], frozen=True):

@@ -14,8 +14,8 @@ from lucos.api.answers import (
 from lucos.api.requests.base import Request
 from lucos.model import Plan as PlanToApply
 from lucos.model import Restart, VirtualEnvironment
-from lucos.model.fleet import Fleet
 from lucos.model.tags import Tags
+from lucos.model.ve.fleet import Fleet
 from lucos.model.vefile import VeFile as VeFile
 
 

@@ -12,9 +12,9 @@ from lucos.api.answers import (
     VmRow,
 )
 from lucos.api.requests.base import Request
-from lucos.model.hardware import CD_DRIVES
 from lucos.model.tags import Tags
-from lucos.model.vmfields import SHUTDOWN_MAX_S
+from lucos.model.vm.fields import SHUTDOWN_MAX_S
+from lucos.model.vm.hardware import CD_DRIVES
 
 
 class Ps(Request[list[VmRow]], frozen=True):

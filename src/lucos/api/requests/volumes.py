@@ -11,8 +11,8 @@ from lucos.api.answers import (
     Outcome,
 )
 from lucos.api.requests.base import Request
-from lucos.model.datadisk import DiskName
 from lucos.model.tags import Tags
+from lucos.model.vm.data_disk import DiskName
 
 VolumeId = Annotated[str, msgspec.Meta(pattern=r"^[A-Za-z0-9_-]{0,20}\Z")]
 

@@ -17,8 +17,8 @@ from lucos.errors import AlreadyExists, InputError, OperationFailed, Refused, Un
 from lucos.images.blobs.blobs import Blobs
 from lucos.images.blobs.headers import Version
 from lucos.images.stores.base import NoObject
-from lucos.model.datadisk import OF_DISK
 from lucos.model.ready import ready
+from lucos.model.vm.data_disk import OF_DISK
 
 NAMED_MAX = 20
 """So many images are named to somebody who asked for one that there is not."""

@@ -19,7 +19,7 @@ from lucos.images.serving.lives import Lives, Superseded, said
 from lucos.images.serving.moving import Frozen
 from lucos.images.serving.vmimages import about_for
 from lucos.images.stores import StoreAway
-from lucos.model.volume import OF_ASIDE
+from lucos.model.vm.volume import OF_ASIDE
 
 Made = tuple[dict[str, str], Mirror]
 """What a new disk's image says of itself, and the disk."""

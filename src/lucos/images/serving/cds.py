@@ -19,7 +19,7 @@ from lucos.images.mirrors import Mirror
 from lucos.images.peers import Peers
 from lucos.images.serving.nbd import Export
 from lucos.images.serving.plainfile import PlainFile
-from lucos.model.hardware import CD_EXPORT
+from lucos.model.vm.hardware import CD_EXPORT
 
 log = logging.getLogger(__name__)
 

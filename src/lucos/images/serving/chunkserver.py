@@ -19,7 +19,7 @@ from lucos.images.stores.files import FileStore
 from lucos.images.stores.packs import index_key
 from lucos.images.stores.requests import Nonsense, check_request
 from lucos.images.stores.wire import Answer, Certificates, Connection, Frame, Op
-from lucos.model.places import at_port
+from lucos.model.host_port import at_port
 
 IDLE_S = 300.0
 """Clients that send nothing for so long are dropped; they come back when they need something."""

@@ -55,7 +55,7 @@ from lucos.images.serving.seeds import SEED, seed_disk
 from lucos.images.serving.vmimages import VmImages
 from lucos.images.stores import NoObject, StoreAway
 from lucos.images.stores.wire import Dialler
-from lucos.model.volume import NAMELESS, may_commit, token_of
+from lucos.model.vm.volume import NAMELESS, may_commit, token_of
 
 LEAVING_S = 4.0
 """For the QEMU of a guest that has moved to end."""

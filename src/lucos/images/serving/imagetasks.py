@@ -22,7 +22,7 @@ from lucos.images.serving.nvram import Nvram
 from lucos.images.serving.replication import Replication
 from lucos.images.serving.vmimages import SNAPSHOT, about_for, memory_of
 from lucos.images.stores import NoObject, StoreFailed
-from lucos.model.volume import OF_ASIDE, is_later
+from lucos.model.vm.volume import OF_ASIDE, is_later
 
 FULL_BYTES = 2 << 30
 """A store with less room is nearly full. Stores do not tell their size."""

@@ -30,7 +30,7 @@ from lucos.images.serving.folders import BEGUN, ENDED, FRESH, REPLICATED, DiskFo
 from lucos.images.serving.guests import GuestDisks
 from lucos.images.serving.lives import Lives
 from lucos.images.stores import StoreFailed
-from lucos.model.volume import NAMELESS
+from lucos.model.vm.volume import NAMELESS
 
 Writers = Callable[[], Mapping[str, Label] | StoreFailed]
 

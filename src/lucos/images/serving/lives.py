@@ -17,8 +17,8 @@ from lucos.errors import Refused
 from lucos.images.blobs import Blobs
 from lucos.images.serving.folders import FRESH, Label
 from lucos.images.stores.base import NoObject
-from lucos.model.datadisk import OF_DISK
-from lucos.model.volume import is_later, may_commit
+from lucos.model.vm.data_disk import OF_DISK
+from lucos.model.vm.volume import is_later, may_commit
 
 _LIVES, _ENDED, _JOURNALS, _VERDICTS = "lives/", "ended/", "journals/", "verdicts/"
 _WITNESSES = "witnesses/"

@@ -49,7 +49,7 @@ from lucos.images.stores.packs import begin_packs
 from lucos.images.stores.registry import RegistryStore
 from lucos.images.stores.remote import RemoteStore
 from lucos.images.stores.wire import Certificates, Dialler, Timeouts
-from lucos.model.places import at_port
+from lucos.model.host_port import at_port
 
 if TYPE_CHECKING:
     from lucos.actors.real.workers import Connection

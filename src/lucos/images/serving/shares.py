@@ -10,7 +10,7 @@ from collections import Counter
 from threading import Lock
 from time import perf_counter, sleep
 
-from lucos.model.limits import USUAL_SHARES
+from lucos.model.vm.limits import USUAL_SHARES
 
 CONTEST_S = 0.05
 """How long time is counted after requests for disks with different shares followed each other."""

@@ -11,7 +11,7 @@ from lucos.images.serving.folders import DiskFolder, Label
 from lucos.images.serving.guests import GuestDisks
 from lucos.images.serving.lives import Lives, Superseded
 from lucos.images.serving.vmimages import AS_LEFT
-from lucos.model.volume import NAMELESS, OF_ASIDE
+from lucos.model.vm.volume import NAMELESS, OF_ASIDE
 
 
 class Uploads:

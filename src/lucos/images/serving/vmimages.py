@@ -13,7 +13,7 @@ from lucos.images.formats.exporting import export_disk
 from lucos.images.formats.importing import DiskFile
 from lucos.images.serving.lives import Lives, said
 from lucos.images.serving.nvram import Nvram
-from lucos.model.volume import OF_ASIDE
+from lucos.model.vm.volume import OF_ASIDE
 
 AS_LEFT, SNAPSHOT = "as the VM left it", "snapshot"
 """Notes of versions that stay until somebody removes them."""

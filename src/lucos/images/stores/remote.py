@@ -8,7 +8,7 @@ from typing import TypeVar
 
 from lucos.images.stores.base import Data, Entry, StoreAway
 from lucos.images.stores.wire import Certificates, Connection, Dialler, Op, Timeouts
-from lucos.model.places import at_port
+from lucos.model.host_port import at_port
 
 TRIES = 3
 PAUSE_S = 0.1

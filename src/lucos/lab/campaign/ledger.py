@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from itertools import pairwise
 from typing import BinaryIO
 
-from lucos.model.datadisk import OF_DISK
+from lucos.model.vm.data_disk import OF_DISK
 
 FIRST_BYTE, BLOCK_BYTES, BLOCKS, STRIDE = 48 << 20, 512, 32768, 257
 _LINE = re.compile(r"(found|flushed|damaged) (\S+) (\d+)((?: \d+(?::\d+)?)*)\r?")

@@ -12,7 +12,7 @@ import msgspec
 
 from lucos.actors import World
 from lucos.model import Instance, Migrate, Plan, PlannedAction, Resources, VmState
-from lucos.model.moving import move_cost
+from lucos.model.migration_cost import move_cost
 from lucos.placement.problem import Problem
 from lucos.resources.messages import Snapshot
 from lucos.resources.repair import breaks_rule, deferred, holding, overloaded, repair_problem, tell_unresolved

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from lucos.model import Instance, Migrate, Node, Plan, PlannedAction, VmState
-from lucos.model.moving import move_cost
+from lucos.model.migration_cost import move_cost
 from lucos.placement.constraints import meaning_of
 from lucos.resources.messages import Snapshot
 from lucos.resources.repair import RepairPolicy, breaks_rule, deferred, overloaded, room_of

@@ -15,7 +15,7 @@ from lucos.actors.ports import SOLVER, Solve, Solved
 from lucos.actors.world import Timer
 from lucos.model import Plan
 from lucos.model.events import EventKind
-from lucos.model.moving import favours_replica
+from lucos.model.migration_cost import favours_replica
 from lucos.plain import counted
 from lucos.resources.execution import Execution, beyond_hosts, nodes_of
 from lucos.resources.messages import SCHEDULER, Snapshot

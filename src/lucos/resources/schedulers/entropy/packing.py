@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from lucos.model import Instance, Migrate, Plan, PlannedAction, VmState
-from lucos.model.moving import move_cost
+from lucos.model.migration_cost import move_cost
 from lucos.resources.messages import Snapshot
 from lucos.resources.schedulers.consolidation import ConsolidationSettings, Consolidator, HostRoom, VmLoad
 

@@ -13,7 +13,7 @@ from lucos.actors.ports import PANIC, SWITCHED_OFF, DomainChanged
 from lucos.errors import AlreadyExists, InputError, LucError, Refused, RegistryFailed, UnknownObject
 from lucos.model import Vjob, VjobRow
 from lucos.model.events import EventKind
-from lucos.model.vjob import Exit, meant_by
+from lucos.model.ve.vjob import Exit, meant_by
 from lucos.plain import counted
 from lucos.resources.messages import SCHEDULER
 from lucos.resources.records import amended, records

@@ -7,7 +7,7 @@ import msgspec
 from lucos.actors import Message
 from lucos.errors import ErrorKind
 from lucos.model import VeState, Vjob, VjobRow
-from lucos.model.vjob import Exit
+from lucos.model.ve.vjob import Exit
 
 TURNS_MAX = 40
 

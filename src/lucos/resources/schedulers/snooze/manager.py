@@ -8,7 +8,7 @@ import msgspec
 
 from lucos.actors import Calls, Message, Reminder, World, address, node_of
 from lucos.model import BootNode, Plan, Resources, ShutdownNode
-from lucos.model.moving import move_cost
+from lucos.model.migration_cost import move_cost
 from lucos.placement.problem import Problem
 from lucos.resources.messages import HOST, SCHEDULER, Execute, Executed, Snapshot
 from lucos.resources.repair import repair_problem

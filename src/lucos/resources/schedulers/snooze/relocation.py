@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 
 from lucos.model import Instance, Migrate, Plan, PlannedAction, Resources, VmState
-from lucos.model.moving import move_cost
+from lucos.model.migration_cost import move_cost
 from lucos.resources.messages import Snapshot
 from lucos.resources.repair import deferred
 from lucos.resources.schedulers.snooze.messages import Charge, charge_of

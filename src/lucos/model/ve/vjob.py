@@ -7,8 +7,8 @@ from collections.abc import Iterable
 import msgspec
 
 from lucos.model.entities import VmSpec
-from lucos.model.network import Network
 from lucos.model.ready import ready
+from lucos.model.ve.network import Network
 
 VJOBS_MAX = 1000
 KEEP_S = 7 * 86400.0

@@ -7,8 +7,8 @@ from typing import Annotated
 
 import msgspec
 
-from lucos.model.access import Allow
-from lucos.model.checked import Address, LanOrNothing, MacAddress, MacOrNothing, WithPrefix
+from lucos.model.safe_strings import Address, LanOrNothing, MacAddress, MacOrNothing, WithPrefix
+from lucos.model.ve.allow_rules import Allow
 from lucos.plain import listed
 
 

@@ -7,10 +7,10 @@ from typing import Annotated, Any
 
 import msgspec
 
-from lucos.model.datadisk import DiskGib
 from lucos.model.entities import VmSpec
-from lucos.model.hardware import FIELDS, Hardware
 from lucos.model.names import VmName
+from lucos.model.vm.data_disk import DiskGib
+from lucos.model.vm.hardware import FIELDS, Hardware
 
 Cpu = Annotated[int, msgspec.Meta(ge=1, le=255)]
 MemoryMib = Annotated[int, msgspec.Meta(ge=1, le=16 * 1024 * 1024)]

@@ -1,0 +1,1 @@
+"""What describes one VM: its hardware, limits, disks and workload."""
