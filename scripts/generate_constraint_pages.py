@@ -62,7 +62,7 @@ Write one module in `src/lucos/placement/constraints`; nothing else has to know 
 7. The attributes of `Kind` in `base.py`: what checker, planner and hosts may assume of the rule.
 
 A rule that no primitive can express, such as "at most three of these VMs on a node", needs a new primitive.
-That is work on the solver: `mypy` names the places in `placement/searching` that must handle it.
+That is work on the solver: `mypy` names the places in `placement/solver` that must handle it.
 
 `tests/placement/constraints` compares both sides on every result of tiny clusters, for every kind that is
 there. `scripts/generate_constraint_pages.py` writes these pages.

@@ -31,7 +31,7 @@ def main() -> None:
 
     from lucos.placement.live import DURATIONS
     from lucos.placement.problem import Budget, Solution, Status
-    from lucos.placement.searching.solver import solve
+    from lucos.placement.solver.solve import solve
     from lucos.resources.schedulers.dvms import DvmsSettings
 
     problems = [partition(seed, DURATIONS) for seed in range(int(sys.argv[1]) + WARM_UP)]
@@ -75,8 +75,8 @@ def main() -> None:
 def exact(problem: Any) -> tuple[str, float]:
     """Status and fewest migrations of one CP-SAT model that places all VMs, run until it is proved."""
     from lucos.placement.problem import Objective
-    from lucos.placement.searching.exact import Effort, place
-    from lucos.placement.searching.lowering import arrays_of
+    from lucos.placement.solver.exact import Effort, place
+    from lucos.placement.solver.lowering import arrays_of
 
     arrays = arrays_of(problem)
     result = place(arrays, objective=(Objective.MIGRATIONS,), effort=Effort(work=PROOF_WORK))

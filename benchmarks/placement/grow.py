@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 from benchmarks.placement.generate import Shares, overloaded
 from benchmarks.placement.measure import Measured, measured
 
-from lucos.placement.interchange.ours import write_problem
+from lucos.placement.interchange.native import write_problem
 from lucos.placement.problem import Problem
 
 SIZES = (100, 300, 1000, 3000, 10_000, 20_000)

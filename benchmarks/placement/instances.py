@@ -168,7 +168,7 @@ def file_of(case: Case, data: Path | None, folder: Path) -> Path | None:
     if isinstance(case.source, str):
         found = data / "btrplace" / case.source if data else None
         return found if found and found.is_file() else None
-    from lucos.placement.interchange.ours import write_problem
+    from lucos.placement.interchange.native import write_problem
 
     file = folder / f"{case.name.replace(' ', '').replace('/', '-')}.json"
     file.write_bytes(write_problem(case.source()))

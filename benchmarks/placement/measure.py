@@ -91,9 +91,9 @@ def main() -> None:
     asked = parser.parse_args()
 
     from lucos.placement.interchange import load
-    from lucos.placement.judging.checker import check
     from lucos.placement.problem import Budget, Objective
-    from lucos.placement.searching.solver import solve
+    from lucos.placement.solver.solve import solve
+    from lucos.placement.verification.checker import check
 
     # `solve` validates.
     problem = load(asked.file, validated=False)
@@ -135,7 +135,7 @@ def main() -> None:
 def waits(problem: Problem, plan: Plan) -> tuple[int, int]:
     """(migrations that start after 0, those of them that the checker lets start earlier)."""
     from lucos.model import Migrate, Plan
-    from lucos.placement.judging.checker import check
+    from lucos.placement.verification.checker import check
 
     late = [step for step in plan.actions if isinstance(step.action, Migrate) and step.start_s > 0]
     needless = 0

@@ -15,9 +15,13 @@ MOVED: dict[str, tuple[str, ...]] = {
     "lucos.agent.client": ("lucos.api.client",),
     "lucos.agent.protocol": ("lucos.api.answers", "lucos.api.protocol"),
     "lucos.agent.requests": ("lucos.api.requests", "lucos.api.protocol"),
-    "lucos.placement.checker": ("lucos.placement.judging.checker",),
-    "lucos.placement.exact": ("lucos.placement.searching.exact",),
-    "lucos.placement.planner": ("lucos.placement.searching.planner",),
+    "lucos.placement.checker": ("lucos.placement.verification.checker",),
+    "lucos.placement.exact": ("lucos.placement.solver.exact",),
+    "lucos.placement.judging.checker": ("lucos.placement.verification.checker",),
+    "lucos.placement.planner": ("lucos.placement.solver.planner",),
+    "lucos.placement.searching.exact": ("lucos.placement.solver.exact",),
+    "lucos.placement.searching.planner": ("lucos.placement.solver.planner",),
+    "lucos.placement.validation": ("lucos.placement.preparation.validation",),
     "lucos.resources.consolidation": ("lucos.resources.schedulers.consolidation",),
     "lucos.resources.dvms": ("lucos.resources.schedulers.dvms",),
     "lucos.resources.entropy": ("lucos.resources.schedulers.entropy",),
@@ -30,13 +34,18 @@ class MovedModules:
     """Finds and loads the paths of `MOVED`, so that none needs a file."""
 
     def find_spec(self, name: str, _path: object, _target: object = None) -> ModuleSpec | None:
-        return ModuleSpec(name, self) if name in MOVED else None  # type: ignore[arg-type]
+        # A folder that is gone stays as an empty package, for the paths below it.
+        is_folder = any(old.startswith(f"{name}.") for old in MOVED)
+        if name not in MOVED and not is_folder:
+            return None
+        return ModuleSpec(name, self, is_package=is_folder)  # type: ignore[arg-type]
 
     def create_module(self, _spec: ModuleSpec) -> None:
         return None
 
     def exec_module(self, module: ModuleType) -> None:
-        homes = MOVED[module.__name__]
+        if not (homes := MOVED.get(module.__name__)):
+            return
         _warn(module.__name__, f"import {' or '.join(homes)}")
         for home in reversed(homes):
             names = vars(import_module(home))

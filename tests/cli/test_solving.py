@@ -16,10 +16,10 @@ import pytest
 
 from lucos.model import Constraint, Plan
 from lucos.placement.cluster import Cluster, Node, Vm
-from lucos.placement.interchange import load, load_plan, ours
-from lucos.placement.judging import checker
+from lucos.placement.interchange import load, load_plan, native
 from lucos.placement.problem import OUT_OF_BUDGET, Budget, Problem, Solution, Status
-from lucos.placement.searching import solver
+from lucos.placement.solver import solve
+from lucos.placement.verification import checker
 from support.btrplace_writer import write_instance
 
 Luc = Callable[..., Any]
@@ -39,7 +39,7 @@ def shop(*rules: Constraint) -> Problem:
 @pytest.fixture
 def instance(tmp_path: Path) -> Path:
     file = tmp_path / "shop.json"
-    file.write_bytes(ours.write_problem(shop()))
+    file.write_bytes(native.write_problem(shop()))
     return file
 
 
@@ -69,7 +69,7 @@ def test_several_objectives(luc: Luc, instance: Path) -> None:
 
 def test_a_satisfied_cluster_needs_nothing(luc: Luc, tmp_path: Path) -> None:
     file = tmp_path / "calm.json"
-    file.write_bytes(ours.write_problem(Problem(Cluster.of([Node("N1", {})], []))))
+    file.write_bytes(native.write_problem(Problem(Cluster.of([Node("N1", {})], []))))
     ran = luc("solve", file)
     assert ran.code == 0
     assert ran.out.startswith("nothing to do: everything holds as it is\n")
@@ -78,7 +78,7 @@ def test_a_satisfied_cluster_needs_nothing(luc: Luc, tmp_path: Path) -> None:
 def test_plans_are_written_in_the_format_of_the_instance(luc: Luc, instance: Path, tmp_path: Path) -> None:
     plan = tmp_path / "plan.json"
     assert luc("solve", instance, "-o", plan).code == 0
-    claimed = ours.read_plan(plan.read_bytes())
+    claimed = native.read_plan(plan.read_bytes())
     assert (claimed.status, claimed.values, len(claimed.actions)) == (Status.OPTIMAL, (1.0,), 1)
     btrplace = tmp_path / "btrplace.json"
     btrplace.write_bytes(write_instance(shop()))
@@ -105,11 +105,11 @@ def test_long_plans_are_cut_but_not_in_the_file(luc: Luc, tmp_path: Path) -> Non
     nodes = [Node("full", {"cpu": 1.0}), *(Node(f"N{i}", {"cpu": 1.0}) for i in range(60))]
     vms = [Vm(f"v{i}", {"cpu": 1.0}, "full") for i in range(61)]
     file, plan = tmp_path / "long.json", tmp_path / "plan.json"
-    file.write_bytes(ours.write_problem(Problem(Cluster.of(nodes, vms))))
+    file.write_bytes(native.write_problem(Problem(Cluster.of(nodes, vms))))
     ran = luc("solve", file, "-o", plan)
     assert ran.code == 0
     assert "... 20 more, between 0 and " in ran.out
-    assert len(ours.read_plan(plan.read_bytes()).actions) == 60
+    assert len(native.read_plan(plan.read_bytes()).actions) == 60
 
 
 def test_infeasible_exits_2_with_the_core(luc: Luc, tmp_path: Path) -> None:
@@ -118,7 +118,7 @@ def test_infeasible_exits_2_with_the_core(luc: Luc, tmp_path: Path) -> None:
         Constraint("spread", ("web1", "web2"), continuous=False),
     )
     file, plan = tmp_path / "tight.json", tmp_path / "plan.json"
-    file.write_bytes(ours.write_problem(shop(*rules)))
+    file.write_bytes(native.write_problem(shop(*rules)))
     ran = luc("solve", file, "-o", plan)
     assert ran.code == 2
     assert "fence({web1, web2}, {N1}) [site.plasma:1]" in ran.out
@@ -126,7 +126,7 @@ def test_infeasible_exits_2_with_the_core(luc: Luc, tmp_path: Path) -> None:
     summary = luc("solve", file, "--json")
     said = json.loads(summary.out)
     assert (summary.code, said["status"], said["objective"], said["actions"]) == (2, "infeasible", None, {})
-    document = ours.read_plan(luc("solve", file, "--format", "json").out.encode())
+    document = native.read_plan(luc("solve", file, "--format", "json").out.encode())
     assert document.status is Status.INFEASIBLE
 
 
@@ -139,7 +139,7 @@ def test_unknown_exits_3_and_says_how_to_search_longer(
         asked.append(budget)
         return Solution(Status.UNKNOWN, reasons=(OUT_OF_BUDGET,))
 
-    monkeypatch.setattr(solver, "solve", no_time)
+    monkeypatch.setattr(solve, "solve", no_time)
     ran = luc("solve", instance, "--budget", "0.5", "--seed", 7)
     assert ran.code == 3
     assert f"to search longer: luc solve {instance} --seed 7 --budget 2.5" in ran.out.splitlines()
@@ -183,9 +183,9 @@ def test_bad_input_exits_1(
     luc: Luc, instance: Path, monkeypatch: pytest.MonkeyPatch, arguments: list[str], said: str
 ) -> None:
     monkeypatch.chdir(instance.parent)
-    Path("plan.json").write_bytes(ours.write_plan(Plan(), shop()))
+    Path("plan.json").write_bytes(native.write_plan(Plan(), shop()))
     wrong = Problem(Cluster.of([Node("N1", {"cpu": 4.0})], [Vm("web1", {"cpu": 3.0}, "N9")]))
-    Path("wrong.json").write_bytes(ours.write_problem(wrong))
+    Path("wrong.json").write_bytes(native.write_problem(wrong))
     ran = luc(*arguments)
     assert (ran.code, ran.out) == (1, "")
     assert ran.err.startswith("error: ")
@@ -224,7 +224,7 @@ def test_orders_of_a_plan_without_dependencies_are_not_judged(luc: Luc, tmp_path
 def test_explain(luc: Luc, instance: Path, tmp_path: Path) -> None:
     plan = tmp_path / "plan.json"
     luc("solve", instance, "-o", plan)
-    moved = ours.read_plan(plan.read_bytes()).actions[0].action.vm
+    moved = native.read_plan(plan.read_bytes()).actions[0].action.vm
     ran = luc("explain", instance, plan, moved)
     assert ran.code == 0
     assert "N1 lacked 2 cpu" in ran.out
@@ -234,7 +234,7 @@ def test_explain(luc: Luc, instance: Path, tmp_path: Path) -> None:
 def test_other_commands_load_no_solver() -> None:
     code = "import sys\ntry:\n from lucos.cli import main\n main(['check', '--help'])\n"
     code += "except SystemExit: pass\n"
-    heavy = ("numpy", "ortools", "lark", "lucos.placement.searching.solver")
+    heavy = ("numpy", "ortools", "lark", "lucos.placement.solver.solve")
     code += f"print([m for m in {heavy} if m in sys.modules])"
     out = subprocess.run([sys.executable, "-c", code], capture_output=True, timeout=600, check=True).stdout
     assert out.decode().splitlines()[-1] == "[]"

@@ -15,12 +15,12 @@ from exhaustive import judge
 from lucos.errors import InputError
 from lucos.model import Constraint
 from lucos.placement.cluster import Cluster, Node, Vm
-from lucos.placement.interchange import ours
-from lucos.placement.judging.checker import check
+from lucos.placement.interchange import native
 from lucos.placement.objectives import objectives_of
+from lucos.placement.preparation.validation import validate
 from lucos.placement.problem import Budget, Objective, Problem, Solution, Status
-from lucos.placement.searching.solver import solve
-from lucos.placement.validation import validate
+from lucos.placement.solver.solve import solve
+from lucos.placement.verification.checker import check
 
 # Enough to prove every optimum here many times over.
 BUDGET = Budget(work=20.0, workers=1)
@@ -136,7 +136,7 @@ def keep(problem: Problem, plain: Problem | None = None) -> Path:
 
 def as_file(problem: Problem) -> str:
     """The problem in JSON, a line for each VM, node and rule, without what has its default."""
-    value, usual = (json.loads(ours.write_problem(p))["value"] for p in (problem, Problem(Cluster())))
+    value, usual = (json.loads(native.write_problem(p))["value"] for p in (problem, Problem(Cluster())))
     parts = []
     for key, said in value.items():
         if key in USUAL:

@@ -12,8 +12,8 @@ from lucos.model.signature import Modes, Role, Signature
 from lucos.placement.cluster import Cluster, Node, Vm
 from lucos.placement.constraints import SIGNATURES
 from lucos.placement.durations import Durations, Linear
+from lucos.placement.preparation.validation import validate
 from lucos.placement.problem import Limits, Objective, Problem
-from lucos.placement.validation import validate
 
 RESOURCES = ("cpu", "memory")
 TIMED = ("boot", "shutdown", "migrate", "suspend", "resume", "resume_remote", "kill", "allocate")

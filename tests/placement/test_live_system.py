@@ -11,12 +11,12 @@ from msgspec.structs import replace
 from lucos.model import Configuration, Constraint, Instance, Node, Resources, VmSpec, VmState
 from lucos.placement.cluster import Cluster
 from lucos.placement.constraints import KINDS
-from lucos.placement.judging.instants import broken, narrowed, speaks_of
 from lucos.placement.live import NOT_LIVE, judged, moment_of, overbooked, problem_of
 from lucos.placement.moment import Moment
+from lucos.placement.preparation.validation import validate
 from lucos.placement.problem import Objective
-from lucos.placement.searching.solver import solve
-from lucos.placement.validation import validate
+from lucos.placement.solver.solve import solve
+from lucos.placement.verification.instants import broken, narrowed, speaks_of
 
 HERE = ("h1", "h2")
 

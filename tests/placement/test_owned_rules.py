@@ -7,9 +7,9 @@ import pytest
 from lucos.environments.reading import Reading
 from lucos.environments.vefile import parse_ve
 from lucos.model import Configuration, Constraint, Instance, Node, Resources, VmSpec, VmState
-from lucos.placement.judging.instants import broken
 from lucos.placement.live import moment_of, problem_of
-from lucos.placement.searching.solver import solve
+from lucos.placement.solver.solve import solve
+from lucos.placement.verification.instants import broken
 
 VE = """
 [ve]

@@ -7,10 +7,10 @@ import pytest
 
 from lucos.model import Constraint, VmState
 from lucos.placement.cluster import Cluster, Node, Vm
-from lucos.placement.judging.checker import check, check_orders
 from lucos.placement.problem import Budget, Problem, Status
 from lucos.placement.progress import remaining
-from lucos.placement.searching.solver import solve
+from lucos.placement.solver.solve import solve
+from lucos.placement.verification.checker import check, check_orders
 
 
 def overloaded(seed: int) -> Problem:

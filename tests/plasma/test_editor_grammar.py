@@ -11,7 +11,7 @@ from hypothesis import given, settings
 from plasma_scripts import scripts
 
 from house.documents import Block, blocks
-from lucos.plasma.formatting import tokens
+from lucos.plasma.formatter import tokens
 from lucos.plasma.syntax import comments
 
 EDITORS = Path(__file__).parents[2] / "editors"

@@ -13,7 +13,7 @@ from lucos.cli.main import main
 from lucos.environments.vefile import format_ve, parse_ve
 from lucos.errors import InputError
 from lucos.plasma import PlasmaErrors, Source, format_script
-from lucos.plasma.formatting import tokens
+from lucos.plasma.formatter import tokens
 from lucos.plasma.syntax import comments
 
 UGLY = """\

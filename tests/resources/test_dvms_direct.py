@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from lucos.model import Constraint, Instance, Migrate, Node, Plan, Platform, Resources, VmSpec, VmState
-from lucos.placement.judging.checker import check
+from lucos.placement.verification.checker import check
 from lucos.resources.messages import Snapshot, VmView
 from lucos.resources.repair import POLICY, repair_problem
 from lucos.resources.schedulers.dvms.direct import direct_moves

@@ -13,7 +13,7 @@ from lucos.environments import cloudtable, vefile
 from lucos.environments.vefile import parse_ve
 from lucos.images.formats import importing, ova
 from lucos.model.ve import vjob
-from lucos.placement.interchange import reading
+from lucos.placement.interchange import json_reader
 from lucos.plasma import compiler, modules, syntax, values
 from lucos.simulator import loadtraces, tables
 from lucos.texts import TEXT_BYTES_MAX, TOML_DEPTH_MAX, size_of
@@ -33,7 +33,7 @@ def test_the_page_states_the_limits_that_are_kept() -> None:
         f"brackets {values.DEPTH_MAX} deep, blocks {compiler.BLOCKS_MAX} deep",
         "scripts that import": f"{modules.IMPORTS_MAX:,}, and {modules.IMPORT_DEPTH_MAX} deep",
         "queue": f"{vjob.VJOBS_MAX:,} vjobs",
-        "cluster or plan": f"{size_of(reading.SIZE_MAX)}, unpacked",
+        "cluster or plan": f"{size_of(json_reader.SIZE_MAX)}, unpacked",
         "table of loads": f"{size_of(tables.TABLE_BYTES_MAX)}, "
         f"{csv.field_size_limit():,} characters in a cell, "
         f"{tables.TITLE_LINES_MAX} lines above the names of its columns",

@@ -18,8 +18,8 @@ from lucos.cli.render import Column, colours_on, rows_for_people, say, show, wid
 from lucos.cli.rows import disks_copied, seconds
 from lucos.cli.vefiles import Packed, client_for, packed
 from lucos.errors import OperationFailed, Refused
-from lucos.placement import gantt
-from lucos.placement.judging.timeline import kind_of
+from lucos.placement.display import gantt
+from lucos.placement.verification.timeline import kind_of
 from lucos.plain import counted, one_line
 
 app = typer.Typer()

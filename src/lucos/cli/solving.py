@@ -106,7 +106,7 @@ def solve(
     Exits with 0 when solved, 1 for bad input, 2 when proved infeasible, 3 when not known within the budget.
     """
     from lucos.placement.problem import OUT_OF_BUDGET, Budget
-    from lucos.placement.searching.solver import solve as solved
+    from lucos.placement.solver.solve import solve as solved
 
     began_s = time.perf_counter()
     problem = _loaded(instance, rules, objective)
@@ -159,8 +159,8 @@ def check(
     Exits with 0 when everything holds, 1 for bad input, 4 when something is broken.
     """
     from lucos.placement.interchange import tells_orders
-    from lucos.placement.judging.checker import check as checked
-    from lucos.placement.judging.checker import check_orders
+    from lucos.placement.verification.checker import check as checked
+    from lucos.placement.verification.checker import check_orders
 
     problem, judged = _judged(instance, rules, plan)
     if orders and plan is not None and any(s.start_s for s in judged.actions) and not tells_orders(plan):
@@ -192,7 +192,7 @@ def explain(
 
     Exits with 0, or 1 for bad input.
     """
-    from lucos.placement.explain import explain as explained
+    from lucos.placement.display.explain import explain as explained
 
     problem, judged = _judged(instance, rules, plan)
     text = explained(problem, judged, vm)
@@ -243,7 +243,7 @@ def _loaded(instance: Path, rules: Path | None, objective: str = "") -> Problem:
 def _judged(instance: Path, rules: Path | None, plan: Path | None) -> tuple[Problem, Plan]:
     """A problem that makes sense, and the plan to judge."""
     from lucos.placement.interchange import load_plan
-    from lucos.placement.validation import validate
+    from lucos.placement.preparation.validation import validate
 
     problem = _loaded(instance, rules)
     with _about(instance):
@@ -285,7 +285,7 @@ def _values(problem: Problem, solution: Solution) -> list[str]:
 
 
 def _summary(solution: Solution, took: dict[str, float]) -> dict[str, Any]:
-    from lucos.placement.judging.timeline import kind_of
+    from lucos.placement.verification.timeline import kind_of
 
     steps = solution.plan.actions
     peak_mb = peak_rss_mb()
@@ -318,19 +318,19 @@ _COLUMNS = (
 
 
 def _kind(step: Any) -> str:
-    from lucos.placement.judging.timeline import kind_of
+    from lucos.placement.verification.timeline import kind_of
 
     return kind_of(step.action).replace("_", " ")
 
 
 def _where(step: Any) -> str:
-    from lucos.placement.gantt import where
+    from lucos.placement.display.gantt import where
 
     return where(step)
 
 
 def _lines(problem: Problem, solution: Solution, said: dict[str, Any], form: Shown) -> list[str]:
-    from lucos.placement.explain import conflict
+    from lucos.placement.display.explain import conflict
     from lucos.placement.objectives import objectives_of
     from lucos.placement.problem import Objective
 
@@ -343,7 +343,7 @@ def _lines(problem: Problem, solution: Solution, said: dict[str, Any], form: Sho
         broken = dict(zip(objectives_of(problem), solution.values, strict=True)).get(Objective.PENALTY)
         lines = [f"nothing to do: {'every hard rule' if broken else 'everything'} holds as it is"]
     elif form is Shown.GANTT:
-        from lucos.placement.gantt import text_of
+        from lucos.placement.display.gantt import text_of
 
         lines = [text_of(solution.plan, width=width_of(sys.stdout), colour=colours_on(sys.stdout)).rstrip()]
     else:
@@ -373,16 +373,16 @@ def _size(problem: Problem) -> str:
 
 def _document(problem: Problem, solution: Solution) -> bytes:
     """The plan in the format of the instance."""
-    from lucos.placement.interchange import Numbered, btrplace_plan, ours
+    from lucos.placement.interchange import Numbered, btrplace_plan, native
 
     if isinstance(problem, Numbered) and solution.solved:
         return btrplace_plan.write_plan(problem, solution.plan)
-    return ours.write_plan(solution.plan, problem, solution)
+    return native.write_plan(solution.plan, problem, solution)
 
 
 def _write(path: Path, problem: Problem, solution: Solution, title: str) -> None:
     if path.suffix == ".svg":
-        from lucos.placement.gantt import svg_of
+        from lucos.placement.display.gantt import svg_of
 
         data = svg_of(solution.plan, title=title).encode()
     else:

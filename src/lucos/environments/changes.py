@@ -50,10 +50,10 @@ from lucos.model import (
 from lucos.model.events import EventKind
 from lucos.model.migration_cost import LARGE_MIB, move_cost
 from lucos.model.ve.proposal import Proposal
-from lucos.placement.judging.checker import check
 from lucos.placement.live import CPU
-from lucos.placement.overload import overloads
+from lucos.placement.preparation.overload import overloads
 from lucos.placement.problem import Problem
+from lucos.placement.verification.checker import check
 from lucos.plain import counted
 from lucos.resources.execution import beyond_hosts, nodes_of
 from lucos.resources.messages import Executed

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 from lucos.model import Constraint
 from lucos.placement.constraints import meaning_of
-from lucos.placement.contradictions import named
+from lucos.placement.preparation.contradictions import named
 
 
 def own_rules(rules: Iterable[Constraint], vms: Iterable[str], notes: list[str]) -> list[Constraint]:

@@ -28,9 +28,9 @@ from lucos.model import (
     VmSpec,
     VmState,
 )
-from lucos.placement.judging.instants import broken
 from lucos.placement.live import LACKS, NO_DRIVE, NOT_LIVE, judged, moment_of, overbooked, problem_of
 from lucos.placement.problem import Budget, Objective, Problem, Solution
+from lucos.placement.verification.instants import broken
 from lucos.resources.demand import expected_cpu_pct
 from lucos.resources.repair import ANSWER_MARGIN_S, STARVED_SOLVE_S, holding, why_not
 

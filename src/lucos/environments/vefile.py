@@ -386,7 +386,7 @@ def _rules(content: _File, vms: list[str], file: str, places: Places) -> list[Co
     # Imported here, so that a VE without rules does not load the solver's modules.
     from lucos.placement.cluster import Cluster, Node, Vm
     from lucos.placement.constraints import SIGNATURES
-    from lucos.placement.validation import contradictions
+    from lucos.placement.preparation.validation import contradictions
 
     def wrong(rules: Sequence[Constraint]) -> list[str]:
         # The real hosts are unknown here. Use the named hosts, plus one placeholder for each VM.

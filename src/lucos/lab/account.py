@@ -11,9 +11,9 @@ import msgspec
 from lucos.model import Constraint, Detail, Event
 from lucos.model.events import EventKind
 from lucos.placement.cluster import Cluster, Node, Vm
-from lucos.placement.judging.instants import broken
 from lucos.placement.live import judged
 from lucos.placement.moment import Moment
+from lucos.placement.verification.instants import broken
 
 Say = Callable[[str], None]
 

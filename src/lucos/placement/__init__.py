@@ -14,9 +14,8 @@ if TYPE_CHECKING:
     from lucos.placement.constraints import KINDS, SIGNATURES
     from lucos.placement.durations import Durations
     from lucos.placement.interchange import load, load_plan
-    from lucos.placement.interchange.ours import write_plan, write_problem
+    from lucos.placement.interchange.native import write_plan, write_problem
     from lucos.placement.interchange.scripts import with_rules
-    from lucos.placement.judging.checker import check, check_orders
     from lucos.placement.problem import (
         Budget,
         Capacity,
@@ -27,18 +26,19 @@ if TYPE_CHECKING:
         Solution,
         Status,
     )
-    from lucos.placement.searching.solver import solve
+    from lucos.placement.solver.solve import solve
+    from lucos.placement.verification.checker import check, check_orders
 
 _HOMES = {
-    "judging.checker": ("check", "check_orders"),
+    "verification.checker": ("check", "check_orders"),
     "cluster": ("Cluster", "Node", "Vm"),
     "constraints": ("KINDS", "SIGNATURES"),
     "durations": ("Durations",),
     "interchange": ("load", "load_plan"),
-    "interchange.ours": ("write_plan", "write_problem"),
+    "interchange.native": ("write_plan", "write_problem"),
     "interchange.scripts": ("with_rules",),
     "problem": ("Budget", "Capacity", "Core", "Limits", "Objective", "Problem", "Solution", "Status"),
-    "searching.solver": ("solve",),
+    "solver.solve": ("solve",),
 }
 _HOME_OF = {name: home for home, names in _HOMES.items() for name in names}
 

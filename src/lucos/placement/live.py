@@ -18,11 +18,11 @@ from lucos.placement.cluster import Cluster, Node, Quantities, Vm
 from lucos.placement.constraints import KINDS, meaning_of
 from lucos.placement.constraints.amounts import virtual
 from lucos.placement.durations import Durations, Linear
-from lucos.placement.judging.instants import narrowed
 from lucos.placement.moment import Moment, guests_of
-from lucos.placement.overload import with_overload
-from lucos.placement.owned import Owned
+from lucos.placement.preparation.overload import with_overload
+from lucos.placement.preparation.ve_rules import Owned
 from lucos.placement.problem import UNNAMED, Objective, Problem
+from lucos.placement.verification.instants import narrowed
 from lucos.plain import amount
 
 CPU = "cpu_pct"

@@ -9,7 +9,7 @@ import msgspec
 
 from lucos.model import Constraint, VmState
 from lucos.placement.cluster import Cluster
-from lucos.placement.units import Units, on_paper
+from lucos.placement.numeric.units import Units, on_paper
 
 NOWHERE: frozenset[str] = frozenset()
 

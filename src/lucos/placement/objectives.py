@@ -22,12 +22,12 @@ from lucos.model import (
     Suspend,
     Unpause,
 )
-from lucos.placement.arrays import NOWHERE, Arrays
 from lucos.placement.constraints.lowered import shared
+from lucos.placement.numeric.arrays import NOWHERE, Arrays
 from lucos.placement.primitives import Amounts, Mask
 from lucos.placement.problem import Objective, Problem
-from lucos.placement.searching.holding import holds
-from lucos.placement.searching.lowering import arrays_of
+from lucos.placement.solver.lowering import arrays_of
+from lucos.placement.solver.satisfaction import holds
 
 # One unit of BALANCE is a thousandth of a resource's total capacity; arrays count in millionths of that, or
 # in finer parts where a resource has more units than `_COARSE_MAX`.

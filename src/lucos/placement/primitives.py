@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from lucos.placement.lazy import np
+from lucos.placement.numeric.lazy_numpy import np
 
 if TYPE_CHECKING:
     import numpy.typing as npt

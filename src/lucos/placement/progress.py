@@ -9,8 +9,8 @@ from msgspec.structs import replace
 from lucos.errors import InputError, UnknownObject
 from lucos.model import BootNode, Plan, PlannedAction, ShutdownNode
 from lucos.placement.cluster import Vm
-from lucos.placement.judging.timeline import VmStatus, outcome
 from lucos.placement.problem import Problem
+from lucos.placement.verification.timeline import VmStatus, outcome
 
 
 def remaining(

@@ -48,7 +48,7 @@ def frame(message: Request | Reply) -> bytes:
 
 def answer(request: Request) -> Reply:
     """Solve; errors of input become the reply."""
-    from lucos.placement.searching.solver import solve
+    from lucos.placement.solver.solve import solve
 
     try:
         return Reply(solve(request.problem, request.budget))
@@ -65,8 +65,8 @@ def main() -> None:
     requests = msgspec.msgpack.Decoder(Request)
     if not select.select([source], [], [], 0.0)[0]:
         # Nobody waits yet: load now what a hard problem needs.
-        import lucos.placement.searching.improve
-        import lucos.placement.searching.solver  # noqa: F401
+        import lucos.placement.solver.improve
+        import lucos.placement.solver.solve  # noqa: F401
     while body := _read(source):
         request = requests.decode(body)
         # Also when the asker is gone, and in the midst of native code.

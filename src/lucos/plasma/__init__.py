@@ -10,7 +10,7 @@ spread($T1);                      // continuous: holds at every instant
 
 from lucos.plasma.compiler import Declared, Template
 from lucos.plasma.errors import PlasmaErrors, Problem, Source
-from lucos.plasma.formatting import format_script
+from lucos.plasma.formatter import format_script
 from lucos.plasma.modules import Load, Module, compile_module, compile_script, in_folder, read_source
 
 __all__ = [

@@ -13,9 +13,9 @@ import msgspec
 from lucos.actors.ports import Sampled, VmSample
 from lucos.model import Configuration, Constraint, Instance, Node, Resources, VmSpec, VmState
 from lucos.model.migration_cost import MoveCost, move_cost
-from lucos.placement.judging.instants import broken, speaks_of
 from lucos.placement.live import CPU, judged, moment_of, overbooked
-from lucos.placement.overload import forbids_overload
+from lucos.placement.preparation.overload import forbids_overload
+from lucos.placement.verification.instants import broken, speaks_of
 from lucos.plain import amount
 from lucos.resources.anchors import is_tethered
 from lucos.resources.demand import IDLE_CPU_PCT, DemandTracker, expected_cpu_pct

@@ -12,9 +12,9 @@ from lucos.actors.ports import Solved
 from lucos.model import Configuration, Constraint, Instance, Node, Resources, VmState
 from lucos.model.events import EventKind
 from lucos.model.lifecycle import HOLDING
-from lucos.placement.judging.instants import broken
 from lucos.placement.live import NO_DRIVE, judged, moment_of, overbooked, problem_of
 from lucos.placement.problem import Problem
+from lucos.placement.verification.instants import broken
 from lucos.resources import anchors
 from lucos.resources.demand import RELIEF
 from lucos.resources.messages import Snapshot

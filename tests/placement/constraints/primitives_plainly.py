@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from itertools import combinations
 
-from lucos.placement.arrays import Arrays
+from lucos.placement.numeric.arrays import Arrays
 from lucos.placement.primitives import (
     Allow,
     AnyPrimitive,

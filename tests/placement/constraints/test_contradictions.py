@@ -6,7 +6,7 @@ import pytest
 
 from lucos.model import Constraint, VmState
 from lucos.placement.cluster import Cluster, Node, Vm
-from lucos.placement.validation import contradictions
+from lucos.placement.preparation.validation import contradictions
 
 WORLD = Cluster.of(
     [Node(name, {"cpu": 4}) for name in ("N1", "N2", "N3")],

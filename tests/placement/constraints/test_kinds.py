@@ -12,10 +12,10 @@ from lucos.model.signature import Modes
 from lucos.placement.cluster import Cluster
 from lucos.placement.constraints import KINDS, SIGNATURES, Example
 from lucos.placement.constraints.examples import cluster, plan
-from lucos.placement.judging.checker import check
 from lucos.placement.moment import Moment
+from lucos.placement.preparation.validation import validate
 from lucos.placement.problem import Problem
-from lucos.placement.validation import validate
+from lucos.placement.verification.checker import check
 
 EXAMPLES = [(name, example) for name, kind in KINDS.items() for example in kind.examples]
 CONTINUOUS_ONLY = "root quarantine seq before precedence serialize sync deadline"

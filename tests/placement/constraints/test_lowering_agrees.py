@@ -15,14 +15,14 @@ from primitives_plainly import Place, holds
 from lucos.errors import InputError
 from lucos.model import Constraint, VmState
 from lucos.model.signature import Modes
-from lucos.placement.arrays import KILLED, READY, RUNNING, SLEEPING, Arrays
 from lucos.placement.cluster import Cluster
 from lucos.placement.constraints import KINDS, SIGNATURES, Kind
 from lucos.placement.constraints.schedules import Scheduled
 from lucos.placement.moment import Moment
+from lucos.placement.numeric.arrays import KILLED, READY, RUNNING, SLEEPING, Arrays
+from lucos.placement.preparation.validation import validate
 from lucos.placement.problem import Problem
-from lucos.placement.searching.lowering import arrays_of
-from lucos.placement.validation import validate
+from lucos.placement.solver.lowering import arrays_of
 
 SPATIAL = sorted(name for name, kind in KINDS.items() if not isinstance(kind, Scheduled))
 STATES = {RUNNING: VmState.RUNNING, READY: VmState.READY, SLEEPING: VmState.SLEEPING, KILLED: VmState.KILLED}

@@ -7,12 +7,12 @@ import numpy as np
 import pytest
 
 from lucos.model import Constraint, VmState
-from lucos.placement.arrays import RUNNING, Arrays
 from lucos.placement.cluster import Cluster, Node, Vm
 from lucos.placement.durations import Durations
+from lucos.placement.numeric.arrays import RUNNING, Arrays
 from lucos.placement.primitives import Allow, Apart, Timing, When
 from lucos.placement.problem import Problem
-from lucos.placement.searching.lowering import arrays_of
+from lucos.placement.solver.lowering import arrays_of
 
 WORLD = Cluster.of(
     [Node("N1", {"cpu": 4}), Node("N2", {"cpu": 4})],

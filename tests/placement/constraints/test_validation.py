@@ -11,8 +11,8 @@ from lucos.errors import InputError
 from lucos.model import Constraint, Migrate, PlannedAction, VmState
 from lucos.placement.cluster import Cluster, Link, Network, Node, Switch, Vm
 from lucos.placement.durations import Durations, Linear
+from lucos.placement.preparation.validation import FAULTS_MAX, validate
 from lucos.placement.problem import Limits, Objective, Problem
-from lucos.placement.validation import FAULTS_MAX, validate
 
 NODES = [Node("N1", {"cpu": 4}), Node("N2", {"cpu": 4}), Node("off", {"cpu": 4}, online=False)]
 VMS = [

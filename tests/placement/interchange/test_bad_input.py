@@ -19,10 +19,10 @@ from hypothesis import strategies as st
 
 from lucos.errors import InputError, LucError
 from lucos.model import Plan
-from lucos.placement.interchange import load, load_plan, ours, reading
-from lucos.placement.judging.checker import check
+from lucos.placement.interchange import json_reader, load, load_plan, native
 from lucos.placement.problem import Budget
-from lucos.placement.searching.solver import solve
+from lucos.placement.solver.solve import solve
+from lucos.placement.verification.checker import check
 
 Change = Callable[[dict[str, Any]], object]
 
@@ -203,7 +203,7 @@ def test_damaged_gzip() -> None:
 
 
 def test_a_gzip_bomb_is_not_unpacked(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(reading, "SIZE_MAX", 2**20)
+    monkeypatch.setattr(json_reader, "SIZE_MAX", 2**20)
     bomb = gzip.compress(bytes(2**22))
     with pytest.raises(InputError, match="may have 1 MiB, unpacked"):
         load(bomb)
@@ -293,7 +293,7 @@ def judged(data: bytes) -> None:
 
 VALID = [
     {**instances.btrplace(), "constraints": instances.btrplace()["constraints"][i::3]} for i in range(3)
-] + [json.loads(ours.write_problem(instances.ours()))]
+] + [json.loads(native.write_problem(instances.ours()))]
 
 
 @settings(max_examples=150)

@@ -12,7 +12,7 @@ import pytest
 
 from lucos.errors import InputError
 from lucos.model import Boot, Plan, PlannedAction
-from lucos.placement.interchange import load, load_plan, ours
+from lucos.placement.interchange import load, load_plan, native
 from lucos.placement.problem import Capacity, Core, Objective, Problem, Solution, Status
 
 SCHEMA = Path(__file__).resolve().parents[3] / "docs" / "instance.schema.json"
@@ -20,14 +20,14 @@ SCHEMA = Path(__file__).resolve().parents[3] / "docs" / "instance.schema.json"
 
 def test_what_is_written_reads_as_the_same() -> None:
     problem = instances.ours()
-    assert load(ours.write_problem(problem), validated=False) == problem
+    assert load(native.write_problem(problem), validated=False) == problem
 
 
 def test_vms_may_have_any_name_on_paper() -> None:
     under_way = PlannedAction(0, Boot("dc1/vm/SQL 01", "a"))
     problem = msgspec.structs.replace(instances.ours(), ongoing=(under_way,))
-    assert load(ours.write_problem(problem), validated=False) == problem
-    assert load_plan(ours.write_plan(Plan((under_way,)), problem), problem).actions == (under_way,)
+    assert load(native.write_problem(problem), validated=False) == problem
+    assert load_plan(native.write_plan(Plan((under_way,)), problem), problem).actions == (under_way,)
 
 
 def test_what_is_not_said_has_defaults() -> None:
@@ -40,15 +40,17 @@ def test_plans_carry_what_their_solver_claims() -> None:
     core = Core(capacities=(Capacity("a", "cpu"),))
     solution = Solution(Status.FEASIBLE, plan, (1.25,), (1.0,), core, ("a reason",))
     problem = Problem(instances.ours().cluster, objective=(Objective.MAKESPAN,))
-    written = ours.write_plan(plan, problem, solution)
+    written = native.write_plan(plan, problem, solution)
     assert load_plan(written, problem) == plan
-    read = ours.read_plan(written)
+    read = native.read_plan(written)
     assert (read.status, read.objective, read.values) == (Status.FEASIBLE, (Objective.MAKESPAN,), (1.25,))
     assert (read.bounds, read.reasons, read.core) == ((1.0,), ("a reason",), core)
 
 
 def test_the_schema_is_fresh() -> None:
-    assert json.loads(SCHEMA.read_text()) == ours.schema(), "write json.dumps(ours.schema(), indent=2) there"
+    assert json.loads(SCHEMA.read_text()) == native.schema(), (
+        "write json.dumps(ours.schema(), indent=2) there"
+    )
 
 
 def _objects(schema: dict[str, Any]) -> list[str]:
@@ -56,8 +58,8 @@ def _objects(schema: dict[str, Any]) -> list[str]:
 
 
 def test_the_schema_knows_every_field_and_no_other() -> None:
-    definitions = ours.schema()["$defs"]
-    names = _objects(ours.schema())
+    definitions = native.schema()["$defs"]
+    names = _objects(native.schema())
     assert {"PlacementProblem", "Node", "Vm", "Constraint", "Migrate"} <= set(names)
     assert all(definitions[name]["additionalProperties"] is False for name in names)
     assert definitions["PlacementProblem"]["required"] == ["nodes", "vms"]
@@ -78,7 +80,7 @@ def test_the_schema_knows_every_field_and_no_other() -> None:
     ],
 )
 def test_faults_are_told_with_their_path(change: Any, said: str) -> None:
-    document = json.loads(ours.write_problem(instances.ours()))
+    document = json.loads(native.write_problem(instances.ours()))
     change(document["value"])
     with pytest.raises(InputError, match=said):
         load(json.dumps(document).encode(), validated=False)

@@ -22,8 +22,8 @@ from lucos.model import (
     VmState,
 )
 from lucos.placement.cluster import Cluster, Node, Vm
-from lucos.placement.explain import conflict, explain
-from lucos.placement.gantt import By, svg_of, text_of
+from lucos.placement.display.explain import conflict, explain
+from lucos.placement.display.gantt import By, svg_of, text_of
 from lucos.placement.problem import Capacity, Core, Problem, Solution, Status
 
 PLAN = Plan(

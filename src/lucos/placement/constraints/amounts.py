@@ -6,7 +6,7 @@ import math
 from collections.abc import Iterator
 
 from lucos.model import Constraint
-from lucos.placement.units import on_paper
+from lucos.placement.numeric.units import on_paper
 
 
 def not_whole(rule: Constraint) -> Iterator[str]:

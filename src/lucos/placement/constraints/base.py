@@ -14,9 +14,9 @@ import msgspec
 
 from lucos.model import Constraint, Plan
 from lucos.model.signature import Role, Signature
-from lucos.placement.arrays import Arrays
 from lucos.placement.cluster import Cluster
 from lucos.placement.moment import Moment
+from lucos.placement.numeric.arrays import Arrays
 from lucos.placement.primitives import AnyPrimitive, When
 
 

@@ -11,11 +11,11 @@ from collections.abc import Iterable
 
 from lucos.model import Allocate, Constraint, Plan
 from lucos.model.signature import Modes, Role, Signature
-from lucos.placement.arrays import Arrays
 from lucos.placement.cluster import Cluster
 from lucos.placement.constraints.base import Breach, Example
 from lucos.placement.constraints.examples import plan
 from lucos.placement.constraints.schedules import SAME_INSTANT_S, WORLD, A, B, Scheduled, spans
+from lucos.placement.numeric.arrays import Arrays
 from lucos.placement.primitives import AnyPrimitive, Timing, When
 
 _RULE = Constraint("deadline", ("A",), amount=4)

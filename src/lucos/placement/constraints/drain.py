@@ -11,7 +11,6 @@ import msgspec
 
 from lucos.model import Boot, Constraint, Migrate, Plan, Resume
 from lucos.model.signature import Role
-from lucos.placement.arrays import Arrays
 from lucos.placement.cluster import Cluster
 from lucos.placement.constraints.base import Breach, Example, Kind
 from lucos.placement.constraints.checked import names_in
@@ -19,6 +18,7 @@ from lucos.placement.constraints.examples import cluster, plan
 from lucos.placement.constraints.lowered import nodes_of
 from lucos.placement.constraints.states import wanted_signature
 from lucos.placement.moment import Moment
+from lucos.placement.numeric.arrays import Arrays
 
 _RULE = Constraint("drain", nodes=("N1",), continuous=False)
 _CLUSTER = cluster({"A": "N1", "B": "N2"})

@@ -12,12 +12,12 @@ from collections.abc import Iterable, Set
 
 from lucos.model import Constraint
 from lucos.model.signature import Role, Signature
-from lucos.placement.arrays import Arrays
 from lucos.placement.constraints.base import Breach, Example, Kind
 from lucos.placement.constraints.checked import names_in, places
 from lucos.placement.constraints.examples import cluster
 from lucos.placement.constraints.lowered import allow, nodes_of
 from lucos.placement.moment import Moment
+from lucos.placement.numeric.arrays import Arrays
 from lucos.placement.primitives import AnyPrimitive
 
 _RULE = Constraint("fence", ("A", "B"), ("N1", "N2"))

@@ -15,11 +15,11 @@ from collections.abc import Hashable, Iterator
 
 from lucos.model import Constraint, Migrate
 from lucos.model.signature import Role, Signature
-from lucos.placement.arrays import Arrays
 from lucos.placement.constraints.base import Example
 from lucos.placement.constraints.examples import cluster, plan
 from lucos.placement.constraints.lowered import each_node, inside_one, only
 from lucos.placement.constraints.together import Together
+from lucos.placement.numeric.arrays import Arrays
 from lucos.placement.primitives import AnyPrimitive
 
 _RULE = Constraint("gather", ("A", "B"))

@@ -14,16 +14,16 @@ from collections.abc import Iterable
 
 from lucos.model import Constraint, Migrate
 from lucos.model.signature import Modes, Role, Signature
-from lucos.placement.arrays import Arrays
 from lucos.placement.cluster import Cluster, amount_text
 from lucos.placement.constraints.base import Breach, Example, Kind
 from lucos.placement.constraints.examples import cluster, plan
 from lucos.placement.constraints.lowered import nodes_of, shared
 from lucos.placement.constraints.overbook import ratios_of
-from lucos.placement.lazy import np
 from lucos.placement.moment import Moment
+from lucos.placement.numeric.arrays import Arrays
+from lucos.placement.numeric.lazy_numpy import np
+from lucos.placement.numeric.units import on_paper
 from lucos.placement.primitives import AnyPrimitive, Margin
-from lucos.placement.units import on_paper
 
 _RULE = Constraint("headroom", nodes=("N2", "N3"), resource="memory", amount=0.25, continuous=False)
 _CLUSTER = cluster({"A": "N1", "B": "N2", "C": "N3"}, A=2, C=2)

@@ -9,10 +9,10 @@ from __future__ import annotations
 
 from lucos.model import Constraint, Kill, VmState
 from lucos.model.signature import Role
-from lucos.placement.arrays import KILLED
 from lucos.placement.constraints.base import Example
 from lucos.placement.constraints.examples import cluster, plan
 from lucos.placement.constraints.states import WantedVmState, wanted_signature
+from lucos.placement.numeric.arrays import KILLED
 
 _RULE = Constraint("killed", ("A",), continuous=False)
 

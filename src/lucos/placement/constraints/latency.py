@@ -20,15 +20,15 @@ import msgspec
 
 from lucos.model import Constraint
 from lucos.model.signature import Role, Signature
-from lucos.placement.arrays import Arrays
 from lucos.placement.cluster import Cluster
 from lucos.placement.constraints.base import Breach, Example
 from lucos.placement.constraints.checked import places
 from lucos.placement.constraints.examples import cluster
 from lucos.placement.constraints.lowered import lasting, places_now
 from lucos.placement.constraints.together import Together
-from lucos.placement.lazy import np
 from lucos.placement.moment import Moment
+from lucos.placement.numeric.arrays import Arrays
+from lucos.placement.numeric.lazy_numpy import np
 from lucos.placement.primitives import AnyPrimitive, Mask, Near
 
 _GROUPS = Constraint("latency", ("A", "B"), groups=(("N1", "N2"), ("N3",)))

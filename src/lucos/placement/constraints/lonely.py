@@ -15,13 +15,13 @@ import msgspec
 
 from lucos.model import Constraint
 from lucos.model.signature import Role, Signature
-from lucos.placement.arrays import Arrays
 from lucos.placement.constraints.base import Breach, Example, Kind
 from lucos.placement.constraints.checked import names_in, places
 from lucos.placement.constraints.examples import cluster
 from lucos.placement.constraints.lowered import lasting, places_now
-from lucos.placement.lazy import np
 from lucos.placement.moment import Moment
+from lucos.placement.numeric.arrays import Arrays
+from lucos.placement.numeric.lazy_numpy import np
 from lucos.placement.primitives import AnyPrimitive, Apart, ints
 
 _RULE = Constraint("lonely", ("A", "B"))

@@ -6,8 +6,8 @@ from collections.abc import Callable, Iterator
 from typing import TypeVar
 
 from lucos.model import Constraint
-from lucos.placement.arrays import NOWHERE, RUNNING, Arrays
-from lucos.placement.lazy import np
+from lucos.placement.numeric.arrays import NOWHERE, RUNNING, Arrays
+from lucos.placement.numeric.lazy_numpy import np
 from lucos.placement.primitives import Allow, Amounts, AnyPrimitive, Ints, Mask, Together, ints
 
 T = TypeVar("T")

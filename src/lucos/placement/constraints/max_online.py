@@ -12,13 +12,13 @@ from collections.abc import Iterable
 
 from lucos.model import Constraint
 from lucos.model.signature import Role, Signature
-from lucos.placement.arrays import Arrays
 from lucos.placement.cluster import Cluster
 from lucos.placement.constraints.amounts import not_whole
 from lucos.placement.constraints.base import Breach, Example, Kind
 from lucos.placement.constraints.examples import cluster
 from lucos.placement.constraints.lowered import lasting, nodes_of
 from lucos.placement.moment import Moment
+from lucos.placement.numeric.arrays import Arrays
 from lucos.placement.primitives import AnyPrimitive, Online
 
 _RULE = Constraint("maxOnline", nodes=("N1", "N2", "N3"), amount=2)

@@ -11,12 +11,12 @@ from collections.abc import Iterable
 
 from lucos.model import Constraint
 from lucos.model.signature import Role
-from lucos.placement.arrays import SLEEPING, Arrays
 from lucos.placement.constraints.base import Example
 from lucos.placement.constraints.examples import cluster
 from lucos.placement.constraints.lowered import nodes_of
 from lucos.placement.constraints.states import WantedNodeState, wanted_signature
-from lucos.placement.lazy import np
+from lucos.placement.numeric.arrays import SLEEPING, Arrays
+from lucos.placement.numeric.lazy_numpy import np
 from lucos.placement.primitives import AnyPrimitive
 
 _RULE = Constraint("offline", nodes=("N2",), continuous=False)

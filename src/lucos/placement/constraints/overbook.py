@@ -14,12 +14,12 @@ from collections.abc import Iterable
 
 from lucos.model import Constraint
 from lucos.model.signature import Role, Signature
-from lucos.placement.arrays import Arrays
 from lucos.placement.cluster import Cluster, amount_text
 from lucos.placement.constraints.amounts import virtual
 from lucos.placement.constraints.base import Breach, Example, Kind
 from lucos.placement.constraints.examples import cluster
 from lucos.placement.moment import Moment
+from lucos.placement.numeric.arrays import Arrays
 from lucos.placement.problem import Problem
 
 _RULE = Constraint("overbook", nodes=("N1",), resource="memory", amount=1.5)

@@ -12,11 +12,11 @@ from __future__ import annotations
 
 from lucos.model import Constraint
 from lucos.model.signature import Modes, Role, Signature
-from lucos.placement.arrays import Arrays
 from lucos.placement.cluster import amount_text
 from lucos.placement.constraints.base import Breach, Example, Kind
 from lucos.placement.constraints.examples import cluster
 from lucos.placement.moment import Moment
+from lucos.placement.numeric.arrays import Arrays
 
 _RULE = Constraint("preserve", ("A",), resource="memory", amount=2, continuous=False)
 

@@ -11,12 +11,12 @@ from collections.abc import Iterable
 
 from lucos.model import Constraint, Migrate
 from lucos.model.signature import Modes, Role, Signature
-from lucos.placement.arrays import RUNNING, Arrays
 from lucos.placement.constraints.base import Breach, Example, Kind
 from lucos.placement.constraints.examples import cluster, plan
 from lucos.placement.constraints.lowered import excluding, nodes_of, only
-from lucos.placement.lazy import np
 from lucos.placement.moment import Moment, guests_of
+from lucos.placement.numeric.arrays import RUNNING, Arrays
+from lucos.placement.numeric.lazy_numpy import np
 from lucos.placement.primitives import Allow, AnyPrimitive, ints
 
 _RULE = Constraint("quarantine", nodes=("N1",))

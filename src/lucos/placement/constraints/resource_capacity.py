@@ -14,12 +14,12 @@ from collections.abc import Iterable
 
 from lucos.model import Constraint
 from lucos.model.signature import Role, Signature
-from lucos.placement.arrays import Arrays
 from lucos.placement.cluster import amount_text
 from lucos.placement.constraints.base import Breach, Example, Kind
 from lucos.placement.constraints.examples import cluster
 from lucos.placement.constraints.lowered import lasting, nodes_of, usage_now
 from lucos.placement.moment import Moment, guests_of
+from lucos.placement.numeric.arrays import Arrays
 from lucos.placement.primitives import AnyPrimitive, Total
 
 _RULE = Constraint("resourceCapacity", nodes=("N1", "N2"), resource="memory", amount=5)

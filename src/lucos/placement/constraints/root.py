@@ -12,13 +12,13 @@ from collections.abc import Iterable
 
 from lucos.model import Constraint, Migrate
 from lucos.model.signature import Modes, Role, Signature
-from lucos.placement.arrays import RUNNING, Arrays
 from lucos.placement.constraints.base import Breach, Example, Kind
 from lucos.placement.constraints.checked import places
 from lucos.placement.constraints.examples import cluster, plan
 from lucos.placement.constraints.lowered import only
-from lucos.placement.lazy import np
 from lucos.placement.moment import Moment
+from lucos.placement.numeric.arrays import RUNNING, Arrays
+from lucos.placement.numeric.lazy_numpy import np
 from lucos.placement.primitives import Allow, AnyPrimitive
 
 _RULE = Constraint("root", ("A",))

@@ -10,10 +10,10 @@ from __future__ import annotations
 from lucos.model import Constraint
 from lucos.model.lifecycle import HOLDING
 from lucos.model.signature import Role
-from lucos.placement.arrays import RUNNING
 from lucos.placement.constraints.base import Example
 from lucos.placement.constraints.examples import cluster
 from lucos.placement.constraints.states import WantedVmState, wanted_signature
+from lucos.placement.numeric.arrays import RUNNING
 
 _RULE = Constraint("running", ("A",), continuous=False)
 

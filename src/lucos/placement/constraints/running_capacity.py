@@ -11,13 +11,13 @@ from collections.abc import Iterable
 
 from lucos.model import Constraint
 from lucos.model.signature import Modes, Role, Signature
-from lucos.placement.arrays import Arrays
 from lucos.placement.cluster import Cluster
 from lucos.placement.constraints.amounts import not_whole
 from lucos.placement.constraints.base import Breach, Example, Kind
 from lucos.placement.constraints.examples import cluster
 from lucos.placement.constraints.lowered import nodes_of
 from lucos.placement.moment import Moment, guests_of
+from lucos.placement.numeric.arrays import Arrays
 from lucos.placement.primitives import AnyPrimitive, Total
 
 _RULE = Constraint("runningCapacity", nodes=("N1", "N2"), amount=3, continuous=False)

@@ -7,10 +7,10 @@ from itertools import pairwise
 from typing import ClassVar, NamedTuple
 
 from lucos.model import Boot, Constraint, Migrate, Plan
-from lucos.placement.arrays import Arrays
 from lucos.placement.constraints.base import Breach, Kind
 from lucos.placement.constraints.checked import names_in
 from lucos.placement.constraints.examples import cluster
+from lucos.placement.numeric.arrays import Arrays
 from lucos.placement.primitives import AnyPrimitive, Timing, When
 
 SAME_INSTANT_S = 1e-6

@@ -12,11 +12,11 @@ from collections.abc import Iterable
 
 from lucos.model import Allocate, Boot, Constraint, Migrate, Pause, Plan, Unpause
 from lucos.model.signature import Modes, Role, Signature
-from lucos.placement.arrays import Arrays
 from lucos.placement.cluster import Cluster
 from lucos.placement.constraints.base import Breach, Example
 from lucos.placement.constraints.examples import cluster, plan
 from lucos.placement.constraints.schedules import Scheduled, out_of_order, spans
+from lucos.placement.numeric.arrays import Arrays
 from lucos.placement.primitives import AnyPrimitive, Timing, When
 
 _RULE = Constraint("seq", ("A", "B"))

@@ -9,10 +9,10 @@ from __future__ import annotations
 
 from lucos.model import Constraint, VmState
 from lucos.model.signature import Role
-from lucos.placement.arrays import SLEEPING
 from lucos.placement.constraints.base import Example
 from lucos.placement.constraints.examples import asleep, cluster
 from lucos.placement.constraints.states import WantedVmState, wanted_signature
+from lucos.placement.numeric.arrays import SLEEPING
 
 _RULE = Constraint("sleeping", ("S",), continuous=False)
 

@@ -12,13 +12,13 @@ from collections.abc import Iterable
 
 from lucos.model import Constraint
 from lucos.model.signature import Role, Signature
-from lucos.placement.arrays import Arrays
 from lucos.placement.cluster import Cluster
 from lucos.placement.constraints.base import Breach, Example, Kind
 from lucos.placement.constraints.checked import overlaps, places
 from lucos.placement.constraints.examples import cluster
 from lucos.placement.constraints.lowered import lasting, places_now
 from lucos.placement.moment import Moment
+from lucos.placement.numeric.arrays import Arrays
 from lucos.placement.primitives import AnyPrimitive, Apart
 
 _RULE = Constraint("split", sets=(("A", "B"), ("C", "D")))

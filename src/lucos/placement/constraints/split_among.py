@@ -14,13 +14,13 @@ from collections.abc import Iterable
 
 from lucos.model import Constraint
 from lucos.model.signature import Role, Signature
-from lucos.placement.arrays import NOWHERE, Arrays
 from lucos.placement.cluster import Cluster
 from lucos.placement.constraints.base import Breach, Example, Kind
 from lucos.placement.constraints.checked import group_of, overlaps, places
 from lucos.placement.constraints.examples import cluster
 from lucos.placement.constraints.lowered import groups_of, lasting, nodes_of, places_now, stay
 from lucos.placement.moment import Moment
+from lucos.placement.numeric.arrays import NOWHERE, Arrays
 from lucos.placement.primitives import Allow, AnyPrimitive, Distinct
 
 _NODES = "N1 N2 N3 N4"

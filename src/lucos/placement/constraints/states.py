@@ -7,10 +7,10 @@ from typing import ClassVar
 
 from lucos.model import Constraint, VmState
 from lucos.model.signature import Modes, Role, Signature
-from lucos.placement.arrays import KILLED, READY, RUNNING, SLEEPING, Arrays
 from lucos.placement.cluster import Cluster
 from lucos.placement.constraints.base import Breach, Kind
 from lucos.placement.moment import Moment
+from lucos.placement.numeric.arrays import KILLED, READY, RUNNING, SLEEPING, Arrays
 
 # What one action can do, beside keeping the state.
 _REACHABLE = {

@@ -6,13 +6,13 @@ from collections.abc import Hashable, Iterable, Iterator
 from typing import ClassVar
 
 from lucos.model import Constraint, Migrate, Plan
-from lucos.placement.arrays import Arrays
 from lucos.placement.cluster import Cluster
 from lucos.placement.constraints.base import Breach, Kind
 from lucos.placement.constraints.checked import group_of, names_in, overlaps, places
 from lucos.placement.constraints.lowered import groups_of, inside_one, nodes_of
 from lucos.placement.constraints.schedules import SAME_INSTANT_S
 from lucos.placement.moment import Moment
+from lucos.placement.numeric.arrays import Arrays
 from lucos.placement.primitives import AnyPrimitive
 
 

@@ -13,11 +13,11 @@ import msgspec
 
 from lucos.errors import InputError
 from lucos.model import Plan
-from lucos.placement.interchange import btrplace, btrplace_plan, ours
+from lucos.placement.interchange import btrplace, btrplace_plan, native
+from lucos.placement.interchange.json_reader import SIZE_MAX, decoded, unpacked
 from lucos.placement.interchange.numbers import Numbered
-from lucos.placement.interchange.reading import SIZE_MAX, decoded, unpacked
+from lucos.placement.preparation.validation import validate
 from lucos.placement.problem import Problem
-from lucos.placement.validation import validate
 from lucos.texts import read_bytes
 
 T = TypeVar("T")
@@ -58,7 +58,7 @@ def _problem(data: bytes, validated: bool) -> Problem:
     if "origin" in head or _is(head, "PlacementPlan"):
         raise InputError("this is a plan, not a cluster", hint=_ORDER)
     if "lucos" in head:
-        problem = ours.read_problem(data)
+        problem = native.read_problem(data)
     elif "model" in head:
         problem = btrplace.read_instance(data)
     else:
@@ -76,7 +76,7 @@ def _plan(data: bytes, problem: Problem) -> Plan:
     if "model" in head or _is(head, "PlacementProblem"):
         raise InputError("this is a cluster, not a plan", hint=_ORDER)
     if "lucos" in head:
-        return Plan(ours.read_plan(data).actions)
+        return Plan(native.read_plan(data).actions)
     if "origin" in head:
         return btrplace_plan.read_plan(data, problem)
     raise InputError("neither a BtrPlace plan (origin, actions) nor one of ours (lucos, type, value)")

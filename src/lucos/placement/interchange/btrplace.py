@@ -19,8 +19,8 @@ from lucos.placement.cluster import Cluster, Link, Network, Node, Switch, Vm
 from lucos.placement.durations import Durations
 from lucos.placement.interchange import btrplace_format as form
 from lucos.placement.interchange.btrplace_rules import RuleReader, objective_of
+from lucos.placement.interchange.json_reader import decoded, fault, refuse_repeated_keys, unpacked
 from lucos.placement.interchange.numbers import Numbered
-from lucos.placement.interchange.reading import decoded, fault, refuse_repeated_keys, unpacked
 
 DURATIONS = ("boot", "shutdown", "migrate", "suspend", "resume", "kill", "allocate")
 MEMORY = {

@@ -10,7 +10,7 @@ from typing import Annotated
 
 from msgspec import UNSET, Meta, Raw, Struct, UnsetType, field
 
-from lucos.placement.interchange.reading import AMOUNT_MAX
+from lucos.placement.interchange.json_reader import AMOUNT_MAX
 
 Amount = Annotated[float, Meta(ge=0, le=AMOUNT_MAX)]
 Number = Annotated[int, Meta(ge=0, le=2**31 - 1)]

@@ -37,10 +37,10 @@ from lucos.placement.interchange import btrplace_format as form
 from lucos.placement.interchange.btrplace import DURATIONS, MEMORY
 from lucos.placement.interchange.btrplace_format import UNLIMITED, Allocation, Hooks, More, Step, WrittenPlan
 from lucos.placement.interchange.btrplace_rules import whole
+from lucos.placement.interchange.json_reader import decoded, fault, refuse_repeated_keys, unpacked
 from lucos.placement.interchange.numbers import numbers_of
-from lucos.placement.interchange.reading import decoded, fault, refuse_repeated_keys, unpacked
-from lucos.placement.judging.traffic import MBPS_PER_MIBPS
 from lucos.placement.problem import Problem
+from lucos.placement.verification.traffic import MBPS_PER_MIBPS
 
 _ANY_BANDWIDTH = 2**31 - 1
 """What BtrPlace writes for a migration whose bandwidth nothing limits."""

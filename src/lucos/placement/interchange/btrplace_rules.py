@@ -15,7 +15,7 @@ from lucos.model import Constraint
 from lucos.model.signature import Modes, Role
 from lucos.placement.constraints import SIGNATURES
 from lucos.placement.interchange.btrplace_format import Number, Rule
-from lucos.placement.interchange.reading import decoded, fault, refuse_repeated_keys
+from lucos.placement.interchange.json_reader import decoded, fault, refuse_repeated_keys
 from lucos.placement.problem import Objective
 
 _SAME = (

@@ -7,8 +7,8 @@ from pathlib import Path
 import msgspec
 
 from lucos.placement.constraints import SIGNATURES
+from lucos.placement.preparation.validation import contradictions
 from lucos.placement.problem import Problem
-from lucos.placement.validation import contradictions
 from lucos.plasma.modules import compile_module, in_folder, read_source
 
 

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Annotated, Literal
 
 import msgspec
 
-from lucos.placement.lazy import np
+from lucos.placement.numeric.lazy_numpy import np
 from lucos.resources.prediction import PredictionSettings, Predictor, make_predictor
 
 if TYPE_CHECKING:

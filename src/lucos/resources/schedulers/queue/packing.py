@@ -10,7 +10,7 @@ import msgspec
 
 from lucos.model import Constraint, Resources
 from lucos.placement.constraints import meaning_of
-from lucos.placement.lazy import np
+from lucos.placement.numeric.lazy_numpy import np
 
 # Tolerance for rounding errors when a need is compared with the room.
 SLACK = 1e-3

@@ -1,0 +1,1 @@
+"""A problem in numbers: arrays and integer amounts."""

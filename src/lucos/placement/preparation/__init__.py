@@ -1,0 +1,1 @@
+"""What is checked and changed in a problem before the solver gets it."""

@@ -1,0 +1,1 @@
+"""Quick ways to a result, without proof: repair and local search."""
