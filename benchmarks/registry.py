@@ -25,8 +25,8 @@ from msgspec.structs import replace
 from rich.console import Console
 
 from lucos.actors.ports import Record, RegistryDelete, RegistryGet, RegistryPut, RegistryReply
-from lucos.actors.real.etcd import HEAR_S, EtcdRecords
-from lucos.actors.real.etcd_client import EtcdClient
+from lucos.actors.real.etcd.client import EtcdClient
+from lucos.actors.real.etcd.registry import HEAR_S, EtcdRecords
 from lucos.actors.records import Request
 from lucos.agent.joining.exclusion import LOOK_S
 from lucos.agent.joining.roster import REMOVED

@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Sequence
 
 from lucos.actors import Message
 from lucos.actors.ports import RegistryChanged, RegistryReply
-from lucos.actors.real.workers import Deliver, ThreadedRegistry
+from lucos.actors.real.threaded_registry import Deliver, ThreadedRegistry
 
 
 class RealDriver:

@@ -14,7 +14,7 @@ import msgspec
 import pytest
 
 from lucos.actors.ports import RegistryPut
-from lucos.actors.real.registry import SqliteRecords
+from lucos.actors.real.sqlite_registry import SqliteRecords
 from lucos.agent.config import AgentConfig, load_config
 from lucos.agent.joining.setup import Wishes, found, write_files
 from lucos.agent.private import keep_private

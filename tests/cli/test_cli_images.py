@@ -19,7 +19,7 @@ import msgspec
 import pytest
 
 from lucos.actors.ports import RegistryPut
-from lucos.actors.real.registry import SqliteRecords
+from lucos.actors.real.sqlite_registry import SqliteRecords
 from lucos.agent.config import AgentConfig, Identity, Images, RegistryConfig, dump_config
 from lucos.api.answers import CheckpointRow
 from lucos.cli import image_client, images

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from lucos.actors.ports import RegistryReply
-from lucos.actors.real.registry import SqliteRecords
+from lucos.actors.real.sqlite_registry import SqliteRecords
 from lucos.actors.records import Request
 from lucos.errors import Refused
 from lucos.images.blobs import Blobs

@@ -10,10 +10,10 @@ import pytest
 from conformance_store import SCENARIOS, Scenario
 
 from lucos.actors.ports import RegistryPut, RegistryReply
-from lucos.actors.real.etcd import EtcdRecords
-from lucos.actors.real.etcd_client import EtcdClient
-from lucos.actors.real.registry import SqliteRecords
-from lucos.actors.real.workers import Connection
+from lucos.actors.real.etcd.client import EtcdClient
+from lucos.actors.real.etcd.registry import EtcdRecords
+from lucos.actors.real.sqlite_registry import SqliteRecords
+from lucos.actors.real.threaded_registry import Connection
 from lucos.actors.records import Request
 from lucos.images.stores import StoreAway
 from lucos.images.stores import registry as module

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import msgspec
 
-from lucos.actors.real.etcd_client import EtcdClient
+from lucos.actors.real.etcd.client import EtcdClient
 from lucos.lab.etcd import HEALTH_PORT, client_url, member_command
 
 START_TIMEOUT_S = 300.0

@@ -15,9 +15,9 @@ from lucos.actors import Message
 from lucos.actors.message import decode_frame, encode_frame, node_of
 from lucos.actors.ports import REGISTRY, RegistryGet, RegistryPut, RegistryReply
 from lucos.actors.real import RealRuntime
-from lucos.actors.real.etcd import RECORD
-from lucos.actors.real.etcd_client import EtcdFailed
-from lucos.actors.real.etcd_cluster import EtcdCluster
+from lucos.actors.real.etcd.client import EtcdFailed
+from lucos.actors.real.etcd.cluster import EtcdCluster
+from lucos.actors.real.etcd.registry import RECORD
 from lucos.agent import registry
 from lucos.agent.config import AgentConfig, Identity, RegistryConfig, Security
 from lucos.agent.registry.keeper import Keeper

@@ -7,7 +7,7 @@ import csv
 import pstats
 from pathlib import Path
 
-from lucos.actors.real import etcd
+from lucos.actors.real.etcd import registry
 from lucos.api import protocol
 from lucos.environments import cloudtable, vefile
 from lucos.environments.vefile import parse_ve
@@ -26,7 +26,7 @@ def test_the_page_states_the_limits_that_are_kept() -> None:
         "VE file, script": f"{size_of(TEXT_BYTES_MAX)}; tables and lists {TOML_DEPTH_MAX} deep",
         "VMs of a VE file": f"{vefile.VMS_MAX:,}",
         "VE, each VM with": size_of(protocol.REQUEST_BYTES_MAX),
-        "VE, packed": f"{etcd.VALUE_BYTES_MAX:,} bytes",
+        "VE, packed": f"{registry.VALUE_BYTES_MAX:,} bytes",
         "`[cloud-init]`": f"{size_of(cloudtable.TOLD_BYTES_MAX)} for a VM, "
         f"{size_of(cloudtable.TOLD_BYTES_SUM_MAX)} for all of a VE",
         "script of rules": f"{syntax.TEXT_MAX:,} characters, sets of {values.SET_MAX:,} elements, "

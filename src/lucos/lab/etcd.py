@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from pathlib import Path
 
-from lucos.actors.real import etcd_member
+from lucos.actors.real.etcd import member
 
 CLIENT_PORT = 2379
 PEER_PORT = 2380
@@ -21,16 +21,16 @@ def member_command(
     except `GET /health` at `HEALTH_PORT`.
     """
     secure = certificates is not None
-    peers = {one: etcd_member.url(at, PEER_PORT, secure=secure) for one, at in addresses.items()}
+    peers = {one: member.url(at, PEER_PORT, secure=secure) for one, at in addresses.items()}
     client = client_url(addresses[name], secure=secure)
     files = None
     if certificates:
         files = certificates / "ca.pem", certificates / "host.pem", certificates / "host.key"
-    options = etcd_member.member_options(name, client, peers, data, files)
-    options["listen-metrics-urls"] = etcd_member.url(addresses[name], HEALTH_PORT, secure=False)
-    return etcd_member.as_command(options)
+    options = member.member_options(name, client, peers, data, files)
+    options["listen-metrics-urls"] = member.url(addresses[name], HEALTH_PORT, secure=False)
+    return member.as_command(options)
 
 
 def client_url(address: str, *, secure: bool) -> str:
     """Where a member answers clients."""
-    return etcd_member.url(address, CLIENT_PORT, secure=secure)
+    return member.url(address, CLIENT_PORT, secure=secure)

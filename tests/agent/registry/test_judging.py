@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from lucos.actors.real.etcd_cluster import EtcdMember, EtcdStatus
+from lucos.actors.real.etcd.cluster import EtcdMember, EtcdStatus
 from lucos.agent.registry.health import MemberHealth, judge, survival
 from lucos.agent.registry.identity import odd_one_out
 from lucos.agent.registry.survey import MemberState

@@ -12,9 +12,9 @@ import pytest
 from cryptography import x509
 
 from lucos.actors.ports import RegistryDelete, RegistryPut
-from lucos.actors.real.etcd import EtcdRecords
-from lucos.actors.real.etcd_client import EtcdClient, EtcdFailed
-from lucos.actors.real.etcd_cluster import EtcdCluster
+from lucos.actors.real.etcd.client import EtcdClient, EtcdFailed
+from lucos.actors.real.etcd.cluster import EtcdCluster
+from lucos.actors.real.etcd.registry import EtcdRecords
 from lucos.agent import registry
 from lucos.agent.config import RegistryConfig
 from lucos.agent.registry.identity import Identity
@@ -237,7 +237,7 @@ def test_a_registry_in_a_file_grows_into_one_for_several_hosts(tmp_path: Path) -
 def test_a_registry_that_is_full_makes_room_by_itself(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("lucos.actors.real.etcd_member.QUOTA_BYTES", 16 * 2**20)
+    monkeypatch.setattr("lucos.actors.real.etcd.member.QUOTA_BYTES", 16 * 2**20)
 
     async def story(luc: Hosts) -> None:
         h1 = luc.add("h1")

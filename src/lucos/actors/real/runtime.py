@@ -14,7 +14,7 @@ from typing import Protocol
 
 from lucos.actors.calls import UnderWay
 from lucos.actors.message import Datagram, Message, actor_of, address, node_of
-from lucos.actors.real.store import ActorStore
+from lucos.actors.real.actor_store import ActorStore
 from lucos.actors.supervision import Decision, Supervisor
 from lucos.actors.world import ActorFactory, Random, Timer
 from lucos.errors import Unreachable

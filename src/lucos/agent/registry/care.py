@@ -9,8 +9,8 @@ from collections.abc import Mapping
 from ssl import SSLContext
 
 from lucos.actors import address
-from lucos.actors.real.etcd_client import EtcdFailed
-from lucos.actors.real.etcd_cluster import EtcdCluster
+from lucos.actors.real.etcd.client import EtcdFailed
+from lucos.actors.real.etcd.cluster import EtcdCluster
 from lucos.agent.registry.member import authority_key, client_url, peer_url
 from lucos.agent.registry.messages import KEEPER, Keeping, KeepRegistry
 from lucos.agent.registry.releases import releases_of, too_old

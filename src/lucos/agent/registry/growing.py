@@ -10,8 +10,8 @@ from pathlib import Path
 import msgspec
 
 from lucos.actors.ports import RegistryGet, RegistryPut, RegistryReply
-from lucos.actors.real.registry import SqliteRecords
-from lucos.actors.real.workers import Connection
+from lucos.actors.real.sqlite_registry import SqliteRecords
+from lucos.actors.real.threaded_registry import Connection
 from lucos.agent.config import AgentConfig
 from lucos.agent.registry import identity, member
 from lucos.api import requests

@@ -10,9 +10,9 @@ from urllib.parse import urlsplit
 
 import msgspec
 
-from lucos.actors.real.etcd_client import EtcdFailed
-from lucos.actors.real.etcd_cluster import EtcdCluster, EtcdStatus
-from lucos.actors.real.etcd_member import QUOTA_BYTES
+from lucos.actors.real.etcd.client import EtcdFailed
+from lucos.actors.real.etcd.cluster import EtcdCluster, EtcdStatus
+from lucos.actors.real.etcd.member import QUOTA_BYTES
 from lucos.agent.config import AgentConfig
 from lucos.agent.disks import certificates
 from lucos.agent.registry.known import known

@@ -17,8 +17,8 @@ import msgspec
 
 from lucos.actors import Message, address
 from lucos.actors.ports import REGISTRY, Record, RegistryGet, RegistryLease, RegistryPut, RegistryReply
-from lucos.actors.real.etcd_client import EtcdFailed
-from lucos.actors.real.etcd_cluster import EtcdCluster
+from lucos.actors.real.etcd.client import EtcdFailed
+from lucos.actors.real.etcd.cluster import EtcdCluster
 from lucos.actors.records import Request
 from lucos.agent.registry import identity, member
 from lucos.agent.registry.care import Care

@@ -11,9 +11,9 @@ from ssl import Purpose, SSLContext
 
 from lucos.actors.durable import write_durably
 from lucos.actors.ports import RegistryPut
-from lucos.actors.real.etcd import EtcdRecords
-from lucos.actors.real.etcd_client import EtcdClient
-from lucos.actors.real.etcd_member import as_environment, member_options, revoking, url
+from lucos.actors.real.etcd.client import EtcdClient
+from lucos.actors.real.etcd.member import as_environment, member_options, revoking, url
+from lucos.actors.real.etcd.registry import EtcdRecords
 from lucos.agent.config import REGISTRY_PEER_PORT, REGISTRY_PORT, AgentConfig
 from lucos.agent.disks import certificates
 from lucos.agent.registry import identity

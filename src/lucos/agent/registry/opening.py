@@ -6,7 +6,7 @@ from pathlib import Path
 from ssl import Purpose
 
 from lucos.actors.real import EtcdRegistry, SqliteRegistry
-from lucos.actors.real.workers import Deliver
+from lucos.actors.real.threaded_registry import Deliver
 from lucos.agent.config import AgentConfig
 from lucos.agent.disks import certificates
 

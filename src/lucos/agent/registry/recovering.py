@@ -10,9 +10,9 @@ import msgspec
 
 from lucos.actors.durable import write_durably
 from lucos.actors.ports import RegistryPut
-from lucos.actors.real.etcd import RECORD, unpacked
-from lucos.actors.real.etcd_client import EtcdFailed
-from lucos.actors.real.etcd_cluster import EtcdCluster
+from lucos.actors.real.etcd.client import EtcdFailed
+from lucos.actors.real.etcd.cluster import EtcdCluster
+from lucos.actors.real.etcd.registry import RECORD, unpacked
 from lucos.agent.config import AgentConfig
 from lucos.agent.registry import identity, member
 from lucos.agent.registry.growing import fill, refuse_running

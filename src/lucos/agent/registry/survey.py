@@ -7,8 +7,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 import msgspec
 
-from lucos.actors.real.etcd_client import EtcdFailed
-from lucos.actors.real.etcd_cluster import EtcdCluster, EtcdMember, EtcdStatus
+from lucos.actors.real.etcd.client import EtcdFailed
+from lucos.actors.real.etcd.cluster import EtcdCluster, EtcdMember, EtcdStatus
 from lucos.agent.registry.releases import numbers
 from lucos.agent.registry.steps import Seat
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from lucos.actors.real.etcd_cluster import EtcdCluster, EtcdMember
-from lucos.actors.real.etcd_member import QUOTA_BYTES
+from lucos.actors.real.etcd.cluster import EtcdCluster, EtcdMember
+from lucos.actors.real.etcd.member import QUOTA_BYTES
 from lucos.agent.registry.survey import MemberState
 from lucos.model.events import EventKind
 

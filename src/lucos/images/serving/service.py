@@ -52,7 +52,7 @@ from lucos.images.stores.wire import Certificates, Dialler, Timeouts
 from lucos.model.host_port import at_port
 
 if TYPE_CHECKING:
-    from lucos.actors.real.workers import Connection
+    from lucos.actors.real.threaded_registry import Connection
 
 COPIES = "copies"
 """The folder, beside that of the disks, for what this host keeps of a store on another host."""
@@ -136,9 +136,9 @@ class ServiceSettings(msgspec.Struct, frozen=True):
 
     def connect(self, registry: Sequence[str]) -> Connection:
         # Loaded where it is needed, as it takes some room.
-        from lucos.actors.real.etcd import EtcdRecords
-        from lucos.actors.real.etcd_client import EtcdClient
-        from lucos.actors.real.registry import SqliteRecords
+        from lucos.actors.real.etcd.client import EtcdClient
+        from lucos.actors.real.etcd.registry import EtcdRecords
+        from lucos.actors.real.sqlite_registry import SqliteRecords
 
         if "://" not in registry[0]:
             return SqliteRecords(Path(registry[0]))

@@ -13,7 +13,7 @@ from lucos.actors.ports import Record, RegistryDelete, RegistryGet, RegistryPut,
 from lucos.images.stores.base import Data, Entry, NoObject, RecordLister, StoreAway
 
 if TYPE_CHECKING:
-    from lucos.actors.real.workers import Connection
+    from lucos.actors.real.threaded_registry import Connection
     from lucos.actors.records import Request, Write
 
 CONNECTIONS = 4

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from lucos.actors.real.revisions import KEPT_MAX, SILENCE_S, Revisions
+from lucos.actors.real.etcd.revisions import KEPT_MAX, SILENCE_S, Revisions
 
 LUC, OTHER = 7, 8
 

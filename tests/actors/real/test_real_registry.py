@@ -88,7 +88,7 @@ def test_a_file_that_vanishes_is_not_made_again(tmp_path: Path) -> None:
 def test_a_file_locked_by_another_for_too_long_is_an_error_in_the_reply(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("lucos.actors.real.registry.BUSY_TIMEOUT_S", 0.2)
+    monkeypatch.setattr("lucos.actors.real.sqlite_registry.BUSY_TIMEOUT_S", 0.2)
     path = tmp_path / "registry.db"
 
     async def scenario(driver: RealDriver) -> None:
@@ -166,7 +166,7 @@ def test_leases_of_an_earlier_boot_are_over(tmp_path: Path, monkeypatch: pytest.
         )
 
     run(tmp_path / "registry.db", before)
-    monkeypatch.setattr("lucos.actors.real.registry.boot_id", lambda: "the next one")
+    monkeypatch.setattr("lucos.actors.real.sqlite_registry.boot_id", lambda: "the next one")
     run(tmp_path / "registry.db", after)
 
 

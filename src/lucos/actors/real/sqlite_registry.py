@@ -18,8 +18,8 @@ from pathlib import Path
 from lucos.actors.boot import boot_id, since_boot_s
 from lucos.actors.ports import Record, RegistryGet, RegistryLease, RegistryReply
 from lucos.actors.private import close_to_others
-from lucos.actors.real.checkpoints import Checkpoints
-from lucos.actors.real.workers import Deliver, ThreadedRegistry
+from lucos.actors.real.sqlite_wal import Checkpoints
+from lucos.actors.real.threaded_registry import Deliver, ThreadedRegistry
 from lucos.actors.records import Request, Write, after_write, without_values
 
 BUSY_TIMEOUT_S = 2.0

@@ -13,7 +13,7 @@ from typing import TypeVar
 
 import msgspec
 
-from lucos.actors.real.etcd_client import EtcdClient
+from lucos.actors.real.etcd.client import EtcdClient
 from lucos.model.ready import ready
 
 NO_SPACE = "NOSPACE"

@@ -44,10 +44,10 @@ from lucos.actors.ports import (
     RegistryReply,
     RegistryWatch,
 )
-from lucos.actors.real.etcd_client import EtcdClient, EtcdFailed
-from lucos.actors.real.etcd_watch import watch
-from lucos.actors.real.revisions import Revisions
-from lucos.actors.real.workers import Deliver, ThreadedRegistry
+from lucos.actors.real.etcd.client import EtcdClient, EtcdFailed
+from lucos.actors.real.etcd.revisions import Revisions
+from lucos.actors.real.etcd.watch import watch
+from lucos.actors.real.threaded_registry import Deliver, ThreadedRegistry
 from lucos.actors.records import Request
 from lucos.model.ready import ready
 

@@ -17,7 +17,7 @@ from registry_drivers import RealDriver, use
 
 from lucos.actors.ports import RegistryGet, RegistryLease, RegistryPut, RegistryWatch
 from lucos.actors.real import EtcdRegistry
-from lucos.actors.real.etcd_client import EtcdClient
+from lucos.actors.real.etcd.client import EtcdClient
 from lucos.agent.security import create_authority, issue_certificate
 from lucos.images.stores.wire import Certificates
 from support.etcd_members import EtcdMembers, address
@@ -51,7 +51,7 @@ def test_a_record_that_is_too_large_is_refused_with_the_limit(etcd: EtcdMembers)
 @pytest.fixture
 def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
     """Failures are told soon."""
-    monkeypatch.setattr("lucos.actors.real.workers.PATIENCE_S", 1.0)
+    monkeypatch.setattr("lucos.actors.real.threaded_registry.PATIENCE_S", 1.0)
 
 
 @pytest.mark.usefixtures("impatient")
