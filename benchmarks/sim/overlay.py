@@ -316,7 +316,7 @@ def show_start(console: Console) -> list[tuple[float, float, float]]:
 
 
 def show_quantiles(console: Console, nodes: int = 1000) -> list[float]:
-    """What `lucos.overlay.detection` holds: the quantiles over crashes in a population of `nodes`."""
+    """What `lucos.overlay.detection_time` holds: the quantiles over crashes in a population of `nodes`."""
     row = measure_detection(nodes, 1)
     values = [round(v, 3) for v in (row.seconds[0], *quantiles(row.seconds, n=20), row.seconds[-1])]
     console.print(values)

@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 from lucos.overlay import Membership
-from lucos.overlay.finder import Finder
-from lucos.overlay.identity import Identity
+from lucos.overlay.ring_lookup import Finder
+from lucos.overlay.swim.identity import Identity
 from lucos.resources.schedulers.dvms import Dvms
 from lucos.resources.schedulers.dvms.leader import Leading
 from lucos.simulator.explore.case import Bounds, Case

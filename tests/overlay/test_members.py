@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from lucos.overlay import Member, MembershipSettings, Status, merge
 from lucos.overlay.ring import Ring, ring_position
-from lucos.overlay.table import MemberTable
+from lucos.overlay.swim.member_table import MemberTable
 
 MEMBERS = st.builds(
     Member,

@@ -52,7 +52,7 @@ class Attached(Message, frozen=True):
 class TakePart(Message, frozen=True):
     """Tells the meeting place of `network` that `member` is one of its hosts. Answered by `TakingPart`.
 
-    `says` lists the member's own VMs (`Whereabouts.by_host`). `belief` is a checksum of what it believes all
+    `says` lists the member's own VMs (`VmLocations.by_host`). `belief` is a checksum of what it believes all
     hosts have. Older releases send neither.
     """
 

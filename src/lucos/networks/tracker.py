@@ -3,9 +3,9 @@
 A host joins the networks of the VMs that it has or expects. When a VM arrives or leaves, the host tells the
 others at once, and the hosts of that network update their forwarding. Messages can be lost and agents
 restart, so each host also periodically asks the others to correct what it believes. "The others" are all
-hosts if a view holds them all. Otherwise they are the hosts of the network, found through `meeting`.
+hosts if a view holds them all. Otherwise they are the hosts of the network, found through `rendezvous`.
 
-A host also joins a network, with an address of its own, to forward connections to VMs (`standing`).
+A host also joins a network, with an address of its own, to forward connections to VMs (`host_addresses`).
 """
 
 from __future__ import annotations
@@ -20,10 +20,10 @@ from lucos.actors.ports import HYPERVISOR, LINKS, DomainChanged, Sample, Sampled
 from lucos.model import Interface, VmSpec, VmState
 from lucos.model.events import EventKind
 from lucos.model.names import host_name
-from lucos.networks.disputes import AnswerDue, Disputes
-from lucos.networks.inherited import Inherited
+from lucos.networks.host_addresses import HostAddresses
+from lucos.networks.inherited_entries import Inherited
 from lucos.networks.lans import LanGuests, LeasesDue
-from lucos.networks.meeting import Meeting
+from lucos.networks.location_conflicts import AnswerDue, Disputes
 from lucos.networks.messages import (
     NETWORKS,
     Attached,
@@ -34,8 +34,8 @@ from lucos.networks.messages import (
     TakePart,
     TakingPart,
 )
-from lucos.networks.standing import Standing
-from lucos.networks.whereabouts import Whereabouts
+from lucos.networks.rendezvous import Rendezvous
+from lucos.networks.vm_locations import VmLocations
 from lucos.overlay.members import Member
 from lucos.overlay.messages import MEMBERSHIP, MembersChanged, Watch
 
@@ -98,11 +98,11 @@ class Networks(Actor):
         self._guests: dict[int, dict[str, tuple[str, str]]] = {}  # `Segment.guests`, by network
         self._incoming: dict[str, Interface] = {}
         self._expected: dict[str, tuple[Interface, float]] = {}  # by MAC address, with the time of expiry
-        self._whereabouts = Whereabouts()
+        self._whereabouts = VmLocations()
         self._inherited = Inherited(self._whereabouts)
-        self._meeting = Meeting(world, self._calls, self._whereabouts)
+        self._rendezvous = Rendezvous(world, self._calls, self._whereabouts)
         self._disputes = Disputes(world, self._whereabouts)
-        self._standing = Standing(world, self._calls, self._whereabouts, self._announce)
+        self._host_addresses = HostAddresses(world, self._calls, self._whereabouts, self._announce)
         self._lans = LanGuests(world, self._calls, self._arrange)
         self._neighbours: dict[int, tuple[Neighbour, ...]] = {}  # a cache
         self._passing: dict[int, tuple[Passing, ...]] = {}  # a cache
@@ -129,11 +129,11 @@ class Networks(Actor):
             case MembersChanged():
                 self._members_changed(message)
             case TakePart():
-                self._meeting.welcome(message)
+                self._rendezvous.welcome(message)
             case TakingPart(network=network) if network in self._joined:
-                wrong = self._meeting.introduced(message, self._me)
+                wrong = self._rendezvous.introduced(message, self._me)
                 if any(self._met.get(member.node) != member.address for member in message.members):
-                    self._met = self._meeting.addresses()
+                    self._met = self._rendezvous.addresses()
                     self._hosts_changed()
                 self._compare(wrong, {network})
             case Described(spec=spec):
@@ -163,7 +163,7 @@ class Networks(Actor):
                 self._lans.receive(message, _GONE)
             case CompareDue():
                 self._comparing = False
-                self._met = self._meeting.addresses()
+                self._met = self._rendezvous.addresses()
                 self._hosts_changed()
                 self._follow(compare=True)
                 self._disputes.ask_earlier(sorted(self._joined), self._hosts)
@@ -186,7 +186,7 @@ class Networks(Actor):
                     self._whereabouts.forget({node})
                     self._rearrange()
             case _:
-                self._standing.receive(message, sender)
+                self._host_addresses.receive(message, sender)
 
     # --- the VMs of this host ---------------------------------------------------------------------------
 
@@ -253,7 +253,7 @@ class Networks(Actor):
     def _look_around(self) -> None:
         """Recheck this host's own addresses after VMs arrived or left, here or elsewhere."""
         if not self._listening:
-            self._standing.look({interface.mac for interface in self._here.values()})
+            self._host_addresses.look({interface.mac for interface in self._here.values()})
 
     def _announce(self, changed: set[int]) -> None:
         """Send the local VMs of these networks to the other hosts, then update the joined networks."""
@@ -261,15 +261,15 @@ class Networks(Actor):
         for network in sorted(changed):
             here = self._attached(network)
             self._said(self.world.node, network, here.interfaces, here.silent)
-            for node in self._others() if self._whole else self._meeting.met(network):
+            for node in self._others() if self._whole else self._rendezvous.met(network):
                 self.world.send(address(node, NETWORKS), here)
         self._follow(changed)
 
     def _attached(self, network: int) -> Attached:
         links = (link for link in self._here.values() if link.network == network)
         here = [msgspec.structs.replace(link, allow=None) if link.allow else link for link in links]
-        here += [self._standing.links[network]] if network in self._standing.links else []
-        return Attached(network, tuple(here), self._standing.silent(network))
+        here += [self._host_addresses.links[network]] if network in self._host_addresses.links else []
+        return Attached(network, tuple(here), self._host_addresses.silent(network))
 
     # --- the others ---------------------------------------------------------------------------------------
 
@@ -301,7 +301,7 @@ class Networks(Actor):
     def _visit(self, networks: set[int], *, news: bool) -> None:
         """Visit the meeting places of these networks, unless the view holds all hosts."""
         if self._me and networks and not self._whole:
-            self._meeting.visit(sorted(networks), self._me, news=news)
+            self._rendezvous.visit(sorted(networks), self._me, news=news)
 
     def _hosts_changed(self) -> None:
         before, self._hosts = self._hosts, self._met | self._view
@@ -323,7 +323,7 @@ class Networks(Actor):
             self._addresses = self._all_addresses()
         if self._whole:
             self._compare([node for node in self._others() if node not in before], self._joined)
-        if self._standing.links or not known:
+        if self._host_addresses.links or not known:
             self._arrange()
 
     def _compare(self, nodes: list[str], networks: set[int]) -> None:
@@ -354,12 +354,12 @@ class Networks(Actor):
         now_s = self.world.now_s()
         self._expected = {mac: (link, s) for mac, (link, s) in self._expected.items() if s > now_s}
         self._local = None
-        before, self._joined = self._joined, {*self._standing.links, *self._present()}
+        before, self._joined = self._joined, {*self._host_addresses.links, *self._present()}
         self._whereabouts.keep(self._joined)
         for network in self._neighbours.keys() - self._joined:
             del self._neighbours[network]
             self._passing.pop(network, None)
-        self._meeting.keep(self._joined)
+        self._rendezvous.keep(self._joined)
         due = self._joined if compare else self._joined - before
         others = self._others() if self._whole else []
         if self._whole:
@@ -396,8 +396,8 @@ class Networks(Actor):
         """Segments without what is on other hosts."""
         present = self._present()
         some = {network: next(iter(links.values())) for network, links in present.items()}
-        for network, link in sorted((self._standing.links | some).items()):
-            mine = self._standing.links.get(network)
+        for network, link in sorted((self._host_addresses.links | some).items()):
+            mine = self._host_addresses.links.get(network)
             host = mine.addresses[0] if mine else ""
             links = present.get(network, {}).values()
             allow = {link.card_mac: link.allow for link in links if link.allow is not None}
@@ -422,9 +422,9 @@ class Networks(Actor):
 
     def _passes(self) -> tuple[Passing, ...]:
         leaving = {vm.partition(".")[0]: link.network for vm, link in self._here.items() if link.gateway}
-        for network in self._standing.links:
+        for network in self._host_addresses.links:
             if network not in self._passing:
-                self._passing[network] = self._standing.passing(network, self._hosts, leaving)
+                self._passing[network] = self._host_addresses.passing(network, self._hosts, leaving)
         return tuple(passing for network in sorted(self._passing) for passing in self._passing[network])
 
     def _arrange(self) -> None:
@@ -462,4 +462,4 @@ class Networks(Actor):
         waiting, self._waiting = self._waiting, []
         for call_id, sender in waiting:
             self.world.send(sender, Prepared(call_id, error))
-        self._standing.entered(error)
+        self._host_addresses.entered(error)

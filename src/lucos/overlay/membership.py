@@ -5,17 +5,14 @@ suspect hears it and refutes by a higher incarnation, or is declared dead when i
 on these same datagrams, urgent news at once. `MembershipSettings` gives the figures and what they promise.
 Each period is one chain of at most three timers (begin, help, accuse) whatever the number of probes.
 
-The parts: `prober` pings, `beliefs` weighs what is said, `finder` keeps the ring, `table` holds the view,
-`post` writes the datagrams, `vivaldi` has this node's place.
+The parts: `prober` pings, `beliefs` weighs what is said, `ring_lookup` keeps the ring, `member_table` holds
+the view, `outbox` writes the datagrams, `vivaldi` has this node's place.
 """
 
 from __future__ import annotations
 
 from lucos.actors import Actor, Calls, Message, World, address, node_of
 from lucos.model.events import EventKind
-from lucos.overlay.beliefs import Beliefs, Parts
-from lucos.overlay.finder import Finder
-from lucos.overlay.identity import Identity
 from lucos.overlay.members import Member, Status, supersedes
 from lucos.overlay.messages import (
     MEMBERSHIP,
@@ -40,14 +37,17 @@ from lucos.overlay.messages import (
     SwimTick,
     Watch,
 )
-from lucos.overlay.post import Post, at
-from lucos.overlay.prober import FIRST_CONTACT, Prober
-from lucos.overlay.removal import Removals
 from lucos.overlay.ring import ring_position
+from lucos.overlay.ring_lookup import Finder
 from lucos.overlay.settings import MembershipSettings
-from lucos.overlay.table import MemberTable
+from lucos.overlay.swim.beliefs import Beliefs, Parts
+from lucos.overlay.swim.identity import Identity
+from lucos.overlay.swim.member_table import MemberTable
+from lucos.overlay.swim.outbox import Outbox, at
+from lucos.overlay.swim.prober import FIRST_CONTACT, Prober
+from lucos.overlay.swim.removal import Removals
+from lucos.overlay.swim.subscriptions import Subscriptions
 from lucos.overlay.vivaldi import Vivaldi
-from lucos.overlay.watching import Watching
 
 FAREWELL_S = 0.2
 # The least time between two exchanges with nodes met (again): one usually tells what all of them know.
@@ -74,13 +74,13 @@ class Membership(Actor):
         self._vivaldi = Vivaldi(world.random)
         self._identity.place(self._vivaldi.coordinate)
         self._table = MemberTable(self._me, settings)
-        self._post = Post(world, settings, self._identity, self._table)
+        self._post = Outbox(world, settings, self._identity, self._table)
         parts = Parts(world, settings, self._identity, self._table, self._post)
         self._beliefs = Beliefs(parts)
         self._prober = Prober(parts, self._beliefs, self._vivaldi)
         self._finder = Finder(parts, self._beliefs, self._prober.soon)
         self._calls = Calls(world)
-        self._watching = Watching(parts, self._beliefs, self._finder)
+        self._subscriptions = Subscriptions(parts, self._beliefs, self._finder)
         self._removals = Removals(parts, self._beliefs, self._prober, self._finder, self._calls)
         self._acquaintances: dict[str, Member] = {}
         self._synchronised = False
@@ -124,7 +124,7 @@ class Membership(Actor):
                 # It may have been a neighbour on the ring: another must take its place.
                 self._finder.hurry()
             self._table.trim(self.world.random)
-            self._watching.publish()
+            self._subscriptions.publish()
 
     def _receive_rare(self, message: Message, sender: str) -> None:
         match message:
@@ -152,9 +152,9 @@ class Membership(Actor):
             case SwimRemovalEnds():
                 self._removals.go_on(message)
             case Watch():
-                self._watching.watch(sender)
+                self._subscriptions.watch(sender)
             case Attend():
-                self._watching.attend(message, sender)
+                self._subscriptions.attend(message, sender)
             case Lookup():
                 self._look_up(message, sender)
             case SetTags():
@@ -237,7 +237,7 @@ class Membership(Actor):
         if self._table.bounded:
             self._finder.upkeep()
         if self._identity.watchers and self._due("refresh", settings.refresh_s):
-            self._watching.refresh()
+            self._subscriptions.refresh()
 
     def _try_departed(self) -> None:
         settings = self._settings

@@ -14,7 +14,7 @@ from lucos.errors import ErrorKind
 from lucos.model import BootNode, Migrate, Resources, Resume, ShutdownNode, Suspend
 from lucos.model.events import EventKind
 from lucos.model.overload import overload_of
-from lucos.networks.connecting import connect
+from lucos.networks.vm_setup import connect
 from lucos.resources.custody import Custody
 from lucos.resources.demand import expected_cpu_pct
 from lucos.resources.flights import Flights

@@ -47,7 +47,7 @@ from lucos.model import (
 )
 from lucos.model.events import EventKind
 from lucos.model.migration_cost import migration_limit_s, move_cost
-from lucos.networks.connecting import connect
+from lucos.networks.vm_setup import connect
 from lucos.plain import amount
 from lucos.resources.admission import Admission
 from lucos.resources.custody import Beat, Custody

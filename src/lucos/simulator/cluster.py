@@ -21,7 +21,7 @@ from lucos.model import Boot, Constraint, Migrate, Resources, VmSpec
 from lucos.networks.messages import NETWORKS, PORTS
 from lucos.networks.tracker import Networks
 from lucos.overlay import MEMBERSHIP, Leave, Member, Membership, MembershipSettings
-from lucos.overlay.detection import draw_detection_s
+from lucos.overlay.detection_time import draw_detection_s
 from lucos.overlay.ring import Ring
 from lucos.resources.host import Host
 from lucos.resources.host_settings import HostSettings

@@ -3,8 +3,8 @@
 For simulations of so many nodes that their pings would be most of the work. Each node has a bounded view, as
 with the real membership: its successors and predecessors on the ring, its nearest nodes and a few at random.
 Who watches a node that crashes learns of it after a delay drawn from what full runs measured
-(`overlay.detection`), who watches one that returns learns that too. Coordinates are the platform's latencies.
-So do both sides of a cut. Lost datagrams have no effect: they need the full overlay.
+(`overlay.detection_time`), who watches one that returns learns that too. So do both sides of a cut.
+Coordinates are the platform's latencies. Lost datagrams have no effect: they need the full overlay.
 """
 
 from __future__ import annotations
@@ -19,7 +19,6 @@ import msgspec
 from lucos.actors import Actor, Message, World
 from lucos.actors.simulated import Network
 from lucos.model.events import EventKind
-from lucos.overlay.finder import HOLDERS
 from lucos.overlay.members import Change, Member, Status
 from lucos.overlay.messages import (
     Attend,
@@ -32,6 +31,7 @@ from lucos.overlay.messages import (
     Watch,
 )
 from lucos.overlay.ring import Ring, ring_position
+from lucos.overlay.ring_lookup import HOLDERS
 
 RING_SUCCESSORS = 24
 RING_PREDECESSORS = 8

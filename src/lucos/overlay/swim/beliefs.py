@@ -8,12 +8,12 @@ import msgspec
 
 from lucos.actors import World
 from lucos.model.events import EventKind
-from lucos.overlay.identity import Identity
 from lucos.overlay.members import Member, Status, supersedes
 from lucos.overlay.messages import SwimSuspicionEnds
-from lucos.overlay.post import Post
 from lucos.overlay.settings import MembershipSettings
-from lucos.overlay.table import MemberTable
+from lucos.overlay.swim.identity import Identity
+from lucos.overlay.swim.member_table import MemberTable
+from lucos.overlay.swim.outbox import Outbox
 
 _EVENTS = {
     Status.SUSPECT: (EventKind.MEMBER_SUSPECTED, "is under suspicion"),
@@ -29,7 +29,7 @@ class Parts(NamedTuple):
     settings: MembershipSettings
     identity: Identity
     table: MemberTable
-    post: Post
+    post: Outbox
 
 
 class Beliefs:

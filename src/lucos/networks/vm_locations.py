@@ -10,7 +10,7 @@ from lucos.model import Interface
 _more = attrgetter("of_host", "own_mac")
 
 
-class Whereabouts:
+class VmLocations:
     """Each host's latest report. While a VM moves, two hosts report it: the one that began later wins."""
 
     def __init__(self) -> None:

@@ -14,9 +14,9 @@ import msgspec
 from lucos.actors import Calls, Message, World, node_of
 from lucos.actors.links import Passing
 from lucos.model import Interface, mac_at
-from lucos.networks.entrances import CheckDue, Checks, passing_to
 from lucos.networks.messages import PORTS, Enter, Entered, Exit, NeedNumber, TakePorts
-from lucos.networks.whereabouts import Whereabouts
+from lucos.networks.published_ports import CheckDue, Checks, passing_to
+from lucos.networks.vm_locations import VmLocations
 
 
 class _Kept(msgspec.Struct, array_like=True):
@@ -26,7 +26,7 @@ class _Kept(msgspec.Struct, array_like=True):
     links: dict[int, Interface] = {}
 
 
-class Standing:
+class HostAddresses:
     """`links` are this host's own interfaces, by network.
 
     `changed` gets the networks to announce to other hosts, because a link or a check's result changed. The
@@ -34,7 +34,7 @@ class Standing:
     """
 
     def __init__(
-        self, world: World, calls: Calls, whereabouts: Whereabouts, changed: Callable[[set[int]], None]
+        self, world: World, calls: Calls, whereabouts: VmLocations, changed: Callable[[set[int]], None]
     ) -> None:
         self._world = world
         self._whereabouts = whereabouts

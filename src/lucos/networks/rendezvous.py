@@ -13,7 +13,7 @@ from functools import partial
 
 from lucos.actors import Calls, World, address
 from lucos.networks.messages import NETWORKS, TakePart, TakingPart
-from lucos.networks.whereabouts import Whereabouts
+from lucos.networks.vm_locations import VmLocations
 from lucos.overlay.members import Member
 from lucos.overlay.messages import MEMBERSHIP, LookedUp, Lookup
 
@@ -63,10 +63,10 @@ class Group:
         return self._sum
 
 
-class Meeting:
+class Rendezvous:
     """This host's two roles: a visitor of meeting places, and a meeting place."""
 
-    def __init__(self, world: World, calls: Calls, whereabouts: Whereabouts) -> None:
+    def __init__(self, world: World, calls: Calls, whereabouts: VmLocations) -> None:
         self._world = world
         self._calls = calls
         self._whereabouts = whereabouts

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from lucos.overlay.beliefs import Beliefs, Parts
 from lucos.overlay.members import Member, Status
 from lucos.overlay.messages import SwimAck, SwimPing, SwimPingRequest
-from lucos.overlay.post import Gossip, at
+from lucos.overlay.swim.beliefs import Beliefs, Parts
+from lucos.overlay.swim.outbox import Gossip, at
 from lucos.overlay.vivaldi import Vivaldi
 
 # A ping that nobody waits for: a first contact, or a try at a departed member.

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from lucos.actors import Calls, address, node_of
-from lucos.overlay.beliefs import Beliefs, Parts
-from lucos.overlay.finder import Finder
 from lucos.overlay.members import Member, Status
 from lucos.overlay.messages import MEMBERSHIP, Remove, Removed, SwimRemovalEnds
-from lucos.overlay.prober import Prober
 from lucos.overlay.ring import ring_position
+from lucos.overlay.ring_lookup import Finder
+from lucos.overlay.swim.beliefs import Beliefs, Parts
+from lucos.overlay.swim.prober import Prober
 
 # The node is asked so often, at this interval, before it counts as silent.
 TRIES = 4

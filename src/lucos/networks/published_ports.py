@@ -11,7 +11,7 @@ from lucos.actors.links import Check, Checked, Passing
 from lucos.actors.ports import LINKS
 from lucos.model import mac_of
 from lucos.networks.messages import Entrance, TakePorts
-from lucos.networks.whereabouts import Whereabouts
+from lucos.networks.vm_locations import VmLocations
 
 CHECK_S, CHECK_TIMEOUT_S = 2.0, 1.5
 # A guest that is busy or migrating may miss one check.
@@ -25,7 +25,7 @@ class CheckDue(Reminder, frozen=True):
 def passing_to(
     ports: TakePorts,
     network: int,
-    whereabouts: Whereabouts,
+    whereabouts: VmLocations,
     present: Collection[str],
     leaving: Mapping[str, int],
 ) -> tuple[Passing, ...]:

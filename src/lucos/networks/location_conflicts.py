@@ -10,7 +10,7 @@ from collections.abc import Container, Iterable
 
 from lucos.actors import Reminder, World, address
 from lucos.networks.messages import NETWORKS, Compare
-from lucos.networks.whereabouts import Whereabouts
+from lucos.networks.vm_locations import VmLocations
 
 ANSWER_S = 2.0
 
@@ -24,7 +24,7 @@ class AnswerDue(Reminder, frozen=True):
 class Disputes:
     """Part of the networks tracker, which calls `decide` on `AnswerDue`."""
 
-    def __init__(self, world: World, whereabouts: Whereabouts) -> None:
+    def __init__(self, world: World, whereabouts: VmLocations) -> None:
         self._world = world
         self._whereabouts = whereabouts
         self._awaited: set[tuple[int, str]] = set()

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from lucos.actors import Datagram, World, address, encode_frame
-from lucos.overlay.gossip import GossipQueue
-from lucos.overlay.identity import Identity
 from lucos.overlay.members import Member
 from lucos.overlay.messages import MEMBERSHIP, SwimGossip
 from lucos.overlay.ring import ring_position
 from lucos.overlay.settings import MembershipSettings
-from lucos.overlay.table import MemberTable
+from lucos.overlay.swim.gossip import GossipQueue
+from lucos.overlay.swim.identity import Identity
+from lucos.overlay.swim.member_table import MemberTable
 
 Gossip = tuple[Member, ...]
 
@@ -21,7 +21,7 @@ def at(member: Member) -> str:
     return f"@{member.address}:{member.membership_port}/{MEMBERSHIP}"
 
 
-class Post:
+class Outbox:
     def __init__(
         self, world: World, settings: MembershipSettings, identity: Identity, table: MemberTable
     ) -> None:

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from lucos.overlay.beliefs import Beliefs, Parts
-from lucos.overlay.finder import Finder
 from lucos.overlay.members import Change, Coordinate, Member, Status
 from lucos.overlay.messages import Attend, MembersChanged
 from lucos.overlay.ring import ring_position
+from lucos.overlay.ring_lookup import Finder
+from lucos.overlay.swim.beliefs import Beliefs, Parts
 from lucos.overlay.vivaldi import distance_s, moved_s
 
 # A place that moved by this much, and by this part of its distance, is worth telling.
@@ -14,7 +14,7 @@ MOVED_S = 0.0005
 MOVED_PART = 0.1
 
 
-class Watching:
+class Subscriptions:
     def __init__(self, parts: Parts, beliefs: Beliefs, finder: Finder) -> None:
         self._world, self._settings, self._identity, self._table, _ = parts
         self._beliefs = beliefs

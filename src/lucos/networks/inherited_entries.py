@@ -12,13 +12,13 @@ from lucos.actors import Calls
 from lucos.actors.links import FindNeighbours, Neighbour, Neighbours
 from lucos.actors.ports import LINKS
 from lucos.model import Interface
-from lucos.networks.whereabouts import Whereabouts
+from lucos.networks.vm_locations import VmLocations
 
 TIMEOUT_S = 15.0
 
 
 class Inherited:
-    def __init__(self, whereabouts: Whereabouts) -> None:
+    def __init__(self, whereabouts: VmLocations) -> None:
         self._whereabouts = whereabouts
         self._entries: dict[int, tuple[Neighbour, ...]] = {}  # by network
 
