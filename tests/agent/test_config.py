@@ -17,9 +17,9 @@ from lucos.agent.config import (
     load_config,
 )
 from lucos.errors import InputError
-from lucos.resources.monitor import MonitorSettings
-from lucos.resources.prediction import PredictionSettings
-from lucos.resources.repair import RepairPolicy
+from lucos.resources.load.prediction import PredictionSettings
+from lucos.resources.load.violations import MonitorSettings
+from lucos.resources.repair_problem import RepairPolicy
 from lucos.resources.schedulers.dvms import DvmsSettings
 from lucos.resources.schedulers.strategies import STRATEGIES, SchedulerSettings
 

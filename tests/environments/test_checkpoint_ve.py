@@ -15,7 +15,7 @@ from lucos.environments.checkpointing import READY_S, STILL_S
 from lucos.environments.checkpoints import PREFIX, newest
 from lucos.environments.messages import ENVIRONMENTS, CheckpointVe, Evacuate, Managed
 from lucos.model import Constraint, VeCheckpoint, VirtualEnvironment, VmState, from_json
-from lucos.resources.orders import FLUSH_MAX_S, SILENCE_S
+from lucos.resources.host.orders import FLUSH_MAX_S, SILENCE_S
 
 VMS = ("web", "db", "cart")
 

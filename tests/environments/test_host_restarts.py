@@ -8,7 +8,7 @@ from ve_stories import Story
 from lucos.agent.rows import node_rows, vm_rows
 from lucos.environments.messages import ENVIRONMENTS, Evacuate, SwitchVe
 from lucos.model import Constraint, Restart
-from lucos.resources.custody import LeaseSettings
+from lucos.resources.leases import LeaseSettings
 from lucos.resources.messages import HOST, SetDraining
 
 LEASE = LeaseSettings()

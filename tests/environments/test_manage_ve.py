@@ -9,7 +9,7 @@ from ve_stories import Story
 
 from lucos.environments.messages import ENVIRONMENTS, ManageVms
 from lucos.model import VeState, VmState
-from lucos.resources.execution import AGAIN_S
+from lucos.resources.plan_execution import AGAIN_S
 
 
 def test_a_ve_is_paused_and_unpaused_as_a_whole(story: Story) -> None:

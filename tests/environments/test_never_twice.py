@@ -13,8 +13,8 @@ from lucos.environments.messages import ENVIRONMENTS, MoveVm, SwitchVe
 from lucos.environments.survey import locations
 from lucos.model import Constraint, Restart, VeState
 from lucos.overlay.ring import Ring, ring_position
-from lucos.resources.claims import VMS, Claim
-from lucos.resources.custody import LeaseSettings
+from lucos.resources.leases import LeaseSettings
+from lucos.resources.ownership import VMS, Claim
 
 LEASE = LeaseSettings()
 

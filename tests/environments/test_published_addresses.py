@@ -12,7 +12,7 @@ from lucos.actors import Message
 from lucos.actors.links import FindPlace, HaveAddress, Passing, Place
 from lucos.hypervisors.simulated_links import SimulatedLinks
 from lucos.model import Publish
-from lucos.resources.custody import LeaseSettings
+from lucos.resources.leases import LeaseSettings
 from lucos.resources.messages import HOST, SetDraining
 
 OWN = "192.0.2.50"

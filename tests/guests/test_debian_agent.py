@@ -7,7 +7,7 @@ from debian_disk import quick_disks
 from guest_lab import BOOT_S, GuestLab
 
 from lucos.lab.processes import wait_until
-from lucos.resources.heartbeat import AGENT_SILENCE_MIN_S, NO_AGENT
+from lucos.resources.host.guest_heartbeat import AGENT_SILENCE_MIN_S, NO_AGENT
 
 pytestmark = pytest.mark.lab
 

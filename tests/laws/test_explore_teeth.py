@@ -14,7 +14,7 @@ from lucos.overlay import Membership
 from lucos.overlay.ring_lookup import Finder
 from lucos.overlay.swim.identity import Identity
 from lucos.resources.schedulers.dvms import Dvms
-from lucos.resources.schedulers.dvms.leader import Leading
+from lucos.resources.schedulers.dvms.leader import Leader
 from lucos.simulator.explore.case import Bounds, Case
 from lucos.simulator.explore.dvms import DvmsCase
 from lucos.simulator.explore.explorer import Explorer
@@ -80,7 +80,7 @@ FAULTS: dict[str, tuple[Callable[[], Case], str, tuple[Change, ...]]] = {
     "both absorb": (
         cross,
         "absorb each other",
-        ((Leading, "on_blocked", "self.isp < message.isp", "False"),),
+        ((Leader, "on_blocked", "self.isp < message.isp", "False"),),
     ),
     "leases end during moves": (two, "law 1", ((Dvms, "_expire", "self._moving(grant.isp)", "False"),)),
     "any version is obeyed": (

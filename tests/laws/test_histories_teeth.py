@@ -22,7 +22,7 @@ from lucos.images.library import Library
 from lucos.images.serving import upkeep
 from lucos.simulator.laws import LawBroken
 from lucos.volumes import reports, transfers
-from lucos.volumes.opening import Opening
+from lucos.volumes.acquisition import Acquisition
 from support import store_history, volume_history
 
 SEEDS_MAX = 500
@@ -61,7 +61,7 @@ FAULTS = {
         12,
         (
             (protection.may_go_back, "vm.leased and (asked or", "vm.leased and (True or"),
-            (Opening._without_hosts, "if replicated and", "if False and"),
+            (Acquisition._without_hosts, "if replicated and", "if False and"),
         ),
     ),
     "a VM restarts from a replica that is behind": Fault(
@@ -69,7 +69,7 @@ FAULTS = {
         12,
         (
             (protection.out_of_reach, " and volume.replica and volume.replica not in absent:", ":"),
-            (Opening._without_hosts, 'for how in ("", BEHIND):', "for how in (BEHIND,):"),
+            (Acquisition._without_hosts, 'for how in ("", BEHIND):', "for how in (BEHIND,):"),
         ),
     ),
     "the image of a stopped VM is read while its disk rests": Fault(
@@ -88,7 +88,7 @@ FAULTS = {
         51,
         (
             (termination.may_run, "if text}", "if False}"),
-            (Opening._way_from_others, "if volume.state is VolumeState.OPEN and not", "if False and not"),
+            (Acquisition._way_from_others, "if volume.state is VolumeState.OPEN and not", "if False and not"),
         ),
     ),
     "--keep-disks does not wait for the upload": Fault(

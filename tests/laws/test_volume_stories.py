@@ -17,7 +17,7 @@ from lucos.environments.vefile import parse_ve
 from lucos.errors import Refused
 from lucos.hypervisors.simulated_host import Disk
 from lucos.model.lifecycle import VolumeState
-from lucos.resources.claims import VMS, Claim
+from lucos.resources.ownership import VMS, Claim
 from lucos.volumes import settings
 from lucos.volumes.keeper import QUIET_S, REST_S
 from lucos.volumes.lineage import Lineage

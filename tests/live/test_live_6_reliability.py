@@ -30,7 +30,7 @@ from lucos.lab.campaign.observer import Observer
 from lucos.lab.host import guests_group
 from lucos.lab.processes import PATIENCE_S, wait_until
 from lucos.lab.record import read_record
-from lucos.resources.custody import LeaseSettings
+from lucos.resources.leases import LeaseSettings
 
 pytestmark = pytest.mark.lab
 

@@ -11,7 +11,7 @@ from lucos.actors.simulated import Link, Network
 from lucos.model import Event, Suspend
 from lucos.resources.messages import HOST, SCHEDULER, Execute, Executed
 from lucos.resources.schedulers import election as e
-from lucos.resources.schedulers.controlled import Controlled
+from lucos.resources.schedulers.control_loop import Controlled
 from lucos.resources.schedulers.entropy import Entropy
 from lucos.resources.schedulers.snooze import Snooze
 from lucos.resources.schedulers.snooze import messages as s

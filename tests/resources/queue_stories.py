@@ -7,7 +7,7 @@ from collections.abc import Callable
 from lucos.actors import Message
 from lucos.hypervisors.program import Phase, Program
 from lucos.model import Constraint, Event, Resources, Vjob, VjobRow, VmSpec
-from lucos.resources.host_settings import HostSettings
+from lucos.resources.host.settings import HostSettings
 from lucos.resources.messages import SCHEDULER
 from lucos.resources.schedulers.queue import (
     Assumptions,

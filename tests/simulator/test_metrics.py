@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from lucos.model import Resources
-from lucos.resources.host_settings import HostSettings
-from lucos.resources.monitor import MonitorSettings
+from lucos.resources.host.settings import HostSettings
+from lucos.resources.load.violations import MonitorSettings
 from lucos.simulator.cluster import SimulatedLuc
 from lucos.simulator.metrics import Metrics
 from lucos.simulator.platform import HostPlan, Platform, SitePlan, VmPlan

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from lucos.model import Resources
-from lucos.resources.host_settings import HostSettings
+from lucos.resources.host.settings import HostSettings
 from lucos.simulator import SimulatedLuc
 from lucos.simulator.platform import HostPlan, Platform, SitePlan, VmPlan
 from lucos.simulator.rows import EVENTS, Row, read_rows

@@ -27,7 +27,7 @@ from lucos.hypervisors.simulated_host import FleetSettings
 from lucos.model import Event, Outcome, Resources, VeCheckpoint, VeState, VirtualEnvironment
 from lucos.model.lifecycle import VolumeState
 from lucos.model.vm.data_disk import OF_DISK
-from lucos.resources.host_settings import HostSettings
+from lucos.resources.host.settings import HostSettings
 from lucos.resources.records import value_of
 from lucos.simulator.agent import SimulatedAgent
 from lucos.simulator.cluster import SimulatedLuc

@@ -21,9 +21,9 @@ from lucos.model.overload import Overload, overload_of
 from lucos.overlay import Member
 from lucos.overlay.messages import MEMBERSHIP, LookedUp, Lookup
 from lucos.plain import counted, listed
+from lucos.resources.host.snapshots import AskRoom, Room
 from lucos.resources.messages import HOST, KEEPER
 from lucos.resources.records import TIMEOUT_S, decode
-from lucos.resources.snapshots import AskRoom, Room
 from lucos.volumes.lineage import Lineage
 from lucos.volumes.messages import CheckVolumes, VolumesChecked
 from lucos.volumes.records import VOLUMES

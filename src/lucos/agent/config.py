@@ -13,8 +13,8 @@ from lucos.errors import InputError
 from lucos.hypervisors.settings import DISKS_PORT
 from lucos.model.ready import ready
 from lucos.model.safe_strings import LanName
-from lucos.resources.custody import LeaseSettings
-from lucos.resources.monitor import MonitorSettings
+from lucos.resources.leases import LeaseSettings
+from lucos.resources.load.violations import MonitorSettings
 from lucos.resources.schedulers.strategies import SchedulerSettings
 from lucos.tomlfile import Document, to_toml
 from lucos.volumes.settings import VolumeSettings

@@ -19,8 +19,8 @@ from lucos.environments.survey import known_vms, locations, resolve_target
 from lucos.errors import LucError, OperationFailed, ResultLost, UnknownObject, Unreachable, from_wire
 from lucos.model.names import matches
 from lucos.model.vm.guest_commands import FilePiece, Shell
+from lucos.resources.host.orders import COMMAND_MARGIN_S
 from lucos.resources.messages import HOST, Executed
-from lucos.resources.orders import COMMAND_MARGIN_S
 
 if TYPE_CHECKING:
     from lucos.actors.ports import Ran

@@ -13,7 +13,7 @@ from lucos.environments.survey import locations
 from lucos.model import Detail, VeState, VirtualEnvironment, VmSpec, VmState
 from lucos.overlay import Member
 from lucos.resources.messages import VmView
-from lucos.resources.repair import holding
+from lucos.resources.repair_problem import holding
 
 
 def vm_rows(survey: Surveyed, ve: str = "", *, stopped: bool = False) -> list[VmRow]:

@@ -82,8 +82,8 @@ from lucos.networks.tracker import Networks
 from lucos.networks.underlay import MTU_TAG, MTU_USUAL
 from lucos.overlay import MEMBERSHIP, Leave, Lookup, Member, Membership, MembershipSettings
 from lucos.overlay.messages import SetTags
-from lucos.resources.host import Host
-from lucos.resources.host_settings import HostSettings
+from lucos.resources.host.actor import Host
+from lucos.resources.host.settings import HostSettings
 from lucos.resources.messages import HOST, KEEPER, SCHEDULER, StepAside, SteppedAside, VolumesChanged
 from lucos.resources.records import TIMEOUT_S
 from lucos.resources.schedulers.strategies import make_scheduler

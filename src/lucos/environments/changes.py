@@ -55,9 +55,9 @@ from lucos.placement.preparation.overload import overloads
 from lucos.placement.problem import Problem
 from lucos.placement.verification.checker import check
 from lucos.plain import counted
-from lucos.resources.execution import beyond_hosts, nodes_of
 from lucos.resources.messages import Executed
-from lucos.resources.repair import drain_problem, evacuees, repair_problem, why_not
+from lucos.resources.plan_execution import beyond_hosts, nodes_of
+from lucos.resources.repair_problem import drain_problem, evacuees, repair_problem, why_not
 from lucos.volumes.records import read_named
 
 TELLING_TIMEOUT_S = 35.0

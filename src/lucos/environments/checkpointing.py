@@ -29,8 +29,8 @@ from lucos.model import Outcome, VeCheckpoint, VeState, VirtualEnvironment, VmSp
 from lucos.model.events import EventKind
 from lucos.model.lifecycle import VolumeState
 from lucos.plain import counted
+from lucos.resources.host.orders import SILENCE_S
 from lucos.resources.messages import HOST, Executed
-from lucos.resources.orders import SILENCE_S
 from lucos.resources.records import find_record, value_of
 from lucos.volumes.records import change_image, finish_tasks, read_named
 from lucos.volumes.transfers import check

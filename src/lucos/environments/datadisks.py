@@ -42,8 +42,8 @@ from lucos.errors import AlreadyExists, ErrorKind, InputError, LucError, Operati
 from lucos.model import DataDisk, Outcome, VirtualEnvironment, VmSpec
 from lucos.model.events import EventKind
 from lucos.model.vm.data_disk import DISKS_MAX
+from lucos.resources.host.orders import SILENCE_S
 from lucos.resources.messages import HOST, Executed
-from lucos.resources.orders import SILENCE_S
 from lucos.resources.records import amended
 from lucos.volumes.lineage import Lineage, Why
 from lucos.volumes.records import change, finish_tasks, read_named

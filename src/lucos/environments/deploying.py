@@ -32,8 +32,8 @@ from lucos.model.events import EventKind
 from lucos.model.ve.fleet import Fleet, check_memory
 from lucos.placement.constraints.overbook import overbooking
 from lucos.plain import counted
-from lucos.resources import claims
-from lucos.resources.repair import holding
+from lucos.resources import ownership
+from lucos.resources.repair_problem import holding
 from lucos.volumes.lineage import Why
 
 ROUNDS = 3
@@ -137,10 +137,10 @@ async def _take_over(luc: Luc, ve: VirtualEnvironment, rolling: Rolling) -> bool
     """Leased VMs of a lost host are known to stand still once its lease is over. Whether there were any."""
     leased = [vm.id for vm in ve.vms if vm.leased and vm.id in rolling.unsure]
     if leased:
-        await luc.calls.pause(claims.FREE_S)
+        await luc.calls.pause(ownership.FREE_S)
     for vm in leased:
         with suppress(LucError):
-            await claims.free(luc.calls, vm)
+            await ownership.free(luc.calls, vm)
             del rolling.unsure[vm]
     return bool(leased)
 

@@ -9,10 +9,10 @@ from lucos.environments.messages import EmptyHost, Evacuate, ForgetHost, ListLos
 from lucos.model import Migrate, Outcome, Plan, PlannedAction, Suspend, VirtualEnvironment, VmState
 from lucos.model.events import EventKind
 from lucos.placement.problem import Problem
-from lucos.resources import claims
-from lucos.resources.execution import AGAIN_S
+from lucos.resources import ownership
 from lucos.resources.messages import HOST, KEEPER, Execute, SetDraining
-from lucos.resources.repair import drain_problem
+from lucos.resources.plan_execution import AGAIN_S
+from lucos.resources.repair_problem import drain_problem
 from lucos.volumes.lineage import Lineage, said
 from lucos.volumes.messages import StopKeeping
 from lucos.volumes.records import change, read_lineages, with_replicas
@@ -49,7 +49,7 @@ async def forget_host(luc: Luc, request: ForgetHost) -> tuple[Outcome, ...]:
     for name, lineage in (await read_lineages(luc.calls)).items():
         if any(request.node in (*volume.hosts, volume.replica) for volume in lineage.volumes):
             notify(luc.world, await change(luc.calls, name, partial(Lineage.without_host, node=request.node)))
-    await claims.forget_host(luc.calls, request.node)
+    await ownership.forget_host(luc.calls, request.node)
     return ()
 
 

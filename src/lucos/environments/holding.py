@@ -18,7 +18,7 @@ from lucos.model.events import EventKind
 from lucos.networks.messages import PORTS, AddressFree, StandBack
 from lucos.overlay.members import Status
 from lucos.overlay.messages import MEMBERSHIP, MembersChanged, Watch
-from lucos.resources.custody import LeaseSettings
+from lucos.resources.leases import LeaseSettings
 from lucos.resources.records import TIMEOUT_S
 
 ADDRESSES = "address/"

@@ -22,9 +22,9 @@ from lucos.errors import ErrorKind, OperationFailed, RegistryFailed
 from lucos.model import AnyAction, Outcome, Plan, VirtualEnvironment, VmSpec
 from lucos.overlay.members import Member, Status
 from lucos.overlay.messages import MEMBERSHIP, Attend, MembersChanged
-from lucos.resources.claims import HOSTS, VMS, Claim
-from lucos.resources.execution import AGAIN_S, Execution
 from lucos.resources.messages import HOST, Execute, Executed
+from lucos.resources.ownership import HOSTS, VMS, Claim
+from lucos.resources.plan_execution import AGAIN_S, Execution
 from lucos.resources.records import decode as records_of
 from lucos.resources.records import read_each, record_of
 

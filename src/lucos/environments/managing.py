@@ -54,7 +54,7 @@ from lucos.model import (
 from lucos.model.events import EventKind
 from lucos.model.migration_cost import move_cost
 from lucos.model.vm.durability import HOST
-from lucos.resources.repair import holding
+from lucos.resources.repair_problem import holding
 from lucos.volumes.lineage import Why
 from lucos.volumes.transfers import store_images
 

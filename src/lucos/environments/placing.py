@@ -31,8 +31,8 @@ from lucos.model import (
 from lucos.placement.live import LACKS, NO_DRIVE, NOT_LIVE, judged, moment_of, overbooked, problem_of
 from lucos.placement.problem import Budget, Objective, Problem, Solution
 from lucos.placement.verification.instants import broken
-from lucos.resources.demand import expected_cpu_pct
-from lucos.resources.repair import ANSWER_MARGIN_S, STARVED_SOLVE_S, holding, why_not
+from lucos.resources.load.demand import expected_cpu_pct
+from lucos.resources.repair_problem import ANSWER_MARGIN_S, STARVED_SOLVE_S, holding, why_not
 
 SOLVE_TIMEOUT_S = STARVED_SOLVE_S
 SOLVE_WORK = 1.0

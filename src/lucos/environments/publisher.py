@@ -27,7 +27,7 @@ from lucos.environments.published import (
 from lucos.errors import LucError
 from lucos.model.events import EventKind
 from lucos.networks.messages import NETWORKS, NeedNumber, TakePorts
-from lucos.resources.custody import LeaseSettings
+from lucos.resources.leases import LeaseSettings
 from lucos.resources.records import amended, failure, read_each, read_keys, record_of, value_of
 
 # Periodic reads cover hosts that miss the notice of a change.

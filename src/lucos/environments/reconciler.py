@@ -50,7 +50,7 @@ from lucos.model.events import EventKind
 from lucos.overlay.members import Status
 from lucos.overlay.messages import MEMBERSHIP, LookedUp, Lookup, MembersChanged, Watch
 from lucos.overlay.ring import POSITIONS, Ring, ring_distance, ring_position
-from lucos.resources.claims import HOSTS, VMS, Claim, naming
+from lucos.resources.ownership import HOSTS, VMS, Claim, naming
 from lucos.resources.records import TIMEOUT_S, failure, read_each, read_keys, value_of
 from lucos.volumes.messages import TendVolumes
 from lucos.volumes.records import VOLUMES

@@ -17,8 +17,8 @@ from lucos.environments.messages import ENVIRONMENTS, Managed, WakeVms
 from lucos.environments.survey import find_ve
 from lucos.errors import Refused
 from lucos.model import AnyAction, Kill, Outcome, Pause, Resume, VeState, VmState
-from lucos.resources.execution import AGAIN_S
 from lucos.resources.messages import Execute
+from lucos.resources.plan_execution import AGAIN_S
 from lucos.resources.records import TIMEOUT_S, find_record
 from lucos.resources.schedulers.queue.records import VJOBS
 

@@ -31,9 +31,9 @@ from lucos.errors import (
 from lucos.model import Boot, Kill, Node, Outcome, Resume, VmSpec, VmState
 from lucos.model.events import EventKind
 from lucos.model.ve.fleet import Fleet
-from lucos.resources import claims
-from lucos.resources.execution import AGAIN_S
+from lucos.resources import ownership
 from lucos.resources.messages import Execute, Executed
+from lucos.resources.plan_execution import AGAIN_S
 
 # Give up on a host after this many failures in a row, and on an image after this many without a success.
 STRIKES = 2
@@ -251,7 +251,7 @@ class Rolling:
                     continue
             if self._specs[vm].leased:
                 with suppress(LucError):  # its host clears the record too
-                    await claims.give_up(self._luc.calls, vm, node)
+                    await ownership.give_up(self._luc.calls, vm, node)
             del self.unsure[vm]
             return
 

@@ -25,10 +25,10 @@ from lucos.errors import AlreadyExists, ErrorKind, LucError, OperationFailed, Re
 from lucos.model import Boot, Kill, Outcome, Plan, PlannedAction, VeState, VirtualEnvironment, VmState
 from lucos.model.events import EventKind
 from lucos.plain import counted
-from lucos.resources import claims
+from lucos.resources import ownership
 from lucos.resources.messages import Executed, Snapshot
 from lucos.resources.records import records
-from lucos.resources.repair import why_not
+from lucos.resources.repair_problem import why_not
 from lucos.volumes.lineage import Why
 from lucos.volumes.records import look_up, read_named
 
@@ -134,10 +134,10 @@ async def reserve(luc: Luc, ve: VirtualEnvironment, before: VirtualEnvironment |
 async def _free_names(luc: Luc, ve: VirtualEnvironment, before: VirtualEnvironment | None) -> None:
     """Free stale ownership records: a dead host may still own a removed VM of the same name."""
     new = {vm.id for vm in ve.vms if vm.leased} - {vm.id for vm in (before.vms if before else ())}
-    for record in await records(luc.calls, f"{claims.VMS}{ve.name}.") if new else ():
-        if (vm := record.key.removeprefix(claims.VMS)) in new:
+    for record in await records(luc.calls, f"{ownership.VMS}{ve.name}.") if new else ():
+        if (vm := record.key.removeprefix(ownership.VMS)) in new:
             with suppress(Refused):  # if the old owner keeps it, the boot is refused later
-                await claims.free(luc.calls, vm)
+                await ownership.free(luc.calls, vm)
 
 
 async def _place_and_boot(luc: Luc, ve: VirtualEnvironment, survey: Surveyed, where: dict[str, str]) -> None:

@@ -20,7 +20,7 @@ from lucos.errors import (
 )
 from lucos.model import Instance, Platform, VirtualEnvironment, VmState
 from lucos.model.names import spelled
-from lucos.resources.claims import HOSTS, read_note
+from lucos.resources.ownership import HOSTS, read_note
 
 
 def ve_of(name: str) -> str:

@@ -44,9 +44,9 @@ from lucos.model import (
 )
 from lucos.model.events import EventKind
 from lucos.plain import counted
-from lucos.resources.admission import NO_SLEEP
-from lucos.resources.execution import nodes_of
+from lucos.resources.host.admission import NO_SLEEP
 from lucos.resources.messages import Executed
+from lucos.resources.plan_execution import nodes_of
 from lucos.volumes.records import read_named, with_replicas
 
 _WANTED = {

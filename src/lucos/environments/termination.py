@@ -22,7 +22,7 @@ from lucos.model.events import EventKind
 from lucos.model.lifecycle import VolumeState
 from lucos.model.vm.durability import every_s
 from lucos.plain import listed
-from lucos.resources import claims
+from lucos.resources import ownership
 from lucos.resources.messages import KEEPER
 from lucos.volumes.lineage import Volume
 from lucos.volumes.messages import CheckVolumes
@@ -54,7 +54,7 @@ async def may_run(
     missing = [vm for vm in ve.vms if vm.id in vms and vm.id not in where]
     lineages = await read_named(luc.calls, [vm.id for vm in missing])
     coming = {vm: node for node, host in survey.snapshots.items() for vm in (*host.incoming, *host.starting)}
-    until_s = luc.world.now_s() + claims.FREE_S + 2 * AGAIN_S
+    until_s = luc.world.now_s() + ownership.FREE_S + 2 * AGAIN_S
 
     async def why(vm: VmSpec) -> str:
         volume = lineages[vm.id].current if vm.id in lineages else None
@@ -87,11 +87,11 @@ async def _revoke(luc: Luc, survey: Surveyed, vm: str, until_s: float, ended: st
     if vm in survey.away:
         if survey.away[vm][1] != VmState.SLEEPING:
             return hidden(survey, vm)
-        await claims.fence(luc.world, luc.calls, [vm])  # its host reads that before it resumes the VM
+        await ownership.fence(luc.world, luc.calls, [vm])  # its host reads that before it resumes the VM
         return ""
     while True:
         try:
-            await claims.free(luc.calls, vm, ended)
+            await ownership.free(luc.calls, vm, ended)
         except Refused as error:
             if luc.world.now_s() >= until_s:
                 return f"{error.message.replace(vm, 'it')}, which does not answer"

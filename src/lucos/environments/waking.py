@@ -38,9 +38,9 @@ from lucos.model.lifecycle import VolumeState
 from lucos.model.migration_cost import LARGE_MIB
 from lucos.model.vm.durability import HOST, REPLICATED
 from lucos.placement.live import copy_wish, with_lesser
-from lucos.resources import claims
-from lucos.resources.execution import nodes_of
-from lucos.resources.repair import why_not
+from lucos.resources import ownership
+from lucos.resources.plan_execution import nodes_of
+from lucos.resources.repair_problem import why_not
 from lucos.volumes.lineage import Lineage, Volume
 from lucos.volumes.records import read_named, with_replicas
 
@@ -299,7 +299,7 @@ class Waking:
 
     async def _free(self, vm: str) -> None:
         try:
-            await claims.free(self._luc.calls, vm)
+            await ownership.free(self._luc.calls, vm)
         except LucError as error:
             raise Refused(error.message, hint=GOES_ON) from None
 
@@ -320,7 +320,7 @@ async def kill_vms(luc: Luc, where: Mapping[str, str], cause: str) -> None:
     answers = await luc.act({vm: Kill(vm, node) for vm, node in where.items()}, where, cause)
     check_answers(answers, where, "{vm} did not end: {why}", GOES_ON)
     for vm in answers:
-        await claims.give_up(luc.calls, vm, where[vm])
+        await ownership.give_up(luc.calls, vm, where[vm])
 
 
 def go_on_plan(paused: Mapping[str, str], starts: Sequence[Boot | Resume] = ()) -> Plan:

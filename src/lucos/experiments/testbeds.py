@@ -14,7 +14,7 @@ from lucos.errors import InputError, Refused
 from lucos.experiments.file import Run
 from lucos.model import Resources
 from lucos.model.ve.fleet import check_memory
-from lucos.resources.host_settings import HostSettings
+from lucos.resources.host.settings import HostSettings
 from lucos.simulator import SimulatedLuc
 from lucos.simulator.agent import SimulatedAgent
 from lucos.simulator.fleets import unplugged

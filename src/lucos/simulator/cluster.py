@@ -23,8 +23,8 @@ from lucos.networks.tracker import Networks
 from lucos.overlay import MEMBERSHIP, Leave, Member, Membership, MembershipSettings
 from lucos.overlay.detection_time import draw_detection_s
 from lucos.overlay.ring import Ring
-from lucos.resources.host import Host
-from lucos.resources.host_settings import HostSettings
+from lucos.resources.host.actor import Host
+from lucos.resources.host.settings import HostSettings
 from lucos.resources.messages import HOST, KEEPER, SCHEDULER, Execute, SetDraining, StepAside, SteppedAside
 from lucos.resources.schedulers.dvms import Dvms
 from lucos.resources.schedulers.strategies import SchedulerSettings, make_scheduler

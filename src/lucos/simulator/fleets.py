@@ -10,7 +10,7 @@ from lucos.api.requests import Deploy
 from lucos.hypervisors.simulated_host import FleetSettings
 from lucos.model import Event, Outcome, Resources
 from lucos.model.ve.fleet import Fleet
-from lucos.resources.host_settings import HostSettings
+from lucos.resources.host.settings import HostSettings
 from lucos.simulator.agent import SimulatedAgent
 from lucos.simulator.cluster import SimulatedLuc
 from lucos.simulator.platform import HostPlan, Platform, SitePlan

@@ -17,7 +17,7 @@ from lucos.actors.ports import SOLVER
 from lucos.actors.simulated.solver import SimulatedSolver
 from lucos.errors import InputError, OperationFailed
 from lucos.model import Resources
-from lucos.resources.host_settings import HostSettings
+from lucos.resources.host.settings import HostSettings
 from lucos.simulator.clients import Clients
 from lucos.simulator.cluster import SimulatedLuc
 from lucos.simulator.faultplan import FaultPlan

@@ -17,7 +17,7 @@ from lucos.actors.simulated.solver import SolverCost
 from lucos.hypervisors.simulated_host import FleetSettings
 from lucos.model import Constraint
 from lucos.overlay import MembershipSettings
-from lucos.resources.monitor import MonitorSettings
+from lucos.resources.load.violations import MonitorSettings
 from lucos.resources.schedulers.strategies import SchedulerSettings
 from lucos.simulator.cloudsim.settings import CloudSimSettings
 from lucos.simulator.fields import AtLeastOne, Count, NotNegative, Percent, Positive, Share, Table
@@ -143,7 +143,7 @@ class OverlayTable(Table, frozen=True):
 
 
 class HostTable(Table, frozen=True):
-    """[host]: settings of host actors (`resources.host.HostSettings`)."""
+    """[host]: settings of host actors (`resources.host.actor.HostSettings`)."""
 
     period_s: Positive = 1.0
     bandwidth_mibps: NotNegative = 0.0

@@ -21,7 +21,7 @@ from lucos.hypervisors.program import Phase, Program
 from lucos.hypervisors.simulated_host import FleetSettings, Host
 from lucos.model import Constraint, Event, Resources, Vjob, VmSpec, VmState
 from lucos.model.events import EventKind
-from lucos.resources.host_settings import HostSettings
+from lucos.resources.host.settings import HostSettings
 from lucos.resources.messages import SCHEDULER
 from lucos.resources.schedulers.queue import QueueSettings, SubmitVjob
 from lucos.resources.schedulers.strategies import SchedulerSettings

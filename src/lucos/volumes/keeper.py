@@ -29,7 +29,7 @@ from lucos.actors.ports import HYPERVISOR, DomainChanged, Performed, Subscribe
 from lucos.errors import LucError, OperationFailed, Refused
 from lucos.model.events import EventKind
 from lucos.model.lifecycle import VolumeState
-from lucos.resources.custody import end_here
+from lucos.resources.leases import end_here
 from lucos.resources.messages import (
     ENVIRONMENTS,
     HOST,
@@ -41,9 +41,9 @@ from lucos.resources.messages import (
     VolumesDone,
     VolumesPrepared,
 )
+from lucos.volumes.acquisition import Acquisition, sources_of
 from lucos.volumes.lineage import Lineage, Volume, Why, said
 from lucos.volumes.messages import CheckVolumes, StopKeeping, TendVolumes, VolumesChecked
-from lucos.volumes.opening import Opening, sources_of
 from lucos.volumes.records import AT_ONCE, STORE_S, change, finish_tasks, look_up
 from lucos.volumes.reports import Duty, duty, is_doubtful, needs_store, reported
 
@@ -84,7 +84,7 @@ class VolumeKeeper(Actor):
         self._calls = Calls(world)
         self._pinned: dict[str, set[str]] = {}  # VM -> the volumes of its action
         self._touched: set[str] = set()  # volumes whose action began or ended since the disks were listed
-        self._slept: dict[str, dict[str, str]] = {}  # VM -> `Opening.slept`
+        self._slept: dict[str, dict[str, str]] = {}  # VM -> `Acquisition.slept`
         self._givers: dict[str, dict[str, str]] = {}  # VM -> volume -> the host whose disk it takes over
         self._at_work: dict[_StillAtWork, Timer] = {}
         self._seen: dict[str, tuple[object, float]] = {}  # volume -> its disks, when to read it again
@@ -158,7 +158,7 @@ class VolumeKeeper(Actor):
         volumes: dict[str, Attachment] = {}
         try:
             if request.purpose is Purpose.OPEN:
-                opening = Opening(
+                opening = Acquisition(
                     self.world,
                     self._calls,
                     spec,

@@ -16,8 +16,8 @@ from lucos.actors.ports import Record, RegistryGet, RegistryReply
 from lucos.environments.published import NUMBERS, Numbers
 from lucos.errors import AlreadyExists, Refused, Unreachable
 from lucos.model.ready import ready
-from lucos.resources.claims import HOSTS
-from lucos.resources.platforms import PREFIX as PLATFORMS
+from lucos.resources.cpu_models import PREFIX as PLATFORMS
+from lucos.resources.ownership import HOSTS
 from lucos.resources.records import failure, record_of, value_of, write
 
 INVITATIONS = "invitation/"

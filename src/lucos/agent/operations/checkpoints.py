@@ -18,7 +18,7 @@ from lucos.environments.messages import CheckpointVe, RemoveCheckpoint, RestoreV
 from lucos.environments.survey import find_ve, locations, resolve_target, unknown, ve_of
 from lucos.errors import Refused, UnknownObject
 from lucos.model import VeCheckpoint
-from lucos.resources.orders import SILENCE_S
+from lucos.resources.host.orders import SILENCE_S
 
 
 @operation(requests.Checkpoint, needs=Permission.OPERATE)

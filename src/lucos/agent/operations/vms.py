@@ -40,7 +40,7 @@ from lucos.environments.survey import (
 )
 from lucos.errors import Unreachable
 from lucos.model import VeState, VmState
-from lucos.resources.orders import SILENCE_S
+from lucos.resources.host.orders import SILENCE_S
 
 
 @operation(requests.Ps, needs=Permission.LOOK)

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Annotated, Literal
 import msgspec
 
 from lucos.placement.numeric.lazy_numpy import np
-from lucos.resources.prediction import PredictionSettings, Predictor, make_predictor
+from lucos.resources.load.prediction import PredictionSettings, Predictor, make_predictor
 
 if TYPE_CHECKING:
     import numpy.typing as npt

@@ -18,9 +18,9 @@ from lucos.actors.ports import SOLVER, Solve, Solved, Warm
 from lucos.model import Plan
 from lucos.model.events import EventKind
 from lucos.placement.problem import Budget, Problem
-from lucos.resources.execution import Execution, beyond_hosts
 from lucos.resources.messages import HOST, Granted, Snapshot, TakeSnapshot
-from lucos.resources.repair import (
+from lucos.resources.plan_execution import Execution, beyond_hosts
+from lucos.resources.repair_problem import (
     ANSWER_MARGIN_S,
     RepairPolicy,
     drain_problem,

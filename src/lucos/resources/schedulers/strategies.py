@@ -1,6 +1,7 @@
 """The schedulers by name, for agents and the simulator alike.
 
-A scheduler is the actor `SCHEDULER` of each node. `tests/resources/test_duties.py` checks its duties:
+A scheduler is the actor `SCHEDULER` of each node.
+`tests/resources/schedulers/test_duties.py` checks its duties:
 
 - It ends each `Violation` that its host reports, if other hosts have room: an overload, a broken rule, a
   drain, or a VM that a plan left suspended.

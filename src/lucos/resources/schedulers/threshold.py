@@ -15,8 +15,15 @@ from lucos.model import Instance, Migrate, Plan, PlannedAction, Resources, VmSta
 from lucos.model.migration_cost import move_cost
 from lucos.placement.problem import Problem
 from lucos.resources.messages import Snapshot
-from lucos.resources.repair import breaks_rule, deferred, holding, overloaded, repair_problem, tell_unresolved
-from lucos.resources.schedulers.controlled import Controlled, LoopSettings
+from lucos.resources.repair_problem import (
+    breaks_rule,
+    deferred,
+    holding,
+    overloaded,
+    repair_problem,
+    tell_unresolved,
+)
+from lucos.resources.schedulers.control_loop import Controlled, LoopSettings
 
 Share = Annotated[float, msgspec.Meta(ge=0, le=1)]
 

@@ -14,8 +14,8 @@ from lucos.actors.ports import HYPERVISOR, SOLVER, Warm
 from lucos.model import Resources, VmSpec
 from lucos.model.events import EventKind
 from lucos.overlay import MEMBERSHIP
-from lucos.resources.host import Host
-from lucos.resources.host_settings import HostSettings
+from lucos.resources.host.actor import Host
+from lucos.resources.host.settings import HostSettings
 from lucos.resources.messages import HOST, SCHEDULER, RemindMe, SetDraining
 from lucos.resources.schedulers.dvms import Dvms, DvmsSettings
 from lucos.resources.schedulers.dvms.messages import HandOver

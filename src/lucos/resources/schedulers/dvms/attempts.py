@@ -9,7 +9,7 @@ import msgspec
 from lucos.model import Plan
 from lucos.placement.problem import Budget, Problem
 from lucos.resources.messages import Snapshot
-from lucos.resources.repair import (
+from lucos.resources.repair_problem import (
     drain_problem,
     lack_pct,
     may_overload,

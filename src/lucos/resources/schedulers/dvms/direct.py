@@ -8,9 +8,9 @@ from typing import NamedTuple
 from lucos.model import Instance, Migrate, Node, Plan, PlannedAction, VmState
 from lucos.model.migration_cost import move_cost
 from lucos.placement.constraints import meaning_of
+from lucos.resources.host.snapshots import Room
 from lucos.resources.messages import Snapshot
-from lucos.resources.repair import RepairPolicy, breaks_rule, deferred, overloaded, room_of
-from lucos.resources.snapshots import Room
+from lucos.resources.repair_problem import RepairPolicy, breaks_rule, deferred, overloaded, room_of
 
 _RUNNING = VmState.RUNNING
 _HOLDING = (_RUNNING, VmState.PAUSED)

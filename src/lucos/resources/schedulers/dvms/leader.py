@@ -17,9 +17,16 @@ from lucos.model import Plan
 from lucos.model.events import EventKind
 from lucos.model.migration_cost import favours_replica
 from lucos.plain import counted
-from lucos.resources.execution import Execution, beyond_hosts, nodes_of
 from lucos.resources.messages import SCHEDULER, Snapshot
-from lucos.resources.repair import ANSWER_MARGIN_S, NO_ANSWER, overloaded, short_of, solve_deadline_s, why_not
+from lucos.resources.plan_execution import Execution, beyond_hosts, nodes_of
+from lucos.resources.repair_problem import (
+    ANSWER_MARGIN_S,
+    NO_ANSWER,
+    overloaded,
+    short_of,
+    solve_deadline_s,
+    why_not,
+)
 from lucos.resources.schedulers.dvms.attempts import FEW, Attempts
 from lucos.resources.schedulers.dvms.direct import direct_moves
 from lucos.resources.schedulers.dvms.messages import (
@@ -41,7 +48,7 @@ from lucos.resources.schedulers.dvms.route import Route
 from lucos.resources.schedulers.dvms.steps import Deadline, Step, Tracker, between_tries, in_words, refuse
 
 
-class Leading:
+class Leader:
     """One node's leadership of one ISP; dropped when a newcomer takes over or the partition ends."""
 
     def __init__(self, tracker: Tracker, visit: Visit) -> None:

@@ -9,8 +9,8 @@ from typing import Protocol
 from lucos.actors import Calls, Reminder, World, address
 from lucos.model import Detail, Migrate, PlannedAction
 from lucos.model.events import EventKind
-from lucos.resources.execution import nodes_of
 from lucos.resources.messages import SCHEDULER, Snapshot
+from lucos.resources.plan_execution import nodes_of
 from lucos.resources.schedulers.dvms.messages import Dissolve, HandOver, Isp
 from lucos.resources.schedulers.dvms.neighbours import Neighbours
 from lucos.resources.schedulers.dvms.settings import DvmsSettings

@@ -22,6 +22,7 @@ from lucos.actors.world import Timer
 from lucos.model import Detail, ShutdownNode
 from lucos.model.events import EventKind
 from lucos.overlay.messages import MEMBERSHIP, Attend, MembersChanged, Watch
+from lucos.resources.host.snapshots import AskRoom, Room
 from lucos.resources.messages import (
     HOST,
     SCHEDULER,
@@ -37,9 +38,10 @@ from lucos.resources.messages import (
     Violation,
 )
 from lucos.resources.schedulers.dvms.attempts import FEW
+from lucos.resources.schedulers.dvms.backoff import Pauses
 from lucos.resources.schedulers.dvms.direct import free_pct
 from lucos.resources.schedulers.dvms.grant import ENDED, Grant, Phase, Versions
-from lucos.resources.schedulers.dvms.leader import Leading
+from lucos.resources.schedulers.dvms.leader import Leader
 from lucos.resources.schedulers.dvms.messages import (
     Apply,
     Applying,
@@ -60,10 +62,8 @@ from lucos.resources.schedulers.dvms.messages import (
     Visit,
 )
 from lucos.resources.schedulers.dvms.neighbours import Neighbours
-from lucos.resources.schedulers.dvms.pauses import Pauses
 from lucos.resources.schedulers.dvms.settings import DvmsSettings
 from lucos.resources.schedulers.dvms.steps import Deadline, Led, refuse
-from lucos.resources.snapshots import AskRoom, Room
 
 WAITERS_MAX = 64
 _FOR_LEADER = {Busy, State, Applying}
@@ -75,7 +75,7 @@ class Dvms(Actor):
         self.settings = settings or DvmsSettings()
         self.calls = Calls(world)
         self.grant: Grant | None = None
-        self.leading: Leading | None = None
+        self.leading: Leader | None = None
         self._sequence = int(world.load() or 0)
         self.neighbours = Neighbours(world.node, self.settings.variant)
         self._renewal: Timer | None = None
@@ -222,7 +222,7 @@ class Dvms(Actor):
         self.world.save(str(self._sequence).encode())
         isp = Isp(self.world.node, self._sequence)
         visit = Visit(isp, 0, (), (), (), reason, 0, purpose, self.neighbours.spiral())
-        self.leading = leading = Leading(self, visit)
+        self.leading = leading = Leader(self, visit)
         self.regrant(leading)
         self.report(
             EventKind.PARTITION_STARTED, isp, reason, members=[self.world.node], purpose=purpose.value
@@ -302,7 +302,7 @@ class Dvms(Actor):
             answer = Busy(message.isp, message.version, Holder(here, None, "", ()), True, spare_pct)
             self.world.send(address(leader, SCHEDULER), answer)
             return
-        self.leading = leading = Leading(self, message)
+        self.leading = leading = Leader(self, message)
         self.report(
             EventKind.PARTITION_GROWN, message.isp, f"{here} joins and leads", members=list(leading.members)
         )

@@ -9,9 +9,9 @@ from lucos.actors import World
 from lucos.model import Plan
 from lucos.placement.problem import Problem
 from lucos.resources.messages import Snapshot
-from lucos.resources.repair import repair_problem
+from lucos.resources.repair_problem import repair_problem
 from lucos.resources.schedulers.consolidation import ConsolidationSettings
-from lucos.resources.schedulers.controlled import Controlled, LoopSettings
+from lucos.resources.schedulers.control_loop import Controlled, LoopSettings
 from lucos.resources.schedulers.entropy.packing import Packing
 
 

@@ -1,4 +1,4 @@
-"""One round of the queue's leader: settle (`settling`), decide, plan, record the switch, execute it."""
+"""One round of the queue's leader: settle (`settlement`), decide, plan, record the switch, execute it."""
 
 from __future__ import annotations
 
@@ -15,14 +15,20 @@ from lucos.model import Migrate, Plan, PlannedAction, VeState
 from lucos.model.events import EventKind
 from lucos.placement.problem import Budget, Problem
 from lucos.plain import counted
-from lucos.resources.execution import Execution, beyond_hosts
+from lucos.resources.plan_execution import Execution, beyond_hosts
 from lucos.resources.records import amended
-from lucos.resources.repair import ANSWER_MARGIN_S, disk_causes, solve_deadline_s, tell_unresolved, why_not
+from lucos.resources.repair_problem import (
+    ANSWER_MARGIN_S,
+    disk_causes,
+    solve_deadline_s,
+    tell_unresolved,
+    why_not,
+)
 from lucos.resources.schedulers.queue.packing import Need, Packing
 from lucos.resources.schedulers.queue.policy import Candidate, Decision, decide
 from lucos.resources.schedulers.queue.records import VJOBS, Conflict, QueueRecords, read
 from lucos.resources.schedulers.queue.settings import QueueSettings
-from lucos.resources.schedulers.queue.settling import LeaderMemory, Settling
+from lucos.resources.schedulers.queue.settlement import LeaderMemory, Settlement
 from lucos.resources.schedulers.queue.survey import Survey, VjobView, candidate, never_fits
 from lucos.resources.schedulers.queue.switch import (
     ContextSwitch,
@@ -110,7 +116,7 @@ class Round:
 
     async def _run(self, alive: Iterable[str]) -> float:
         self._queue = await read(self._calls)
-        settling = Settling(self._world, self._calls, self._settings, self._kept, self._queue)
+        settling = Settlement(self._world, self._calls, self._settings, self._kept, self._queue)
         await settling.look(alive)
         self._survey = survey = settling.survey
         if survey.busy and any(job.record.switching for job in survey.jobs):

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from lucos.model import Constraint, Instance, Node, Resources, VeState, Vjob, VmState
 from lucos.resources.messages import Snapshot
-from lucos.resources.repair import holding
+from lucos.resources.repair_problem import holding
 from lucos.resources.schedulers.queue.packing import Need, Packing, within
 from lucos.resources.schedulers.queue.policy import Candidate
 from lucos.resources.schedulers.queue.vjob import VjobRecord

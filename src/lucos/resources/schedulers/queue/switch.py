@@ -29,10 +29,10 @@ from lucos.model import (
 )
 from lucos.placement.live import problem_of, together
 from lucos.placement.problem import UNNAMED, Objective, Problem
-from lucos.resources import anchors
-from lucos.resources.execution import Execution
+from lucos.resources.load import anchors
 from lucos.resources.messages import Executed
-from lucos.resources.repair import drain_problem, holding, parked, repair_problem
+from lucos.resources.plan_execution import Execution
+from lucos.resources.repair_problem import drain_problem, holding, parked, repair_problem
 from lucos.resources.schedulers.queue.packing import Need
 from lucos.resources.schedulers.queue.survey import Survey, VjobView, rules_of
 from lucos.resources.schedulers.queue.vjob import VjobRecord

@@ -20,11 +20,11 @@ from lucos.actors.world import Timer
 from lucos.model.events import EventKind
 from lucos.overlay.messages import MEMBERSHIP, MembersChanged, Watch
 from lucos.resources.records import amend
-from lucos.resources.schedulers.queue.desk import Desk, Request
 from lucos.resources.schedulers.queue.records import HEAD
 from lucos.resources.schedulers.queue.round import Round
 from lucos.resources.schedulers.queue.settings import QueueSettings
-from lucos.resources.schedulers.queue.settling import LeaderMemory
+from lucos.resources.schedulers.queue.settlement import LeaderMemory
+from lucos.resources.schedulers.queue.submissions import Desk, Request
 from lucos.resources.schedulers.queue.vjob import AskQueueClock, Head, QueueChanged, QueueClock
 
 # This many of the lowest names in the view try to lead, as the first may not reach the registry.

@@ -11,7 +11,7 @@ from lucos.model import BootNode, Plan, Resources, ShutdownNode
 from lucos.model.migration_cost import move_cost
 from lucos.placement.problem import Problem
 from lucos.resources.messages import HOST, SCHEDULER, Execute, Executed, Snapshot
-from lucos.resources.repair import repair_problem
+from lucos.resources.repair_problem import repair_problem
 from lucos.resources.schedulers.rounds import Outcome, Result, Round
 from lucos.resources.schedulers.snooze.messages import (
     Charge,

@@ -7,7 +7,7 @@ import msgspec
 from lucos.actors import Message
 from lucos.model import Resources
 from lucos.resources.messages import Snapshot
-from lucos.resources.repair import holding
+from lucos.resources.repair_problem import holding
 from lucos.resources.schedulers.election import Claim
 
 

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Mapping
 from lucos.model import Instance, Migrate, Plan, PlannedAction, Resources, VmState
 from lucos.model.migration_cost import move_cost
 from lucos.resources.messages import Snapshot
-from lucos.resources.repair import deferred
+from lucos.resources.repair_problem import deferred
 from lucos.resources.schedulers.snooze.messages import Charge, charge_of
 
 

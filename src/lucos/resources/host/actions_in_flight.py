@@ -1,0 +1,62 @@
+"""The actions in flight on a node, and the partitions that ordered them."""
+
+from __future__ import annotations
+
+import msgspec
+
+from lucos.resources.host.inventory import Inventory
+from lucos.resources.messages import Executed
+
+ANSWERS_KEPT = 256
+
+Order = tuple[str, int]
+"""Who ordered an action, and the id of that call."""
+
+
+class Flight(msgspec.Struct, frozen=True):
+    """An action under way on a VM of this node. `partition` is "" if no partition ordered it.
+
+    `long`: a move that copies large disks, which may take hours.
+    """
+
+    what: str
+    partition: str
+    destination: str = ""
+    order: Order = ("", 0)
+    brings: bool = False
+    long: bool = False
+
+
+class Flights(dict[str, Flight]):
+    """At most one action per VM. `answers` keeps recent answers, since senders repeat unanswered orders.
+
+    `orders` has the reboots and checkpoints under way, by VM. They leave it where and as it is.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.answers: dict[Order, Executed] = {}
+        self.orders: dict[str, Flight] = {}
+
+    def doing(self, vm: str) -> str:
+        flight = self.get(vm) or self.orders.get(vm)
+        return flight.what if flight else ""
+
+    def keep(self, order: Order, answer: Executed) -> None:
+        self.answers[order] = answer
+        if len(self.answers) > ANSWERS_KEPT:
+            del self.answers[next(iter(self.answers))]
+
+    def counts(self, inventory: Inventory) -> dict[str, int]:
+        """Count actions and incoming VMs by partition; "" counts those without a partition."""
+        counts: dict[str, int] = {}
+        reservations = inventory.reservations
+        for flight in self.values():
+            counts[flight.partition] = counts.get(flight.partition, 0) + 1
+        for reservation in reservations.values():
+            counts[reservation.partition] = counts.get(reservation.partition, 0) + 1
+        # Moves begun before this agent was restarted are known only by the hypervisor.
+        for s in inventory.traits.moving:
+            if (s.incoming and s.spec.id not in reservations) or (s.migrating and s.spec.id not in self):
+                counts[""] = counts.get("", 0) + 1
+        return counts

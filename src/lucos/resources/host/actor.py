@@ -1,0 +1,602 @@
+"""The host actor: monitors this node's VMs, admits new ones and carries out all actions on them.
+
+A VM has at most one action in flight. The hypervisor is the only record of what runs here, so a restarted
+agent finds the VMs again.
+"""
+
+from __future__ import annotations
+
+from collections import ChainMap
+from collections.abc import Callable
+from functools import partial
+
+import msgspec
+
+from lucos.actors import Actor, Calls, Message, Reminder, UnderWay, World, address
+from lucos.actors.attribution import on_behalf
+from lucos.actors.keeping import Attachment
+from lucos.actors.message import actor_of, node_of
+from lucos.actors.ports import (
+    HYPERVISOR,
+    AbortMigration,
+    DomainChanged,
+    LetGo,
+    Perform,
+    Performed,
+    RenewHold,
+    Sample,
+    Sampled,
+    Subscribe,
+)
+from lucos.actors.world import Timer
+from lucos.errors import ErrorKind
+from lucos.model import (
+    Boot,
+    BootNode,
+    Kill,
+    Migrate,
+    Node,
+    Pause,
+    Resume,
+    Shutdown,
+    ShutdownNode,
+    Suspend,
+    Unpause,
+    VmSpec,
+    VmState,
+)
+from lucos.model.events import EventKind
+from lucos.model.migration_cost import migration_limit_s, move_cost
+from lucos.networks.vm_setup import connect
+from lucos.plain import amount
+from lucos.resources.cpu_models import Platforms
+from lucos.resources.host.actions_in_flight import Flight, Flights
+from lucos.resources.host.admission import Admission
+from lucos.resources.host.guest_heartbeat import Heartbeats, Pulse
+from lucos.resources.host.incidents import Risks, tell_change
+from lucos.resources.host.inventory import Inventory
+from lucos.resources.host.orders import Order, Orders
+from lucos.resources.host.settings import HostSettings
+from lucos.resources.host.snapshots import AskRoom, Snapshots
+from lucos.resources.host.volumes import Volumes
+from lucos.resources.leases import Beat, Leases
+from lucos.resources.load.violations import Monitor
+from lucos.resources.messages import (
+    ENVIRONMENTS,
+    HOST,
+    SCHEDULER,
+    Cause,
+    CheckClaim,
+    DriveMeasured,
+    Execute,
+    Executed,
+    Granted,
+    InFlight,
+    Prolong,
+    Purpose,
+    RemindMe,
+    ReservationLapsed,
+    Reserve,
+    Reserved,
+    SetDraining,
+    StepAside,
+    SteppedAside,
+    TakeSnapshot,
+    Unreserve,
+    VolumesPrepared,
+)
+
+# Extra time around an action: admission, libvirt's own calls, an abort.
+MARGIN_S = 30.0
+# How long a reservation lasts if the hypervisor does not see the migration begin.
+RESERVATION_S = 20.0
+_ENDINGS = ("kill", "shutdown")
+
+
+class Tick(Reminder, frozen=True):
+    pass
+
+
+class Ticks:
+    """At most one `Tick` is pending. The first comes at once."""
+
+    def __init__(self, world: World, period_s: float) -> None:
+        self._world = world
+        self._period_s = period_s
+        self._timer: Timer = world.after(0.0, Tick())
+        self._soon = True
+
+    def came(self) -> None:
+        self._soon = False
+
+    def after(self, delay_s: float = 0.0) -> None:
+        """Schedule the next tick after `delay_s`, or within a period if that is longer."""
+        soon = delay_s <= self._period_s
+        if not (soon and self._soon):
+            self._timer.cancel()
+            self._timer, self._soon = self._world.after(max(delay_s, self._period_s), Tick()), soon
+
+
+class Host(Actor):
+    def __init__(self, world: World, settings: HostSettings) -> None:
+        super().__init__(world)
+        self._settings = settings
+        self._calls = Calls(world)
+        self._flights = Flights()
+        self._reservations: dict[str, Callable[[int], Reserve]] = {}  # granted to VMs that move away
+        self._urgent: dict[str, tuple[Execute, str]] = {}  # orders that wait for the abort of a move
+        self._told: dict[str, int] | None = None
+        node = Node(world.node, settings.capacity, settings.site, platform=settings.platform)
+        self._inventory = Inventory(node, settings.room)
+        self._platforms = Platforms(self._calls, node)
+        self._monitor = Monitor(world, self._inventory, settings.monitor)
+        self._leases = Leases(world, self._calls, self._inventory, self._flights, settings.lease)
+        self._volumes = Volumes(world, self._calls, kept=settings.volumes)
+        self._orders = Orders(world, self._calls, self._inventory, self._leases, self._flights, self._volumes)
+        # A guest that reboots, or is saved, may be silent for long.
+        busy = ChainMap(self._flights, self._flights.orders)
+        self._heartbeats = Heartbeats(world, self._calls, self._inventory, busy)
+        self._admission = Admission(
+            world, self._calls, self._inventory, self._flights, self._leases, self._volumes
+        )
+        self._snapshots = Snapshots(
+            self._inventory, self._flights, self._monitor, self._leases, self._heartbeats, settings.volumes
+        )
+        self._risks = Risks(world)
+        self._asked = Sample(0)
+        self._reading = False
+        world.send(HYPERVISOR, Subscribe())
+        self._ticks = Ticks(world, settings.period_s)
+
+    def receive(self, message: Message, sender: str) -> None:
+        if self._calls.settle(message):
+            return
+        match message:
+            case Sampled(call_id=call_id) if call_id == self._asked.call_id:
+                self._sampled(message)
+                self._wait()
+            case Beat():
+                self._leases.beat()
+            case Tick() if self._settings.notices:
+                self._ticks.came()
+                self._monitor.quiet = False
+                self._inventory.expire(self.world.now_s())
+                self._look()
+                self._tell_flights()
+                self._wait()
+            case Tick():
+                self.world.after(self._settings.period_s, Tick())
+                if not self._reading:
+                    self._reading = True
+                    self._calls.ask(HYPERVISOR, Sample, 10.0, self._read)
+            case RemindMe(after_s=after_s):
+                if self._settings.notices and self._monitor.steady and not self._inventory.awaited():
+                    self._ticks.after(after_s)
+                    self._monitor.quiet = True
+            case Granted(partition=partition):
+                self._admission.granted = partition
+            case DomainChanged():
+                self._domain_changed(message)
+            case DriveMeasured():
+                self._inventory.drive.measured(message, self._inventory.coming_mib())
+                self._risks.tell(message, self._inventory)
+            case CheckClaim(vm=vm):
+                self._leases.check(vm)
+            case Pulse(vm=vm):
+                self._heartbeats.beat(vm)
+            case TakeSnapshot(call_id=call_id):
+                self.world.send(
+                    sender, self._snapshots.take(call_id, self.world.now_s(), self._admission.granted)
+                )
+            case AskRoom(call_id=call_id):
+                self.world.send(sender, self._snapshots.room(call_id, self.world.now_s()))
+            case Execute():
+                self._execute(message, sender)
+            case Reserve():
+                self._reserve(message, sender)
+                if self._settings.notices and self._volumes.kept:
+                    self._ticks.after()  # no reading comes if the VM does not, and its volumes would wait
+            case Prolong(vm=vm, lease_s=lease_s) if vm in self._inventory.reservations:
+                kept = self._inventory.reservations
+                kept[vm] = msgspec.structs.replace(kept[vm], expires_s=self.world.now_s() + lease_s)
+            case Prolong(vm=vm) if self._inventory.get(vm) is None:
+                self.world.send(sender, ReservationLapsed(vm))
+            case ReservationLapsed(vm=vm):
+                self._reserve_again(vm, node_of(sender))
+            case Unreserve(vm=vm):
+                if self._inventory.reservations.pop(vm, None):
+                    self._leases.ended(vm)
+                    self._tell_flights()
+            case SetDraining():
+                self._set_draining(message, sender)
+            case StepAside(call_id=call_id):
+                self._step_aside(call_id, sender)
+            case _ if isinstance(message, Order):
+                self._orders.take(message, sender)
+            case LetGo() | RenewHold():
+                self.world.send(HYPERVISOR, message)
+            case _:
+                pass
+
+    @property
+    def violation(self) -> str:
+        """What is wrong with the node now, "" when nothing."""
+        return self._monitor.violation
+
+    # --- monitoring ----------------------------------------------------------------------------------
+
+    def _read(self, answer: Sampled | None) -> None:
+        self._reading = False
+        self._sampled(answer)
+
+    def _sampled(self, answer: Sampled | None) -> None:
+        if answer is None or answer.error:
+            why = "the hypervisor did not answer in time" if answer is None else answer.error
+            self.world.emit(EventKind.HYPERVISOR_SILENT, self.world.node, why)
+            return
+        self._inventory.update(answer, self.world.now_s())
+        self._leases.look()
+        self._platforms.tell()
+        self._heartbeats.look()
+        self._look()
+        self._tell_flights()
+
+    def _wait(self) -> None:
+        """Ask the port to report changes. Also tick each period while time alone can change the verdict."""
+        # Reuse the call id, since answers to it may be in transit.
+        number = self._asked.call_id or self._calls.number()
+        question = Sample(number, self._settings.period_s, self._monitor.calm_pct)
+        if question != self._asked:
+            self._asked = question
+            self.world.send(HYPERVISOR, question)
+        if not (self._monitor.calm or self._monitor.quiet) or self._inventory.awaited():
+            self._ticks.after()
+
+    def _look(self) -> None:
+        self._monitor.look(self._flights, bool(self._admission.granted))
+
+    def _domain_changed(self, message: DomainChanged) -> None:
+        vm = message.vm
+        silent = self._heartbeats.changed(vm, message.change)
+        match message.change:
+            case "arrived":
+                self._inventory.arrived(vm, message.spec, self.world.now_s())
+            case "left" | "stopped" | "crashed" as how:
+                told = how == "left" or (vm in self._flights and self._flights[vm].what in _ENDINGS)
+                self._leases.ended(vm, "" if told else silent or how)
+                self._inventory.gone(vm, self.world.now_s())
+                self._monitor.park(vm, False)
+            case "migration-failed":
+                self._inventory.never_came(vm, self.world.now_s())
+                if self._inventory.get(vm) is None:
+                    self._leases.ended(vm)
+            case _:
+                pass
+        tell_change(self.world, message, here=bool(self._inventory.get(vm)), asked=vm in self._flights)
+        self._tell_flights()
+
+    # --- actions in flight ---------------------------------------------------------------------------
+
+    def _tell_flights(self) -> None:
+        self._volumes.settle(self._inventory.reservations)
+        counts = self._flights.counts(self._inventory)
+        if counts != self._told:
+            self._told = counts
+            self.world.send(SCHEDULER, InFlight(counts))
+
+    def _execute(self, order: Execute, sender: str) -> None:
+        vm, call = order.action.vm, (sender, order.call_id)
+        if order.call_id and call in self._flights.answers:
+            self.world.send(sender, self._flights.answers[call])
+            return
+        if order.call_id and vm in self._flights and self._flights[vm].order == call:
+            self.world.send(sender, UnderWay(order.call_id))
+            return
+        if self._interrupts(order) and self._urgent.setdefault(vm, (order, sender)) == (order, sender):
+            self.world.send(HYPERVISOR, AbortMigration(vm))
+            return
+        refusal = self._admission.objection(order)
+        if refusal:
+            absent = isinstance(order.action, Kill) and not (vm in self._flights or self._inventory.get(vm))
+            kind = ErrorKind.UNKNOWN_OBJECT if absent else ErrorKind.REFUSED
+            self.world.send(sender, Executed(order.call_id, False, refusal, kind))
+            return
+        destination = order.action.destination if isinstance(order.action, Migrate) else ""
+        what = type(order.action).__name__.lower()
+        self._flights[vm] = Flight(what, order.partition, destination, call, order.brings)
+        self._tell_flights()
+        if isinstance(order.action, Suspend) and self._orders.closing:
+            self._leases.lengthen()
+        if isinstance(order.action, Migrate):
+            self._migrate(order, order.action, sender)
+        else:
+            waking = isinstance(order.action, BootNode)
+            timeout_s = self._settings.wake_timeout_s if waking else self._settings.action_timeout_s
+
+            def claim(spec: VmSpec | None) -> None:
+                settled = msgspec.structs.replace(order, spec=spec)
+                self._claimed(settled, sender, partial(self._perform, settled, sender, timeout_s, None))
+
+            if isinstance(order.action, Boot) and order.spec is not None:
+                self._platforms.settle(order.spec, claim)
+            else:
+                claim(order.spec)
+
+    def _interrupts(self, order: Execute) -> bool:
+        """Whether the order ends its VM's move: it says that the VM is to stay, or cannot wait for hours."""
+        action, flight = order.action, self._flights.get(order.action.vm)
+        if flight is None or not flight.destination or order.partition:
+            return False
+        stays = isinstance(action, Migrate) and action.destination == self.world.node
+        return stays or (flight.long and isinstance(action, Kill | Shutdown | Pause))
+
+    def _claimed(self, order: Execute, sender: str, then: Callable[[dict[str, Attachment]], None]) -> None:
+        """Before a boot or resume: connect the VM's network, own it if it is leased, and open its volumes."""
+        vm, sample = order.action.vm, self._inventory.get(order.action.vm)
+        spec = order.spec or (sample.spec if sample else None)
+        if spec is None or not isinstance(order.action, Boot | Resume):
+            then({})
+            return
+
+        def prepared(answer: VolumesPrepared) -> None:
+            if answer.error:
+                self._finish(
+                    order,
+                    sender,
+                    Performed(order.call_id, False, answer.error, ErrorKind.REFUSED),
+                    answer.kind,
+                )
+            else:
+                then(answer.volumes)
+
+        def claimed(why: str, kind: ErrorKind = ErrorKind.REFUSED) -> None:
+            # The queue keeps track of the VMs of its jobs, whose disks are all fresh.
+            if why or (spec.fresh and not spec.disks and actor_of(sender) != ENVIRONMENTS):
+                prepared(VolumesPrepared(0, error=why, kind=kind))
+            else:
+                purpose = Purpose.OPEN if order.brings else Purpose.RESUME
+                self._volumes.prepare(purpose, spec, prepared, image=order.image)
+
+        def connected(why: str) -> None:
+            if why or not spec.leased:
+                claimed(why)
+            else:
+                self._leases.begin(vm, claimed)
+
+        if isinstance(order.action, Resume):
+            self._inventory.loading[vm] = spec
+        connect(self._calls, spec, connected)
+
+    def _migrate(self, order: Execute, action: Migrate, sender: str) -> None:
+        sample = self._inventory.get(action.vm)
+        assert sample is not None  # `Admission.objection` checked
+        instance = self._inventory.instance(sample, self.world.now_s())
+        cost = move_cost(instance, action.destination)
+        self._flights[action.vm] = msgspec.structs.replace(self._flights[action.vm], long=cost.large)
+
+        def reserved(answer: Reserved | None) -> None:
+            if answer and answer.ok and not answer.tracks:
+                self._volumes.prepare(Purpose.UNTRACK, sample.spec, lambda done: begin(answer, done.error))
+            else:
+                begin(answer, answer.error if answer else f"{action.destination} does not answer")
+
+        def begin(answer: Reserved | None, refusal: str) -> None:
+            if answer and answer.ok and not refusal:
+                text = f"{action.source} -> {action.destination}: {order.cause}"
+                if cost.large:
+                    text += f"; copies {amount(cost.disk_mib << 20)} of disk"
+                on_behalf(self.world, order.by).emit(
+                    EventKind.MIGRATION_START,
+                    action.vm,
+                    text,
+                    source=action.source,
+                    destination=action.destination,
+                    reason=order.cause,
+                    partition=order.partition,
+                )
+                # The part of the disks that is there by then takes its room already.
+                self._reservations[action.vm] = partial(reserve, disk_mib=msgspec.UNSET)
+                cap_mibps = self._settings.bandwidth_mibps
+                limit_s = migration_limit_s(sample.spec.memory_mib, cap_mibps)
+                self._perform(order, sender, self._settings.migration_timeout_s or limit_s, answer)
+                return
+            self._finish(order, sender, Performed(order.call_id, False, refusal, ErrorKind.REFUSED))
+
+        spec = msgspec.structs.replace(sample.spec, vendor=self._inventory.node.platform.vendor)
+        reserve = partial(
+            Reserve,
+            spec=spec,
+            demand=instance.demand,
+            source=self.world.node,
+            partition=order.partition,
+            lease_s=RESERVATION_S,
+            overbook=order.overbook,
+            disk_mib=cost.disk_mib or msgspec.UNSET,
+        )
+        there = address(action.destination, HOST)
+        self._calls.ask(there, reserve, self._settings.reserve_timeout_s, reserved)
+
+    def _reserve_again(self, vm: str, destination: str) -> None:
+        """The VM must not arrive where nobody expects it: that host would not own it, nor its volumes."""
+        flight = self._flights.get(vm)
+        if flight is None or flight.destination != destination or vm not in self._reservations:
+            return
+        reserve = self._reservations.pop(vm)
+
+        def reserved(answer: Reserved | None) -> None:
+            if self._flights.get(vm) is flight:
+                self._reservations[vm] = reserve
+                if not (answer and answer.ok):
+                    why = answer.error if answer else "it does not answer"
+                    self.world.emit(
+                        EventKind.MIGRATION_PROGRESS, vm, f"{destination} has no place for it now: {why}"
+                    )
+                    self.world.send(HYPERVISOR, AbortMigration(vm))
+
+        self._calls.ask(address(destination, HOST), reserve, self._settings.reserve_timeout_s, reserved)
+
+    def _perform(
+        self,
+        order: Execute,
+        sender: str,
+        timeout_s: float,
+        destination: Reserved | None = None,
+        volumes: dict[str, Attachment] | None = None,
+    ) -> None:
+        if order.brings and order.spec is not None:
+            self._inventory.demands.booted(order.spec, self.world.now_s())
+        vm, limit_s = order.action.vm, timeout_s
+        if isinstance(order.action, Shutdown) and (sample := self._inventory.get(vm)):
+            limit_s = order.shutdown_s or sample.spec.shutdown_timeout_s
+
+        def told(progress: str) -> None:
+            self.world.emit(
+                EventKind.MIGRATION_PROGRESS if destination else EventKind.VM_PROGRESS, vm, progress
+            )
+            if destination and destination.prolongs and isinstance(order.action, Migrate):
+                # Large disks take hours to copy, before any memory is sent.
+                self.world.send(address(order.action.destination, HOST), Prolong(vm, RESERVATION_S))
+            if vm in self._urgent:  # the first abort may have come between two steps
+                self.world.send(HYPERVISOR, AbortMigration(vm))
+
+        self._calls.ask(
+            HYPERVISOR,
+            lambda call_id: Perform(
+                call_id,
+                order.action,
+                order.spec,
+                destination.migration_address if destination else "",
+                self._settings.bandwidth_mibps,
+                limit_s,
+                order.force,
+                order.image,
+                destination is not None and destination.post_copy and self._settings.post_copy,
+                volumes or {},
+            ),
+            timeout_s + MARGIN_S,
+            lambda answer: self._finish(order, sender, answer),
+            told=told,
+        )
+
+    def _finish(
+        self, order: Execute, sender: str, answer: Performed | None, cause: Cause = msgspec.UNSET
+    ) -> None:
+        vm, action, unsure = order.action.vm, order.action, answer is None or answer.unsure
+        self._flights.pop(vm, None)
+        self._reservations.pop(vm, None)
+        self._inventory.loading.pop(vm, None)
+        if answer is None:
+            answer = Performed(
+                order.call_id, False, "the hypervisor gave no answer in time", ErrorKind.OPERATION_FAILED
+            )
+        what = type(action).__name__.lower()
+        world = on_behalf(self.world, order.by)
+        self._volumes.done(vm, failed=not (answer.ok or unsure))
+        if isinstance(action, Migrate):
+            if answer.ok:
+                self._leases.ended(vm)
+                self._inventory.gone(vm, self.world.now_s())
+                text = f"on {action.destination} after {answer.duration_s:.1f} s"
+                text += f", frozen for {answer.downtime_ms:.0f} ms"
+            else:
+                self._leases.check(vm)
+                self.world.send(address(action.destination, HOST), Unreserve(vm))
+                text = f"{action.source} -> {action.destination}: {answer.error}"
+            world.emit(
+                EventKind.MIGRATION_END if answer.ok else EventKind.MIGRATION_FAILED,
+                vm,
+                text,
+                source=action.source,
+                destination=action.destination,
+                reason=order.cause,
+                duration_s=answer.duration_s,
+                downtime_ms=answer.downtime_ms,
+                partition=order.partition,
+            )
+        else:
+            if answer.ok and what in _ENDINGS:
+                self._leases.ended(vm)
+                self._inventory.gone(vm, self.world.now_s())
+            elif not answer.ok and order.brings:
+                self._leases.ended(vm)
+            elif answer.ok and order.brings and order.spec is not None:
+                self._inventory.booted(order.spec, self.world.now_s())
+                if isinstance(action, Resume):  # it was read as suspended while its memory came in
+                    self._inventory.turned(vm, VmState.RUNNING, self.world.now_s())
+            elif answer.ok and isinstance(action, Pause | Unpause):
+                state = VmState.PAUSED if isinstance(action, Pause) else VmState.RUNNING
+                self._inventory.turned(vm, state, self.world.now_s())
+            elif answer.ok and isinstance(action, Suspend | Resume):
+                asleep = isinstance(action, Suspend)
+                self._inventory.turned(
+                    vm, VmState.SLEEPING if asleep else VmState.RUNNING, self.world.now_s()
+                )
+                # Without `rest`, a plan suspended the VM only to make room.
+                self._monitor.park(vm, asleep and not order.rest)
+            elif answer.ok and isinstance(action, BootNode | ShutdownNode):
+                self._monitor.switch(isinstance(action, BootNode))
+                self.world.emit(
+                    EventKind.NODE_AWAKE if isinstance(action, BootNode) else EventKind.NODE_STANDBY,
+                    self.world.node,
+                    order.cause,
+                )
+            if answer.ok and isinstance(action, Boot | Resume) and (order.overbook or order.returns):
+                self._admission.tell_overload(vm)
+            text = f"{order.cause}{'' if answer.ok else ': ' + answer.error}"
+            if answer.note:
+                text += f": {answer.note}"
+            if vm and not isinstance(action, BootNode | ShutdownNode):
+                world.emit(EventKind(f"vm.{what}" if answer.ok else f"vm.{what}-failed"), vm, text)
+        times = answer.duration_s, answer.downtime_ms
+        why = answer.error, answer.kind
+        executed = Executed(
+            order.call_id, answer.ok, *why, *times, unsure=unsure, note=answer.note, cause=cause
+        )
+        self._flights.keep((sender, order.call_id), executed)
+        self.world.send(sender, executed)
+        self._tell_flights()
+        if urgent := self._urgent.pop(vm, None):
+            self._execute(*urgent)
+
+    # --- requests from other actors --------------------------------------------------------------------
+
+    def _reserve(self, request: Reserve, sender: str) -> None:
+        def admitted(error: str) -> None:
+            self._tell_flights()
+            settings = self._settings
+            self.world.send(
+                sender,
+                Reserved(
+                    request.call_id,
+                    not error,
+                    error,
+                    settings.migration_address,
+                    settings.post_copy,
+                    prolongs=True,
+                    tracks=self._volumes.kept,
+                ),
+            )
+
+        def traced(spec: VmSpec) -> None:
+            self._admission.reserve(msgspec.structs.replace(request, spec=spec), admitted)
+
+        self._platforms.trace(request.spec, request.source, traced)
+
+    def _step_aside(self, call_id: int, sender: str) -> None:
+        def done(lasts_s: float, error: str) -> None:
+            leased = sum(sample.spec.leased for sample in self._inventory.present())
+            self.world.send(sender, SteppedAside(call_id, leased, lasts_s, error))
+
+        self._leases.step_aside(done)
+
+    def _set_draining(self, order: SetDraining, sender: str) -> None:
+        if order.closing:
+            self._monitor.close()
+            self._orders.close()
+        elif order.draining != self._inventory.node.draining:
+            self._monitor.drain(order.draining)
+            kind = EventKind.NODE_DRAINING if order.draining else EventKind.NODE_UNDRAINED
+            text = "all its VMs leave" if order.draining else "takes VMs again"
+            on_behalf(self.world, order.by).emit(kind, self.world.node, text)
+        self.world.send(sender, Executed(order.call_id, True))
+        self._look()

@@ -1,0 +1,146 @@
+"""Decides whether an action may start on this host, and whether a VM may come.
+
+Concurrent requests meet here. Capacity and rules must hold with all earlier reservations counted.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from msgspec import UNSET
+
+from lucos.actors import Calls, World
+from lucos.errors import ErrorKind
+from lucos.model import BootNode, Migrate, Resources, Resume, ShutdownNode, Suspend
+from lucos.model.events import EventKind
+from lucos.model.overload import overload_of
+from lucos.networks.vm_setup import connect
+from lucos.resources.host.actions_in_flight import Flights
+from lucos.resources.host.inventory import Inventory, Reservation
+from lucos.resources.host.volumes import Volumes
+from lucos.resources.leases import Leases
+from lucos.resources.load.demand import expected_cpu_pct
+from lucos.resources.messages import Execute, Purpose, Reserve, VolumesPrepared
+
+NO_SLEEP = "was adopted and cannot be suspended: libvirt may start it from its disk meanwhile"
+
+
+class Admission:
+    """Admits actions and incoming VMs. `granted` is the ISP whose plan runs here; "" if none."""
+
+    def __init__(
+        self,
+        world: World,
+        calls: Calls,
+        inventory: Inventory,
+        flights: Flights,
+        leases: Leases,
+        volumes: Volumes,
+    ) -> None:
+        self._world = world
+        self._calls = calls
+        self._inventory = inventory
+        self._flights = flights
+        self._leases = leases
+        self._volumes = volumes
+        self.granted = ""
+
+    def objection(self, order: Execute) -> str:
+        """Why the action cannot start now; empty when it can."""
+        vm = order.action.vm
+        flight = self._flights.get(vm)
+        if flight is not None:
+            return f"{vm} is busy: {flight.what} is under way"
+        if self._outside(order.partition):
+            return f"{self._world.node} has left partition {order.partition}"
+        if isinstance(order.action, BootNode | ShutdownNode):
+            return self._switching_objection(order.action)
+        sample = self._inventory.get(vm)
+        if order.brings:
+            if sample is not None or vm in self._inventory.reservations:
+                return f"{vm} is already on {self._world.node}"
+            if order.spec is None:
+                return f"{vm} cannot begin without its description"
+            if order.spec.adopted and self._inventory.others.runs(order.spec.adopted.name):
+                return ""
+            expected = Resources(expected_cpu_pct(order.spec.workload), order.spec.memory_mib)
+            return self._inventory.no_room(order.spec, expected, self._world.now_s(), overbook=order.overbook)
+        if sample is None or sample.incoming:
+            return f"{vm} is not on {self._world.node}"
+        if isinstance(order.action, Migrate) and order.action.destination == self._world.node:
+            return f"{vm} is on {self._world.node} already"
+        if isinstance(order.action, Suspend) and sample.spec.adopted:
+            return f"{vm} {NO_SLEEP}"
+        if isinstance(order.action, Migrate) and sample.spec.adopted and sample.spec.adopted.stays:
+            return f"{vm} cannot leave {self._world.node}: {sample.spec.adopted.stays}"
+        if isinstance(order.action, Resume) and order.returns:
+            if sample.spec.adopted and self._inventory.others.runs(sample.spec.adopted.name):
+                return ""
+            return self._inventory.no_memory(sample.spec)
+        if isinstance(order.action, Resume):
+            now_s = self._world.now_s()
+            demand = self._inventory.instance(sample, now_s).demand
+            return self._inventory.no_room(sample.spec, demand, now_s, overbook=order.overbook)
+        return ""
+
+    def tell_overload(self, vm: str) -> None:
+        """Emit `node.overbooked` if CPU is short here now that `vm` has been admitted."""
+        inventory, here = self._inventory, self._world.node
+        load_pct = (inventory.load(self._world.now_s()) + inventory.reserved()).cpu_pct
+        capacity_pct = inventory.capacity().cpu_pct if inventory.ruled else inventory.node.capacity.cpu_pct
+        if over := overload_of(here, load_pct, capacity_pct):
+            data = {"load_pct": over.load_pct, "capacity_pct": over.capacity_pct}
+            self._world.emit(EventKind.NODE_OVERBOOKED, here, f"with {vm}, {over}", vm=vm, **data)
+
+    def _switching_objection(self, action: BootNode | ShutdownNode) -> str:
+        here, wanted = self._world.node, isinstance(action, BootNode)
+        if self._inventory.node.online is wanted:
+            return f"{here} is {'awake' if wanted else 'in standby'} already"
+        if not wanted and (self._inventory.samples() or self._inventory.reservations):
+            return f"{here} holds VMs, or expects some"
+        return ""
+
+    def _outside(self, partition: str) -> bool:
+        return partition not in ("", self.granted)
+
+    def reserve(self, request: Reserve, then: Callable[[str], None]) -> None:
+        """Reserve room for an incoming VM. Calls `then` with the reason for a refusal, or with ""."""
+        vm, inventory = request.spec.id, self._inventory
+        disk_mib = 0 if request.disk_mib is UNSET else request.disk_mib
+        if self._outside(request.partition):
+            error = f"{self._world.node} has left partition {request.partition}"
+        elif vm in inventory.reservations or inventory.get(vm) is not None:
+            error = f"{vm} is already on its way to or on {self._world.node}"
+        else:
+            now_s = self._world.now_s()
+            error = inventory.no_room(request.spec, request.demand, now_s, overbook=request.overbook)
+            error = error or inventory.no_drive(vm, disk_mib)
+        if error:
+            then(error)
+            return
+        expires_s = self._world.now_s() + request.lease_s
+        inventory.reservations[vm] = Reservation(
+            request.spec, request.demand, request.partition, expires_s, disk_mib
+        )
+
+        def prepared(answer: VolumesPrepared) -> None:
+            if answer.error:
+                inventory.reservations.pop(vm, None)
+                self._leases.ended(vm)
+            elif request.overbook:
+                self.tell_overload(vm)
+            then(answer.error)
+
+        def claimed(why: str, kind: ErrorKind = ErrorKind.REFUSED) -> None:
+            if why:
+                prepared(VolumesPrepared(0, error=why, kind=kind))
+            else:
+                self._volumes.prepare(Purpose.EXPECT, request.spec, prepared, source=request.source)
+
+        def connected(why: str) -> None:
+            if why or not request.spec.leased:
+                claimed(why)
+            else:
+                self._leases.expect(vm, request.source, claimed)
+
+        connect(self._calls, request.spec, connected)

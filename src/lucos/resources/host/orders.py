@@ -1,0 +1,183 @@
+"""Checks orders for VMs that stay on this host, and forwards them to the hypervisor."""
+
+from __future__ import annotations
+
+from msgspec.structs import astuple, replace
+
+from lucos.actors import Calls, UnderWay, World
+from lucos.actors.attribution import on_behalf
+from lucos.actors.message import actor_of
+from lucos.actors.ports import (
+    HYPERVISOR,
+    Checkpoint,
+    CutPower,
+    GiveBack,
+    Hold,
+    LetGo,
+    Performed,
+    Reboot,
+    RunCommand,
+    SetSpec,
+    SetWorkload,
+)
+from lucos.errors import ErrorKind
+from lucos.model.events import EventKind
+from lucos.model.vm.data_disk import OF_DISK
+from lucos.networks.messages import NETWORKS, Described
+from lucos.resources.host.actions_in_flight import Flight, Flights
+from lucos.resources.host.inventory import Inventory
+from lucos.resources.host.volumes import Volumes
+from lucos.resources.leases import Leases
+from lucos.resources.messages import Executed, Purpose, VolumesPrepared
+
+SILENCE_S = 330.0
+"""How long a host may say nothing of an order. Those of earlier releases are silent until they answer."""
+FLUSH_MAX_S = 300.0
+"""A `Hold` fails after this long. Nothing measures a flush, and the VE's other VMs stand still meanwhile."""
+# Time for the guest agent to answer.
+COMMAND_MARGIN_S = 30.0
+# How long the hypervisor may say nothing of an order.
+_TIMEOUTS_S = {SetWorkload: 20, Hold: 20, Checkpoint: 90, Reboot: 90, GiveBack: 10, SetSpec: 30, CutPower: 10}
+# The API of earlier releases asks from such an address, and would take `UnderWay` for the answer.
+_IMPATIENT = "ask-"
+
+Order = SetSpec | SetWorkload | Hold | Checkpoint | GiveBack | Reboot | RunCommand | CutPower
+
+
+class Orders:
+    """Answers each order with one `Executed`, and passes its progress on until then."""
+
+    def __init__(
+        self,
+        world: World,
+        calls: Calls,
+        inventory: Inventory,
+        leases: Leases,
+        flights: Flights,
+        volumes: Volumes,
+    ) -> None:
+        self._under_way = flights.orders
+        self._world = world
+        self._calls = calls
+        self._inventory = inventory
+        self._leases = leases
+        self._volumes = volumes
+        self._holds: dict[str, int] = {}  # by VM, until its `Checkpoint`
+        self.closing = False
+
+    def close(self) -> None:
+        """The host shuts down. A VM that is held could neither move nor be suspended."""
+        self.closing = True
+        for vm, hold in self._holds.items():
+            self._world.send(HYPERVISOR, LetGo(vm, hold))
+        self._holds.clear()
+
+    def take(self, order: Order, sender: str) -> None:
+        vm = order.spec.id if isinstance(order, SetSpec) else order.vm
+        sample = self._inventory.get(vm)
+        if sample is None:
+            error = f"{vm} is not on {self._world.node}"
+            self._world.send(sender, Executed(order.call_id, False, error, ErrorKind.UNKNOWN_OBJECT))
+            return
+        if sample.spec.adopted and isinstance(order, SetWorkload | Hold | Checkpoint):
+            what = "takes no workload" if isinstance(order, SetWorkload) else "has no checkpoints"
+            error = f"{vm} {what}: it was adopted from libvirt, with a disk that is no image of the LUC"
+            self._world.send(sender, Executed(order.call_id, False, error, ErrorKind.REFUSED))
+            return
+        if self.closing and isinstance(order, Hold):
+            error = f"{self._world.node} shuts down"
+            self._world.send(sender, Executed(order.call_id, False, error, ErrorKind.REFUSED))
+            return
+        if isinstance(order, Hold):
+            self._holds = {each: hold for each, hold in self._holds.items() if self._inventory.get(each)}
+            self._holds[vm] = order.hold
+        elif isinstance(order, Checkpoint) and self._holds.get(vm) == order.hold:
+            del self._holds[vm]
+
+        call_id, began_s = 0, self._world.now_s()
+        flight = Flight("checkpoint" if isinstance(order, Hold) else type(order).__name__.lower(), "")
+        if isinstance(order, Reboot | Hold | Checkpoint):
+            self._under_way.setdefault(vm, flight)
+
+        def told(progress: str) -> None:
+            if vm in self._under_way or isinstance(order, SetSpec):
+                self._world.emit(EventKind.VM_PROGRESS, vm, progress)
+            if isinstance(order, Hold) and self._world.now_s() > began_s + FLUSH_MAX_S:
+                self._calls.forget(call_id)
+                error = f"its disks have not taken its writes within {FLUSH_MAX_S:g} s"
+                done(Performed(order.call_id, False, error, ErrorKind.OPERATION_FAILED))
+            elif not actor_of(sender).startswith(_IMPATIENT):
+                self._world.send(sender, UnderWay(order.call_id))
+
+        def done(answer: Performed | None) -> None:
+            if self._under_way.get(vm) is flight:
+                del self._under_way[vm]
+            if answer is None:
+                error = f"{vm}: no answer within {timeout_s:g} s"
+                answer = Performed(order.call_id, False, error, ErrorKind.OPERATION_FAILED)
+            elif answer.ok:
+                self._note(order, answer)
+            if gets_lease:
+                self._leases.newly_leased.discard(vm)
+            if isinstance(order, SetSpec):
+                self._volumes.done(vm, failed=not answer.ok)
+                self._volumes.changed()
+            executed = replace(Executed(*astuple(answer)), call_id=order.call_id, duration_s=0.0)
+            self._world.send(sender, executed)
+
+        def prepared(answer: VolumesPrepared) -> None:
+            nonlocal call_id
+            if answer.error:
+                done(Performed(order.call_id, False, answer.error, ErrorKind.REFUSED))
+            else:
+                ready = replace(order, volumes=answer.volumes) if isinstance(order, SetSpec) else order
+                call_id = self._calls.ask(
+                    HYPERVISOR, lambda c: replace(ready, call_id=c), timeout_s, done, told=told
+                )
+
+        def claimed(why: str, kind: ErrorKind = ErrorKind.REFUSED) -> None:
+            had = {disk.name for disk in sample.spec.disks}
+            new = tuple(disk.kept for disk in spec.disks if disk.name not in had)
+            if why or not new or (isinstance(order, SetSpec) and order.only and "disks" not in order.only):
+                prepared(VolumesPrepared(0, error=why, kind=kind))
+            else:
+                self._volumes.prepare(Purpose.OPEN, spec, prepared, only=new, asker=(sender, order.call_id))
+
+        timeout_s = _timeout_s(order)
+        spec = order.spec if isinstance(order, SetSpec) else sample.spec
+        gets_lease = spec.leased and not sample.spec.leased
+        if spec.memory_mib > sample.spec.memory_mib and (why := self._inventory.no_memory(spec)):
+            claimed(why)
+        elif gets_lease:
+            # Without an ownership record the VM would be frozen.
+            self._leases.newly_leased.add(vm)
+            self._leases.begin(vm, claimed)
+        else:
+            claimed("")
+
+    def _note(self, order: Order, answer: Performed) -> None:
+        match order:
+            case SetWorkload(vm=vm, workload=workload):
+                # The warm-up assumption was about the former workload.
+                self._inventory.demands.assume(vm, 0.0, 0.0)
+                self._inventory.loaded(vm, workload)
+                on_behalf(self._world, order.by).emit(EventKind.VM_WORKLOAD, vm, f"workload {workload}")
+            case Checkpoint(vm=vm, disk=disk):
+                image = f"{disk}{OF_DISK}" if disk else vm
+                text = f"version {answer.version} of image {image}" + (answer.note and f", {answer.note}")
+                on_behalf(self._world, order.by).emit(
+                    EventKind.VM_CHECKPOINT, vm, text, version=answer.version
+                )
+            case SetSpec(spec=spec):
+                self._inventory.redescribed(spec, self._world.now_s())
+                if spec.interface or spec.links:
+                    self._world.send(NETWORKS, Described(spec))
+            case GiveBack(vm=vm):
+                self._inventory.given_back(vm, self._world.now_s())
+                self._world.emit(EventKind.VM_RELEASED, vm, "it runs on, as a VM of libvirt")
+            case _:
+                pass
+
+
+def _timeout_s(order: Order) -> float:
+    return order.for_s + COMMAND_MARGIN_S if isinstance(order, RunCommand) else _TIMEOUTS_S[type(order)]

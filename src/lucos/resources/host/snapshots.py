@@ -1,0 +1,85 @@
+"""Builds a host's reports: all its VMs, or only its free capacity."""
+
+from __future__ import annotations
+
+from lucos.actors import Message
+from lucos.resources.host.actions_in_flight import Flights
+from lucos.resources.host.guest_heartbeat import Heartbeats
+from lucos.resources.host.inventory import Inventory
+from lucos.resources.leases import Leases
+from lucos.resources.load.violations import Monitor
+from lucos.resources.messages import Snapshot, VmView
+
+
+class AskRoom(Message, frozen=True):
+    """Ask the host actor for the sums of its CPU; answered by `Room`."""
+
+    call_id: int
+
+
+class Room(Message, frozen=True):
+    """The VMs of the host want `load_pct`, and may use `capacity_pct`."""
+
+    call_id: int
+    capacity_pct: float
+    load_pct: float
+
+
+class Snapshots:
+    """Part of the host actor."""
+
+    def __init__(
+        self,
+        inventory: Inventory,
+        flights: Flights,
+        monitor: Monitor,
+        leases: Leases,
+        heartbeats: Heartbeats,
+        tracks: bool,
+    ) -> None:
+        self._tracks = tracks
+        self._inventory = inventory
+        self._flights = flights
+        self._monitor = monitor
+        self._leases = leases
+        self._heartbeats = heartbeats
+
+    def room(self, call_id: int, now_s: float) -> Room:
+        inventory = self._inventory
+        capacity = inventory.capacity() if inventory.ruled else inventory.node.capacity
+        return Room(call_id, capacity.cpu_pct, inventory.load(now_s).cpu_pct)
+
+    def take(self, call_id: int, now_s: float, granted: str) -> Snapshot:
+        inventory, flights, parked = self._inventory, self._flights, self._monitor.parked
+        views = []
+        for sample in inventory.samples():
+            if not sample.incoming:
+                spec = sample.spec
+                view = VmView(
+                    inventory.instance(sample, now_s),
+                    inventory.demands.of(spec.id, now_s)[1],
+                    sample.workload or spec.workload,
+                    flights[spec.id].destination if flights and spec.id in flights else "",
+                    spec.id in parked,
+                    spec.leased and not self._leases.holds(spec.id),
+                    sample.trouble,
+                    flights.doing(spec.id) if flights or flights.orders else "",
+                    no_heartbeat=self._heartbeats.note(spec.id),
+                    at_risk=inventory.drive.at_risk(spec.id),
+                    replicas=tuple(inventory.drive.replicas_mib(spec.id)),
+                )
+                views.append(view)
+        return Snapshot(
+            call_id,
+            inventory.reported_node(),
+            tuple(views),
+            inventory.reserved(),
+            sum(flights.counts(inventory).values()),
+            self._monitor.violation,
+            granted,
+            tuple(sorted(inventory.reservations)),
+            inventory.others.used,
+            inventory.others.vms,
+            tuple(vm for vm, flight in flights.items() if flight.brings) if flights else (),
+            self._tracks,
+        )

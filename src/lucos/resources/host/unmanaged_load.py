@@ -1,0 +1,58 @@
+"""Resources used outside the LUC: by the hypervisor's other VMs, and by huge pages."""
+
+from __future__ import annotations
+
+from lucos.actors.ports import Sampled, VmSample
+from lucos.model import Instance, Node, Resources, VmState
+from lucos.resources.load.demand import DemandTracker
+
+
+class Others:
+    """The LUC's VMs may use the node's capacity, or what unmanaged use leaves of `room` if that is less."""
+
+    def __init__(self, node: Node, room: Resources | None = None) -> None:
+        self._node = node
+        self._room = room or node.capacity
+        self._demands = DemandTracker()
+        self._set_aside = Resources()
+        self.vms: tuple[Instance, ...] = ()
+
+    def runs(self, name: str) -> bool:
+        """Whether the unmanaged VM `name` already holds resources on this node."""
+        return any(vm.spec.id == name and vm.state is not VmState.READY for vm in self.vms)
+
+    def read(self, reading: Sampled) -> bool:
+        """Apply a reading. Returns whether anything may have changed."""
+        if not (reading.others or self.vms) and reading.set_aside_mib == self._set_aside.memory_mib:
+            return False
+        time_s = reading.time_s + reading.took_s
+        self._demands.update(tuple(vm for vm in reading.others if vm.wanted_pct < 0.0), time_s)
+        self.vms = tuple(self._instance(vm, time_s) for vm in reading.others)
+        self._set_aside = Resources(0.0, reading.set_aside_mib)
+        return True
+
+    def take(self, name: str) -> None:
+        """Remove a VM that was adopted."""
+        self.vms = tuple(vm for vm in self.vms if vm.spec.id != name)
+
+    def add(self, vm: Instance) -> None:
+        """Add a VM that was released."""
+        self.vms = (*self.vms, vm)
+
+    @property
+    def used(self) -> Resources:
+        return sum((vm.demand for vm in self.vms), self._set_aside)
+
+    @property
+    def left(self) -> Resources:
+        """The resources that the LUC's VMs may use now."""
+        most, free = self._node.capacity, self._room - self.used
+        return Resources(
+            max(min(most.cpu_pct, free.cpu_pct), 0.0), max(min(most.memory_mib, free.memory_mib), 0.0)
+        )
+
+    def _instance(self, vm: VmSample, time_s: float) -> Instance:
+        wanted_pct = vm.wanted_pct if vm.wanted_pct >= 0.0 else self._demands.of(vm.spec.id, time_s)[0]
+        if vm.state is VmState.READY:
+            return Instance(vm.spec, None, vm.state, Resources())
+        return Instance(vm.spec, self._node.name, vm.state, Resources(wanted_pct, vm.memory_used_mib))

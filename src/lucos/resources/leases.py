@@ -1,0 +1,430 @@
+"""Keeps this host's lease and ownership records, and limits how long the hypervisor runs leased VMs.
+
+The host renews the lease four times per `ttl_s`. A stopping agent takes a long lease, so that the next agent
+finds the VMs running. The hypervisor freezes leased VMs `ttl_s` after the last renewal was *requested* (the
+registry starts counting later), less the clock drift and a margin for freezing. Each beat compares the local
+VMs with the held ownership records, which repairs missed events and failed writes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Container
+from functools import partial
+from math import inf
+
+import msgspec
+
+from lucos.actors import Calls, Reminder, World
+from lucos.actors.ports import (
+    HYPERVISOR,
+    REGISTRY,
+    Curb,
+    Guard,
+    Perform,
+    Performed,
+    RegistryLease,
+    RegistryReply,
+)
+from lucos.errors import ErrorKind, LucError, Refused, RegistryFailed
+from lucos.model import Kill
+from lucos.model.events import EventKind
+from lucos.resources.host.inventory import Inventory
+from lucos.resources.ownership import HOSTS, VMS, Claim, leave_note, naming, without
+from lucos.resources.records import TIMEOUT_S, amend, failure, read, record_of, write
+
+KILL_TIMEOUT_S = 60.0
+
+Claimed = Callable[[str, ErrorKind], None]
+_Done = Callable[[LucError | None], None]
+
+
+class LeaseSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """[lease]: when other hosts take over the VMs and published addresses of a host that does not answer.
+
+    `ttl_s`: they take over when the host has not renewed its lease for this long.
+    `drift`: by how much the clocks of two machines may differ in pace.
+    `margin_s`: the host freezes its VMs this much, and `drift` x `ttl_s`, before the lease ends.
+    `stopped_s`: replaces `ttl_s` when the agent was stopped, or the host shuts down.
+    """
+
+    ttl_s: float = 10.0
+    drift: float = 0.01
+    margin_s: float = 1.0
+    stopped_s: float = 600.0
+
+    @property
+    def safe_s(self) -> float:
+        """How long VMs may run after the host requested a renewal."""
+        return self.safe_part_s(self.ttl_s)
+
+    def safe_part_s(self, ttl_s: float) -> float:
+        """As `safe_s`, for a lease of `ttl_s`."""
+        return ttl_s * (1.0 - self.drift) - self.margin_s
+
+
+class Beat(Reminder, frozen=True):
+    """The host actor's timer to renew the lease and check ownership records."""
+
+
+def end_here(world: World, calls: Calls, vm: str) -> None:
+    """Kill a local VM without an order. The hypervisor reports its end as an event."""
+    kill = partial(Perform, action=Kill(vm, world.node))
+    calls.ask(HYPERVISOR, kill, KILL_TIMEOUT_S, lambda _done: None)
+
+
+class Leases:
+    """Part of the host actor, which forwards `Beat`. Without leased VMs it does not poll the registry.
+
+    `flights` are the VMs that have an action under way.
+    """
+
+    def __init__(
+        self,
+        world: World,
+        calls: Calls,
+        inventory: Inventory,
+        flights: Container[str],
+        settings: LeaseSettings,
+    ) -> None:
+        self._world = world
+        self._calls = calls
+        self._inventory = inventory
+        self._flights = flights
+        self._settings = settings
+        self._ttl_s = settings.ttl_s
+        self._aside: Callable[[float, str], None] | None = None
+        self._curbed = False  # whether a previous agent's longer deadline has been cut to ours
+        self._until_s = -inf
+        self._beating = False
+        self._lost = False
+        self._seen = False  # whether the inventory has been read
+        # After an agent restart or a lost lease, records may name this host for VMs that are gone.
+        self._unread = True
+        self._held: set[str] = set()
+        self._keeping: set[str] = set()  # VMs whose records are being rewritten
+        self._shared: set[str] = set()  # VMs whose records may also name a migration's other end
+        self._missed: set[str] = set()  # held, but not here at the last beat
+        self._fenced: set[str] = set()  # VMs taken over by others, until the local copy has ended
+        self._leaving: dict[str, str] = {}  # VM -> how it ended, until its record is released
+        self.newly_leased: set[str] = set()  # VMs that stay held while the hypervisor makes them leased
+
+    @property
+    def lasts(self) -> bool:
+        """Whether leased VMs may run here now."""
+        return self._world.now_s() < self._until_s
+
+    def holds(self, vm: str) -> bool:
+        """Whether a leased VM that is here may run."""
+        return self.lasts and vm in self._held
+
+    @property
+    def _has_leased(self) -> bool:
+        return bool(self._inventory.traits.leased)
+
+    # --- calls from the host actor ------------------------------------------------------------------------
+
+    def begin(self, vm: str, then: Claimed) -> None:
+        """Take ownership of a VM before it starts here. `then` gets an error and its kind, or ""."""
+        here = self._world.node
+
+        def claim(before: Claim | None) -> Claim:
+            if before is not None and before.nodes not in ((), (here,)):
+                raise Refused(f"{vm} may still run on {' or '.join(before.nodes)}; luc ps shows where")
+            joined = (before or Claim()).joined(here)
+            return msgspec.structs.replace(joined, epoch=joined.epoch + 1)
+
+        self._own(vm, claim, then)
+
+    def expect(self, vm: str, source: str, then: Claimed) -> None:
+        """Add this host to the record of a VM that will migrate from `source`; `then` as in `begin`."""
+
+        def join(before: Claim | None) -> Claim:
+            if before is None or source not in before.nodes or source in before.fenced:
+                raise Refused(f"{source} does not own {vm}; luc ps shows where it runs")
+            return before.joined(self._world.node)
+
+        self._shared.add(vm)
+        self._own(vm, join, then)
+
+    def check(self, vm: str) -> None:
+        """Reread the VM's record at the next beat: a migration failed, or another host changed it."""
+        if vm in self._held:
+            self._shared.add(vm)
+
+    def ended(self, vm: str, how: str = "") -> None:
+        """Release a VM that is gone. `how` it ended by itself; "" if it ended by order or migrated."""
+        if vm in self._held:
+            self._held.discard(vm)
+            self._give_up(vm, how)
+
+    def look(self) -> None:
+        """Start the beats if leased VMs are here. Called after each reading of the inventory."""
+        self._seen = True
+        if not self._beating and self._has_leased:
+            self.beat()
+
+    def beat(self) -> None:
+        """Renew the lease, then reconcile the ownership records with the local VMs."""
+        if self._held and not self.lasts and not self._lost:
+            self._lost = True
+            text = f"{len(self._held)} VMs are frozen: the registry does not answer"
+            self._world.emit(EventKind.LEASE_LOST, self._world.node, text)
+        self._beating = bool(self._has_leased or self._held or self._leaving or self._fenced)
+        if self._beating:
+            self._world.after(self._settings.ttl_s / 4, Beat())
+            self._renew(lambda error: self._mend() if self._seen and not error else None)
+
+    def lengthen(self) -> None:
+        """Take the long lease now. The registry's hosts may shut down before the VMs here are saved."""
+        if self._held and self._ttl_s < self._settings.stopped_s:
+            self._ttl_s = self._settings.stopped_s
+            self._renew(lambda error: None if error else self._mend())
+
+    def step_aside(self, then: Callable[[float, str], None]) -> None:
+        """Take a long lease before the agent stops. `then` gets its duration and an error text."""
+
+        def renewed(error: LucError | None) -> None:
+            if error or not self._seen:
+                self._stepped_aside(
+                    error.message if error else f"{self._world.node} has not read its VMs yet"
+                )
+            else:
+                self._mend()
+
+        def noted() -> None:
+            if self._has_leased or self._held:
+                # All later renewals are long too. The registry gets the new deadline before the hypervisor.
+                self._ttl_s = max(self._ttl_s, self._settings.stopped_s)
+                self._renew(renewed)
+            else:
+                self._stepped_aside("")
+
+        self._aside = then
+        here = {sample.spec.id: str(sample.state) for sample in self._inventory.present()}
+        leave_note(self._calls, self._world.node, here, noted)
+
+    def _stepped_aside(self, why: str) -> None:
+        then, self._aside = self._aside, None
+        if then is not None:
+            then(max(0.0, self._until_s - self._world.now_s()), why)
+
+    # --- the lease --------------------------------------------------------------------------------------
+
+    def _have_lease(self, then: _Done) -> None:
+        if not self._seen:
+            # A frozen VM of the same name may be here, and taking ownership would unfreeze it.
+            then(Refused(f"{self._world.node} has not read its VMs yet"))
+            return
+        renewed = self._beating and self.lasts  # one that nobody renews may end before the first beat
+        if not self._beating:
+            self._beating = True
+            self._world.after(self._settings.ttl_s / 4, Beat())
+        if renewed:
+            then(None)
+        else:
+            self._renew(then)
+
+    def _renew(self, then: _Done) -> None:
+        if not self._curbed:
+            self._curb(then)
+            return
+        here, asked_s, ttl_s = self._world.node, self._world.now_s(), self._ttl_s
+
+        def leased(reply: RegistryReply | None) -> None:
+            if why := failure(reply):
+                then(RegistryFailed(why))
+            elif reply is not None and reply.ok:
+                self._renewed(asked_s + self._settings.safe_part_s(ttl_s))
+                then(None)
+            else:
+                self._calls.ask(REGISTRY, write(HOSTS + here, b"", 0), TIMEOUT_S, made)
+
+        def made(reply: RegistryReply | None) -> None:
+            if why := failure(reply):
+                then(RegistryFailed(why))
+            else:
+                self._renew(then)
+
+        lease = partial(RegistryLease, key=HOSTS + here, holder=here, ttl_s=ttl_s)
+        self._calls.ask(REGISTRY, lease, self._settings.ttl_s / 4, leased)
+
+    def _curb(self, then: _Done) -> None:
+        """Before the first renewal, which shortens any long lease that the previous agent left.
+
+        The hypervisor's deadline is shortened first, so that no VM outlives the lease. While the registry
+        does not answer, lease and deadline stay as they are.
+        """
+        here = self._world.node
+
+        def found(reply: RegistryReply | None) -> None:
+            record = record_of(reply, HOSTS + here)
+            if why := failure(reply):
+                then(RegistryFailed(why))
+            elif record is None or record.holder != here:
+                curbed(None)
+            else:
+                curb = partial(Curb, until_s=self._world.now_s() + self._settings.safe_s)
+                self._calls.ask(HYPERVISOR, curb, TIMEOUT_S, told)
+
+        def told(done: Performed | None) -> None:
+            if done is None or not done.ok:
+                then(Refused(done.error if done else "the hypervisor did not answer in time"))
+            else:
+                curbed(done)
+
+        def curbed(_done: Performed | None) -> None:
+            self._curbed = True
+            leave_note(self._calls, here, {}, lambda: self._renew(then))
+
+        read(self._calls, HOSTS + here, found)
+
+    def _renewed(self, until_s: float) -> None:
+        if not self.lasts:
+            # The lease had expired and other hosts may have taken the VMs, so rewrite each record first.
+            self._held.clear()
+            self._unread = True
+        if self._lost:
+            self._lost = False
+            self._world.emit(
+                EventKind.LEASE_REGAINED,
+                self._world.node,
+                "its VMs go on, except those that other hosts took over",
+            )
+        self._until_s = max(self._until_s, until_s)
+
+    def _guard(self) -> None:
+        """Send the hypervisor the deadline and the VMs that may run, unless records are being rewritten."""
+        if self._keeping:
+            return
+        guard = partial(Guard, self._until_s, tuple(sorted(self._held)))
+        if self._aside is None:
+            self._world.send(HYPERVISOR, guard())
+        else:
+            self._calls.ask(HYPERVISOR, lambda c: guard(call_id=c), TIMEOUT_S, self._guarded)
+
+    def _guarded(self, done: Performed | None) -> None:
+        """The hypervisor has answered, so a stopping agent may exit."""
+        ok = done is not None and done.ok
+        self._stepped_aside("" if ok else "the hypervisor did not answer in time")
+
+    # --- the ownership records --------------------------------------------------------------------------
+
+    def _own(self, vm: str, change: Callable[[Claim | None], Claim], then: Claimed) -> None:
+        def done(error: LucError | None) -> None:
+            then(error.message, error.kind) if error else then("", ErrorKind.NONE)
+
+        self._have_lease(lambda error: done(error) if error else self._write(vm, change, done))
+
+    def _write(self, vm: str, change: Callable[[Claim | None], Claim], then: _Done) -> None:
+        """Write the ownership record, and let the VM run."""
+
+        def written(error: LucError | None, _claim: Claim | None) -> None:
+            if error is None and not self.lasts:
+                error = Refused(f"{self._world.node} has lost its lease; luc doctor there says why")
+            if error is None:
+                self._held.add(vm)
+                self._guard()
+            then(error)
+
+        self._leaving.pop(vm, None)
+        amend(self._calls, VMS + vm, Claim, change, written)
+
+    def _mend(self) -> None:
+        """Take ownership of local VMs that lack it. Release VMs that were missing at two beats in a row."""
+        traits = self._inventory.traits
+        pending = self._leaving or self._fenced or self._shared or self._missed or self._unread
+        if self._held == traits.leased and not (pending or traits.moving):
+            self._guard()
+            return
+        for vm, how in list(self._leaving.items()):
+            self._give_up(vm, how)
+        for vm in sorted(self._fenced):
+            if self._inventory.get(vm) is None:
+                self._unfence(vm)
+        for sample in self._inventory.present():
+            if not sample.spec.leased and sample.spec.id not in self.newly_leased:
+                self.ended(sample.spec.id)  # its VE turned restarts off
+        present = {s.spec.id: s for s in self._inventory.present() if s.spec.leased and not s.incoming}
+        for vm, sample in sorted(present.items()):
+            alone = vm not in self._flights and not sample.migrating
+            if vm not in self._held or (alone and vm in self._shared):
+                self._keep(vm, alone)
+        elsewhere = self._held - present.keys() - self._inventory.reservations.keys() - self.newly_leased
+        missing = {vm for vm in elsewhere if vm not in self._flights}
+        for vm in sorted(missing & self._missed):
+            self.ended(vm, "lost")
+        self._missed = missing
+        if self._unread:
+            read(self._calls, VMS, self._read)
+        self._guard()
+
+    def _keep(self, vm: str, alone: bool) -> None:
+        """Rewrite a local VM's record, or kill the VM if the record excludes or fences this host."""
+        here = self._world.node
+
+        def keep(before: Claim | None) -> Claim:
+            if before is None:
+                return Claim((here,), 1)
+            if here not in before.nodes:
+                raise _TakenOver(f"taken over by {' or '.join(before.nodes) or 'others'}: it ends here")
+            if here in before.fenced:
+                raise _TakenOver(f"it was stopped while {here} was away")
+            return msgspec.structs.replace(before, nodes=(here,)) if alone else before
+
+        def kept(error: LucError | None, _claim: Claim | None) -> None:
+            self._keeping.discard(vm)
+            if error is None:
+                self._held.add(vm)
+                if alone:
+                    self._shared.discard(vm)
+            elif isinstance(error, _TakenOver):
+                self._fenced.add(vm)
+                self._world.emit(EventKind.VM_FENCED, vm, error.message)
+                end_here(self._world, self._calls, vm)
+            self._guard()
+
+        self._keeping.add(vm)
+        amend(self._calls, VMS + vm, Claim, keep, kept)
+
+    def _give_up(self, vm: str, how: str) -> None:
+        here = self._world.node
+
+        def left(before: Claim | None) -> Claim | None:
+            if before is None or here not in before.nodes or vm not in self._leaving:
+                return before
+            return without(before, here, how)
+
+        def written(error: LucError | None, _claim: Claim | None) -> None:
+            if error is None:
+                self._leaving.pop(vm, None)
+
+        self._shared.discard(vm)
+        self._leaving[vm] = how
+        amend(self._calls, VMS + vm, Claim, left, written)
+
+    def _unfence(self, vm: str) -> None:
+        here = self._world.node
+
+        def ended(before: Claim | None) -> Claim | None:
+            return without(before, here, before.ended) if before and here in before.fenced else before
+
+        def written(error: LucError | None, _claim: Claim | None) -> None:
+            if error is None:
+                self._fenced.discard(vm)
+
+        amend(self._calls, VMS + vm, Claim, ended, written)
+
+    def _read(self, reply: RegistryReply | None) -> None:
+        """Find records that name this host for absent VMs. The next beats release them."""
+        if reply is None or reply.error:
+            return
+        self._unread = False
+        for vm, claim in naming(self._world.node, reply.records).items():
+            if self._world.node in claim.fenced:
+                self._fenced.add(vm)
+            elif self._world.node in claim.nodes and self._inventory.get(vm) is None:
+                self._held.add(vm)
+
+
+class _TakenOver(Refused):
+    """The ownership record names other hosts, or none."""

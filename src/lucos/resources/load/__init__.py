@@ -1,0 +1,1 @@
+"""The load of VMs: their demand, its forecast, and the violations that follow from it."""

@@ -1,0 +1,296 @@
+"""Turns snapshots of hosts in violation into a placement problem, and explains why it has no plan."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping
+from math import inf
+
+import msgspec
+
+from lucos.actors import World
+from lucos.actors.ports import Solved
+from lucos.model import Configuration, Constraint, Instance, Node, Resources, VmState
+from lucos.model.events import EventKind
+from lucos.model.lifecycle import HOLDING
+from lucos.placement.live import NO_DRIVE, judged, moment_of, overbooked, problem_of
+from lucos.placement.problem import Problem
+from lucos.placement.verification.instants import broken
+from lucos.resources.load import anchors
+from lucos.resources.load.demand import RELIEF
+from lucos.resources.messages import Snapshot
+
+
+class RepairPolicy(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """How much CPU stays free after a repair, as shares of a host's capacity.
+
+    `relief`: an overloaded host is relieved down to this share. With 1 the next change may overload it again.
+    `headroom`: what hosts keep free that receive VMs.
+    `packing`: what hosts keep free onto which others are emptied.
+    """
+
+    relief: float = RELIEF
+    headroom: float = 0.1
+    packing: float = 0.2
+
+    @property
+    def barely(self) -> RepairPolicy:
+        """This policy without a relief margin: relieved hosts may end completely full."""
+        return msgspec.structs.replace(self, relief=1.0)
+
+
+POLICY = RepairPolicy()
+# Above this many host-VM pairs, a search finds no plan that the first try missed.
+PAIRS_MAX = 10_000
+# How long to wait for the solver's answer after its deadline.
+ANSWER_MARGIN_S = 0.5
+# The solver's deadline for a drain or a start. Its budget of work is small, but its process may have to start
+# first, behind the guests of a saturated host. A process that is late is killed, so short tries never add up.
+STARVED_SOLVE_S = 120.0
+CAUSES_MAX = 5
+ANCHORED = "VMs with large disks stay until a load has lasted as long as their move"
+
+
+def repair_problem(
+    snapshots: Mapping[str, Snapshot],
+    rules: tuple[Constraint, ...] = (),
+    policy: RepairPolicy = POLICY,
+    emptied: str = "",
+    *,
+    partly: bool = False,
+) -> Problem:
+    """The problem of ending these nodes' violations. Overloaded nodes are relieved below capacity.
+
+    A VM that wants more CPU than any node can give it gets a node to itself. All VMs leave `emptied` and
+    draining nodes; with `partly`, as many as can. Anchored VMs stay, unless memory is short or a rule is
+    broken: then any VM may move for that, and the overloads of their nodes are left for a later plan.
+    """
+    headroom = policy.packing if emptied else policy.headroom
+    nodes: dict[str, Node] = {}
+    instances: dict[str, Instance] = {}
+    known = dict.fromkeys(rules)
+    resumed: list[str] = []
+    for name in sorted(snapshots):
+        snapshot = snapshots[name]
+        room = room_of(snapshot, policy)
+        draining = snapshot.node.draining or name == emptied
+        nodes[name] = msgspec.structs.replace(snapshot.node, capacity=room, draining=draining)
+        for view in snapshot.vms:
+            instances[view.instance.spec.id] = view.instance
+            known.update(dict.fromkeys(view.instance.spec.constraints))
+            if view.parked and view.instance.state is VmState.SLEEPING:
+                resumed.append(view.instance.spec.id)
+    rooms = (
+        min(node.capacity.cpu_pct, snapshots[name].node.capacity.cpu_pct) for name, node in nodes.items()
+    )
+    most_pct = max(rooms, default=0.0) * (1 - headroom)
+    anchored = {vm: i.node or "" for vm, i in instances.items() if i.anchored and i.node != emptied}
+    if anchored and _urgent(Configuration(nodes, instances), known):
+        for name in dict.fromkeys(anchored.values()):
+            room = _keeping(
+                snapshots[name], nodes[name].capacity, anchors.load_pct(snapshots[name].instances)
+            )
+            nodes[name] = msgspec.structs.replace(nodes[name], capacity=room)
+    elif anchored:
+        for vm in [vm for vm in anchored if instances[vm].tethered and instances[vm].replica in nodes]:
+            known[Constraint("fence", (vm,), (anchored.pop(vm), instances[vm].replica), label=ANCHORED)] = (
+                None
+            )
+        if anchored:
+            known[Constraint("root", tuple(anchored), label=ANCHORED)] = None
+    for vm, instance in instances.items():
+        if instance.demand.cpu_pct > most_pct and vm not in anchored:
+            demand = Resources(most_pct, instance.demand.memory_mib)
+            instances[vm] = msgspec.structs.replace(instance, demand=demand)
+    configuration = Configuration(nodes, instances)
+    return problem_of(configuration, known, headroom=headroom, resumed=resumed, partly=partly)
+
+
+def _urgent(configuration: Configuration, rules: Collection[Constraint]) -> bool:
+    """Whether memory is short on a node, or a rule is broken."""
+    used_mib = dict.fromkeys(configuration.nodes, 0.0)
+    for vm in configuration.instances.values():
+        if vm.node and vm.state in HOLDING:
+            used_mib[vm.node] += vm.demand.memory_mib
+    for name, node in configuration.nodes.items():
+        room = node.capacity
+        if used_mib[name] > room.memory_mib and used_mib[name] > overbooked(room, name, rules).memory_mib:
+            return True
+    moment = moment_of(configuration)
+    return any(broken(rule, moment) for rule in judged(rules))
+
+
+def evacuees(snapshots: Mapping[str, Snapshot]) -> bool:
+    """Whether a draining node still has VMs that hold its resources."""
+    return any(s.node.draining and any(i.state in HOLDING for i in s.instances) for s in snapshots.values())
+
+
+def parked(snapshots: Mapping[str, Snapshot]) -> list[str]:
+    """The VMs that a plan has left suspended on nodes that can resume them."""
+    views = (view for _, s in sorted(snapshots.items()) if not s.node.draining for view in s.vms)
+    return [v.instance.spec.id for v in views if v.parked and v.instance.state is VmState.SLEEPING]
+
+
+def may_overload(snapshots: Mapping[str, Snapshot]) -> bool:
+    """Whether something is to be done that must not wait for CPU. `drain_problem` poses it."""
+    return evacuees(snapshots) or bool(parked(snapshots))
+
+
+def solve_deadline_s(snapshots: Mapping[str, Snapshot], usual_s: float) -> float:
+    """How long to wait for the solver's plan for these nodes."""
+    return max(usual_s, STARVED_SOLVE_S) if evacuees(snapshots) else usual_s
+
+
+def drain_problem(
+    snapshots: Mapping[str, Snapshot], rules: tuple[Constraint, ...] = (), *, partly: bool = False
+) -> Problem:
+    """The problem of emptying draining nodes, with `partly` as far as can be, however short CPU is.
+
+    It is for when `repair_problem` has no plan. It keeps memory and rules, and relieves no overloaded node.
+    Its plan needs `overbook`. Once draining nodes are empty, it resumes the VMs that plans left suspended.
+    """
+    ordered = sorted(snapshots.items())
+    nodes = {n: msgspec.structs.replace(s.node, capacity=s.node.capacity - s.reserved) for n, s in ordered}
+    instances = {instance.spec.id: instance for _, s in ordered for instance in s.instances}
+    known = (*rules, *(rule for instance in instances.values() for rule in instance.spec.constraints))
+    resumed = () if evacuees(snapshots) else parked(snapshots)
+    return problem_of(Configuration(nodes, instances), known, resumed=resumed, partly=partly, overload=True)
+
+
+def room_of(snapshot: Snapshot, policy: RepairPolicy) -> Resources:
+    """What the node's VMs may use after a repair. That includes an overload by anchored VMs."""
+    room = snapshot.node.capacity - snapshot.reserved
+    if snapshot.violation:
+        room = Resources(room.cpu_pct * policy.relief, room.memory_mib)
+    return _with_anchored(snapshot, room)
+
+
+def deferred(snapshot: Snapshot) -> bool:
+    """Whether the node's overload is left alone for now, as only anchored VMs could end it."""
+    return _anchors(snapshot) and anchors.deferred(
+        snapshot.instances, _offered_pct(snapshot, snapshot.node.capacity)
+    )
+
+
+def breaks_rule(snapshot: Snapshot) -> bool:
+    """Whether the node's VMs break a rule among themselves."""
+    instances = {vm.spec.id: vm for vm in snapshot.instances}
+    moment = moment_of(Configuration({snapshot.node.name: snapshot.node}, instances))
+    return any(
+        broken(rule, moment) for rule in judged(r for vm in instances.values() for r in vm.spec.constraints)
+    )
+
+
+def _anchors(snapshot: Snapshot) -> bool:
+    return any(view.instance.stays for view in snapshot.vms)
+
+
+def _with_anchored(snapshot: Snapshot, room: Resources) -> Resources:
+    if not _anchors(snapshot):
+        return room
+    capacity_pct = _offered_pct(snapshot, snapshot.node.capacity)
+    return _keeping(snapshot, room, anchors.kept_pct(snapshot.instances, capacity_pct))
+
+
+def _keeping(snapshot: Snapshot, room: Resources, load_pct: float) -> Resources:
+    """`room`, raised so that this load fits."""
+    ratio = _offered_pct(snapshot, Resources(1.0)) or 1.0
+    # The solver rounds capacities to tenths.
+    return Resources(max(room.cpu_pct, load_pct / ratio + 0.1), room.memory_mib)
+
+
+def _offered_pct(snapshot: Snapshot, room: Resources) -> float:
+    rules = (rule for view in snapshot.vms for rule in view.instance.spec.constraints)
+    return overbooked(room, snapshot.node.name, rules).cpu_pct
+
+
+def short_of(snapshots: Mapping[str, Snapshot], policy: RepairPolicy = POLICY) -> str:
+    """Describe what these nodes lack in total, which makes solving pointless; "" if nothing."""
+    if any(map(ruled, snapshots.values())):
+        return ""
+    wanted = sum((holding(s.instances) + s.reserved for s in snapshots.values()), Resources())
+    room = sum((_with_anchored(s, s.node.capacity) for s in snapshots.values() if s.node.online), Resources())
+    if wanted.cpu_pct > room.cpu_pct:
+        return f"{len(snapshots)} nodes have {room.cpu_pct:.0f} % CPU for {wanted.cpu_pct:.0f}"
+    if wanted.memory_mib > room.memory_mib:
+        return f"{len(snapshots)} nodes have {room.memory_mib:.0f} MiB for {wanted.memory_mib:.0f}"
+    lacking_pct = lack_pct(snapshots, policy)
+    if lacking_pct <= 0.0:
+        return ""
+    return f"{len(snapshots)} nodes lack {lacking_pct:.0f} % CPU to relieve the overloaded ones"
+
+
+def lack_pct(snapshots: Mapping[str, Snapshot], policy: RepairPolicy) -> float:
+    """The CPU that must leave these nodes at least, however they exchange VMs."""
+    return -sum(_spare_pct(snapshot, policy) for snapshot in snapshots.values())
+
+
+def searchable(snapshots: Mapping[str, Snapshot]) -> bool:
+    """Whether the problem is small enough for a search to beat the first try, even without rules."""
+    pairs = len(snapshots) * sum(len(snapshot.vms) for snapshot in snapshots.values())
+    return pairs <= PAIRS_MAX
+
+
+def ruled(snapshot: Snapshot) -> bool:
+    """Whether its VMs have rules. Rules may overbook a node, so sums of loads then prove nothing."""
+    return any(view.instance.spec.constraints for view in snapshot.vms)
+
+
+def _spare_pct(snapshot: Snapshot, policy: RepairPolicy = POLICY) -> float:
+    """The most CPU that the node can take in any exchange of VMs; if negative, what must leave it.
+
+    A node either ends with no more load, or receives VMs and keeps its headroom. Infinite with rules or in
+    standby.
+    """
+    if ruled(snapshot) or not snapshot.node.online:
+        return inf
+    room_pct = room_of(snapshot, policy).cpu_pct
+    least_pct = room_pct * (1.0 - policy.headroom)
+    # Cap each demand at what a node can give, and allow 0.1 for the precision of measurement.
+    load_pct = sum(
+        max(min(instance.demand.cpu_pct, least_pct) - 0.1, 0.0)
+        for instance in snapshot.instances
+        if instance.state in (VmState.RUNNING, VmState.PAUSED)
+    )
+    return room_pct - load_pct if load_pct > room_pct else max(least_pct - load_pct, 0.0)
+
+
+def overloaded(snapshot: Snapshot) -> bool:
+    """Whether the node's VMs want more CPU than it has."""
+    return holding(snapshot.instances).cpu_pct > snapshot.node.capacity.cpu_pct
+
+
+def holding(instances: Iterable[Instance]) -> Resources:
+    """The total demand of the running and paused instances."""
+    demands = (i.demand for i in instances if i.state in (VmState.RUNNING, VmState.PAUSED))
+    return sum(demands, Resources())
+
+
+def tell_unresolved(world: World, snapshots: Mapping[str, Snapshot], why: str) -> None:
+    """Emit `violation.unresolved` for each node in violation."""
+    for name, snapshot in snapshots.items():
+        if snapshot.violation and (not deferred(snapshot) or breaks_rule(snapshot)):
+            world.emit(EventKind.VIOLATION_UNRESOLVED, name, why)
+
+
+NO_ANSWER = "the solver: "
+"""Begins the reasons that do not show that there is no plan."""
+
+
+def disk_causes(rules: Iterable[Constraint]) -> list[str]:
+    """The causes of those rules that are there because of disks: nobody wrote them, so they need words."""
+    causes = dict.fromkeys(rule.label for rule in rules if NO_DRIVE in rule.label or rule.label == ANCHORED)
+    return [*causes][:CAUSES_MAX]
+
+
+def why_not(answer: Solved | None) -> str:
+    """Why there is no plan, in words; empty when there is one."""
+    if answer is None or answer.solution is None:
+        return f"{NO_ANSWER}{answer.error if answer else 'no answer'}"
+    solution = answer.solution
+    if solution.solved:
+        return ""
+    if solution.reasons:
+        return "; ".join(
+            (*solution.reasons, *disk_causes(solution.core.constraints if solution.core else ()))
+        )
+    return f"the solver says {solution.status}"

@@ -1,0 +1,357 @@
+"""Makes this host the writer of a VM's volumes, before the VM starts here or gets a data disk."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import suppress
+from functools import partial
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from lucos.actors import Calls, World
+from lucos.actors.keeping import BEHIND, Attachment, DisksListed, ImageTask, ListDisks, LocalDisk, Verb
+from lucos.actors.ports import HYPERVISOR, LAST, LEFT
+from lucos.errors import LucError, Refused, Unreachable
+from lucos.model import VmSpec
+from lucos.model.events import EventKind
+from lucos.model.lifecycle import VolumeState
+from lucos.model.vm.data_disk import OF_DISK
+from lucos.model.vm.durability import REPLICATED
+from lucos.plain import amount, lasted, listed
+from lucos.resources.ownership import HOSTS
+from lucos.resources.records import find_record
+from lucos.volumes.lineage import Lineage, Volume, Why, said
+from lucos.volumes.records import STORE_S, change, change_image, finish_tasks, look_up
+from lucos.volumes.transfers import Tell, check, store_images, wait_stored
+
+TRIES_MAX = 5
+NO_IMAGE = "@empty"
+
+
+class _Way(NamedTuple):
+    """How a volume that is as `seen` is opened: as the `former` disk, or without what its hosts have."""
+
+    seen: Volume | None
+    former: str = ""
+    force: bool = False
+    behind: bool = False  # the volume lacks something that its guest had flushed
+    found: bool = False  # the store has an image that no record names
+    source: str = ""  # the host that has the `former` disk, unless that is this one
+
+
+class _Changed(Refused):
+    pass
+
+
+def sources_of(spec: VmSpec, image: str) -> dict[str, str]:
+    """What each volume of a VM begins as: an image or a version, else `LEFT` or `LAST`."""
+    sources = {spec.id: image or spec.image or NO_IMAGE}
+    return sources | {disk.kept: disk.life if "@" in disk.life else LEFT for disk in spec.disks}
+
+
+def way_back(name: str, vm: str) -> str:
+    """The command that goes on without what a lost host had."""
+    if name.endswith(OF_DISK):
+        return f"luc start {vm} --from-store, or luc disk attach --from-store, goes on with older data"
+    return f"luc start {vm} --from-store goes on with older data"
+
+
+class Acquisition:
+    """One start. `open` raises `Refused` if it would lose data that its source does not give up."""
+
+    def __init__(self, world: World, calls: Calls, spec: VmSpec, tell: Tell) -> None:
+        self._world = world
+        self._calls = calls
+        self._spec = spec
+        self._tell = tell
+        self._silent: set[str] = set()  # hosts that have not answered: one wait is enough for all volumes
+        self.slept: dict[str, str] = {}
+        """The new disks of the volumes that were `asleep`."""
+
+    async def open(self, sources: Mapping[str, str]) -> dict[str, Attachment]:
+        # All volumes first, so that none goes back in time for a VM that cannot start.
+        ways = {name: await self._find_way(name, source) for name, source in sources.items()}
+        bases = {self._base(name, source, ways[name].seen) for name, source in sources.items()}
+        await store_images(self._calls, bases - sources.keys(), self._tell)
+        return {name: await self._open(name, source, ways[name]) for name, source in sources.items()}
+
+    def _base(self, name: str, source: str, volume: Volume | None) -> str:
+        """The image that a volume begins as, unless it goes on with its own data."""
+        if source not in (LEFT, LAST):
+            return source
+        if volume and volume.begun and not self._is_fresh(name):
+            return ""
+        return next((disk.image for disk in self._spec.disks if disk.kept == name), self._spec.image)
+
+    async def _open(self, name: str, source: str, way: _Way) -> Attachment:
+        for _ in range(TRIES_MAX):
+            salt = self._world.random.randrange(2**40)
+            try:
+                lineage = await change(self._calls, name, partial(self._opened, source, way, salt))
+            except _Changed:
+                way = await self._find_way(name, source)
+                continue
+            volume = lineage.current
+            assert volume
+            if way.seen and way.seen.asleep:
+                self.slept[name] = volume.disk
+            await self._report(lineage, source, way)
+            if lineage.busy:
+                await finish_tasks(self._calls, lineage)
+            return Attachment(volume.disk, way.former, way.force, volume.version, way.source)
+        raise Refused(f"other hosts keep changing {said(name)}", hint="try again")
+
+    def _opened(self, source: str, way: _Way, salt: int, lineage: Lineage) -> Lineage:
+        before, spec, name, here = lineage.current, self._spec, lineage.name, self._world.node
+        if _holding(before) != _holding(way.seen) or lineage.busy:
+            raise _Changed("")
+        goes_on = source in (LEFT, LAST)
+        if before is None:
+            lineage = lineage.add(VolumeState.STORED)
+        if goes_on and self._turns_fresh(name, before):
+            lineage = lineage.fork(Why.REPLACED, name)
+        elif before and before.hosts and not way.former:
+            known = f"{name}@{before.version}" if before.version and not goes_on else ""
+            lineage = lineage.fork(Why.LOST if way.force else Why.REPLACED, known)
+        elif not goes_on and (way.found or (before and (before.begun or before.origin != source))):
+            lineage = lineage.fork(Why.REPLACED, name, unless=source)
+        elif before and before.removed and not way.former:
+            lineage = lineage.fork(Why.LOST)
+        volume = lineage.current
+        assert volume
+        kept: tuple[str, ...] = ()
+        if way.former and volume.hosts:
+            kept = volume.hosts[: volume.hosts.index(way.source or here) + 1]
+        elif way.former and lineage.spare:
+            lineage = lineage.left_by(lineage.spare, here)
+        volume = volume.off_hosts(
+            "open",
+            disk=lineage.disk_name(salt),
+            former=way.former,
+            hosts=(*(host for host in kept if host != here), here),
+            removed=(),
+            unsaved_bytes=volume.unsaved_bytes if way.former else 0,
+            replica=volume.replica if way.former else "",
+            version=volume.version if goes_on else 0,
+            origin=volume.origin if goes_on else source,
+            begun=True,
+            fresh=self._is_fresh(name),
+            leased=spec.leased,
+            replicated=spec.durability == REPLICATED,
+            asleep=False,
+        )
+        return replace(lineage.put(volume), epoch=lineage.epoch + 1)
+
+    def _is_fresh(self, name: str) -> bool:
+        return self._spec.fresh and name == self._spec.id
+
+    def _turns_fresh(self, name: str, volume: Volume | None) -> bool:
+        """Whether the VM's file says `fresh` by now, so that what the volume has would go with the VM."""
+        return volume is not None and not volume.fresh and self._is_fresh(name)
+
+    async def _find_way(self, name: str, source: str) -> _Way:
+        for _ in range(TRIES_MAX):
+            lineage = await change(self._calls, name, lambda unchanged: unchanged)
+            if lineage.busy:
+                lineage = await finish_tasks(self._calls, lineage)
+            if way := await self._way(lineage, source):
+                return way
+        raise Refused(f"other hosts keep changing {said(name)}", hint="try again")
+
+    async def _way(self, lineage: Lineage, source: str) -> _Way | None:
+        """None when the record has changed meanwhile."""
+        volume, name, here = lineage.current, lineage.name, self._world.node
+        if volume is None:
+            found = False
+            if not (self._is_fresh(name) or source in (LEFT, LAST)):
+                with suppress(Unreachable):  # then its versions stay in its image
+                    found = bool((await look_up(self._calls, [name])).images[name].version)
+            return await self._without_hosts(lineage, source) if source == LAST else _Way(None, found=found)
+        if await self._is_called_off(lineage):
+            return None
+        if here in volume.hosts:
+            disk = await self._local_disk(volume)
+            if disk is None:
+                await change(self._calls, name, partial(_left_by, here))
+                return None
+            if disk.ended and not (disk.left or disk.whole) and volume.removed and source in (LEFT, LAST):
+                return await self._without_hosts(lineage, source)  # the rest of it went with its former host
+            if disk.ended and not disk.left:
+                if self._turns_fresh(name, volume):
+                    return _Way(volume, force=True)
+                return _Way(volume, disk.disk if source in (LEFT, LAST) else "")
+            if not disk.left or volume.hosts == (here,):
+                raise Refused(f"{said(name)} is still open on {here}", hint="try again in a moment")
+        if not volume.hosts:
+            if source in (LEFT, LAST) and not self._is_fresh(name) and await self._spare_is_here(lineage):
+                return _Way(volume, volume.spare)
+            promoting = volume.heir and self._spec.durability == REPLICATED
+            if volume.state is VolumeState.LOST or source == LAST or promoting:
+                return await self._without_hosts(lineage, source)
+            return _Way(volume)
+        return await self._way_from_others(lineage, volume, source)
+
+    async def _way_from_others(self, lineage: Lineage, volume: Volume, source: str) -> _Way | None:
+        name, here = lineage.name, self._world.node
+        others = [host for host in volume.hosts if host != here]
+        # With a `former` name the start may have failed, and then its host has no lease although it is well.
+        needs_no_host = (source != LEFT or volume.replicated or volume.asleep) and not volume.former
+        if needs_no_host and await self._is_frozen(volume, others):
+            return await self._without_hosts(lineage, source)
+        takes_over = source in (LEFT, LAST) and not self._is_fresh(name)
+        unasked = {here, *self._silent}
+        obstacles = await wait_stored(self._calls, [name], self._tell, unasked, or_closed=takes_over)
+        if (obstacle := obstacles.get(name)) is None:
+            now = (await change(self._calls, name, lambda unchanged: unchanged)).current
+            if takes_over and now and now.is_closed and here not in now.hosts:
+                return _Way(now, now.former or now.disk, source=now.hosts[0])
+            return None
+        if obstacle.vm:
+            raise Refused(obstacle.text, hint="luc ps shows its state")
+        if obstacle.silent:
+            self._silent.update(obstacle.hosts)
+        doubted = [host for host in obstacle.hosts if host != here] if obstacle.silent else others
+        if volume.state is VolumeState.OPEN and not await self._is_frozen(volume, doubted or others):
+            hint = f"if it is off for good: luc node remove {others[-1]}"
+            raise Refused(f"{said(name)} may be in use on {listed(others)}: {obstacle.text}", hint=hint)
+        return await self._without_hosts(lineage, source, obstacle.text)
+
+    async def _is_called_off(self, lineage: Lineage) -> bool:
+        """Take a start off the record that was to take the disk over, and has not. Raises if it still may."""
+        volume, name = lineage.current, lineage.name
+        if not (volume and volume.former and volume.hosts[1:] and volume.hosts[-1] != self._world.node):
+            return False
+        *_, giver, taker = volume.hosts
+        frozen = await self._is_frozen(volume, [taker])
+        answer = (await check(self._calls, [lineage], [taker] if frozen else [])).get(giver)
+        if not (answer and any(volume.is_offered(giver, disk) for disk in answer.disks)):
+            return False
+
+        def step(now: Lineage) -> Lineage:
+            if _holding(now.current) != _holding(volume):
+                return now
+            if not frozen:
+                hint = f"try again in a moment; if it is off for good: luc node remove {taker}"
+                raise Refused(f"{taker} is about to take {said(name)} over from {giver}", hint=hint)
+            return _left_by(taker, now)
+
+        await change(self._calls, name, step)
+        return True
+
+    async def _without_hosts(self, lineage: Lineage, source: str, why: str = "") -> _Way | None:
+        """Go on with the replica if there is one, else with what the store has."""
+        volume, name = lineage.current, lineage.name
+        if volume and (volume.fresh or volume.asleep):
+            return _Way(volume, force=True)
+        untracked = volume is None or not (volume.hosts or volume.state is VolumeState.LOST)
+        replicated = volume.replicated if volume and not untracked else self._spec.durability == REPLICATED
+        if replicated and source in (LEFT, LAST):
+            seen = _holding(volume)
+            try:
+                volume = (await change(self._calls, name, partial(_with_heir, seen))).current
+            except _Changed:
+                return None
+            assert volume
+            for how in ("", BEHIND):
+                task = ImageTask(Verb.PROMOTE, name, how, volume.heir)
+                try:
+                    hosts = (await change_image(self._calls, task)).images
+                except LucError as error:
+                    if source == LEFT:
+                        raise Refused(error.message, hint=way_back(name, self._spec.id)) from None
+                else:
+                    return await self._promoted(name, volume, hosts, behind=bool(how))
+        if source == LEFT and volume:
+            lost = f"the newest data of {said(name)} was on {listed(volume.removed) or 'a host that is gone'}"
+            raise Refused(why or lost, hint=way_back(name, self._spec.id))
+        return _Way(volume, force=True, behind=not untracked)
+
+    async def _promoted(
+        self, name: str, volume: Volume, hosts: tuple[str, ...], *, behind: bool
+    ) -> _Way | None:
+        """Put a promoted replica on record. Without `hosts`, the store has all that it had."""
+        if not hosts:
+            if (await look_up(self._calls, [name])).images[name].writer != volume.heir:
+                raise Refused(f"{said(name)} began again elsewhere", hint="luc disk ls shows where it is")
+            return _Way(volume, force=True)
+        lineage = await change(self._calls, name, partial(Lineage.promoted, heir=volume.heir, node=hosts[0]))
+        if behind:
+            lacks = f"all that was written since its replica on {hosts[0]} fell behind"
+            self._say_behind(lineage, replace(volume, unsaved_bytes=0), lacks)
+        return None
+
+    async def _spare_is_here(self, lineage: Lineage) -> bool:
+        """Whether this host still has the disk that it stored, and the image has not changed since."""
+        volume, spare = lineage.current, lineage.spare
+        if not (volume and spare and self._world.node in spare.hosts):
+            return False
+        with suppress(Unreachable):
+            image = (await look_up(self._calls, [lineage.name])).images[lineage.name]
+            same = (image.writer, image.version, image.open) == (spare.disk, volume.version, False)
+            return same and await self._local_disk(spare) is not None
+        return False
+
+    async def _is_frozen(self, volume: Volume, hosts: list[str]) -> bool:
+        """Whether its VM is known to stand still on these hosts."""
+        return volume.state is VolumeState.OPEN and volume.leased and not await self._leases(hosts)
+
+    async def _leases(self, hosts: list[str]) -> bool:
+        """Whether one of these hosts may run leased VMs."""
+        for host in hosts:
+            if (record := await find_record(self._calls, HOSTS + host)) and record.holder:
+                return True
+        return False
+
+    async def _local_disk(self, volume: Volume) -> LocalDisk | None:
+        report: DisksListed | None = await self._calls.reply(HYPERVISOR, ListDisks, STORE_S)
+        if report is None or report.error:
+            raise Unreachable(report.error if report else "the disk service does not answer")
+        return next((disk for disk in report.disks if disk.disk in (volume.disk, volume.former)), None)
+
+    async def _report(self, lineage: Lineage, source: str, way: _Way) -> None:
+        """Say what a volume lacks that goes back in time, and where that is."""
+        before, name = way.seen, lineage.name
+        if before is None or not way.behind:
+            return
+        lacks = "its newest writes"
+        if source != LAST:
+            lacks = f"all that was written since {source}"
+        else:
+            with suppress(Unreachable):
+                image = (await look_up(self._calls, [name])).images[name]
+                since = f"in the last {lasted(image.age_s)}" if image.version else "since it began"
+                lacks = f"all that was written {since}"
+        if before.unsaved_bytes:
+            lacks += f", about {amount(before.unsaved_bytes)}"
+        self._say_behind(lineage, before, lacks)
+
+    def _say_behind(self, lineage: Lineage, before: Volume, lacks: str) -> None:
+        kept = next((volume.id for volume in lineage.aside if volume.disk == before.disk), "")
+        rest = (
+            f"; the newer disk on {listed(before.hosts or before.removed)} is set aside as {kept}"
+            if kept
+            else ""
+        )
+        text = f"{said(lineage.name)} goes back in time: it lacks {lacks}{rest}"
+        self._world.emit(
+            EventKind.VOLUME_BEHIND, self._spec.id, text, id=kept, unsaved_bytes=before.unsaved_bytes
+        )
+
+
+def _holding(volume: Volume | None) -> object:
+    """What a way depends on."""
+    if volume is None:
+        return None
+    return volume.id, volume.state, volume.disk, volume.hosts, volume.origin, volume.asleep, volume.spare
+
+
+def _with_heir(seen: object, lineage: Lineage) -> Lineage:
+    if _holding(lineage.current) != seen or lineage.busy:
+        raise _Changed("")
+    return lineage.with_heir()
+
+
+def _left_by(node: str, lineage: Lineage) -> Lineage:
+    volume = lineage.current
+    return lineage.left_by(volume, node) if volume and node in volume.hosts else lineage
