@@ -15,7 +15,7 @@ from contextlib import closing
 
 from lucos.api import requests
 from lucos.api.client import Client
-from lucos.environments.vefile import parse_ve
+from lucos.environments.vefile.reader import parse_ve
 from lucos.images.library import Library
 from lucos.images.mini import install_mini
 from lucos.lab import lab_down, lab_kill, lab_revive, lab_state, lab_together, lab_up

@@ -33,7 +33,7 @@ from lucos.agent.joining.setup import Wishes
 from lucos.agent.joining.token import LENGTH, Token, fingerprint, read_token
 from lucos.agent.registry import KnownRegistry, known, use
 from lucos.agent.security import create_authority, read_keyring, sign_request
-from lucos.environments.survey import left_behind
+from lucos.environments.name_lookup import left_behind
 from lucos.errors import AlreadyExists, InputError, LucError, Refused, Unreachable
 from lucos.images.mirrors.base import FILE as MIRROR_STATE
 from lucos.images.stores import FileStore

@@ -14,9 +14,9 @@ from lucos.agent import operations
 from lucos.agent.operations import Caller, Context, Permission, vefiles
 from lucos.api import requests
 from lucos.environments.messages import ENVIRONMENTS, ApplyVe, TagVe
-from lucos.environments.reading import Reading
 from lucos.environments.validation import checked_ve
-from lucos.environments.vefile import parse_ve, parse_vjob
+from lucos.environments.vefile.options import ReadOptions
+from lucos.environments.vefile.reader import parse_ve, parse_vjob
 from lucos.errors import InputError, Refused
 from lucos.model import Constraint, Event, Network, Publish, VeState, VirtualEnvironment, from_json
 from lucos.model.vefile import VeFile
@@ -122,7 +122,7 @@ def test_a_record_is_checked_as_a_file_is(story: Story) -> None:
 @pytest.mark.parametrize("path", sorted(EXAMPLES.rglob("*.luc")), ids=lambda path: path.stem)
 def test_what_a_file_says_passes_as_a_record_unchanged(path: Path) -> None:
     """An earlier `luc` sends such records."""
-    ve = parse_ve(path.read_text(), file=str(path), reading=Reading(lambda _: "ssh-ed25519 AAAA"))
+    ve = parse_ve(path.read_text(), file=str(path), reading=ReadOptions(lambda _: "ssh-ed25519 AAAA"))
     assert checked_ve(ve) == ve
 
 

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from lucos.agent.doctor.volumes import examine_volumes
 from lucos.api import requests
-from lucos.environments.vefile import parse_ve
+from lucos.environments.vefile.reader import parse_ve
 from lucos.errors import Refused
 from lucos.model import VirtualEnvironment
 from lucos.resources.messages import KEEPER, VolumesChanged

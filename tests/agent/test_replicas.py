@@ -8,7 +8,7 @@ import pytest
 
 from lucos.agent.disks import LEAVES_TAG, PEERS_MAX, SITE_PEERS, peers_of
 from lucos.agent.doctor.replicas import judge_replicas, judge_store_sites
-from lucos.environments.vefile import parse_ve
+from lucos.environments.vefile.reader import parse_ve
 from lucos.errors import InputError
 from lucos.hypervisors.disks import Disks
 from lucos.images.serving import control, protocol

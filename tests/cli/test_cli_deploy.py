@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from lucos.api import requests
-from lucos.environments.vefile import parse_fleet
+from lucos.environments.vefile.reader import parse_fleet
 from lucos.simulator.agent import SimulatedAgent
 from lucos.simulator.fleets import deploy_simulated, simulated_hosts
 

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from lucos.api import requests
 from lucos.api.client import Client
-from lucos.environments.vefile import parse_ve
+from lucos.environments.vefile.reader import parse_ve
 from lucos.errors import InputError
 from lucos.model import Event, VirtualEnvironment, from_json
 from lucos.resources.schedulers.strategies import SchedulerSettings

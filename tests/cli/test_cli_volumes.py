@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from lucos.agent.doctor.volumes import examine_volumes
 from lucos.environments.messages import ENVIRONMENTS, RunVe
-from lucos.environments.vefile import parse_ve
+from lucos.environments.vefile.reader import parse_ve
 from lucos.resources.schedulers.strategies import SchedulerSettings
 from support.simulated_agent import SimulatedAgent
 
@@ -110,7 +110,7 @@ def test_a_vm_that_restarts_has_all_that_it_flushed(shop):
 
 @pytest.mark.parametrize("shop", [2], indirect=True)
 def test_without_hosts_for_a_replica_a_vm_waits_for_its_own(shop, monkeypatch):
-    monkeypatch.setattr("lucos.environments.protection.REPLICATING_HOSTS", 3)
+    monkeypatch.setattr("lucos.environments.durability.REPLICATING_HOSTS", 3)
     assert "shop.db, shop.web: not replicated, as the LUC has too few" in shop.run(reliability=RESTART).err
     writes = shop.write()
     shop.hosts.cut(["h2"])

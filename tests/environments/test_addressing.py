@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from ve_stories import Story, environment
 
-from lucos.environments.addressing import NoAddress, number_vms
+from lucos.environments.addresses.ve_networks import NoAddress, number_vms
 from lucos.environments.messages import ENVIRONMENTS, ApplyVe, PlanVe
 from lucos.model import CloudInit, Interface, Network, Row, VirtualEnvironment
 from lucos.networks.underlay import MTU_TAG, guest_mtu

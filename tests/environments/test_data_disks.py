@@ -10,7 +10,6 @@ import msgspec
 import pytest
 from ve_stories import Story, environment
 
-from lucos.environments.diskclaims import DISKS, DiskRecord
 from lucos.environments.messages import (
     ENVIRONMENTS,
     ApplyVe,
@@ -21,6 +20,7 @@ from lucos.environments.messages import (
     PlanVe,
     RestoreVe,
 )
+from lucos.environments.records.disk_claims import DISKS, DiskRecord
 from lucos.model import DataDisk, Restart, VirtualEnvironment
 
 DATA = DataDisk("data", 10)

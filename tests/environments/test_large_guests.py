@@ -13,7 +13,7 @@ from ve_stories import Story, environment
 from lucos.actors import Message, UnderWay, address
 from lucos.actors.ports import Checkpoint
 from lucos.api import requests
-from lucos.environments.luc import ACTION_TIMEOUT_S
+from lucos.environments.context import ACTION_TIMEOUT_S
 from lucos.environments.messages import ENVIRONMENTS, Evacuate, ManageVms, SwitchVe
 from lucos.errors import Refused
 from lucos.hypervisors.pace import STANDSTILL_S

@@ -10,7 +10,7 @@ from ve_stories import Story
 
 from lucos.actors.ports import SWITCHED_OFF
 from lucos.environments.messages import ENVIRONMENTS, MoveVm, SwitchVe
-from lucos.environments.survey import locations
+from lucos.environments.name_lookup import locations
 from lucos.model import Constraint, Restart, VeState
 from lucos.overlay.ring import Ring, ring_position
 from lucos.resources.leases import LeaseSettings

@@ -6,7 +6,7 @@ import msgspec
 import pytest
 from ve_stories import Story, environment
 
-from lucos.environments.vefile import parse_ve
+from lucos.environments.vefile.reader import parse_ve
 from lucos.errors import InputError
 from lucos.model import LanLink, Platform, VirtualEnvironment
 

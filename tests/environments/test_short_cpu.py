@@ -8,7 +8,7 @@ import pytest
 from ve_stories import Story, environment
 
 from lucos.environments.messages import ENVIRONMENTS, CheckpointVe, Evacuate, RestoreVe, SwitchVe
-from lucos.environments.vefile import parse_fleet
+from lucos.environments.vefile.reader import parse_fleet
 from lucos.model import Constraint, Restart
 from lucos.simulator.fleets import deploy_simulated
 

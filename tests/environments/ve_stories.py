@@ -17,7 +17,7 @@ from lucos.environments.messages import (
     Surveyed,
     SwitchVe,
 )
-from lucos.environments.records import PREFIX
+from lucos.environments.records.ves import PREFIX
 from lucos.hypervisors.simulated_host import Disk
 from lucos.model import (
     Constraint,

@@ -10,7 +10,7 @@ from xml.etree import ElementTree
 
 import pytest
 
-from lucos.environments.vefile import parse_ve
+from lucos.environments.vefile.reader import parse_ve
 from lucos.errors import InputError
 from lucos.hypervisors.board import board_of, with_board
 from lucos.hypervisors.capabilities import offers_cores

@@ -6,7 +6,7 @@ from xml.etree.ElementTree import fromstring
 
 import pytest
 
-from lucos.environments.vefile import parse_ve
+from lucos.environments.vefile.reader import parse_ve
 from lucos.images.machines.converting import convert
 from lucos.images.machines.domain import read_domain
 from lucos.images.machines.envelope import read_envelope

@@ -13,8 +13,10 @@ from typing import Any, NamedTuple
 import pytest
 
 from lucos.agent.joining import leaving
-from lucos.environments import checkpointing, checkpoints, protection, removal, termination
-from lucos.environments.expiry import Expiry
+from lucos.environments import durability
+from lucos.environments.records import checkpoints
+from lucos.environments.workflows import checkpoint, remove, terminate
+from lucos.environments.workflows.disks.expiry import Expiry
 from lucos.hypervisors.simulated_store import Store
 from lucos.images.blobs import Blobs, collect, pins
 from lucos.images.blobs.versions import Versions
@@ -60,7 +62,7 @@ FAULTS = {
         "lacks the writes",
         12,
         (
-            (protection.may_go_back, "vm.leased and (asked or", "vm.leased and (True or"),
+            (durability.may_go_back, "vm.leased and (asked or", "vm.leased and (True or"),
             (Acquisition._without_hosts, "if replicated and", "if False and"),
         ),
     ),
@@ -68,7 +70,7 @@ FAULTS = {
         "lacks the writes",
         12,
         (
-            (protection.out_of_reach, " and volume.replica and volume.replica not in absent:", ":"),
+            (durability.out_of_reach, " and volume.replica and volume.replica not in absent:", ":"),
             (Acquisition._without_hosts, 'for how in ("", BEHIND):', "for how in (BEHIND,):"),
         ),
     ),
@@ -87,7 +89,7 @@ FAULTS = {
         "law 10",
         51,
         (
-            (termination.may_run, "if text}", "if False}"),
+            (terminate.may_run, "if text}", "if False}"),
             (Acquisition._way_from_others, "if volume.state is VolumeState.OPEN and not", "if False and not"),
         ),
     ),
@@ -95,7 +97,7 @@ FAULTS = {
         "image",
         26,
         (
-            (removal.gather_disks, "await wait_stored(luc.calls, vms, tell, luc.gone)", "{}"),
+            (remove.gather_disks, "await wait_stored(luc.calls, vms, tell, luc.gone)", "{}"),
             (Store._publish, "self._check_closed(source)", "pass"),
         ),
     ),
@@ -116,7 +118,7 @@ FAULTS = {
         ),
     ),
     "a restore drops VMs that were stopped": Fault(
-        "has dropped", 137, ((checkpointing.make_checkpoint, " or vm in off)", ")"),)
+        "has dropped", 137, ((checkpoint.make_checkpoint, " or vm in off)", ")"),)
     ),
     "checkpoints know a volume only by its name": Fault(
         "law 9", 65, ((checkpoints.locate, "if name not in checkpoint.volumes:", "if True:"),)

@@ -10,10 +10,10 @@ from msgspec.structs import replace
 
 from lucos.actors.keeping import LocalDisk
 from lucos.api import requests
-from lucos.environments import aside, expiry
-from lucos.environments.luc import Luc
+from lucos.environments.context import Luc
 from lucos.environments.messages import ENVIRONMENTS, Surveyed
-from lucos.environments.vefile import parse_ve
+from lucos.environments.vefile.reader import parse_ve
+from lucos.environments.workflows.disks import expiry, set_aside
 from lucos.errors import Refused
 from lucos.hypervisors.simulated_host import Disk
 from lucos.model.lifecycle import VolumeState
@@ -203,7 +203,7 @@ def test_a_long_checkpoint_gives_way_to_a_restart() -> None:
 def test_a_disk_does_not_expire_while_an_undo_fetches_it(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(settings, "HOUR_S", 1.0)
     monkeypatch.setattr(expiry, "STEP_S", 1.0)
-    monkeypatch.setattr(aside, "RENEW_S", 0.2)
+    monkeypatch.setattr(set_aside, "RENEW_S", 0.2)
     story = Story()
     next(disk for _, disk in story.laws.in_use()).data.written += 100
     story.do(requests.Delete("a"), VM)

@@ -10,7 +10,7 @@ from contextlib import closing
 import pytest
 from live_luc import LiveLuc, figure, figures
 
-from lucos.environments.vefile import parse_ve
+from lucos.environments.vefile.reader import parse_ve
 from lucos.images.library import Library
 from lucos.images.mini import install_mini
 from lucos.lab import lab_down, lab_heal, lab_revive, lab_together, lab_up

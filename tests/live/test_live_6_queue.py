@@ -12,7 +12,7 @@ import pytest
 from live_luc import LiveLuc, figure
 
 from lucos.api import requests
-from lucos.environments.vefile import parse_ve
+from lucos.environments.vefile.reader import parse_ve
 from lucos.images.library import Library
 from lucos.images.mini import install_mini
 from lucos.lab import lab_down, lab_together, lab_up

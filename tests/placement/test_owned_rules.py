@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from lucos.environments.reading import Reading
-from lucos.environments.vefile import parse_ve
+from lucos.environments.vefile.options import ReadOptions
+from lucos.environments.vefile.reader import parse_ve
 from lucos.model import Configuration, Constraint, Instance, Node, Resources, VmSpec, VmState
 from lucos.placement.live import moment_of, problem_of
 from lucos.placement.solver.solve import solve
@@ -26,7 +26,7 @@ plasma = '''
 
 
 def rules_of(rules: str, *, for_all: bool = False) -> tuple[Constraint, ...]:
-    return parse_ve(VE.format(rules=rules), reading=Reading(for_all=for_all)).constraints
+    return parse_ve(VE.format(rules=rules), reading=ReadOptions(for_all=for_all)).constraints
 
 
 def world(**places: str | None) -> Configuration:
@@ -124,7 +124,7 @@ def test_the_administrator_can_have_rules_bind_all() -> None:
 
 
 def test_rules_that_would_only_bind_others_are_told() -> None:
-    reading = Reading()
+    reading = ReadOptions()
     parse_ve(VE.format(rules="overbook(@h1, memory_mib, 2);\nlonely($me);"), file="shop.luc", reading=reading)
     assert reading.notes == [
         "overbook({h1}, memory_mib, 2) (shop.luc:10) has no effect: it is about VMs of other VEs",

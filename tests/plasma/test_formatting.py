@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from plasma_scripts import outcome, scripts
 
 from lucos.cli.main import main
-from lucos.environments.vefile import format_ve, parse_ve
+from lucos.environments.vefile.reader import format_ve, parse_ve
 from lucos.errors import InputError
 from lucos.plasma import PlasmaErrors, Source, format_script
 from lucos.plasma.formatter import tokens

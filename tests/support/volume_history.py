@@ -15,13 +15,14 @@ from typing import Any, NamedTuple, NoReturn, TypeVar
 from unittest.mock import patch
 
 from lucos.api import requests
-from lucos.environments import checkpoints, expiry
-from lucos.environments.diskclaims import DISKS, DiskRecord
+from lucos.environments.durability import volumes_of
 from lucos.environments.messages import ENVIRONMENTS
-from lucos.environments.protection import volumes_of
-from lucos.environments.records import PREFIX as VES
-from lucos.environments.undolog import UNDO, Undo
-from lucos.environments.vefile import parse_ve
+from lucos.environments.records import checkpoints
+from lucos.environments.records.disk_claims import DISKS, DiskRecord
+from lucos.environments.records.undo_log import UNDO, Undo
+from lucos.environments.records.ves import PREFIX as VES
+from lucos.environments.vefile.reader import parse_ve
+from lucos.environments.workflows.disks import expiry
 from lucos.errors import LucError
 from lucos.hypervisors.simulated_host import FleetSettings
 from lucos.model import Event, Outcome, Resources, VeCheckpoint, VeState, VirtualEnvironment

@@ -9,8 +9,8 @@ from pathlib import Path
 
 from lucos.actors.real.etcd import registry
 from lucos.api import protocol
-from lucos.environments import cloudtable, vefile
-from lucos.environments.vefile import parse_ve
+from lucos.environments.vefile import cloud_init, reader
+from lucos.environments.vefile.reader import parse_ve
 from lucos.images.formats import importing, ova
 from lucos.model.ve import vjob
 from lucos.placement.interchange import json_reader
@@ -24,11 +24,11 @@ PAGE = Path(__file__).parents[2] / "docs/limits.md"
 def test_the_page_states_the_limits_that_are_kept() -> None:
     stated = {
         "VE file, script": f"{size_of(TEXT_BYTES_MAX)}; tables and lists {TOML_DEPTH_MAX} deep",
-        "VMs of a VE file": f"{vefile.VMS_MAX:,}",
+        "VMs of a VE file": f"{reader.VMS_MAX:,}",
         "VE, each VM with": size_of(protocol.REQUEST_BYTES_MAX),
         "VE, packed": f"{registry.VALUE_BYTES_MAX:,} bytes",
-        "`[cloud-init]`": f"{size_of(cloudtable.TOLD_BYTES_MAX)} for a VM, "
-        f"{size_of(cloudtable.TOLD_BYTES_SUM_MAX)} for all of a VE",
+        "`[cloud-init]`": f"{size_of(cloud_init.TOLD_BYTES_MAX)} for a VM, "
+        f"{size_of(cloud_init.TOLD_BYTES_SUM_MAX)} for all of a VE",
         "script of rules": f"{syntax.TEXT_MAX:,} characters, sets of {values.SET_MAX:,} elements, "
         f"brackets {values.DEPTH_MAX} deep, blocks {compiler.BLOCKS_MAX} deep",
         "scripts that import": f"{modules.IMPORTS_MAX:,}, and {modules.IMPORT_DEPTH_MAX} deep",

@@ -12,7 +12,7 @@ import msgspec
 import pytest
 
 from lucos.agent.config import load_config
-from lucos.environments.vefile import load_ve
+from lucos.environments.vefile.reader import load_ve
 from lucos.errors import InputError
 from lucos.placement.interchange import load
 from lucos.plasma import read_source

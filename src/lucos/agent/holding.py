@@ -9,8 +9,8 @@ from contextlib import suppress
 from lucos.agent.asking import all_hosts, documents_of
 from lucos.agent.disks import DiskService
 from lucos.agent.surroundings import Surroundings
-from lucos.environments import checkpoints
-from lucos.environments.records import PREFIX as VES
+from lucos.environments.records import checkpoints
+from lucos.environments.records.ves import PREFIX as VES
 from lucos.errors import Unreachable
 from lucos.model import Restart, RestartFrom, VeCheckpoint, VeState, VirtualEnvironment
 

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from lucos.agent.asking import Emit, explained
 from lucos.agent.parts import Parts
-from lucos.environments.luc import ACTION_TIMEOUT_S
+from lucos.environments.context import ACTION_TIMEOUT_S
 from lucos.environments.messages import ENVIRONMENTS, Managed, StoreImages
 from lucos.errors import InputError, UnknownObject
 from lucos.images.booting import CD, lacks_loader

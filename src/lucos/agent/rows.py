@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from lucos.actors.ports import DISK_TROUBLE
 from lucos.api.answers import NodeRow, VeRow, VmRow
 from lucos.environments.messages import Surveyed
-from lucos.environments.survey import locations
+from lucos.environments.name_lookup import locations
 from lucos.model import Detail, VeState, VirtualEnvironment, VmSpec, VmState
 from lucos.overlay import Member
 from lucos.resources.messages import VmView

@@ -63,7 +63,7 @@ from lucos.agent.security import read_keyring
 from lucos.agent.server import Api
 from lucos.agent.streams import pump
 from lucos.environments.messages import ENVIRONMENTS
-from lucos.environments.publisher import Publisher
+from lucos.environments.publishing.publisher import Publisher
 from lucos.environments.reconciler import RECONCILER, Reconciler
 from lucos.environments.tracker import Environments
 from lucos.errors import EnvironmentMissing, LucError, UnknownObject, Unreachable

@@ -13,7 +13,7 @@ from lucos.cli.executing import named
 from lucos.cli.options import ForAll, Format, Output, Socket, Watch, examples
 from lucos.cli.render import say, show, working
 from lucos.cli.vefiles import packed
-from lucos.environments.reading import reading_of
+from lucos.environments.vefile.options import reading_of
 from lucos.errors import InputError, OperationFailed
 from lucos.model import Outcome
 from lucos.plain import counted, one_line
@@ -55,7 +55,7 @@ def deploy(
         say(f"{name}: its VMs get what is in {one_line(path)}")
     with working("deploying", watch=watch) as tell:
         if simulated:
-            from lucos.environments.vefile import parse_fleet
+            from lucos.environments.vefile.reader import parse_fleet
             from lucos.simulator.fleets import deploy_simulated, simulated_hosts, unplugged
 
             reading = reading_of(described, [])

@@ -68,7 +68,7 @@ def run(
     Type the same command again to finish an experiment that was interrupted. Exits with 6 when a run failed.
     """
     from lucos.cli.vefiles import read_as_typed, user_of_sudo
-    from lucos.environments.reading import Reading
+    from lucos.environments.vefile.options import ReadOptions
     from lucos.experiments import Experiment
     from lucos.tomlfile import read_value
 
@@ -80,7 +80,7 @@ def run(
         values[key] = read_value(value)
     if model and not simulated:
         raise InputError("--model is for the simulator", hint="add --simulated")
-    loaded = Experiment(file, values, model=model, reading=Reading(read_as_typed))
+    loaded = Experiment(file, values, model=model, reading=ReadOptions(read_as_typed))
     if any(step.do == "local" for one in loaded.runs for step in one.tables.step) and user_of_sudo():
         raise Refused(
             f"{file} has a local step, which would run as root", hint="read it, then use a root shell"

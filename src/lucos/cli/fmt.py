@@ -58,6 +58,6 @@ def _laid_out(path: Path) -> tuple[str, str]:
     source = read_source(path)
     if path.suffix.lower() != ".luc":
         return source.text, format_script(source)
-    from lucos.environments.vefile import format_ve
+    from lucos.environments.vefile.reader import format_ve
 
     return source.text, format_ve(source.text, file=str(path))

@@ -59,7 +59,7 @@ def import_(
 
     Shut the VM down first. luc writes NAME.luc in this folder, and lists all that differs from the old VM.
     """
-    from lucos.environments.vefile import parse_ve
+    from lucos.environments.vefile.reader import parse_ve
     from lucos.images.machines.converting import convert
     from lucos.images.machines.reading import description_at, read_machine
 
@@ -92,7 +92,7 @@ def import_(
 
 
 def _name(own: str, asked: str) -> str:
-    from lucos.environments.adopting import ve_name
+    from lucos.environments.workflows.adopt import ve_name
 
     try:
         return ve_name(own, asked)

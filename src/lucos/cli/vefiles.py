@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
 from lucos.api.client import Client
-from lucos.environments.reading import Reading, read_file, reading_of
+from lucos.environments.vefile.options import ReadOptions, read_file, reading_of
 from lucos.errors import InputError, Unreachable
 from lucos.model.vefile import VeFile
 
@@ -28,9 +28,9 @@ class Packed(NamedTuple):
 
 def packed(path: Path, *, for_all: bool = False) -> Packed:
     """Read a VE file and the files that it names. Its rules bind other VEs only if they are `for_all`."""
-    from lucos.environments.vefile import pack
+    from lucos.environments.vefile.reader import pack
 
-    reading = Reading(read_as_typed, for_all)
+    reading = ReadOptions(read_as_typed, for_all)
     name, file = pack(path, reading)
     return Packed(name, file, tuple(map(str, reading.files)), reading.inputs)
 
@@ -41,7 +41,7 @@ def client_for(file: VeFile | None, socket: str) -> Client:
         return Client(socket)
     except Unreachable:
         if file:
-            from lucos.environments.vefile import parse_ve
+            from lucos.environments.vefile.reader import parse_ve
 
             parse_ve(file.text, file=file.name, reading=reading_of(file, []))
         raise

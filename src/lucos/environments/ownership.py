@@ -6,11 +6,11 @@ from collections.abc import Iterable, Sequence
 
 from msgspec.structs import replace
 
-from lucos.environments.diskclaims import DISKS, DiskRecord, read_disks
-from lucos.environments.luc import Luc
+from lucos.environments.context import Luc
 from lucos.environments.messages import TagDisk, TagVe
-from lucos.environments.records import amend
-from lucos.environments.survey import resolve_ve, unknown
+from lucos.environments.name_lookup import resolve_ve, unknown
+from lucos.environments.records.disk_claims import DISKS, DiskRecord, read_disks
+from lucos.environments.records.ves import amend
 from lucos.errors import UnknownObject
 from lucos.model import Outcome, VirtualEnvironment
 from lucos.model.events import EventKind

@@ -29,9 +29,8 @@ from lucos.actors.ports import (
     Subscribe,
     Warm,
 )
-from lucos.environments.expiry import TEND_S
-from lucos.environments.luc import ACTION_TIMEOUT_S
-from lucos.environments.machines import record_boards
+from lucos.environments.context import ACTION_TIMEOUT_S
+from lucos.environments.machine_state import record_boards
 from lucos.environments.messages import (
     ENVIRONMENTS,
     CheckpointVe,
@@ -40,11 +39,12 @@ from lucos.environments.messages import (
     RestoreVe,
     SwitchVe,
 )
-from lucos.environments.records import PREFIX, decode
-from lucos.environments.returning import resume_own_vms
-from lucos.environments.survey import ve_of
-from lucos.environments.termination import UNCONFIRMED
-from lucos.environments.waking import WAITING
+from lucos.environments.name_lookup import ve_of
+from lucos.environments.records.ves import PREFIX, decode
+from lucos.environments.workflows.disks.expiry import TEND_S
+from lucos.environments.workflows.host_return import resume_own_vms
+from lucos.environments.workflows.restart import WAITING
+from lucos.environments.workflows.terminate import UNCONFIRMED
 from lucos.model import Restart, VeState, VirtualEnvironment
 from lucos.model.events import EventKind
 from lucos.overlay.members import Status

@@ -12,19 +12,8 @@ from typing import Any
 from msgspec.structs import replace
 
 from lucos.actors import Actor, Message, Reminder, Timer, UnderWay, World, perform
-from lucos.environments.adopting import adopt, release
-from lucos.environments.aside import manage_aside
-from lucos.environments.cdroms import change_cd
-from lucos.environments.changes import apply, plan
-from lucos.environments.checkpointing import make_checkpoint, remove_checkpoint
-from lucos.environments.datadisks import manage_disk
-from lucos.environments.deploying import deploy
-from lucos.environments.evacuating import empty_host, evacuate, forget_host, list_losses
-from lucos.environments.expiry import Expiry
-from lucos.environments.jobnetworks import AddressVjobs, address_vjobs
-from lucos.environments.locks import LocksBeat
-from lucos.environments.luc import Luc
-from lucos.environments.managing import manage, move, update_images
+from lucos.environments.addresses.job_networks import AddressVjobs, address_vjobs
+from lucos.environments.context import Luc
 from lucos.environments.messages import (
     AdoptVm,
     ApplyVe,
@@ -58,11 +47,22 @@ from lucos.environments.messages import (
     WakeVms,
 )
 from lucos.environments.ownership import tag_disk, tag_ve
-from lucos.environments.restoring import restore
-from lucos.environments.returning import wake
-from lucos.environments.starting import run
-from lucos.environments.switching import switch
-from lucos.environments.undo import undo_command
+from lucos.environments.records.locks import LocksBeat
+from lucos.environments.workflows.adopt import adopt, release
+from lucos.environments.workflows.change import apply, plan
+from lucos.environments.workflows.checkpoint import make_checkpoint, remove_checkpoint
+from lucos.environments.workflows.disks.cdroms import change_cd
+from lucos.environments.workflows.disks.data_disks import manage_disk
+from lucos.environments.workflows.disks.expiry import Expiry
+from lucos.environments.workflows.disks.set_aside import manage_aside
+from lucos.environments.workflows.evacuate import empty_host, evacuate, forget_host, list_losses
+from lucos.environments.workflows.fleets.deploy import deploy
+from lucos.environments.workflows.host_return import wake
+from lucos.environments.workflows.power import manage, move, update_images
+from lucos.environments.workflows.restore import restore
+from lucos.environments.workflows.start import run
+from lucos.environments.workflows.suspend_resume import switch
+from lucos.environments.workflows.undo import undo_command
 from lucos.errors import LucError
 from lucos.overlay.messages import MEMBERSHIP, MembersChanged, Watch
 from lucos.volumes.messages import TendVolumes

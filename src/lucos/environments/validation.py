@@ -8,8 +8,8 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from lucos.environments.ownrules import by_vm
-from lucos.environments.vefile import VMS_MAX, Cd, CpuModel, Image
+from lucos.environments.own_rules import by_vm
+from lucos.environments.vefile.reader import VMS_MAX, Cd, CpuModel, Image
 from lucos.errors import InputError
 from lucos.model import Constraint, DataDisk, Network, Restart, VirtualEnvironment, Vjob, VmSpec
 from lucos.model.names import VeName, VmName, host_name

@@ -14,8 +14,8 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from lucos.environments.reading import Reading
-from lucos.environments.vefile import load_vjob, parse_fleet
+from lucos.environments.vefile.options import ReadOptions
+from lucos.environments.vefile.reader import load_vjob, parse_fleet
 from lucos.errors import InputError
 from lucos.experiments.file import EVERY_STEP, RUNS_MAX, STEP_FIELDS, Run, Step, Tables, Value, label_of
 from lucos.hypervisors.simulated_host import FleetSettings
@@ -33,7 +33,7 @@ class _Model(msgspec.Struct):
     hypervisor: FleetSettings
 
 
-def read_runs(path: Path, sets: Mapping[str, Any], model: Path | None, reading: Reading) -> list[Run]:
+def read_runs(path: Path, sets: Mapping[str, Any], model: Path | None, reading: ReadOptions) -> list[Run]:
     """All combinations once, then all again: a machine that gets slower then favours none of them."""
     text = read_text(path)
     document = Document(text, str(path))
@@ -116,7 +116,7 @@ def _filled(data: Any, keys: Mapping[str, Value], document: Document, path: str)
     return keys[alone[1]] if alone else _PARAMETER.sub(lambda found: str(keys[found[1]]), data)
 
 
-def _with_vms(run: Run, path: Path, text: str, reading: Reading) -> Run:
+def _with_vms(run: Run, path: Path, text: str, reading: ReadOptions) -> Run:
     steps = run.tables.step
     if not reading.tables and steps and all(step.do == "local" for step in steps):
         return run

@@ -13,7 +13,7 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from lucos.environments.reading import Reading
+from lucos.environments.vefile.options import ReadOptions
 from lucos.errors import InputError, LucError, OperationFailed, Refused
 from lucos.experiments.file import Run, folder_of, label_of
 from lucos.experiments.reading import read_runs
@@ -39,9 +39,11 @@ class Experiment:
         sets: Mapping[str, Any] | None = None,
         *,
         model: Path | str | None = None,
-        reading: Reading | None = None,
+        reading: ReadOptions | None = None,
     ) -> None:
-        self.runs = read_runs(Path(file), sets or {}, Path(model) if model else None, reading or Reading())
+        self.runs = read_runs(
+            Path(file), sets or {}, Path(model) if model else None, reading or ReadOptions()
+        )
 
     def run(
         self,

@@ -15,7 +15,7 @@ from xml.etree import ElementTree
 import msgspec
 
 from lucos.actors.ports import RunCommand
-from lucos.environments.identity import identity_script
+from lucos.environments.workflows.fleets.guest_identity import identity_script
 from lucos.errors import LucError, OperationFailed, Refused
 from lucos.hypervisors.board import with_board
 from lucos.hypervisors.cloudinit import seed_files

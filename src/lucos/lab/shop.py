@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from importlib.resources import files
 from pathlib import Path
 
-from lucos.environments.vefile import load_ve
+from lucos.environments.vefile.reader import load_ve
 from lucos.model import VirtualEnvironment
 
 HOSTS, SITES, RTT_MS, CPUS = 4, 2, 20.0, 0.5

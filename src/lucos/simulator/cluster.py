@@ -11,7 +11,7 @@ from lucos.actors.simulated import Link, Network, SimulatedNode, Simulation
 from lucos.actors.simulated.registry import SimulatedRegistry, SimulatedRegistryStore
 from lucos.actors.simulated.solver import SimulatedSolver, SolverCost
 from lucos.environments.messages import ENVIRONMENTS
-from lucos.environments.publisher import Publisher
+from lucos.environments.publishing.publisher import Publisher
 from lucos.environments.reconciler import RECONCILER, Reconciler
 from lucos.environments.tracker import Environments
 from lucos.hypervisors.simulated import SimulatedFleet, SimulatedHypervisor

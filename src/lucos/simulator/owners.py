@@ -15,7 +15,7 @@ from typing import Any
 import msgspec
 
 from lucos.actors import Actor, Calls, Message, Reminder, Reply, World, address, perform
-from lucos.environments.luc import LOST
+from lucos.environments.context import LOST
 from lucos.environments.messages import (
     ENVIRONMENTS,
     ApplyVe,
@@ -26,7 +26,7 @@ from lucos.environments.messages import (
     RunVe,
     SwitchVe,
 )
-from lucos.environments.records import PREFIX
+from lucos.environments.records.ves import PREFIX
 from lucos.model import (
     Constraint,
     Network,

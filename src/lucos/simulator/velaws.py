@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from lucos.actors.links import Neighbour
-from lucos.environments.records import PREFIX
+from lucos.environments.records.ves import PREFIX
 from lucos.hypervisors.simulated_host import Domain
 from lucos.model import VeState, VmState
 from lucos.simulator.cluster import SimulatedLuc

@@ -11,7 +11,7 @@ from lucos.agent.registry import known
 from lucos.agent.registry.steps import majority
 from lucos.agent.surroundings import Surroundings
 from lucos.api.answers import Finding, Status
-from lucos.environments.protection import has_kept_disks
+from lucos.environments.durability import has_kept_disks
 from lucos.errors import LucError
 from lucos.images.serving import control, protocol
 from lucos.model import VmSpec

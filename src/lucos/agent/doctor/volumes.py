@@ -10,7 +10,7 @@ from lucos.agent.asking import lineages_of, reports_of, survey_of
 from lucos.agent.doctor.replicas import examine_replicas, examine_store_sites, judge_risks
 from lucos.agent.surroundings import Surroundings
 from lucos.api.answers import Finding, Status
-from lucos.environments.protection import REPLICATING_HOSTS, has_kept_disks, may_go_back
+from lucos.environments.durability import REPLICATING_HOSTS, has_kept_disks, may_go_back
 from lucos.errors import LucError
 from lucos.model import VirtualEnvironment
 from lucos.model.lifecycle import VolumeState

@@ -13,7 +13,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from lucos.actors import Message
 from lucos.actors.ports import Record, RegistryGet, RegistryReply
-from lucos.environments.published import NUMBERS, Numbers
+from lucos.environments.publishing.ports import NUMBERS, Numbers
 from lucos.errors import AlreadyExists, Refused, Unreachable
 from lucos.model.ready import ready
 from lucos.resources.cpu_models import PREFIX as PLATFORMS

@@ -13,9 +13,9 @@ from lucos.agent.operations.table import operation
 from lucos.agent.operations.trackers import ask_hosts, managed, placed
 from lucos.api import requests
 from lucos.api.answers import CheckpointRow, Outcome
-from lucos.environments.checkpoints import PREFIX, choose, locate
 from lucos.environments.messages import CheckpointVe, RemoveCheckpoint, RestoreVe
-from lucos.environments.survey import find_ve, locations, resolve_target, unknown, ve_of
+from lucos.environments.name_lookup import find_ve, locations, resolve_target, unknown, ve_of
+from lucos.environments.records.checkpoints import PREFIX, choose, locate
 from lucos.errors import Refused, UnknownObject
 from lucos.model import VeCheckpoint
 from lucos.resources.host.orders import SILENCE_S

@@ -24,7 +24,7 @@ from lucos.agent.rows import address_of
 from lucos.agent.streams import OPENED, pump
 from lucos.api import requests
 from lucos.api.answers import GuestRan, Login, Outcome
-from lucos.environments.survey import (
+from lucos.environments.name_lookup import (
     find_ve,
     locations,
     resolve_vm,

@@ -16,14 +16,14 @@ from lucos.agent.risk import tell_risk
 from lucos.agent.rows import node_rows, ve_rows, vm_rows, ways_to
 from lucos.api import requests
 from lucos.api.answers import Info
-from lucos.environments.diskclaims import DISKS, DiskRecord
-from lucos.environments.survey import (
+from lucos.environments.name_lookup import (
     find_ve,
     instances_of,
     known_vms,
     resolve_vm,
     unknown,
 )
+from lucos.environments.records.disk_claims import DISKS, DiskRecord
 from lucos.errors import UnknownObject
 from lucos.model import Detail
 from lucos.model.vm.data_disk import OF_DISK

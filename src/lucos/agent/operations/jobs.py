@@ -22,12 +22,12 @@ from lucos.agent.operations.context import Context, Permission
 from lucos.agent.operations.table import operation
 from lucos.agent.operations.vefiles import vjobs_from
 from lucos.api import requests
-from lucos.environments.jobnetworks import AddressVjobs, VjobsAddressed
-from lucos.environments.machines import with_board
+from lucos.environments.addresses.job_networks import AddressVjobs, VjobsAddressed
+from lucos.environments.machine_state import with_board
 from lucos.environments.messages import (
     ENVIRONMENTS,
 )
-from lucos.environments.survey import (
+from lucos.environments.name_lookup import (
     check_placeable,
     find_ve,
     unknown,

@@ -13,10 +13,10 @@ from lucos.agent.asking import (
 from lucos.agent.operations.context import Context
 from lucos.agent.operations.jobs import vjobs_of
 from lucos.api.requests import Request
-from lucos.environments.checkpoints import PREFIX
-from lucos.environments.survey import (
+from lucos.environments.name_lookup import (
     known_vms,
 )
+from lucos.environments.records.checkpoints import PREFIX
 from lucos.model import VeCheckpoint
 from lucos.model.names import spelled
 

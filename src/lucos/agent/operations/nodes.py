@@ -44,7 +44,7 @@ from lucos.environments.messages import (
     Evacuate,
     ForgetHost,
 )
-from lucos.environments.survey import (
+from lucos.environments.name_lookup import (
     locations,
     unknown,
 )

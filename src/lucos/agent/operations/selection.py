@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from lucos.agent.asking import documents_of
 from lucos.agent.operations.context import Context
 from lucos.environments.ownership import select
-from lucos.environments.records import PREFIX
+from lucos.environments.records.ves import PREFIX
 from lucos.errors import InputError, LucError, Refused
 from lucos.model import Outcome, VirtualEnvironment
 from lucos.plain import listed

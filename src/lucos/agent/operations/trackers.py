@@ -16,14 +16,14 @@ from lucos.agent.asking import (
 )
 from lucos.agent.operations.context import Context
 from lucos.api.answers import Outcome
-from lucos.environments.luc import ACTION_TIMEOUT_S
+from lucos.environments.context import ACTION_TIMEOUT_S
 from lucos.environments.messages import (
     ENVIRONMENTS,
     ForUser,
     Managed,
     SwitchVe,
 )
-from lucos.environments.survey import (
+from lucos.environments.name_lookup import (
     host_of,
     instances_of,
     resolve_vm,

@@ -14,11 +14,11 @@ from msgspec.structs import replace
 from lucos.agent.operations.context import Context, Permission
 from lucos.api import requests
 from lucos.api.protocol import REQUEST_BYTES_MAX
-from lucos.environments.ownrules import own_rules
-from lucos.environments.reading import Reading, reading_of
+from lucos.environments.own_rules import own_rules
 from lucos.environments.validation import checked_ve, checked_vjob
-from lucos.environments.vefile import parse_fleet, parse_ve, parse_vjobs
-from lucos.environments.writing import Rows, Table, toml_of
+from lucos.environments.vefile.options import ReadOptions, reading_of
+from lucos.environments.vefile.reader import parse_fleet, parse_ve, parse_vjobs
+from lucos.environments.vefile.writer import Rows, Table, toml_of
 from lucos.errors import InputError, Refused
 from lucos.model import Constraint, VirtualEnvironment, Vjob, VmSpec
 from lucos.model.ve.fleet import Fleet, Rollout
@@ -73,7 +73,7 @@ async def vjobs_from(context: Context, request: requests.Submit) -> list[Vjob]:
     return await _off_loop(context, read)
 
 
-def _vjobs_of(job: requests.JobFile, reading: Reading) -> list[Vjob]:
+def _vjobs_of(job: requests.JobFile, reading: ReadOptions) -> list[Vjob]:
     vjobs = parse_vjobs(job.file.text, file=job.file.name, name=job.name, only=job.only, reading=reading)
     if reading.inputs and not job.input:
         raise InputError("its input was not sent", file=job.file.name, hint="upload it first")
@@ -91,7 +91,7 @@ async def launched(context: Context, request: requests.Launch) -> VirtualEnviron
         raise InputError(f"{str(name)[:40]!r} is not a public key", hint="take that line out of ~/.ssh")
 
     try:
-        return await _off_loop(context, lambda _: parse_ve(text, reading=Reading(no_key)))
+        return await _off_loop(context, lambda _: parse_ve(text, reading=ReadOptions(no_key)))
     except InputError as error:  # there is no file in which to look for a line
         raise InputError(re.sub(r"^\d+:\d+: ", "", error.message), hint=error.hint) from None
 

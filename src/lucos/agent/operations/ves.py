@@ -29,6 +29,7 @@ from lucos.agent.operations.vefiles import fleet_from, launched, ve_from
 from lucos.agent.rows import ve_rows
 from lucos.api import requests
 from lucos.api.answers import Outcome, VeRow
+from lucos.environments.durability import has_kept_disks
 from lucos.environments.messages import (
     ENVIRONMENTS,
     ApplyVe,
@@ -39,13 +40,12 @@ from lucos.environments.messages import (
     RunVe,
     TagVe,
 )
-from lucos.environments.ownership import select
-from lucos.environments.placing import SOLVE_TIMEOUT_S
-from lucos.environments.protection import has_kept_disks
-from lucos.environments.records import PREFIX
-from lucos.environments.survey import (
+from lucos.environments.name_lookup import (
     find_ve,
 )
+from lucos.environments.ownership import select
+from lucos.environments.placement import SOLVE_TIMEOUT_S
+from lucos.environments.records.ves import PREFIX
 from lucos.errors import InputError, LucError
 from lucos.hypervisors.hostkeys import with_host_seed
 from lucos.model import VirtualEnvironment

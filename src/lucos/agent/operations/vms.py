@@ -20,7 +20,6 @@ from lucos.agent.operations.trackers import ask_hosts, managed, placed, switch
 from lucos.agent.rows import vm_rows
 from lucos.api import requests
 from lucos.api.answers import Outcome, VmRow
-from lucos.environments.adopting import ve_name
 from lucos.environments.messages import (
     AdoptVm,
     ChangeCd,
@@ -29,8 +28,7 @@ from lucos.environments.messages import (
     ReleaseVm,
     SwitchVe,
 )
-from lucos.environments.ownership import select
-from lucos.environments.survey import (
+from lucos.environments.name_lookup import (
     find_ve,
     locations,
     resolve_target,
@@ -38,6 +36,8 @@ from lucos.environments.survey import (
     unknown,
     ve_of,
 )
+from lucos.environments.ownership import select
+from lucos.environments.workflows.adopt import ve_name
 from lucos.errors import Unreachable
 from lucos.model import VeState, VmState
 from lucos.resources.host.orders import SILENCE_S

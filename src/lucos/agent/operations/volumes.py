@@ -19,13 +19,13 @@ from lucos.agent.operations.trackers import managed, narrated, placed
 from lucos.agent.parts import Parts
 from lucos.api import requests
 from lucos.api.answers import DiskRow, Outcome
-from lucos.environments import checkpoints
-from lucos.environments.diskclaims import DISKS, DiskRecord
+from lucos.environments.durability import volumes_of
 from lucos.environments.messages import ListLosses, ManageAside, UndoVe
+from lucos.environments.name_lookup import locations, ve_of
 from lucos.environments.ownership import none_tagged
-from lucos.environments.protection import volumes_of
-from lucos.environments.survey import locations, ve_of
-from lucos.environments.undolog import UNDO, Undo
+from lucos.environments.records import checkpoints
+from lucos.environments.records.disk_claims import DISKS, DiskRecord
+from lucos.environments.records.undo_log import UNDO, Undo
 from lucos.errors import InputError, LucError
 from lucos.model import VeCheckpoint
 from lucos.model.lifecycle import VolumeState

@@ -8,8 +8,8 @@ from hashlib import sha256
 from itertools import count
 from typing import NamedTuple
 
-from lucos.environments.lantable import is_assignable, parse_mac
-from lucos.environments.writing import Rows, Table, toml_of
+from lucos.environments.vefile.network_cards import is_assignable, parse_mac
+from lucos.environments.vefile.writer import Rows, Table, toml_of
 from lucos.errors import InputError
 from lucos.images.machines.machine import Machine
 from lucos.model import HOST_CPU

@@ -15,8 +15,8 @@ from lucos.api import requests
 from lucos.api.answers import VmRow
 from lucos.api.client import Client
 from lucos.api.requests import Request
-from lucos.environments.protection import volumes_of
-from lucos.environments.vefile import parse_ve
+from lucos.environments.durability import volumes_of
+from lucos.environments.vefile.reader import parse_ve
 from lucos.errors import LucError, OperationFailed, Unreachable
 from lucos.images.library import Library
 from lucos.images.mini import install_mini

@@ -7,9 +7,9 @@ from functools import partial
 from typing import Any, NoReturn
 
 from lucos.actors import Message
-from lucos.environments.checkpoints import key_of
 from lucos.environments.messages import ENVIRONMENTS, CheckpointVe, MoveVm, RunVe, SwitchVe
-from lucos.environments.records import PREFIX
+from lucos.environments.records.checkpoints import key_of
+from lucos.environments.records.ves import PREFIX
 from lucos.model import (
     Constraint,
     Reliability,

@@ -1,0 +1,1 @@
+"""Which addresses VMs get, in their VE's network and on LANs."""

@@ -1,0 +1,257 @@
+"""Assigns addresses in a VE's network. They are recorded, and stay the same wherever a VM runs.
+
+A VM's number in its network determines its IPv4, IPv6 and MAC address. The gateway has number 1.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Container, Iterable, Mapping
+from ipaddress import IPv4Address, IPv4Network, IPv6Network
+from itertools import product
+
+from msgspec.structs import replace
+
+from lucos.actors import Calls
+from lucos.environments.addresses.lans import with_lans
+from lucos.environments.context import Luc
+from lucos.environments.messages import Surveyed
+from lucos.environments.name_lookup import find_ve
+from lucos.environments.records.ves import PREFIX
+from lucos.errors import InputError, Refused
+from lucos.model import Interface, Network, Row, VirtualEnvironment, mac_of
+from lucos.model.names import host_name
+from lucos.model.ve.allow_rules import within
+from lucos.networks.underlay import guest_mtu
+from lucos.resources.records import amended, records, value_of
+
+# A VM's number is the last two bytes of its MAC address.
+NUMBER_BITS = 16
+NETWORK_MAX = 2**24 - 1
+# A host's own subnet is rarely larger than this prefix. Automatic ranges avoid that much around each host.
+LAN_PREFIX = 16
+# Guests read the name table from a 4 KiB page. If a VE needs more rows, its VMs get no table.
+ROWS_MAX = 64
+_LAST = "network/last"
+_POOL = IPv4Network("10.64.0.0/10")
+
+
+class NoAddress(InputError):
+    """`vm` cannot have the address it asks for. If `vm` is "", the subnet has too few addresses."""
+
+    def __init__(self, message: str, vm: str = "") -> None:
+        super().__init__(message)
+        self.vm = vm
+
+
+def number_vms(
+    subnet: IPv4Network, vms: Iterable[str], fixed: Mapping[str, str], held: Mapping[str, int]
+) -> dict[str, int]:
+    """Number each VM: from `held`, else from its `fixed` address, else with the next free number.
+
+    Raises `NoAddress`.
+    """
+    size, base = subnet.num_addresses, int(subnet.network_address)
+    taken = {0: "the network", size - 1: "its broadcasts", 1: "its gateway"}
+    taken |= {number: vm for vm, number in held.items()}
+    found = dict(held)
+    for vm, address in fixed.items():
+        number = int(IPv4Address(address)) - base
+        if held.get(vm, number) != number:
+            raise NoAddress(f"{vm} has {subnet[held[vm]]}, not {address}", vm)
+        if not 0 <= number < size:
+            raise NoAddress(f"{address} is not in {subnet}", vm)
+        if taken.setdefault(number, vm) != vm:
+            raise NoAddress(f"{vm} cannot have {address}: it is for {taken[number]}", vm)
+        found[vm] = number
+    others = [vm for vm in vms if vm not in found]
+    free = (number for number in range(2, size) if number not in taken)
+    found.update(zip(others, free, strict=False))
+    if missing := len([vm for vm in others if vm not in found]):
+        raise NoAddress(f"{subnet} has too few addresses: {missing} more VMs need one")
+    return found
+
+
+def number_of(interface: Interface) -> int:
+    """The VM's number in its network."""
+    return int(interface.mac.replace(":", "")[-4:], 16)
+
+
+def with_addresses(ve: VirtualEnvironment, held: Mapping[str, Interface]) -> VirtualEnvironment:
+    """Give each VM its interface, keeping the numbers in `held`. Raises `NoAddress`."""
+    network = ve.network
+    assert network is not None
+    subnet = IPv4Network(network.subnet)
+    known = {vm: number_of(interface) for vm, interface in held.items()}
+    numbers = number_vms(subnet, (vm.id for vm in ve.vms), network.fixed, known)
+    typed = {vm.id.partition(".")[2]: subnet[numbers[vm.id]] for vm in ve.vms}
+    guests = {host_name(name): address for name, address in typed.items()}
+    # Guests also resolve the names as spelled in the VE file, if these fit into the table.
+    hosts = _rows(guests | typed) or _rows(guests)
+
+    def interface(vm: str) -> Interface:
+        allow = within(network.allowed(vm), ve.name)
+        link = _interface(network, subnet, numbers[vm])
+        return replace(link, hosts=hosts, allow=allow, own_mac=network.macs.get(vm, ""))
+
+    vms = tuple(replace(vm, interface=interface(vm.id)) for vm in ve.vms)
+    return replace(ve, vms=vms)
+
+
+def _rows(addresses: Mapping[str, IPv4Address]) -> tuple[Row, ...]:
+    """Consecutive names with consecutive addresses share a row. Each VM gets all rows: keep them few."""
+    rows: list[Row] = []
+    for whole, address in addresses.items():
+        name, digits = re.fullmatch(r"(.*?)([1-9]\d*)?", whole).groups()  # type: ignore[union-attr]
+        first = int(digits) if digits else None
+        last = rows[-1] if rows else Row("", None, 0, "0.0.0.0")
+        follows = first is not None and last.first is not None and first == last.first + last.count
+        if follows and name == last.name and address == IPv4Address(last.address) + last.count:
+            rows[-1] = replace(last, count=last.count + 1)
+        else:
+            rows.append(Row(name, first, 1, str(address)))
+    return tuple(rows) if len(rows) <= ROWS_MAX else ()
+
+
+def _interface(network: Network, subnet: IPv4Network, number: int) -> Interface:
+    ranges: list[IPv4Network | IPv6Network] = [subnet]
+    ranges += [IPv6Network(network.subnet6)] if network.subnet6 else []
+    return Interface(
+        network.number,
+        mac_of(network.number, number),
+        tuple(f"{some[number]}/{some.prefixlen}" for some in ranges),
+        f"{subnet[1]}/{subnet.prefixlen}" if network.uplink else "",
+        network.mtu,
+    )
+
+
+def keep_addresses(survey: Surveyed, ve: VirtualEnvironment) -> VirtualEnvironment:
+    """The VE with its recorded addresses and its recorded seed for host keys.
+
+    Raises `Refused` when its network would change.
+    """
+    known, wanted, ve = find_ve(survey, ve.name), ve.network, with_lans(survey, ve)
+    if known is None:
+        return ve
+    ve = _with_seed_of(known, ve)
+    had = known.network
+    if had and wanted and not wanted.subnet:
+        wanted = replace(wanted, subnet=had.subnet)
+    if _range(had) != _range(wanted):
+        hint = f"luc rm {ve.name} --keep-disks keeps its disks as images; luc run then starts a new VE"
+        raise Refused(f"{ve.name} exists, and its network cannot change", hint=hint)
+    if had is None or wanted is None:
+        return ve
+    network = replace(wanted, number=had.number)
+    held = {vm.id: vm.interface for vm in known.vms if vm.interface}
+    return with_addresses(replace(ve, network=network), held)
+
+
+def _with_seed_of(known: VirtualEnvironment, ve: VirtualEnvironment) -> VirtualEnvironment:
+    seed = next((vm.cloud_init.host_seed for vm in known.vms if vm.cloud_init), None)
+    if seed is None:
+        return ve  # no recorded VM uses cloud-init
+
+    vms = (replace(vm, cloud_init=vm.cloud_init and replace(vm.cloud_init, host_seed=seed)) for vm in ve.vms)
+    return replace(ve, vms=tuple(vms))
+
+
+async def give_addresses(luc: Luc, survey: Surveyed, ve: VirtualEnvironment) -> VirtualEnvironment:
+    """Keep the VE's recorded addresses, and assign addresses to its new VMs or its new network."""
+    _check_network(ve.network)
+    ve = with_lans(survey, ve, luc.world.random)
+    wanted = ve.network
+    if wanted is None or find_ve(survey, ve.name):
+        return keep_addresses(survey, ve)
+    await check_range(luc, survey, ve)
+    others = [other for other in survey.ves if other.network]
+    number = await _next_number(luc.calls, {other.network.number for other in others if other.network})
+    subnet = wanted.subnet or _free_range(
+        number, _prefix_for(luc, ve), _ranges_in_use(luc, others, LAN_PREFIX)
+    )
+    network = replace(wanted, number=number, subnet=subnet, mtu=guest_mtu(luc.members))
+    return with_addresses(replace(ve, network=network), {})
+
+
+async def check_range(luc: Luc, survey: Surveyed, ve: VirtualEnvironment) -> None:
+    """Raise `Refused` if hosts route the VE's subnet and it overlaps a host or another routed VE."""
+    if ve.network and _is_known(ve) and ve.network.subnet:
+        ves = survey.ves
+        if survey.partial:
+            ves = tuple(value_of(record, VirtualEnvironment) for record in await records(luc.calls, PREFIX))
+        others = [other for other in ves if other.name != ve.name and _is_known(other)]
+        check_apart([IPv4Network(ve.network.subnet)], _ranges_in_use(luc, others))
+
+
+def _is_known(ve: VirtualEnvironment) -> bool:
+    """Whether hosts forward traffic for the VE: it has an uplink or published ports."""
+    return ve.network is not None and (ve.network.uplink or bool(ve.publish))
+
+
+def _ranges_in_use(luc: Luc, ves: Iterable[VirtualEnvironment], prefix: int = 32) -> dict[str, IPv4Network]:
+    """The subnet of length `prefix` around each host's address, and the subnets of these VEs."""
+    here = (member for member in luc.members if _is_ipv4(member.address))
+    hosts = {m.node: IPv4Network((m.address, prefix), strict=False) for m in here}
+    return hosts | {ve.name: IPv4Network(ve.network.subnet) for ve in ves if ve.network}
+
+
+def _is_ipv4(address: str) -> bool:
+    """Addresses come from other hosts, so they may be malformed."""
+    try:
+        IPv4Address(address)
+    except ValueError:
+        return False
+    return True
+
+
+def _check_network(network: Network | None) -> None:
+    """Validate the network again: a request from another host may not come from a VE file."""
+    if network is None:
+        return
+    try:
+        IPv4Network(network.subnet or "10.0.0.0/8")
+        IPv6Network(network.subnet6 or "fd00::/8")
+        for address in network.fixed.values():
+            IPv4Address(address)
+    except ValueError as error:
+        raise InputError(f"network: {error}", hint="subnets are like 10.1.0.0/24 and fd01::/64") from None
+
+
+def check_apart(subnets: Iterable[IPv4Network], others: Mapping[str, IPv4Network]) -> None:
+    """Raise `Refused` on overlap: a forwarding host has an address in each range and must tell them apart."""
+    for subnet, (name, other) in product(subnets, others.items()):
+        if subnet.overlaps(other):
+            hint = "choose another subnet, or none; only networks without uplink and ports may overlap"
+            raise Refused(f"the range {subnet} overlaps {other}, which {name} has", hint=hint)
+
+
+def _range(network: Network | None) -> tuple[str, str, bool] | None:
+    return (network.subnet, network.subnet6, network.uplink) if network else None
+
+
+def _prefix_for(luc: Luc, ve: VirtualEnvironment) -> int:
+    """Choose the subnet's size. Published ports need an address for each host, even outside the view."""
+    if len(ve.vms) + (len(luc.members) if ve.publish else 0) > 200:
+        return 32 - NUMBER_BITS
+    return 18 if ve.publish and not luc.surveyor.whole else 24
+
+
+def _free_range(number: int, prefix: int, used: Mapping[str, IPv4Network]) -> str:
+    """A range that overlaps none in `used`; an overlapping one if the pool is exhausted."""
+    count, size = 2 ** (prefix - _POOL.prefixlen), 2 ** (32 - prefix)
+    first = int(_POOL.network_address)
+    ranges = (IPv4Network((first + (number + n) % count * size, prefix)) for n in range(count))
+    free = (r for r in ranges if not any(r.overlaps(other) for other in used.values()))
+    return str(next(free, IPv4Network((first + number % count * size, prefix))))
+
+
+async def _next_number(calls: Calls, used: Container[int]) -> int:
+    """Allocate a network number. Numbers are reused only after the counter wraps around."""
+
+    def count(last: int | None) -> int:
+        number = (last or 0) % NETWORK_MAX + 1
+        while number in used:
+            number = number % NETWORK_MAX + 1
+        return number
+
+    return await amended(calls, _LAST, int, count) or 0

@@ -1,0 +1,337 @@
+"""What the protocols of VEs share: surveys of hosts and records, locks, and orders to hosts."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Container, Iterable, Mapping
+from copy import copy
+from dataclasses import dataclass, field
+from functools import partial
+
+from msgspec import UNSET
+from msgspec.structs import replace
+
+from lucos.actors import Calls, Message, Reply, World, address
+from lucos.actors.attribution import By, on_behalf
+from lucos.environments.messages import Surveyed
+from lucos.environments.name_lookup import left_behind, locations, once_each
+from lucos.environments.placement import Placer, hosts_named
+from lucos.environments.records.locks import Lock, Locks
+from lucos.environments.records.ves import PREFIX, decode
+from lucos.environments.surveyor import Surveyor
+from lucos.errors import ErrorKind, OperationFailed, RegistryFailed
+from lucos.model import AnyAction, Outcome, Plan, VirtualEnvironment, VmSpec
+from lucos.overlay.members import Member, Status
+from lucos.overlay.messages import MEMBERSHIP, Attend, MembersChanged
+from lucos.resources.messages import HOST, Execute, Executed
+from lucos.resources.ownership import HOSTS, VMS, Claim
+from lucos.resources.plan_execution import AGAIN_S, Execution
+from lucos.resources.records import decode as records_of
+from lucos.resources.records import read_each, record_of
+
+# Leaves part of membership's `attended_max` to this host's scheduler.
+ATTENDED_MAX = 32
+ACTION_TIMEOUT_S = 300.0
+"""How long a host or a tracker may say nothing of an action. The action itself may take any time."""
+LOST = "lost"
+
+
+class _Others(Container[str]):
+    def __init__(self, hosts: Container[str]) -> None:
+        self._hosts = hosts
+
+    def __contains__(self, host: object) -> bool:
+        return host not in self._hosts
+
+
+@dataclass
+class _Hosts:
+    """What all copies of a `Luc` know of hosts."""
+
+    gone: set[str] = field(default_factory=set)
+    left: set[str] = field(default_factory=set)
+    attended: tuple[str, ...] = ()
+
+
+class Luc:
+    """The shared state of one environments tracker, which forwards membership changes to it."""
+
+    def __init__(self, world: World) -> None:
+        self.world = world
+        self.calls = Calls(world)
+        self.placer = Placer(world, self.calls)
+        self.locks = Locks(world, self.calls)
+        self.user = ""
+        self.surveyor = Surveyor(world, self.calls)
+        self.deploying: set[str] = set()
+        self._hosts = _Hosts()
+        self._asked: dict[int, Collection[str]] = {}  # by call, the hosts whose death ends it
+        self._executions: list[Execution] = []
+
+    def for_user(self, user: str) -> Luc:
+        """The same state, for one request: its events and orders name the user, who owns what it makes."""
+        mine = copy(self)
+        mine.user, mine.world = user, on_behalf(self.world, user)
+        return mine
+
+    @property
+    def by(self) -> By:
+        return self.user or UNSET
+
+    @property
+    def gone(self) -> set[str]:
+        """The hosts that have died or left."""
+        return self._hosts.gone
+
+    @property
+    def left(self) -> set[str]:
+        """The gone hosts that left cleanly: their VMs still run."""
+        return self._hosts.left
+
+    @property
+    def members(self) -> tuple[Member, ...]:
+        """The present hosts in this node's view."""
+        return tuple(m for m in self.surveyor.members.values() if m.present)
+
+    def members_changed(self, message: MembersChanged) -> None:
+        members = message.members
+        absent = [m for m in members if not m.present]
+        self._hosts.gone = {m.node for m in absent}
+        self._hosts.left = {m.node for m in absent if m.status is Status.LEFT}
+        # Dead hosts outside the view appear only among the changes.
+        self._hosts.gone |= {change.node for change in message.changed if change.after is Status.DEAD}
+        self.surveyor.members = {m.node: m for m in members}
+        self.surveyor.whole = message.whole
+        self._give_up_on_the_dead()
+        for execution in list(self._executions):
+            execution.nodes_died(execution.nodes & self.gone)
+
+    def absent(self, survey: Surveyed) -> Container[str]:
+        """The hosts that are known not to answer."""
+        if survey.partial:
+            return {*self.gone, *survey.silent, *survey.lost} - survey.snapshots.keys()
+        return _Others(survey.snapshots)
+
+    def lock(self, ve: str) -> Lock:
+        """The VE's lock, for `async with`. Entering raises `Refused` if it stays taken for too long."""
+        return Lock(self.locks, ve)
+
+    async def look(
+        self,
+        ve: str = "",
+        nodes: Iterable[str] = (),
+        *,
+        room: bool = False,
+        new: bool = False,
+        quick: bool = False,
+    ) -> Surveyed:
+        """Survey the hosts and the records. The result's `error` says why records could not be read.
+
+        With `ve`, in a LUC larger than the view, it asks only that VE's hosts and `nodes`. `room` adds the
+        hosts in the view. This needs a VE on record, or a `new` one whose VMs are all leased.
+        """
+        if ve and not self.surveyor.whole and (part := await self._look_at(ve, nodes, room=room, new=new)):
+            return part
+        # Read records first: a returning host deletes its note, and then reports its VMs itself.
+        stopped = any(m.status is Status.LEFT for m in self.surveyor.members.values())
+        wanted = (PREFIX, HOSTS) if stopped or not self.surveyor.whole else (PREFIX,)
+        replies = await read_each(self.calls, wanted)
+        found = await self.surveyor.all_hosts(quick=quick)
+        silent = (*sorted(found.silent), *(f"the hosts after {host}" for host in sorted(found.gaps)))
+        departed = [found.members[host] for host in found.departed if host not in found.snapshots]
+        left = {member.node for member in departed if member.status is Status.LEFT}
+        ves, error = decode(replies[PREFIX])
+        survey = Surveyed(
+            0,
+            found.snapshots,
+            silent,
+            ves,
+            error,
+            away=left_behind(replies.get(HOSTS), left),
+            lost=tuple(member.node for member in departed if member.status is Status.DEAD),
+            members=tuple(found.members.values()),
+        )
+        return once_each(survey)
+
+    async def survey(
+        self, ve: str = "", nodes: Iterable[str] = (), *, room: bool = False, new: bool = False
+    ) -> Surveyed:
+        """As `look`. Raises `RegistryFailed` when the records cannot be read."""
+        survey = await self.look(ve, nodes, room=room, new=new)
+        if survey.error:
+            raise RegistryFailed(survey.error)
+        return survey
+
+    async def survey_for(
+        self, ve: VirtualEnvironment, nodes: Iterable[str] = (), *, room: bool = True
+    ) -> Surveyed:
+        """The survey that is needed to place `ve` on `nodes`, and with `room` also elsewhere."""
+        new = all(vm.leased for vm in ve.vms)
+        return await self.survey(ve.name, {*hosts_named(ve), *nodes}, room=room, new=new)
+
+    async def _look_at(self, name: str, nodes: Iterable[str], *, room: bool, new: bool) -> Surveyed | None:
+        """Ask the hosts in the VE's ownership records. None if other hosts may have VMs of it."""
+        keys = (PREFIX + name, f"{VMS}{name}.")
+        replies = await read_each(self.calls, keys)
+        ves, error = decode(replies[keys[0]])
+        claims, wrong = records_of(replies[keys[1]], Claim)
+        ve = next((ve for ve in ves if ve.name == name), None)
+        if ve is None and new:
+            # A new VE's name and network must be unique, so read all VEs.
+            ves, error = decode((await read_each(self.calls, [PREFIX]))[PREFIX])
+        if error or wrong or not (ve or new):
+            return None
+        claimed = {node for claim in claims for node in claim.nodes}
+        lost = claimed & (self.gone - self.left)
+        named = set(nodes)
+        needed = (named | claimed) - lost
+        hosts = needed | ({member.node for member in self.members} if room else set())
+        snapshots = await self.surveyor.some_hosts(sorted(hosts))
+        missing = sorted(needed - snapshots.keys())
+        ves = (ve,) if ve else ves
+        survey = once_each(Surveyed(0, snapshots, (), ves, members=self.members, partial=True))
+        where = locations(survey)
+        seen = all(vm.leased or vm.id in where for vm in (ve.vms if ve else ()))
+        return await self._with_missing(survey, missing, lost) if seen and named.isdisjoint(missing) else None
+
+    async def _with_missing(self, survey: Surveyed, missing: list[str], lost: set[str]) -> Surveyed | None:
+        """Classify the `missing` hosts as stopped, silent or lost, from their registry records."""
+        replies = await read_each(self.calls, [HOSTS + node for node in missing])
+        silent, away = [], dict[str, tuple[str, str]]()
+        for node, reply in zip(missing, replies.values(), strict=True):
+            if (record := record_of(reply, HOSTS + node)) is None:
+                return None
+            if record.value:
+                away |= left_behind(reply, {node})
+            elif record.holder:
+                silent.append(node)
+            else:
+                lost = lost | {node}
+        return replace(survey, silent=tuple(silent), away=away, lost=tuple(sorted(lost)))
+
+    async def act(
+        self,
+        actions: Mapping[str, AnyAction],
+        where: Mapping[str, str],
+        cause: str,
+        *,
+        force: bool = False,
+        specs: Mapping[str, VmSpec] | None = None,
+        overbook: bool = False,
+        shutdown_s: float = 0.0,
+    ) -> dict[str, Executed | None]:
+        """Send each VM's host an action. The answer is None if the host dies or falls silent."""
+        orders = {
+            vm: partial(
+                Execute,
+                action=action,
+                cause=cause,
+                spec=(specs or {}).get(vm),
+                force=force,
+                overbook=overbook,
+                shutdown_s=shutdown_s,
+                by=self.by,
+            )
+            for vm, action in actions.items()
+        }
+        return await self.ask_hosts(orders, where, ACTION_TIMEOUT_S, AGAIN_S)
+
+    async def ask_hosts(
+        self,
+        orders: Mapping[str, Callable[[int], Message]],
+        where: Mapping[str, str],
+        timeout_s: float,
+        again_s: float = 0.0,
+        vital: Collection[str] = (),
+    ) -> dict[str, Executed | None]:
+        """Send each VM's host an order. The answer is None if the host dies or falls silent.
+
+        So are all open answers when one of the `vital` hosts dies.
+        """
+        questions = {vm: (address(where[vm], HOST), order) for vm, order in orders.items()}
+        asked: dict[str, int] = {}
+
+        def begin(then: Callable[[dict[str, Executed | None]], None]) -> None:
+            asked.update(self.calls.ask_all(questions, timeout_s, then, again_s))
+            self._asked.update({call_id: (where[vm], *vital) for vm, call_id in asked.items()})
+            self._attend()
+            self._give_up_on_the_dead()
+
+        answers = await Reply(begin)
+        for call_id in asked.values():
+            self._asked.pop(call_id, None)
+        self._attend()
+        return answers
+
+    async def ask_host(self, node: str, order: Callable[[int], Message], timeout_s: float) -> Executed:
+        """Give one order. A host that does not answer counts as a failure of the kind `Unreachable`."""
+        answer = (await self.ask_hosts({node: order}, {node: node}, timeout_s))[node]
+        return answer or Executed(0, False, f"{node} did not answer", ErrorKind.UNREACHABLE)
+
+    async def carry_out(
+        self,
+        plan: Plan,
+        specs: Mapping[str, VmSpec],
+        *,
+        images: Mapping[str, str] | None = None,
+        rest: bool = False,
+        boot_at_once: bool = False,
+    ) -> dict[int, Executed | None]:
+        """Execute a plan in the order of its dependencies. Returns the answers by action number.
+
+        No action starts after a failure, because the plan's assumptions may be wrong. The plan has weighed
+        CPU already, so a host that lacks it by now still takes its VMs.
+        """
+        begun: list[Execution] = []
+        execute = partial(Execution, images=images, rest=rest, overbook=True, boot_at_once=boot_at_once)
+
+        def begin(then: Callable[[dict[str, str]], None]) -> None:
+            execution = execute(plan, "", self.calls, ACTION_TIMEOUT_S, then, specs, by=self.by)
+            begun.append(execution)
+            self._executions.append(execution)
+            self._attend()
+            execution.start()
+            execution.nodes_died(execution.nodes & self.gone)
+
+        await Reply(begin)
+        self._executions.remove(begun[0])
+        self._attend()
+        return begun[0].outcomes
+
+    def _attend(self) -> None:
+        """Ask membership to watch the hosts with pending orders, even those outside the view."""
+        busy = {
+            node for nodes in (*self._asked.values(), *(e.nodes for e in self._executions)) for node in nodes
+        }
+        nodes = () if self.surveyor.whole else tuple(sorted(busy))[:ATTENDED_MAX]
+        if nodes != self._hosts.attended:
+            self._hosts.attended = nodes
+            self.world.send(MEMBERSHIP, Attend(nodes))
+
+    def _give_up_on_the_dead(self) -> None:
+        for call_id in [c for c, nodes in self._asked.items() if any(node in self.gone for node in nodes)]:
+            self.calls.give_up(call_id)
+
+
+def check_answers(
+    answers: Mapping[str, Executed | None], where: Mapping[str, str], text: str, hint: str
+) -> None:
+    """Raise `OperationFailed` for the first VM whose order failed. `text` has the fields {vm} and {why}."""
+    for vm, answer in answers.items():
+        if answer is None or not answer.ok:
+            why = answer.error if answer else f"{where[vm]} did not answer"
+            raise OperationFailed(text.format(vm=vm, why=why), hint=hint)
+
+
+def outcome_of(vm: str, node: str, answer: Executed | None, state: str, hidden: str = "") -> Outcome:
+    """Build a VM's outcome from the answer of its host `node` ("": it has no host).
+
+    `hidden` says why the VM may be running although no host reports it.
+    """
+    if not node and hidden:
+        return Outcome(vm, False, "", "", hidden)
+    if not node:
+        return Outcome(vm, False, LOST, "", "it runs on no host")
+    if answer is None:
+        return Outcome(vm, False, "", node, f"{node} did not answer in time")
+    done = (answer.error, answer.duration_s, answer.downtime_ms)
+    return Outcome(vm, answer.ok, state if answer.ok else "", node, *done, note=answer.note)

@@ -1,0 +1,88 @@
+"""What a VM may lose with its host: the default durability, and which VMs wait for a host instead."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Container, Iterable, Mapping
+
+from msgspec.structs import replace
+
+from lucos.environments.messages import Surveyed
+from lucos.environments.name_lookup import find_ve
+from lucos.model import RestartFrom, VirtualEnvironment, VmSpec
+from lucos.model.lifecycle import VolumeState
+from lucos.model.vm.durability import HOST, REPLICATED
+from lucos.plain import listed
+from lucos.volumes.lineage import Lineage, said
+
+REPLICATING_HOSTS = 2
+"""With fewer, a replicated VM would be at risk all the time."""
+
+
+def volumes_of(vms: Iterable[VmSpec]) -> list[str]:
+    """The names of these VMs' volumes."""
+    return [name for vm in vms if not vm.adopted for name in (vm.id, *(disk.kept for disk in vm.disks))]
+
+
+def has_kept_disks(vm: VmSpec) -> bool:
+    return not vm.adopted and (not vm.fresh or bool(vm.disks))
+
+
+def with_durability(survey: Surveyed, ve: VirtualEnvironment) -> VirtualEnvironment:
+    """The VE of a file. VMs for which that names no durability are replicated, if there are hosts for it."""
+    record = find_ve(survey, ve.name)
+    already = {vm.id for vm in record.vms if vm.durability == REPLICATED} if record else set()
+    # On a host of an earlier release, a replicated VM pauses while no other host answers.
+    spare = int(not all(snapshot.tracks for snapshot in survey.snapshots.values()))
+    hosts = len(
+        {*survey.snapshots, *survey.silent, *survey.lost, *(node for node, _ in survey.away.values())}
+    )
+    enough = survey.partial or hosts >= REPLICATING_HOSTS + spare
+
+    def chosen(vm: VmSpec) -> VmSpec:
+        unnamed = vm.waits_for_host and vm.durability == HOST and has_kept_disks(vm)
+        # Membership forgets a host that is away for long. That must not take the replicas away.
+        return replace(vm, durability=REPLICATED) if unnamed and (enough or vm.id in already) else vm
+
+    return replace(ve, vms=tuple(map(chosen, ve.vms)))
+
+
+def may_go_back(ve: VirtualEnvironment, vm: VmSpec) -> bool:
+    """Whether the VM may restart by itself with older data than it had flushed."""
+    asked = vm.durability != REPLICATED and not vm.waits_for_host
+    return vm.leased and (asked or ve.reliability.restart_from is RestartFrom.IMAGE)
+
+
+def holder(vm: VmSpec, lineages: Mapping[str, Lineage], absent: Container[str]) -> str:
+    """The host on which a VM that runs nowhere starts with the least to copy; "" if all are alike."""
+    unsaved_bytes = Counter[str]()
+    for name in volumes_of([vm]):
+        if (volume := lineages[name].current if name in lineages else None) and not volume.fresh:
+            spare = lineages[name].spare
+            copies = (*volume.hosts[-1:], volume.replica, *(spare.hosts if spare else ()))
+            hosts = (host for host in copies if host and host not in absent)
+            if host := next(hosts, ""):
+                unsaved_bytes[host] += volume.unsaved_bytes
+    return max(unsaved_bytes, key=unsaved_bytes.__getitem__, default="")
+
+
+def out_of_reach(vm: VmSpec, lineages: Mapping[str, Lineage], absent: Container[str]) -> str:
+    """Why the newest data of a VM that runs nowhere cannot be had while these hosts are `absent`; or "".
+
+    The `lineages` are `with_replicas`.
+    """
+    for name in volumes_of([vm]):
+        volume = lineages[name].current if name in lineages else None
+        if volume is None or volume.fresh or volume.asleep:
+            continue
+        if volume.replicated and volume.replica and volume.replica not in absent:
+            continue
+        risk = "; it had no replica in step" if volume.replicated else ""
+        if volume.replicated and volume.replica:
+            risk = f"; its replica is on {volume.replica}, which does not answer"
+        data = f"the newest data of {said(name)}"
+        if volume.state is VolumeState.LOST:
+            return f"{data} was on {listed(volume.removed) or 'a host that is gone'}{risk}"
+        if volume.hosts and all(host in absent for host in volume.hosts):
+            return f"{data} is on {listed(volume.hosts)}, which does not answer{risk}"
+    return ""

@@ -1,0 +1,115 @@
+"""What a VM's machine keeps from one start to the next, and what only its saved memory ties it to."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from contextlib import suppress
+from uuid import NAMESPACE_OID, UUID, uuid5
+
+from msgspec.structs import replace
+
+from lucos.actors import Calls
+from lucos.environments.messages import Surveyed
+from lucos.environments.name_lookup import find_ve, instances_of, locations
+from lucos.environments.records.ves import PREFIX, Gone, amend
+from lucos.errors import RegistryFailed
+from lucos.model import VirtualEnvironment, VmSpec
+from lucos.resources.records import find_record, value_of
+
+_WAITS_S = (1.0, 4.0, 15.0, 60.0, 240.0, 0.0)
+
+
+def with_board(vm: VmSpec, seed: int) -> VmSpec:
+    """The VM with a mainboard UUID, a new one if it has none. `seed` is random, and used once for a VM."""
+    return vm if vm.uuid or vm.adopted else replace(vm, uuid=str(uuid5(NAMESPACE_OID, f"{seed} {vm.id}")))
+
+
+def with_boards(survey: Surveyed, ve: VirtualEnvironment, seed: int) -> VirtualEnvironment:
+    """The VE of a file, with the UUIDs that its VMs have, and new ones for new VMs."""
+    running, recorded = _running(survey, ve), _recorded(survey, ve)
+
+    def given(vm: VmSpec) -> VmSpec:
+        vm = replace(vm, uuid=vm.uuid or recorded.get(vm.id, vm).uuid or running.get(vm.id, vm).uuid)
+        # A host of an earlier release does not tell the UUID. It will once it is upgraded.
+        return vm if vm.id in running else with_board(vm, seed)
+
+    return replace(ve, vms=tuple(map(given, ve.vms)))
+
+
+def keep_memory(survey: Surveyed, ve: VirtualEnvironment) -> VirtualEnvironment:
+    """The VE of a file. Where that names no memory, a VM that exists keeps what it has."""
+    known = _recorded(survey, ve) | _running(survey, ve)
+    vms = (
+        replace(vm, memory_mib=known.get(vm.id, vm).memory_mib, unset=()) if "memory_mib" in vm.unset else vm
+        for vm in ve.vms
+    )
+    return replace(ve, vms=tuple(vms))
+
+
+def with_machines(survey: Surveyed, ve: VirtualEnvironment) -> VirtualEnvironment:
+    """The VE with the machines that its VMs run with. Saved memory needs the same."""
+    running, where = _running(survey, ve), locations(survey)
+
+    def as_it_runs(vm: VmSpec) -> VmSpec:
+        now = replace(running[vm.id], vendor=survey.snapshots[where[vm.id]].node.platform.vendor)
+        return replace(with_machine_of(now, vm), uuid=vm.uuid or now.uuid)
+
+    return replace(ve, vms=tuple(as_it_runs(vm) if vm.id in running else vm for vm in ve.vms))
+
+
+def with_machine_of(saved: VmSpec, vm: VmSpec) -> VmSpec:
+    """`vm` as it must be to go on from the memory of `saved`."""
+    unset = ("cpu_model",) if saved.cpu_model and not cold(vm).cpu_model else ()
+    vendor = saved.vendor or vm.vendor  # checkpoints of earlier releases name none
+    return replace(vm, cpu_model=saved.cpu_model, machine=saved.machine, vendor=vendor, unset=unset)
+
+
+def cold(vm: VmSpec) -> VmSpec:
+    """`vm` as it boots: on any vendor's processor, and with any model unless its file names one."""
+    return replace(vm, cpu_model="" if "cpu_model" in vm.unset else vm.cpu_model, vendor="", unset=())
+
+
+async def record_boards(calls: Calls, here: Iterable[VmSpec]) -> None:
+    """Write the UUIDs of VMs that an earlier release started into their records, which have none."""
+    boards: dict[str, dict[str, str]] = {}
+    for vm in here:
+        if vm.uuid and UUID(vm.uuid).version != 5:  # else `with_board` made it
+            boards.setdefault(vm.ve, {})[vm.id] = vm.uuid
+    for wait_s in _WAITS_S:
+        for name in list(boards):
+            with suppress(RegistryFailed):
+                await _record(calls, name, boards[name])
+                del boards[name]
+        if not boards:
+            return
+        await calls.pause(wait_s)
+
+
+async def keep_boards(calls: Calls, survey: Surveyed, ve: VirtualEnvironment) -> None:
+    """Record the UUIDs of VMs that are about to stop. `luc apply` on an earlier release drops them."""
+    running = _running(survey, ve)
+    boards = {vm.id: running[vm.id].uuid for vm in ve.vms if vm.id in running and not vm.uuid}
+    if any(boards.values()):
+        with suppress(RegistryFailed):  # that is no reason to let them run
+            await _record(calls, ve.name, boards)
+
+
+async def _record(calls: Calls, name: str, boards: dict[str, str]) -> None:
+    """This needs no lock: its holder takes the same UUIDs from a survey."""
+
+    def filled(ve: VirtualEnvironment) -> VirtualEnvironment:
+        return replace(ve, vms=tuple(replace(vm, uuid=vm.uuid or boards.get(vm.id, "")) for vm in ve.vms))
+
+    record = await find_record(calls, PREFIX + name)
+    if record and filled(ve := value_of(record, VirtualEnvironment)) != ve:
+        with suppress(Gone):
+            await amend(calls, name, filled)
+
+
+def _running(survey: Surveyed, ve: VirtualEnvironment) -> dict[str, VmSpec]:
+    return {vm: instance.spec for vm, instance in instances_of(survey, ve.name).items()}
+
+
+def _recorded(survey: Surveyed, ve: VirtualEnvironment) -> dict[str, VmSpec]:
+    record = find_ve(survey, ve.name)
+    return {vm.id: vm for vm in record.vms} if record else {}

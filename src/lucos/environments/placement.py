@@ -1,0 +1,364 @@
+"""Builds and solves placement problems from a survey, to start a VE or to change a running one."""
+
+from __future__ import annotations
+
+from collections import Counter, deque
+from collections.abc import Callable, Container, Sequence
+from functools import partial
+from itertools import chain
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from lucos.actors import Calls, Reply, World
+from lucos.actors.ports import SOLVER, Solve, Solved
+from lucos.environments.messages import Surveyed
+from lucos.environments.name_lookup import locations
+from lucos.environments.own_rules import by_vm
+from lucos.errors import ErrorKind, InputError, LucError, from_wire
+from lucos.model import (
+    Boot,
+    Configuration,
+    Constraint,
+    Instance,
+    Node,
+    Resources,
+    Resume,
+    VirtualEnvironment,
+    VmSpec,
+    VmState,
+)
+from lucos.placement.live import LACKS, NO_DRIVE, NOT_LIVE, judged, moment_of, overbooked, problem_of
+from lucos.placement.problem import Budget, Objective, Problem, Solution
+from lucos.placement.verification.instants import broken
+from lucos.resources.load.demand import expected_cpu_pct
+from lucos.resources.repair_problem import ANSWER_MARGIN_S, STARVED_SOLVE_S, holding, why_not
+
+SOLVE_TIMEOUT_S = STARVED_SOLVE_S
+SOLVE_WORK = 1.0
+# How many hosts the first try considers, in addition to those that the VE already uses.
+HOSTS_MIN, HOSTS_PER_VM = 24, 2
+# Time for a host to report a VM that it was ordered to start.
+COMING_S = 5.0
+# The CPU load assumed for a booting guest, so that other VMs prefer other hosts.
+BOOTING = Resources(cpu_pct=100.0)
+# A boot costs the same on every host, so load balance decides.
+STARTING = (Objective.MIGRATIONS, Objective.BALANCE)
+_IN_TROUBLE = "in trouble"
+
+Pose = Callable[[Surveyed], Problem]
+
+
+class Posed(NamedTuple):
+    """A problem and the solver's answer."""
+
+    answer: Solved | None
+    problem: Problem
+
+
+async def ask_solver(
+    calls: Calls,
+    survey: Surveyed,
+    pose: Pose,
+    ve: VirtualEnvironment | None,
+    work: float = SOLVE_WORK,
+    overload: Pose | None = None,
+) -> Posed:
+    """Ask the local solver for a plan; if there is none, for one that may `overload` hosts.
+
+    That second try is left to a survey of all hosts, where one can be had: the others may have CPU to spare.
+    """
+    posed = await _ask(calls, survey, pose, ve, work)
+    if overload and why_not(posed.answer) and (not survey.partial or survey.silent):
+        return await _ask(calls, survey, overload, ve, work)
+    return posed
+
+
+async def _ask(
+    calls: Calls, survey: Surveyed, pose: Pose, ve: VirtualEnvironment | None, work: float
+) -> Posed:
+    """For a VE, try a few hosts first, which is much faster.
+
+    With many hosts, `work` is spent only if the first quick plan may have more migrations than needed.
+    """
+    few = few_hosts(survey, ve) if ve else survey
+    many = few is not survey
+    posed = await _solve(calls, pose(few), 0.0 if many else work)
+    if many and work and not _does(posed):
+        posed = await _solve(calls, posed.problem, work)
+    if why_not(posed.answer) and (many or work < SOLVE_WORK):
+        return await _solve(calls, pose(survey), SOLVE_WORK)
+    return posed
+
+
+def _does(posed: Posed) -> bool:
+    """Whether the plan is optimal, ignoring load balance, for which a proof takes seconds."""
+    solution = posed.answer.solution if posed.answer else None
+    if solution is None or not solution.solved:
+        return False
+    values = list(zip(solution.values, solution.bounds, strict=True))
+    if posed.problem.objective[-1:] == (Objective.BALANCE,):
+        values.pop()
+    return all(value <= bound for value, bound in values)
+
+
+async def _solve(calls: Calls, problem: Problem, work: float) -> Posed:
+    question = partial(Solve, problem=problem, budget=Budget(work=work), deadline_s=SOLVE_TIMEOUT_S)
+    return Posed(await calls.reply(SOLVER, question, SOLVE_TIMEOUT_S + ANSWER_MARGIN_S), problem)
+
+
+def hosts_named(ve: VirtualEnvironment) -> set[str]:
+    """The hosts that the VE's rules name."""
+    return {node for rule in ve.constraints for node in (*rule.nodes, *chain.from_iterable(rule.groups))}
+
+
+def few_hosts(survey: Surveyed, ve: VirtualEnvironment) -> Surveyed:
+    """Narrow the survey to the VE's hosts, the hosts in its rules, and those with the most room."""
+    count = max(HOSTS_MIN, HOSTS_PER_VM * len(ve.vms))
+    if len(survey.snapshots) <= count:
+        return survey
+    own = {vm.id for vm in ve.vms}
+    named = hosts_named(ve)
+    largest_mib = max((vm.memory_mib for vm in ve.vms), default=1)
+    coming = Counter(survey.coming.values())
+
+    def rank(name: str) -> tuple[bool, bool, float, str]:
+        snapshot = survey.snapshots[name]
+        here = snapshot.instances
+        needed = name in named or any(i.spec.id in own or i.spec.ve == ve.name for i in here)
+        free = snapshot.node.capacity - snapshot.reserved - holding(here)
+        room = min(free.cpu_pct / BOOTING.cpu_pct, free.memory_mib / largest_mib) - coming[name]
+        return not needed, bool(snapshot.violation or snapshot.node.draining), -room, name
+
+    ranked = sorted(map(rank, survey.snapshots))
+    kept = [name for other, _, _, name in ranked if not other]
+    kept += [name for other, _, _, name in ranked if other][:count]
+    return replace(survey, snapshots={name: survey.snapshots[name] for name in sorted(kept)})
+
+
+class Placer:
+    """Solves placement problems one at a time, so that each counts the VMs that earlier ones placed.
+
+    Otherwise the VMs of all VEs on a lost host would go to the same, emptiest host.
+    """
+
+    def __init__(self, world: World, calls: Calls) -> None:
+        self._world = world
+        self._calls = calls
+        self._busy = False
+        self._line: deque[Callable[[None], None]] = deque()
+        # Recently placed VMs: VM -> host, time of placement, VE.
+        self._begun: dict[str, tuple[str, float, VirtualEnvironment]] = {}
+
+    async def start(self, survey: Surveyed, ve: VirtualEnvironment) -> Posed:
+        """Place the VMs of `ve` that run nowhere."""
+        pose = partial(start_problem, ve=ve)
+        return await self.place(survey, pose, ve, partial(pose, overload=True))
+
+    async def place(
+        self, survey: Surveyed, pose: Pose, ve: VirtualEnvironment, overload: Pose | None = None
+    ) -> Posed:
+        """Wait for earlier problems, then `pose` this one and solve it, as `ask_solver` does."""
+        if self._busy:
+            await Reply(self._line.append)
+        self._busy = True
+        try:
+            posed = await self._solved(survey, pose, ve, overload)
+        except LucError:
+            self._next()
+            raise
+        self._next()
+        return posed
+
+    def _next(self) -> None:
+        if self._line:
+            self._line.popleft()(None)
+        else:
+            self._busy = False
+
+    async def _solved(
+        self, survey: Surveyed, pose: Pose, ve: VirtualEnvironment, overload: Pose | None
+    ) -> Posed:
+        since_s = self._world.now_s() - COMING_S
+        self._begun = {vm: begun for vm, begun in self._begun.items() if begun[1] > since_s}
+        coming = {vm: node for vm, (node, _, _) in self._begun.items()}
+        ves = {ve.name: ve for _, _, ve in self._begun.values()} | {ve.name: ve for ve in survey.ves}
+        known = replace(survey, coming=coming, ves=tuple(ves.values()))
+        posed = await ask_solver(self._calls, known, pose, ve, 0.0, overload)
+        if posed.answer and posed.answer.solution:
+            actions = (step.action for step in posed.answer.solution.plan.actions)
+            starts = (action for action in actions if isinstance(action, Boot | Resume))
+            self._begun |= {start.vm: (start.node, self._world.now_s(), ve) for start in starts}
+        return posed
+
+
+def solution_of(answer: Solved | None, problem: Problem, what: str) -> Solution:
+    """Return the solution, or raise an error with the text `what` and the solver's reason."""
+    why = why_not(answer)
+    if why or answer is None or answer.solution is None:
+        kind = answer.kind or ErrorKind.REFUSED if answer else ErrorKind.UNREACHABLE
+        core = answer.solution.core if answer and answer.solution else None
+        full = core is not None and any(capacity.resource == "memory_mib" for capacity in core.capacities)
+        hint = nodes_left_out(problem) or (_most_memory(problem) if full else "")
+        raise from_wire(kind, f"{what}: {why}", hint)
+    return answer.solution
+
+
+def _most_memory(problem: Problem) -> str:
+    """A hint that names the host with the most free memory."""
+    free = {name: node.capacity.get("memory_mib", 0.0) for name, node in problem.cluster.nodes.items()}
+    for vm in problem.cluster.vms.values():
+        if vm.node in free and vm.state is not VmState.SLEEPING:
+            free[vm.node] -= vm.demand.get("memory_mib", 0.0)
+    name = max(free, key=lambda node: free[node])
+    return f"{name} has the most memory left, {free[name]:.0f} MiB; luc node ls lists all hosts"
+
+
+def with_rules(ve: VirtualEnvironment) -> VirtualEnvironment:
+    """Copy into each VM's spec the rules that bind it, so that they migrate with it.
+
+    Raises `InputError` for rules that have no meaning in a running VE.
+    """
+    for rule in ve.constraints:
+        if rule.kind in NOT_LIVE:
+            raise InputError(f"{rule} has no meaning in a running VE", hint=NOT_LIVE[rule.kind])
+    binding = by_vm(ve.constraints, (vm.id for vm in ve.vms))
+    vms = tuple(replace(vm, constraints=binding[vm.id]) for vm in ve.vms)
+    return replace(ve, vms=vms)
+
+
+def start_problem(survey: Surveyed, ve: VirtualEnvironment, *, overload: bool = False) -> Problem:
+    """Boot the missing VMs of `ve`. No VM moves. Hosts with a violation get new VMs only with `overload`."""
+    configuration, rules = _known(survey, ve, any_trouble=True, overload=overload)
+    rules += _off_full_drives(configuration)
+    running = (vm for vm, instance in configuration.instances.items() if instance.node is not None)
+    return problem_of(configuration, rules, fixed=running, objective=_objective(overload), overload=overload)
+
+
+def wake_problem(
+    survey: Surveyed,
+    ve: VirtualEnvironment,
+    asleep: Sequence[str],
+    near: Container[str] = (),
+    *,
+    overload: bool = False,
+) -> Problem:
+    """Resume the suspended VMs `asleep` of `ve`, and boot its missing VMs. No other VM moves.
+
+    VMs avoid full drives, unless they are fenced `near` their disks. With `overload` that is only a wish.
+    """
+    configuration, rules = _known(survey, ve, any_trouble=True, overload=overload)
+    instances, moment = configuration.instances, moment_of(configuration)
+    # An unfinished `luc apply` leaves rules that running VMs break. They must not keep others from starting.
+    running = {vm for vm, instance in instances.items() if instance.node is not None} - {*asleep}
+    theirs = (rule for rule in judged(ve.constraints) if rule.members and running.issuperset(rule.members))
+    beyond_help = {rule for rule in theirs if broken(rule, moment)}
+    rules = [rule for rule in rules if rule not in beyond_help]
+    rules += _off_full_drives(configuration, near, soft=overload)
+    fixed = (vm for vm, instance in instances.items() if instance.node is not None)
+    return problem_of(
+        configuration, rules, fixed=fixed, resumed=asleep, objective=_objective(overload), overload=overload
+    )
+
+
+def change_problem(
+    survey: Surveyed, ve: VirtualEnvironment, removed: Sequence[str], *, overload: bool = False
+) -> Problem:
+    """Make `ve` match its file. Other VMs move only to make room; their violations are not repaired."""
+    configuration, rules = _known(survey, ve, any_trouble=False, overload=overload)
+    instances = dict(configuration.instances)
+    for vm in ve.vms:
+        if vm.memory_mib > (now := instances[vm.id]).spec.memory_mib:
+            instances[vm.id] = replace(now, demand=Resources(now.demand.cpu_pct, vm.memory_mib))
+    configuration = Configuration(configuration.nodes, instances)
+    rules += _off_full_drives(configuration)
+    return problem_of(configuration, rules, ended=removed, objective=_objective(overload), overload=overload)
+
+
+def _off_full_drives(
+    configuration: Configuration, exempt: Container[str] = (), *, soft: bool = False
+) -> list[Constraint]:
+    """Rules for the VMs that start. Their disks fill only as they are used, so any room will do."""
+    full = tuple(name for name, node in configuration.nodes.items() if not node.drive_room_mib)
+    if not full:
+        return []
+    starting = (i.spec for i in configuration.instances.values() if i.node is None)
+    vms = tuple(spec.id for spec in starting if not spec.adopted and spec.id not in exempt)
+    if soft:
+        return [Constraint("ban", (vm,), full, continuous=False, weight=1) for vm in vms]
+    return [Constraint("ban", vms, (name,), label=name + NO_DRIVE) for name in full if vms]
+
+
+def _objective(overload: bool) -> tuple[Objective, ...]:
+    """Balance goes by capacities, which an overload has lifted. The solver spreads that by itself."""
+    return STARTING[:1] if overload else STARTING
+
+
+def nodes_left_out(problem: Problem) -> str:
+    """A hint that names the hosts excluded for some or all VMs, and why; "" if there are none."""
+    unfit = dict.fromkeys(
+        rule.label for rule in problem.constraints if LACKS in rule.label and NO_DRIVE not in rule.label
+    )
+    shut = [node for rule in problem.constraints if rule.label == _IN_TROUBLE for node in rule.nodes]
+    trouble = (
+        f"not considered, as something is wrong there: {', '.join(shut)}; luc node ls says what"
+        if shut
+        else ""
+    )
+    return "; ".join(filter(None, (*unfit, trouble)))
+
+
+def _known(
+    survey: Surveyed, ve: VirtualEnvironment, *, any_trouble: bool, overload: bool
+) -> tuple[Configuration, list[Constraint]]:
+    """The current configuration, and the rules of its VMs and of `ve`.
+
+    VMs of `ve` that run nowhere are added as ready to boot. Draining and overloaded hosts get no new VM. With
+    `any_trouble`, neither does any host with a violation. With `overload`, only draining hosts and those that
+    lack memory get none.
+    """
+    nodes: dict[str, Node] = {}
+    instances: dict[str, Instance] = {}
+    shut: list[str] = []
+    seen = locations(survey)
+    coming = [
+        replace(_waiting(vm), node=survey.coming[vm.id], state=VmState.RUNNING)
+        for other in survey.ves
+        for vm in other.vms
+        if other.name != ve.name and vm.id in survey.coming and vm.id not in seen
+    ]
+    adopted = {vm.adopted.name for vm in ve.vms if vm.adopted}
+    for name, snapshot in sorted(survey.snapshots.items()):
+        here = {i.spec.id: i for i in (*snapshot.instances, *(c for c in coming if c.node == name))}
+        room = snapshot.node.capacity - snapshot.reserved
+        # An adopted VM may already run there, unmanaged since the host restarted. Do not count it twice.
+        room = sum((vm.demand for vm in snapshot.strangers if vm.spec.id in adopted), room)
+        load = holding(here.values())
+        offered = overbooked(room, name, (r for i in here.values() for r in i.spec.constraints))
+        troubled = not load.fits(offered) or (any_trouble and bool(snapshot.violation))
+        if snapshot.node.draining or (load.memory_mib > offered.memory_mib if overload else troubled):
+            room = Resources(max(room.cpu_pct, load.cpu_pct), max(room.memory_mib, load.memory_mib))
+            shut.append(name)
+        for vm in here.keys() & survey.coming.keys():
+            # Raise load and capacity alike: VMs prefer other hosts, but may still boot side by side.
+            here[vm] = replace(here[vm], demand=here[vm].demand + BOOTING)
+            room += BOOTING
+        nodes[name] = replace(snapshot.node, capacity=room, draining=False)
+        instances.update(here)
+    instances |= {vm.id: _waiting(vm) for vm in ve.vms if vm.id not in instances}
+    configuration = Configuration(nodes, instances)
+    foreign = [r for i in instances.values() if i.spec.ve != ve.name for r in i.spec.constraints]
+    moment = moment_of(configuration)
+    hard = set(judged(foreign))
+    rules = dict.fromkeys(rule for rule in foreign if rule not in hard or not broken(rule, moment))
+    rules |= dict.fromkeys(ve.constraints)
+    for name in shut:
+        elsewhere = tuple(vm for vm, instance in instances.items() if instance.node != name)
+        if elsewhere:
+            rules[Constraint("ban", elsewhere, (name,), label=_IN_TROUBLE)] = None
+    return configuration, list(rules)
+
+
+def _waiting(spec: VmSpec) -> Instance:
+    demand = Resources(expected_cpu_pct(spec.workload), float(spec.memory_mib))
+    return Instance(spec, None, VmState.READY, demand)

@@ -1,0 +1,1 @@
+"""Published ports: who owns each, and which host takes its connections."""

@@ -1,0 +1,237 @@
+"""The published ports of all VEs, in one record. A port has one owner; a VE gets all its ports or none."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from functools import partial
+from ipaddress import IPv4Address, IPv4Network
+from itertools import count
+from typing import TypeVar
+
+import msgspec
+
+from lucos.actors import Calls, address
+from lucos.actors.links import FindListeners, FindPlace, Listeners, Place
+from lucos.environments.addresses.ve_networks import check_apart, number_of
+from lucos.environments.context import Luc
+from lucos.environments.messages import LookAgain
+from lucos.environments.publishing.floating_ips import ADDRESSES, PLACE_S
+from lucos.environments.records.ves import PREFIX
+from lucos.errors import LucError, Refused
+from lucos.model import Publish, Row, VirtualEnvironment
+from lucos.model.names import host_name
+from lucos.model.ve.allow_rules import callers
+from lucos.model.ve.network import TCP
+from lucos.networks.messages import PORTS, Entrance
+from lucos.resources.records import amended, find_record, put, value_of
+
+PUBLISHED = "published"
+NUMBERS = "network/hosts"
+# Per LUC, because every host reads the whole record after each change.
+PORTS_MAX = 2000
+# Each address costs a lease that its host must renew.
+ADDRESSES_MAX = 64
+# Programs on a host scan all names for each lookup.
+NAMES_MAX = 5000
+PROGRAMS_S = 3.0
+
+
+class Published(msgspec.Struct, frozen=True):
+    """`ports` is by port. `at` is by `ADDRESS:PORT`, for ports that are published at one address only.
+
+    `vms` has the names and addresses of the publishing VEs' VMs, by VE.
+    """
+
+    ports: dict[int, Entrance] = {}
+    at: dict[str, Entrance] = {}
+    vms: dict[str, tuple[Row, ...]] = {}
+
+    def of(self, ve: str) -> Published:
+        """What that VE publishes."""
+        vms = {ve: self.vms[ve]} if ve in self.vms else {}
+        return Published(_of(self.ports, ve), _of(self.at, ve), vms)
+
+    @property
+    def names(self) -> dict[str, str]:
+        """The address of each VM, by a DNS-style name such as `web1.shop.luc`."""
+        found: dict[str, str] = {}
+        for ve, rows in sorted(self.vms.items()):
+            if len(found) + sum(row.count for row in rows) > NAMES_MAX:
+                continue
+            for row in rows:
+                for n in range(row.count):
+                    name = host_name(f"{row.name}{'' if row.first is None else row.first + n}")
+                    found.setdefault(f"{name}.{host_name(ve)}.luc", str(IPv4Address(row.address) + n))
+        return found
+
+    @property
+    def addresses(self) -> set[str]:
+        return {place.rpartition(":")[0] for place in self.at}
+
+
+K = TypeVar("K")
+
+
+def _of(entrances: Mapping[K, Entrance], ve: str) -> dict[K, Entrance]:
+    return {place: entrance for place, entrance in entrances.items() if entrance.ve == ve}
+
+
+class Numbers(msgspec.Struct, frozen=True):
+    """Each host's numbers, which are valid in all VE networks. No two hosts share a number."""
+
+    hosts: dict[str, tuple[int, ...]] = {}
+
+
+def with_numbers(numbers: Numbers, hosts: Iterable[str]) -> Numbers:
+    """Allocate one more number to each of these hosts."""
+    taken = {number for others in numbers.hosts.values() for number in others}
+    free = (number for number in count() if number not in taken)
+    more = {host: (*numbers.hosts.get(host, ()), next(free)) for host in hosts}
+    return Numbers({**numbers.hosts, **more})
+
+
+class _Taken(Refused):
+    def __init__(self, port: str, ve: str) -> None:
+        super().__init__(f"port {port} is published by the VE {ve}", hint="choose another port")
+        self.ve = ve
+
+
+async def publish(luc: Luc, ve: VirtualEnvironment) -> None:
+    """Publish exactly the ports that `ve` lists, on all hosts.
+
+    Raises `Refused` if another VE or a host's program has a port, or another machine has an address.
+    """
+    wanted = Published(
+        {entry.port: _entrance(ve, entry) for entry in ve.publish if not entry.address},
+        {f"{entry.address}:{entry.port}": _entrance(ve, entry) for entry in ve.publish if entry.address},
+        {ve.name: rows} if ve.publish and (rows := _rows(ve)) else {},
+    )
+    calls = luc.calls
+    had = await _published(calls)
+    if wanted == had.of(ve.name):
+        return
+    nodes = [member.node for member in luc.members]
+    if new := tuple(port for port in wanted.ports if port not in had.ports):
+        await _check_programs(calls, new, nodes)
+    new_addresses = wanted.addresses - had.addresses
+    for place in sorted(new_addresses):
+        await _check_address(calls, place, nodes)
+        await put(calls, ADDRESSES + place, b"")
+    try:
+        await _claim_from_lost(calls, ve.name, wanted)
+    except LucError:
+        await _free(calls, new_addresses)
+        raise
+    # Number all hosts in one write. If each took its own number, their writes would conflict.
+    await amended(calls, NUMBERS, Numbers, partial(_all_numbered, nodes))
+    _tell(luc)
+
+
+async def _claim_from_lost(calls: Calls, ve: str, wanted: Published) -> None:
+    """As `_claim`, but frees the ports of a removed VE: the host that removed it may have died half way."""
+    try:
+        await _claim(calls, ve, wanted)
+    except _Taken as taken:
+        if await find_record(calls, PREFIX + taken.ve):
+            raise
+        await _claim(calls, taken.ve, Published())
+        await _claim(calls, ve, wanted)
+
+
+def _all_numbered(nodes: list[str], before: Numbers | None) -> Numbers:
+    known = before or Numbers()
+    return with_numbers(known, [node for node in nodes if node not in known.hosts])
+
+
+async def unpublish(luc: Luc, ve: str) -> None:
+    await _claim(luc.calls, ve, Published())
+    _tell(luc)
+
+
+def _tell(luc: Luc) -> None:
+    """Notify the hosts in the view. Other hosts see the change at their next periodic read."""
+    for member in luc.members:
+        luc.world.send(address(member.node, PORTS), LookAgain())
+
+
+async def _published(calls: Calls) -> Published:
+    record = await find_record(calls, PUBLISHED)
+    return value_of(record, Published) if record else Published()
+
+
+async def _claim(calls: Calls, ve: str, wanted: Published) -> None:
+    ranges = {IPv4Network(entrance.subnet) for entrance in (*wanted.ports.values(), *wanted.at.values())}
+    had: set[str] = set()
+
+    def claimed(before: Published | None) -> Published | None:
+        known = before or Published()
+        had.update(known.addresses)
+        ports = {port: e for port, e in known.ports.items() if e.ve != ve}
+        at = {place: e for place, e in known.at.items() if e.ve != ve}
+        for other, subnet in sorted({(e.ve, e.subnet) for e in (*ports.values(), *at.values())}):
+            check_apart(ranges, {other: IPv4Network(subnet)})
+        for port in sorted(wanted.ports.keys() & ports.keys()):
+            raise _Taken(str(port), ports[port].ve)
+        for place in sorted(wanted.at.keys() & at.keys()):
+            raise _Taken("{2} of {0}".format(*place.partition(":")), at[place].ve)
+        vms = {name: rows for name, rows in known.vms.items() if name != ve}
+        after = Published(ports | wanted.ports, at | wanted.at, vms | wanted.vms)
+        if wanted != Published():
+            _check_room(after, len(ports) + len(at))
+        return after
+
+    after = await amended(calls, PUBLISHED, Published, claimed)
+    await _free(calls, had - (after or Published()).addresses)
+
+
+async def _free(calls: Calls, addresses: set[str]) -> None:
+    """Delete the records of those addresses that no VE publishes at. Their holders lose the lease."""
+    used = (await _published(calls)).addresses if addresses else set()
+    for place in sorted(addresses - used):
+        await amended(calls, ADDRESSES + place, bytes, lambda _record: None)
+
+
+def _check_room(after: Published, others: int) -> None:
+    if len(after.ports) + len(after.at) > PORTS_MAX:
+        raise Refused(f"VEs of this LUC publish {others} ports; the limit is {PORTS_MAX}")
+    if len(after.addresses) > ADDRESSES_MAX:
+        raise Refused(f"VEs of this LUC can publish ports at {ADDRESSES_MAX} addresses at most")
+
+
+async def _check_programs(calls: Calls, ports: tuple[int, ...], nodes: Iterable[str]) -> None:
+    """Raise `Refused` if a program on a host listens at one of the ports. Silent hosts are skipped."""
+    questions = {node: (address(node, PORTS), partial(FindListeners, ports=ports)) for node in nodes}
+    answers: dict[str, Listeners | None] = await calls.replies(questions, PROGRAMS_S)
+    for node, answer in answers.items():
+        for port, program in sorted(answer.programs.items()) if answer else ():
+            raise Refused(f"port {port} is taken by {program} on {node}", hint="choose another port")
+
+
+async def _check_address(calls: Calls, place: str, nodes: Iterable[str]) -> None:
+    """Raise `Refused` if no host is on the address's subnet, or if another machine has it."""
+    questions = {node: (address(node, PORTS), partial(FindPlace, address=place, ask=True)) for node in nodes}
+    answers: dict[str, Place | None] = await calls.replies(questions, PLACE_S)
+    found = {node: answer for node, answer in answers.items() if answer}
+    if any(answer.ours for answer in found.values()):
+        return  # a host still holds it from an earlier publication
+    for node, answer in found.items():
+        if answer.taken:
+            raise Refused(f"{place} is taken ({node}: {answer.taken})", hint="choose another address")
+    if found and not any(answer.device for answer in found.values()):
+        hint = "choose one of a network that hosts are on; ip address shows these"
+        raise Refused(f"no host is on the subnet of {place}", hint=hint)
+
+
+def _rows(ve: VirtualEnvironment) -> tuple[Row, ...]:
+    """The name table that the VE's own guests get."""
+    return next((vm.interface.hosts for vm in ve.vms if vm.interface), ())
+
+
+def _entrance(ve: VirtualEnvironment, entry: Publish) -> Entrance:
+    network = ve.network
+    assert network is not None
+    links = {vm.id: vm.interface for vm in ve.vms if vm.interface}
+    numbers = tuple(number_of(links[vm]) for vm in entry.vms if vm in links)
+    path = entry.check.removeprefix("http:") if entry.check.startswith("http:") else ""
+    allowed = callers(network.allowed(entry.vms[0]), TCP, entry.at)
+    return Entrance(ve.name, network.number, network.subnet, network.mtu, numbers, entry.at, path, allowed)

@@ -1,0 +1,164 @@
+"""Ownership records of data disks, which keep a disk from being attached to two VMs.
+
+The record names a VM from before its host attaches the disk until after that host has detached it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from functools import partial
+
+import msgspec
+from msgspec.structs import replace
+
+from lucos.environments.context import Luc
+from lucos.environments.name_lookup import ve_of
+from lucos.environments.records.ves import PREFIX
+from lucos.errors import Refused, UnknownObject
+from lucos.model import DataDisk, VirtualEnvironment, VmSpec
+from lucos.resources.records import amended, find_record, put, records, value_of
+
+DISKS = "disk/"
+
+
+class DiskRecord(msgspec.Struct, frozen=True, omit_defaults=True):
+    """`vm` has the disk ("": none). `done` names a command in progress, which blocks attaching.
+
+    `owner` is the user who made it; "" if an earlier release wrote the record.
+    """
+
+    disk: DataDisk
+    vm: str = ""
+    done: str = ""
+    owner: str = ""
+    tags: tuple[str, ...] = ()
+
+
+class _Taken(Refused):
+    def __init__(self, disk: str, vm: str) -> None:
+        super().__init__(f"{vm} has the disk {disk}", hint=f"luc disk detach {disk}")
+        self.vm = vm
+
+
+async def read_disks(luc: Luc, name: str = "") -> dict[str, DiskRecord]:
+    """All data disks, or the one of that name."""
+    found = (value_of(record, DiskRecord) for record in await records(luc.calls, DISKS + name))
+    return {record.disk.name: record for record in found if name in ("", record.disk.name)}
+
+
+async def claim(luc: Luc, ve: VirtualEnvironment) -> None:
+    """Record each VM as the owner of its data disks, and create the new disks with the VE's tags.
+
+    Raises `Refused` when another VM owns one. `let_go` frees the disks taken before that.
+    """
+    for vm in ve.vms:
+        for disk in vm.disks:
+            await claim_one(luc, disk, vm.id, ve.tags or ())
+
+
+async def claim_unowned(luc: Luc, vms: Iterable[VmSpec]) -> None:
+    """As `claim`, for the disks that are not on record as these VMs' own."""
+    for vm in vms:
+        for disk in vm.disks:
+            record = (await read_disks(luc, disk.name)).get(disk.name)
+            if record is None or record.vm != vm.id:
+                await claim_one(luc, replace(disk, size_gib=0, image="") if record else disk, vm.id)
+
+
+async def create(luc: Luc, disk: DataDisk, doing: str = "", tags: tuple[str, ...] = ()) -> bool:
+    """Record a new disk. Returns False if the name is taken.
+
+    Data of that name which an earlier LUC has left is the disk's: only `luc disk rm` takes data away.
+    """
+    record = DiskRecord(replace(disk, life=""), done=doing, owner=luc.user, tags=tags)
+    return await put(luc.calls, DISKS + disk.name, record)
+
+
+async def mark_busy(luc: Luc, name: str, doing: str) -> None:
+    """Mark the disk busy, so that no VM can attach it. Raises `Refused` if it is attached or busy."""
+
+    def begun(before: DiskRecord | None) -> DiskRecord:
+        if before is None:
+            raise UnknownObject(f"the disk {name} was removed meanwhile", hint="luc disk ls shows all")
+        if before.vm:
+            raise Refused(f"{before.vm} has the disk {name}", hint=f"luc disk detach {name}")
+        if before.done not in ("", "create", doing) and doing != "rm":
+            raise Refused(
+                f"luc disk {before.done} has the disk {name}", hint="if it was interrupted, repeat it"
+            )
+        return replace(before, done=doing)
+
+    await amended(luc.calls, DISKS + name, DiskRecord, begun)
+
+
+def undone(before: DiskRecord | None) -> DiskRecord | None:
+    """Clear the record's busy mark."""
+    return before and replace(before, done="")
+
+
+async def claim_one(luc: Luc, disk: DataDisk, vm: str, tags: tuple[str, ...] = ()) -> DataDisk:
+    """As `claim`, for one disk. Returns the disk as recorded."""
+    key, claimed = DISKS + disk.name, partial(_claimed, disk, vm)
+    if (disk.size_gib or disk.image) and not await read_disks(luc, disk.name):
+        await create(luc, disk, tags=tags)
+    try:
+        record = await amended(luc.calls, key, DiskRecord, claimed)
+    except _Taken as taken:
+        if await _exists(luc, taken.vm):
+            raise
+        # The host that removed that VM failed before it freed the disks.
+        await amended(luc.calls, key, DiskRecord, partial(_freed, taken.vm))
+        record = await amended(luc.calls, key, DiskRecord, claimed)
+    assert record is not None
+    return record.disk
+
+
+async def let_go(luc: Luc, ve: str, kept: Iterable[VmSpec] = ()) -> None:
+    """Free the data disks of a VE, except those that the `kept` VMs have."""
+    has = {(disk.name, vm.id) for vm in kept for disk in vm.disks}
+    for name, record in (await read_disks(luc)).items():
+        if ve_of(record.vm) == ve and (name, record.vm) not in has:
+            await amended(luc.calls, DISKS + name, DiskRecord, partial(_freed, record.vm))
+
+
+def has_disks(ve: VirtualEnvironment | None) -> bool:
+    return ve is not None and any(vm.disks for vm in ve.vms)
+
+
+def _claimed(disk: DataDisk, vm: str, before: DiskRecord | None) -> DiskRecord:
+    if before is None:
+        hint = f"luc disk create {disk.name} --size GIB makes it; luc disk ls shows those there are"
+        raise UnknownObject(f"there is no disk {disk.name}", hint=hint)
+    if before.vm not in ("", vm):
+        raise _Taken(disk.name, before.vm)
+    if before.done:
+        again = "rm" if before.done == "create" else before.done
+        hint = f"if that failed: luc disk {again} {disk.name}"
+        raise Refused(f"the disk {disk.name} is busy with luc disk {before.done}", hint=hint)
+    if disk.image not in ("", before.disk.image):
+        began = f"with {before.disk.image}" if before.disk.image else "empty"
+        raise Refused(
+            f"there is a disk {disk.name} already, which began {began}; the file says {disk.image}",
+            hint="give the [[disk]] another name for a new disk, or leave out its image to use this one",
+        )
+    check_growth(before.disk, disk.size_gib)
+    size_gib = max(before.disk.size_gib, disk.size_gib)
+    return replace(before, disk=replace(before.disk, size_gib=size_gib), vm=vm)
+
+
+def check_growth(disk: DataDisk, size_gib: int) -> None:
+    """Raise `Refused` if `size_gib` would shrink the disk."""
+    if 0 < size_gib < disk.size_gib:
+        raise Refused(f"the disk {disk.name} has {disk.size_gib} GiB, not {size_gib}: disks only grow")
+
+
+def _freed(vm: str, before: DiskRecord | None) -> DiskRecord | None:
+    return replace(before, vm="") if before and before.vm == vm else before
+
+
+async def _exists(luc: Luc, vm: str) -> bool:
+    """Whether the VM is on record, or its VE is locked."""
+    record = await find_record(luc.calls, PREFIX + ve_of(vm))
+    if record is None:
+        return False
+    return bool(record.holder) or any(each.id == vm for each in value_of(record, VirtualEnvironment).vms)

@@ -1,0 +1,106 @@
+"""Locks of VEs. A lock is a lease on the VE's record, and only its holder changes the VE."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from types import TracebackType
+
+from lucos.actors import Calls, Reminder, Reply, World
+from lucos.actors.ports import REGISTRY, RegistryLease, RegistryReply
+from lucos.environments.records.ves import PREFIX
+from lucos.errors import Refused, RegistryFailed
+from lucos.resources.records import TIMEOUT_S, failure
+
+# At most a host's lease, so that a dead host's locks do not delay the restart of its VMs.
+LOCK_S = 10.0
+PATIENCE_S = 10.0
+BEAT_S = 0.25
+
+
+class LocksBeat(Reminder, frozen=True):
+    """Timer of the environments tracker: renew the held locks, and retry the awaited ones."""
+
+
+class Locks:
+    """The locks of one node. Its owner passes `LocksBeat` on."""
+
+    def __init__(self, world: World, calls: Calls) -> None:
+        self._world = world
+        self._calls = calls
+        self._held: dict[str, float] = {}  # VE -> time of the next renewal
+        self._waiting: list[Callable[[None], None]] = []
+        self._beating = False
+
+    async def take(self, ve: str) -> None:
+        """Wait for the lock. Raises `Refused` when another holder keeps it for too long.
+
+        A VE that is not on record has no lock, so any host gets through.
+        """
+        until_s = self._world.now_s() + PATIENCE_S
+        while (holder := await self._holder(ve)) is not None:
+            if self._world.now_s() >= until_s:
+                hint = "try again when that has ended; luc kill ends VMs that take long to shut down"
+                raise Refused(f"{ve} is being changed by {holder}", hint=hint)
+            await Reply(self._wait)
+
+    def release(self, ve: str) -> None:
+        if self._held.pop(ve, None) is not None:
+            self._lease(ve, 0.0, lambda _reply: None)
+
+    def beat(self) -> None:
+        self._beating = False
+        now_s = self._world.now_s()
+        for ve, due_s in self._held.items():
+            if due_s <= now_s:
+                self._held[ve] = now_s + LOCK_S / 3
+                self._lease(ve, LOCK_S, lambda _reply: None)
+        waiting, self._waiting = self._waiting, []
+        for go_on in waiting:
+            go_on(None)
+        self._go_on()
+
+    async def _holder(self, ve: str) -> str | None:
+        """Try to take the lock: None on success, else its holder."""
+        if ve in self._held:
+            return self._world.node
+        self._held[ve] = self._world.now_s() + LOCK_S / 3
+        self._go_on()
+        reply = await Reply(partial(self._lease, ve, LOCK_S))
+        if reply is not None and (reply.ok or not (reply.error or reply.records)):
+            return None
+        del self._held[ve]
+        if why := failure(reply):
+            raise RegistryFailed(why, hint="try again in a moment")
+        return reply.records[0].holder if reply else ""
+
+    def _wait(self, then: Callable[[None], None]) -> None:
+        self._waiting.append(then)
+        self._go_on()
+
+    def _lease(self, ve: str, ttl_s: float, then: Callable[[RegistryReply | None], None]) -> None:
+        lease = partial(RegistryLease, key=PREFIX + ve, holder=self._world.node, ttl_s=ttl_s)
+        self._calls.ask(REGISTRY, lease, TIMEOUT_S, then)
+
+    def _go_on(self) -> None:
+        if not self._beating and (self._held or self._waiting):
+            self._beating = True
+            self._world.after(BEAT_S, LocksBeat())
+
+
+class Lock:
+    """Holds a VE's lock for the duration of an `async with` block."""
+
+    def __init__(self, locks: Locks, ve: str) -> None:
+        self._locks = locks
+        self._ve = ve
+
+    async def __aenter__(self) -> None:
+        await self._locks.take(self._ve)
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, _error: BaseException | None, _trace: TracebackType | None
+    ) -> None:
+        # Python closes the coroutines of an actor that was restarted. These must send nothing.
+        if kind is not GeneratorExit:
+            self._locks.release(self._ve)

@@ -1,0 +1,75 @@
+"""The registry's records of the `luc rm` and `luc restore` commands that `luc undo` can take back."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+import msgspec
+
+from lucos.actors import Calls
+from lucos.environments.records import checkpoints
+from lucos.model import VeCheckpoint, VirtualEnvironment
+from lucos.resources.records import amended, put, records, value_of
+from lucos.volumes.lineage import Why
+
+UNDO = "undo/"
+_PARKED = "undo-checkpoint/"
+
+
+class Undo(msgspec.Struct, frozen=True):
+    """The `ve` before a command, which took away these `volumes`, and so has been on record for `kept_s`.
+
+    The volumes that it set aside name the record's key.
+    """
+
+    command: Why
+    ve: VirtualEnvironment
+    volumes: tuple[str, ...]
+    kept_s: float = 0.0
+
+
+async def read_undos(calls: Calls, ve: str = "") -> dict[str, Undo]:
+    """The records of a VE, oldest first, or of all VEs. By key."""
+    return {r.key: value_of(r, Undo) for r in await records(calls, f"{UNDO}{ve}/" if ve else UNDO)}
+
+
+async def note_undo(calls: Calls, undo: Undo) -> str:
+    """Write the record before the command changes anything. Returns its key."""
+    last = max(await read_undos(calls, undo.ve.name), default="/0-")
+    number = int(last.rpartition("/")[2].partition("-")[0]) + 1
+    key = f"{UNDO}{undo.ve.name}/{number:08d}-{calls.number():x}"
+    await put(calls, key, undo)
+    return key
+
+
+async def undo_key_of(
+    calls: Calls, ve: str, volumes: Collection[str], command: Why = Why.RM
+) -> dict[str, str]:
+    """For each of these volumes, the key of the last such `command` that took it away."""
+    undos, wanted = await read_undos(calls, ve), {*volumes}
+    return {
+        n: key for key, undo in undos.items() if undo.command is command for n in undo.volumes if n in wanted
+    }
+
+
+async def drop_undo(calls: Calls, key: str) -> None:
+    """The command can no longer be taken back. The checkpoints that it removed go."""
+    for record in await records(calls, f"{_PARKED}{key}/"):
+        await checkpoints.forget_at(calls, record.key, value_of(record, VeCheckpoint))
+    await amended(calls, key, Undo, lambda _: None)
+
+
+async def park_checkpoints(calls: Calls, ve: str, key: str) -> None:
+    """Move the checkpoints of a VE that is removed to the record `key`. Without one, delete them."""
+    found = await checkpoints.read(calls, ve)
+    for each in (each for each in found if key and not each.void):
+        await put(calls, f"{_PARKED}{key}/{each.number:08d}", await checkpoints.with_ids(calls, each))
+        await amended(calls, checkpoints.key_of(ve, each.number), VeCheckpoint, lambda _: None)
+    await checkpoints.forget(calls, (each for each in found if each.void or not key))
+
+
+async def unpark_checkpoints(calls: Calls, key: str) -> None:
+    """Give a VE the checkpoints back that the record `key` has."""
+    for record in await records(calls, f"{_PARKED}{key}/"):
+        await checkpoints.write(calls, value_of(record, VeCheckpoint))
+        await amended(calls, record.key, VeCheckpoint, lambda _: None)

@@ -1,0 +1,45 @@
+"""The options for reading a VE file, and the warnings that result."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from lucos.errors import InputError
+from lucos.model.vefile import VeFile
+from lucos.texts import read_text
+
+
+def read_file(path: Path) -> str:
+    """The text of a file that a VE file names; raises `InputError` when it cannot be read."""
+    return read_text(path.expanduser())
+
+
+class ReadOptions(msgspec.Struct):
+    """`read` reads the files that a VE file names. With `for_all`, its rules bind other VEs too.
+
+    `texts` has those that were read, by their names in the VE file. They are not read again.
+    `files` lists the files whose contents the VMs get, `notes` the warnings about rules, and `inputs` a batch
+    job's input paths. `tables` replaces the parsed text when an experiment has filled in its parameters.
+    """
+
+    read: Callable[[Path], str] = read_file
+    for_all: bool = False
+    files: list[Path] = []
+    notes: list[str] = []
+    tables: dict[str, Any] | None = None
+    inputs: list[str] = []
+    texts: dict[str, str] = {}
+
+
+def reading_of(file: VeFile, notes: list[str]) -> ReadOptions:
+    """For a file that a client sent. Nothing is read from this machine."""
+    return ReadOptions(_not_sent, file.rules_for_all, notes=notes, texts=dict(file.files))
+
+
+def _not_sent(path: Path) -> str:
+    hint = "send its text in `files`, by the name that the VE file has for it"
+    raise InputError(f"{path} is not among the files that came with the request", hint=hint)

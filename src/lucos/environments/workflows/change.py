@@ -1,0 +1,349 @@
+"""`luc plan` and `luc apply`: makes a running VE match its file.
+
+Apply carries out exactly the plan that the user saw. It checks that plan against the present state first, and
+refuses it if it has become invalid.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Container, Mapping
+from functools import partial
+
+from msgspec.structs import replace
+
+from lucos.actors import Message, perform
+from lucos.actors.ports import LEFT, SetSpec, SetWorkload
+from lucos.environments.addresses.ve_networks import check_range, give_addresses, keep_addresses
+from lucos.environments.context import Luc, check_answers, outcome_of
+from lucos.environments.durability import holder, volumes_of, with_durability
+from lucos.environments.machine_state import keep_memory, with_boards
+from lucos.environments.messages import ApplyVe, PlanVe, Surveyed
+from lucos.environments.name_lookup import check_placeable, find_ve, locations, ve_of
+from lucos.environments.ownership import with_owner
+from lucos.environments.placement import (
+    Pose,
+    ask_solver,
+    change_problem,
+    solution_of,
+    with_rules,
+)
+from lucos.environments.records.disk_claims import has_disks, let_go
+from lucos.environments.records.ves import amend, create, overwrite, read, revision_of
+from lucos.environments.vefile.diff import Difference, difference
+from lucos.environments.workflows.power import end_moves, moves_of
+from lucos.environments.workflows.remove import finish_endings
+from lucos.environments.workflows.start import boot, check_not_ending, new_volumes, reserve, running, undo
+from lucos.errors import AlreadyExists, LucError, Refused
+from lucos.model import (
+    Constraint,
+    Migrate,
+    Outcome,
+    Plan,
+    PlannedAction,
+    Shutdown,
+    Suspend,
+    VeState,
+    VirtualEnvironment,
+    VmSpec,
+    VmState,
+)
+from lucos.model.events import EventKind
+from lucos.model.migration_cost import LARGE_MIB, move_cost
+from lucos.model.ve.proposal import Proposal
+from lucos.placement.live import CPU
+from lucos.placement.preparation.overload import overloads
+from lucos.placement.problem import Problem
+from lucos.placement.verification.checker import check
+from lucos.plain import counted
+from lucos.resources.messages import Executed
+from lucos.resources.plan_execution import beyond_hosts, nodes_of
+from lucos.resources.repair_problem import drain_problem, evacuees, repair_problem, why_not
+from lucos.volumes.records import read_named
+
+TELLING_TIMEOUT_S = 35.0
+WATCH_S = 5.0
+_MAKE_ROOM = "make room with luc migrate or luc stop, then run luc plan again"
+CHANGED = "the LUC has changed since the plan was made"
+
+
+async def plan(luc: Luc, request: PlanVe) -> Proposal:
+    """Propose a plan from a partial survey, or from a full one if that is refused."""
+    near: dict[str, str] = {}
+    if request.ve:
+        lineages = await read_named(luc.calls, volumes_of(request.ve.vms))
+        near = {vm.id: host for vm in request.ve.vms if (host := holder(vm, lineages, luc.gone))}
+        survey = await luc.survey_for(request.ve, near.values())
+        try:
+            return await _propose(luc, request, survey, near)
+        except Refused:
+            if not survey.partial or survey.silent:  # more hosts would not help
+                raise
+    return await _propose(luc, request, await luc.survey(), near)
+
+
+async def _propose(luc: Luc, request: PlanVe, survey: Surveyed, near: Mapping[str, str]) -> Proposal:
+    """Stopped VMs start `near` their disks, if all of them can."""
+    ve, change, posed = request.ve, None, None
+    pose: Pose
+    overload: Pose | None
+    if ve is None:
+        rules = tuple(dict.fromkeys(rule for ve in survey.ves for rule in ve.constraints))
+        pose, what = partial(_repair, rules), "the violations cannot be ended"
+        overload = partial(_drain, rules) if evacuees(survey.snapshots) else None
+    else:
+        ve = keep_addresses(survey, with_durability(survey, keep_memory(survey, with_rules(ve))))
+        change = _checked_difference(survey, ve)
+        pose, what = partial(change_problem, ve=ve, removed=change.removed), f"{ve.name} cannot be placed"
+        overload = partial(change_problem, ve=ve, removed=change.removed, overload=True)
+        starting = sorted(vm for vm in near.keys() - locations(survey) if near[vm] in survey.snapshots)
+        if fences := [Constraint("fence", (vm,), (near[vm],)) for vm in starting]:
+            fenced = replace(ve, constraints=(*ve.constraints, *fences))
+            at_home = partial(change_problem, ve=fenced, removed=change.removed)
+            posed = await ask_solver(luc.calls, survey, at_home, ve)
+    if posed is None or why_not(posed.answer):
+        posed = await ask_solver(luc.calls, survey, pose, ve, overload=overload)
+    answer, problem = posed
+    solution = solution_of(answer, problem, what)
+    if beyond := beyond_hosts(solution.plan):
+        raise Refused(f"{what}: hosts cannot carry out the plan, in which {beyond}", hint=_MAKE_ROOM)
+    proposal = Proposal(
+        request.ve.name if request.ve else "",
+        solution.plan,
+        solution.status,
+        tuple(map(str, problem.objective)),
+        solution.values[-len(problem.objective) :],
+        solution.bounds[-len(problem.objective) :],
+        overloads=overloads(problem, solution.plan, CPU),
+        disk_mib=_copied(survey, solution.plan),
+    )
+    if change is None:
+        return proposal
+    return replace(
+        proposal,
+        added=change.added,
+        removed=change.removed,
+        kept=change.kept,
+        rules_added=change.rules_added,
+        rules_removed=change.rules_removed,
+        settings=change.settings,
+        revision=revision_of(find_ve(survey, proposal.ve)),
+    )
+
+
+def _copied(survey: Surveyed, plan: Plan) -> dict[str, int]:
+    vms = {i.spec.id: i for snapshot in survey.snapshots.values() for i in snapshot.instances}
+    moves = (step.action for step in plan.actions if isinstance(step.action, Migrate))
+    return {m.vm: mib for m in moves if m.vm in vms and (mib := move_cost(vms[m.vm], m.destination).disk_mib)}
+
+
+def _repair(rules: tuple[Constraint, ...], survey: Surveyed) -> Problem:
+    return repair_problem(survey.snapshots, rules)
+
+
+def _drain(rules: tuple[Constraint, ...], survey: Surveyed) -> Problem:
+    return drain_problem(survey.snapshots, rules)
+
+
+async def apply(luc: Luc, request: ApplyVe) -> tuple[Outcome, ...]:
+    """Record the goal, lift the old rules, carry out the plan, then set the new rules."""
+    hosts = (node for step in request.plan.actions for node in nodes_of(step))
+    # The plan has chosen its hosts. Others matter only for the rules of other VEs whose VMs it moves.
+    foreign = any(ve_of(step.action.vm) != request.ve.name for step in request.plan.actions)
+    survey = await luc.survey_for(request.ve, hosts, room=foreign)
+    known = find_ve(survey, request.ve.name)
+    _check_revision(request, known)
+    ve = await give_addresses(
+        luc, survey, with_durability(survey, keep_memory(survey, with_rules(request.ve)))
+    )
+    await check_range(luc, survey, ve)
+    change = _checked_difference(survey, ve)
+    # Loads change from moment to moment, and make no plan invalid.
+    _check_plan(request.plan, change_problem(survey, ve, change.removed, overload=True))
+    ve = with_owner(luc, ve, known)
+    life = known.life if known else luc.calls.number()
+    restored, sleep = (known.restored, known.sleep) if known else (0, 0)
+    ve = with_boards(survey, replace(ve, life=life, restored=restored, sleep=sleep), luc.calls.number())
+    # During the change the record lists both old and new VMs, so every running VM is on record.
+    wanted = {vm.id for vm in ve.vms}
+    had = ({vm.id: vm for vm in known.vms} if known else {}) | change.before
+    leaving = {vm: spec for vm, spec in had.items() if vm not in wanted}
+    off = tuple(vm for vm in known.off if vm in leaving) if known else ()
+    both = replace(ve, vms=(*ve.vms, *leaving.values()), leaving=tuple(leaving), off=off)
+    goal = replace(both, state=_state(known), settled=False)
+    submitted = counted(len(request.plan.actions), "action")
+    if known is None:
+        luc.world.emit(EventKind.VE_SUBMITTED, ve.name, submitted)
+        try:
+            await create(luc.calls, goal)
+        except AlreadyExists:
+            raise Refused(f"{CHANGED}: somebody else has started {ve.name}") from None
+    async with luc.lock(ve.name):
+        if known and request.revision:  # another command may have had the lock first
+            _check_revision(request, await read(luc.calls, ve.name))
+        try:
+            await reserve(luc, ve, known)
+        except LucError as error:
+            if known is None:
+                await undo(luc, ve.name, {}, error.message)
+            raise
+        if known is not None:
+            luc.world.emit(EventKind.VE_SUBMITTED, ve.name, submitted)
+            await overwrite(luc.calls, goal)
+        own = {vm.id: LEFT for vm in known.vms if not vm.fresh} if known else {}
+        if known or change.before:
+            long = {vm for vm, mib in _copied(survey, request.plan).items() if mib >= LARGE_MIB}
+            if long:
+                leased = {vm.id for vm in ve.vms if vm.leased} & locations(survey).keys()
+                perform(_yield_to_restarts(luc, ve.name, leased, long))
+            try:
+                outcomes = await _change(luc, ve, change, request.plan, locations(survey), own)
+            finally:
+                long.clear()
+        else:
+            outcomes = await _start(luc, ve, request.plan)
+        if all(outcome.ok for outcome in outcomes):
+            await amend(luc.calls, ve.name, partial(_done, both), f"{ve.name} is as described, but ", _AGAIN)
+            luc.world.emit(EventKind.VE_RUNNING, ve.name, f"{counted(len(ve.vms), 'VM')} as described")
+            if has_disks(known):
+                await let_go(luc, ve.name, both.vms)
+            if leaving:
+                outcomes = _with_removals(outcomes, await finish_endings(luc, ve.name))
+        return outcomes
+
+
+async def _yield_to_restarts(luc: Luc, ve: str, leased: set[str], long: set[str]) -> None:
+    """Abort the `long` moves once a `leased` VM is lost, as they hold the lock that its restart needs.
+
+    It ends when the caller empties `long`.
+    """
+    missed: set[str] = set()
+    while leased:
+        await luc.calls.pause(WATCH_S)
+        if not long:
+            return
+        survey = await luc.look(ve)
+        where = locations(survey)
+        # Twice in a row, as a VM that has just moved may be in no snapshot.
+        before, missed = missed, set() if survey.silent else leased - where.keys()
+        if lost := before & missed:
+            moving = {vm: where[vm] for vm in moves_of(survey) if vm in long}
+            await end_moves(luc, moving, f"{min(lost)} must start again first")
+
+
+def _with_removals(outcomes: tuple[Outcome, ...], removals: tuple[Outcome, ...]) -> tuple[Outcome, ...]:
+    """The plan's outcomes with the images that VMs left, and the VMs that could not be removed yet."""
+    images = {removal.vm: removal.image for removal in removals}
+    done = (replace(outcome, image=images.get(outcome.vm, outcome.image)) for outcome in outcomes)
+    return (*done, *(removal for removal in removals if not removal.ok))
+
+
+def _check_revision(request: ApplyVe, known: VirtualEnvironment | None) -> None:
+    if request.revision not in ("", now := revision_of(known)):
+        what = "has changed" if known else "was removed"
+        raise Refused(
+            f"{request.ve.name} {what} since the plan was made: it has the revision {now}, "
+            f"not {request.revision}",
+            hint="luc events shows who changed it, and luc plan what would be done now",
+        )
+
+
+def _check_plan(plan: Plan, problem: Problem) -> None:
+    """Raise `Refused` unless the plan is still valid and hosts can carry it out."""
+    if faults := check(problem, plan):
+        raise Refused(f"{CHANGED}: {faults[0]}", hint="luc plan shows what would be done now")
+    if beyond := beyond_hosts(plan):
+        raise Refused(f"hosts cannot carry out this plan, in which {beyond}", hint=_MAKE_ROOM)
+
+
+def _state(known: VirtualEnvironment | None) -> VeState:
+    """The state to record for the VE while the change is applied."""
+    if known is None:
+        return VeState.WAITING
+    return VeState.RUNNING if known.state is VeState.STOPPED else known.state
+
+
+async def _start(luc: Luc, ve: VirtualEnvironment, plan: Plan) -> tuple[Outcome, ...]:
+    where: dict[str, str] = {}
+    new = await new_volumes(luc, ve)
+    answers = await boot(luc, ve, plan, where)
+    outcomes = tuple(_outcome(step, answers) for step in plan.actions)
+    if failed := [outcome for outcome in outcomes if not outcome.ok]:
+        await undo(luc, ve.name, where, failed[0].error, new)
+    return outcomes
+
+
+async def _change(
+    luc: Luc,
+    ve: VirtualEnvironment,
+    change: Difference,
+    plan: Plan,
+    where: dict[str, str],
+    images: Mapping[str, str],
+) -> tuple[Outcome, ...]:
+    await _tell(luc, _described(_loosened(change)), where, "rules")
+    # Added rules may not hold yet, so they bind only after the last action. The plan assumes the same.
+    pending = set(change.rules_added)
+    answers = await luc.carry_out(plan, {vm.id: _unbound(vm, pending) for vm in ve.vms}, images=images)
+    outcomes = tuple(_outcome(step, answers) for step in plan.actions)
+    if failed := [outcome for outcome in outcomes if not outcome.ok]:
+        luc.world.emit(EventKind.VE_UNFINISHED, ve.name, f"{failed[0].vm}: {failed[0].error}")
+        return outcomes
+    where = where | {outcome.vm: outcome.node for outcome in outcomes}
+    # A workload from luc load stays, unless the file changes it.
+    loads = {vm: spec.workload for vm, spec in change.before.items()}
+    specs = {vm.id: replace(vm, workload=loads.get(vm.id, vm.workload)) for vm in ve.vms}
+    await _tell(luc, _described(specs), where, "new description")
+    orders = {vm: partial(SetWorkload, vm=vm, workload=load) for vm, load in change.workloads.items()}
+    await _tell(luc, orders, where, "workload")
+    return outcomes
+
+
+def _done(ve: VirtualEnvironment, record: VirtualEnvironment) -> VirtualEnvironment:
+    return replace(ve, state=running(record).state)
+
+
+def _loosened(change: Difference) -> dict[str, VmSpec]:
+    """The existing VMs without the removed rules, which could block the plan."""
+    over = set(change.rules_removed)
+    loose = {vm: _unbound(spec, over) for vm, spec in change.before.items()}
+    return {vm: spec for vm, spec in loose.items() if spec.constraints != change.before[vm].constraints}
+
+
+def _unbound(vm: VmSpec, rules: Container[Constraint]) -> VmSpec:
+    return replace(vm, constraints=tuple(r for r in vm.constraints if r not in rules))
+
+
+def _described(specs: Mapping[str, VmSpec]) -> dict[str, Callable[[int], Message]]:
+    return {vm: partial(SetSpec, spec=spec) for vm, spec in specs.items()}
+
+
+async def _tell(
+    luc: Luc, orders: Mapping[str, Callable[[int], Message]], where: Mapping[str, str], what: str
+) -> None:
+    answers = await luc.ask_hosts(orders, where, TELLING_TIMEOUT_S)
+    check_answers(answers, where, f"{{vm}} was not given its {what}: {{why}}", _AGAIN)
+
+
+_AGAIN = "luc apply goes on from here"
+UNSURE = "unsure"
+
+
+def _checked_difference(survey: Surveyed, ve: VirtualEnvironment) -> Difference:
+    if known := find_ve(survey, ve.name):
+        check_not_ending(known)
+    change = difference(survey, ve)
+    added = tuple(vm for vm in ve.vms if vm.id in change.added)
+    if added:
+        check_placeable(survey, replace(ve, vms=added))
+    return change
+
+
+def _outcome(step: PlannedAction, answers: dict[int, Executed | None]) -> Outcome:
+    vm, node = step.action.vm, nodes_of(step)[-1]
+    if step.number not in answers:
+        return Outcome(vm, False, "", node, "not begun: an action before it failed")
+    answer = answers[step.number]
+    if answer is None:
+        return Outcome(vm, False, UNSURE, node, f"{nodes_of(step)[0]} did not answer")
+    state = {Shutdown: VmState.READY, Suspend: VmState.SLEEPING}.get(type(step.action), VmState.RUNNING)
+    return outcome_of(vm, node, answer, state)

@@ -1,0 +1,190 @@
+"""Takes a checkpoint of a whole VE: pauses all its VMs together, stores their disks, and releases them.
+
+Each host releases its VMs unless the coordinator, which may die, keeps renewing their holds. A checkpoint is
+valid once it is in the registry, which happens after all hosts have stored their parts.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import TypeVar
+
+from msgspec.structs import replace
+
+from lucos.actors import Message, address, perform
+from lucos.actors.keeping import ImageTask, Verb
+from lucos.actors.ports import Checkpoint, Hold, LetGo, RenewHold
+from lucos.environments.context import Luc, check_answers
+from lucos.environments.durability import volumes_of
+from lucos.environments.machine_state import with_machines
+from lucos.environments.messages import CheckpointVe, RemoveCheckpoint
+from lucos.environments.name_lookup import find_ve, locations, resolve_ve
+from lucos.environments.records.checkpoints import choose, forget, next_number, read, surplus, with_ids, write
+from lucos.environments.records.ves import PREFIX
+from lucos.environments.workflows.terminate import unstored
+from lucos.errors import LucError, OperationFailed, Refused, from_wire
+from lucos.model import Outcome, VeCheckpoint, VeState, VirtualEnvironment, VmSpec
+from lucos.model.events import EventKind
+from lucos.model.lifecycle import VolumeState
+from lucos.plain import counted
+from lucos.resources.host.orders import SILENCE_S
+from lucos.resources.messages import HOST, Executed
+from lucos.resources.records import find_record, value_of
+from lucos.volumes.records import change_image, finish_tasks, read_named
+from lucos.volumes.transfers import check
+
+# How long guests stay frozen without word from the coordinator, and how long it waits for word from a host.
+READY_S = 15.0
+# How long VMs stay paused without word from the coordinator.
+STILL_S = 5.0
+RENEW_S = 1.0
+_NOT_KEPT = "stopped, and its disk is not in the store: luc restore leaves it as it is"
+
+T = TypeVar("T")
+
+
+async def make_checkpoint(luc: Luc, request: CheckpointVe) -> tuple[Outcome, ...]:
+    name = request.ve
+    # Before the lock, under which no VM restarts: the disks of stopped VMs may take hours.
+    if record := await find_record(luc.calls, PREFIX + name):
+        ve = value_of(record, VirtualEnvironment)
+        await unstored(luc, [vm for vm in ve.vms if vm.id in ve.off and ve.on])
+    async with luc.lock(name):
+        # Choose the number first. A restart of VMs takes the same number, which fails this checkpoint.
+        found = await read(luc.calls, name)
+        number, hold = next_number(found), luc.calls.number()
+        survey = await luc.survey(name)
+        ve = resolve_ve(survey, name)
+        if not ve.on:
+            raise Refused(f"{name} has no VMs that run", hint=f"luc start {name}")
+        ve, where = with_machines(survey, ve), locations(survey)
+        off = tuple(vm for vm in ve.vms if vm.id in (*ve.off, *ve.stopping))
+        running = replace(ve, vms=ve.on, leaving=(), stopping=(), deleting=(), off=())
+        for vm in running.vms:
+            if vm.id not in where:
+                hint = "luc node ls shows which hosts are alive"
+                raise OperationFailed(f"{vm.id} is on no host that answers", hint=hint)
+        times_s, disks, notes = await _keep(luc, running, where, hold, request)
+        disks |= await _keep_stopped(luc, off)
+        ve = replace(
+            running,
+            vms=tuple(vm for vm in ve.vms if vm.id in notes or vm in off),
+            off=tuple(vm.id for vm in off),
+        )
+        checkpoint = VeCheckpoint(number, ve, max(times_s), request.note, disks, memory=request.memory)
+        checkpoint = await with_ids(luc.calls, checkpoint)
+        await _record(luc, checkpoint)
+        if ve.state is VeState.SLEEPING:  # its hosts note that the store has all of its disks
+            await check(luc.calls, (await read_named(luc.calls, disks)).values(), luc.gone)
+        skew_ms = 1000.0 * (max(times_s) - min(times_s))
+        text = f"checkpoint {number}: {counted(len(running.vms), 'VM')}, stopped within {skew_ms:.0f} ms"
+        luc.world.emit(EventKind.VE_CHECKPOINT, name, text, number=number, skew_ms=skew_ms)
+        with suppress(LucError):  # the next checkpoint deletes what remains
+            await forget(luc.calls, surplus((*found, checkpoint), ve))
+    kept = (Outcome(vm, True, node=where[vm], image=disks[vm], note=note) for vm, note in notes.items())
+    stopped = (
+        Outcome(
+            vm.id,
+            True,
+            image=disks.get(vm.id, ""),
+            note="stopped" if vm.id in disks or vm.fresh else _NOT_KEPT,
+        )
+        for vm in off
+    )
+    return (*kept, *stopped)
+
+
+async def _keep_stopped(luc: Luc, vms: Sequence[VmSpec]) -> dict[str, str]:
+    """Versions of those volumes of stopped VMs that their hosts can bring to the store."""
+    names = [name for vm in vms for name in volumes_of([vm]) if name != vm.id or not vm.fresh]
+    await unstored(luc, vms)
+    lineages, versions = await read_named(luc.calls, names), {}
+    for name in names:
+        lineage = await finish_tasks(luc.calls, lineages[name]) if name in lineages else None
+        volume = lineage.current if lineage else None
+        if not (volume and (volume.hosts or volume.state is VolumeState.LOST)):
+            with suppress(Refused):  # a host of an earlier release has it still
+                versions[name] = (await change_image(luc.calls, ImageTask(Verb.SNAPSHOT, name))).version
+    return {name: f"{name}@{version}" for name, version in versions.items() if version}
+
+
+async def _keep(
+    luc: Luc, ve: VirtualEnvironment, where: Mapping[str, str], hold: int, request: CheckpointVe
+) -> tuple[list[float], dict[str, str], dict[str, str]]:
+    """Return each VM's pause time, the disks' versions and each VM's note. If one VM fails, release all."""
+
+    async def ask(order: Callable[..., Message], timeout_s: float) -> dict[str, Executed]:
+        orders = {vm.id: partial(order, vm=vm.id) for vm in ve.vms}
+        # Uploads may take hours, and no VM of the VE restarts while this has its lock.
+        vital = sorted({where[vm.id] for vm in ve.vms if vm.leased})
+        answers = await luc.ask_hosts(orders, where, timeout_s, vital=vital)
+        if None in answers.values() and (lost := [host for host in vital if host in luc.gone]):
+            raise OperationFailed(f"{lost[0]} did not answer; no checkpoint was made", hint="try again")
+        check_answers(answers, where, "{vm}: {why}; no checkpoint was made", "try again")
+        return {vm: answer for vm, answer in answers.items() if answer}
+
+    async def stand_still() -> dict[str, Executed]:
+        await ask(partial(Hold, hold=hold, for_s=READY_S), READY_S)
+        return await ask(partial(Hold, hold=hold, for_s=STILL_S, still=True), READY_S)
+
+    try:
+        stood = await with_renewals(luc, {vm.id: where[vm.id] for vm in ve.vms}, hold, stand_still())
+        # All VMs are paused now. A host whose hold has expired refuses to save the disk.
+        take = partial(Checkpoint, note=request.note, hold=hold, memory=request.memory, by=luc.by)
+        kept = await ask(take, SILENCE_S)
+    except OperationFailed:
+        for vm in ve.vms:
+            luc.world.send(address(where[vm.id], HOST), LetGo(vm.id, hold))
+        raise
+    times_s = [answer.time_s for answer in stood.values()]
+    data = {image.partition("@")[0]: image for answer in kept.values() for image in answer.images}
+    disks = {vm: f"{vm}@{answer.version}" for vm, answer in kept.items()} | data
+    return times_s, disks, {vm.id: kept[vm.id].note for vm in ve.vms}
+
+
+async def with_renewals(luc: Luc, where: Mapping[str, str], hold: int, work: Awaitable[T]) -> T:
+    """Await `work`, and renew the hold on these VMs meanwhile."""
+    working = True
+
+    async def renew() -> None:
+        await luc.calls.pause(RENEW_S)
+        while working:
+            for vm, node in where.items():
+                luc.world.send(address(node, HOST), RenewHold(vm, hold))
+            await luc.calls.pause(RENEW_S)
+
+    perform(renew())
+    try:
+        return await work
+    finally:
+        working = False
+
+
+async def _record(luc: Luc, checkpoint: VeCheckpoint) -> None:
+    try:
+        counts = await write(luc.calls, checkpoint)
+        why = "VMs were started again meanwhile, or another checkpoint came first"
+    except LucError as error:
+        counts, why = False, error.message
+    if not counts:
+        raise OperationFailed(f"the checkpoint was not recorded: {why}", hint="try again")
+
+
+async def remove_checkpoint(luc: Luc, request: RemoveCheckpoint) -> tuple[Outcome, ...]:
+    async with luc.lock(request.ve):
+        ve = find_ve(await luc.survey(request.ve), request.ve)
+        found = await read(luc.calls, request.ve)
+        chosen = choose(found, request.ve, request.number)
+        if ve and ve.restored == chosen.number and ve.state in (VeState.RESTORING, VeState.WAITING):
+            raise Refused(f"{ve.name} is being restored to it", hint="luc ve ls shows when it runs")
+        # While the VE exists, a void record keeps the number from being reused.
+        if ve and not await write(luc.calls, VeCheckpoint(next_number(found), ve, void=True)):
+            raise Refused("a checkpoint was made meanwhile", hint="try again")
+        try:
+            await forget(luc.calls, [each for each in found if each.void or each is chosen])
+        except LucError as error:
+            hint = "repeat the command to delete the rest"
+            raise from_wire(error.kind, error.message, hint) from None
+    return tuple(Outcome(vm, True, image=image) for vm, image in chosen.disks.items())

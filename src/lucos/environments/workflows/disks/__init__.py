@@ -1,0 +1,1 @@
+"""Workflows on data disks, CDs, and volumes that are set aside."""

@@ -1,0 +1,40 @@
+"""Inserts and ejects CDs. The VE's record keeps the choice for the next start."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from msgspec.structs import replace
+
+from lucos.actors.ports import SetSpec
+from lucos.environments.context import Luc
+from lucos.environments.messages import ChangeCd
+from lucos.environments.name_lookup import instances_of, locations, resolve_vm, ve_of
+from lucos.environments.workflows.disks.data_disks import TELLING_S, look_up, record_change
+from lucos.errors import Refused, from_wire
+from lucos.model import Outcome
+from lucos.model.events import EventKind
+
+
+async def change_cd(luc: Luc, request: ChangeCd) -> tuple[Outcome, ...]:
+    def changed(cds: tuple[str, ...]) -> tuple[str, ...]:
+        return tuple(request.image if drive == request.drive else cd for drive, cd in enumerate(cds, 1))
+
+    vm = resolve_vm(await luc.survey(request.vm.rpartition(".")[0]), request.vm)
+    async with luc.lock(ve_of(vm)):
+        survey, ve, spec = await look_up(luc, vm)
+        if not spec.cdroms:
+            hint = f'write cdrom = "" in its [[vm]], then luc stop {vm} and luc apply'
+            raise Refused(f"{vm} has no CD drive", hint=hint)
+        if node := locations(survey).get(vm, ""):
+            now = instances_of(survey)[vm].spec
+            order = partial(SetSpec, spec=replace(now, cdroms=changed(now.cdroms)))
+            answer = await luc.ask_host(node, order, TELLING_S)
+            if not answer.ok:
+                raise from_wire(answer.kind, answer.error, f"luc info {vm} shows its CDs")
+        elif vm not in ve.off:
+            raise Refused(f"{vm} is on no host that answers", hint="luc ps shows its state")
+        await record_change(luc, ve, vm, cdroms=changed(spec.cdroms))
+    said = f"has {request.image or 'no CD'} in drive {request.drive}"
+    luc.world.emit(EventKind.VM_CDROM, vm, said)
+    return (Outcome(vm, True, node=node, note=said),)

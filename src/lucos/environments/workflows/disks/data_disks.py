@@ -1,0 +1,274 @@
+"""Carries out the `luc disk` commands on data disks."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+from msgspec.structs import replace
+
+from lucos.actors import address
+from lucos.actors.keeping import Revert
+from lucos.actors.ports import HYPERVISOR, LAST, Checkpoint, Performed, SetSpec
+from lucos.environments.context import Luc
+from lucos.environments.messages import ManageDisk, Surveyed
+from lucos.environments.name_lookup import (
+    find_ve,
+    hidden,
+    instances_of,
+    locations,
+    resolve_vm,
+    unknown,
+    ve_of,
+)
+from lucos.environments.records.checkpoints import leave_out
+from lucos.environments.records.disk_claims import (
+    DISKS,
+    DiskRecord,
+    check_growth,
+    claim_one,
+    create,
+    let_go,
+    mark_busy,
+    read_disks,
+    undone,
+)
+from lucos.environments.records.ves import amend
+from lucos.environments.workflows.remove import retire
+from lucos.environments.workflows.terminate import check_ended
+from lucos.errors import AlreadyExists, ErrorKind, InputError, LucError, OperationFailed, Refused, from_wire
+from lucos.model import DataDisk, Outcome, VirtualEnvironment, VmSpec
+from lucos.model.events import EventKind
+from lucos.model.vm.data_disk import DISKS_MAX
+from lucos.resources.host.orders import SILENCE_S
+from lucos.resources.messages import HOST, Executed
+from lucos.resources.records import amended
+from lucos.volumes.lineage import Lineage, Why
+from lucos.volumes.records import change, finish_tasks, read_named
+from lucos.volumes.records import look_up as look_up_images
+from lucos.volumes.transfers import wait_stored
+
+TELLING_S = 40.0
+STORE_S = 60.0
+UNSURE = (ErrorKind.OPERATION_FAILED, ErrorKind.UNREACHABLE)
+"""Kinds of error after which the host may still have carried out the order."""
+
+Verb = Callable[[Luc, ManageDisk, DiskRecord], Coroutine[Any, Any, Outcome]]
+
+
+async def manage_disk(luc: Luc, request: ManageDisk) -> tuple[Outcome, ...]:
+    name = request.disk.name
+    if request.verb == "create":
+        if not await create(luc, request.disk, tags=request.tags):
+            raise AlreadyExists(f"there is a disk {name} already", hint="luc disk ls shows all")
+        return (Outcome(name, True, note=await _left_over(luc, request.disk)),)
+    if request.verb not in _VERBS:
+        raise InputError(f"no such action: {request.verb}", hint=f"there are: create, {', '.join(_VERBS)}")
+    record = (await read_disks(luc, name)).get(name)
+    if record is None:
+        raise unknown("disk", name, await read_disks(luc))
+    return (await _VERBS[request.verb](luc, request, record),)
+
+
+async def _left_over(luc: Luc, disk: DataDisk) -> str:
+    """A note if a new disk is not empty."""
+    with suppress(LucError):
+        lineage = (await read_named(luc.calls, [disk.kept])).get(disk.kept)
+        if (
+            lineage.current
+            if lineage
+            else (await look_up_images(luc.calls, [disk.kept])).images[disk.kept].version
+        ):
+            return f"it has the data that an earlier LUC left; luc disk rm {disk.name} removes that"
+    return ""
+
+
+# --- Commands that involve a VM -------------------------------------------------------------------------
+
+
+async def _attach(luc: Luc, request: ManageDisk, record: DiskRecord) -> Outcome:
+    name = record.disk.name
+    vm = resolve_vm(await luc.survey(ve_of(request.vm)), request.vm)
+    async with luc.lock(ve_of(vm)):
+        survey, ve, spec = await look_up(luc, vm)
+        if spec.adopted:
+            raise Refused(f"{vm} was adopted from libvirt, which looks after its disks")
+        if len(spec.disks) == DISKS_MAX:
+            raise Refused(f"{vm} has the maximum of {DISKS_MAX} data disks", hint="luc disk detach frees one")
+        disk = await claim_one(luc, record.disk, vm)
+        disks = (*(each for each in spec.disks if each.name != name), disk)
+        await record_change(luc, ve, vm, disks=disks)
+        if request.from_store:
+            disks = (*disks[:-1], replace(disk, life=LAST))
+        node, answer = await _set_disks(luc, survey, ve, spec, disks)
+        if answer and not answer.ok:
+            if answer.kind not in UNSURE:
+                await record_change(luc, ve, vm, disks=spec.disks)
+                await let_go(luc, ve.name, ve.vms)
+            raise from_wire(answer.kind, f"{vm} did not get the disk {name}: {answer.error}")
+    luc.world.emit(EventKind.VM_DISK, vm, f"has the disk {name}")
+    return Outcome(name, True, node=node, note=f"{vm} has it")
+
+
+async def _detach(luc: Luc, request: ManageDisk, record: DiskRecord) -> Outcome:  # noqa: ARG001
+    name, vm = record.disk.name, record.vm
+    if not vm:
+        raise Refused(f"nobody has the disk {name}", hint=f"luc disk attach {name} VM")
+    async with luc.lock(ve_of(vm)):
+        survey = await luc.survey(ve_of(vm))
+        ve, node = find_ve(survey, ve_of(vm)), ""
+        spec = next((each for each in ve.vms if each.id == vm), None) if ve else None
+        if ve and spec:
+            disks = tuple(disk for disk in spec.disks if disk.name != name)
+            node, answer = await _set_disks(luc, survey, ve, spec, disks)
+            if answer and not answer.ok:
+                raise from_wire(answer.kind, f"{vm} still has the disk {name}: {answer.error}")
+            await record_change(luc, ve, vm, disks=disks)
+            spec = replace(spec, disks=disks)
+        others = (each for each in (ve.vms if ve else ()) if each.id != vm)
+        await let_go(luc, ve_of(vm), (*others, *([spec] if spec else [])))
+    luc.world.emit(EventKind.VM_DISK, vm, f"gave up the disk {name}")
+    try:
+        await _check_stored(luc, record.disk)
+    except Refused as error:
+        hint = "its host stores it as soon as it can; luc disk ls shows where it is"
+        raise OperationFailed(f"{vm} gave the disk up, but {error.message}", hint=hint) from None
+    return Outcome(name, True, node=node, note=f"{vm} gave it up")
+
+
+async def _resize(luc: Luc, request: ManageDisk, record: DiskRecord) -> Outcome:
+    name, vm, size_gib = record.disk.name, record.vm, request.disk.size_gib
+    if not size_gib:
+        raise InputError(f"no size was given for the disk {name}", hint=f"luc disk resize {name} 20")
+    check_growth(record.disk, size_gib)
+
+    def larger(before: DiskRecord | None) -> DiskRecord | None:
+        return before and replace(before, disk=replace(before.disk, size_gib=size_gib))
+
+    await amended(luc.calls, DISKS + name, DiskRecord, larger)
+    if not vm:
+        return Outcome(name, True, note="it grows when a VM gets it")
+    async with luc.lock(ve_of(vm)):
+        survey, ve, spec = await look_up(luc, vm)
+        disks = tuple(replace(disk, size_gib=size_gib) if disk.name == name else disk for disk in spec.disks)
+        await record_change(luc, ve, vm, disks=disks)
+        node, answer = await _set_disks(luc, survey, ve, spec, disks)
+        if answer and not answer.ok:
+            raise from_wire(answer.kind, f"the disk {name} has not grown yet: {answer.error}")
+    return Outcome(name, True, node=node, note="" if node else f"it grows when {vm} starts")
+
+
+async def _snapshot(luc: Luc, request: ManageDisk, record: DiskRecord) -> Outcome:
+    """Snapshot the disk on its VM's host, or in the store if no running VM has it."""
+    disk, vm = record.disk, record.vm
+    node = note = ""
+    if vm:
+        survey = await luc.survey(ve_of(vm))
+        node, ve = locations(survey).get(vm, ""), find_ve(survey, ve_of(vm))
+        if not node and ve and vm not in ve.off and (why := hidden(survey, vm)):
+            hint = "try again when luc node ls shows its host as alive"
+            raise Refused(f"no snapshot of the disk {disk.name}, which {vm} has: {why}", hint=hint)
+    if node:
+        keep = partial(Checkpoint, vm=vm, note=request.note, disk=disk.name, by=luc.by)
+        answer = await luc.calls.reply(address(node, HOST), keep, SILENCE_S)
+        if answer is None or not answer.ok:
+            why = answer.error if answer else f"{node} did not answer in time"
+            raise OperationFailed(f"no snapshot of the disk {disk.name}: {why}")
+        version, note = answer.version, answer.note
+    else:
+        await _check_stored(luc, disk)
+        version = (await _in_store(luc, partial(Revert, image=disk.kept))).version
+    return Outcome(disk.name, True, node=node, image=f"{disk.name}@{version}", note=note)
+
+
+async def look_up(luc: Luc, vm: str) -> tuple[Surveyed, VirtualEnvironment, VmSpec]:
+    name = ve_of(vm)
+    survey = await luc.survey(name)
+    ve = find_ve(survey, name)
+    spec = next((each for each in ve.vms if each.id == vm), None) if ve else None
+    if ve is None or spec is None:
+        raise Refused(f"{vm} belongs to no VE on record", hint="disks and CDs of jobs do not change")
+    return survey, ve, spec
+
+
+async def record_change(luc: Luc, ve: VirtualEnvironment, vm: str, **fields: object) -> None:
+    """Record the disks or CDs with which the VM starts."""
+
+    def changed(record: VirtualEnvironment) -> VirtualEnvironment:
+        vms = (replace(each, **fields) if each.id == vm else each for each in record.vms)
+        return replace(record, vms=tuple(vms))
+
+    await amend(luc.calls, ve.name, changed, f"{vm}: ")
+
+
+async def _set_disks(
+    luc: Luc, survey: Surveyed, ve: VirtualEnvironment, spec: VmSpec, disks: tuple[DataDisk, ...]
+) -> tuple[str, Executed | None]:
+    """Ask the VM's host to set these disks. Returns the host ("" if the VM is off) and its answer."""
+    vm, where = spec.id, locations(survey)
+    if vm not in where and vm in ve.off:
+        return "", None
+    if vm not in where:
+        await check_ended(luc, survey, ve, [vm], "repeat this", ended="lost")
+        return "", None
+    now = replace(instances_of(survey)[vm].spec, disks=disks)
+    return where[vm], await luc.ask_host(where[vm], partial(SetSpec, spec=now), TELLING_S)
+
+
+# --- Commands on detached disks -------------------------------------------------------------------------
+
+
+async def _revert(luc: Luc, request: ManageDisk, record: DiskRecord) -> Outcome:
+    disk = record.disk
+    image = f"{disk.kept}@{request.version}"
+    await mark_busy(luc, disk.name, "revert")
+    try:
+        await _check_stored(luc, disk)
+        await change(luc.calls, disk.kept, Lineage.without_version)
+        await _in_store(luc, partial(Revert, image=image))
+    except LucError:  # not `finally`: a conversation that is closed with its actor must not await
+        await amended(luc.calls, DISKS + disk.name, DiskRecord, undone)
+        raise
+    await amended(luc.calls, DISKS + disk.name, DiskRecord, undone)
+    return Outcome(disk.name, True)
+
+
+async def _remove(luc: Luc, request: ManageDisk, record: DiskRecord) -> Outcome:  # noqa: ARG001
+    disk = record.disk
+    await mark_busy(luc, disk.name, "rm")
+    await leave_out(luc.calls, disk.kept)
+    await retire(luc, [disk.kept], Why.RM)
+    await amended(luc.calls, DISKS + disk.name, DiskRecord, lambda _: None)
+    return Outcome(disk.name, True)
+
+
+async def _check_stored(luc: Luc, disk: DataDisk) -> None:
+    """Wait until the store has a disk that no VM runs with. Raises `Refused` if it cannot get it."""
+
+    def tell(_name: str, progress: str) -> None:
+        luc.world.emit(EventKind.VM_PROGRESS, disk.name, progress)
+
+    for obstacle in (await wait_stored(luc.calls, [disk.kept], tell, luc.gone)).values():
+        raise Refused(obstacle.text, hint="try again when luc doctor finds nothing wrong with that host")
+    await finish_tasks(luc.calls, await change(luc.calls, disk.kept, lambda unchanged: unchanged))
+
+
+async def _in_store(luc: Luc, question: Callable[[int], Any]) -> Performed:
+    answer: Performed | None = await luc.calls.reply(HYPERVISOR, question, STORE_S)
+    if answer is None or not answer.ok:
+        raise from_wire(
+            *(answer.kind, answer.error) if answer else (ErrorKind.UNREACHABLE, "no answer in time")
+        )
+    return answer
+
+
+_VERBS: dict[str, Verb] = {
+    "attach": _attach,
+    "detach": _detach,
+    "resize": _resize,
+    "snapshot": _snapshot,
+    "revert": _revert,
+    "rm": _remove,
+}

@@ -1,0 +1,155 @@
+"""Deletes what has been set aside for long enough, after an event that says so.
+
+No clock is asked for the date. A host adds an hour to a record that it has seen unchanged for an hour. So a
+wrong clock, or several hosts that count at once, delete nothing early.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from functools import partial
+from math import inf
+
+from msgspec.structs import replace
+
+from lucos.environments.context import Luc
+from lucos.environments.records import checkpoints
+from lucos.environments.records.undo_log import Undo, drop_undo, read_undos
+from lucos.environments.workflows.disks.set_aside import delete_volumes
+from lucos.errors import LucError
+from lucos.model.events import EventKind
+from lucos.model.lifecycle import VolumeState
+from lucos.plain import lasted, listed
+from lucos.resources.records import amended
+from lucos.volumes.lineage import Lineage, Volume, Why, said
+from lucos.volumes.records import change, finish_tasks, look_up, read_lineages, release_pins
+from lucos.volumes.settings import VolumeSettings
+from lucos.volumes.transfers import notify
+
+STEP_S = 3600.0
+TEND_S = 600.0
+"""How often one host of the LUC looks at all records."""
+WARNING_SHARE = 1 / 14
+
+
+class Expiry:
+    """Part of the environments tracker."""
+
+    def __init__(self, luc: Luc, settings: VolumeSettings) -> None:
+        self._luc = luc
+        self._settings = settings
+        self._seen: dict[str, tuple[float, float]] = {}  # `_stay` or key -> its `kept_s`, since when
+        self._busy = False
+
+    async def tend(self, full: str) -> None:
+        """`full` names a host that needs room."""
+        if self._busy:
+            return
+        self._busy = True
+        with suppress(LucError):  # the next round goes on
+            await self._tend(full)
+        with suppress(LucError):
+            await release_pins(self._luc.calls)
+        self._busy = False
+
+    async def _tend(self, full: str) -> None:
+        calls = self._luc.calls
+        lineages, undos = await read_lineages(calls), await read_undos(calls)
+        aside = [
+            (name, v) for name, each in lineages.items() for v in each.aside if v.state is VolumeState.ASIDE
+        ]
+        known = {*undos, *(_stay(volume) for _, volume in aside)}
+        self._seen = {key: seen for key, seen in self._seen.items() if key in known}
+        for lineage in (each for each in lineages.values() if each.tasks):
+            with suppress(LucError):  # others must not wait for it
+                await finish_tasks(calls, lineage)
+        for key, undo in undos.items():
+            if self._is_due(key, undo.kept_s):
+                await self._age_undo(key, undo)
+        if not aside:
+            return
+        needed = await checkpoints.needed_volumes(calls)
+        store_full = any(v.undoable for _, v in aside) and (await look_up(calls, ())).full
+        doomed: dict[str, list[str]] = {}
+        for name, volume in aside:
+            if volume.id in needed or self._settings.limit_s(volume) == inf:
+                continue
+            if _is_needed(lineages[name], volume):
+                continue
+            crowded = full in volume.hosts or (store_full and volume.stored)
+            if crowded and volume.undoable and not volume.wanted:
+                why = "to make room"
+            elif self._is_due(_stay(volume), volume.kept_s) and await self._age(name, volume):
+                why = f"after {lasted(volume.kept_s + STEP_S)}"
+            else:
+                continue
+            self._luc.world.emit(
+                EventKind.VOLUME_DELETED, name, f"{volume.id}, once {said(name)}, goes {why}", id=volume.id
+            )
+            doomed.setdefault(name, []).append(volume.id)
+        await delete_volumes(self._luc, doomed)
+        for lineage in lineages.values():
+            if any(volume.state is not VolumeState.ASIDE for volume in lineage.aside):
+                notify(self._luc.world, lineage)
+
+    def _is_due(self, key: str, kept_s: float) -> bool:
+        now_s = self._luc.world.now_s()
+        if self._seen.get(key, (-1.0, 0.0))[0] != kept_s:
+            self._seen[key] = kept_s, now_s
+        return now_s >= self._seen[key][1] + STEP_S
+
+    async def _age(self, name: str, volume: Volume) -> bool:
+        """Add a step to a volume's time. Returns whether it is over."""
+        limit_s, kept_s = self._settings.limit_s(volume), volume.kept_s + STEP_S
+        if volume.warned and kept_s >= limit_s:
+            return True
+        warned = kept_s + STEP_S >= limit_s or kept_s >= (1 - WARNING_SHARE) * limit_s
+
+        def older(lineage: Lineage) -> Lineage:
+            now = lineage.find(volume.id)
+            same = now is not None and (now.state, now.kept_s) == (volume.state, volume.kept_s)
+            if not (now and same):
+                return lineage
+            return lineage.put(
+                replace(now, kept_s=kept_s, warned=warned, wanted=now.wanted and not now.kept_s)
+            )
+
+        await change(self._luc.calls, name, older)
+        self._is_due(_stay(volume), kept_s)
+        if warned and not volume.warned:
+            left = lasted(max(limit_s - kept_s, STEP_S))
+            back = f"if {listed(volume.removed)} joins again, " if volume.removed else ""
+            keep = f"{back}luc disk recover {volume.id} keeps it"
+            text = f"{volume.id}, once {said(name)}, goes in {left}; {keep}"
+            self._luc.world.emit(EventKind.VOLUME_EXPIRING, name, text, id=volume.id)
+        return False
+
+    async def _age_undo(self, key: str, undo: Undo) -> None:
+        kept_s = undo.kept_s + STEP_S
+        if kept_s >= self._settings.undo_s:
+            await drop_undo(self._luc.calls, key)
+        else:
+            await amended(self._luc.calls, key, Undo, partial(_older, undo.kept_s, kept_s))
+            self._is_due(key, kept_s)
+
+
+def _is_needed(lineage: Lineage, volume: Volume) -> bool:
+    """Whether a disk that lost may be the best copy that is left, or have the rest of one that moved on."""
+    if volume.why is not Why.LOST:
+        return False
+    others = (v for v in lineage.volumes if v.partial and v.hosts and v.state is not VolumeState.DELETED)
+    moved_on = (
+        bool(volume.hosts)
+        and not volume.partial
+        and any(volume.disk in (other.disk, other.former) for other in others)
+    )
+    return moved_on or (lineage.current is not None and lineage.current.state is VolumeState.LOST)
+
+
+def _stay(volume: Volume) -> str:
+    """A volume that comes back and is set aside again begins with a new count."""
+    return f"{volume.id} {volume.undo}"
+
+
+def _older(seen_s: float, kept_s: float, undo: Undo | None) -> Undo | None:
+    return replace(undo, kept_s=kept_s) if undo and undo.kept_s == seen_s else undo

@@ -1,0 +1,267 @@
+"""Commands on volumes that are set aside: bring one back, delete some."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from contextlib import suppress
+from functools import partial
+
+from msgspec.structs import replace
+
+from lucos.actors.conversation import perform, together
+from lucos.actors.keeping import ImageTask, Verb
+from lucos.environments.context import Luc
+from lucos.environments.durability import volumes_of
+from lucos.environments.messages import ManageAside, ManageVms, SwitchVe
+from lucos.environments.name_lookup import find_ve, unknown, ve_of
+from lucos.environments.records import checkpoints
+from lucos.environments.records.disk_claims import DISKS, DiskRecord, create, mark_busy, read_disks, undone
+from lucos.environments.records.undo_log import Undo, drop_undo, read_undos
+from lucos.environments.workflows.power import manage
+from lucos.environments.workflows.remove import retire
+from lucos.environments.workflows.suspend_resume import switch
+from lucos.environments.workflows.terminate import check_ended
+from lucos.errors import AlreadyExists, LucError, Refused, UnknownObject
+from lucos.model import DataDisk, Outcome, VeState
+from lucos.model.events import EventKind
+from lucos.model.lifecycle import VolumeState
+from lucos.model.vm.data_disk import OF_DISK
+from lucos.model.vm.volume import OF_ASIDE
+from lucos.plain import listed
+from lucos.resources.records import amended
+from lucos.volumes.lineage import Lineage, Volume, Why, said
+from lucos.volumes.records import (
+    AT_ONCE,
+    change,
+    change_image,
+    finish_tasks,
+    look_up,
+    read_lineages,
+    read_named,
+    release_pins,
+)
+from lucos.volumes.transfers import check, notify, wait_stored
+
+RENEW_S = 600.0
+
+
+async def manage_aside(luc: Luc, request: ManageAside) -> tuple[Outcome, ...]:
+    lineages = await read_lineages(luc.calls)
+    kept = {
+        v.id: (name, v)
+        for name, each in lineages.items()
+        for v in each.volumes
+        if v.state is not VolumeState.DELETED
+    }
+    if request.verb == "purge":
+        aside = {name: [v.id for v in each.aside] for name, each in lineages.items()}
+        await delete_volumes(luc, aside)
+        for key in await read_undos(luc.calls):
+            await drop_undo(luc.calls, key)
+        return tuple(Outcome(v.id, True, note=said(name)) for name, v in kept.values() if v.why)
+    if request.id not in kept:
+        image = request.id + OF_ASIDE
+        if request.verb == "rm" and (await look_up(luc.calls, [image])).images[image].version:
+            await change_image(luc.calls, ImageTask(Verb.REMOVE, image))  # an earlier LUC has set it aside
+            return (Outcome(request.id, True, note="a disk of an earlier LUC"),)
+        error = unknown("disk", request.id, [*await read_disks(luc), *kept])
+        raise UnknownObject(
+            error.message, hint=f"{error.hint}; luc disk ls --set-aside lists those set aside"
+        )
+    name, volume = kept[request.id]
+    if request.verb == "rm":
+        if not volume.why:
+            await _check_unused(luc, name)
+            await retire(luc, [name], Why.RM)
+        else:
+            await delete_volumes(luc, {name: [volume.id]})
+        return (Outcome(volume.id, True, note=said(name)),)
+    if not volume.why:
+        raise Refused(f"{volume.id} is {said(name)}, and is not set aside", hint="luc disk ls --set-aside")
+    return (await _recover(luc, name, volume, request),)
+
+
+async def _check_unused(luc: Luc, name: str) -> None:
+    if name.endswith(OF_DISK):
+        if disk := await read_disks(luc, name.removesuffix(OF_DISK)):
+            raise Refused(f"that is {said(name)}", hint=f"luc disk rm {min(disk)}")
+        return
+    survey = await luc.survey(ve_of(name))
+    ve = find_ve(survey, ve_of(name))
+    running = (i.spec.id for snapshot in survey.snapshots.values() for i in snapshot.instances)
+    if name in (*running, *(vm.id for vm in (ve.vms if ve else ()))):
+        raise Refused(f"that is {said(name)}", hint=f"luc rm {name} deletes the VM with it")
+
+
+async def _recover(luc: Luc, name: str, volume: Volume, request: ManageAside) -> Outcome:
+    """Make a volume the new data `disk`, or without one give it its name again."""
+    disk = request.disk or (name.removesuffix(OF_DISK) if name.endswith(OF_DISK) else "")
+    vm, started = name, ""
+    if disk:
+        record = (await read_disks(luc, disk)).get(disk)
+        vm = record.vm if record and disk + OF_DISK == name else ""
+    if vm:
+        started = await _recover_for_vm(luc, vm, name, volume, restart=request.restart)
+    else:
+        await _recover_as_disk(luc, name, volume, DataDisk(disk))
+    await delete_volumes(luc, {name: [volume.id]}, spare=True)
+    now = said(disk + OF_DISK if disk else name)
+    luc.world.emit(EventKind.VOLUME_RECOVERED, name, f"{volume.id} is {now} now")
+    older = f"; it lacks what was only on {listed(volume.removed)}" if volume.removed else ""
+    return Outcome(volume.id, True, note=f"it is {now} now{older}{started}")
+
+
+async def _recover_for_vm(luc: Luc, vm: str, name: str, volume: Volume, *, restart: bool) -> str:
+    """Give a volume back to `vm`. Returns words on the VM, if it had to be shut down."""
+
+    async def is_off(*, must: bool) -> bool:
+        survey = await luc.survey(ve_of(vm))
+        ve = find_ve(survey, ve_of(vm))
+        if ve is None or name not in volumes_of(
+            s for s in ve.vms if s.id == vm and not (s.fresh and name == vm)
+        ):
+            undo = f"luc undo {ve_of(vm)} brings the VM back; " if volume.undo else ""
+            hint = f"{undo}luc disk recover {volume.id} --as NAME makes a data disk of it"
+            raise Refused(f"there is no VM {vm} that keeps this disk", hint=hint)
+        if vm in ve.off:
+            await check_ended(luc, survey, ve, [vm], "repeat this")
+        elif must or ve.state is not VeState.RUNNING:
+            raise Refused(f"{vm} is not stopped", hint=f"luc stop {vm}")
+        return vm in ve.off
+
+    await is_off(must=not restart)
+    await fetch(luc, {name: volume})  # the VM runs on meanwhile
+    if ran := not await is_off(must=not restart):
+        for outcome in await manage(luc, ManageVms(0, "finish", vm)):
+            if not outcome.ok:
+                raise Refused(f"{vm} did not stop: {outcome.error}", hint="luc ps shows its state")
+    async with luc.lock(ve_of(vm)):
+        await is_off(must=True)
+        await bring_back(luc, name, volume.id, replaces=True)
+    if not ran:
+        return ""
+    try:
+        outcomes = await switch(luc, SwitchVe(0, ve_of(vm), "start", restart=(vm,)))
+        why = next((outcome.error for outcome in outcomes if outcome.vm == vm and not outcome.ok), "")
+    except LucError as error:
+        why = error.message
+    return f"; {vm} does not run yet: {why}" if why else f"; {vm} runs with it"
+
+
+async def _recover_as_disk(luc: Luc, name: str, volume: Volume, disk: DataDisk) -> None:
+    record = (await read_disks(luc, disk.name)).get(disk.name)
+    if record and disk.kept != name and record.done != "recover":
+        raise AlreadyExists(f"there is a disk {disk.name} already", hint="choose another name")
+    await fetch(luc, {name: volume})
+    if record is None and not await create(luc, disk, "recover"):
+        raise AlreadyExists(f"there is a disk {disk.name} already", hint="choose another name")
+    await mark_busy(luc, disk.name, "recover")
+    if disk.kept == name:
+        await bring_back(luc, name, volume.id, replaces=True)
+    else:
+        await finish_tasks(
+            luc.calls, await change(luc.calls, disk.kept, lambda it: it.revert(volume.image, Why.REPLACED))
+        )
+    await amended(luc.calls, DISKS + disk.name, DiskRecord, undone)
+
+
+async def fetch(luc: Luc, volumes: Mapping[str, Volume]) -> None:
+    """Wait until the store has these volumes, which are set aside. Raises `Refused` if it cannot get one."""
+
+    def tell(name: str, progress: str) -> None:
+        luc.world.emit(EventKind.VM_PROGRESS, name, progress)
+
+    for lineage in (await read_named(luc.calls, volumes)).values():
+        await finish_tasks(luc.calls, lineage)
+    ids = {volume.id for volume in volumes.values()}
+    waiting = True
+
+    async def renew() -> None:
+        await luc.calls.pause(RENEW_S)
+        while waiting:
+            with suppress(LucError):
+                await _want(luc, volumes)
+            await luc.calls.pause(RENEW_S)
+
+    await _want(luc, volumes)
+    perform(renew())
+    try:
+        obstacles = await wait_stored(luc.calls, volumes, tell, luc.gone, ids)
+    finally:
+        waiting = False
+    for obstacle in obstacles.values():
+        raise Refused(obstacle.text, hint="try again when luc doctor finds nothing wrong with that host")
+    for name, lineage in (await read_named(luc.calls, volumes)).items():
+        _stored(lineage, volumes[name].id)
+
+
+async def _want(luc: Luc, volumes: Mapping[str, Volume]) -> None:
+    """Begin the time of these volumes again, so that they do not go while they are fetched."""
+
+    def wanted(lineage: Lineage) -> Lineage:
+        volume = lineage.find(volumes[lineage.name].id)
+        if volume is None or not volume.why:
+            return lineage
+        return lineage.put(replace(volume, kept_s=0.0, warned=False, wanted=True))
+
+    for name in volumes:
+        await change(luc.calls, name, wanted)
+    for key in sorted({volume.undo for volume in volumes.values() if volume.undo}):
+        await amended(luc.calls, key, Undo, lambda undo: undo and replace(undo, kept_s=0.0))
+
+
+def _stored(lineage: Lineage, volume_id: str) -> Volume:
+    volume = lineage.find(volume_id)
+    if volume and volume.why and volume.stored and not volume.hosts:
+        return volume
+    why = (
+        f"was only on {listed(volume.removed)}, which was removed" if volume and volume.removed else "is gone"
+    )
+    raise Refused(f"{volume_id}, once {said(lineage.name)}, {why}", hint="luc disk ls --set-aside")
+
+
+async def bring_back(luc: Luc, name: str, volume_id: str, *, replaces: bool) -> None:
+    """Give a volume that is set aside its name again. It `replaces` one that no VM may run with."""
+
+    def step(lineage: Lineage) -> Lineage:
+        if lineage.current and not replaces:
+            raise Refused(f"there is {said(name)} again", hint=f"luc disk recover {volume_id} replaces it")
+        return lineage.recover(_stored(lineage, volume_id), Why.REPLACED)
+
+    lineage = await change(luc.calls, name, step)
+    notify(luc.world, lineage)
+    await finish_tasks(luc.calls, lineage)
+
+
+async def delete_volumes(luc: Luc, doomed: Mapping[str, Collection[str]], *, spare: bool = False) -> None:
+    """Delete volumes that are set aside, given by name and ids.
+
+    `spare` those that checkpoints need, and those of which a removed host has more.
+    """
+    needed = await checkpoints.needed_volumes(luc.calls) if spare else {}
+    lineages = await read_named(luc.calls, doomed)
+    going = {
+        n: {v.id for v in it.aside if v.id in doomed[n] and not (spare and (v.id in needed or v.removed))}
+        for n, it in lineages.items()
+    }
+    for key in sorted(
+        {v.undo for n, it in lineages.items() for v in it.aside if v.id in going[n] and v.undo}
+    ):
+        await drop_undo(luc.calls, key)
+
+    def deleted(lineage: Lineage) -> Lineage:
+        for volume in lineage.aside:
+            if volume.id in going[lineage.name] and volume.state is not VolumeState.DELETED:
+                lineage = lineage.delete(volume)
+        return lineage
+
+    async def one(name: str) -> Lineage:
+        return await finish_tasks(luc.calls, await change(luc.calls, name, deleted))
+
+    left = await together(
+        [partial(one, name) for name in going if going[name] or lineages[name].tasks], AT_ONCE
+    )
+    await check(luc.calls, left, luc.gone)
+    if any(v.removed for n, it in lineages.items() for v in it.aside if v.id in going[n]):
+        with suppress(LucError):  # `Expiry` does it later
+            await release_pins(luc.calls)

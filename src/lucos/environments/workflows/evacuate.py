@@ -1,0 +1,124 @@
+"""Hosts that go: empties one that shuts down, and takes one that was removed out of the records."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from lucos.environments.context import ACTION_TIMEOUT_S, Luc, outcome_of
+from lucos.environments.messages import EmptyHost, Evacuate, ForgetHost, ListLosses, Surveyed
+from lucos.model import Migrate, Outcome, Plan, PlannedAction, Suspend, VirtualEnvironment, VmState
+from lucos.model.events import EventKind
+from lucos.placement.problem import Problem
+from lucos.resources import ownership
+from lucos.resources.messages import HOST, KEEPER, Execute, SetDraining
+from lucos.resources.plan_execution import AGAIN_S
+from lucos.resources.repair_problem import drain_problem
+from lucos.volumes.lineage import Lineage, said
+from lucos.volumes.messages import StopKeeping
+from lucos.volumes.records import change, read_lineages, with_replicas
+from lucos.volumes.safety import losses
+from lucos.volumes.transfers import notify, wait_empty
+
+LOOK_S = 2.0
+# Each occupies one of the 20 workers of libvirtd, and all share a disk.
+SUSPENDS_AT_ONCE = 8
+_AWAKE = (VmState.RUNNING, VmState.PAUSED)
+
+
+async def empty_host(luc: Luc, request: EmptyHost) -> tuple[Outcome, ...]:
+    def tell(name: str, progress: str) -> None:
+        luc.world.emit(EventKind.VM_PROGRESS, request.node, f"{said(name)}: {progress}")
+
+    stuck = await wait_empty(luc.world, luc.calls, request.node, tell, evacuate=request.evacuate)
+    return tuple(Outcome(name, False, node=request.node, error=why) for name, why in stuck.items())
+
+
+async def list_losses(luc: Luc, request: ListLosses) -> tuple[Outcome, ...]:
+    survey, lineages = await luc.look(), await read_lineages(luc.calls)
+    silent = {
+        host for it in lineages.values() for v in it.volumes for host in v.hosts
+    } - survey.snapshots.keys()
+    lineages = await with_replicas(luc.calls, lineages, {*silent, request.node})
+    found = losses(lineages.values(), request.node, luc.absent(survey))
+    return tuple(Outcome(volume, True, note=text) for volume, text in found.items())
+
+
+async def forget_host(luc: Luc, request: ForgetHost) -> tuple[Outcome, ...]:
+    if request.node == luc.world.node:
+        luc.world.send(KEEPER, StopKeeping())
+    for name, lineage in (await read_lineages(luc.calls)).items():
+        if any(request.node in (*volume.hosts, volume.replica) for volume in lineage.volumes):
+            notify(luc.world, await change(luc.calls, name, partial(Lineage.without_host, node=request.node)))
+    await ownership.forget_host(luc.calls, request.node)
+    return ()
+
+
+async def evacuate(luc: Luc, request: Evacuate) -> tuple[Outcome, ...]:
+    """Move the VMs of this host away. Those that cannot migrate are suspended until the host returns."""
+    here = luc.world.node
+    until_s = luc.world.now_s() + request.move_s
+    await luc.calls.reply(HOST, partial(SetDraining, draining=True, closing=True), ACTION_TIMEOUT_S)
+    outcomes: dict[str, Outcome] = {}
+    stuck: set[str] = set()  # VMs that cannot migrate, or failed to
+    while True:
+        survey = await luc.look()
+        awake = _awake(survey, here)
+        movable = awake - stuck
+        busy = _busy(survey, here)
+        movable -= busy
+        if not movable or len(survey.snapshots) < 2 or luc.world.now_s() >= until_s:
+            if not busy:
+                break
+            await luc.calls.pause(LOOK_S)  # each action ends, or fails when it stalls
+            continue
+        moves = await _moves(luc, survey, movable)
+        # Give up on VMs that have no room elsewhere, or must wait for other moves: that takes too long.
+        stuck |= movable - {move.vm for move in moves}
+        steps = (PlannedAction(n, move, reason=f"{here} shuts down") for n, move in enumerate(moves))
+        answers = await luc.carry_out(Plan(tuple(steps)), {})
+        for number, move in enumerate(moves):
+            answer = answers.get(number)
+            if answer is not None and answer.ok:
+                outcomes[move.vm] = Outcome(move.vm, True, VmState.RUNNING, move.destination)
+            elif number in answers:
+                stuck.add(move.vm)
+    cause = f"{here} shuts down; it goes on when {here} is back"
+    order, left = partial(Execute, cause=cause, rest=True), sorted(awake)
+    for first in range(0, len(left), SUSPENDS_AT_ONCE):
+        orders = {
+            vm: partial(order, action=Suspend(vm, here)) for vm in left[first : first + SUSPENDS_AT_ONCE]
+        }
+        asleep = await luc.ask_hosts(orders, dict.fromkeys(orders, here), ACTION_TIMEOUT_S, AGAIN_S)
+        outcomes |= {vm: outcome_of(vm, here, answer, VmState.SLEEPING) for vm, answer in asleep.items()}
+    return tuple(outcomes.values())
+
+
+def _busy(survey: Surveyed, here: str) -> set[str]:
+    """The VMs that are on their way to this host, or in the middle of an action there."""
+    if (snapshot := survey.snapshots.get(here)) is None:
+        return set()
+    return {*snapshot.incoming, *(view.instance.spec.id for view in snapshot.vms if view.doing)}
+
+
+def _awake(survey: Surveyed, here: str) -> set[str]:
+    """This host's running and paused VMs, except adopted ones, which libvirt stops and starts itself."""
+    snapshot = survey.snapshots.get(here)
+    views = [view for view in snapshot.vms if not view.frozen] if snapshot else []
+    ours = (view.instance for view in views if not view.instance.spec.adopted)
+    return {instance.spec.id for instance in ours if instance.state in _AWAKE}
+
+
+async def _moves(luc: Luc, survey: Surveyed, movable: set[str]) -> list[Migrate]:
+    """The migrations of `movable` VMs that can start at once."""
+    here = survey.snapshots[luc.world.node].instances
+    leaving = VirtualEnvironment("", tuple(instance.spec for instance in here))
+    posed = await luc.placer.place(survey, _leave_problem, leaving)
+    solution = posed.answer.solution if posed.answer else None
+    ready = [step.action for step in solution.plan.actions if not step.depends_on] if solution else []
+    moves = [action for action in ready if isinstance(action, Migrate) and action.vm in movable]
+    return [move for move in moves if move.source == luc.world.node]
+
+
+def _leave_problem(survey: Surveyed) -> Problem:
+    """The problem of emptying draining hosts as far as possible."""
+    return drain_problem(survey.snapshots, partly=True)

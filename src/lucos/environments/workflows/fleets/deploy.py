@@ -1,0 +1,206 @@
+"""A fleet starts in rounds: all VMs are placed and tried, then those that failed, on other hosts."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+from functools import partial
+
+import msgspec
+
+from lucos.actors import perform
+from lucos.actors.keeping import Forget
+from lucos.actors.ports import HYPERVISOR
+from lucos.environments.addresses.ve_networks import give_addresses
+from lucos.environments.context import Luc
+from lucos.environments.durability import with_durability
+from lucos.environments.machine_state import keep_memory, with_boards
+from lucos.environments.messages import DeployFleet, Surveyed
+from lucos.environments.name_lookup import check_placeable, find_ve, locations
+from lucos.environments.ownership import with_owner
+from lucos.environments.placement import solution_of, with_rules
+from lucos.environments.publishing.ports import publish
+from lucos.environments.records.checkpoints import FORGET_TIMEOUT_S
+from lucos.environments.records.disk_claims import claim
+from lucos.environments.records.ves import amend, create
+from lucos.environments.workflows.fleets.rolling_start import INTERRUPTED, STRIKES, RollingStart
+from lucos.environments.workflows.remove import retire
+from lucos.environments.workflows.start import new_volumes, undo
+from lucos.errors import AlreadyExists, InputError, LucError, OperationFailed
+from lucos.model import Boot, Constraint, Outcome, VeState, VirtualEnvironment, VmSpec
+from lucos.model.events import EventKind
+from lucos.model.ve.fleet import Fleet, check_memory
+from lucos.placement.constraints.overbook import overbooking
+from lucos.plain import counted
+from lucos.resources import ownership
+from lucos.resources.repair_problem import holding
+from lucos.volumes.lineage import Why
+
+ROUNDS = 3
+PROGRESS_S, QUIET_S = 2.0, 30.0
+NO_AGENT = (
+    "install qemu-guest-agent in the image and allow it to run sh, or write agent = false under [fleet] and "
+    "use luc exec --ssh; timeout_s there gives slow guests longer"
+)
+
+
+async def deploy(luc: Luc, request: DeployFleet) -> tuple[Outcome, ...]:
+    name = request.fleet.ve.name
+    if why := request.fleet.why_no_clones():
+        raise InputError(why, hint='write start = "boot"')
+    if name in luc.deploying:
+        raise AlreadyExists(f"{name} is being deployed", hint="luc events --follow shows how far it is")
+    luc.deploying.add(name)
+    try:
+        return await _deploy(luc, request.fleet)
+    finally:
+        luc.deploying.discard(name)
+
+
+async def _deploy(luc: Luc, fleet: Fleet) -> tuple[Outcome, ...]:
+    began_s, survey = luc.world.now_s(), await luc.survey()
+    ve = msgspec.structs.replace(with_owner(luc, with_rules(fleet.ve), None), life=luc.calls.number())
+    if find_ve(survey, ve.name):
+        hint = f"luc rm {ve.name} removes it, luc start {ve.name} starts its VMs that are off"
+        raise AlreadyExists(f"a VE called {ve.name} exists already", hint=hint)
+    ve = with_boards(survey, with_durability(survey, keep_memory(survey, ve)), ve.life)
+    check_placeable(survey, ve)
+    if not overbooking(ve.constraints):
+        free = (s.node.capacity - s.reserved - holding(s.instances) for s in survey.snapshots.values())
+        check_memory(ve.vms, [room.memory_mib for room in free], "lower count or memory_mib, or add hosts")
+    where = await _place(luc, survey, ve)
+    ve = await give_addresses(luc, survey, ve)
+    await create(luc.calls, ve)
+    hosts = counted(len({*where.values()}), "host")
+    luc.world.emit(EventKind.VE_SUBMITTED, ve.name, f"{counted(len(ve.vms), 'VM')} for {hosts}")
+    rolling = RollingStart(luc, Fleet(ve, fleet.rollout), began_s)
+    async with luc.lock(ve.name):
+        new: list[str] = []
+        try:
+            new = await new_volumes(luc, ve)
+            await publish(luc, ve)
+            await claim(luc, ve)
+            perform(_report(luc, ve, rolling))
+            await _rounds(luc, survey, ve, rolling, where)
+            outcomes = tuple(_outcome(rolling, vm) for vm in ve.vms)
+            if not rolling.up:
+                hint = NO_AGENT if rolling.lacks_agent(ve.vms[0].image) else "luc events says more"
+                raise OperationFailed(f"no VM of {ve.name} started: {outcomes[0].error}", hint=hint)
+        except LucError as error:
+            await undo(luc, ve.name, rolling.unsure, error.message, new)
+            raise
+        finally:
+            rolling.over = True
+        off = tuple(o.vm for o in outcomes if not o.ok and o.vm not in rolling.unsure)
+        with suppress(LucError):  # so that luc start begins with their image, not with half a boot
+            await retire(luc, [vm for vm in new if vm in off], Why.RM)
+        runs = partial(msgspec.structs.replace, state=VeState.RUNNING, off=off)
+        await amend(luc.calls, ve.name, runs, f"{ve.name} was started, but ")
+        luc.world.emit(
+            EventKind.VE_RUNNING, ve.name, f"{len(rolling.up)} of {counted(len(ve.vms), 'VM')} running"
+        )
+    return outcomes
+
+
+async def _place(luc: Luc, survey: Surveyed, ve: VirtualEnvironment) -> dict[str, str]:
+    """Hosts for those of its VMs that run nowhere, in the order of its file."""
+    posed = await luc.placer.start(survey, ve)
+    steps = solution_of(*posed, f"{ve.name} cannot be placed").plan.actions
+    nodes = {step.action.vm: step.action.node for step in steps if isinstance(step.action, Boot)}
+    return {vm.id: nodes[vm.id] for vm in ve.vms if vm.id in nodes}
+
+
+async def _rounds(
+    luc: Luc, survey: Surveyed, ve: VirtualEnvironment, rolling: RollingStart, where: dict[str, str]
+) -> None:
+    for number in range(1, ROUNDS + 1):
+        await rolling.roll(where, {node: s.node for node, s in survey.snapshots.items()})
+        survey = await luc.look()
+        running = locations(survey)
+        for vm, node in [(o.vm, o.node) for o in rolling.up.values()]:
+            if vm not in running and node in survey.lost:
+                rolling.fail(vm, node, f"{node} was lost")
+                rolling.unsure[vm] = node
+        if rolling.interrupted or number == ROUNDS:
+            break
+        if await _take_over(luc, ve, rolling):
+            survey = await luc.look()
+        settled = rolling.up.keys() | rolling.unsure.keys()
+        left = [vm for vm in ve.vms if vm.id not in settled and not rolling.lacks_agent(vm.image)]
+        if not (where := await _elsewhere(luc, survey, ve, rolling, left)):
+            break
+    if images := tuple(rolling.templates.values()):
+        await luc.calls.reply(HYPERVISOR, partial(Forget, images=images), FORGET_TIMEOUT_S)
+
+
+async def _take_over(luc: Luc, ve: VirtualEnvironment, rolling: RollingStart) -> bool:
+    """Leased VMs of a lost host are known to stand still once its lease is over. Whether there were any."""
+    leased = [vm.id for vm in ve.vms if vm.leased and vm.id in rolling.unsure]
+    if leased:
+        await luc.calls.pause(ownership.FREE_S)
+    for vm in leased:
+        with suppress(LucError):
+            await ownership.free(luc.calls, vm)
+            del rolling.unsure[vm]
+    return bool(leased)
+
+
+async def _elsewhere(
+    luc: Luc, survey: Surveyed, ve: VirtualEnvironment, rolling: RollingStart, left: Sequence[VmSpec]
+) -> dict[str, str]:
+    """Other hosts for as many of the VMs that are `left` as have room; the same ones if there is no other."""
+    hosts, running = survey.snapshots.keys(), locations(survey)
+    failing = {node for node in hosts if rolling.strikes[node] >= STRIKES}
+    if failing == hosts:
+        failing.clear()
+        rolling.strikes.clear()
+    kept = [vm for vm in ve.vms if vm.id in running]
+    where: dict[str, str] = {}
+    fit, too_many, count = 0, len(left) + 1, len(left)
+    while count > fit:
+        banned: dict[tuple[str, ...], list[str]] = {}
+        for vm in left[:count]:
+            tried = failing | {node for node, _ in rolling.failures.get(vm.id, ()) if node in hosts}
+            banned.setdefault(tuple(sorted(failing if tried == hosts else tried)), []).append(vm.id)
+        bans = [Constraint("ban", tuple(vms), nodes) for nodes, vms in banned.items() if nodes]
+        part = msgspec.structs.replace(ve, vms=(*kept, *left[:count]), constraints=(*ve.constraints, *bans))
+        try:
+            where, fit = await _place(luc, survey, part), count
+        except LucError:
+            too_many = count
+        count = (fit + too_many) // 2
+    return where
+
+
+def _outcome(rolling: RollingStart, spec: VmSpec) -> Outcome:
+    vm = spec.id
+    tries = "; ".join(f"on {node}: {why}" for node, why in rolling.failures.get(vm, ()))
+    if vm in rolling.up:
+        return msgspec.structs.replace(rolling.up[vm], note=tries and f"failed first {tries}")
+    if node := rolling.unsure.get(vm):
+        return Outcome(vm, False, node=node, error=f"{tries}; it may run there, so no other host got it")
+    if rolling.lacks_agent(spec.image):
+        text = f"no guest of the image {spec.image} has an agent that answers"
+        return Outcome(vm, False, error=rolling.obstacles.get(spec.image, text))
+    if rolling.interrupted:
+        return Outcome(vm, False, error=INTERRUPTED)
+    return Outcome(
+        vm, False, error=tries or "not tried: no host that works has room, or there is no VM to clone"
+    )
+
+
+async def _report(luc: Luc, ve: VirtualEnvironment, rolling: RollingStart) -> None:
+    said, said_s = 0, luc.world.now_s()
+    while not rolling.over:
+        up, now_s = len(rolling.up), luc.world.now_s()
+        if up != said or now_s >= said_s + QUIET_S:
+            said, said_s, left_s = up, now_s, rolling.left_s()
+            text = f"{up:,} of {len(ve.vms):,} are up"
+            text += ", time left not known yet" if left_s is None else f", about {max(left_s, 1):.0f} s left"
+            if failed := len(rolling.failures.keys() - rolling.up.keys()):
+                text += f", besides {failed:,} that failed"
+            elif not up:
+                text += "; waiting for qemu-guest-agent in the first guests"
+            known = {} if left_s is None else {"left_s": left_s}
+            luc.world.emit(EventKind.FLEET_PROGRESS, ve.name, text, up=up, vms=len(ve.vms), **known)
+        await luc.calls.pause(PROGRESS_S)

@@ -1,0 +1,106 @@
+"""Continues the VMs that went down with this host, from their saved memory or from their disks.
+
+Such a VM is suspended although its VE runs. Only its host resumes it, and only if the VE has not ended and no
+other host has taken the VM over.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import partial
+
+from lucos.actors import Calls, perform
+from lucos.actors.ports import HYPERVISOR, Sample, Sampled
+from lucos.environments.context import ACTION_TIMEOUT_S, Luc, outcome_of
+from lucos.environments.machine_state import record_boards
+from lucos.environments.messages import ENVIRONMENTS, Managed, WakeVms
+from lucos.environments.name_lookup import find_ve
+from lucos.errors import Refused
+from lucos.model import AnyAction, Kill, Outcome, Pause, Resume, VeState, VmState
+from lucos.resources.messages import Execute
+from lucos.resources.plan_execution import AGAIN_S
+from lucos.resources.records import TIMEOUT_S, find_record
+from lucos.resources.schedulers.queue.records import VJOBS
+
+WAIT_FIRST_S, WAIT_MAX_S = 0.5, 20.0
+
+
+async def resume_own_vms(calls: Calls) -> None:
+    """When the agent starts: try until all VMs that went down with this host have resumed or ended."""
+    wait_s = 0.0
+    while True:
+        await calls.pause(wait_s)
+        wait_s = min(2 * wait_s or WAIT_FIRST_S, WAIT_MAX_S)
+        reading: Sampled | None = await calls.reply(HYPERVISOR, Sample, TIMEOUT_S)
+        if reading is None or reading.error:
+            continue
+        perform(record_boards(calls, [sample.spec for sample in reading.vms]))
+        by_ve: dict[str, list[str]] = {}
+        for sample in reading.vms:
+            if sample.state is VmState.SLEEPING:
+                by_ve.setdefault(sample.spec.ve, []).append(sample.spec.id)
+        wakes = {ve: (ENVIRONMENTS, partial(WakeVms, ve=ve, vms=tuple(vms))) for ve, vms in by_ve.items()}
+        answers: dict[str, Managed | None] = await calls.replies(wakes, ACTION_TIMEOUT_S)
+        if all(a and not a.error and all(o.ok for o in a.outcomes) for a in answers.values()):
+            return
+
+
+async def wake(luc: Luc, request: WakeVms) -> tuple[Outcome, ...]:
+    here, name = luc.world.node, request.ve
+    async with luc.lock(name):
+        survey = await luc.survey(name, (here,))
+        snapshot = survey.snapshots.get(here)
+        suspended = {
+            view.instance.spec.id: view
+            for view in (snapshot.vms if snapshot else ())
+            if view.instance.state is VmState.SLEEPING and not view.parked
+        }
+        suspended = {vm: view for vm, view in suspended.items() if vm in request.vms}
+        ve = find_ve(survey, name)
+        if ve is None:
+            # The queue resumes its batch jobs itself.
+            if await find_record(luc.calls, VJOBS + name):
+                return ()
+            return await _end(luc, dict.fromkeys(suspended, f"{name} ended while {here} was away"))
+        elsewhere = {
+            instance.spec.id: node
+            for node, snapshot in survey.snapshots.items()
+            for instance in snapshot.instances
+            if node != here
+        }
+        known = {vm.id for vm in ve.vms}
+        gone = {vm: f"it runs on {elsewhere[vm]}" for vm in suspended if vm in elsewhere}
+        gone |= {vm: f"{name} does without it" for vm in suspended if vm not in known}
+        # Ending a stopped VM sends its disk to the store.
+        off = known if ve.state in (VeState.STOPPED, VeState.TERMINATED) else {*ve.off, *ve.ending}
+        gone |= {vm: f"it was stopped while {here} was away" for vm in suspended if vm in off}
+        if gone:
+            return await _end(luc, gone)
+        if ve.state not in (VeState.RUNNING, VeState.PAUSED):
+            return ()
+        if any(view.frozen for view in suspended.values()):
+            raise Refused(f"{here} has not renewed its ownership records yet")
+        wakes = {vm: (Resume(vm, here), f"{here} is back") for vm in suspended}
+        woken = await _order(luc, wakes, VmState.RUNNING)
+        pauses = {o.vm: (Pause(o.vm, here), "its VE is paused") for o in woken if o.ok}
+        if pauses and ve.state is VeState.PAUSED:
+            return await _order(luc, pauses, VmState.PAUSED)
+        return woken
+
+
+async def _end(luc: Luc, vms: Mapping[str, str]) -> tuple[Outcome, ...]:
+    """Kill these VMs on this host, each with its reason."""
+    return await _order(luc, {vm: (Kill(vm, luc.world.node), why) for vm, why in vms.items()}, VmState.KILLED)
+
+
+async def _order(
+    luc: Luc, actions: Mapping[str, tuple[AnyAction, str]], state: VmState
+) -> tuple[Outcome, ...]:
+    """Send this host an action for each VM, with its cause."""
+    here = luc.world.node
+    orders = {
+        vm: partial(Execute, action=action, cause=cause, returns=True)
+        for vm, (action, cause) in actions.items()
+    }
+    answers = await luc.ask_hosts(orders, dict.fromkeys(orders, here), ACTION_TIMEOUT_S, AGAIN_S)
+    return tuple(outcome_of(vm, here, answer, state) for vm, answer in answers.items())

@@ -1,0 +1,302 @@
+"""Pauses, unpauses, stops, removes and migrates VMs."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from contextlib import suppress
+from functools import partial
+
+from msgspec.structs import replace
+
+from lucos.actors.ports import CutPower
+from lucos.environments.context import ACTION_TIMEOUT_S, LOST, Luc, outcome_of
+from lucos.environments.durability import may_go_back
+from lucos.environments.machine_state import keep_boards
+from lucos.environments.messages import ManageVms, MoveVm, StoreImages, Surveyed
+from lucos.environments.name_lookup import (
+    check_move,
+    find_ve,
+    hidden,
+    host_of,
+    instances_of,
+    locations,
+    resolve_target,
+    resolve_vm,
+    ve_of,
+)
+from lucos.environments.records.undo_log import Undo, drop_undo, note_undo
+from lucos.environments.records.ves import Gone, amend
+from lucos.environments.workflows.remove import gather_disks, make_images, remove_vms, take_off_record
+from lucos.environments.workflows.terminate import (
+    AGAIN,
+    UNCONFIRMED,
+    Make,
+    check_ended,
+    end_vms,
+    has_ended,
+    stop_vms,
+    unstored,
+    whereabouts,
+)
+from lucos.errors import ErrorKind, InputError, LucError, Refused
+from lucos.model import (
+    Kill,
+    Migrate,
+    Outcome,
+    Pause,
+    Shutdown,
+    Unpause,
+    VeState,
+    VirtualEnvironment,
+    VmState,
+    after_ve_event,
+)
+from lucos.model.events import EventKind
+from lucos.model.migration_cost import move_cost
+from lucos.model.vm.durability import HOST
+from lucos.resources.repair_problem import holding
+from lucos.volumes.lineage import Why
+from lucos.volumes.transfers import store_images
+
+# Time for a returning host to drop VMs that other hosts have taken over.
+DROPPING_S, AGAIN_S = 15.0, 0.5
+_VERBS: dict[str, Make | None] = {
+    "pause": Pause,
+    "unpause": Unpause,
+    "shutdown": Shutdown,
+    "finish": None,
+    "kill": Kill,
+    "remove": Kill,
+}
+
+
+async def manage(luc: Luc, request: ManageVms) -> tuple[Outcome, ...]:
+    verb, target = request.verb, request.target
+    if verb not in _VERBS:
+        raise InputError(f"no such action: {verb}", hint=f"there are: {', '.join(_VERBS)}")
+    survey = await luc.survey(ve_of(target))
+    vms = resolve_target(survey, target)
+    name = ve_of(vms[0]) if vms else target
+    if _VERBS[verb] is Kill and (cut := await _cut_short(luc, survey, vms)):
+        left = locations(survey).keys() & set(vms) - {outcome.vm for outcome in cut}
+        if verb == "kill" and not left:
+            return cut  # who stops them has the lock, and records their end
+    async with luc.lock(name):
+        # Survey again: the lock's previous holder may have moved VMs.
+        survey = await luc.survey(name)
+        ve = find_ve(survey, name)
+        vms = [vm.id for vm in ve.vms] if ve and target == name else vms
+        if verb in ("pause", "unpause"):
+            return await _hold(luc, survey, ve, vms, request)
+        if ve and any(vm.adopted for vm in ve.vms):
+            return await _end_adopted(luc, survey, ve, request)
+        if verb == "remove":
+            return await _remove(luc, survey, name, vms, request)
+        if ve is None:  # the VM is left over from a removed VE
+            return await end_vms(luc, survey, name, vms, _VERBS[verb], f"asked to {verb}", request.shutdown_s)
+        outcomes = await _stop(luc, survey, ve, vms, request)
+    if verb == "finish":
+        return outcomes
+    ended = {outcome.vm for outcome in outcomes if has_ended(outcome)}
+    off = [vm for vm in ve.vms if vm.id in ended]
+    # Hosts of earlier releases read the store without asking for the disks.
+    everything = request.store or not all(snapshot.tracks for snapshot in survey.snapshots.values())
+    # A VM that may restart from the store is promised what it had at its last start.
+    stored = [vm for vm in off if everything or (vm.durability == HOST and may_go_back(ve, vm))]
+    # Without the lock: the disks may take hours, and their VMs may start again meanwhile.
+    unsafe = await unstored(luc, stored)
+    notes = await whereabouts(luc, [vm for vm in off if vm not in stored])
+    return tuple(
+        replace(o, ok=False, error=f"it is off, but {unsafe[o.vm]}")
+        if o.vm in unsafe
+        else replace(o, note="; ".join(filter(None, (o.note, notes.get(o.vm)))))
+        for o in outcomes
+    )
+
+
+async def update_images(luc: Luc, request: StoreImages) -> tuple[Outcome, ...]:
+    await store_images(luc.calls, request.images, partial(luc.world.emit, EventKind.VM_PROGRESS), luc.gone)
+    return ()
+
+
+async def _hold(
+    luc: Luc, survey: Surveyed, ve: VirtualEnvironment | None, vms: list[str], request: ManageVms
+) -> tuple[Outcome, ...]:
+    """Pause or unpause VMs."""
+    verb, where, off = request.verb, locations(survey), ve.off if ve else ()
+    whole = ve is not None and request.target == ve.name
+    vms = [vm for vm in vms if not (whole and vm in off)]
+    make, state = (Pause, VmState.PAUSED) if verb == "pause" else (Unpause, VmState.RUNNING)
+    answers = await luc.act({vm: make(vm, where[vm]) for vm in vms if vm in where}, where, f"asked to {verb}")
+    outcomes = tuple(
+        Outcome(vm, True, VmState.READY)
+        if vm not in where and vm in off
+        else outcome_of(vm, where.get(vm, ""), answers.get(vm), state, hidden(survey, vm))
+        for vm in vms
+    )
+
+    def after(record: VirtualEnvironment) -> VirtualEnvironment:
+        with suppress(LucError):
+            record = replace(record, state=after_ve_event(record.state, verb))
+        luc.world.emit(EventKind(f"ve.{record.state}"), record.name, f"after {verb}")
+        return record
+
+    if ve and whole and all(outcome.ok or outcome.state == LOST for outcome in outcomes):
+        with suppress(Gone):
+            await amend(luc.calls, ve.name, after, f"{ve.name}: done on its hosts, but ", AGAIN)
+    return outcomes
+
+
+async def _record_goal(luc: Luc, ve: VirtualEnvironment, vms: list[str], state: VeState, field: str) -> None:
+    """Record the `state` of the VE, or that some of its VMs are ending. The reconciler finishes the work."""
+
+    def goal(record: VirtualEnvironment) -> VirtualEnvironment:
+        if record.state is VeState.TERMINATED:
+            return record
+        if {*vms} >= {vm.id for vm in record.vms}:
+            return replace(record, state=state, settled=False)
+        mine = (vm.id for vm in record.vms if vm.id in vms or vm.id in getattr(record, field))
+        return replace(record, **{field: tuple(mine)})
+
+    await amend(luc.calls, ve.name, goal, f"{ve.name}: ")
+
+
+async def _give_up_goal(luc: Luc, ve: VirtualEnvironment, outcomes: tuple[Outcome, ...]) -> bool:
+    """If the hosts have refused all that was asked, record the goal that the VE had before."""
+    if any(has_ended(outcome) or outcome.state == UNCONFIRMED for outcome in outcomes):
+        return False
+    before = {field: getattr(ve, field) for field in ("state", "settled", "stopping", "deleting")}
+    await amend(luc.calls, ve.name, partial(replace, **before), f"{ve.name}: ", AGAIN)
+    return True
+
+
+async def _stop(
+    luc: Luc, survey: Surveyed, ve: VirtualEnvironment, vms: list[str], request: ManageVms
+) -> tuple[Outcome, ...]:
+    await keep_boards(luc.calls, survey, ve)
+    await _record_goal(luc, ve, vms, VeState.STOPPED, "stopping")
+    make, cause = _VERBS[request.verb], f"asked to {request.verb}"
+    outcomes = await stop_vms(luc, survey, ve, vms, make, cause, request.shutdown_s)
+    await _give_up_goal(luc, ve, outcomes)
+    return outcomes
+
+
+async def _remove(
+    luc: Luc, survey: Surveyed, name: str, vms: list[str], request: ManageVms
+) -> tuple[Outcome, ...]:
+    ve, key, images = find_ve(survey, name), "", {}
+    if request.keep:
+        if running := locations(survey).keys() & {*vms}:
+            raise Refused(f"{min(running)} is not stopped", hint=f"luc stop {request.target}")
+        kept = [vm.id for vm in ve.vms if vm.id in vms and not vm.fresh] if ve else vms
+        if ve:
+            await check_ended(luc, survey, ve, vms, "repeat this")
+        for vm, why in (await gather_disks(luc, kept)).items():
+            raise Refused(why, hint=f"wait for that host; luc start {vm} --from-store gives its data up")
+        images = await make_images(luc, kept)
+    if ve:
+        if ve.state is not VeState.TERMINATED and (new := [vm for vm in vms if vm not in ve.deleting]):
+            key = await note_undo(luc.calls, Undo(Why.RM, ve, tuple(new)))
+        await _record_goal(luc, ve, vms, VeState.TERMINATED, "deleting")
+    outcomes = await remove_vms(luc, survey, name, vms, "asked to remove")
+    if ve and await _give_up_goal(luc, ve, outcomes) and key:
+        await drop_undo(luc.calls, key)
+    return tuple(replace(outcome, image=images.get(outcome.vm, "")) for outcome in outcomes)
+
+
+async def _end_adopted(
+    luc: Luc, survey: Surveyed, ve: VirtualEnvironment, request: ManageVms
+) -> tuple[Outcome, ...]:
+    """An adopted VM that ends leaves the LUC. libvirt has its disks."""
+    if request.verb == "remove":
+        hint = f"luc release {request.target} leaves it to libvirt"
+        raise Refused(f"{request.target} was adopted from libvirt, which has its disks", hint=hint)
+    vms, cause = [vm.id for vm in ve.vms], f"asked to {request.verb}"
+    await _record_goal(luc, ve, vms, VeState.TERMINATED, "deleting")
+    outcomes = await end_vms(luc, survey, ve.name, vms, _VERBS[request.verb], cause, request.shutdown_s)
+    if all(map(has_ended, outcomes)):
+        await take_off_record(luc, ve, vms)
+    else:
+        await _give_up_goal(luc, ve, tuple(replace(outcome, state="") for outcome in outcomes))
+    return outcomes
+
+
+async def _cut_short(luc: Luc, survey: Surveyed, vms: Collection[str]) -> tuple[Outcome, ...]:
+    """Cut the power of those VMs that shut down. It needs no lock, and frees that of their VE."""
+    views = (view for snapshot in survey.snapshots.values() for view in snapshot.vms)
+    ending = [view.instance.spec.id for view in views if view.doing == "shutdown"]
+    orders, where = {vm: partial(CutPower, vm=vm) for vm in ending if vm in vms}, locations(survey)
+    answers = await luc.ask_hosts(orders, where, ACTION_TIMEOUT_S) if orders else {}
+    return tuple(Outcome(vm, True, VmState.KILLED, where[vm]) for vm, a in answers.items() if a and a.ok)
+
+
+def moves_of(survey: Surveyed) -> dict[str, str]:
+    """The VMs that are moving, and their destinations."""
+    views = (view for snapshot in survey.snapshots.values() for view in snapshot.vms)
+    return {view.instance.spec.id: view.migrating_to for view in views if view.migrating_to}
+
+
+async def end_moves(luc: Luc, where: Mapping[str, str], cause: str) -> None:
+    """Abort the moves of these VMs, by the order to go where they are."""
+    await luc.act({vm: Migrate(vm, node, node) for vm, node in where.items()}, where, cause)
+
+
+async def _move_anywhere(luc: Luc, request: MoveVm) -> tuple[Outcome]:
+    """Offer the VM to hosts, first those to which it copies the least. Each checks its room and the rules."""
+    survey = await luc.survey(ve_of(request.vm), room=True)
+    vm = resolve_vm(survey, request.vm)
+    here, instance = host_of(survey, vm), instances_of(survey)[vm]
+    if survey.partial and instance.replica and instance.replica not in survey.snapshots:
+        survey = await luc.survey(ve_of(vm), (instance.replica,), room=True)
+
+    def rank(name: str) -> tuple[int, bool, float]:
+        there = survey.snapshots[name]
+        load_pct = (holding(there.instances) + there.reserved + instance.demand).cpu_pct
+        share = load_pct / max(there.node.capacity.cpu_pct, 1.0)
+        return move_cost(instance, name).disk_mib, name != instance.replica, share
+
+    refusals: dict[str, None] = {}
+    for node in sorted(sorted(survey.snapshots.keys() - {here}), key=rank):
+        try:
+            check_move(survey, vm, node)
+        except Refused as lack:
+            refusals[lack.message] = None
+            continue
+        action = {vm: Migrate(vm, here, node)}
+        answer = (await luc.act(action, {vm: here}, "asked to migrate", force=request.force))[vm]
+        if answer is None or answer.ok or answer.kind != ErrorKind.REFUSED:
+            outcome = outcome_of(vm, node, answer, VmState.RUNNING)
+            return (outcome if outcome.ok else replace(outcome, node=here),)
+        refusals[answer.error] = None
+    why = "; ".join([*refusals][:3]) or "no other host answers"
+    raise Refused(f"no host takes {vm}: {why}", hint=f"luc migrate {vm} HOST also takes one that lacks CPU")
+
+
+async def move(luc: Luc, request: MoveVm) -> tuple[Outcome]:
+    if not request.node:
+        return await _move_anywhere(luc, request)
+    survey = await luc.survey(ve_of(request.vm), (request.node,))
+    vm, node = resolve_vm(survey, request.vm), request.node
+    where = locations(survey)
+    if where.get(vm) == node and vm in moves_of(survey):
+        await end_moves(luc, {vm: node}, "asked to stay")
+        survey = await luc.look(ve_of(vm), (node,))
+        where = locations(survey)
+        if going := moves_of(survey).get(vm):
+            hint = f"luc events says why; luc node undrain {node} if that host is drained"
+            raise Refused(f"{vm} is on its way to {going} all the same", hint=hint)
+    if where.get(vm) == node:
+        return (Outcome(vm, True, VmState.RUNNING, node),)
+    check_move(survey, vm, node)
+    action = {vm: Migrate(vm, where[vm], node)}
+    until_s = luc.world.now_s() + DROPPING_S
+    while True:
+        answers = await luc.act(action, where, "asked to migrate", force=request.force, overbook=True)
+        outcome = outcome_of(vm, node, answers[vm], VmState.RUNNING)
+        if outcome.ok:
+            return (outcome,)
+        survey = await luc.look(ve_of(vm), (node,))
+        if vm not in survey.dropped.get(node, ()) or luc.world.now_s() > until_s:
+            return (replace(outcome, node=where[vm]),)
+        # The destination still has a stale copy from before it was lost, and will drop it soon.
+        await luc.calls.pause(AGAIN_S)

@@ -1,0 +1,174 @@
+"""Takes VMs out of their VE. Their volumes are set aside, and so stay for a while."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from contextlib import suppress
+from functools import partial
+
+from msgspec.structs import replace
+
+from lucos.actors.conversation import together
+from lucos.actors.keeping import ImageTask, Verb
+from lucos.environments.context import Luc
+from lucos.environments.messages import Surveyed
+from lucos.environments.name_lookup import find_ve, ve_of
+from lucos.environments.publishing.ports import unpublish
+from lucos.environments.records import checkpoints
+from lucos.environments.records.disk_claims import has_disks, let_go
+from lucos.environments.records.undo_log import park_checkpoints, undo_key_of
+from lucos.environments.records.ves import Gone, amend
+from lucos.environments.workflows.terminate import AGAIN, end_vms, has_ended, stop_vms
+from lucos.errors import Refused
+from lucos.model import Kill, Outcome, VeState, VirtualEnvironment
+from lucos.model.events import EventKind
+from lucos.model.lifecycle import VolumeState
+from lucos.model.vm.data_disk import OF_DISK
+from lucos.volumes.lineage import Lineage, Why, said
+from lucos.volumes.records import AT_ONCE, change, change_image, finish_tasks, look_up, read_named
+from lucos.volumes.transfers import held_disks, notify, wait_stored
+
+
+async def retire(luc: Luc, names: Collection[str], why: Why, undo: str = "") -> None:
+    """Set volumes aside, which frees their names. No VM may run with them."""
+    calls = luc.calls
+    lineages = await read_named(calls, names)
+    await together([partial(finish_tasks, calls, each) for each in lineages.values() if each.busy], AT_ONCE)
+    current = {name: each.current for name, each in lineages.items() if each.current}
+    unsure = [name for name in names if name not in current or current[name].fresh]
+    images = (await look_up(calls, unsure)).images if unsure else {}
+    empty = {
+        name for name, image in images.items() if not image.version and (name in current or not image.open)
+    }
+
+    held = await held_disks(calls, lineages.values(), luc.gone)
+
+    async def identify(name: str) -> tuple[str, str]:
+        """An earlier release has left no record."""
+        lineage = await change(calls, name, lambda it: it if it.current else it.add(VolumeState.UNTRACKED))
+        return name, lineage.current.id if lineage.current else ""
+
+    async def one(name: str) -> None:
+        step = partial(Lineage.retire, why=why, undo=undo, held=held)
+        if name in empty:
+            step = partial(_without_current, written=bool(images[name].writer))
+        lineage = await change(calls, name, step)
+        notify(luc.world, lineage)
+        await finish_tasks(calls, lineage)
+
+    ids = {name: volume.id for name, volume in current.items()}
+    ids |= await together([partial(identify, name) for name in images if name not in {*empty, *ids}], AT_ONCE)
+    for ve in sorted({ve_of(name) for name in ids if not name.endswith(OF_DISK)}):
+        await checkpoints.identify(calls, ve, {name: ids[name] for name in ids.keys() - empty})
+    await together([partial(one, name) for name in ids], AT_ONCE)
+
+
+def _without_current(lineage: Lineage, *, written: bool) -> Lineage:
+    """The store still names a writer of a fresh disk that ended while it was away."""
+    lineage = replace(lineage, current=None)
+    return lineage.queue(Verb.FORGET, lineage.name) if written else lineage
+
+
+async def gather_disks(luc: Luc, vms: Collection[str]) -> dict[str, str]:
+    """Wait until the store has the disks of ended VMs. Returns why some are out of reach."""
+
+    def tell(vm: str, progress: str) -> None:
+        luc.world.emit(EventKind.VM_PROGRESS, vm, progress)
+
+    obstacles = await wait_stored(luc.calls, vms, tell, luc.gone)
+    for obstacle in obstacles.values():
+        if not obstacle.silent:
+            raise Refused(obstacle.text, hint="luc doctor says what is wrong")
+    missing = {vm: obstacle.text for vm, obstacle in obstacles.items()}
+    for vm, lineage in (await read_named(luc.calls, vms)).items():
+        if lineage.busy:
+            await finish_tasks(luc.calls, lineage)
+        if lineage.current and lineage.current.state is VolumeState.LOST:
+            missing[vm] = f"the newest data of {said(vm)} was on a host that is gone"
+    return missing
+
+
+async def make_images(luc: Luc, vms: Collection[str]) -> dict[str, str]:
+    """Make images for users of disks that are in the store. Returns their names."""
+    made = [await change_image(luc.calls, ImageTask(Verb.PUBLISH, source=vm)) for vm in vms]
+    return {vm: "".join(answer.images) for vm, answer in zip(vms, made, strict=True)}
+
+
+async def remove_vms(
+    luc: Luc, survey: Surveyed, name: str, vms: Collection[str], cause: str, *, keep: bool = False
+) -> tuple[Outcome, ...]:
+    """Kill VMs and take them off the record. The caller has the VE's lock, and has recorded the goal.
+
+    With `keep`, their disks become images. One that is out of reach stays set aside until a user deletes it.
+    """
+    ve = find_ve(survey, name)
+    outcomes = await end_vms(luc, survey, name, vms, Kill, cause)
+    ended = [outcome.vm for outcome in outcomes if has_ended(outcome)]
+    images: dict[str, str] = {}
+    orphans: Collection[str] = ()
+    if keep and ve:
+        kept = [vm.id for vm in ve.vms if vm.id in ended and not vm.fresh]
+        orphans = await gather_disks(luc, kept)
+        images = await make_images(luc, [vm for vm in kept if vm not in orphans])
+    keys = await undo_key_of(luc.calls, name, ended) if ended and not keep else {}
+    for key in sorted({keys.get(vm, "") for vm in ended}):
+        await retire(luc, [vm for vm in ended if keys.get(vm, "") == key and vm not in orphans], Why.RM, key)
+    await retire(luc, orphans, Why.ORPHAN)
+    if ve and ended:
+        if len(ended) == len(ve.vms):
+            await park_checkpoints(luc.calls, name, max(keys.values(), default=""))
+        await take_off_record(luc, ve, ended)
+    return tuple(_with_disks(ve, images, o) if o.ok and ve else o for o in outcomes)
+
+
+async def take_off_record(luc: Luc, ve: VirtualEnvironment, vms: Collection[str]) -> None:
+    """Remove ended VMs from the record. Removing the last one ends the VE."""
+
+    def without(record: VirtualEnvironment) -> VirtualEnvironment | None:
+        left = only(record, {vm.id for vm in record.vms} - {*vms})
+        if left is None:
+            whole = record.state is VeState.TERMINATED
+            luc.world.emit(EventKind.VE_TERMINATED, ve.name, "after remove" if whole else "its last VM ended")
+        return left
+
+    with suppress(Gone):
+        await amend(luc.calls, ve.name, without, f"{ve.name}: done on its hosts, but ", AGAIN)
+    left = [vm for vm in ve.vms if vm.id not in vms]
+    if ve.publish and not left:
+        await unpublish(luc, ve.name)
+    if has_disks(ve):
+        await let_go(luc, ve.name, left)
+
+
+def only(ve: VirtualEnvironment, kept: Collection[str]) -> VirtualEnvironment | None:
+    """The VE with only these VMs; None when none is left."""
+    lists = {field: tuple(vm for vm in getattr(ve, field) if vm in kept) for field in _LISTS}
+    left = tuple(vm for vm in ve.vms if vm.id in kept)
+    return replace(ve, vms=left, **lists) if left else None
+
+
+_LISTS = ("off", "stopping", "deleting", "leaving")
+
+
+def _with_disks(ve: VirtualEnvironment, images: Mapping[str, str], outcome: Outcome) -> Outcome:
+    """Say what a VM leaves behind."""
+    names = [disk.name for vm in ve.vms if vm.id == outcome.vm for disk in vm.disks]
+    note = f"data disks stay: {', '.join(names)}" if names else outcome.note
+    return replace(outcome, note=note, image=images.get(outcome.vm, ""))
+
+
+async def finish_endings(luc: Luc, name: str) -> tuple[Outcome, ...]:
+    """End the VMs that the VE's record says are to stop or go. The caller has its lock."""
+    outcomes: tuple[Outcome, ...] = ()
+    for field in ("deleting", "leaving", "stopping"):
+        survey = await luc.survey(name)
+        ve = find_ve(survey, name)
+        if ve is None or not ve.ending:
+            break
+        if field == "stopping" and ve.stopping:
+            outcomes += await stop_vms(luc, survey, ve, ve.stopping, None, "asked to shutdown")
+        elif vms := getattr(ve, field):
+            outcomes += await remove_vms(
+                luc, survey, name, vms, f"{name} does without it", keep=field == "leaving"
+            )
+    return tuple(replace(o, ok=True, error="") if has_ended(o) else o for o in outcomes)

@@ -1,0 +1,339 @@
+"""Brings up the VMs of a VE that should run: resumes suspended VMs, and restarts lost ones."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from functools import partial
+
+from msgspec.structs import replace
+
+from lucos.actors.ports import LAST, LEFT
+from lucos.environments.context import Luc, check_answers
+from lucos.environments.durability import holder, may_go_back, out_of_reach, volumes_of
+from lucos.environments.machine_state import cold, with_board, with_machine_of
+from lucos.environments.messages import Surveyed, SwitchVe
+from lucos.environments.name_lookup import without
+from lucos.environments.placement import Posed, solution_of, wake_problem
+from lucos.environments.records.checkpoints import Origins, newest
+from lucos.errors import LucError, Refused
+from lucos.model import (
+    Boot,
+    Constraint,
+    Instance,
+    Kill,
+    Outcome,
+    Pause,
+    Plan,
+    PlannedAction,
+    RestartFrom,
+    Resume,
+    Unpause,
+    VeState,
+    VirtualEnvironment,
+    VmSpec,
+    VmState,
+)
+from lucos.model.events import EventKind
+from lucos.model.lifecycle import VolumeState
+from lucos.model.migration_cost import LARGE_MIB
+from lucos.model.vm.durability import HOST, REPLICATED
+from lucos.placement.live import copy_wish, with_lesser
+from lucos.resources import ownership
+from lucos.resources.plan_execution import nodes_of
+from lucos.resources.repair_problem import why_not
+from lucos.volumes.lineage import Lineage, Volume
+from lucos.volumes.records import read_named, with_replicas
+
+WAITING = "waiting"
+"""The state in the outcome of a VM that waits for the host with its newest data."""
+GOES_ON = "the reconciler tries again; luc ve ls shows when it runs"
+_ORIGINS = {LEFT: "its disk", LAST: "what the store has of its disk", "": "its image"}
+
+
+class Restarter:
+    """One try. `images` says from which image each VM boots ("": its own), `whole` whether all have room.
+
+    `data` has the versions of data disks for VMs that restart from a checkpoint. VMs in `behind` may go on
+    with older data than they had flushed. Those `waiting` may not, and their newest data is out of reach.
+    """
+
+    def __init__(
+        self,
+        luc: Luc,
+        ve: VirtualEnvironment,
+        survey: Surveyed,
+        here: Mapping[str, Instance],
+        request: SwitchVe,
+    ) -> None:
+        self.images: dict[str, str] = {}
+        self.data: dict[str, str] = {}
+        self.whole = True
+        self.behind: set[str] = set()
+        self.waiting: tuple[Outcome, ...] = ()
+        self._lineages: dict[str, Lineage] = {}
+        self._luc = luc
+        self._ve = ve
+        self._survey = survey
+        self._here = here
+        self._request = request
+        self._suspended = _those(here, VmState.SLEEPING)
+        self._with_memory: frozenset[str] = frozenset()  # VMs of `images` that resume saved memory
+        self._saved: dict[str, VmSpec] = {}
+        self._seed = luc.calls.number()
+        self._leaving: dict[str, str] | None = None  # VMs that resume elsewhere -> present host
+        self._near: dict[str, str] = {}  # VM -> the host that has not yet stored its disks
+        self._fenced = True  # else the VMs only wish to be `_near`
+
+    async def plan(self, lost: Sequence[str]) -> Plan:
+        """Place all VMs, free their ownership records, and return the plan that starts them."""
+        paused = _those(self._here, VmState.PAUSED)
+        if not (lost or self._suspended):
+            return go_on_plan(paused)
+        await self._choose_images(lost)
+        if not (self.images or self._suspended):
+            return go_on_plan(paused)
+        plan = await self._place_all()
+        leaving = self._leaving or {}
+        for spec in self._ve.vms:
+            # Another host may start a lost VM only after its old owner is off the ownership record.
+            if spec.leased and spec.id in self.images and spec.id not in leaving:
+                await self._free(spec.id)
+        starts = starts_of(plan, self._with_memory)
+        for start in starts:
+            if leaving.get(start.vm) == start.node:
+                del leaving[start.vm], self.images[start.vm]  # it resumes on its own host
+        for vm, image in self.images.items():
+            if vm in leaving or self._request.event == "start":
+                continue
+            how = "goes on as it was in" if vm in self._with_memory else "starts again from"
+            self._luc.world.emit(
+                EventKind.VM_LOST, vm, f"it was lost, and {how} {_ORIGINS.get(image, image)}"
+            )
+        await kill_vms(self._luc, leaving, "it goes on elsewhere")
+        return go_on_plan(paused, starts)
+
+    def as_placed(self) -> VirtualEnvironment:
+        """The VE with the machines that its VMs need for the way in which they start."""
+
+        def fitted(vm: VmSpec) -> VmSpec:
+            if vm.id not in self.images:
+                return vm
+            if vm.id in self._with_memory:
+                return with_machine_of(self._saved[vm.id], vm)
+            return with_board(cold(vm), self._seed)
+
+        return replace(self._ve, vms=tuple(map(fitted, self._ve.vms)))
+
+    async def _stranded(self, vms: frozenset[str]) -> set[str]:
+        """The VMs whose saved memory no host can resume."""
+
+        def without_host(vm: str) -> bool:
+            spec, hosts = self._saved[vm], (each.node.platform for each in self._survey.snapshots.values())
+            return all(host.lacks(spec.cpu_model, spec.machine, vendor=spec.vendor) for host in hosts)
+
+        if self._survey.partial and any(map(without_host, vms)):
+            self._survey = await self._luc.survey()
+        return set(filter(without_host, vms))
+
+    async def _choose_images(self, lost: Sequence[str]) -> None:
+        ve = self._ve
+        specs = [vm for vm in ve.vms if vm.id in lost]
+        lineages = await read_named(self._luc.calls, volumes_of(specs))
+        self._lineages = await with_replicas(self._luc.calls, lineages, self._luc.absent(self._survey))
+        # A VE that has not started yet uses the checkpoint that it was restored to.
+        begins = ve.state is VeState.WAITING
+        unreached = self._sort_out(specs)
+        asked = lost and (begins or ve.sleep or (self.behind and not self._from_image))
+        origins = await newest(self._luc.calls, ve) if asked else Origins({})
+        self.data |= origins.data
+        self._saved |= origins.saved
+        asleep = frozenset(vm for vm in origins.asleep if self._has_slept(vm))
+        # The store's newest copy of a disk can be the memory checkpoint only if nothing is stored in between.
+        plain = {spec.id for spec in specs if spec.durability == HOST and not spec.disks}
+        whole = asleep | (frozenset() if self._from_image else origins.memory & self.behind & plain)
+        # These were running, so their disks will do. A suspended VM waits for a host that suits its memory.
+        whole -= await self._stranded(whole - asleep)
+        new = {vm for vm, image in origins.images.items() if begins and not self._has_begun(vm, image)}
+        images = {vm: image for vm, image in origins.images.items() if vm in new or vm in whole}
+        self._with_memory = origins.memory & images.keys()
+        waiting = {vm: why for vm, why in unreached.items() if vm not in images}
+        self.images = {vm.id: images.get(vm.id) or self._own(vm) for vm in specs if vm.id not in waiting}
+        self.whole = not waiting
+        await self._find_holders(specs)
+        self.waiting = tuple(
+            Outcome(vm, False, WAITING, error=f"{why}; luc start {vm} --from-store goes on with older data")
+            for vm, why in waiting.items()
+        )
+
+    def _sort_out(self, specs: Sequence[VmSpec]) -> dict[str, str]:
+        """Fill `behind`. Returns the other VMs whose newest data is out of reach, with the reason."""
+        absent, unreached = self._luc.absent(self._survey), {}
+        started = self._request.event == "start"
+        for vm in specs:
+            why, gone = out_of_reach(vm, self._lineages, absent), vm.id in self._request.lost
+            if gone if started else (gone or why) and may_go_back(self._ve, vm):
+                self.behind.add(vm.id)
+            elif why:
+                unreached[vm.id] = why
+        return unreached
+
+    async def _find_holders(self, specs: Sequence[VmSpec]) -> None:
+        absent = self._luc.absent(self._survey)
+        own = (vm for vm in specs if self.images.get(vm.id) in (LEFT, LAST))
+        near = {vm.id: host for vm in own if (host := holder(vm, self._lineages, absent))}
+        if self._survey.partial and (others := {*near.values()} - self._survey.snapshots.keys()):
+            self._survey = await self._luc.survey(self._ve.name, sorted(others), room=True)
+        self._near = {vm: host for vm, host in near.items() if host in self._survey.snapshots}
+
+    def _unsaved_mib(self, vm: VmSpec) -> int:
+        return sum(volume.unsaved_bytes for volume in map(self._volume, volumes_of([vm])) if volume) >> 20
+
+    def _volume(self, vm: str) -> Volume | None:
+        volume = self._lineages[vm].current if vm in self._lineages else None
+        return None if volume and volume.state is VolumeState.UNTRACKED else volume
+
+    def _has_slept(self, vm: str) -> bool:
+        """Whether the VM has not run since its VE was suspended."""
+        volume = self._volume(vm)
+        # Only a host that has reported the end of the disk has surely said whether it slept until then.
+        ended = volume is not None and volume.state in (VolumeState.CLOSED, VolumeState.STORED)
+        if self._request.event == "resume" and not ended:
+            return True
+        if volume:
+            return volume.asleep
+        return not any(spec.id == vm and spec.durability == REPLICATED for spec in self._ve.vms)
+
+    def _has_begun(self, vm: str, image: str) -> bool:
+        """Whether the VM has run since it went back to this version."""
+        volume = self._volume(vm)
+        return volume is not None and volume.begun and volume.origin == image
+
+    @property
+    def _from_image(self) -> bool:
+        """Whether failed VMs restart from their images, not from their disks."""
+        return self._ve.reliability.restart_from is RestartFrom.IMAGE and self._request.event != "start"
+
+    def _own(self, vm: VmSpec) -> str:
+        """The marker for booting from the VM's own disk (`LEFT` or `LAST`); "" for its image."""
+        begins = self._ve.state is VeState.WAITING
+        if vm.fresh or (begins and not self._volume(vm.id)) or (self._from_image and not begins):
+            return ""
+        return LAST if vm.id in self.behind else LEFT
+
+    async def _place_all(self) -> Plan:
+        """Place all VMs, or as many as possible."""
+        if any(self._survey.snapshots[node].node.draining for node in self._suspended.values()):
+            await self._let_leave()
+        while why_not((posed := await self._place()).answer):
+            if self._survey.partial:
+                self._survey = await self._luc.survey()
+            elif self._near and self._fenced:
+                self._fenced = False
+            elif self._leaving is None and self._suspended:
+                await self._let_leave()  # not all fit on their present hosts
+            elif self._leaving:
+                # They do not fit elsewhere either.
+                self.images = {vm: image for vm, image in self.images.items() if vm not in self._leaving}
+                self._leaving = {}
+            else:
+                if self.images and (len(self.images) > 1 or self._waits()):
+                    posed = await self._place_some()
+                break
+        return solution_of(*posed, f"{self._ve.name} cannot be placed").plan
+
+    async def _let_leave(self) -> None:
+        """Allow suspended VMs whose memory is in the store to resume on other hosts."""
+        origins = await newest(self._luc.calls, self._ve)
+        self._leaving = {vm: node for vm, node in self._suspended.items() if vm in origins.asleep}
+        self._with_memory |= self._leaving.keys()
+        self.images |= {vm: origins.images[vm] for vm in self._leaving}
+        self.data |= origins.data
+        self._saved |= origins.saved
+
+    async def _place_some(self) -> Posed:
+        """Place as many VMs as possible. The reconciler retries the others.
+
+        A group that does not fit is split in halves, so one VM without a place does not block the rest.
+        """
+        self.whole = False
+        kept: dict[str, str] = {}
+        placed: Posed | None = None
+        left = [tuple(self.images.items())]
+        while left:
+            group = left.pop()
+            self.images = kept | dict(group)
+            posed = await self._place()
+            if not why_not(posed.answer):
+                kept, placed = self.images, posed
+            elif len(group) > 1:
+                half = len(group) // 2
+                left += [group[half:], group[:half]]
+        self.images = kept
+        if placed is None and self._waits():
+            return await self._place()
+        return placed or posed
+
+    def _waits(self) -> bool:
+        return any(instance.state is not VmState.RUNNING for instance in self._here.values())
+
+    async def _place(self) -> Posed:
+        asleep = [vm for vm in self._suspended if vm not in self.images]
+        part = tuple(vm for vm in self.as_placed().vms if vm.id in self._here or vm.id in self.images)
+        ve = replace(self._ve, vms=part)
+        sizes_mib = {
+            vm.id: self._unsaved_mib(vm) for vm in part if vm.id in self._near and vm.id in self.images
+        }
+        fences = [Constraint("fence", (vm,), (self._near[vm],)) for vm in sizes_mib]
+        if self._fenced:
+            ve = replace(ve, constraints=(*ve.constraints, *fences))
+        else:
+            wishes = [copy_wish(vm, (self._near[vm],), mib) for vm, mib in sizes_mib.items()]
+            ve = replace(ve, constraints=with_lesser(ve.constraints, wishes))
+        pose = partial(wake_problem, ve=ve, asleep=asleep, near=tuple(self._near) if self._fenced else ())
+        # VMs rather go to other hosts than overload the ones that have their memory or small disks.
+        sleeps = self._suspended and self._leaving is None
+        overload = None if sleeps or (fences and self._fenced) else partial(pose, overload=True)
+        if not sleeps and max(sizes_mib.values(), default=0) >= LARGE_MIB:
+            pose, overload = partial(pose, overload=True), None
+        return await self._luc.placer.place(without(self._survey, self._leaving or ()), pose, ve, overload)
+
+    async def _free(self, vm: str) -> None:
+        try:
+            await ownership.free(self._luc.calls, vm)
+        except LucError as error:
+            raise Refused(error.message, hint=GOES_ON) from None
+
+
+def _those(here: Mapping[str, Instance], state: VmState) -> dict[str, str]:
+    """The VMs in a state, and where they are."""
+    return {vm: instance.node or "" for vm, instance in here.items() if instance.state is state}
+
+
+def starts_of(plan: Plan, with_memory: Iterable[str]) -> list[Boot | Resume]:
+    """The plan's boots and resumes. VMs in `with_memory` resume instead of booting."""
+    starts = [step.action for step in plan.actions if isinstance(step.action, Boot | Resume)]
+    return [Resume(each.vm, each.node) if each.vm in with_memory else each for each in starts]
+
+
+async def kill_vms(luc: Luc, where: Mapping[str, str], cause: str) -> None:
+    """Kill these VMs and clear their ownership records, so that other hosts may start them."""
+    answers = await luc.act({vm: Kill(vm, node) for vm, node in where.items()}, where, cause)
+    check_answers(answers, where, "{vm} did not end: {why}", GOES_ON)
+    for vm in answers:
+        await ownership.give_up(luc.calls, vm, where[vm])
+
+
+def go_on_plan(paused: Mapping[str, str], starts: Sequence[Boot | Resume] = ()) -> Plan:
+    """Plan the `starts`, then unpause the resumed and the `paused` VMs (VM -> host) at one instant."""
+    steps = [PlannedAction(number, action) for number, action in enumerate(starts)]
+    waiting = dict(paused)
+    woken = [step for step in steps if isinstance(step.action, Resume)]
+    if len(woken) + len(paused) > 1:
+        for step in woken:
+            vm, node = step.action.vm, nodes_of(step)[0]
+            steps.append(PlannedAction(len(steps), Pause(vm, node), (step.number,)))
+            waiting[vm] = node
+    before = tuple(range(len(steps)))
+    for vm, node in waiting.items():
+        steps.append(PlannedAction(len(steps), Unpause(vm, node), before))
+    return Plan(tuple(steps))

@@ -1,0 +1,153 @@
+"""Restores a VE from a checkpoint: its VMs end, and start from the checkpoint's images.
+
+All checks come before the first change. Each step is recorded before it is taken: first the checkpoint to
+restore, then, once no VM runs, that the VE waits to start. After a failure the reconciler continues.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container, Mapping
+from functools import partial
+
+from msgspec.structs import replace
+
+from lucos.actors.conversation import together
+from lucos.environments.addresses.ve_networks import check_range
+from lucos.environments.context import Luc
+from lucos.environments.machine_state import cold, with_boards
+from lucos.environments.messages import RestoreVe
+from lucos.environments.name_lookup import check_still, find_ve, locations, ve_of, without
+from lucos.environments.ownership import owned_as
+from lucos.environments.placement import solution_of
+from lucos.environments.publishing.ports import publish
+from lucos.environments.records.checkpoints import can_resume, choose, located, read
+from lucos.environments.records.disk_claims import DiskRecord, claim, has_disks, let_go, read_disks
+from lucos.environments.records.undo_log import Undo, note_undo, undo_key_of
+from lucos.environments.records.ves import amend, create, overwrite
+from lucos.environments.workflows.remove import retire
+from lucos.environments.workflows.restart import GOES_ON, go_on_plan, kill_vms, starts_of
+from lucos.environments.workflows.suspend_resume import bring_about
+from lucos.environments.workflows.terminate import check_ended
+from lucos.errors import LucError, Refused
+from lucos.model import Outcome, VeCheckpoint, VeState, VirtualEnvironment, VmState, after_ve_event
+from lucos.model.events import EventKind
+from lucos.model.vm.data_disk import OF_DISK
+from lucos.volumes.lineage import Lineage, Why, said
+from lucos.volumes.records import AT_ONCE, change, finish_tasks, read_named
+from lucos.volumes.transfers import held_disks, notify
+
+
+async def restore(luc: Luc, request: RestoreVe) -> tuple[Outcome, ...]:
+    name = request.ve
+    async with luc.lock(name):
+        survey = await luc.survey()
+        checkpoint = choose(await read(luc.calls, name), name, request.number)
+        before = find_ve(survey, name)
+        ending = {vm: node for vm, node in locations(survey).items() if ve_of(vm) == name}
+        check_still(survey, name)
+        versions = await _versions(luc, checkpoint)
+        disks = await read_disks(luc) if has_disks(checkpoint.ve) else {}
+        ve = owned_as(before, _as_it_was(checkpoint, versions, disks, life=luc.calls.number()))
+        # Memory goes on only with the volume that it was saved with.
+        same = {vm for vm, version in versions.items() if version == checkpoint.disks[vm]}
+        woken = {vm.id for vm in ve.vms if checkpoint.memory and can_resume(checkpoint, vm)} & same
+        ve = replace(ve, vms=tuple(vm if vm.id in woken else cold(vm) for vm in ve.vms))
+        ve = with_boards(survey, ve, ve.life)
+        await check_range(luc, survey, ve)
+        posed = await luc.placer.start(without(survey, ending), replace(ve, vms=ve.on))
+        plan = solution_of(*posed, f"{name} cannot be placed").plan
+        try:
+            await claim(luc, ve)
+            await publish(luc, ve)
+            if before:
+                await check_ended(luc, survey, before, [vm.id for vm in before.vms], "try again", "lost")
+        except LucError:
+            if has_disks(ve):
+                await let_go(luc, name, before.vms if before else ())
+            raise
+        mine = {*(vm.id for vm in ve.vms), *(disk.kept for vm in ve.vms for disk in vm.disks)}
+        versions = {volume: version for volume, version in versions.items() if volume in mine}
+        dropped = [vm.id for vm in before.vms if vm.id not in mine] if before else []
+
+        # Once this goal is recorded, the reconciler finishes the restore after any failure.
+        goal = replace(
+            before or ve,
+            state=after_ve_event(before.state if before else VeState.WAITING, "restore"),
+            settled=False,
+            restored=checkpoint.number,
+            stopping=(),
+        )
+        if before and before.state is not VeState.RESTORING:
+            await note_undo(luc.calls, Undo(Why.RESTORE, before, (*versions, *dropped)))
+        if before is None:
+            await create(luc.calls, goal)
+            # A lock needs a record, so take it again now that one exists.
+            luc.locks.release(name)
+            await luc.locks.take(name)
+            await claim(luc, ve)  # other VEs could take its disks while it had no record
+        else:
+            await amend(luc.calls, name, lambda _: goal)
+        luc.world.emit(EventKind.VE_RESTORING, name, f"to checkpoint {checkpoint.number}")
+        await kill_vms(luc, ending, "its VE is restored")
+        undo = max((await undo_key_of(luc.calls, name, versions, Why.RESTORE)).values(), default="")
+        held = await held_disks(luc.calls, (await read_named(luc.calls, versions)).values(), luc.gone)
+        await together([partial(_revert, luc, *each, undo, held) for each in versions.items()], AT_ONCE)
+        # A checkpoint of an earlier release lacks the VMs that were stopped, so their disks do not expire.
+        await retire(luc, dropped, Why.ORPHAN, undo)
+        await overwrite(luc.calls, ve, GOES_ON)
+        outcomes, _ = await bring_about(luc, ve, go_on_plan({}, starts_of(plan, woken)), versions, whole=True)
+        if has_disks(before):
+            await let_go(luc, name, ve.vms)
+    return (*outcomes, *(Outcome(vm, True, VmState.READY, image=versions.get(vm, "")) for vm in ve.off))
+
+
+async def _versions(luc: Luc, checkpoint: VeCheckpoint) -> dict[str, str]:
+    """The checkpoint's versions in the store, without those of data disks that were deleted since."""
+    versions = await located(luc.calls, checkpoint)
+    for name in checkpoint.disks:
+        if name not in versions and not name.endswith(OF_DISK):
+            why = f"checkpoint {checkpoint.number} is not whole any more: {said(name)} was deleted"
+            raise Refused(why, hint=f"luc checkpoints {checkpoint.ve.name} shows the others")
+    return {
+        n: version
+        for n, version in versions.items()
+        if version == checkpoint.disks[n] or not n.endswith(OF_DISK)
+    }
+
+
+async def _revert(luc: Luc, name: str, version: str, undo: str, held: Container[str]) -> None:
+    def step(lineage: Lineage) -> Lineage:
+        volume = lineage.current
+        if volume and volume.origin == version and not volume.begun:
+            return lineage  # an interrupted restore has done it
+        # Only what the volume held before the first try is what luc undo brings back.
+        first = not any(each.undo == undo for each in lineage.aside)
+        return lineage.revert(version, Why.RESTORE, undo if first else "", held)
+
+    lineage = await change(luc.calls, name, step)
+    notify(luc.world, lineage)
+    await finish_tasks(luc.calls, lineage)
+
+
+def _as_it_was(
+    checkpoint: VeCheckpoint, versions: Mapping[str, str], known: Mapping[str, DiskRecord], life: int
+) -> VirtualEnvironment:
+    """The checkpoint's VE, with a new `life`. Data disks keep their current size."""
+    was = checkpoint.ve
+    # A stopped VM keeps the data disks that were not in the store at the checkpoint, as they are now.
+    unkept = {d.kept for vm in was.vms if vm.id in was.off for d in vm.disks} - checkpoint.disks.keys()
+    disks = {name: each.disk for name, each in known.items() if each.disk.kept in (*versions, *unkept)}
+    return replace(
+        was,
+        vms=tuple(
+            replace(vm, disks=tuple(disks[d.name] for d in vm.disks if d.name in disks))
+            for vm in was.vms
+            if vm.id not in was.leaving
+        ),
+        leaving=(),
+        state=VeState.WAITING,
+        settled=False,
+        life=life,
+        restored=checkpoint.number,
+        sleep=0,
+    )

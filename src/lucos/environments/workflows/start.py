@@ -1,0 +1,221 @@
+"""Starts a new VE: all of its VMs, or none."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from contextlib import suppress
+
+from msgspec.structs import replace
+
+from lucos.environments.addresses.ve_networks import check_range, give_addresses
+from lucos.environments.context import Luc
+from lucos.environments.durability import with_durability
+from lucos.environments.machine_state import keep_memory, with_boards
+from lucos.environments.messages import RunVe, Surveyed, SwitchVe
+from lucos.environments.name_lookup import check_placeable, find_ve, locations
+from lucos.environments.ownership import with_owner
+from lucos.environments.placement import solution_of, with_rules
+from lucos.environments.publishing.ports import publish, unpublish
+from lucos.environments.records.disk_claims import claim, has_disks, let_go
+from lucos.environments.records.ves import amend, create, overwrite
+from lucos.environments.vefile.diff import check_disks
+from lucos.environments.workflows.remove import only, retire
+from lucos.environments.workflows.suspend_resume import switch
+from lucos.errors import AlreadyExists, ErrorKind, LucError, OperationFailed, Refused, Unreachable, from_wire
+from lucos.model import Boot, Kill, Outcome, Plan, PlannedAction, VeState, VirtualEnvironment, VmState
+from lucos.model.events import EventKind
+from lucos.plain import counted
+from lucos.resources import ownership
+from lucos.resources.messages import Executed, Snapshot
+from lucos.resources.records import records
+from lucos.resources.repair_problem import why_not
+from lucos.volumes.lineage import Why
+from lucos.volumes.records import look_up, read_named
+
+PLACEMENTS_MAX = 3
+
+
+async def run(luc: Luc, request: RunVe) -> tuple[Outcome, ...]:
+    survey = await _look_for(luc, request.ve)
+    ve = replace(with_rules(request.ve), life=luc.calls.number())
+    ve = with_boards(survey, with_durability(survey, keep_memory(survey, ve)), ve.life)
+    known = find_ve(survey, ve.name)
+    ve = with_owner(luc, ve, known)
+    if known:
+        check_not_ending(known)
+        if known.state is VeState.STOPPED:
+            return await _start_again(luc, survey, known, ve)
+        hint = "luc apply makes it what the file says; or choose another name"
+        raise AlreadyExists(f"a VE called {ve.name} exists already", hint=hint)
+    check_placeable(survey, ve)
+    ve = await give_addresses(luc, survey, ve)
+    await create(luc.calls, ve)
+    luc.world.emit(EventKind.VE_SUBMITTED, ve.name, counted(len(ve.vms), "VM"))
+    async with luc.lock(ve.name):
+        where: dict[str, str] = {}
+        new: list[str] = []
+        try:
+            await reserve(luc, ve)
+            new = await new_volumes(luc, ve)
+            await _place_and_boot(luc, ve, survey, where)
+            await amend(luc.calls, ve.name, running, f"{ve.name} was started, but ")
+        except LucError as error:
+            error.hint = await undo(luc, ve.name, where, error.message, new) or error.hint
+            raise
+        luc.world.emit(EventKind.VE_RUNNING, ve.name, f"{counted(len(ve.vms), 'VM')} running")
+    return tuple(Outcome(vm, True, VmState.RUNNING, node) for vm, node in where.items())
+
+
+def check_not_ending(ve: VirtualEnvironment) -> None:
+    """Raise `Refused` while VMs of the VE wait to be deleted, or the whole VE to stop."""
+    if ve.state is VeState.TERMINATED or ve.deleting or (ve.state is VeState.STOPPED and not ve.settled):
+        what = "stopped" if ve.state is VeState.STOPPED and not ve.deleting else "deleted"
+        hint = "luc doctor names that host: wait for it, or remove it if it is off for good"
+        name = min(ve.deleting, default=ve.name)
+        raise Refused(f"{name} is being {what}, and a host has yet to confirm that", hint=hint)
+
+
+async def new_volumes(luc: Luc, ve: VirtualEnvironment) -> list[str]:
+    """The VMs of a new VE for whose names nothing is left from before, as from an earlier LUC."""
+    lineages = await read_named(luc.calls, [vm.id for vm in ve.vms])
+    names = [vm.id for vm in ve.vms if not (vm.id in lineages and lineages[vm.id].current)]
+    with suppress(Unreachable):
+        return [name for name, image in (await look_up(luc.calls, names)).images.items() if not image.version]
+    return []
+
+
+async def _look_for(luc: Luc, ve: VirtualEnvironment) -> Surveyed:
+    """Survey the nearby hosts, or all hosts if the VE cannot be placed on the nearby ones."""
+    survey = await luc.survey_for(ve)
+    if survey.partial:
+        try:
+            check_placeable(survey, ve)
+        except LucError:
+            return await luc.survey()
+    return survey
+
+
+async def _start_again(
+    luc: Luc, survey: Surveyed, known: VirtualEnvironment, ve: VirtualEnvironment
+) -> tuple[Outcome, ...]:
+    """Restart a stopped VE with its existing disks and the settings in its current file."""
+    if left := {vm.id for vm in known.vms} - {vm.id for vm in ve.vms}:
+        hint = f"luc apply removes it, and keeps its disk as an image; luc start {ve.name} starts all VMs"
+        raise Refused(f"{ve.name} has the VM {min(left)}, which the file does not describe", hint=hint)
+    check_disks(known, ve)
+    check_placeable(survey, ve)
+    ve = await give_addresses(luc, survey, ve)
+    await check_range(luc, survey, ve)
+    async with luc.lock(ve.name):
+        await reserve(luc, ve, known)
+        await overwrite(luc.calls, replace(ve, state=known.state, off=known.off, life=known.life))
+        if has_disks(known):
+            await let_go(luc, ve.name, ve.vms)
+    outcomes = await switch(luc, SwitchVe(0, ve.name, "start"))
+    if failed := [outcome for outcome in outcomes if not outcome.ok]:
+        hint = f"it is tried again until luc stop {ve.name}"
+        raise OperationFailed(f"{failed[0].vm}: {failed[0].error}", hint=hint)
+    return outcomes
+
+
+async def reserve(luc: Luc, ve: VirtualEnvironment, before: VirtualEnvironment | None = None) -> None:
+    """Reserve the VE's published ports and data disks. A refusal restores those of `before`."""
+    await _free_names(luc, ve, before)
+    await publish(luc, ve)
+    try:
+        await claim(luc, ve)
+    except LucError:
+        if before:
+            await let_go(luc, ve.name, before.vms)
+            await publish(luc, before)
+        raise
+
+
+async def _free_names(luc: Luc, ve: VirtualEnvironment, before: VirtualEnvironment | None) -> None:
+    """Free stale ownership records: a dead host may still own a removed VM of the same name."""
+    new = {vm.id for vm in ve.vms if vm.leased} - {vm.id for vm in (before.vms if before else ())}
+    for record in await records(luc.calls, f"{ownership.VMS}{ve.name}.") if new else ():
+        if (vm := record.key.removeprefix(ownership.VMS)) in new:
+            with suppress(Refused):  # if the old owner keeps it, the boot is refused later
+                await ownership.free(luc.calls, vm)
+
+
+async def _place_and_boot(luc: Luc, ve: VirtualEnvironment, survey: Surveyed, where: dict[str, str]) -> None:
+    """Place and boot the VMs. Fills `where` as `boot` does, even when this raises."""
+    cut_off: set[str] = set()
+    for placement in range(1, PLACEMENTS_MAX + 1):
+        seen = locations(survey)
+        if lost := [vm for vm in where if vm not in seen]:
+            raise OperationFailed(f"{lost[0]} was lost on {where[lost[0]]}", hint="luc events says why")
+        posed = await luc.placer.start(survey, ve)
+        if survey.partial and why_not(posed.answer):
+            survey = await luc.survey()
+            posed = await luc.placer.start(survey, ve)
+        solution = solution_of(*posed, f"{ve.name} cannot be placed")
+        boots = [step.action for step in solution.plan.actions if isinstance(step.action, Boot)]
+        steps = (PlannedAction(number, action, reason="asked to run") for number, action in enumerate(boots))
+        answers = await boot(luc, ve, Plan(tuple(steps)), where)
+        failed = {boots[n]: answer for n, answer in sorted(answers.items()) if not (answer and answer.ok)}
+        if not failed:
+            return
+        refused = all(answer is not None and answer.kind == ErrorKind.REFUSED for answer in failed.values())
+        if placement == PLACEMENTS_MAX or not refused:
+            action, answer = next(iter(failed.items()))
+            if answer and answer.kind:
+                raise from_wire(answer.kind, f"{action.vm}: {answer.error}")
+            hint = "luc node ls shows whether it is alive"
+            raise OperationFailed(f"{action.vm}: {action.node} did not answer", hint=hint)
+        # A host has given its room to other VMs meanwhile: survey again and place the rest.
+        survey = await luc.survey_for(ve)
+        cut_off |= {action.node for action, answer in failed.items() if answer and answer.lacks_registry}
+        if others := {node: each for node, each in survey.snapshots.items() if node not in cut_off}:
+            survey = replace(
+                survey,
+                snapshots=others
+                | {node: _closed(survey.snapshots[node]) for node in cut_off & survey.snapshots.keys()},
+            )
+
+
+def _closed(snapshot: Snapshot) -> Snapshot:
+    """A host that gets no VM. Without the registry it cannot record their volumes."""
+    return replace(snapshot, node=replace(snapshot.node, draining=True))
+
+
+async def boot(
+    luc: Luc, ve: VirtualEnvironment, plan: Plan, where: dict[str, str]
+) -> dict[int, Executed | None]:
+    """Carry out the plan of a new VE. `where` gets the VMs that run or may do so, for `undo`."""
+    answers = await luc.carry_out(plan, {vm.id: vm for vm in ve.vms}, boot_at_once=True)
+    begun = {number for number, answer in answers.items() if answer is None or answer.ok or answer.unsure}
+    actions = (step.action for step in plan.actions if step.number in begun)
+    where |= {action.vm: action.node for action in actions if isinstance(action, Boot)}
+    return answers
+
+
+async def undo(luc: Luc, name: str, where: Mapping[str, str], why: str, new: Collection[str] = ()) -> str:
+    """Roll back a failed start: kill the VMs that may have booted; remove the record and `new` volumes.
+
+    VMs that may still run stay on record, to be deleted: their kill failed, or their host does not answer.
+    Returns a hint that says so.
+    """
+    kills = {vm: Kill(vm, node, discard=True) for vm, node in where.items()}
+    answers = await luc.act(kills, where, f"{name} failed to start")
+    silent = {where[vm] for vm, answer in answers.items() if answer is None}
+    left = {vm for vm, answer in answers.items() if not (answer and answer.gone)}
+    luc.world.emit(EventKind.VE_REFUSED, name, why)
+    with suppress(LucError):
+        with suppress(LucError):  # they then stay without a VM, and luc disk ls shows them
+            await retire(luc, [vm for vm in new if vm not in left], Why.RM)
+        await amend(
+            luc.calls, name, lambda ve: only(replace(ve, state=VeState.TERMINATED, settled=False), left)
+        )
+        if not left:
+            await unpublish(luc, name)
+            await let_go(luc, name)
+    when = f"once {', '.join(sorted(silent))} answers" if silent else "once its last VM has ended"
+    return f"{name} goes {when}; luc ve ls shows it until then" if left else ""
+
+
+def running(ve: VirtualEnvironment) -> VirtualEnvironment:
+    """The record once its VMs have started."""
+    return replace(ve, state=VeState.RUNNING) if ve.state is VeState.WAITING else ve

@@ -1,0 +1,263 @@
+"""Suspends or resumes a whole VE, or brings it to its recorded goal: the cluster-wide context switch.
+
+The goal is recorded first, so the reconciler can finish after a failure. All VMs pause together and continue
+together, so their connections survive (Hermenier et al., VTDC 2010).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+
+from msgspec.structs import replace
+
+from lucos.actors.ports import LAST, LEFT
+from lucos.environments.context import Luc
+from lucos.environments.durability import out_of_reach, volumes_of
+from lucos.environments.machine_state import with_machines
+from lucos.environments.messages import CheckpointVe, Surveyed, SwitchVe
+from lucos.environments.name_lookup import (
+    check_still,
+    find_ve,
+    instances_of,
+    resolve_ve,
+)
+from lucos.environments.records.disk_claims import claim_unowned
+from lucos.environments.records.ves import amend, overwrite
+from lucos.environments.workflows.checkpoint import make_checkpoint
+from lucos.environments.workflows.remove import finish_endings
+from lucos.environments.workflows.restart import Restarter
+from lucos.environments.workflows.terminate import check_ended
+from lucos.errors import LucError, OperationFailed, Refused
+from lucos.model import (
+    AnyAction,
+    Instance,
+    Outcome,
+    Pause,
+    Plan,
+    PlannedAction,
+    Suspend,
+    VeState,
+    VirtualEnvironment,
+    VmSpec,
+    VmState,
+    after_ve_event,
+)
+from lucos.model.events import EventKind
+from lucos.plain import counted
+from lucos.resources.host.admission import NO_SLEEP
+from lucos.resources.messages import Executed
+from lucos.resources.plan_execution import nodes_of
+from lucos.volumes.records import read_named, with_replicas
+
+_WANTED = {
+    VeState.WAITING: VmState.RUNNING,
+    VeState.RUNNING: VmState.RUNNING,
+    VeState.PAUSED: VmState.PAUSED,
+    VeState.SLEEPING: VmState.SLEEPING,
+}
+
+
+async def switch(luc: Luc, request: SwitchVe) -> tuple[Outcome, ...]:
+    async with luc.lock(request.ve):
+        # Resumed VMs may need other hosts.
+        survey = await luc.survey(request.ve, room=request.event != "suspend")
+        ve, endings = resolve_ve(survey, request.ve), tuple[Outcome, ...]()
+        if ve.ending and not request.event:
+            endings = await finish_endings(luc, ve.name)
+            survey = await luc.survey(request.ve, room=True)
+            left = find_ve(survey, ve.name)
+            if left is None or left.state not in _WANTED or (left.settled and not request.restart):
+                return endings
+            ve = left
+        ve = with_machines(survey, ve)
+        here = instances_of(survey, ve.name)
+        if request.event == "start":
+            ve, request = await _start(luc, ve, here, survey, request)
+        elif request.event:
+            ve = await _record_goal(luc, ve, request.event, here, survey)
+        elif ve.state not in _WANTED:
+            raise Refused(f"{ve.name} is {ve.state}")
+        lost, whole = _missing(survey, ve, here, request)
+        images: Mapping[str, str] = {}
+        behind: Collection[str] = ()
+        if _WANTED[ve.state] is VmState.RUNNING:
+            waking = Restarter(luc, ve, survey, here, request)
+            plan = await waking.plan(lost)
+            ve = waking.as_placed()
+            # The command that recorded the VE may have ended before it took the data disks.
+            await claim_unowned(luc, (vm for vm in ve.vms if vm.id in waking.images))
+            images, whole = waking.images | waking.data, whole and waking.whole
+            behind, endings = waking.behind, (*endings, *waking.waiting)
+            if LEFT in images.values():
+                # Start a new life: earlier checkpoints are older than the disks that the VMs boot from.
+                ve = replace(ve, life=luc.calls.number())
+        else:
+            plan = _stop_plan(ve, here)
+        outcomes, done = await bring_about(luc, ve, plan, images, whole=whole, lost=behind)
+    if done and ve.state is VeState.SLEEPING and all(vm.id in here for vm in ve.on):
+        return await _keep(luc, ve.name, outcomes)
+    return (*outcomes, *endings)
+
+
+async def _start(
+    luc: Luc, ve: VirtualEnvironment, here: Collection[str], survey: Surveyed, request: SwitchVe
+) -> tuple[VirtualEnvironment, SwitchVe]:
+    """Record that the VMs in `restart`, or all, must run. Returns the new record and request."""
+    wanted = set(request.restart) or {vm.id for vm in ve.vms}
+    if ve.state not in (VeState.STOPPED, VeState.RUNNING):
+        after_ve_event(ve.state, "start")
+    if going := wanted & {*ve.deleting, *ve.leaving}:
+        raise Refused(f"{min(going)} is being deleted", hint="luc events says what that waits for")
+    missing = [vm for vm in ve.vms if vm.id in wanted and vm.id not in here]
+    unleased = [vm.id for vm in missing if not vm.leased]
+    await check_ended(luc, survey, ve, unleased, f"luc start {min(unleased, default='')} --from-store")
+    lineages = await with_replicas(
+        luc.calls, await read_named(luc.calls, volumes_of(missing)), luc.absent(survey)
+    )
+    for vm in missing:
+        if vm.id not in request.lost and (why := out_of_reach(vm, lineages, luc.absent(survey))):
+            raise Refused(
+                why, hint=f"luc start {vm.id} --from-store goes on with older data, and sets that aside"
+            )
+    # A stop of the whole VE that is not done yet still holds for the other VMs.
+    others = (vm.id for vm in ve.vms if vm.id not in ve.off) if ve.state is VeState.STOPPED else ve.stopping
+    stopping = tuple(vm for vm in others if vm not in wanted)
+    off = tuple(vm.id for vm in ve.vms if vm.id in ve.off and vm.id not in wanted)
+    ve = replace(ve, state=VeState.RUNNING, settled=False, off=off, stopping=stopping)
+    await overwrite(luc.calls, ve)
+    return ve, replace(request, restart=tuple(sorted(wanted)))
+
+
+async def _record_goal(
+    luc: Luc, ve: VirtualEnvironment, event: str, here: Mapping[str, Instance], survey: Surveyed
+) -> VirtualEnvironment:
+    goal = after_ve_event(ve.state, event)
+    _check_whole(ve, here, survey, waking=goal is VeState.RUNNING)
+    sleep = luc.calls.number() if goal is VeState.SLEEPING else ve.sleep
+    ve = replace(ve, state=goal, settled=False, sleep=sleep)
+    await overwrite(luc.calls, ve)
+    return ve
+
+
+def _missing(
+    survey: Surveyed, ve: VirtualEnvironment, here: Collection[str], request: SwitchVe
+) -> tuple[list[str], bool]:
+    """The VMs to start again, and whether no others are missing."""
+    # A VM without a lease may still run on a silent or dead host.
+    unsure = bool(survey.silent or survey.lost)
+    started = request.event == "start"
+    able = {vm.id for vm in ve.on if vm.leased or started or not (unsure or vm.id in survey.away)}
+    restart = able if request.event == "resume" else able & set(request.restart)
+    lost = [vm.id for vm in ve.vms if vm.id in restart and vm.id not in here]
+    accounted = {*here, *lost, *request.gone}
+    # A VM on a silent, dead or stopped host may be in any state.
+    unsure = unsure or any(vm.id in survey.away for vm in ve.vms)
+    return lost, all(vm.id in accounted or not (vm.leased or unsure) for vm in ve.on)
+
+
+async def bring_about(
+    luc: Luc,
+    ve: VirtualEnvironment,
+    plan: Plan,
+    images: Mapping[str, str],
+    *,
+    whole: bool,
+    lost: Collection[str] = (),
+) -> tuple[tuple[Outcome, ...], bool]:
+    """Carry out a plan toward the VE's goal. If all goes well and the plan is `whole`, mark the VE settled.
+
+    `images` has the image that each VM boots from, and the versions of data disks. VMs in `lost` may go
+    on with older data.
+    """
+    wanted = _WANTED[ve.state]
+    plan = _explained(plan, f"{ve.name} is to be {wanted}")
+    specs = {vm.id: _with_origins(vm, images, lost=vm.id in lost) for vm in ve.vms}
+    answers = await luc.carry_out(plan, specs, images=images, rest=True)
+    outcomes = _outcomes(plan, answers, images, wanted)
+    done = whole and all(outcome.ok for outcome in outcomes)
+
+    def after(record: VirtualEnvironment) -> VirtualEnvironment:
+        state = VeState.RUNNING if record.state is VeState.WAITING and done else record.state
+        sleep = 0 if done and state is VeState.RUNNING else record.sleep
+        return replace(record, vms=ve.vms, state=state, settled=done, sleep=sleep, life=ve.life)
+
+    await amend(luc.calls, ve.name, after, f"{ve.name}: done on its hosts, but ")
+    if done or outcomes:  # else it was a reconciler's retry that changed nothing
+        failures = (outcome.error for outcome in outcomes if not outcome.ok)
+        text = counted(len(outcomes), "VM") if done else next(failures, "not all of its hosts answer")
+        luc.world.emit(EventKind(f"ve.{wanted}") if done else EventKind.VE_UNFINISHED, ve.name, text)
+    return outcomes, done
+
+
+def _with_origins(vm: VmSpec, images: Mapping[str, str], *, lost: bool) -> VmSpec:
+    """Choose the data disks' versions: the VM's checkpoint if any, else the store's if it was `lost`."""
+    versions = images if images.get(vm.id, "") not in ("", LEFT, LAST) else {}
+    disks = tuple(replace(disk, life=versions.get(disk.kept, LAST if lost else "")) for disk in vm.disks)
+    return replace(vm, disks=disks)
+
+
+def _outcomes(
+    plan: Plan, answers: Mapping[int, Executed | None], images: Mapping[str, str], wanted: VmState
+) -> tuple[Outcome, ...]:
+    """Each VM's outcome: that of its first failed action, else of its last one, with the time of all."""
+    outcomes: dict[str, Outcome] = {}
+    for step in plan.actions:
+        vm, node, answer = step.action.vm, nodes_of(step)[-1], answers.get(step.number)
+        if vm in outcomes and not outcomes[vm].ok:
+            continue
+        if answer is None:
+            why = "not begun" if step.number not in answers else f"{node} did not answer"
+            outcomes[vm] = Outcome(vm, False, "", node, why)
+        else:
+            state, image = (wanted, images.get(vm, "")) if answer.ok else ("", "")
+            image = "" if image in (LEFT, LAST) else image
+            took_s = answer.duration_s + (outcomes[vm].duration_s if vm in outcomes else 0.0)
+            outcomes[vm] = Outcome(vm, answer.ok, state, node, answer.error, took_s, image=image)
+    return tuple(outcomes.values())
+
+
+async def _keep(luc: Luc, name: str, outcomes: tuple[Outcome, ...]) -> tuple[Outcome, ...]:
+    """Checkpoint the suspended VE, so that it can resume without its present hosts."""
+    try:
+        kept = await make_checkpoint(luc, CheckpointVe(0, name))
+    except LucError as error:
+        text = f"{name} is suspended, and can resume only on its present hosts: {error.message}"
+        raise OperationFailed(text, hint=f"luc checkpoint {name} tries again") from None
+    images = {outcome.vm: outcome.image for outcome in kept}
+    return tuple(replace(o, image=images.get(o.vm, "")) for o in outcomes)
+
+
+def _check_whole(ve: VirtualEnvironment, here: Collection[str], survey: Surveyed, *, waking: bool) -> None:
+    """Raise `Refused` unless hosts report all VMs of the VE and none is migrating.
+
+    On resume, leased VMs may be missing: the reconciler restarts VMs that were lost while suspended.
+    """
+    check_still(survey, ve.name)
+    for vm in ve.on:
+        if vm.adopted and not waking:
+            raise Refused(f"{vm.id} {NO_SLEEP}", hint=f"luc pause {ve.name} freezes it where it is")
+        if vm.id not in here and not (waking and vm.leased):
+            silent = f"; it may run on {' or '.join(survey.silent)}" if survey.silent else ""
+            hint = "only a whole VE is suspended or resumed"
+            raise Refused(f"{vm.id} is on no host that answers{silent}", hint=hint)
+
+
+def _stop_plan(ve: VirtualEnvironment, here: Mapping[str, Instance]) -> Plan:
+    """Pause all VMs at once, then suspend each if that is the VE's goal."""
+    left = {vm: instance for vm, instance in here.items() if instance.state is not _WANTED[ve.state]}
+    actions: list[AnyAction] = [
+        Pause(vm, i.node or "") for vm, i in left.items() if i.state is VmState.RUNNING
+    ]
+    pauses = tuple(range(len(actions)))
+    steps = [PlannedAction(number, action) for number, action in enumerate(actions)]
+    if ve.state is VeState.SLEEPING:
+        steps += [
+            PlannedAction(number, Suspend(vm, i.node or ""), pauses)
+            for number, (vm, i) in enumerate(left.items(), len(pauses))
+        ]
+    return Plan(tuple(steps))
+
+
+def _explained(plan: Plan, why: str) -> Plan:
+    steps = (replace(step, reason=step.reason or why) for step in plan.actions)
+    return Plan(tuple(steps))

@@ -1,0 +1,220 @@
+"""Ends VMs. One counts as ended when its host has confirmed that, has lost its lease, or was removed."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Collection
+from contextlib import suppress
+from functools import partial
+
+from msgspec.structs import replace
+
+from lucos.actors import address
+from lucos.actors.conversation import together
+from lucos.environments.context import LOST, Luc, outcome_of
+from lucos.environments.durability import volumes_of
+from lucos.environments.messages import Surveyed
+from lucos.environments.name_lookup import find_ve, hidden, instances_of, locations
+from lucos.environments.records.ves import Gone, amend
+from lucos.errors import LucError, Refused
+from lucos.model import AnyAction, Kill, Outcome, Shutdown, VeState, VirtualEnvironment, VmSpec, VmState
+from lucos.model.events import EventKind
+from lucos.model.lifecycle import VolumeState
+from lucos.model.vm.durability import every_s
+from lucos.plain import listed
+from lucos.resources import ownership
+from lucos.resources.messages import KEEPER
+from lucos.volumes.lineage import Volume
+from lucos.volumes.messages import CheckVolumes
+from lucos.volumes.records import AT_ONCE, read_named
+from lucos.volumes.transfers import check, wait_stored
+
+UNCONFIRMED = "unconfirmed"
+"""The state in the outcome of a VM that may still run."""
+AGAIN_S = 1.0
+_COMING = "it is on its way to"
+AGAIN = "repeat the command when the registry answers"
+
+Make = Callable[[str, str], AnyAction]
+
+
+def has_ended(outcome: Outcome) -> bool:
+    return outcome.ok or outcome.state == LOST
+
+
+async def may_run(
+    luc: Luc, survey: Surveyed, ve: VirtualEnvironment, vms: Collection[str], ended: str = ""
+) -> dict[str, str]:
+    """Why those of these VMs that no host reports may run all the same.
+
+    It takes leased VMs from hosts whose leases have ended, and waits for leases that are about to end.
+    Their ownership records then say that they have `ended` so.
+    """
+    where = locations(survey)
+    missing = [vm for vm in ve.vms if vm.id in vms and vm.id not in where]
+    lineages = await read_named(luc.calls, [vm.id for vm in missing])
+    coming = {vm: node for node, host in survey.snapshots.items() for vm in (*host.incoming, *host.starting)}
+    until_s = luc.world.now_s() + ownership.FREE_S + 2 * AGAIN_S
+
+    async def why(vm: VmSpec) -> str:
+        volume = lineages[vm.id].current if vm.id in lineages else None
+        held = volume is not None and volume.state is VolumeState.OPEN
+        if vm.id in coming:
+            return f"{_COMING} {coming[vm.id]}"
+        if vm.id in ve.off and not held:
+            return ""
+        if vm.leased and not (volume and held and not volume.leased):
+            return await _revoke(luc, survey, vm.id, until_s, ended)
+        return _may_run_unleased(survey, vm, volume)
+
+    found = await together([partial(why, vm) for vm in missing], AT_ONCE)
+    return {vm.id: text for vm, text in zip(missing, found, strict=True) if text}
+
+
+async def check_ended(
+    luc: Luc, survey: Surveyed, ve: VirtualEnvironment, vms: Collection[str], then: str, ended: str = ""
+) -> None:
+    """Raise `Refused` if one of these VMs may run although no host reports it. The user may `then` go on."""
+    for vm, why in (await may_run(luc, survey, ve, vms, ended)).items():
+        host = next(iter(re.findall(r" on ([^ ,]+)", why)), "HOST")
+        hint = f"wait until it is back; if it is off for good: luc node remove {host}, then {then}"
+        if why.startswith(_COMING):
+            hint = f"wait until it is there, then {then}"
+        raise Refused(f"{vm}{why.removeprefix('it')}", hint=hint)
+
+
+async def _revoke(luc: Luc, survey: Surveyed, vm: str, until_s: float, ended: str) -> str:
+    if vm in survey.away:
+        if survey.away[vm][1] != VmState.SLEEPING:
+            return hidden(survey, vm)
+        await ownership.fence(luc.world, luc.calls, [vm])  # its host reads that before it resumes the VM
+        return ""
+    while True:
+        try:
+            await ownership.free(luc.calls, vm, ended)
+        except Refused as error:
+            if luc.world.now_s() >= until_s:
+                return f"{error.message.replace(vm, 'it')}, which does not answer"
+            await luc.calls.pause(AGAIN_S)
+        else:
+            return ""
+
+
+def _may_run_unleased(survey: Surveyed, vm: VmSpec, volume: Volume | None) -> str:
+    if vm.adopted:
+        return hidden(survey, vm.id)
+    if volume is None or volume.state is VolumeState.UNTRACKED:
+        hosts = [*survey.lost, *(survey.away[vm.id][:1] if vm.id in survey.away else ())]
+    else:
+        hosts = [
+            host for host in volume.hosts if host not in survey.snapshots and volume.state is VolumeState.OPEN
+        ]
+    if hosts and (vm.id not in survey.away or survey.away[vm.id][1] == VmState.SLEEPING):
+        return f"it may run on {' or '.join(hosts)}, which does not answer"
+    return hidden(survey, vm.id)
+
+
+async def end_vms(
+    luc: Luc,
+    survey: Surveyed,
+    name: str,
+    vms: Collection[str],
+    make: Make | None,
+    cause: str,
+    shutdown_s: float = 0.0,
+) -> tuple[Outcome, ...]:
+    """End VMs of the VE `name` by `make`. Without it, those that run shut down, and others are killed."""
+    ve, where, here = find_ve(survey, name), locations(survey), instances_of(survey, name)
+    runs = {vm for vm, instance in here.items() if instance.state is VmState.RUNNING}
+    actions = {vm: (make or (Shutdown if vm in runs else Kill))(vm, where[vm]) for vm in vms if vm in where}
+    answers = await luc.act(actions, where, cause, shutdown_s=shutdown_s)
+    doubts = await may_run(luc, survey, ve, vms) if ve else {}
+
+    def outcome(vm: str) -> Outcome:
+        if vm in doubts:
+            return Outcome(vm, False, UNCONFIRMED, "", f"{doubts[vm]}; it ends when its host answers")
+        if vm not in where:
+            return Outcome(vm, True, VmState.READY) if ve and vm in ve.off else outcome_of(vm, "", None, "")
+        done = outcome_of(vm, where[vm], answers[vm], VmState.KILLED if make is Kill else VmState.READY)
+        return done if answers[vm] else replace(done, state=UNCONFIRMED)
+
+    return tuple(map(outcome, vms))
+
+
+async def stop_vms(
+    luc: Luc,
+    survey: Surveyed,
+    ve: VirtualEnvironment,
+    vms: Collection[str],
+    make: Make | None,
+    cause: str,
+    shutdown_s: float = 0.0,
+) -> tuple[Outcome, ...]:
+    """End VMs, and record them as off. The caller has the VE's lock, and has recorded the goal."""
+    outcomes = await end_vms(luc, survey, ve.name, vms, make, cause, shutdown_s)
+    if ended := {outcome.vm for outcome in outcomes if has_ended(outcome)}:
+        with suppress(Gone):
+            await amend(
+                luc.calls, ve.name, partial(_off, luc, ended), f"{ve.name}: done on its hosts, but ", AGAIN
+            )
+    saved_often = {vm.id: vm for vm in ve.vms if every_s(vm.durability)}
+    for outcome in (each for each in outcomes if each.ok and each.node and each.vm in saved_often):
+        names = tuple(volumes_of([saved_often[outcome.vm]]))
+        luc.world.send(address(outcome.node, KEEPER), CheckVolumes(0, names, store=names))
+    fresh, note = {vm.id for vm in ve.vms if vm.fresh}, 'its disk is deleted, as its file says disk = "fresh"'
+    return tuple(
+        replace(o, note=f"{o.note}; {note}".removeprefix("; ")) if o.ok and o.vm in fresh else o
+        for o in outcomes
+    )
+
+
+def _off(luc: Luc, ended: set[str], ve: VirtualEnvironment) -> VirtualEnvironment:
+    """Mark VMs as off in the record. When the last one is off, the VE is stopped."""
+    off = tuple(vm.id for vm in ve.vms if vm.id in ended or vm.id in ve.off)
+    ve = replace(ve, off=off, stopping=tuple(vm for vm in ve.stopping if vm not in ended))
+    if (
+        len(off) < len(ve.vms)
+        or ve.state is VeState.TERMINATED
+        or (ve.state is VeState.STOPPED and ve.settled)
+    ):
+        return ve
+    luc.world.emit(
+        EventKind.VE_STOPPED,
+        ve.name,
+        "after stop" if ve.state is VeState.STOPPED else "its last VM was stopped",
+    )
+    return replace(ve, state=VeState.STOPPED, settled=True, sleep=0)
+
+
+def _kept_volumes(vms: Collection[VmSpec]) -> dict[str, str]:
+    """The volumes that outlast these VMs, each with its VM."""
+    return {name: vm.id for vm in vms for name in volumes_of([vm]) if name != vm.id or not vm.fresh}
+
+
+async def whereabouts(luc: Luc, vms: Collection[VmSpec]) -> dict[str, str]:
+    """Have the hosts record that these VMs have ended. Returns by VM where its disks lie, unless stored."""
+    owners, hosts = _kept_volumes(vms), dict[str, list[str]]()
+    with suppress(LucError):  # the VMs are off all the same
+        lineages = await read_named(luc.calls, owners)
+        await check(luc.calls, lineages.values(), luc.gone)
+        for name, lineage in lineages.items():
+            hosts.setdefault(owners[name], []).extend(lineage.current.hosts[-1:] if lineage.current else ())
+    return {
+        vm: f"its {'disks stay' if len(mine) > 1 else 'disk stays'} on {listed(sorted({*mine}))}"
+        for vm, mine in hosts.items()
+        if mine
+    }
+
+
+async def unstored(luc: Luc, vms: Collection[VmSpec]) -> dict[str, str]:
+    """Have the volumes of ended VMs brought to the store. Returns by VM why some are not there."""
+    owners = _kept_volumes(vms)
+
+    def tell(name: str, progress: str) -> None:
+        luc.world.emit(EventKind.VM_PROGRESS, owners[name], progress)
+
+    obstacles = await wait_stored(luc.calls, owners, tell, luc.gone)
+    return {
+        owners[name]: f"{each.text}; {listed(each.hosts)} stores it as soon as it can"
+        for name, each in obstacles.items()
+    }

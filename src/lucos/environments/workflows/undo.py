@@ -1,0 +1,146 @@
+"""`luc undo`: takes back the last `luc rm` or `luc restore` of a VE.
+
+The volumes come back first, then the VE's record, with all of its VMs off. So an interrupted command starts
+no VM with the wrong disk, and can be repeated.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from msgspec.structs import replace
+
+from lucos.environments.addresses.ve_networks import check_range
+from lucos.environments.context import Luc
+from lucos.environments.machine_state import cold
+from lucos.environments.messages import Surveyed, SwitchVe, UndoVe
+from lucos.environments.name_lookup import check_still, find_ve, ve_of
+from lucos.environments.ownership import owned_as
+from lucos.environments.records.disk_claims import DiskRecord, let_go, read_disks
+from lucos.environments.records.undo_log import Undo, drop_undo, read_undos, unpark_checkpoints
+from lucos.environments.records.ves import amend, create, overwrite
+from lucos.environments.workflows.disks.set_aside import bring_back, delete_volumes, fetch
+from lucos.environments.workflows.remove import retire
+from lucos.environments.workflows.start import reserve
+from lucos.environments.workflows.suspend_resume import switch
+from lucos.environments.workflows.terminate import check_ended, has_ended, stop_vms
+from lucos.errors import OperationFailed, Refused, UnknownObject
+from lucos.model import Kill, Outcome, VeState, VirtualEnvironment, VmSpec, VmState
+from lucos.model.events import EventKind
+from lucos.model.vm.data_disk import OF_DISK
+from lucos.plain import listed
+from lucos.volumes.lineage import Volume, Why, said
+from lucos.volumes.records import read_named
+
+_BY_HAND = "luc disk ls --set-aside lists its disks, and luc disk recover brings one back"
+
+
+async def undo_command(luc: Luc, request: UndoVe) -> tuple[Outcome, ...]:
+    name = ve_of(request.ve)
+    async with luc.lock(name):
+        survey = await luc.survey()
+        now = find_ve(survey, name)
+        key, undo, volumes = await _last(luc, name, now)
+        disks = await read_disks(luc)
+        ve, back = _as_it_was(undo, now, disks)
+        await _check(luc, survey, undo, now, disks, volumes)
+        await check_range(luc, survey, ve)
+        await fetch(luc, volumes)
+        if now and undo.command is Why.RESTORE:
+            await _switch_off(luc, survey, now)
+            await retire(luc, sorted({vm.id for vm in now.vms} - {vm.id for vm in ve.vms}), Why.REPLACED)
+        for volume_name, volume in volumes.items():
+            await bring_back(luc, volume_name, volume.id, replaces=undo.command is Why.RESTORE)
+        await unpark_checkpoints(luc.calls, key)
+        await (overwrite if now else create)(luc.calls, ve)
+        await drop_undo(luc.calls, key)
+        await delete_volumes(luc, {n: [volume.id] for n, volume in volumes.items()}, spare=True)
+        await reserve(luc, ve, now)
+        await let_go(luc, name, ve.vms)
+        luc.world.emit(EventKind.VE_UNDONE, name, f"luc {undo.command} is taken back")
+    ran = () if undo.ve.state is VeState.STOPPED else tuple(vm for vm in back if vm not in undo.ve.off)
+    started = await switch(luc, SwitchVe(0, name, "start", ran)) if ran else ()
+    return (*started, *(Outcome(vm, True, VmState.READY) for vm in back if vm not in ran))
+
+
+async def _last(luc: Luc, name: str, now: VirtualEnvironment | None) -> tuple[str, Undo, dict[str, Volume]]:
+    """The last command that changed anything, with the volumes that it set aside."""
+    if now and (now.state in (VeState.TERMINATED, VeState.RESTORING) or now.deleting):
+        raise Refused(
+            f"the last command on {name} has not ended yet", hint="luc events says what it waits for"
+        )
+    undos = await read_undos(luc.calls, name)
+    for key, undo in reversed(undos.items()):
+        lineages = await read_named(luc.calls, undo.volumes)
+        volumes = {n: volume for n, each in lineages.items() for volume in each.aside if volume.undo == key}
+        untouched = now and {vm.id for vm in now.vms} >= {vm.id for vm in undo.ve.vms}
+        if volumes or not untouched:
+            return key, undo, volumes
+        await drop_undo(luc.calls, key)
+        if len(undos) > 1:
+            why = f"the last luc {undo.command} of {name} has left nothing to take back"
+            raise Refused(why, hint=f"luc undo {name} once more takes back the command before it")
+    raise UnknownObject(f"{name} has no luc rm or luc restore to take back", hint=_BY_HAND)
+
+
+def _as_it_was(
+    undo: Undo, now: VirtualEnvironment | None, disks: Mapping[str, DiskRecord]
+) -> tuple[VirtualEnvironment, list[str]]:
+    """The VE's record after the undo, and the VMs that come back. They are off in it."""
+    was = undo.ve
+
+    def fitted(vm: VmSpec) -> VmSpec:
+        """Without the data disks that were deleted since, or that others have."""
+        mine = (disks[d.name] for d in vm.disks if d.name in disks)
+        free = (
+            each.disk for each in mine if each.vm in ("", vm.id) or (whole and ve_of(each.vm) == was.name)
+        )
+        return replace(cold(vm), disks=tuple(free))
+
+    whole = undo.command is Why.RESTORE
+    back = tuple(
+        fitted(vm) for vm in was.vms if (vm.id in undo.volumes or whole) and vm.id not in was.leaving
+    )
+    ids = [vm.id for vm in back]
+    if now and not whole:
+        return replace(now, vms=(*now.vms, *back), off=(*now.off, *ids)), ids
+    ve = replace(was, vms=back, state=VeState.STOPPED, settled=True, off=tuple(ids), sleep=0)
+    return owned_as(now, replace(ve, stopping=(), deleting=(), leaving=())), ids
+
+
+async def _check(
+    luc: Luc,
+    survey: Surveyed,
+    undo: Undo,
+    now: VirtualEnvironment | None,
+    disks: Mapping[str, DiskRecord],
+    volumes: Mapping[str, Volume],
+) -> None:
+    name = undo.ve.name
+    for volume_name, volume in volumes.items():
+        if volume.removed:
+            hosts = listed(volume.removed)
+            why = f"the newest data of {said(volume_name)} is on {hosts}, which was removed"
+            raise Refused(why, hint=f"let {hosts} join again; for older data, {_BY_HAND}")
+    if undo.command is Why.RM and now:
+        again = {vm.id for vm in now.vms} & {*undo.volumes} or len(undo.volumes) == len(undo.ve.vms)
+        if again or now.source != undo.ve.source or now.state not in (VeState.RUNNING, VeState.STOPPED):
+            raise Refused(f"{name} was changed or started again since luc rm", hint=_BY_HAND)
+    if undo.command is Why.RESTORE:
+        for disk in (n.removesuffix(OF_DISK) for n in volumes if n.endswith(OF_DISK)):
+            if disk not in disks or ve_of(disks[disk].vm) not in ("", name):
+                raise Refused(f"the disk {disk} was deleted, or another VE has it", hint=_BY_HAND)
+        check_still(survey, name)
+        if now:
+            await check_ended(luc, survey, now, [vm.id for vm in now.vms], f"luc undo {name}")
+
+
+async def _switch_off(luc: Luc, survey: Surveyed, ve: VirtualEnvironment) -> None:
+    await amend(luc.calls, ve.name, lambda record: replace(record, state=VeState.STOPPED, settled=False))
+    for outcome in await stop_vms(
+        luc, survey, ve, [vm.id for vm in ve.vms], Kill, "its restore is taken back"
+    ):
+        if not has_ended(outcome):
+            raise OperationFailed(
+                f"{outcome.vm}: {outcome.error}", hint=f"luc undo {ve.name} goes on from here"
+            )

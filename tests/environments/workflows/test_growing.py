@@ -1,0 +1,67 @@
+"""A VM gets more CPUs, more memory and other limits while it runs."""
+
+from __future__ import annotations
+
+import pytest
+from test_change_ve import actions, applied, crowded, plan
+from ve_stories import Story
+
+from lucos.environments.vefile.reader import parse_ve
+from lucos.errors import InputError
+from lucos.model.vm.limits import Limits
+
+FILE = """
+[ve]
+name = "shop"
+image = "mini"
+
+[[vm]]
+name = "db"
+cpu = 1
+memory_mib = 256
+cpu_max = 2
+memory_max_mib = 896
+"""
+
+
+def test_a_neighbour_makes_room_for_a_vm_that_grows(story: Story) -> None:
+    crowded(story)
+    applied(story, parse_ve(FILE))
+    larger = FILE.replace("256", "768").replace("cpu = 1", "cpu = 2") + "limits = { disk_iops = 50 }"
+    proposal = applied(story, parse_ve(larger))
+    assert actions(proposal) == ["Migrate"]
+    assert proposal.settings == (
+        "cpu of shop.db: 1 -> 2",
+        "memory_mib of shop.db: 256 -> 768",
+        "limits of shop.db: none -> disk_iops = 50",
+    )
+    (alone,) = story.luc.fleet.sample(story.where("shop.db"))
+    assert (alone.spec.cpu, alone.spec.memory_mib, alone.spec.limits) == (2, 768, Limits(disk_iops=50))
+    assert not applied(story, parse_ve(larger)).settings
+
+
+def test_what_needs_a_restart_is_refused_with_the_reason(story: Story) -> None:
+    applied(story, parse_ve(FILE))
+    for text, said in {
+        FILE.replace("256", "128"): "a running VM cannot shrink",
+        FILE.replace("256", "300"): "grows in steps of 128 MiB",
+        FILE.replace("256", "1024").replace("896", "1024"): "it started with memory_max_mib 896",
+        FILE.replace("896", "1024"): "runs with memory_max_mib 896, and the file says 1024",
+        FILE + "[[vm.card]]": "runs with the cards [], and the file says [no LAN]",
+    }.items():
+        refused = plan(story, parse_ve(text))
+        assert said in f"{refused.error} {refused.hint}"
+        assert "luc stop shop.db" in refused.hint
+
+
+@pytest.mark.parametrize(
+    ("text", "said"),
+    [
+        (FILE.replace("cpu = 1", "cpu = 3"), "8:1: cpu 3 is more than cpu_max 2"),
+        (FILE + "limits = { iops = 5 }", "12:1: .* has no field iops"),
+        (FILE + "[vm.limits]\ncpu_shares = 0", "13:1: .*cpu_shares"),
+    ],
+)
+def test_errors_are_at_their_lines(text: str, said: str) -> None:
+    with pytest.raises(InputError, match=said):
+        parse_ve(text, file="shop.luc")
