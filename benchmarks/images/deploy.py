@@ -17,7 +17,7 @@ from rich.table import Table
 from lucos.images.blobs import Blobs
 from lucos.images.mirrors import Mirror
 from lucos.images.peers import Peer, Peers
-from lucos.images.serving.chunkserver import ChunkServer, store_handlers
+from lucos.images.service.store.chunk_server import ChunkServer, store_handlers
 from lucos.images.stores import FileStore
 from lucos.images.stores.remote import RemoteStore
 

@@ -34,11 +34,11 @@ from lucos.errors import Refused
 from lucos.hypervisors.disks import Disks
 from lucos.images.mirrors.base import FILE as MIRROR_STATE
 from lucos.images.peers import Peer
-from lucos.images.serving import control, protocol
-from lucos.images.serving.replication import REPLICAS
-from lucos.images.serving.service import ServiceSettings
-from lucos.images.serving.upkeep import LOOK_S
-from lucos.images.stores.opening import SHARED
+from lucos.images.service import control, protocol
+from lucos.images.service.daemon import ServiceSettings
+from lucos.images.service.replication.roles import REPLICAS
+from lucos.images.service.store.upkeep import LOOK_S
+from lucos.images.stores.addresses import SHARED
 from lucos.images.stores.wire import Certificates
 from lucos.lab.processes import wait_until
 from lucos.model.vm.durability import HOST, REPLICATED

@@ -11,7 +11,7 @@ from benchmarks.images.store import MIB, compare, random_chunks, store
 from rich.console import Console
 
 from lucos.images.blobs import CHUNK_BYTES, Blobs
-from lucos.images.serving.fuse import mount
+from lucos.images.fuse.filesystem import mount
 from lucos.images.stores import FileStore
 
 SIZE_BYTES = 256 * MIB

@@ -26,8 +26,8 @@ from rich.table import Table
 
 from lucos.images.blobs import CHUNK_BYTES, Blobs
 from lucos.images.mirrors import Mirror, MirrorSettings
-from lucos.images.serving.nbd import Export, NbdServer
-from lucos.images.serving.plainfile import PlainFile
+from lucos.images.service.nbd.plain_file import PlainFile
+from lucos.images.service.nbd.server import Export, NbdServer
 from lucos.images.stores import FileStore
 
 SIZE_BYTES = 512 * MIB

@@ -15,7 +15,7 @@ from rich.console import Console
 from rich.table import Table
 
 from lucos.agent.security import create_authority, issue_certificate
-from lucos.images.serving.streams import relay
+from lucos.images.service.streams import relay
 from lucos.images.stores.wire import Certificates
 
 MEMORY_MIB = 2048

@@ -19,9 +19,9 @@ from rich.table import Table
 
 from lucos.images.blobs import CHUNK_BYTES, Blobs, ChunkRef
 from lucos.images.blobs.catalogue import Catalogue
-from lucos.images.blobs.collect import collect
-from lucos.images.blobs.repair import repair
-from lucos.images.blobs.verify import verify
+from lucos.images.blobs.maintenance.garbage_collection import collect
+from lucos.images.blobs.maintenance.repair import repair
+from lucos.images.blobs.maintenance.verify import verify
 from lucos.images.stores import Entry, FileStore, NoObject
 
 STEP = 65_536

@@ -18,11 +18,11 @@ from rich.table import Table
 
 from lucos.images.blobs import CHUNK_BYTES, Blobs, Version
 from lucos.images.blobs.catalogue import Catalogue
-from lucos.images.blobs.collect import collect
+from lucos.images.blobs.maintenance.garbage_collection import collect
 from lucos.images.blobs.tree import FANOUT
-from lucos.images.serving.lives import Lives
-from lucos.images.serving.saving import Saving
-from lucos.images.serving.vmimages import VmImages
+from lucos.images.service.disks.commits import Committer
+from lucos.images.service.disks.generations import Generations
+from lucos.images.service.disks.vm_images import VmImages
 from lucos.images.stores.base import Data, Entry, NoObject, RecordLister
 
 SMALL = 4096
@@ -117,7 +117,7 @@ class Disk:
         self._saves, self._keep = saves, keep
         self.registry, self.store = Store("registry"), Store("store")
         self.blobs = Blobs([self.store], records=self.registry)
-        self._images = VmImages(self.blobs, Lives(self.blobs))
+        self._images = VmImages(self.blobs, Generations(self.blobs))
         self._random, self._values, self._days = Random(1), count(1), count(1)
         self._now: dict[int, int] = {}
         self.kept: dict[int, dict[int, int]] = {}
@@ -140,7 +140,7 @@ class Disk:
 
     def live(self, *, measure: bool) -> Day | None:
         """One day."""
-        marks, saving = [self.registry.requests], Saving(self._images, self.blobs)
+        marks, saving = [self.registry.requests], Committer(self._images, self.blobs)
         for _ in range(self._saves):
             saving.save(self, VM)  # type: ignore[arg-type]
         marks.append(self.registry.requests)

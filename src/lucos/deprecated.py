@@ -15,6 +15,7 @@ MOVED: dict[str, tuple[str, ...]] = {
     "lucos.agent.client": ("lucos.api.client",),
     "lucos.agent.protocol": ("lucos.api.answers", "lucos.api.protocol"),
     "lucos.agent.requests": ("lucos.api.requests", "lucos.api.protocol"),
+    "lucos.images.serving.nbd": ("lucos.images.service.nbd.server",),
     "lucos.placement.checker": ("lucos.placement.verification.checker",),
     "lucos.placement.exact": ("lucos.placement.solver.exact",),
     "lucos.placement.judging.checker": ("lucos.placement.verification.checker",),

@@ -10,7 +10,7 @@ import pytest
 from lucos.agent.media import warn_of_firmware, with_memory
 from lucos.cli.render import working
 from lucos.environments.vefile.reader import parse_ve
-from lucos.images.booting import BOTH
+from lucos.images.boot_detection import BOTH
 from lucos.model import Event, Hardware, VmSpec
 
 ABOUT = {"mbr": {"firmware": "bios"}, "efi": {"firmware": "uefi"}, "both": {"firmware": "bios", **BOTH}}

@@ -24,13 +24,13 @@ from lucos.agent.config import AgentConfig, Identity, Images, RegistryConfig, du
 from lucos.api.answers import CheckpointRow
 from lucos.cli import image_client, images
 from lucos.errors import Refused
+from lucos.images.fuse.shared_mirrors import SharedMirrors
 from lucos.images.library import Library
 from lucos.images.mirrors.pins import renew_pins
-from lucos.images.serving.chunkserver import ChunkServer, store_handlers
-from lucos.images.serving.lives import Lives
-from lucos.images.serving.sharing import SharedMirrors
+from lucos.images.service.disks.generations import Generations
+from lucos.images.service.store.chunk_server import ChunkServer, store_handlers
 from lucos.images.stores import FileStore
-from support.serving import serving
+from support.images.image_server import serving
 
 Luc = Callable[..., Any]
 MIB = 1024 * 1024
@@ -204,11 +204,11 @@ def test_an_image_gets_a_new_release_and_goes_back(luc: Luc, web: str, disk: Pat
 def test_no_running_vm_is_parted_from_its_disk(luc: Luc, disk: Path, tmp_path: Path) -> None:
     said(luc("image", "import", disk, "--name", "shop.web1"))
     with closing(Library(tmp_path / "state")) as images:
-        Lives(images.blobs).begin("shop.web1", "disk")
+        Generations(images.blobs).begin("shop.web1", "disk")
     for command in (("import", disk, "--name", "shop.web1", "--as-version"), ("revert", "shop.web1@1", "-y")):
         assert "shop.web1 is the disk of a VM, and its latest" in refused(luc("image", *command), 5)
     with closing(Library(tmp_path / "state")) as images:
-        Lives(images.blobs).end("shop.web1", "disk")
+        Generations(images.blobs).end("shop.web1", "disk")
     assert "shop.web1@2" in said(luc("image", "import", disk, "--name", "shop.web1", "--as-version"))
 
 
@@ -391,7 +391,7 @@ def test_the_image_of_a_vm_is_brought_up_to_date_before_it_is_read(
     monkeypatch.delenv("LUC_STATE")
     monkeypatch.setattr(image_client, "CONFIG", tmp_path / "h1.toml")
     with opened() as library:
-        Lives(library.blobs).begin("shop.db", "disk")
+        Generations(library.blobs).begin("shop.db", "disk")
     agent.answers["store"] = Refused("the disk of shop.db is on h2, which does not answer")
     for command in (("export", "shop.db", tmp_path / "db.raw"), ("clone", "shop.db", "copy")):
         assert "is on h2" in refused(luc("image", *command), 5)
@@ -400,7 +400,7 @@ def test_the_image_of_a_vm_is_brought_up_to_date_before_it_is_read(
     agent.answers["store"] = None
     assert "as it was last stored" in luc("image", "clone", "shop.db", "running").err
     with opened() as library:
-        Lives(library.blobs).end("shop.db", "disk")
+        Generations(library.blobs).end("shop.db", "disk")
     said(luc("image", "clone", "shop.db", "stopped"))
     assert [request.image for request in agent.requests] == ["shop.db"] * 5
 

@@ -19,7 +19,7 @@ from lucos.cli import image_client
 from lucos.errors import InputError, OperationFailed, UnknownObject
 from lucos.images import operations
 from lucos.images.library import Library
-from lucos.images.serving.lives import Lives
+from lucos.images.service.disks.generations import Generations
 from lucos.resources.schedulers.strategies import SchedulerSettings
 from support.simulated_agent import SimulatedAgent
 
@@ -52,7 +52,7 @@ def test_a_disk_goes_through_the_agent_with_its_holes(client: Client, luc: Luc, 
     )
     with closing(Library(tmp_path / "state")) as images:
         assert images.catalogue.get("shop.db").owner == user_name(os.geteuid())
-        Lives(images.blobs).begin("shop.db", "disk")
+        Generations(images.blobs).begin("shop.db", "disk")
     ran = luc("image", "export", "shop.db", copy)
     assert (ran.code, "as it was last stored" in ran.err) == (0, True)
     with copy.open("rb") as file:

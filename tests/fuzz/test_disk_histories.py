@@ -15,11 +15,11 @@ from tempfile import TemporaryDirectory
 import pytest
 from seeded import seeded
 
-from support.disk_history import History
-from support.disk_hosts import VmHistory
+from support.images.disk_history import History
+from support.images.disk_hosts import VmHistory
 
 MEMORY = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
-"""Where files cost the least; `support.medium` decides what becomes of them."""
+"""Where files cost the least; `support.images.medium` decides what becomes of them."""
 
 
 @partial(seeded, quick_cases=1000)

@@ -13,7 +13,7 @@ import pytest
 
 from lucos.hypervisors import accel
 from lucos.hypervisors.accel import Verdict, decide
-from lucos.images.serving.access import QemuUser
+from lucos.images.service.qemu_user import QemuUser
 
 ME = QemuUser(os.geteuid(), os.getegid())
 

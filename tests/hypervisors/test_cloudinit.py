@@ -9,7 +9,7 @@ import yaml
 
 from lucos.hypervisors.cloudinit import seed_files
 from lucos.hypervisors.hostkeys import host_key
-from lucos.images.serving.seeds import seed_disk
+from lucos.images.service.disks.cloud_init_seeds import seed_disk
 from lucos.model import CloudInit, Interface, LanLink, Row, VmSpec
 
 KEY = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIB anna@home"

@@ -12,8 +12,8 @@ from lucos.actors.ports import DISK_FAILED, DISK_RECOVERED, DISK_TROUBLE, VmSamp
 from lucos.errors import Unreachable
 from lucos.hypervisors import disk_pauses
 from lucos.hypervisors.disk_pauses import CALM_S, CALM_UNSEEN_S, DiskPauses, Health, ask_health
-from lucos.images.serving import control, protocol
-from lucos.images.serving.faults import ExportHealth, Fault
+from lucos.images.service import control, protocol
+from lucos.images.service.nbd.faults import ExportHealth, Fault
 from lucos.model import DataDisk, VmSpec, VmState
 
 SPEC = VmSpec("shop.db", "shop", "mini", disks=(DataDisk("data", 1, life="life"),))

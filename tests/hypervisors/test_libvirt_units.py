@@ -21,7 +21,7 @@ from lucos.hypervisors.events import Changes
 from lucos.hypervisors.guest_channel import ask_guest
 from lucos.hypervisors.specs import Specs
 from lucos.hypervisors.statistics import memory_used_mib, parse_schedstat, run_delay_s, state_of
-from lucos.images.serving.access import QemuUser
+from lucos.images.service.qemu_user import QemuUser
 from lucos.model import CloudInit, Constraint, VmSpec, VmState, to_json
 
 SPEC = VmSpec(

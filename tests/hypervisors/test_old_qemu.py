@@ -8,7 +8,7 @@ import pytest
 
 from lucos.errors import Refused
 from lucos.hypervisors.domains import Domains
-from lucos.images.serving.tunnel import Way
+from lucos.images.service.migration.tunnel import Way
 
 WAY = Way("/run/luc/leaving/1", "/run/libvirt/luc/1.tunnelmigrate.dest.ve.vm")
 

@@ -13,7 +13,7 @@ from lucos.actors import Message, UnderWay
 from lucos.actors.keeping import Attachment, CloseDisk, DiskStored, ListDisks, LocalDisk, StoreDisk
 from lucos.hypervisors.disks import Disks
 from lucos.hypervisors.storage import Storage
-from lucos.images.serving.locks import UPLOADS_MAX
+from lucos.images.service.disks.locks import UPLOADS_MAX
 from lucos.model import VmSpec
 
 

@@ -8,7 +8,7 @@ import subprocess
 import tarfile
 from pathlib import Path
 
-from lucos.images.formats import importing
+from lucos.images.formats import reader
 
 CHUNK_BYTES = 256 * 1024
 DISK_BYTES = 64 * 1024 * 1024 + 512
@@ -29,7 +29,7 @@ def make_raw(path: Path) -> None:
             file.write(os.urandom(size_bytes))
 
 
-def write_out(disk: importing.DiskFile, copy: Path) -> None:
+def write_out(disk: reader.DiskFile, copy: Path) -> None:
     told: list[int] = []
     indexes = []
     with copy.open("wb") as file:
@@ -45,7 +45,7 @@ def write_out(disk: importing.DiskFile, copy: Path) -> None:
 
 def is_read(path: Path, raw: Path) -> bool:
     """Whether the disk in a file is that of `raw`."""
-    (disk,) = importing.open_disks(path)
+    (disk,) = reader.open_disks(path)
     copy = path.with_name("copy")
     write_out(disk, copy)
     return "identical" in qemu_img("compare", "-f", "raw", "-F", "raw", raw, copy)

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from lucos.images.mini import READY
-from support.serving import serving
+from support.images.image_server import serving
 
 pytestmark = pytest.mark.lab
 

@@ -18,10 +18,10 @@ import pytest
 
 from lucos.errors import InputError, Refused
 from lucos.images.blobs import Blobs
-from lucos.images.serving import fuse, ioctls
-from lucos.images.serving.plainfile import fallocate
+from lucos.images.fuse import filesystem, ioctls
+from lucos.images.service.nbd.plain_file import fallocate
 from lucos.images.stores.files import FileStore
-from support import fuse_mount
+from support.images import fuse_mount
 
 pytestmark = pytest.mark.lab
 
@@ -175,8 +175,8 @@ def test_a_disk_has_its_size_and_gives_room_back(images: Images) -> None:
         expected = bytearray(file.read_bytes())
         with file.open("r+b", buffering=0) as opened:
             fd = opened.fileno()
-            fallocate(fd, fuse.KEEP_SIZE | fuse.PUNCH_HOLE, MIB, 2 * MIB + 10)
-            fallocate(fd, fuse.ZERO_RANGE, 4 * MIB, 100)
+            fallocate(fd, filesystem.KEEP_SIZE | filesystem.PUNCH_HOLE, MIB, 2 * MIB + 10)
+            fallocate(fd, filesystem.ZERO_RANGE, 4 * MIB, 100)
             expected[MIB : 3 * MIB + 10] = bytes(2 * MIB + 10)
             expected[4 * MIB : 4 * MIB + 100] = bytes(100)
             assert os.lseek(fd, 0, os.SEEK_HOLE) == MIB
@@ -217,4 +217,4 @@ def test_what_was_written_outlives_the_process(images: Images) -> None:
 def test_what_cannot_be_mounted(images: Images) -> None:
     for folder in (images.source, images.root / "nothing"):
         with pytest.raises(InputError, match=folder.name):
-            fuse.mount(folder, images.blobs, {}, images.root / "mirrors")
+            filesystem.mount(folder, images.blobs, {}, images.root / "mirrors")

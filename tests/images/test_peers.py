@@ -20,9 +20,9 @@ from lucos.images.peers import PeerSettings
 from lucos.images.peers.messages import Ask, News, Read
 from lucos.images.peers.presence import Held
 from lucos.images.peers.uploads import Uploads
-from lucos.images.serving.chunkserver import Handler
+from lucos.images.service.store.chunk_server import Handler
 from lucos.images.stores.wire import Answer, Certificates, Connection, Frame, Op
-from support.sharing import Site
+from support.images.peers import Site
 
 CHUNKS, CHUNK_BYTES = 24, 16 * 1024
 DATA = random.Random(1).randbytes(CHUNKS * CHUNK_BYTES - 1000)

@@ -7,10 +7,10 @@ from xml.etree.ElementTree import fromstring
 import pytest
 
 from lucos.environments.vefile.reader import parse_ve
-from lucos.images.machines.converting import convert
-from lucos.images.machines.domain import read_domain
-from lucos.images.machines.envelope import read_envelope
+from lucos.images.machines.converter import convert
+from lucos.images.machines.libvirt_xml import read_domain
 from lucos.images.machines.machine import Disk, Machine
+from lucos.images.machines.ovf import read_envelope
 from lucos.images.machines.proxmox import read_proxmox
 from lucos.images.machines.vmx import read_vmx
 

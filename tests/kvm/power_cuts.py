@@ -20,11 +20,11 @@ from whole_server import NETWORK, PATIENCE_S, Rack, Server
 
 from lucos.actors.keeping import ImageTask, LocalDisk, Verb
 from lucos.images.peers import Peer
-from lucos.images.serving import control, protocol
-from lucos.images.serving import nbdwire as wire
-from lucos.images.serving.service import ServiceSettings
+from lucos.images.service import control, protocol
+from lucos.images.service.daemon import ServiceSettings
+from lucos.images.service.nbd import protocol as wire
 from lucos.lab.processes import wait_until
-from support.nbd_client import Client
+from support.images.nbd_client import Client
 
 VOLUME, PORT = "orders+disk", 7000
 STORE = f"luc://{NETWORK}.254:{PORT}"

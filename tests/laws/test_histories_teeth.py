@@ -18,14 +18,16 @@ from lucos.environments.records import checkpoints
 from lucos.environments.workflows import checkpoint, remove, terminate
 from lucos.environments.workflows.disks.expiry import Expiry
 from lucos.hypervisors.simulated_store import Store
-from lucos.images.blobs import Blobs, collect, pins
+from lucos.images.blobs import Blobs, pins
+from lucos.images.blobs.maintenance import garbage_collection
 from lucos.images.blobs.versions import Versions
 from lucos.images.library import Library
-from lucos.images.serving import upkeep
+from lucos.images.service.store import upkeep
 from lucos.simulator.laws import LawBroken
 from lucos.volumes import reports, transfers
 from lucos.volumes.acquisition import Acquisition
-from support import store_history, volume_history
+from support import volume_history
+from support.images import store_history
 
 SEEDS_MAX = 500
 Change = tuple[Callable[..., Any], str, str]
@@ -164,7 +166,7 @@ FAULTS = {
     ),
     "checkpoints start no collection": in_store("by itself", 2, Blobs.drop, "self.freed()", "pass"),
     "a collection that failed blocks later ones": in_store(
-        "is collecting", 0, collect.clear_dead, "if not record.done and", "if False and"
+        "is collecting", 0, garbage_collection.clear_dead, "if not record.done and", "if False and"
     ),
 }
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from support.store_history import lived
+from support.images.store_history import lived
 
 
 def test_the_store_keeps_what_it_promised_and_ends_empty(store_history_seed: int) -> None:

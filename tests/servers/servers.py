@@ -15,7 +15,7 @@ from lucos.api import requests
 from lucos.api.answers import VmRow
 from lucos.api.client import Client
 from lucos.errors import LucError
-from lucos.images.formats.exporting import export_disk
+from lucos.images.formats.writer import export_disk
 from lucos.images.library import Library
 from lucos.images.mini import install_mini
 from lucos.lab.campaign.observer import Observer

@@ -11,7 +11,8 @@ from lucos.actors.real.etcd import registry
 from lucos.api import protocol
 from lucos.environments.vefile import cloud_init, reader
 from lucos.environments.vefile.reader import parse_ve
-from lucos.images.formats import importing, ova
+from lucos.images.formats import ova
+from lucos.images.formats import reader as importing
 from lucos.model.ve import vjob
 from lucos.placement.interchange import json_reader
 from lucos.plasma import compiler, modules, syntax, values

@@ -23,9 +23,9 @@ from lucos.errors import LucError, OperationFailed, Unreachable
 from lucos.hypervisors.settings import libvirtd_sockets
 from lucos.images.library import Library
 from lucos.images.peers import Peer
-from lucos.images.serving import control, protocol
-from lucos.images.serving.service import ServiceSettings, announce
-from lucos.images.stores.opening import SHARED
+from lucos.images.service import control, protocol
+from lucos.images.service.daemon import ServiceSettings, announce
+from lucos.images.stores.addresses import SHARED
 from lucos.images.stores.registry import ANSWER_S
 from lucos.images.stores.wire import Certificates
 from lucos.overlay import Member, distance_s

@@ -24,7 +24,7 @@ from lucos.agent.disks import member_names, open_images
 from lucos.api import requests
 from lucos.api.diskstream import DiskStream, IncomingDisk
 from lucos.errors import LucError, OperationFailed
-from lucos.images.formats.exporting import blocks_of
+from lucos.images.formats.writer import blocks_of
 from lucos.images.operations import ImageOperations, StreamedSource
 from lucos.jsonlines import LINE_BYTES_MAX, Failure, encode_line
 from lucos.model import Event

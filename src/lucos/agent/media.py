@@ -14,7 +14,7 @@ from lucos.agent.parts import Parts
 from lucos.environments.context import ACTION_TIMEOUT_S
 from lucos.environments.messages import ENVIRONMENTS, Managed, StoreImages
 from lucos.errors import InputError, UnknownObject
-from lucos.images.booting import CD, lacks_loader
+from lucos.images.boot_detection import CD, lacks_loader
 from lucos.model import Event, VmSpec
 from lucos.model.events import EventKind
 from lucos.model.vm.fields import SMALL_MIB

@@ -68,7 +68,7 @@ def serve(
 
 def _serve_nbd(images: Library, name: str, mirror: Mirror, address: str) -> None:
     from lucos.actors.process import asked_to_end
-    from lucos.images.serving.nbd import Export, NbdServer
+    from lucos.images.service.nbd.server import Export, NbdServer
 
     ended = asked_to_end()
     with (
@@ -81,7 +81,7 @@ def _serve_nbd(images: Library, name: str, mirror: Mirror, address: str) -> None
 
 def _serve_file(images: Library, name: str, mirror: Mirror, folder: Path) -> None:
     """The image's other versions are there too, to read."""
-    from lucos.images.serving.fuse import DISK, mount
+    from lucos.images.fuse.filesystem import DISK, mount
 
     image = images.catalogue.get(name.partition("@")[0])
     place = f"{image.name}/{name.partition('@')[2] or DISK}"

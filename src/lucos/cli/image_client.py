@@ -28,8 +28,8 @@ from lucos.plain import one_line
 
 if TYPE_CHECKING:
     from lucos.images.formats import DiskFile
-    from lucos.images.formats.exporting import Readable
     from lucos.images.formats.qemu import Progress
+    from lucos.images.formats.writer import Readable
     from lucos.images.library import Library
     from lucos.images.operations import ImageOperations
     from lucos.model import Event

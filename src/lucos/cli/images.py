@@ -144,7 +144,7 @@ def import_(
     Repeat the command to resume an interrupted download.
     """
     from lucos.images.formats import open_disks
-    from lucos.images.formats.fetching import name_in, opened
+    from lucos.images.formats.download import name_in, opened
 
     title = name_in(file)
     name, note = name or _name_of(Path(title)), f"from {title}"

@@ -60,8 +60,8 @@ def import_(
     Shut the VM down first. luc writes NAME.luc in this folder, and lists all that differs from the old VM.
     """
     from lucos.environments.vefile.reader import parse_ve
-    from lucos.images.machines.converting import convert
-    from lucos.images.machines.reading import description_at, read_machine
+    from lucos.images.machines.converter import convert
+    from lucos.images.machines.reader import description_at, read_machine
 
     file = description_at(file)
     machine = read_machine(file)
@@ -120,7 +120,7 @@ def _check_free(images: ImageClient, vm: VmSpec, target: Path) -> None:
 
 def _files(machine: Machine, file: Path, pairs: Sequence[str], yes: bool) -> dict[Path, str]:
     """The files with the VM's disks, each with its format if the description says raw."""
-    from lucos.images.machines.reading import find_disks, is_archive
+    from lucos.images.machines.reader import find_disks, is_archive
 
     if is_archive(file):
         if pairs:
@@ -143,7 +143,7 @@ def _files(machine: Machine, file: Path, pairs: Sequence[str], yes: bool) -> dic
 def _opened(file: Path, files: dict[Path, str], progress: Progress) -> list[DiskFile]:
     from lucos.images.formats import open_disks
     from lucos.images.formats.ova import verify_beside
-    from lucos.images.formats.probing import NeedsConverting
+    from lucos.images.formats.probe import NeedsConverting
 
     if file.suffix.lower() == ".ovf":
         verify_beside(file, progress)

@@ -16,7 +16,7 @@ import msgspec
 
 from lucos.actors.durable import write_durably
 from lucos.errors import EnvironmentMissing
-from lucos.images.serving.access import QemuUser
+from lucos.images.service.qemu_user import QemuUser
 
 QEMU = "qemu-system-x86_64"
 KVM_DEVICE = Path("/dev/kvm")

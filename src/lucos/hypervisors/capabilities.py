@@ -6,7 +6,7 @@ from hashlib import blake2b
 from xml.etree import ElementTree
 
 from lucos.errors import InputError
-from lucos.images.serving.access import QemuUser
+from lucos.images.service.qemu_user import QemuUser
 from lucos.model import Platform
 
 

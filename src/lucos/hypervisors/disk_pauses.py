@@ -19,8 +19,8 @@ from lucos.actors.ports import DISK_FAILED, DISK_RECOVERED, DISK_TROUBLE, Domain
 from lucos.errors import LucError, Unreachable
 from lucos.hypervisors.connection import libvirt
 from lucos.hypervisors.disks import names_of
-from lucos.images.serving import control, protocol
-from lucos.images.serving.faults import ExportHealth, Fault
+from lucos.images.service import control, protocol
+from lucos.images.service.nbd.faults import ExportHealth, Fault
 from lucos.model import VmSpec, VmState
 
 ANSWER_S = 3.0

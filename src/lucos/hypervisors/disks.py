@@ -15,9 +15,9 @@ from lucos.actors.keeping import Attachment, ImageTask, LocalDisk, StoredImage
 from lucos.actors.ports import LAST, LEFT
 from lucos.errors import LucError, Unreachable
 from lucos.hypervisors.pace import Step
-from lucos.images.serving import control, protocol
-from lucos.images.serving.folders import Label
-from lucos.images.serving.tunnel import Way
+from lucos.images.service import control, protocol
+from lucos.images.service.disks.folders import Label
+from lucos.images.service.migration.tunnel import Way
 from lucos.model import DataDisk, VmSpec
 from lucos.model.vm.durability import REPLICATED
 

@@ -31,7 +31,7 @@ from lucos.hypervisors.devices import (
 from lucos.hypervisors.links import bridge_of
 from lucos.hypervisors.sizing import sized
 from lucos.hypervisors.taps import lan_bridge, lan_tap, ve_tap
-from lucos.images.serving.seeds import SEED
+from lucos.images.service.disks.cloud_init_seeds import SEED
 from lucos.model import HOST_CPU, CloudInit, DataDisk, Hardware, VmSpec, from_json, to_json
 from lucos.model.names import NAME_MAX, host_name
 from lucos.model.vm.hardware import CD_EXPORT

@@ -32,7 +32,7 @@ from lucos.hypervisors.savefile import renew, snapshot_xml
 from lucos.hypervisors.settings import HypervisorSettings, uri_of_running
 from lucos.hypervisors.specs import Specs
 from lucos.hypervisors.statistics import kernel_mib, memory_used_mib, state_of
-from lucos.images.serving.tunnel import Way
+from lucos.images.service.migration.tunnel import Way
 from lucos.model import (
     Adopted,
     AnyAction,

@@ -84,7 +84,7 @@ from lucos.hypervisors.saving import Savings
 from lucos.hypervisors.screens import open_screen
 from lucos.hypervisors.settings import HypervisorSettings
 from lucos.hypervisors.storage import Storage
-from lucos.images.serving.access import QemuUser, admit
+from lucos.images.service.qemu_user import QemuUser, admit
 from lucos.model import Boot, Kill, Migrate, Pause, Platform, Resume, Shutdown, Suspend, Unpause
 from lucos.model.vm.workload import parse_workload
 

@@ -35,7 +35,7 @@ from lucos.hypervisors.disks import Disks, labels_of, names_of
 from lucos.hypervisors.domains import Domains, Machine
 from lucos.hypervisors.migration import Call
 from lucos.hypervisors.pace import report_pause_s
-from lucos.images.serving.locks import UPLOADS_MAX, size_class
+from lucos.images.service.disks.locks import UPLOADS_MAX, size_class
 
 _CALLS_MAX = 8
 """Of each kind, at the disk service at once."""

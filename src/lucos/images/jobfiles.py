@@ -12,7 +12,7 @@ from typing import IO
 
 from lucos.errors import InputError, Refused, UnknownObject
 from lucos.images.blobs import CHUNK_BYTES
-from lucos.images.blobs.collect import collect
+from lucos.images.blobs.maintenance.garbage_collection import collect
 from lucos.images.library import Library
 
 # An input is stored before its job is in the queue.

@@ -21,13 +21,13 @@ from lucos.actors.private import private_folder
 from lucos.errors import AlreadyExists, OperationFailed, Refused, UnknownObject, Unreachable
 from lucos.images.blobs import CHUNK_BYTES, Blobs, Snapshot, Version
 from lucos.images.blobs.catalogue import Catalogue, Named, Reference
-from lucos.images.blobs.collect import Collected, collect
-from lucos.images.booting import CD, examine
+from lucos.images.blobs.maintenance.garbage_collection import Collected, collect
+from lucos.images.boot_detection import CD, examine
 from lucos.images.formats.qemu import Progress
 from lucos.images.mirrors import Mirror
 from lucos.images.mirrors.base import FILE as MIRROR_STATE
-from lucos.images.serving import control
-from lucos.images.serving.lives import Lives
+from lucos.images.service import control
+from lucos.images.service.disks.generations import Generations
 from lucos.images.stores.files import FileStore
 from lucos.model.vm.data_disk import OF_DISK
 from lucos.model.vm.volume import OF_ASIDE
@@ -194,7 +194,7 @@ class Library:
     def _check_no_vm_has(self, name: str) -> None:
         """A new version would part the VM from its disk: what it writes could not be kept."""
         _check_not_aside(name)
-        if Lives(self.blobs).is_open(name):
+        if Generations(self.blobs).is_open(name):
             hint = f"luc stop {name} first; luc restore goes back to a checkpoint"
             raise Refused(f"{name} is the disk of a VM, and its latest data is on that VM's host", hint=hint)
 
@@ -300,7 +300,7 @@ class Library:
 
     def collect(self) -> Collected:
         """Give back the room of what no image needs, and of what was fetched of fixed versions and files."""
-        from lucos.images.formats.fetching import forget_fetched  # what speaks HTTP takes some room
+        from lucos.images.formats.download import forget_fetched  # what speaks HTTP takes some room
 
         forget_fetched(self.downloads_dir)
         fetched = [self._disks_dir / disk for disk in self._disks() if "@" in disk]
@@ -338,7 +338,7 @@ class Library:
 
     def check_unused(self, image: Named) -> None:
         """Raise `Refused` if the image belongs to a volume."""
-        name, lives = image.name, Lives(self.blobs)
+        name, lives = image.name, Generations(self.blobs)
         if image.about.get("of") == "memory":
             name = name.rpartition("+memory")[0]
         _check_not_aside(name)

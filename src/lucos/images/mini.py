@@ -18,7 +18,7 @@ from blake3 import blake3
 from lucos.errors import EnvironmentMissing, InputError, OperationFailed, UnknownObject
 from lucos.images.blobs import Version
 from lucos.images.cpio import Cpio
-from lucos.images.formats.importing import DiskFile, open_disks
+from lucos.images.formats.reader import DiskFile, open_disks
 from lucos.images.library import Library
 from lucos.images.programs import run_program
 

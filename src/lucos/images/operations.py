@@ -21,13 +21,13 @@ from lucos.errors import InputError, LucError, Refused
 from lucos.images.blobs import Snapshot, Version
 from lucos.images.blobs.catalogue import Named
 from lucos.images.blobs.chunks import check_codec
+from lucos.images.blobs.maintenance.repair import repair
+from lucos.images.blobs.maintenance.space_usage import room_of
+from lucos.images.blobs.maintenance.verify import verify
 from lucos.images.blobs.pins import orphans
-from lucos.images.blobs.repair import repair
-from lucos.images.blobs.room import room_of
-from lucos.images.blobs.verify import verify
 from lucos.images.formats.qemu import Progress
 from lucos.images.library import Library, Source
-from lucos.images.serving.lives import Lives
+from lucos.images.service.disks.generations import Generations
 from lucos.model import Event
 from lucos.model.events import EventKind
 from lucos.model.tags import changed_tags, checked_tags, has_tags
@@ -69,7 +69,7 @@ class ImageOperations:
         """If it is the disk of a stopped VM, wait until the store has all that the VM wrote."""
         if not (self.images.blobs.node and may_be_volume(reference)):
             return
-        lives = Lives(self.images.blobs)
+        lives = Generations(self.images.blobs)
         try:
             Client().call(requests.Store(reference), on_event=self.emit, answer_timeout_s=STORE_SILENCE_S)
         except LucError as error:

@@ -30,7 +30,7 @@ from lucos.images.jobfiles import JobFiles
 from lucos.images.library import Library
 from lucos.images.mirrors import Mirror
 from lucos.images.mirrors.base import FILE as MIRROR_STATE
-from lucos.images.serving import control
+from lucos.images.service import control
 from lucos.lab import cgroups
 from lucos.lab.etcd import HEALTH_PORT, client_url, member_command
 from lucos.lab.network import connect_host, holder_pid

@@ -13,7 +13,7 @@ from lucos.agent.surroundings import Surroundings
 from lucos.api.answers import Finding, Status
 from lucos.environments.durability import has_kept_disks
 from lucos.errors import LucError
-from lucos.images.serving import control, protocol
+from lucos.images.service import control, protocol
 from lucos.model import VmSpec
 from lucos.model.vm.durability import REPLICATED
 from lucos.overlay.members import Status as MemberStatus

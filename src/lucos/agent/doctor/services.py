@@ -16,7 +16,7 @@ from lucos.api.answers import Finding, Status
 from lucos.api.client import Client
 from lucos.api.errors import read_ending
 from lucos.errors import Unreachable
-from lucos.images.serving import control
+from lucos.images.service import control
 from lucos.resources.messages import VmView
 
 ANSWER_S = 2.0

@@ -15,7 +15,7 @@ from lucos.agent.doctor.finding import error, ok, warning
 from lucos.api.answers import Finding
 from lucos.hypervisors.accel import KVM_DEVICE, QEMU, Verdict, decide
 from lucos.hypervisors.connection import LIBVIRT_MIN, dotted, libvirt
-from lucos.images.serving.access import QemuUser, known_user
+from lucos.images.service.qemu_user import QemuUser, known_user
 from lucos.images.uefi import FIRMWARE_FILES
 
 # Earlier ones corrupt the memory of guests that write while they migrate.

@@ -7,7 +7,7 @@ from pathlib import Path
 from lucos.actors.durable import write_durably
 from lucos.agent.disks import GUESTS
 from lucos.errors import Refused
-from lucos.images.serving.folders import DiskFolder
+from lucos.images.service.disks.folders import DiskFolder
 from lucos.plain import counted
 
 FORMER = "former-luc"

@@ -20,8 +20,8 @@ from lucos.errors import Refused, Unreachable
 from lucos.hypervisors.connection import libvirt
 from lucos.hypervisors.domain_xml import METADATA_URI
 from lucos.hypervisors.names import write_names
-from lucos.images.serving.replication import JOURNALS, REPLICAS
-from lucos.images.serving.upkeep import GIVEN, WHOLE
+from lucos.images.service.replication.roles import JOURNALS, REPLICAS
+from lucos.images.service.store.upkeep import GIVEN, WHOLE
 from lucos.plain import counted
 
 DEPARTURE_S = 180.0

@@ -34,7 +34,7 @@ from lucos.agent.joining.former import FORMER, check_heir
 from lucos.agent.joining.token import Token, fingerprint
 from lucos.agent.joining.wire import Membership
 from lucos.errors import AlreadyExists, InputError, Refused
-from lucos.images.stores.opening import SHARED
+from lucos.images.stores.addresses import SHARED
 from lucos.images.stores.packs import link_packs
 from lucos.model.host_port import at_port
 

@@ -27,9 +27,9 @@ from lucos.images.blobs.headers import Version
 from lucos.images.blobs.intents import Intents
 from lucos.images.blobs.providers import BlobSettings, Providers
 from lucos.images.blobs.records import Records
-from lucos.images.blobs.shelves import SmallVersions, WholeVersions
 from lucos.images.blobs.snapshot import Snapshot, byte_ranges
 from lucos.images.blobs.tree import FANOUT, NOTHING
+from lucos.images.blobs.version_formats import SmallVersions, WholeVersions
 from lucos.images.blobs.versions import Versions
 from lucos.images.stores.base import ChunkStore, Data
 

@@ -20,8 +20,8 @@ from lucos.errors import Refused, UnknownObject
 from lucos.images.blobs.chunks import ChunkRef, digest
 from lucos.images.blobs.headers import HEADER_BYTES, Version
 from lucos.images.blobs.intents import Intents
-from lucos.images.blobs.shelves import Shelf
 from lucos.images.blobs.tree import FANOUT, Growth, Tree, height
+from lucos.images.blobs.version_formats import Shelf
 from lucos.images.stores.base import Data, NoObject, StoreFailed
 
 NODES_CACHED = 1024

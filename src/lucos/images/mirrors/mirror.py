@@ -19,15 +19,15 @@ import msgspec
 from lucos.actors.boot import boot_id
 from lucos.errors import AlreadyExists, InputError, LucError, OperationFailed, Refused
 from lucos.images.blobs import Blobs, Snapshot, Version
-from lucos.images.mirrors import learning
-from lucos.images.mirrors.activity import HOT
+from lucos.images.mirrors import boot_profile
 from lucos.images.mirrors.base import FILE, UNSURE, Base, MirrorState, note_stray_pins, write_state
-from lucos.images.mirrors.committing import Instant
-from lucos.images.mirrors.fetching import RETRY_S, Plan
+from lucos.images.mirrors.commit_instant import Instant
+from lucos.images.mirrors.fetcher import RETRY_S, Plan
 from lucos.images.mirrors.handover import LISTED_MAX, Handover, Source, pack
-from lucos.images.mirrors.lazydisk import LazyDisk
-from lucos.images.mirrors.local import DISK, LocalCopy
-from lucos.images.mirrors.masks import CLEAN, DIRTY, ELSEWHERE, FROZEN, LOST, TAKEN, WHOLE
+from lucos.images.mirrors.lazy_disk import LazyDisk
+from lucos.images.mirrors.local.activity_log import HOT
+from lucos.images.mirrors.local.copy import DISK, LocalCopy
+from lucos.images.mirrors.local.masks import CLEAN, DIRTY, ELSEWHERE, FROZEN, LOST, TAKEN, WHOLE
 from lucos.images.mirrors.pins import note_holder, pins_held
 from lucos.images.mirrors.transfer import PAUSE_S, Transfer
 from lucos.images.peers import Peers
@@ -74,7 +74,7 @@ class Mirror(LazyDisk):
         self._abort = Event()
         self.upload: tuple[int, int] | None = None  # of the commit under way: bytes sent, and in all
         self.pull_error: OSError | LucError | None = None  # why nothing comes from `source` now
-        self._watch: learning.Watch | None = None
+        self._watch: boot_profile.Watch | None = None
         state = self._base.state
         super().__init__(LocalCopy(folder, state.size_bytes, state.chunk_bytes))
         try:
@@ -536,11 +536,11 @@ class Mirror(LazyDisk):
     def _learn(self, version: Version) -> None:
         if not any(version.root):  # all zeros
             return
-        known = learning.load(self._blobs, version)
+        known = boot_profile.load(self._blobs, version)
         self._expected = frozenset(known.chunks)
         self._fetcher.plan(Plan(chunk for chunk in known.chunks if 0 <= chunk < self._local.chunks))
-        if known.boots < learning.BOOTS_MAX:
-            self._watch = learning.Watch(self._blobs, version)
+        if known.boots < boot_profile.BOOTS_MAX:
+            self._watch = boot_profile.Watch(self._blobs, version)
 
     def _bring_modified(self) -> None:
         """Wait for what was modified on the host this disk came from."""

@@ -16,9 +16,9 @@ from threading import Thread
 
 from lucos.actors.durable import rename_durably
 from lucos.images.blobs import Snapshot, Version
-from lucos.images.mirrors.fetching import Plan
+from lucos.images.mirrors.fetcher import Plan
 from lucos.images.mirrors.handover import Handover, Source
-from lucos.images.mirrors.masks import CLEAN, ELSEWHERE, WHOLE
+from lucos.images.mirrors.local.masks import CLEAN, ELSEWHERE, WHOLE
 from lucos.images.mirrors.mirror import Mirror
 from lucos.images.peers import Peers
 from lucos.images.stores.base import Data

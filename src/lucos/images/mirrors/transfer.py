@@ -11,8 +11,8 @@ from time import monotonic
 
 from lucos.errors import OperationFailed
 from lucos.images.mirrors.handover import Source, StreamSource
-from lucos.images.mirrors.local import LocalCopy
-from lucos.images.mirrors.masks import ELSEWHERE
+from lucos.images.mirrors.local.copy import LocalCopy
+from lucos.images.mirrors.local.masks import ELSEWHERE
 
 STREAMS_MAX = 4
 """Connections: on a long link, the kernel's window limits each."""

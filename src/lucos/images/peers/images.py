@@ -12,8 +12,8 @@ from time import monotonic
 from typing import Protocol
 
 from lucos.images.blobs.chunks import digest
-from lucos.images.peers.attic import Attic
 from lucos.images.peers.messages import News
+from lucos.images.peers.originals import Originals
 from lucos.images.peers.presence import Held
 
 
@@ -55,7 +55,7 @@ class Image:
         self.lock = Lock()
         self.here = Held(chunks)
         self.instance = os.urandom(8)
-        self.attic = Attic(folder, chunk_bytes)
+        self.attic = Originals(folder, chunk_bytes)
         self.begun_s = monotonic()
         self.holders: dict[Holder, bytearray] = {}
         self.elsewhere: dict[str, Theirs] = {}

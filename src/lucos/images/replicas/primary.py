@@ -18,8 +18,8 @@ from typing import NamedTuple, Protocol
 
 from lucos.errors import LucError, OperationFailed, Unreachable
 from lucos.images.mirrors import Mirror
-from lucos.images.mirrors.activity import HOT, UNSURE
-from lucos.images.mirrors.masks import DIRTY, ELSEWHERE, FROZEN, LOST, TAKEN
+from lucos.images.mirrors.local.activity_log import HOT, UNSURE
+from lucos.images.mirrors.local.masks import DIRTY, ELSEWHERE, FROZEN, LOST, TAKEN
 from lucos.images.peers import Peer
 from lucos.images.replicas.bitmap import DIFFERS, SUSPECT
 from lucos.images.replicas.choice import Policy, Rank, candidates, rank
@@ -30,7 +30,7 @@ from lucos.images.replicas.records import Holder
 from lucos.images.replicas.resync import Resync
 from lucos.images.replicas.state import Known, State, read_state, write_state
 from lucos.images.replicas.writeback import LONG_BYTES, WriteBack
-from lucos.images.serving.lives import Superseded
+from lucos.images.service.disks.generations import Superseded
 from lucos.images.stores.base import NoObject
 from lucos.images.stores.wire import Dialler
 from lucos.plain import amount

@@ -11,7 +11,7 @@ from struct import Struct
 import msgspec
 
 from lucos.images.blobs import Version
-from lucos.images.serving.folders import Label
+from lucos.images.service.disks.folders import Label
 from lucos.images.stores.base import StoreFailed
 from lucos.images.stores.wire import Connection, Dialler, Op
 from lucos.model.ready import ready

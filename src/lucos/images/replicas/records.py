@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection
 from lucos.actors.keeping import BEHIND
 from lucos.images.mirrors import Mirror
 from lucos.images.replicas.protocol import new_id
-from lucos.images.serving.lives import Journal, Lives, Superseded, superseded
+from lucos.images.service.disks.generations import Generations, Journal, Superseded, superseded
 
 
 def taken(disk: str) -> str:
@@ -25,7 +25,7 @@ class Holder:
     `prepare` makes the volume's image the one that a mirror is based on, which gives a replica its base.
     """
 
-    def __init__(self, lives: Lives, vm: str, disk: str, prepare: Callable[[Mirror], None]) -> None:
+    def __init__(self, lives: Generations, vm: str, disk: str, prepare: Callable[[Mirror], None]) -> None:
         self._lives = lives
         self._vm = vm
         self._disk = disk

@@ -21,9 +21,9 @@ from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.mirrors import Mirror, MirrorSettings
 from lucos.images.replicas.protocol import RECOVERED_NOTE, Probe, Promotion, RemoteReplica
 from lucos.images.replicas.records import taken
-from lucos.images.serving.folders import Label
-from lucos.images.serving.journals import read_journal, replay
-from lucos.images.serving.lives import Journal, Lives, said
+from lucos.images.service.disks.folders import Label
+from lucos.images.service.disks.generations import Generations, Journal, said
+from lucos.images.service.replication.journals import read_journal, replay
 from lucos.images.stores.base import NoObject
 from lucos.images.stores.wire import Dialler
 
@@ -35,7 +35,7 @@ class Recovery:
 
     def __init__(self, blobs: Blobs, reach: Callable[[Journal], Dialler], replays: Path) -> None:
         self._blobs = blobs
-        self._lives = Lives(blobs)
+        self._lives = Generations(blobs)
         self._reach = reach
         self._replays = replays
         self._abandoned = [*replays.glob("*")]

@@ -9,8 +9,8 @@ from itertools import islice
 from threading import Thread
 from time import monotonic, sleep
 
-from lucos.images.mirrors.local import ABSENT
-from lucos.images.mirrors.masks import CLEAN
+from lucos.images.mirrors.local.copy import ABSENT
+from lucos.images.mirrors.local.masks import CLEAN
 from lucos.images.mirrors.transfer import FLUSH_BYTES, PAUSE_S, STREAM_BYTES, STREAMS_MAX, Throttle
 from lucos.images.replicas.bitmap import SUSPECT
 from lucos.images.replicas.follower import FAILURES, Follower

@@ -19,15 +19,15 @@ from lucos.images.mirrors import Mirror, MirrorSettings
 from lucos.images.mirrors.base import FILE as MIRROR_STATE
 from lucos.images.mirrors.base import Base
 from lucos.images.mirrors.handover import Handover, unpack
-from lucos.images.mirrors.local import DISK
+from lucos.images.mirrors.local.copy import DISK
 from lucos.images.mirrors.secondary import Secondary
 from lucos.images.replicas.protocol import CHANGE, RECOVERED_NOTE, STALLED_S, After, Kind, Opening, Rebase
 from lucos.images.replicas.state import forget_state
 from lucos.images.replicas.writeback import LONG_BYTES, WriteBack
-from lucos.images.serving.chunkserver import Handler, handler
-from lucos.images.serving.drive import measure_drive
-from lucos.images.serving.folders import LEFT
-from lucos.images.serving.locks import DiskLocks
+from lucos.images.service.disks.folders import LEFT
+from lucos.images.service.disks.locks import DiskLocks
+from lucos.images.service.drive import measure_drive
+from lucos.images.service.store.chunk_server import Handler, handler
 from lucos.images.stores.base import NoObject, StoreFailed
 from lucos.images.stores.wire import Answer, Connection, Frame, Op
 from lucos.plain import amount

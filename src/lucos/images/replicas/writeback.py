@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from lucos.images.serving.plainfile import begin_writing
+from lucos.images.service.nbd.plain_file import begin_writing
 
 LONG_BYTES = 64 << 10
 """Shorter writes are left to the kernel, as guests often repeat them."""

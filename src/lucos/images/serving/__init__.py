@@ -1,1 +1,5 @@
-"""How disks reach guests and people: NBD and FUSE."""
+"""Paths that must stay. The code is in `lucos.images.service` and `lucos.images.fuse`.
+
+Agents and disk services start `service`, `gc` and `mender` by these names, also those of an earlier release
+that still run. Programs import the others.
+"""

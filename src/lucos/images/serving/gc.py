@@ -1,4 +1,4 @@
-"""One collection, apart from the process that guests wait for; see `collector`.
+"""One collection, apart from the process that guests wait for.
 
 Its one argument is `ServiceSettings` as JSON.
 """
@@ -10,9 +10,9 @@ import sys
 from contextlib import closing
 
 from lucos.errors import LucError
-from lucos.images.blobs.collect import collect
-from lucos.images.blobs.repair import take_in
-from lucos.images.serving.service import begin_background
+from lucos.images.blobs.maintenance.garbage_collection import collect
+from lucos.images.blobs.maintenance.repair import take_in
+from lucos.images.service.daemon import begin_background
 
 log = logging.getLogger("lucos.images")
 

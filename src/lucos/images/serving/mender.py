@@ -1,4 +1,4 @@
-"""Makes missing copies of images, apart from the process that guests wait for; see `mending`.
+"""Makes missing copies of images, apart from the process that guests wait for.
 
 Its one argument is `ServiceSettings` as JSON.
 """
@@ -10,9 +10,9 @@ import sys
 import time
 from contextlib import closing
 
-from lucos.images.blobs.copying import RATE_BYTES_S
-from lucos.images.blobs.repair import repair
-from lucos.images.serving.service import begin_background
+from lucos.images.blobs.maintenance.repair import repair
+from lucos.images.blobs.standby_copies import RATE_BYTES_S
+from lucos.images.service.daemon import begin_background
 
 log = logging.getLogger("lucos.images")
 

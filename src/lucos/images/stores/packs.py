@@ -20,7 +20,7 @@ from itertools import chain, groupby, islice
 from pathlib import Path
 from typing import TypeVar
 
-from lucos.images.serving import plainfile
+from lucos.images.service.nbd import plain_file
 from lucos.images.stores.base import Data, Entry
 from lucos.images.stores.packfile import (
     HEADER_BYTES,
@@ -294,7 +294,7 @@ class Packs:
             return start
         # Only the medium counts: after a write that failed, memory has what the medium has not.
         os.fdatasync(fd)
-        plainfile.drop_cached(fd)
+        plain_file.drop_cached(fd)
         sync_folders([self._folder])
         records = ((b"\0" + name, place) for name, place in whole_records(fd, pack, start))
         while lot := [*islice(records, 8 * ROWS)]:
@@ -365,7 +365,7 @@ def _punch(fd: int, dead: Iterable[tuple[bytes, Place]]) -> None:
             else:
                 runs.append([place.offset, place.end])
     for begin, end in runs:
-        plainfile.fallocate(fd, plainfile.KEEP_SIZE | plainfile.PUNCH_HOLE, begin, end - begin)
+        plain_file.fallocate(fd, plain_file.KEEP_SIZE | plain_file.PUNCH_HOLE, begin, end - begin)
     os.fsync(fd)
 
 

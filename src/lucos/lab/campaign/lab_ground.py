@@ -12,7 +12,7 @@ import msgspec
 
 from lucos.api.client import Client
 from lucos.errors import LucError
-from lucos.images.blobs.verify import verify
+from lucos.images.blobs.maintenance.verify import verify
 from lucos.images.library import Library
 from lucos.lab import cgroups, lab
 from lucos.lab.campaign.ground import DISK_MIB, GUESTS, Mend

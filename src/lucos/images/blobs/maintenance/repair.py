@@ -1,0 +1,246 @@
+"""Repair: makes the copies that are missing after a provider was lost, replaced or found to be damaged."""
+
+from __future__ import annotations
+
+import uuid
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+from functools import partial
+from itertools import islice
+from threading import Lock
+
+import msgspec
+
+from lucos.images.blobs.blobs import Blobs
+from lucos.images.blobs.chunks import ChunkRef, digest
+from lucos.images.blobs.headers import Version, pack_header, pack_tombstone, version_key
+from lucos.images.blobs.maintenance.reachability import Traversal
+from lucos.images.blobs.maintenance.verify import ASKED_MAX, Damage, check_object
+from lucos.images.blobs.providers import PREFIXES, Provider
+from lucos.images.stores.base import ChunkStore, NoObject, StoreFailed, keys_in
+
+# Names and pins first: a collection deletes blobs that have none.
+RECORDS = (
+    "names/",
+    "pins/",
+    "tags/",
+    "labels/",
+    "lives/",
+    "ended/",
+    "verdicts/",
+    "journals/",
+    "nvram/",
+    "blobs/",
+)
+REFILLING = "refilling"
+"""A record that is at home as long as not all others were brought back."""
+OWNER = "owner"
+"""Names a home apart, and in a store the home whose records it has copies of."""
+LOST_MAX = 10_000
+"""So many lost objects are named."""
+
+
+class Repaired(msgspec.Struct, frozen=True):
+    """How many copies were made, and the objects of which no right copy was found.
+
+    Beyond `LOST_MAX` these are only counted, in `more_lost`.
+    """
+
+    records: int
+    chunks: int
+    lost: tuple[str, ...]
+    more_lost: int = 0
+
+
+def repair(
+    blobs: Blobs, damages: Sequence[Damage] = (), pace: Callable[[int], None] = lambda _: None
+) -> Repaired:
+    """Give every chunk its replicas again, and every provider its copies of records.
+
+    `damages` are what `verify` found: wrong copies are replaced or, when there is no right one, removed, so
+    that writing the same data again heals the images concerned. `pace` is called with the size of each chunk
+    that was copied, and may take its time.
+    """
+    with blobs.intents.held():  # chunks that are copied are not deleted meanwhile
+        return _Repair(blobs, pace).run(damages)
+
+
+def take_in(blobs: Blobs) -> None:
+    """Publish the images that the stores have from before they were used with this home."""
+    with blobs.intents.held():
+        home, *others = blobs.records.everywhere
+        _Repair(blobs, lambda _: None).take_in(home, others)
+
+
+def stand_alone(blobs: Blobs, store: ChunkStore) -> None:
+    """Have a store that has all chunks keep names and versions, too, so that it can be used by itself."""
+    home = blobs.records.home
+    for blob, numbers in blobs.versions.shelf.at_home().items():
+        known, latest = {*numbers}, blobs.versions.header(blob, numbers[-1])
+        # There, numbers have no gaps.
+        for number in range(1, latest.number + 1):
+            if number in known:
+                version = blobs.versions.header(blob, number)
+                data = pack_header(version) + _nodes(blobs, version)
+            else:
+                data = pack_tombstone(msgspec.structs.replace(latest, number=number))
+            store.put([(version_key(blob, number), data)])
+    for prefix in RECORDS[:-1]:
+        store.put([(entry.key, home.get(entry.key)) for entry in home.list(prefix)])
+
+
+def _nodes(blobs: Blobs, version: Version) -> bytes:
+    """The nodes that are new in a version, whose home has small records."""
+    if version.nodes == digest(b""):
+        return b""
+    try:
+        return blobs.providers.read_part(ChunkRef(version.nodes, 0), 0, None, bytes)
+    except StoreFailed:
+        if version.dropped:  # nobody refers to them
+            return b""
+        raise
+
+
+def drop_stale_copies(home: ChunkStore, other: Provider) -> None:
+    """Delete a store's copies of pins and fences that went while it was silent for a moment."""
+    if home.has([OWNER, REFILLING]) == {OWNER} and _belongs(other, home.get(OWNER)):
+        for prefix in ("pins/", "lives/", "journals/", "verdicts/", "witnesses/"):
+            copies = {entry.key for entry in other.store.list(prefix)}  # first, as in a repair
+            other.store.delete(copies.difference(keys_in(home, prefix)))
+
+
+def _belongs(other: Provider, owner: bytes) -> bool:
+    return bool(other.store.has([OWNER])) and other.store.get(OWNER) == owner
+
+
+class _Repair:
+    def __init__(self, blobs: Blobs, pace: Callable[[int], None]) -> None:
+        self._blobs = blobs
+        self._pace = pace
+        self._providers = blobs.providers
+        self._records = self._chunks = self._more_lost = 0
+        self._lost: set[str] = set()
+        self._lock = Lock()
+
+    def run(self, damages: Sequence[Damage]) -> Repaired:
+        home, *others = self._blobs.records.everywhere
+        if self._blobs.records.apart:
+            self.take_in(home, others)
+        else:
+            self.refill(home, others)
+        for provider in (home, *others):
+            name = provider.store.name
+            self._replace(provider, [damage.key for damage in damages if damage.provider == name])
+        if self._blobs.records.copied:
+            self._providers.each(others, partial(self._copy_records, home))
+        leaves = Traversal(self._blobs, skip_broken=True).walk(compare=True)
+        keys = (ChunkRef.unpack(entry).key for entries in leaves for entry in entries)
+        while lot := {*islice(keys, ASKED_MAX)}:
+            self._blobs.spread(self._copy_chunk, self._lacking(lot - self._lost))
+        return Repaired(self._records, self._chunks, tuple(sorted(self._lost)), self._more_lost)
+
+    def refill(self, home: Provider, others: list[Provider]) -> None:
+        """Bring back versions that the home lost and, when it is empty, all records."""
+        present = {entry.key for prefix in RECORDS for entry in home.store.list(prefix)}
+        empty = not present or bool(home.store.has([REFILLING]))
+        if empty:
+            home.store.put([(REFILLING, b"")])
+        blobs = {key.split("/")[1] for key in present if key.startswith("blobs/")}
+
+        def refill(other: Provider) -> None:
+            for prefix in RECORDS if empty else ("blobs/",):
+                # A blob of which the home has nothing was deleted while the other was away.
+                keys = (entry.key for entry in other.store.list(prefix) if entry.key not in present)
+                self._restore(other, (key for key in keys if empty or key.split("/")[1] in blobs))
+
+        self._providers.each(others, refill)
+        if empty:
+            home.store.delete([REFILLING])
+
+    def take_in(self, home: Provider, others: list[Provider]) -> None:
+        """Publish what stores have that were used by themselves, or with another home."""
+        home.store.create(OWNER, uuid.uuid4().hex.encode())
+        owner = home.store.get(OWNER)
+
+        def take(other: Provider) -> None:
+            if not _belongs(other, owner):
+                for prefix in RECORDS:
+                    self._restore(other, (entry.key for entry in other.store.list(prefix)))
+                other.store.put([(OWNER, owner)])
+
+        self._providers.each(others, take)
+
+    def _restore(self, other: Provider, keys: Iterable[str]) -> None:
+        for key in keys:
+            with suppress(NoObject, ValueError):  # another one may have it right
+                self._records += self._blobs.versions.shelf.restore(key, other.store.get(key))
+
+    def _replace(self, provider: Provider, wrong: Iterable[str]) -> None:
+        """Put right records in place of wrong ones; remove wrong chunks."""
+        for key in wrong:
+            if key.startswith("chunks/"):
+                provider.store.delete([key])
+                continue
+            data = self._right(key)
+            if data is None:
+                self._note_lost(key)
+            else:
+                provider.store.put([(key, data)])
+                self._records += 1
+
+    def _copy_records(self, home: Provider, other: Provider) -> None:
+        """Make another provider's records those of the home."""
+        if self._blobs.records.apart and not _belongs(other, home.store.get(OWNER)):
+            return  # it came just now, and may have some of its own
+        for prefix in RECORDS:
+            # The copies first: what is published meanwhile is at home before.
+            copies = {entry.key: entry.size_bytes for entry in other.store.list(prefix)}
+            present = {entry.key: entry.size_bytes for entry in home.store.list(prefix)}
+            for key, size_bytes in present.items():
+                # Names and tags may have changed at the same size; there are few.
+                if copies.get(key) != size_bytes or prefix != "blobs/":
+                    with suppress(NoObject):  # deleted meanwhile
+                        other.store.put([(key, home.store.get(key))])
+                        self._records += key not in copies
+            # Again: the copy of what was deleted meanwhile may have come after word of that.
+            still = {entry.key for entry in home.store.list(prefix)}
+            other.store.delete((copies.keys() | present.keys()) - still)
+
+    def _lacking(self, keys: set[str]) -> list[str]:
+        """Those of these chunks with too few copies, or all on one site. What is away does not count."""
+        asked = [provider for provider in self._providers.all if not (provider.leaves or provider.silent)]
+        answers = self._providers.each(asked, lambda provider: provider.write(lambda store: store.has(keys)))
+        found = {provider: there for provider, there in answers.items() if isinstance(there, set)}
+
+        def lacks(key: str) -> bool:
+            holders = [provider for provider, there in found.items() if key in there]
+            few = len(holders) < self._providers.settings.replicas
+            return few or bool(self._providers.to_add(holders, [*found]))
+
+        return [*filter(lacks, keys)]
+
+    def _copy_chunk(self, key: str) -> None:
+        data = self._right(key)
+        if data is None:
+            self._note_lost(key)
+        else:
+            self._providers.store([(ChunkRef.of(key), data)])
+            self._chunks += 1
+            self._pace(len(data))
+
+    def _note_lost(self, key: str) -> None:
+        with self._lock:
+            if len(self._lost) < LOST_MAX:
+                self._lost.add(key)
+            else:
+                self._more_lost += 1
+
+    def _right(self, key: str) -> bytes | None:
+        """An object as it should be, from any provider."""
+        for prefix in PREFIXES:
+            for provider in self._blobs.records.everywhere:
+                with suppress(NoObject, StoreFailed, ValueError):
+                    data = provider.store.get(prefix + key)
+                    check_object(self._blobs, key, data)
+                    return data
+        return None

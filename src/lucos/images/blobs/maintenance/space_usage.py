@@ -1,0 +1,78 @@
+"""Measures the exclusive and the shared space of images."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Iterable
+from typing import NamedTuple
+
+from lucos.images.blobs.blobs import Blobs
+from lucos.images.blobs.catalogue import Named
+from lucos.images.blobs.maintenance.reachability import Traversal
+from lucos.images.blobs.tree import NOTHING, children, height
+from lucos.images.stores.base import NoObject, StoreFailed
+
+_HASH_BYTES = 32
+_OTHERS = 1
+"""The bit of what has no name, such as disks of VMs that run."""
+
+Users = defaultdict[bytes, int]
+"""A node or chunk -> the images that have it, a bit for each."""
+
+
+class Room(NamedTuple):
+    """In bytes of data before packing, of all versions. Without the image, `own_bytes` would be free."""
+
+    own_bytes: int
+    shared_bytes: int
+
+
+def room_of(blobs: Blobs, images: Iterable[Named]) -> dict[str, Room]:
+    """By the names of images, which have to be all there are. Reads each part of their trees once."""
+    bits: dict[str, int] = {}
+    names = {}
+    for number, image in enumerate(images, 1):
+        names[1 << number] = image.name
+        for blob in (image.blob, *image.parts.values()):
+            bits[blob] = bits.get(blob, 0) | 1 << number
+    rooms = dict.fromkeys(names.values(), Room(0, 0))
+    for chunk_bytes, levels in _roots(blobs, bits).items():
+        for users, chunks in _chunks(blobs, levels).items():
+            size_bytes, alone = chunks * chunk_bytes, users.bit_count() == 1
+            for bit, name in names.items():
+                if users & bit:
+                    own, shared = rooms[name]
+                    added = (size_bytes, 0) if alone else (0, size_bytes)
+                    rooms[name] = Room(own + added[0], shared + added[1])
+    return rooms
+
+
+def _roots(blobs: Blobs, bits: dict[str, int]) -> dict[int, dict[int, Users]]:
+    """Size of chunks -> level -> the trees of all versions that begin there."""
+    reach = Traversal(blobs)
+    reach.find_live()
+    roots: dict[int, dict[int, Users]] = defaultdict(lambda: defaultdict(lambda: defaultdict(int)))
+    for blob in reach.live:
+        numbers = reach.found.get(blob, ())
+        header = reach.headers(blob, numbers)
+        for number in numbers:
+            try:
+                version = header(number)
+            except (NoObject, StoreFailed):  # `luc image verify` is for damage
+                continue
+            if not version.dropped:
+                roots[version.chunk_bytes][height(version.chunks)][version.root] |= bits.get(blob, _OTHERS)
+    return roots
+
+
+def _chunks(blobs: Blobs, levels: dict[int, Users]) -> Counter[int]:
+    """Who has chunks, by the images that have the same, and how many they are."""
+    load = blobs.versions.shelf.node
+    for level in range(max(levels), -1, -1):
+        below: Users = levels[level - 1] if level else defaultdict(int)
+        for pointer, users in levels[level].items():
+            if pointer != NOTHING:
+                for child in children(load, pointer, level):
+                    if any(child):
+                        below[child if level else child[:_HASH_BYTES]] |= users
+    return Counter(below.values())

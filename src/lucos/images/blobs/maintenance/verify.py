@@ -1,0 +1,191 @@
+"""Verification: reads back all that images refer to, at every provider, and names what is damaged."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from itertools import islice
+from threading import Lock
+
+import msgspec
+
+from lucos.images.blobs.blobs import Blobs
+from lucos.images.blobs.catalogue import Catalogue
+from lucos.images.blobs.chunks import ChunkRef, check_packed
+from lucos.images.blobs.headers import version_key, versions_in
+from lucos.images.blobs.maintenance.bloom import ChunkFilter
+from lucos.images.blobs.maintenance.reachability import Traversal
+from lucos.images.blobs.providers import Provider
+from lucos.images.blobs.tree import NOTHING, Tree, children, place
+from lucos.images.stores.base import ChunkStore, NoObject, StoreFailed, keys_in
+
+ASKED_MAX = 256
+"""Chunks that a store is asked for at once; a hard disk has to answer within seconds."""
+
+
+class Damage(msgspec.Struct, frozen=True):
+    """An object that a provider has wrong, or (`provider` empty) that is nowhere.
+
+    `lost` means that no provider has it right; `images` are the versions concerned, as `NAME@7`.
+    """
+
+    key: str
+    provider: str
+    problem: str
+    lost: bool
+    images: tuple[str, ...] = ()
+
+
+class Verified(msgspec.Struct, frozen=True):
+    """How much was read, and what is wrong with it. `away` are providers that did not answer."""
+
+    objects: int
+    size_bytes: int
+    damages: tuple[Damage, ...]
+    away: tuple[str, ...]
+
+
+def verify(blobs: Blobs) -> Verified:
+    """Read every chunk and record that images refer to, each of its copies.
+
+    It keeps no list of the chunks that are whole: stores list theirs, and a Bloom filter tells which to read.
+    """
+    everywhere = blobs.records.everywhere
+    lists = blobs.providers.each(everywhere, lambda provider: versions_in(keys_in(provider.store, "blobs/")))
+    reach, used = Traversal(blobs, skip_broken=True), ChunkFilter()
+    for entries in reach.walk():
+        used.add(entries)
+    if blobs.records.apart:
+        numbers = {blob: reach.found.get(blob, []) for blob in reach.live}
+    else:
+        # Numbers have no gaps: what is missing below the latest was lost.
+        known = [found for found in lists.values() if isinstance(found, dict)]
+        latest = {blob: max(max(found.get(blob, [0])) for found in known) for blob in reach.live}
+        numbers = {blob: [*range(1, last + 1)] for blob, last in latest.items()}
+    records = reach.records | {version_key(blob, each) for blob, found in numbers.items() for each in found}
+    check = _Check(blobs)
+    check.read(records, used)
+    check.judge_records(records)
+    leaves = Traversal(blobs, skip_broken=True).walk(compare=True)
+    keys = (ChunkRef.unpack(entry).key for entries in leaves for entry in entries)
+    while lot := {*islice(keys, ASKED_MAX)}:
+        check.judge_chunks(lot)
+    concerned = _concerned(blobs, numbers, {key for key, *_ in check.damages}) if check.damages else {}
+    damages = (Damage(*each, tuple(concerned.get(each[0], ()))) for each in sorted(check.damages))
+    away = tuple(provider.store.name for provider in everywhere if provider.store.name in check.away)
+    return Verified(check.objects, check.size_bytes, tuple(damages), away)
+
+
+class _Check:
+    """What was found so far. Providers are known by their names."""
+
+    def __init__(self, blobs: Blobs) -> None:
+        self._blobs = blobs
+        self.objects = self.size_bytes = 0
+        self.away: set[str] = set()
+        self.damages: set[tuple[str, str, str, bool]] = set()
+        """As the first fields of `Damage`."""
+        self._wrong: defaultdict[str, dict[str, str]] = defaultdict(dict)
+        """Key -> provider -> problem."""
+        self._records: dict[str, set[str]] = {}
+        """Provider -> the records that it has."""
+        self._lock = Lock()
+
+    def read(self, records: set[str], used: ChunkFilter) -> None:
+        def read(provider: Provider) -> None:
+            store = provider.store
+            self._records[store.name] = set()
+            for prefix, needed in (("blobs/", records), ("chunks/", used)):
+                keys = (entry.key for entry in store.list(prefix) if entry.key in needed)
+                self._blobs.spread(lambda key: self._read(store, key), keys)
+
+        results = self._blobs.providers.each(self._blobs.records.everywhere, read)
+        self.away |= {provider.store.name for provider, failure in results.items() if failure}
+
+    def judge_records(self, keys: set[str]) -> None:
+        home = self._blobs.records.home.name
+        for key in keys:
+            holders = {name for name, there in self._records.items() if key in there}
+            self._judge(key, holders)
+            if holders and home not in holders | self.away and key not in self._wrong:
+                self.damages.add((key, home, "it is missing", False))
+
+    def judge_chunks(self, keys: set[str]) -> None:
+        providers = self._blobs.providers
+        asked = [provider for provider in providers.all if provider.store.name not in self.away]
+        answers = providers.each(asked, lambda provider: provider.store.has(keys))
+        found = {provider.store.name: there for provider, there in answers.items() if isinstance(there, set)}
+        self.away |= {provider.store.name for provider in asked} - found.keys()
+        for key in keys:
+            self._judge(key, {name for name, there in found.items() if key in there})
+
+    def _judge(self, key: str, holders: set[str]) -> None:
+        wrong = self._wrong.get(key, {})
+        lost = not holders - wrong.keys()
+        self.damages.update((key, name, problem, lost) for name, problem in wrong.items())
+        if lost and not wrong:
+            self.damages.add((key, "", "it is missing", True))
+
+    def _read(self, store: ChunkStore, key: str) -> None:
+        try:
+            data = store.get(key)
+        except NoObject:
+            return
+        with self._lock:
+            self.objects += 1
+            self.size_bytes += len(data)
+            if key.startswith("blobs/"):
+                self._records[store.name].add(key)
+        try:
+            check_object(self._blobs, key, data)
+        except ValueError as error:
+            with self._lock:
+                self._wrong[key][store.name] = str(error)
+
+
+def check_object(blobs: Blobs, key: str, data: bytes) -> None:
+    """Raises `ValueError` when `data` is not what belongs under `key`, a chunk's or a version's."""
+    if key.startswith("chunks/"):
+        check_packed(ChunkRef.of(key), data)
+    else:
+        blobs.versions.shelf.check(key, data)
+
+
+def _concerned(blobs: Blobs, numbers: dict[str, list[int]], wrong: set[str]) -> dict[str, list[str]]:
+    """For each wrong object the versions that refer to it."""
+    below: dict[bytes, frozenset[str]] = {NOTHING: frozenset()}
+
+    def search(tree: Tree, pointer: bytes, level: int) -> frozenset[str]:
+        if pointer not in below:
+            home = place(pointer)
+            found = {version_key(home.blob, home.number)} & wrong
+            try:
+                inside = children(tree.load, pointer, level)
+            except StoreFailed:
+                inside = []
+            if level:
+                found.update(*(search(tree, child, level - 1) for child in inside))
+            else:
+                found |= {ChunkRef.unpack(entry).key for entry in inside if any(entry)} & wrong
+            below[pointer] = frozenset(found)
+        return below[pointer]
+
+    concerned: dict[str, list[str]] = {}
+    names: dict[str, list[str]] = {}
+    for image in Catalogue(blobs).all():
+        for blob in (image.blob, *image.parts.values()):
+            names.setdefault(blob, []).append(image.name)
+    for blob in sorted(numbers, key=lambda blob: names.get(blob, [blob])):
+        for number in numbers[blob]:
+            key = version_key(blob, number)
+            found = {key} & wrong
+            try:
+                version = blobs.versions.header(blob, number)
+                if version.dropped:
+                    continue
+                tree = blobs.versions.tree(version)
+                found |= search(tree, tree.root, tree.level)
+            except (NoObject, StoreFailed):
+                found.add(key)
+            for each in found:
+                concerned.setdefault(each, []).extend(f"{name}@{number}" for name in names.get(blob, [blob]))
+    return concerned

@@ -1,0 +1,1 @@
+"""Images as files, through FUSE."""

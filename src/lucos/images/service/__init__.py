@@ -1,0 +1,1 @@
+"""The disk service: the process that gives the VMs of a host their disks."""

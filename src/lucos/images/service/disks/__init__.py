@@ -1,0 +1,1 @@
+"""The disks of a host's VMs, from their creation to their upload."""

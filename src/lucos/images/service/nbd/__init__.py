@@ -1,0 +1,1 @@
+"""NBD, by which QEMU and other programs reach disks."""

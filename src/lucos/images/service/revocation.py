@@ -1,0 +1,42 @@
+"""The revoked certificates of removed hosts."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+
+import msgspec
+from cryptography import x509
+from cryptography.x509.oid import NameOID
+
+from lucos.actors.durable import write_durably
+
+_RECORD = "voided"
+
+
+class RevokedCertificates:
+    """`until` has by host the latest beginning (Unix time) of the validity of a void certificate.
+
+    It is kept in `folder`: the disk service may start where no agent runs.
+    """
+
+    def __init__(self, folder: Path) -> None:
+        self._path = folder / _RECORD
+        self.until: Mapping[str, float] = {}
+        with suppress(FileNotFoundError, msgspec.MsgspecError):
+            self.until = msgspec.json.Decoder(dict[str, float]).decode(self._path.read_bytes())
+
+    def replace(self, until: Mapping[str, float]) -> None:
+        if until != self.until:
+            write_durably(self._path, msgspec.json.encode(until))
+            self.until = until
+
+    def has(self, certificate: bytes) -> bool:
+        """Whether a certificate (DER), which the LUC's authority signed, is void."""
+        if not self.until:
+            return False
+        read = x509.load_der_x509_certificate(certificate)
+        names = read.subject.get_attributes_for_oid(NameOID.COMMON_NAME)
+        last = self.until.get(str(names[0].value)) if names else None
+        return last is not None and read.not_valid_before_utc.timestamp() <= last

@@ -1,0 +1,161 @@
+"""The S3 store on a real server: the port's scenarios, errors that pass and those that stay."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import closing
+from itertools import count
+from pathlib import Path
+from urllib.request import Request, urlopen
+
+import pytest
+from conformance_store import SCENARIOS, Scenario
+
+from lucos.errors import EnvironmentMissing
+from lucos.images.blobs import CHUNK_BYTES, Blobs
+from lucos.images.stores import ChunkStore, StoreFailed, open_store, open_stores
+from lucos.images.stores.s3 import S3Settings, S3Store
+
+SERVER = Path(__file__).parents[2] / "support" / "images" / "s3_server.py"
+SETTINGS = S3Settings(tries=4, pause_s=0.01, timeout_s=5)
+
+
+class S3Driver:
+    """Each gets a prefix of its own in the bucket."""
+
+    numbers = count()
+
+    def __init__(self, endpoint: str) -> None:
+        self.endpoint = endpoint
+        self._prefix = f"tests/{next(self.numbers)}"
+        self._connected: list[ChunkStore] = []
+
+    def connect(self, bucket: str = "images", settings: S3Settings = SETTINGS) -> ChunkStore:
+        store = S3Store(bucket, self._prefix, endpoint=self.endpoint, region="us-east-1", settings=settings)
+        self._connected.append(store)
+        return store
+
+    def fault(self, query: str) -> None:
+        urlopen(Request(f"{self.endpoint}/-/faults?{query}", method="POST"), timeout=5).close()
+
+    def close(self) -> None:
+        for store in self._connected:
+            store.close()
+
+
+@pytest.fixture(scope="module")
+def endpoint() -> Iterator[str]:
+    with subprocess.Popen(
+        [sys.executable, str(SERVER)],
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.DEVNULL,
+        text=True,
+    ) as server:
+        assert server.stdout is not None
+        address = f"http://127.0.0.1:{int(server.stdout.readline())}"
+        urlopen(Request(f"{address}/images", method="PUT"), timeout=600).close()
+        yield address
+        server.kill()
+
+
+@pytest.fixture
+def driver(endpoint: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[S3Driver]:
+    monkeypatch.setenv("AWS_ACCESS_KEY_ID", "someone")
+    monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "secret")
+    made = S3Driver(endpoint)
+    yield made
+    made.fault("count=0")
+    made.close()
+
+
+@pytest.mark.parametrize("scenario", SCENARIOS, ids=lambda scenario: scenario.__name__)
+def test_conformance(driver: S3Driver, scenario: Scenario) -> None:
+    scenario(driver)
+
+
+@pytest.mark.parametrize("fault", ["status=500", "status=503", "delay_s=0.5"])
+def test_errors_that_pass_are_not_seen(driver: S3Driver, fault: str) -> None:
+    store = driver.connect()
+    for ask in (
+        lambda: store.put([("object", b"data")]),
+        lambda: store.create("name", b"data") or pytest.fail("nobody else created it"),
+        lambda: store.get("object") == b"data" or pytest.fail("other data"),
+        lambda: list(store.list()) or pytest.fail("nothing listed"),
+        lambda: store.delete(["object"]),
+    ):
+        driver.fault(f"{fault}&count=2")
+        ask()
+
+
+def test_errors_that_stay_are_told_within_bounds(driver: S3Driver) -> None:
+    store = driver.connect()
+    assert store.create("first", b"")
+    for ask in (
+        lambda: store.get("object"),
+        lambda: store.put([("object", b"")]),
+        lambda: store.create("object", b""),
+    ):
+        driver.fault(f"status=503&count={SETTINGS.tries}")
+        with pytest.raises(StoreFailed, match=r"s3://images/.*object.*503"):
+            ask()
+    impatient = driver.connect(settings=S3Settings(tries=2, pause_s=0.01, timeout_s=0.2))
+    driver.fault("delay_s=0.5&count=2")
+    with pytest.raises(StoreFailed):
+        impatient.get("object")
+
+
+def test_a_lost_answer_never_makes_two_creators(driver: S3Driver) -> None:
+    store = driver.connect()
+    assert store.create("first", b"")
+    driver.fault("status=500&applied=1&count=1")
+    assert store.create("name", b"same")  # done, though nobody heard of it
+    for data in (b"same", b"other"):
+        driver.fault("status=500&count=1")
+        assert not store.create("name", data)
+
+
+def test_a_conflict_is_nobody_who_was_first(driver: S3Driver) -> None:
+    """S3 answers 409 when writes meet, and all of them may fail."""
+    store = driver.connect()
+    assert store.create("first", b"")
+    driver.fault("status=409&count=1")
+    assert store.create("name", b"mine")
+    driver.fault("status=409&count=1")
+    assert not store.create("name", b"mine")
+
+
+def test_a_server_that_ignores_conditions_is_refused(driver: S3Driver) -> None:
+    driver.fault("unconditional=1&count=100")
+    (store,) = open_stores([driver.connect().name], [], None)
+    blobs = Blobs([store])
+    with pytest.raises(EnvironmentMissing, match="If-None-Match"):
+        blobs.create(1 << 20, chunks=[(0, b"x" * CHUNK_BYTES)])
+    assert not list(driver.connect().list())
+    blobs.close()
+
+
+def test_the_environment_fills_in_what_an_address_leaves_open(
+    driver: S3Driver, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    name = driver.connect().name
+    monkeypatch.setenv("AWS_ENDPOINT_URL_S3", "http://127.0.0.1:9")
+    with closing(open_store(name)) as store:
+        assert store.create("first", b"")
+    monkeypatch.setenv("AWS_ENDPOINT_URL_S3", driver.endpoint)
+    with closing(open_store(name.partition("?")[0])) as store:
+        with pytest.raises(StoreFailed):
+            store.get("first")
+        monkeypatch.setenv("AWS_ALLOW_HTTP", "true")
+    with closing(open_store(name.partition("?")[0])) as store:
+        assert store.get("first") == b""
+
+
+def test_what_is_wrong_is_said(driver: S3Driver) -> None:
+    nowhere = driver.connect("no-such-bucket")
+    with pytest.raises(StoreFailed, match="no such bucket"):
+        nowhere.put([("object", b"")])
+    with pytest.raises(StoreFailed, match="no such bucket"):
+        nowhere.create("object", b"")

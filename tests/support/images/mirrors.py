@@ -1,0 +1,63 @@
+"""What tests of mirrors share."""
+
+from __future__ import annotations
+
+import os
+import threading
+from collections.abc import Callable
+
+from lucos.images.mirrors import Mirror, MirrorSettings
+from lucos.images.stores import StoreFailed
+from lucos.images.stores.base import Data
+from support.images.memory_store import MemoryStore
+
+QUIET = MirrorSettings(learn=False)
+
+
+def read(mirror: Mirror, offset: int = 0, size_bytes: int | None = None) -> bytes:
+    """As a guest reads; to the end without `size_bytes`."""
+    size_bytes = mirror.size_bytes - offset if size_bytes is None else size_bytes
+    mirror.ready(offset, size_bytes)
+    return os.pread(mirror.fd, size_bytes, offset)
+
+
+def run(*functions: Callable[[], object]) -> None:
+    """Call each in a thread; the first failure is raised here."""
+    failures: list[BaseException] = []
+
+    def call(function: Callable[[], object]) -> None:
+        try:
+            function()
+        except BaseException as error:
+            failures.append(error)
+
+    threads = [threading.Thread(target=call, args=(function,)) for function in functions]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join()
+    if failures:
+        raise failures[0]
+
+
+class LosingStore(MemoryStore):
+    """When `losing`, it creates one more object, but nobody hears of it: from then on it is `away`."""
+
+    losing = away = False
+
+    def create(self, key: str, data: Data) -> bool:
+        created = super().create(key, data)
+        self.away = self.losing
+        self._answer()
+        return created
+
+    def get(self, key: str, offset: int = 0, size_bytes: int | None = None) -> bytes:
+        self._answer()
+        return super().get(key, offset, size_bytes)
+
+    def back(self) -> None:
+        self.losing = self.away = False
+
+    def _answer(self) -> None:
+        if self.away:
+            raise StoreFailed("the store is away")
