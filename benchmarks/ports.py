@@ -16,7 +16,7 @@ from statistics import median
 
 from lucos.actors import Message
 from lucos.actors.links import Arrange, Arranged, Passing, Segment
-from lucos.hypervisors.links import LinuxLinks
+from lucos.hostnet.links import LinuxLinks
 from lucos.lab.processes import wait_until
 
 TURNS, TURN_S = 21, 1.0

@@ -15,6 +15,8 @@ MOVED: dict[str, tuple[str, ...]] = {
     "lucos.agent.client": ("lucos.api.client",),
     "lucos.agent.protocol": ("lucos.api.answers", "lucos.api.protocol"),
     "lucos.agent.requests": ("lucos.api.requests", "lucos.api.protocol"),
+    "lucos.hypervisors.flows": ("lucos.hypervisors.simulated.bandwidth",),
+    "lucos.hypervisors.precopy_rounds": ("lucos.hypervisors.simulated.precopy",),
     "lucos.images.serving.nbd": ("lucos.images.service.nbd.server",),
     "lucos.placement.checker": ("lucos.placement.verification.checker",),
     "lucos.placement.exact": ("lucos.placement.solver.exact",),

@@ -22,7 +22,7 @@ from lucos.agent.registry import Health, Problem
 from lucos.agent.security import create_authority, create_keyring, issue_certificate
 from lucos.api.answers import Finding, Status
 from lucos.api.errors import write_ending
-from lucos.hypervisors.accel import Verdict
+from lucos.hypervisors.libvirt.kvm_probe import Verdict
 
 
 @pytest.fixture
@@ -237,6 +237,6 @@ def test_a_check_that_hangs_or_fails_holds_nobody_up() -> None:
 def test_kvm_is_tested_also_if_the_configuration_demands_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("lucos.hypervisors.accel.KVM_DEVICE", tmp_path / "kvm")
+    monkeypatch.setattr("lucos.hypervisors.libvirt.kvm_probe.KVM_DEVICE", tmp_path / "kvm")
     (demanded,), (emulated,) = (software.check_kvm(accel, tmp_path) for accel in ("kvm", "tcg"))
     assert (demanded.status, emulated.status) == (Status.ERROR, Status.OK)

@@ -26,7 +26,7 @@ def test_the_line_that_it_names_ends_what_it_found() -> None:
 if __name__ == "__main__":
     from lucos.actors.links import Passing
     from lucos.agent.doctor.forwarding import check_forwarding
-    from lucos.hypervisors.firewall import rules_for
+    from lucos.hostnet.firewall.host_rules import rules_for
 
     # As Docker has it.
     other = "table ip filter {\n chain FORWARD {\n type filter hook forward priority 0; policy drop;\n }\n}\n"

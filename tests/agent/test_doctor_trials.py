@@ -9,7 +9,8 @@ import pytest
 
 from lucos.agent.doctor import trials
 from lucos.api.answers import Status
-from lucos.hypervisors import firewall, links
+from lucos.hostnet import links
+from lucos.hostnet.firewall import host_rules
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="makes network namespaces")
 
@@ -19,12 +20,12 @@ def test_this_machine_takes_all_rules_and_devices() -> None:
 
 
 def test_the_trial_has_every_table() -> None:
-    text = "".join(links.tables_of(trials.SAMPLE, (), (), firewall.NOTHING))
+    text = "".join(links.tables_of(trials.SAMPLE, (), (), host_rules.NOTHING))
     assert set(re.findall(r"delete table (\w+ \w+)", text)) <= set(re.findall(r"table (\w+ \w+) {", text))
 
 
 def test_a_keyword_as_the_name_of_a_chain_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(firewall, "_INPUT", firewall._INPUT.replace("chain members", "chain counter"))
+    monkeypatch.setattr(host_rules, "_INPUT", host_rules._INPUT.replace("chain members", "chain counter"))
     (found,) = trials.check_rules()
     assert found.status is Status.ERROR
     assert "syntax error" in found.text

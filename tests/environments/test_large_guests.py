@@ -16,8 +16,8 @@ from lucos.api import requests
 from lucos.environments.context import ACTION_TIMEOUT_S
 from lucos.environments.messages import ENVIRONMENTS, Evacuate, ManageVms, SwitchVe
 from lucos.errors import Refused
-from lucos.hypervisors.pace import STANDSTILL_S
-from lucos.hypervisors.simulated_host import FleetSettings
+from lucos.hypervisors.simulated.host import FleetSettings
+from lucos.hypervisors.timeouts import STANDSTILL_S
 from lucos.model import Resources, Restart
 from lucos.overlay import MembershipSettings
 from lucos.resources.messages import HOST

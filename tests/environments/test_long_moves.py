@@ -11,7 +11,7 @@ from ve_stories import Story, environment
 from lucos.actors import Message, UnderWay, address
 from lucos.actors.ports import AbortMigration, Perform, Performed
 from lucos.environments.messages import ENVIRONMENTS, ApplyVe, MoveVm, PlanVe
-from lucos.hypervisors.simulated import SimulatedHypervisor
+from lucos.hypervisors.simulated.adapter import SimulatedHypervisor
 from lucos.model import Constraint, Migrate, Restart, VirtualEnvironment
 from lucos.resources.messages import KEEPER, VolumesChanged
 from lucos.volumes.keeper import QUIET_S

@@ -18,7 +18,7 @@ from lucos.environments.messages import (
     SwitchVe,
 )
 from lucos.environments.records.ves import PREFIX
-from lucos.hypervisors.simulated_host import Disk
+from lucos.hypervisors.simulated.host import Disk
 from lucos.model import (
     Constraint,
     Reliability,

@@ -12,8 +12,8 @@ import pytest
 from guest_lab import BOOT_S, GuestLab
 
 from lucos.errors import Unreachable
-from lucos.hypervisors.domain_xml import guest_socket
-from lucos.hypervisors.guest_channel import ask_guest
+from lucos.hypervisors.libvirt.guest.channels import ask_guest
+from lucos.hypervisors.libvirt.xml.domain import guest_socket
 from lucos.lab.host import libvirt_uri
 from lucos.lab.processes import run, wait_until
 from lucos.lab.record import read_record

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import yaml
 
-from lucos.hypervisors.cloudinit import seed_files
-from lucos.hypervisors.hostkeys import host_key
+from lucos.hypervisors.cloud_init import seed_files
+from lucos.hypervisors.ssh_host_keys import host_key
 from lucos.images.service.disks.cloud_init_seeds import seed_disk
 from lucos.model import CloudInit, Interface, LanLink, Row, VmSpec
 

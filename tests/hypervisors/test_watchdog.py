@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from lucos.actors.ports import Curb
-from lucos.hypervisors.guarding import allow, heed
 from lucos.hypervisors.watchdog import LIBVIRT, Watchdog, is_frozen, read, since_boot_s
+from lucos.hypervisors.watchdog_control import allow, heed
 
 RECORD = """<domstatus><domain><name>{name}</name><metadata>
 <lucos:vm xmlns:lucos="{uri}">{{"value":{{"id":"{name}","leased":{leased}}}}}</lucos:vm>

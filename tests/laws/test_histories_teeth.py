@@ -17,7 +17,7 @@ from lucos.environments import durability
 from lucos.environments.records import checkpoints
 from lucos.environments.workflows import checkpoint, remove, terminate
 from lucos.environments.workflows.disks.expiry import Expiry
-from lucos.hypervisors.simulated_store import Store
+from lucos.hypervisors.simulated.store import Store
 from lucos.images.blobs import Blobs, pins
 from lucos.images.blobs.maintenance import garbage_collection
 from lucos.images.blobs.versions import Versions

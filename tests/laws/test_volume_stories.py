@@ -15,7 +15,7 @@ from lucos.environments.messages import ENVIRONMENTS, Surveyed
 from lucos.environments.vefile.reader import parse_ve
 from lucos.environments.workflows.disks import expiry, set_aside
 from lucos.errors import Refused
-from lucos.hypervisors.simulated_host import Disk
+from lucos.hypervisors.simulated.host import Disk
 from lucos.model.lifecycle import VolumeState
 from lucos.resources.ownership import VMS, Claim
 from lucos.volumes import settings

@@ -18,8 +18,8 @@ from lucos.api import requests
 from lucos.api.answers import NodeRow, VmRow
 from lucos.api.client import Client
 from lucos.errors import LucError
-from lucos.hypervisors.domain_xml import guest_socket, spec_of_domain
-from lucos.hypervisors.guest_channel import ask_guest
+from lucos.hypervisors.libvirt.guest.channels import ask_guest
+from lucos.hypervisors.libvirt.xml.domain import guest_socket, spec_of_domain
 from lucos.lab import HostState, lab_state
 from lucos.lab.loads import give_workload
 from lucos.lab.processes import PATIENCE_S, environment, wait_until

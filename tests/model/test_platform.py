@@ -7,7 +7,7 @@ from xml.etree import ElementTree
 
 import pytest
 
-from lucos.hypervisors.capabilities import platform
+from lucos.hypervisors.libvirt.capabilities import platform
 from lucos.model import Platform, shared
 
 ROME = Platform(("EPYC", "EPYC-Rome", "Nehalem", "Westmere"), "EPYC-Rome a1", "pc-i440fx-10.0", "kvm")

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from network_stories import Story, spec
 
 from lucos.actors.links import Arrange
-from lucos.hypervisors.simulated_links import SimulatedLinks
+from lucos.hypervisors.simulated.links import SimulatedLinks
 from lucos.model import Boot
 from lucos.model.vm.limits import Limits
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from lucos.actors import Message
-from lucos.hypervisors.program import Phase, Program
+from lucos.hypervisors.simulated.guest_program import Phase, Program
 from lucos.model import Constraint, Event, Resources, Vjob, VjobRow, VmSpec
 from lucos.resources.host.settings import HostSettings
 from lucos.resources.messages import SCHEDULER

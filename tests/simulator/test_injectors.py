@@ -13,7 +13,7 @@ import pytest
 
 from lucos.actors.simulated import Simulation
 from lucos.errors import InputError
-from lucos.hypervisors.simulated import SimulatedFleet
+from lucos.hypervisors.simulated.adapter import SimulatedFleet
 from lucos.model import Resources, VmSpec
 from lucos.simulator.experiment import load_scenario
 from lucos.simulator.injectors import (

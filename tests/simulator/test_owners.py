@@ -8,7 +8,7 @@ import pytest
 
 from lucos.actors import Message
 from lucos.actors.links import Arrange, Arranged
-from lucos.hypervisors.simulated_links import SimulatedLinks
+from lucos.hypervisors.simulated.links import SimulatedLinks
 from lucos.simulator.run import LucRun, run_one
 from lucos.simulator.scenario import Scenario
 

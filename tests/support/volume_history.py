@@ -24,7 +24,7 @@ from lucos.environments.records.ves import PREFIX as VES
 from lucos.environments.vefile.reader import parse_ve
 from lucos.environments.workflows.disks import expiry
 from lucos.errors import LucError
-from lucos.hypervisors.simulated_host import FleetSettings
+from lucos.hypervisors.simulated.host import FleetSettings
 from lucos.model import Event, Outcome, Resources, VeCheckpoint, VeState, VirtualEnvironment
 from lucos.model.lifecycle import VolumeState
 from lucos.model.vm.data_disk import OF_DISK

@@ -2,9 +2,9 @@
 
 | port       | actor name   | real adapter                    | embedded / simulated             |
 |------------|--------------|---------------------------------|----------------------------------|
-| Hypervisor | `hypervisor` | `hypervisors.libvirt_adapter`   | `hypervisors.simulated`          |
+| Hypervisor | `hypervisor` | `hypervisors.libvirt.adapter`   | `hypervisors.simulated.adapter`          |
 | Registry   | `registry`   | SQLite, etcd (`actors.real`)    | `actors.simulated.registry`      |
-| Links      | `links`      | `hypervisors.links` (Linux)     | `hypervisors.simulated_links`    |
+| Links      | `links`      | `hostnet.links` (Linux)     | `hypervisors.simulated.links`    |
 | Solver     | `solver`     | a process (`actors.real.solver`) | `actors.simulated.solver`       |
 | Transport  | (World.send) | gRPC and sealed UDP             | simulated network                |
 | Clock      | (World.now_s, World.after) | asyncio           | virtual                          |

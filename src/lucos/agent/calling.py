@@ -16,8 +16,8 @@ import msgspec
 from lucos.agent.parts import Parts
 from lucos.agent.streams import ByteStream, SocketStream, pump
 from lucos.errors import InputError, OperationFailed, Refused, Unreachable
-from lucos.hypervisors.links import host_device
-from lucos.hypervisors.reaching import connect
+from lucos.hostnet.links import host_device
+from lucos.hostnet.vm_connections import connect
 from lucos.model import Interface
 from lucos.model.ve.network import TcpPort
 from lucos.networks.messages import NETWORKS, Enter, Entered, Exit

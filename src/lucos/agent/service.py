@@ -67,12 +67,12 @@ from lucos.environments.publishing.publisher import Publisher
 from lucos.environments.reconciler import RECONCILER, Reconciler
 from lucos.environments.tracker import Environments
 from lucos.errors import EnvironmentMissing, LucError, UnknownObject, Unreachable
+from lucos.hostnet.firewall.host_rules import HOST_PORTS
+from lucos.hostnet.lans import Lans
+from lucos.hostnet.links import LinuxLinks, link_mtu
+from lucos.hostnet.qos import Queues
 from lucos.hypervisors import HypervisorSettings
 from lucos.hypervisors.adapters import open_hypervisor
-from lucos.hypervisors.firewall import HOST_PORTS
-from lucos.hypervisors.lans import Lans
-from lucos.hypervisors.links import LinuxLinks, link_mtu
-from lucos.hypervisors.rates import Queues
 from lucos.images.jobfiles import JobFiles
 from lucos.model import Detail, Event
 from lucos.model.events import EventKind

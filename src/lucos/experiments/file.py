@@ -10,7 +10,7 @@ from zlib import crc32
 import msgspec
 from msgspec import Meta
 
-from lucos.hypervisors.simulated_host import FleetSettings
+from lucos.hypervisors.simulated.host import FleetSettings
 from lucos.model import Vjob, VmSpec
 from lucos.model.ve.fleet import Fleet
 from lucos.resources.schedulers.strategies import SchedulerSettings

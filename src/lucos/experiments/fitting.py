@@ -19,8 +19,8 @@ from lucos.errors import InputError
 from lucos.experiments.file import label_of
 from lucos.experiments.results import Batch, Guest, Results
 from lucos.experiments.testbeds import Simulator
-from lucos.hypervisors.simulated_fleet import SimulatedFleet
-from lucos.hypervisors.simulated_host import FleetSettings
+from lucos.hypervisors.simulated.fleet import SimulatedFleet
+from lucos.hypervisors.simulated.host import FleetSettings
 from lucos.model import Boot, Migrate, Resources, VmSpec
 from lucos.model.vm.workload import parse_workload
 

@@ -18,7 +18,7 @@ from lucos.environments.vefile.options import ReadOptions
 from lucos.environments.vefile.reader import load_vjob, parse_fleet
 from lucos.errors import InputError
 from lucos.experiments.file import EVERY_STEP, RUNS_MAX, STEP_FIELDS, Run, Step, Tables, Value, label_of
-from lucos.hypervisors.simulated_host import FleetSettings
+from lucos.hypervisors.simulated.host import FleetSettings
 from lucos.model.names import matches
 from lucos.model.vm.workload import check_workload
 from lucos.plain import counted

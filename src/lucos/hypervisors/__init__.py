@@ -1,19 +1,19 @@
-"""The Hypervisor and Links ports: the real ones over libvirt and Linux, and their simulation."""
+"""The Hypervisor port: a folder for each driver, and what the drivers share."""
 
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from lucos.hypervisors.libvirt_adapter import LibvirtHypervisor
-    from lucos.hypervisors.pace import MigrationProgress
+    from lucos.hypervisors.libvirt.adapter import LibvirtHypervisor
     from lucos.hypervisors.settings import HypervisorSettings
+    from lucos.hypervisors.timeouts import MigrationProgress
 
 __all__ = ["HypervisorSettings", "LibvirtHypervisor", "MigrationProgress"]
 
 _HOME_OF = {
     "HypervisorSettings": "settings",
-    "LibvirtHypervisor": "libvirt_adapter",
-    "MigrationProgress": "pace",
+    "LibvirtHypervisor": "libvirt.adapter",
+    "MigrationProgress": "timeouts",
 }
 
 

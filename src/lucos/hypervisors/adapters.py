@@ -6,10 +6,10 @@ import socket
 from typing import Protocol
 
 from lucos.actors import Message
-from lucos.hypervisors.disks import Disks
-from lucos.hypervisors.libvirt_adapter import Deliver, LibvirtHypervisor
-from lucos.hypervisors.pace import MigrationProgress
+from lucos.hypervisors.disk_client import Disks
+from lucos.hypervisors.libvirt.adapter import Deliver, LibvirtHypervisor
 from lucos.hypervisors.settings import HypervisorSettings
+from lucos.hypervisors.timeouts import MigrationProgress
 from lucos.model.platform import Platform
 
 

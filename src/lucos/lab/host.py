@@ -25,7 +25,7 @@ from lucos.agent.config import Host as Capacity
 from lucos.agent.disks import guard_file, service_command
 from lucos.agent.security import issue_certificate
 from lucos.errors import LucError, OperationFailed
-from lucos.hypervisors.guarding import watchdog_command
+from lucos.hypervisors.watchdog_control import watchdog_command
 from lucos.images.jobfiles import JobFiles
 from lucos.images.library import Library
 from lucos.images.mirrors import Mirror

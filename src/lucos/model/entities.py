@@ -79,7 +79,7 @@ def _braced(names: Sequence[str], shown_max: int = 8) -> str:
 class CloudInit(msgspec.Struct, frozen=True, omit_defaults=True):
     """The settings for cloud-init. `ssh_keys` open the account `user`; "" is the image's default account.
 
-    `lucos.hypervisors.hostkeys` derives the VMs' ssh host keys from `host_seed`.
+    `lucos.hypervisors.ssh_host_keys` derives the VMs' ssh host keys from `host_seed`.
     """
 
     user_data: str = ""

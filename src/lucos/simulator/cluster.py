@@ -14,9 +14,9 @@ from lucos.environments.messages import ENVIRONMENTS
 from lucos.environments.publishing.publisher import Publisher
 from lucos.environments.reconciler import RECONCILER, Reconciler
 from lucos.environments.tracker import Environments
-from lucos.hypervisors.simulated import SimulatedFleet, SimulatedHypervisor
-from lucos.hypervisors.simulated_host import FleetSettings
-from lucos.hypervisors.simulated_links import SimulatedLinks
+from lucos.hypervisors.simulated.adapter import SimulatedFleet, SimulatedHypervisor
+from lucos.hypervisors.simulated.host import FleetSettings
+from lucos.hypervisors.simulated.links import SimulatedLinks
 from lucos.model import Boot, Constraint, Migrate, Resources, VmSpec
 from lucos.networks.messages import NETWORKS, PORTS
 from lucos.networks.tracker import Networks

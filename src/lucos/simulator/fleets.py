@@ -7,7 +7,7 @@ from collections.abc import Callable
 import msgspec
 
 from lucos.api.requests import Deploy
-from lucos.hypervisors.simulated_host import FleetSettings
+from lucos.hypervisors.simulated.host import FleetSettings
 from lucos.model import Event, Outcome, Resources
 from lucos.model.ve.fleet import Fleet
 from lucos.resources.host.settings import HostSettings

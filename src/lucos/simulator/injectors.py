@@ -17,7 +17,7 @@ from numpy.random import Generator, default_rng
 from numpy.typing import NDArray
 
 from lucos.actors.simulated import Simulation
-from lucos.hypervisors.simulated import SimulatedFleet
+from lucos.hypervisors.simulated.adapter import SimulatedFleet
 from lucos.simulator.filling import fill
 from lucos.simulator.loadtraces import Changes, Stream, from_csv, planetlab, read_planetlab
 from lucos.simulator.population import VmsTable

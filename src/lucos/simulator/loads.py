@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from lucos.errors import InputError
-from lucos.hypervisors.simulated_host import Domain, Host
+from lucos.hypervisors.simulated.host import Domain, Host
 from lucos.model import VmState
 from lucos.simulator.cluster import SimulatedLuc
 from lucos.simulator.service import Service

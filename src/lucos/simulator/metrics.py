@@ -14,8 +14,8 @@ from typing import Any
 
 import numpy as np
 
-from lucos.hypervisors.power import Power
-from lucos.hypervisors.simulated_host import Host
+from lucos.hypervisors.simulated.energy import Power
+from lucos.hypervisors.simulated.host import Host
 from lucos.model import Event
 from lucos.model.events import EventKind
 from lucos.simulator.cluster import SimulatedLuc

@@ -14,7 +14,7 @@ from typing import Any, Literal
 import msgspec
 
 from lucos.actors.simulated.solver import SolverCost
-from lucos.hypervisors.simulated_host import FleetSettings
+from lucos.hypervisors.simulated.host import FleetSettings
 from lucos.model import Constraint
 from lucos.overlay import MembershipSettings
 from lucos.resources.load.violations import MonitorSettings

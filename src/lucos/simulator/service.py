@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from lucos.hypervisors.simulated_host import Domain, Host
+from lucos.hypervisors.simulated.host import Domain, Host
 from lucos.model import VmState
 from lucos.simulator.cluster import SimulatedLuc
 

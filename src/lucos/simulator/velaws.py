@@ -12,7 +12,7 @@ from typing import Any
 
 from lucos.actors.links import Neighbour
 from lucos.environments.records.ves import PREFIX
-from lucos.hypervisors.simulated_host import Domain
+from lucos.hypervisors.simulated.host import Domain
 from lucos.model import VeState, VmState
 from lucos.simulator.cluster import SimulatedLuc
 from lucos.simulator.metrics import spread_of

@@ -17,8 +17,8 @@ import msgspec
 
 from lucos.actors import address
 from lucos.errors import OperationFailed
-from lucos.hypervisors.program import Phase, Program
-from lucos.hypervisors.simulated_host import FleetSettings, Host
+from lucos.hypervisors.simulated.guest_program import Phase, Program
+from lucos.hypervisors.simulated.host import FleetSettings, Host
 from lucos.model import Constraint, Event, Resources, Vjob, VmSpec, VmState
 from lucos.model.events import EventKind
 from lucos.resources.host.settings import HostSettings

@@ -10,8 +10,8 @@ from collections.abc import Iterable, Iterator
 from math import inf
 
 from lucos.actors.keeping import Verb
-from lucos.hypervisors.simulated_disks import HostDisk
-from lucos.hypervisors.simulated_host import Disk, Domain
+from lucos.hypervisors.simulated.disks import HostDisk
+from lucos.hypervisors.simulated.host import Disk, Domain
 from lucos.model import VmState
 from lucos.model.lifecycle import VolumeState
 from lucos.model.vm.durability import REPLICATED

@@ -10,7 +10,7 @@ from test_published_ports import Ports, shop
 
 from lucos.actors import Message
 from lucos.actors.links import FindPlace, HaveAddress, Passing, Place
-from lucos.hypervisors.simulated_links import SimulatedLinks
+from lucos.hypervisors.simulated.links import SimulatedLinks
 from lucos.model import Publish
 from lucos.resources.leases import LeaseSettings
 from lucos.resources.messages import HOST, SetDraining

@@ -13,7 +13,7 @@ from ve_stories import Story
 from lucos.actors import Message, node_of
 from lucos.actors.links import Arrange, Check, Checked, FindListeners, KnowNames, Listeners, Passing
 from lucos.environments.publishing.publisher import LOOK_S
-from lucos.hypervisors.simulated_links import SimulatedLinks
+from lucos.hypervisors.simulated.links import SimulatedLinks
 from lucos.model import DataDisk, Network, Publish, VirtualEnvironment
 
 WEB = Publish(443, ("shop.web1", "shop.web2"), 8443)

@@ -13,7 +13,7 @@ from lucos.actors.ports import Performed, RunCommand
 from lucos.environments.messages import ENVIRONMENTS, InterruptFleet
 from lucos.environments.vefile.reader import parse_fleet
 from lucos.errors import InputError, OperationFailed, Refused, Unreachable
-from lucos.hypervisors.simulated import SimulatedHypervisor
+from lucos.hypervisors.simulated.adapter import SimulatedHypervisor
 from lucos.model import Event, Outcome
 from lucos.simulator.fleets import deploy_simulated
 

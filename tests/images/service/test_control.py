@@ -13,7 +13,7 @@ from threading import Thread
 import pytest
 
 from lucos.errors import LucError, Refused, Unreachable
-from lucos.hypervisors.disks import Disks
+from lucos.hypervisors.disk_client import Disks
 from lucos.images.service import protocol
 from lucos.images.service.control import NAME, Request, Unsupported, answering, ask, operation, request
 from lucos.model import VmSpec

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from lucos.actors.keeping import BEHIND, ImageTask, Verb
 from lucos.errors import OperationFailed, Refused, UnknownObject, Unreachable
-from lucos.hypervisors.disks import Disks
+from lucos.hypervisors.disk_client import Disks
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.blobs.maintenance.garbage_collection import collect
 from lucos.images.mirrors import Mirror

@@ -9,7 +9,7 @@ from unittest.mock import Mock
 import pytest
 
 from lucos.actors.ports import AGENT_PORT, MINI_PORT, Perform, Pinged, VmSample
-from lucos.hypervisors import domain_xml
+from lucos.hypervisors.libvirt.xml import domain
 from lucos.model import VmSpec, VmState
 from lucos.resources.host.guest_heartbeat import AGENT_SILENCE_MIN_S, BUSY, NO_AGENT, SILENT, Heartbeats
 
@@ -69,7 +69,7 @@ def host() -> Host:
 
 
 def test_a_hung_guest_is_ended_but_not_while_it_may_wait_for_its_disk(host: Host) -> None:
-    assert not host.ends(silent, domain_xml._DISK_RETURNS_S + 30.0)
+    assert not host.ends(silent, domain._DISK_RETURNS_S + 30.0)
     assert host.heartbeats.note(VM) == SILENT
     assert host.ends(silent, 60.0)
     assert host.events == ["vm.no-heartbeat", "vm.hung"]

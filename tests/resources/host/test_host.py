@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from lucos.actors import Message, address
 from lucos.actors.ports import SetSpec, SetWorkload
-from lucos.hypervisors.simulated import SimulatedHypervisor
+from lucos.hypervisors.simulated.adapter import SimulatedHypervisor
 from lucos.model import Boot, Kill, Migrate, Pause, Resources, Resume, Shutdown, Suspend, Unpause, VmState
 from lucos.resources.messages import HOST, Reserve, SetDraining, Unreserve
 

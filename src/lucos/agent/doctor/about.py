@@ -14,7 +14,7 @@ from lucos.agent.config import AgentConfig
 from lucos.agent.doctor.messages import About
 from lucos.agent.registry import known
 from lucos.errors import LucError
-from lucos.hypervisors.connection import libvirt
+from lucos.hypervisors.libvirt.connection import libvirt
 
 
 def about_this_host(config: AgentConfig) -> About:

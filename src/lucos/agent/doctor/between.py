@@ -12,7 +12,7 @@ from lucos.agent.doctor.messages import About, Sight
 from lucos.agent.registry.releases import UPGRADE, registry_release, too_old
 from lucos.agent.registry.steps import seats_wanted
 from lucos.api.answers import Finding, Status
-from lucos.hypervisors.firewall import VXLAN_PORT
+from lucos.hostnet.firewall.host_rules import VXLAN_PORT
 from lucos.hypervisors.settings import DISKS_PORT
 
 CLOCK_LOW_S = 1.0

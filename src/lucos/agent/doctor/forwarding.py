@@ -11,8 +11,8 @@ from shutil import which
 
 from lucos.agent.doctor.finding import ok, warning
 from lucos.api.answers import Finding
-from lucos.hypervisors.bridging import ip
-from lucos.hypervisors.taps import lan_bridge
+from lucos.hostnet.lan_bridges import ip
+from lucos.hostnet.taps import lan_bridge
 
 _BRIDGED = Path("/proc/sys/net/bridge/bridge-nf-call-iptables")
 

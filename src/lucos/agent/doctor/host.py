@@ -21,7 +21,7 @@ from lucos.agent.doctor.forwarding import check_forwarding
 from lucos.agent.doctor.lans import check_lans
 from lucos.api.answers import Finding
 from lucos.errors import InputError
-from lucos.hypervisors.firewall import VXLAN_PORT
+from lucos.hostnet.firewall.host_rules import VXLAN_PORT
 
 # AppArmor compiles a profile for the trial VM, which takes seconds on a busy host.
 TIMEOUT_S = 30.0

@@ -7,8 +7,8 @@ from collections.abc import Iterator, Mapping
 from lucos.agent.doctor.finding import ok, warning
 from lucos.api.answers import Finding
 from lucos.errors import Refused
-from lucos.hypervisors.bridging import ip, presence
-from lucos.hypervisors.taps import lan_bridge
+from lucos.hostnet.lan_bridges import ip, presence
+from lucos.hostnet.taps import lan_bridge
 
 
 def check_lans(lans: Mapping[str, str]) -> Iterator[Finding]:

@@ -10,7 +10,7 @@ import asyncio
 import socket
 from contextlib import suppress
 
-from lucos.hypervisors.firewall import VXLAN_PORT
+from lucos.hostnet.firewall.host_rules import VXLAN_PORT
 
 _MARK = bytes(8) + b"luc doctor"
 _UDP_BYTES = 8

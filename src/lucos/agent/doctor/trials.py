@@ -16,9 +16,9 @@ from lucos.actors.links import Arrange, LanGuest, Neighbour, Passing, Rate, Segm
 from lucos.agent.doctor.finding import error, ok, warning
 from lucos.agent.joining.apparmor import guests_may_enter
 from lucos.api.answers import Finding
-from lucos.hypervisors.connection import libvirt
-from lucos.hypervisors.firewall import HOST_PORTS, Closed
-from lucos.hypervisors.links import batches, commands, entries_of, tables_of
+from lucos.hostnet.firewall.host_rules import HOST_PORTS, Closed
+from lucos.hostnet.links import batches, commands, entries_of, tables_of
+from lucos.hypervisors.libvirt.connection import libvirt
 from lucos.model import mac_of
 
 # It has every kind of rule and device. Its addresses are those for examples: RFC 5737 and RFC 3849.

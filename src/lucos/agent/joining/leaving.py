@@ -17,9 +17,9 @@ from lucos.api import requests
 from lucos.api.client import Client
 from lucos.api.errors import clear_ending, read_ending
 from lucos.errors import Refused, Unreachable
-from lucos.hypervisors.connection import libvirt
-from lucos.hypervisors.domain_xml import METADATA_URI
-from lucos.hypervisors.names import write_names
+from lucos.hostnet.etc_hosts import write_names
+from lucos.hypervisors.libvirt.connection import libvirt
+from lucos.hypervisors.libvirt.xml.domain import METADATA_URI
 from lucos.images.service.replication.roles import JOURNALS, REPLICAS
 from lucos.images.service.store.upkeep import GIVEN, WHOLE
 from lucos.plain import counted

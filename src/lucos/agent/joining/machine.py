@@ -13,8 +13,8 @@ from typing import Any
 from lucos.agent.doctor.software import PACKAGES, check_libvirt
 from lucos.api.answers import Status
 from lucos.errors import EnvironmentMissing, InputError
-from lucos.hypervisors.accel import QEMU
-from lucos.hypervisors.bridging import ip
+from lucos.hostnet.lan_bridges import ip
+from lucos.hypervisors.libvirt.kvm_probe import QEMU
 
 # Virtual interfaces, whose addresses no other host can reach.
 _INNER = re.compile(r"lo$|virbr|docker|br-|veth|vnet|luc(?!l-)|lxc|podman|cni|tap|tun")

@@ -31,7 +31,7 @@ from lucos.environments.name_lookup import (
     ve_of,
 )
 from lucos.errors import LucError, Refused, UnknownObject, Unreachable
-from lucos.hypervisors.hostkeys import host_key
+from lucos.hypervisors.ssh_host_keys import host_key
 from lucos.model import Event
 from lucos.model.events import EventKind
 from lucos.model.vm.workload import check_workload

@@ -47,7 +47,7 @@ from lucos.environments.ownership import select
 from lucos.environments.placement import SOLVE_TIMEOUT_S
 from lucos.environments.records.ves import PREFIX
 from lucos.errors import InputError, LucError
-from lucos.hypervisors.hostkeys import with_host_seed
+from lucos.hypervisors.ssh_host_keys import with_host_seed
 from lucos.model import VirtualEnvironment
 from lucos.model.ve.fleet import Fleet
 from lucos.model.ve.proposal import Proposal

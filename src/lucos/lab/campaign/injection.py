@@ -9,8 +9,8 @@ from functools import partial
 from pathlib import Path
 
 from lucos.errors import LucError
-from lucos.hypervisors.domain_xml import GUEST_PORT
-from lucos.hypervisors.guest_channel import ask_guest
+from lucos.hypervisors.libvirt.guest.channels import ask_guest
+from lucos.hypervisors.libvirt.xml.domain import GUEST_PORT
 from lucos.lab.campaign.ground import DISK_MIB, GUESTS, Ground, Mend
 from lucos.simulator.campaign import Fault, Kind
 

@@ -64,7 +64,7 @@ def qemu(host: HostOfDisks, disk: str) -> Iterator[Qemu]:
 
 
 def test_a_disk_grows_while_its_vm_runs(hosts: Pair) -> None:
-    """As `hypervisors.changing` does it: QEMU has to connect again before it takes the size."""
+    """As `Hotplug` does it: QEMU has to connect again before it takes the size."""
     h1, _ = hosts
     h1.disks.attach("a", "base", VM)
     with qemu(h1, "a") as machine:

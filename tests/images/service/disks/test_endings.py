@@ -19,7 +19,7 @@ from test_guests import hosts as hosts
 
 from lucos.actors.keeping import LocalDisk, Verb
 from lucos.errors import AlreadyExists, OperationFailed, Refused, UnknownObject
-from lucos.hypervisors.disks import Disks
+from lucos.hypervisors.disk_client import Disks
 from lucos.images.blobs import Blobs
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.blobs.maintenance.garbage_collection import collect

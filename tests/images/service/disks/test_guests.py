@@ -14,7 +14,7 @@ import pytest
 
 from lucos.actors.keeping import ImageTask, LocalDisk, Verb
 from lucos.errors import OperationFailed, Refused, UnknownObject
-from lucos.hypervisors.disks import Disks
+from lucos.hypervisors.disk_client import Disks
 from lucos.images.blobs import CHUNK_BYTES, Blobs, BlobSettings
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.blobs.maintenance.garbage_collection import collect

@@ -14,7 +14,7 @@ from threading import Event, Thread
 import msgspec
 import pytest
 
-from lucos.hypervisors.disks import Disks
+from lucos.hypervisors.disk_client import Disks
 from lucos.images.blobs import Blobs
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.blobs.chunks import ChunkRef, digest

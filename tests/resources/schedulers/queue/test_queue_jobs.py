@@ -13,7 +13,7 @@ from queue_stories import QUICK, QueueLuc
 from lucos.actors import Actor, Message, World
 from lucos.actors.jobs import JOBS, KeepJobFiles, RunTasks, Task, TaskState, TaskStates
 from lucos.actors.ports import REGISTRY, RegistryPut
-from lucos.hypervisors.program import Phase, Program
+from lucos.hypervisors.simulated.guest_program import Phase, Program
 from lucos.model import Vjob, VjobRow, VmSpec
 from lucos.model.ve.vjob import Command, Exit
 from lucos.resources.schedulers.queue import ListVjobs, SubmitVjob

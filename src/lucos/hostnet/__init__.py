@@ -1,0 +1,1 @@
+"""What Linux does for the networks of VMs: bridges, VXLAN, DHCP, firewall and limits of traffic."""

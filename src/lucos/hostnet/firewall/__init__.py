@@ -1,0 +1,1 @@
+"""The nftables rules of a host."""

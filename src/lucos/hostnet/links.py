@@ -1,0 +1,458 @@
+"""The Links port on Linux: a bridge and a VXLAN device for each network, managed with `ip` and `bridge`.
+
+A host's VMs attach to the bridge `luc-NUMBER`, and `lucvx-NUMBER` carries their frames to other hosts. There
+is no MAC learning: forwarding entries say where each VM is, and the bridge answers ARP and neighbour
+discovery for remote VMs. Broadcasts and frames without an entry go to all hosts of the network. A host talks
+to VMs through `luc-NUMBERh`, which is attached to the bridge like a VM (through `lucp-NUMBER`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+import re
+import subprocess
+from collections.abc import Callable, Coroutine, Iterable, Iterator
+from contextlib import suppress
+from pathlib import Path
+from shutil import which
+
+from lucos.actors import Message
+from lucos.actors.links import (
+    Arrange,
+    Arranged,
+    Check,
+    Checked,
+    FindLeases,
+    FindListeners,
+    FindNeighbours,
+    FindPlace,
+    HaveAddress,
+    KnowNames,
+    Leases,
+    Listeners,
+    Neighbour,
+    Neighbours,
+    Segment,
+)
+from lucos.errors import LucError, OperationFailed
+from lucos.hostnet import dhcp6
+from lucos.hostnet.dhcp import DhcpServer
+from lucos.hostnet.etc_hosts import write_names
+from lucos.hostnet.firewall import allow_rules, mss_clamp
+from lucos.hostnet.firewall.antispoofing import leases, tap_rules
+from lucos.hostnet.firewall.host_rules import (
+    HOST_PORTS,
+    NOTHING,
+    VXLAN_PORT,
+    Closed,
+    find_resolver,
+    is_address,
+    rules_for,
+)
+from lucos.hostnet.firewall.table_watch import TableWatch
+from lucos.hostnet.floating_ips import answer_place
+from lucos.hostnet.programs import read, run
+from lucos.hostnet.qos import Queues, rate_rules
+from lucos.hostnet.update_batches import Newcomers
+from lucos.hostnet.vm_connections import answers, listeners
+from lucos.model import mac_at, mac_of
+from lucos.networks.underlay import MTU_USUAL
+
+log = logging.getLogger("lucos.links")
+
+GATEWAY = 1
+_OURS = re.compile(r"luc(vx|p)?-\d+h?\Z")
+_EVERYBODY = "00:00:00:00:00:00"
+_FORWARDING = Path("/proc/sys/net/ipv4/ip_forward")
+_TRIES = 3
+_DEVICES = ("bridge", "vxlan", "host")
+# Prefer the host device: from the gateway address a host reaches only its own VMs.
+_METRICS = {"host": 1000, "gateway": 2000}
+_BATCHES = {"links": "ip", "forwarding": "bridge", "neighbours": "ip"}
+
+# Actual or desired kernel state: ("vxlan", device) -> address and MTU, ("mac", device, MAC, host), etc.
+Entry = tuple[str, ...]
+Entries = dict[Entry, str]
+Deliver = Callable[[str, Message], None]
+
+
+def bridge_of(network: int) -> str:
+    """The bridge that VMs of a network are connected to, the same on every host."""
+    return f"luc-{network}"
+
+
+def host_device(network: int) -> str:
+    """The device through which a host talks to the VMs of a network."""
+    return f"luc-{network}h"
+
+
+def link_mtu(address: str) -> int:
+    """The MTU in bytes of the interface that has this address, or the usual MTU if none has it."""
+    command = ["ip", "-j", "address", "show", "to", address]
+    links = json.loads(subprocess.run(command, capture_output=True, check=False).stdout or b"[]")
+    return min((link["mtu"] for link in links if link), default=MTU_USUAL)
+
+
+def tables_of(
+    request: Arrange, hosts: Iterable[str], ports: Iterable[int], closed: Closed
+) -> tuple[str, ...]:
+    """All nftables tables of a host. `hosts` are further addresses of the LUC's hosts."""
+    segments = request.segments
+    return (
+        rules_for(
+            {bridge_of(segment.network): segment.gateway for segment in segments},
+            sorted(host for host in {*request.hosts, *hosts} if is_address(host)),
+            find_resolver(),
+            ports=ports,
+            closed=closed,
+            passing=request.passing,
+        ),
+        allow_rules.access_rules(segments),
+        tap_rules(segments, request.lan_guests),
+        mss_clamp.mss_rules(segments),
+        allow_rules.lan_access_rules(request.lan_guests),
+        rate_rules(request.rates),
+    )
+
+
+def entries_of(address: str, segments: Iterable[Segment]) -> Entries:
+    """The desired entries of a host that other hosts reach at `address`."""
+    found: Entries = {}
+    for segment in segments:
+        bridge, vxlan = bridge_of(segment.network), f"lucvx-{segment.network}"
+        found["bridge", bridge] = f"{mac_of(segment.network, GATEWAY)} {segment.mtu}"
+        found["vxlan", vxlan] = f"{address} {segment.mtu}"
+        if segment.gateway:
+            found["address", bridge, segment.gateway] = str(_METRICS["gateway"])
+        if segment.host:
+            device = host_device(segment.network)
+            found["host", device] = f"{mac_at(segment.network, segment.host)} {segment.mtu}"
+            found["address", device, segment.host] = str(_METRICS["host"])
+        for neighbour in segment.neighbours:
+            if not is_address(neighbour.host):
+                continue
+            found["flood", vxlan, neighbour.host] = ""
+            found["mac", vxlan, neighbour.mac] = neighbour.host
+            found.update({("ip", bridge, ip): neighbour.mac for ip in neighbour.addresses})
+    return found
+
+
+def _neighbours_of(entries: Entries) -> dict[int, tuple[Neighbour, ...]]:
+    addresses: dict[tuple[str, str], list[str]] = {}  # by bridge and MAC address
+    for key, mac in entries.items():
+        if key[0] == "ip":
+            addresses.setdefault((key[1], mac), []).append(key[2])
+    found: dict[int, list[Neighbour]] = {}
+    for key, host in entries.items():
+        if key[0] == "mac":
+            network, mac = int(key[1].partition("-")[2]), key[2]
+            ips = tuple(addresses.get((bridge_of(network), mac), ()))
+            found.setdefault(network, []).append(Neighbour(mac, ips, host))
+    return {network: tuple(neighbours) for network, neighbours in found.items()}
+
+
+def commands(have: Entries, want: Entries) -> list[tuple[str, str]]:
+    """The commands that turn `have` into `want`, as (batch, line), in the order of `_BATCHES`."""
+    lost = {key[1] for key, value in have.items() if key[0] in _DEVICES and want.get(key) != value}
+    lines = [("links", f"link del {device}") for device in sorted(lost)]
+    kept = {key: value for key, value in have.items() if key[1] not in lost}
+    lines += [line for key in kept if key not in want for line in _without(*key)]
+    lines += [line for key, value in want.items() if kept.get(key) != value for line in _with(key, value)]
+    return sorted(lines, key=lambda line: list(_BATCHES).index(line[0]))
+
+
+def batches(lines: list[tuple[str, str]]) -> Iterator[tuple[str, str]]:
+    """The `commands` as input of `PROGRAM -batch`, each with its program."""
+    for batch, program in _BATCHES.items():
+        if given := "".join(f"{line}\n" for name, line in lines if name == batch):
+            yield program, given
+
+
+def _without(kind: str, device: str, what: str) -> Iterator[tuple[str, str]]:
+    if kind == "ip":
+        yield "neighbours", f"neigh del {what} dev {device}"
+    elif kind == "address":
+        yield "links", f"address del {what} dev {device}"
+    elif kind == "flood":
+        yield "forwarding", f"fdb del {_EVERYBODY} dev {device} dst {what} self"
+    else:
+        yield "forwarding", f"fdb del {what} dev {device} self"
+        # If the VM came here and has sent a frame, this entry has already moved to the VM's own port.
+        yield "forwarding", f"fdb del {what} dev {device} master"
+
+
+def _with(key: Entry, value: str) -> Iterator[tuple[str, str]]:
+    match key:
+        case "bridge", device:
+            mac, mtu = value.split()
+            kind = "type bridge forward_delay 0 mcast_snooping 0"
+            yield "links", f"link add {device} address {mac} mtu {mtu} {kind}"
+            yield "links", f"link set {device} up addrgenmode none"
+        case "vxlan", device:
+            (address, mtu), network = value.split(), device.partition("-")[2]
+            vxlan = f"type vxlan id {network} local {address} dstport {VXLAN_PORT} nolearning"
+            yield "links", f"link add {device} mtu {mtu} {vxlan}"
+            yield "links", f"link set {device} master {bridge_of(int(network))} up addrgenmode none"
+            yield "forwarding", f"link set dev {device} neigh_suppress on learning off"
+        case "host", device:
+            (mac, mtu), port = value.split(), device.replace("luc-", "lucp-").rstrip("h")
+            yield "links", f"link add {device} address {mac} mtu {mtu} type veth peer name {port}"
+            yield "links", f"link set {port} master {device.rstrip('h')} up addrgenmode none"
+            yield "links", f"link set {device} up addrgenmode none"
+        case "address", device, address:
+            yield "links", f"address replace {address} dev {device} metric {value}"
+        case "ip", device, ip:
+            yield "neighbours", f"neigh replace {ip} lladdr {value} dev {device} nud permanent"
+        case "flood", device, host:
+            yield "forwarding", f"fdb append {_EVERYBODY} dev {device} dst {host} self"
+        case "mac", device, mac:
+            yield "forwarding", f"fdb replace {mac} dev {device} dst {value} self master static"
+        case _:
+            pass
+
+
+class LinuxLinks:
+    """One host's links. `deliver(to, message)` is called in the loop's thread.
+
+    Guests cannot connect to `ports`, where the hosts of the LUC listen, at any address.
+    """
+
+    def __init__(
+        self, deliver: Deliver, ports: Iterable[int] = HOST_PORTS, queues: Queues | None = None
+    ) -> None:
+        self._queues = queues
+        self._deliver = deliver
+        self._ports = tuple(ports)
+        self._closed: Closed | None = None
+        self._have: Entries | None = None
+        self._rules: tuple[str, ...] = ()
+        self._newcomers = Newcomers(self._arrange_now)
+        self._dhcp, self._dhcp6 = DhcpServer(), DhcpServer(dhcp6.listening, dhcp6.heed)
+        self._watch: TableWatch | None = None
+        self._hosts: frozenset[str] = frozenset()
+        self._asked: tuple[Arrange, str] | None = None
+        self._turn = asyncio.Lock()
+        self._naming = asyncio.Lock()
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    def receive(self, message: Message, sender: str) -> None:
+        if isinstance(message, Arrange):
+            self._asked = message, sender
+            if self._newcomers.can_wait(message):
+                self._asked = message, ""
+                self._deliver(sender, Arranged(message.call_id))
+            else:
+                self._arrange_now()
+        elif isinstance(message, Check):
+            self._begin(self._check(message, sender))
+        elif isinstance(message, FindNeighbours):
+            self._begin(self._find_neighbours(message, sender))
+        elif isinstance(message, FindLeases):
+            self._begin(self._find_leases(message, sender))
+        elif isinstance(message, FindListeners):
+            self._begin(self._find_listeners(message, sender))
+        elif isinstance(message, KnowNames):
+            self._begin(self._know_names(message.names))
+        elif isinstance(message, (FindPlace, HaveAddress)):
+            self._begin(self._place(message, sender))
+
+    def _begin(self, work: Coroutine[None, None, None]) -> None:
+        task = asyncio.get_running_loop().create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    def know(self, hosts: Iterable[str]) -> None:
+        """Set further host addresses for the firewall, as the sender of `Arrange` may not know all."""
+        before, self._hosts = self._hosts, frozenset(hosts)
+        if self._hosts != before:
+            self._arrange_now()
+
+    def _arrange_now(self) -> None:
+        if self._asked:
+            self._newcomers.begin(self._asked[0])
+            self._begin(self._answer(*self._asked))
+
+    async def close(self) -> None:
+        """Stop; networks stay as they are."""
+        self._newcomers.close()
+        self._dhcp.close()
+        self._dhcp6.close()
+        if self._watch:
+            self._watch.close()
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+
+    async def _answer(self, request: Arrange, sender: str) -> None:
+        segments = request.segments
+        try:
+            async with self._turn:
+                forward = bool(request.passing or any(segment.gateway for segment in segments))
+                closed = await self._close(forward)
+                await self._protect(tables_of(request, self._hosts, self._ports, closed))
+                if self._queues:
+                    await self._queues.arrange(request.rates)
+                if forward:
+                    _FORWARDING.write_text("1")
+                await self._arrange(entries_of(request.address, segments))
+                bridges = {segment.network: bridge_of(segment.network) for segment in segments}
+                self._dhcp.serve(bridges, segments)
+                self._dhcp6.serve(bridges, segments)
+        except LucError as error:
+            said = error.message
+        else:
+            said = ""
+            self._newcomers.done(request)
+        if sender:
+            self._deliver(sender, Arranged(request.call_id, said))
+        elif said:  # it had its answer before; the next change tries again
+            log.warning("new VMs of other hosts are not entered: %s", said)
+
+    async def _check(self, request: Check, sender: str) -> None:
+        ok = await answers(host_device(request.network), request.address, request.port, request.path)
+        self._deliver(sender, Checked(request.call_id, ok))
+
+    async def _find_neighbours(self, request: FindNeighbours, sender: str) -> None:
+        entries: Entries = {}
+        with suppress(LucError):
+            entries = await _observe()
+        self._deliver(sender, Neighbours(request.call_id, _neighbours_of(entries)))
+
+    async def _find_leases(self, request: FindLeases, sender: str) -> None:
+        guests = self._asked[0].lan_guests if self._asked else ()
+        self._deliver(sender, Leases(request.call_id, await leases(guests)))
+
+    async def _find_listeners(self, request: FindListeners, sender: str) -> None:
+        """Report which programs listen at the ports. If `ss` fails, report none."""
+        programs: dict[int, str] = {}
+        with suppress(LucError):
+            programs = listeners((await run("ss", "-H", "-ltnp"))[0], request.ports)
+        self._deliver(sender, Listeners(request.call_id, programs))
+
+    async def _know_names(self, names: dict[str, str]) -> None:
+        async with self._naming:
+            try:
+                await asyncio.to_thread(write_names, names)
+            except OSError as error:
+                log.warning("names of VMs are not in /etc/hosts: %s", error)
+
+    async def _place(self, request: FindPlace | HaveAddress, sender: str) -> None:
+        self._deliver(sender, await answer_place(request))
+
+    async def _close(self, forward: bool) -> Closed:
+        """The devices that must not forward for others while this host forwards for guests.
+
+        A host that forwarded before keeps doing so. A new agent reads from nftables what the last one closed.
+        """
+        if not int(_FORWARDING.read_text()):
+            self._closed = await _passing_nothing_on() if forward else NOTHING
+        elif self._closed is None:
+            told = (await run("nft", "list", "set", "inet", "luc", "closed"))[0] if which("nft") else ""
+            devices = tuple(re.findall(r'"([^"]+)"', told))
+            self._closed = Closed(devices, tuple(name for name in await _bridges() if name in devices))
+        return self._closed or NOTHING
+
+    async def _protect(self, rules: tuple[str, ...]) -> None:
+        """Load the tables that changed. A host that never had a network does not need nftables."""
+        changed = "".join(tables for tables in rules if tables not in self._rules)
+        if changed and (which("nft") or rules != tables_of(Arrange(0, "", ()), (), (), NOTHING)):
+            if complaints := (await run("nft", "-f", "-", given=changed))[1]:
+                raise OperationFailed(
+                    f"nftables refuses the rules for guests: {complaints.strip()}",
+                    hint="luc doctor looks for the cause",
+                )
+            self._rules = rules
+            self._watch = self._watch or TableWatch(lambda gone: self._begin(self._protect_again(gone)))
+
+    async def _protect_again(self, gone: set[str]) -> None:
+        """Restore our tables after another program deleted them, as a reload of nftables.service does."""
+        async with self._turn:
+            if "" in gone or any(f" {table} {{" in "".join(self._rules) for table in gone):
+                rules, self._rules = self._rules, ()
+                log.warning("the nftables rules for guests were deleted; restoring them")
+                with suppress(LucError):  # the next change tries again
+                    await self._protect(rules)
+
+    async def _arrange(self, want: Entries) -> None:
+        """Bring the kernel to `want`. Only the result counts: a command may fail as it is already done."""
+        have, self._have = self._have, None
+        said = ""
+        for _ in range(_TRIES):
+            have = await _observe() if have is None else have
+            if have == want:
+                break
+            said = await _apply(commands(have, want))
+            have = None if said else want
+        if have != want:
+            raise OperationFailed(
+                f"the virtual networks could not be set up: {said}",
+                hint="luc doctor looks for the cause",
+            )
+        self._have = want
+
+
+async def _apply(lines: list[tuple[str, str]]) -> str:
+    """Run all lines, even if some fail. Return the error output."""
+    complaints = ""
+    for program, given in batches(lines):
+        complaints += (await run(program, "-force", "-batch", "-", given=given))[1]
+        for device in re.findall(r"^link set (luc-\d+h?) up", given, re.MULTILINE):
+            _set_up(device)
+    return complaints.strip()
+
+
+def _set_up(device: str) -> None:
+    """Set the device's sysctls. IPv6 must be on, or a bridge could not answer neighbour discovery.
+
+    A host has two devices in a network. Each answers ARP for its own address only, and accepts packets whose
+    replies may leave through the other.
+    """
+    settings = {
+        "ipv6/conf/{}/disable_ipv6": "0",
+        "ipv4/conf/{}/arp_ignore": "1",
+        "ipv4/conf/{}/rp_filter": "2",
+    }
+    for name, value in settings.items():
+        switch = Path("/proc/sys/net", name.format(device))
+        if switch.exists():
+            switch.write_text(value)
+
+
+async def _observe() -> Entries:
+    """Read our devices, addresses, forwarding entries and neighbours from the kernel."""
+    found: Entries = {}
+    for link in await read("ip", "-d", "address", "show"):
+        device, mtu = link["ifname"], link["mtu"]
+        if device.startswith("luc-") and _OURS.match(device):
+            found["host" if device.endswith("h") else "bridge", device] = f"{link['address']} {mtu}"
+            found.update(
+                {
+                    ("address", device, f"{a['local']}/{a['prefixlen']}"): str(a.get("metric", 0))
+                    for a in link["addr_info"]
+                }
+            )
+        elif device.startswith("lucvx-") and _OURS.match(device):
+            found["vxlan", device] = f"{link['linkinfo']['info_data'].get('local')} {mtu}"
+    for entry in await read("bridge", "fdb", "show"):
+        device, mac = entry["ifname"], entry["mac"]
+        if _OURS.match(device) and "dst" in entry:
+            flood = mac == _EVERYBODY
+            key = ("flood", device, entry["dst"]) if flood else ("mac", device, mac)
+            found[key] = "" if flood else entry["dst"]
+    for entry in await read("ip", "neigh", "show", "nud", "permanent"):
+        if _OURS.match(entry["dev"]):
+            found["ip", entry["dev"], entry["dst"]] = entry["lladdr"]
+    return found
+
+
+async def _passing_nothing_on() -> Closed:
+    """All devices of the host, except ours, loopback, and ports of another device."""
+    links = [link["ifname"] for link in await read("ip", "link", "show") if "master" not in link]
+    devices = tuple(name for name in links if name != "lo" and not _OURS.match(name))
+    return Closed(devices, tuple(name for name in await _bridges() if name in devices))
+
+
+async def _bridges() -> list[str]:
+    return [link["ifname"] for link in await read("ip", "link", "show", "type", "bridge")]

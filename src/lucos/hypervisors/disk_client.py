@@ -1,0 +1,351 @@
+"""The hypervisor's client of this host's disk service. Calls block."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import TypeVar
+from uuid import uuid4
+
+import msgspec
+
+from lucos.actors.keeping import Attachment, ImageTask, LocalDisk, StoredImage
+from lucos.actors.ports import LAST, LEFT
+from lucos.errors import LucError, Unreachable
+from lucos.hypervisors.timeouts import Step
+from lucos.images.service import control, protocol
+from lucos.images.service.disks.folders import Label
+from lucos.images.service.migration.tunnel import Way
+from lucos.model import DataDisk, VmSpec
+from lucos.model.vm.durability import REPLICATED
+
+T = TypeVar("T")
+Volumes = Mapping[str, Attachment]
+
+log = logging.getLogger(__name__)
+
+
+def names_of(disk: str, spec: VmSpec) -> dict[str, tuple[str, str]]:
+    """Map each disk of the VM to (owner, origin image). `disk` is the UUID of the VM's domain."""
+    if spec.adopted:
+        return {}
+    return {disk: (spec.id, spec.image)} | {data.life: (data.kept, data.kept) for data in spec.disks}
+
+
+def lasting(disk: str, spec: VmSpec) -> dict[str, tuple[str, str]]:
+    """Like `names_of`, but only the disks that outlast the VM."""
+    return {name: whose for name, whose in names_of(disk, spec).items() if name != disk or not spec.fresh}
+
+
+def labels_of(disk: str, spec: VmSpec) -> dict[str, Label]:
+    """Like `names_of`, as the disk service keeps it."""
+    return {name: Label(*whose, name == disk and spec.fresh) for name, whose in names_of(disk, spec).items()}
+
+
+class Disks:
+    """A boot disk is named by the UUID of its VM's domain, which is never reused and moves with the VM. A
+    data disk gets a new name each time it is attached.
+
+    `folder` holds the local service's sockets. The services of other hosts listen at `port`.
+    """
+
+    def __init__(self, folder: Path, port: int, node: str = "this host") -> None:
+        self._node = node
+        self._folder = folder
+        self._port = port
+        self.promised: dict[str, VmSpec] = {}
+        """The disks that VMs are about to get, of which libvirt may not know yet."""
+        self.locate: Callable[[str], str] = lambda _: ""
+        """The address of a host for the data of disks; "" if it is unknown. Blocks."""
+
+    def describe(self, image: str) -> dict[str, str]:
+        """An image's metadata. Raises `UnknownObject`, which lists the existing images."""
+        return self._ask(protocol.Describe(image))
+
+    def attach(self, request: protocol.Attach) -> dict[str, str]:
+        """Create a disk, with its replica if it is to have one, and return its image's metadata.
+
+        The files of a `seed` are served beside it as the disk `DISK.seed`.
+        """
+        if request.source and (host := self.locate(request.source)):
+            request = msgspec.structs.replace(request, source_address=f"{host}:{self._port}")
+        about = self._ask(request)
+        disk, vm, image = request.disk, request.vm, request.image
+        try:
+            if request.replicated:
+                self._ask(protocol.Replicate(disk, vm, image, True, request.other_site, request.group))
+        except LucError:
+            self._follow(disk, "stopped", vm, image)
+            raise
+        return about
+
+    def replicate(self, disk: str, spec: VmSpec) -> None:
+        """Begin or end the replication of all disks of the VM with that domain, as `spec` says."""
+        on = spec.durability == REPLICATED
+        for name, (vm, image) in lasting(disk, spec).items():
+            self._ask(protocol.Replicate(name, vm, image, on, spec.other_site, group=spec.id))
+
+    def replicas(self, disks: list[str]) -> str:
+        """A text for users: which hosts have copies of the writes to these disks, or why none has."""
+        return self._ask(protocol.Replicas(disks))
+
+    @contextmanager
+    def promise(self, spec: VmSpec, volumes: Volumes, names: Iterable[str] = ()) -> Iterator[Volumes]:
+        """How a VM gets these volumes, or all of its own. Meanwhile their disks count as that VM's."""
+        wanted = [*names] or [spec.id, *(data.kept for data in spec.disks)]
+        chosen = {name: volumes.get(name) or Attachment(str(uuid4())) for name in wanted}
+        self.promised |= {how.disk: spec for how in chosen.values()}
+        try:
+            yield chosen
+        finally:
+            for how in chosen.values():
+                self.promised.pop(how.disk, None)
+
+    def equip(
+        self, volumes: Volumes, spec: VmSpec, image: str, seed: Mapping[str, str] | None
+    ) -> tuple[dict[str, str], VmSpec]:
+        """Attach the boot disk and the data disks of a VM. `image` is as in `ports.Perform`.
+
+        Return the image's metadata, and the spec with these disks, CD versions and the image's hardware.
+        """
+        own, how = image in (LEFT, LAST), volumes[spec.id]
+        disk = how.disk
+        image = spec.image if own else image or spec.image
+        if empty := not image:
+            image = self._ask(protocol.EmptyDisk(next(iter(spec.cdroms), "")))
+        cdroms, attached = tuple(map(self.cd, spec.cdroms)), ""
+        data: list[DataDisk] = []
+        try:
+            # Each is kept at once, for the cleanup.
+            data.extend(self.plug(each, volumes[each.kept], spec) for each in spec.disks)
+            boot = protocol.Attach(
+                disk, image, spec.id, seed, fresh=spec.fresh, size_bytes=spec.disk_gib << 30
+            )
+            about = self.attach(_as_durable_as(spec, _again(boot, how) if own else boot))
+            attached, hardware = disk, spec.hardware.settled(about)
+            if hardware == spec.hardware.settled():  # the image adds nothing
+                hardware = spec.hardware
+            if empty and not spec.fresh:  # its own image keeps the hardware when the CD is gone
+                self.prepare(disk, spec.id, image)
+            if hardware.has_nvram:
+                firmware = hardware.firmware or "bios"
+                self._ask(protocol.RestoreNvram(disk, image, firmware, own=spec.id if own else ""))
+        except BaseException:
+            self.follow(attached, "stopped", msgspec.structs.replace(spec, disks=tuple(data)))
+            raise
+        return about, msgspec.structs.replace(spec, disks=tuple(data), hardware=hardware, cdroms=cdroms)
+
+    def cd(self, image: str) -> str:
+        """`NAME@NUMBER` of a CD; "" for none, or for one that was removed."""
+        return image and self._ask(protocol.Cd(image))
+
+    def share(self, shares: dict[str, int]) -> None:
+        """Give these disks their shares of the service's time, and all others the default share."""
+        self._ask(protocol.Share(shares))
+
+    def save_nvram(self, disk: str, spec: VmSpec) -> None:
+        """Copy a VM's UEFI variables and TPM to the store if they have changed."""
+        self._ask(protocol.SaveNvram(disk=disk, vm=spec.id, origin=spec.image))
+
+    def plug(self, disk: DataDisk, how: Attachment, spec: VmSpec) -> DataDisk:
+        """Serve a data disk as it was last detached, or in the version that its `life` names."""
+        size, version = disk.size_gib << 30, disk.life if disk.life.find("@") > 0 else ""
+        if version or not how.former:
+            self._ask(protocol.Make(disk=disk.kept, size_bytes=size, image=version or disk.image))
+        data = protocol.Attach(how.disk, version or disk.kept, disk.kept, size_bytes=size)
+        self.attach(_as_durable_as(spec, data if version else _again(data, how)))
+        return msgspec.structs.replace(disk, life=how.disk)
+
+    def resize(self, disk: str, size_bytes: int) -> None:
+        """Set a disk's size from QEMU's next connection on. Raises `Refused` if it would shrink."""
+        self._ask(protocol.Resize(disk=disk, size_bytes=size_bytes))
+
+    def end(self, disk: str, vm: str = "", image: str = "") -> None:
+        """Report that the disk's VM, booted from `image`, has ended. The disk stays unless it is fresh."""
+        self._ask(protocol.End(disk=disk, vm=vm, image=image))
+
+    def local(self, labels: Mapping[str, Label]) -> tuple[tuple[LocalDisk, ...], bool, int]:
+        """`disks`, `full` and `room_bytes` of `DisksListed`. `labels` are those of the VMs' disks."""
+        return self._ask(protocol.ListDisks(labels))
+
+    def store(self, disk: str, image: str, unsaved_bytes: int = 0) -> int:
+        """Upload a disk that is over; see `keeping.StoreDisk`. Returns its version, 0 if superseded."""
+        return self._ask(protocol.Store(disk=disk, image=image, unsaved_bytes=unsaved_bytes))
+
+    def shut(self, disk: str) -> None:
+        self._ask(protocol.Shut(disk))
+
+    def drop(self, disk: str, *, left: bool = False) -> None:
+        self._ask(protocol.Drop(disk=disk, left=left))
+
+    def look_up(self, names: Collection[str]) -> tuple[dict[str, StoredImage], bool]:
+        """What the store has of these volumes, and whether it is nearly full."""
+        return self._ask(protocol.LookUp([*names]))
+
+    def change(self, task: ImageTask) -> tuple[int, tuple[str, ...]]:
+        """Returns the latest version of the task's image, and the images that it published."""
+        return self._ask(protocol.Change(task))
+
+    def step(self, names: Collection[str]) -> Step | None:
+        """How far the transfer of these disks, or of the memory of this VM, is. None if there is none.
+
+        Transfers take turns, so one that has not begun makes progress as long as others do.
+        """
+        try:
+            found = self._ask(protocol.Transfers())
+        except LucError:  # it restarts, or runs an older release
+            return None
+        for name, done_bytes, total_bytes in (found[name] for name in names if name in found):
+            return Step(name, done_bytes / 2**20, total_bytes / 2**20)
+        return (
+            Step("waiting for the store", sum(each[1] for each in found.values()) / 2**20) if found else None
+        )
+
+    def room(self, vms: list[str]) -> dict[str, int]:
+        """How many bytes the disks of VMs take in the store."""
+        return self._ask(protocol.Room(vms))
+
+    def sizes(self, images: list[str]) -> dict[str, int]:
+        """The size in bytes of each image that exists."""
+        return self._ask(protocol.Sizes(images))
+
+    def prepare(self, disk: str, vm: str, origin: str) -> None:
+        """Make the disk's checkpoints versions of the image named `vm`, which is based on `origin`."""
+        self._ask(protocol.Prepare(disk=disk, vm=vm, origin=origin))
+
+    def mark(self, disk: str, note: str) -> None:
+        """Take a checkpoint of the disk as it is now. The guest may resume when this returns."""
+        self._ask(protocol.Mark(disk=disk, note=note))
+
+    def kept(self, disk: str) -> int:
+        """Wait until the disk's checkpoint is in the store, and return its version number."""
+        return self._ask(protocol.Kept(disk))
+
+    def remember(self, image: str, path: Path) -> None:
+        """Keep the saved memory of a VM beside the version (`NAME@NUMBER`) of its disk."""
+        self._ask(protocol.Remember(image=image, path=str(path)))
+
+    def recall(self, image: str, path: Path, *, shared: bool = False) -> None:
+        """Fetch saved memory into a file. Hosts cache `shared` memory for a while and serve it."""
+        self._ask((protocol.RecallShared if shared else protocol.Recall)(image, str(path)))
+
+    def forget(self, images: tuple[str, ...]) -> None:
+        """Drop versions (`NAME@NUMBER`) that checkpoints made, unless they are in use."""
+        self._ask(protocol.Forget([*images]))
+
+    def revert(self, image: str) -> int:
+        """Revert the image of a stopped VM or data disk to an earlier version; see `keeping.Revert`."""
+        return self._ask(protocol.Revert(image))
+
+    def elsewhere_bytes(self, disk: str, spec: VmSpec) -> int | None:
+        """How much of a VM's disks has yet to come from its former host; None once they are whole."""
+        try:
+            return self._ask(protocol.ElsewhereBytes([*names_of(disk, spec)]))
+        except control.Unsupported:  # VMs must move all the same
+            return None
+
+    def precopy(self, name: str, address: str, rate_bytes_s: float) -> int | None:
+        """Begin or go on to copy one disk to the host that its VM will move to. `keep` ends that.
+
+        Returns the bytes left, or None once the VM may move. A rate of 0 is no limit.
+        """
+        there = f"{address}:{self._port}"
+        try:
+            return self._ask(protocol.Precopy(disk=name, address=there, rate_bytes_s=rate_bytes_s))
+        except control.Unsupported:  # the destination fetches the disk after the move
+            return None
+
+    def leave(self, disk: str, address: str, spec: VmSpec) -> Way:
+        """Before a migration, make the target host serve the disks too. Return the sockets to use."""
+        there = f"{address}:{self._port}"
+        for data in spec.disks:
+            self._ask(protocol.Send(disk=data.life, address=there))
+        return self._ask(protocol.Leave(disk=disk, address=there, vm=spec.id))
+
+    def keep(self, disk: str, address: str, spec: VmSpec, way: Way | None = None) -> None:
+        """Undo `precopy` and `leave` after a migration that failed or never began."""
+        there = f"{address}:{self._port}"
+        for name in (*(data.life for data in spec.disks), disk):
+            meeting = Path(way.memory).name if way and name == disk else ""
+            with suppress(LucError):  # the target drops a disk by itself when it hears no more of it
+                self._ask(protocol.Keep(disk=name, address=there, meeting=meeting))
+
+    @contextmanager
+    def leaving(self, disk: str, spec: VmSpec) -> Iterator[None]:
+        """In a migration the disks count as the VM's until they are `gone`, and never look abandoned."""
+        names = names_of(disk, spec)
+        self.promised |= dict.fromkeys(names, spec)
+        try:
+            yield
+        finally:
+            for name in names:
+                self.promised.pop(name, None)
+
+    def gone(self, disk: str, spec: VmSpec) -> None:
+        """The VM has moved to another host."""
+        for name in names_of(disk, spec):
+            with suppress(LucError):  # that host says so, too, when it takes the disk over
+                self._ask(protocol.Gone(name))
+
+    def take(self, disk: str) -> None:
+        """Take over a disk whose VM has arrived on this host."""
+        self._ask(protocol.Take(disk))
+
+    def follow(self, disk: str, change: str, spec: VmSpec) -> None:
+        """Tell the service that a VM has arrived or ended. `disk` is its domain's UUID, or "" if none."""
+        for name, whose in names_of(disk, spec).items():
+            self._follow(name, change, *whose)
+
+    def _follow(self, disk: str, change: str, vm: str = "", image: str = "") -> None:
+        try:
+            if disk:
+                self.take(disk) if change == "arrived" else self.end(disk, vm, image)
+        except LucError as error:  # `tend` or `CloseDisk` catches up
+            log.warning("the disk %s of a VM that has %s: %s", disk, change, error)
+
+    def unplug(self, disk: DataDisk) -> None:
+        """End a detached data disk."""
+        self._follow(disk.life, "stopped", disk.kept, disk.kept)
+
+    def save(self, disk: str, vm: str, image: str) -> None:
+        """Upload the disk's current state while its guest runs on. `vm`, `image`: see `names_of`."""
+        self._ask(protocol.Save(disk=disk, vm=vm, image=image))
+
+    def unsaved(self, disks: list[str]) -> tuple[int, float]:
+        """How many bytes of these disks are not in the store yet, and since when (Unix time)."""
+        return self._ask(protocol.Unsaved(disks))
+
+    def tend(self, machines: Iterable[tuple[str, VmSpec]]) -> None:
+        """Catch up on VMs that arrived while no agent ran. `machines` are those here now."""
+        for disk, spec in machines:
+            self.follow(disk, "arrived", spec)
+
+    def _ask(self, request: control.Request[T]) -> T:
+        try:
+            return control.ask(self._folder, request)
+        except control.NoAnswer:
+            raise Unreachable(
+                f"{self._node}'s disk service does not answer",
+                hint="it starts again by itself; if not: systemctl status luc-disks",
+            ) from None
+        except control.Unsupported:
+            raise control.Unsupported(
+                f"{self._node}'s disk service runs an older release than its agent",
+                hint="systemctl restart luc-disks; guests wait for it",
+            ) from None
+
+
+def _as_durable_as(spec: VmSpec, request: protocol.Attach) -> protocol.Attach:
+    """With a replica if the VM asks for one and the disk outlasts it."""
+    if spec.durability != REPLICATED or request.fresh:
+        return request
+    return msgspec.structs.replace(request, replicated=True, other_site=spec.other_site, group=spec.id)
+
+
+def _again(request: protocol.Attach, how: Attachment) -> protocol.Attach:
+    """For a volume that goes on as it was."""
+    return msgspec.structs.replace(
+        request, again=True, former=how.former, force=how.force, least=how.least, source=how.source
+    )

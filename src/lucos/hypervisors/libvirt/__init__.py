@@ -1,0 +1,1 @@
+"""The Hypervisor port over libvirt and QEMU."""

@@ -1,0 +1,1 @@
+"""What is done to a running VM: migration, checkpoints, hotplug and shutdown."""

@@ -1,0 +1,303 @@
+"""Checkpoints of this host's VMs: prepare a VM, pause it together with others, save it, and resume it.
+
+A VM that was paused for a checkpoint always resumes, even if the requester or this agent dies. For that, a
+marker file in the folder of suspended VMs tells the next agent to resume it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Coroutine
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from math import inf
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import msgspec
+
+from lucos.actors.keeping import Forget
+from lucos.actors.ports import Checkpoint, Hold
+from lucos.errors import LucError, Refused, UnknownObject, Unreachable
+from lucos.hypervisors.disk_client import Disks, names_of
+from lucos.hypervisors.libvirt.actions.migration import Call
+from lucos.hypervisors.libvirt.domains import Domains
+from lucos.hypervisors.libvirt.guest.agent import GuestAgents
+from lucos.hypervisors.libvirt.guest.fsfreeze import Freezes
+from lucos.model import Pause, Unpause, VmState
+from lucos.model.vm.data_disk import OF_DISK
+
+MARK = ".held"
+"""Suffix of the marker file of a VM that must be resumed."""
+COPY = ".memory"
+"""Suffix of the file that holds a VM's memory until the store has it."""
+_FROZEN = "frozen"
+"""Content of the marker file when the guest's file systems must be thawed, too."""
+_ALONE = -1  # the hold number of a checkpoint of a single VM. It needs no timer: this host ends it
+_LAPSED = "it was released while it waited for the other VMs"
+_RETRY_S = 0.2
+_STEPS = 16  # VMs that are stopped or marked at once
+
+
+class Kept(NamedTuple):
+    """A checkpoint's version, the data disks' `NAME@NUMBER`, and a note if the guest was not frozen."""
+
+    version: int = 0
+    images: tuple[str, ...] = ()
+    note: str = ""
+
+
+class _Held(msgspec.Struct):
+    """A hold on a VM. `still`: the VM is not running. `stopped`: this hold paused it.
+
+    `unfrozen` says why the guest's file systems are not frozen. `turn` keeps a thaw behind the freeze.
+    """
+
+    number: int
+    timer: asyncio.TimerHandle
+    for_s: float
+    prepared: bool = False
+    still: bool = False
+    stopped: bool = False
+    ending: bool = False
+    unfrozen: str = ""
+    turn: asyncio.Lock = msgspec.field(default_factory=asyncio.Lock)
+
+
+class Checkpoints:
+    """Takes checkpoints. `quick` is the thread pool for calls that must not wait behind others."""
+
+    def __init__(
+        self, folder: Path, call: Call, disks: Disks, quick: ThreadPoolExecutor, agents: GuestAgents
+    ) -> None:
+        self.freezes = Freezes(agents, call, self.holder)
+        self._folder = folder
+        self._call = call
+        self._disks = disks
+        self._quick = quick
+        self._steps = ThreadPoolExecutor(_STEPS, "checkpoint")
+        # These threads only wait. The disk service uploads even while a call is still queued here.
+        self._uploads = ThreadPoolExecutor(4, "checkpoint-upload")
+        self._held: dict[str, _Held] = {}
+        self._concealed: set[str] = set()
+        self._ends: set[asyncio.Task[object]] = set()
+
+    def holder(self, vm: str) -> int:
+        """The number of the hold on the VM, or 0 if there is none."""
+        return self._held[vm].number if vm in self._held else 0
+
+    @property
+    def stopped(self) -> set[str]:
+        """The VMs that are briefly paused for a checkpoint."""
+        return {vm for vm, held in self._held.items() if held.stopped}
+
+    def conceals(self, vm: str, change: str) -> bool:
+        """Whether this pause or resume is part of a checkpoint, and so must not be reported."""
+        if vm not in self._concealed or change not in ("paused", "resumed"):
+            return False
+        if change == "resumed":
+            self._concealed.discard(vm)
+        return True
+
+    def start(self) -> None:
+        """Resume the VMs that a previous agent left paused, and delete its memory copies."""
+        for mark in self._folder.glob(f"*{MARK}"):
+            self._spawn(self._go_on(mark.name.removesuffix(MARK)))
+        for copy in self._folder.glob(f"*{COPY}"):
+            copy.unlink()
+
+    async def close(self) -> None:
+        for vm, held in list(self._held.items()):
+            await self.let_go(vm, held.number)
+        for task in self._ends:
+            task.cancel()
+        await asyncio.gather(*self._ends, return_exceptions=True)
+        self.freezes.close()
+        self._steps.shutdown(wait=False, cancel_futures=True)
+        self._uploads.shutdown(wait=False, cancel_futures=True)
+
+    async def take(self, request: Hold | Checkpoint | Forget) -> Kept:
+        match request:
+            case Hold():
+                await self._hold(request)
+            case Checkpoint():
+                return await self._keep(request)
+            case Forget(images=images):
+                await self._call(images[0], lambda _: self._disks.forget(images), self._uploads)
+        return Kept()
+
+    async def _hold(self, request: Hold) -> None:
+        vm, number = request.vm, request.hold
+        if vm in self._held and self._held[vm].ending:
+            raise Refused(f"{vm} resumed before its disk was saved", hint="try again")
+        timer = asyncio.get_running_loop().call_later(request.for_s, self._expire, vm, number)
+        held = self._held.setdefault(vm, _Held(number, timer, request.for_s))
+        if held.timer is not timer:
+            held.timer.cancel()
+            held.timer, held.for_s = timer, request.for_s
+        elif request.still and request.freeze:
+            held.unfrozen = _LAPSED
+        try:
+            if request.still and not held.still:
+                async with held.turn:
+                    await self._stop(vm, held)
+            elif not request.still:
+                state = await self._call(vm, lambda d: self._prepare(d, vm), self._steps)
+                held.prepared = True
+                if request.freeze and state is VmState.RUNNING:
+                    held.unfrozen = await self._freeze(vm, held)
+                elif request.freeze and state is VmState.PAUSED:
+                    held.unfrozen = "it is paused"
+        except BaseException:
+            await self.let_go(vm, number)
+            raise
+
+    def renew(self, vm: str, number: int) -> None:
+        held = self._held.get(vm)
+        if held is not None and held.number == number and not held.timer.cancelled():
+            held.timer.cancel()
+            held.timer = asyncio.get_running_loop().call_later(held.for_s, self._expire, vm, number)
+
+    async def let_go(self, vm: str, number: int) -> None:
+        """Release the VM if its hold has this number."""
+        held = self._held.get(vm)
+        if held is not None and held.number == number:
+            held.timer.cancel()
+            held.ending = True
+            async with held.turn:
+                lapse = await self._go_on(vm)
+            held.unfrozen = held.unfrozen or lapse
+            if self._held.get(vm) is held:
+                del self._held[vm]
+
+    async def halt(self, vm: str) -> None:
+        """Pause a VM briefly, which makes QEMU flush its pending writes to the disks."""
+        await self._hold(Hold(0, vm, _ALONE, inf, still=True))
+        await self.let_go(vm, _ALONE)
+
+    async def _keep(self, request: Checkpoint) -> Kept:
+        """Save the disks as new versions and return these. The VM resumes even on failure."""
+        vm, number = request.vm, request.hold or _ALONE
+        disks = await self._call(vm, lambda d: _disks_of(d, vm, request.disk), self._quick)
+        if not request.hold:
+            await self._hold(Hold(0, vm, number, inf))
+            if len(disks) > 1:  # all at one instant
+                await self._hold(Hold(0, vm, number, inf, still=True))
+        held = self._held.get(vm)
+        if held is None or held.number != number or held.ending or not (held.still or number == _ALONE):
+            raise Refused(f"{vm} resumed before its disk was saved", hint="try again")
+        held.timer.cancel()
+        copy = self._folder / f"{vm}{COPY}"
+        try:
+            try:
+                if not held.prepared:  # or the versions would be those of no image
+                    await self._call(vm, lambda d: self._prepare(d, vm), self._steps)
+                memory = await self._call(vm, lambda d: _memory(d, vm, request.memory, copy), self._steps)
+                await self._call(vm, lambda _: self._mark_disks(disks, request.note), self._steps)
+            finally:
+                await self.let_go(vm, number)
+            kept = await self._call(vm, lambda _: self._finish(vm, disks, memory), self._uploads)
+            return Kept(*kept, held.unfrozen and f"not frozen: {held.unfrozen}")
+        finally:
+            copy.unlink(missing_ok=True)
+
+    def _mark_disks(self, disks: dict[str, str], note: str) -> None:
+        for disk in disks:
+            self._disks.mark(disk, note)
+
+    def _finish(self, vm: str, disks: dict[str, str], memory: Path | None) -> tuple[int, tuple[str, ...]]:
+        first, *others = disks
+        version = self._disks.kept(first)
+        if memory:
+            self._disks.remember(f"{vm}@{version}", memory)
+        return version, tuple(f"{disks[disk]}@{self._disks.kept(disk)}" for disk in others)
+
+    def _prepare(self, domains: Domains, vm: str) -> VmState:
+        """Prepare the disks for a checkpoint, and return the VM's state."""
+        for disk, whose in names_of(domains.uuid(vm), domains.spec_of(vm)).items():
+            self._disks.prepare(disk, *whose)
+        if (state := domains.state(vm)) is VmState.RUNNING:
+            domains.next_state(Pause(vm, ""))  # raises if the VM cannot be paused
+        return state
+
+    async def _freeze(self, vm: str, held: _Held) -> str:
+        """Freeze the guest's file systems. Return why that was not possible, or ""."""
+        if why := await self.freezes.obstacle(vm):
+            return why
+        async with held.turn:
+            if held.ending:
+                raise Refused(f"{vm} was released before its guest was frozen", hint="try again")
+            self._mark(vm).write_text(_FROZEN)
+            return await self.freezes.freeze(vm, lambda: not held.ending)
+
+    async def _stop(self, vm: str, held: _Held) -> None:
+        def stop(domains: Domains) -> bool:
+            if domains.state(vm) is not VmState.RUNNING:
+                return False
+            domains.next_state(Pause(vm, ""))
+            self._mark(vm).touch()
+            domains.pause(vm)
+            return True
+
+        self._concealed.add(vm)
+        held.stopped = True  # the VM may pause before the call returns
+        held.stopped = await self._call(vm, stop, self._steps)
+        held.still = True
+        if not held.stopped:
+            self._concealed.discard(vm)
+
+    async def _go_on(self, vm: str) -> str:
+        """Resume and thaw a VM that has a marker file, as soon as possible. Return as `Freezes.thaw`."""
+
+        def go_on(domains: Domains) -> None:
+            if domains.state(vm) is VmState.PAUSED:
+                domains.next_state(Unpause(vm, ""))
+                domains.unpause(vm)
+
+        mark, lapse = self._mark(vm), ""
+        while mark.exists():
+            frozen = mark.read_text() == _FROZEN
+            try:
+                await self._call(vm, go_on, self._quick)
+                if frozen:
+                    lapse = await self.freezes.thaw(vm)
+                break
+            except (Unreachable, Refused):  # libvirtd is down, or the host has no lease
+                pass
+            except UnknownObject:
+                break
+            except LucError:  # libvirt is busy, as with a copy of the memory that nobody waits for any more
+                with suppress(LucError):
+                    await self._call(vm, lambda d: d.abort(vm), self._quick)
+            await asyncio.sleep(_RETRY_S)
+        mark.unlink(missing_ok=True)
+        return lapse
+
+    def _expire(self, vm: str, number: int) -> None:
+        self._spawn(self.let_go(vm, number))
+
+    def _spawn(self, work: Coroutine[Any, Any, object]) -> None:
+        task = asyncio.get_running_loop().create_task(work)
+        self._ends.add(task)
+        task.add_done_callback(self._ends.discard)
+
+    def _mark(self, vm: str) -> Path:
+        return self._folder / f"{vm}{MARK}"
+
+
+def _disks_of(domains: Domains, vm: str, data: str) -> dict[str, str]:
+    """Map disk name -> image for all disks of the VM, its boot disk first, or for one `data` disk."""
+    names = names_of(domains.uuid(vm), domains.spec_of(vm))
+    found = {disk: image for disk, (image, _) in names.items() if not data or image == data + OF_DISK}
+    if not found:
+        raise UnknownObject(f"{vm} has no disk {data}", hint="luc disk ls shows which VM has it")
+    return found
+
+
+def _memory(domains: Domains, vm: str, wanted: bool, copy: Path) -> Path | None:
+    """The memory file of a suspended VM. For a paused VM, write it to `copy` if `wanted`."""
+    saved = domains.saved_memory(vm)
+    if saved or not wanted:
+        return saved
+    domains.copy_memory(vm, copy)
+    return copy

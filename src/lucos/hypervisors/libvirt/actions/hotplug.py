@@ -1,0 +1,217 @@
+"""Changes to a running VM: its spec, its workload, its size and its disks."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from xml.etree import ElementTree
+
+import msgspec
+
+from lucos.actors.keeping import Attachment
+from lucos.actors.ports import RunCommand, SetSpec, SetWorkload
+from lucos.errors import LucError, Refused
+from lucos.hypervisors.disk_client import Disks
+from lucos.hypervisors.libvirt.actions.checkpoints import Checkpoints
+from lucos.hypervisors.libvirt.actions.migration import Call
+from lucos.hypervisors.libvirt.connection import libvirt
+from lucos.hypervisors.libvirt.domains import Domains
+from lucos.hypervisors.libvirt.guest.commands import Commands
+from lucos.hypervisors.libvirt.xml import size
+from lucos.hypervisors.libvirt.xml.devices import IO_THREAD
+from lucos.hypervisors.libvirt.xml.domain import (
+    FIRST_DISK,
+    cdrom_xml,
+    data_devices,
+    data_disk_xml,
+    device_of,
+    free_device,
+)
+from lucos.model import DataDisk, VmSpec
+from lucos.model.vm.durability import REPLICATED
+from lucos.model.vm.workload import parse_workload
+
+_GUEST_S = 8.0
+_LETS_GO_S, _LOOK_S = 12.0, 0.2
+# Debian leaves new CPUs and memory offline, and its kernel needs a moment to find them.
+_SWITCH_ON = """cd /sys/devices/system && for pause in 0 1 4 10; do
+    sleep $pause; for switch in cpu/cpu*/online memory/memory*/online; do echo 1 >$switch; done
+done"""
+
+
+def _note(domains: Domains, vm: str, **fields: object) -> VmSpec:
+    """Change these fields in the VM's record, and return that."""
+    domains.set_spec(vm, msgspec.structs.replace(domains.spec_of(vm), **fields))
+    return domains.spec_of(vm)
+
+
+def _enlarge(wanted: VmSpec, domains: Domains) -> VmSpec:
+    """Give a VM more CPUs and memory. Update its record after each step, as the next one may fail."""
+    for field, add in (("cpu", size.add_cpus), ("memory_mib", size.add_memory)):
+        if (amount := getattr(wanted, field)) > getattr(domains.spec_of(wanted.id), field):
+            add(domains.find(wanted.id), amount)
+            _note(domains, wanted.id, **{field: amount})
+    return domains.spec_of(wanted.id)
+
+
+def _limit(wanted: VmSpec, domains: Domains) -> VmSpec:
+    size.limit(domains.find(wanted.id), domains.spec_of(wanted.id).limits, wanted.limits)
+    return _note(domains, wanted.id, limits=wanted.limits)
+
+
+class Hotplug:
+    """Changes running VMs. `ask` sends a command to a guest. QEMU reaches the disk service at `socket`."""
+
+    def __init__(
+        self,
+        call: Call,
+        ask: Callable[[str, str, float], Awaitable[str]],
+        disks: Disks,
+        checkpoints: Checkpoints,
+        socket: Path,
+        commands: Commands,
+    ) -> None:
+        self._call = call
+        self._ask = ask
+        self._disks = disks
+        self._checkpoints = checkpoints
+        self._socket = socket
+        self._commands = commands
+
+    async def describe(self, request: SetSpec) -> None:
+        """Apply a new spec to a VM. What cannot change while the VM runs stays as it is."""
+        spec, vm = request.spec, request.spec.id
+        known = await self._call(vm, lambda d: d.spec_of(vm))
+        if request.only:
+            spec = msgspec.structs.replace(known, **{field: getattr(spec, field) for field in request.only})
+        disks, wanted = {disk.name: disk for disk in known.disks}, {disk.name for disk in spec.disks}
+        if known.hardware.settled().disk_bus == "sata" and disks.keys() != wanted:
+            raise Refused(
+                f"{vm} has SATA disks, which cannot be attached or detached while it runs",
+                hint=f"luc stop {vm}",
+            )
+        if spec.limits != known.limits:  # first, as a host may refuse them
+            known = await self._call(vm, partial(_limit, spec))
+        if spec.cdroms != known.cdroms:
+            known = await self._call(vm, partial(self._change_cds, spec))
+        if not known.adopted and (spec.cpu > known.cpu or spec.memory_mib > known.memory_mib):
+            await self._check_runs(vm, "a VM grows")
+            known = await self._call(vm, partial(_enlarge, spec))
+            with suppress(LucError):  # the guest has no agent, or is no Linux
+                await self._commands.run(RunCommand(0, vm, _SWITCH_ON, 0, 0.0))
+        if spec.disk_gib > known.disk_gib:
+            disk = await self._call(vm, lambda d: d.uuid(vm))
+            await self._grow(vm, disk, FIRST_DISK, spec.disk_gib)
+        differs = (spec.durability, spec.other_site) != (known.durability, known.other_site)
+        if differs and REPLICATED in (spec.durability, known.durability):
+            known = await self._replicate(known, spec)
+        if disks.keys() != wanted:
+            await self._check_runs(vm, "its disks change")
+
+        async def note() -> None:
+            await self._call(vm, lambda d: _note(d, vm, disks=tuple(disks.values())))
+
+        for name in disks.keys() - wanted:
+            await self._unplug(vm, disks[name])
+            del disks[name]
+            await note()
+        for data in spec.disks:
+            name = data.name
+            if name not in disks:
+                with self._disks.promise(known, request.volumes, [data.kept]) as volumes:
+                    disks[name] = await self._plug(vm, data, volumes[data.kept], spec)
+                    await note()
+            elif data.size_gib > disks[name].size_gib:
+                device = device_of((await self._devices(vm))[name])
+                await self._grow(vm, disks[name].life, device, data.size_gib)
+                disks[name] = msgspec.structs.replace(disks[name], size_gib=data.size_gib)
+        spec = msgspec.structs.replace(spec, disks=tuple(disks.values()), cdroms=known.cdroms)
+        if spec.disks != known.disks:
+            await self._call(vm, partial(_limit, spec))
+        await self._call(vm, lambda d: d.set_spec(vm, spec))
+
+    async def load(self, request: SetWorkload) -> None:
+        vm = request.vm
+        parse_workload(request.workload)
+        await self._call(vm, lambda d: d.running(vm, "only a running guest takes a workload"))
+        await self._ask(vm, f"workload {request.workload}", _GUEST_S)
+        await self._call(vm, lambda d: _note(d, vm, workload=request.workload))
+
+    def _change_cds(self, wanted: VmSpec, domains: Domains) -> VmSpec:
+        """Insert the wanted CDs and empty the drives that have none. Return the updated spec."""
+        vm, cds = wanted.id, [*domains.spec_of(wanted.id).cdroms]
+        flags = libvirt().VIR_DOMAIN_AFFECT_LIVE | libvirt().VIR_DOMAIN_DEVICE_MODIFY_FORCE
+        for drive, image in enumerate(wanted.cdroms[: len(cds)] or [""] * len(cds)):
+            if (cd := self._disks.cd(image)) != cds[drive]:
+                domain = domains.running(vm, "CDs change while a VM runs or is stopped")
+                domain.updateDeviceFlags(cdrom_xml(drive, cd, self._socket), flags)
+                cds[drive] = cd
+                _note(domains, vm, cdroms=tuple(cds))
+        return domains.spec_of(vm)
+
+    async def _check_runs(self, vm: str, what: str) -> None:
+        await self._call(vm, lambda d: d.running(vm, f"{what} while it runs, or when it starts"))
+
+    async def _devices(self, vm: str) -> dict[str, ElementTree.Element]:
+        return data_devices(await self._call(vm, lambda d: d.xml(vm)))
+
+    async def _replicate(self, known: VmSpec, wanted: VmSpec) -> VmSpec:
+        """Change the durability of all disks of a VM. On failure, change it back for all."""
+        vm = known.id
+        spec = msgspec.structs.replace(known, durability=wanted.durability, other_site=wanted.other_site)
+        try:
+            await self._call(vm, lambda d: self._disks.replicate(d.uuid(vm), spec))
+            await self._call(vm, lambda d: d.set_spec(vm, spec))
+        except LucError:
+            await self._call(vm, lambda d: self._disks.replicate(d.uuid(vm), known))
+            raise
+        return spec
+
+    async def _plug(self, vm: str, disk: DataDisk, how: Attachment, spec: VmSpec) -> DataDisk:
+        """Attach a data disk, or raise without having done so."""
+        here = await self._call(vm, lambda _: self._disks.plug(disk, how, spec))
+
+        def attach(domains: Domains) -> None:
+            domain, live = domains.find(vm), libvirt().VIR_DOMAIN_AFFECT_LIVE
+            if (
+                ElementTree.fromstring(domain.XMLDesc()).find("iothreads") is None
+            ):  # an earlier release started it
+                domain.addIOThread(IO_THREAD, live)
+            bus = domains.spec_of(vm).hardware.settled().disk_bus
+            domain.attachDeviceFlags(
+                data_disk_xml(here, free_device(domains.xml(vm)), self._socket, bus), live
+            )
+
+        try:
+            await self._call(vm, attach)
+        except BaseException:
+            await self._call(vm, lambda _: self._disks.unplug(here))
+            raise
+        return here
+
+    async def _unplug(self, vm: str, disk: DataDisk) -> None:
+        """Detach a data disk, wait until the guest releases it, and end it."""
+        until_s = time.monotonic() + _LETS_GO_S
+        if (device := (await self._devices(vm)).get(disk.name)) is not None:
+            xml = ElementTree.tostring(device, "unicode")
+            live = libvirt().VIR_DOMAIN_AFFECT_LIVE
+            await self._call(vm, lambda d: d.find(vm).detachDeviceFlags(xml, live))
+        while disk.name in await self._devices(vm):  # libvirt waits for a moment only
+            if time.monotonic() > until_s:
+                hint = f"unmount it in the guest, or luc stop {vm}"
+                raise Refused(f"the guest of {vm} does not release the disk {disk.name}", hint=hint)
+            await asyncio.sleep(_LOOK_S)
+        await self._call(vm, lambda _: self._disks.unplug(disk))
+
+    async def _grow(self, vm: str, disk: str, device: str, size_gib: int) -> None:
+        await self._check_runs(vm, "a disk grows")
+        size_bytes = size_gib << 30
+        await self._call(vm, lambda _: self._disks.resize(disk, size_bytes))
+        # QEMU reads the size when it reconnects to the disk service, which it does at its next request.
+        await self._checkpoints.halt(vm)
+        in_bytes = libvirt().VIR_DOMAIN_BLOCK_RESIZE_BYTES
+        await self._call(vm, lambda d: d.find(vm).blockResize(device, size_bytes, in_bytes))

@@ -1,0 +1,237 @@
+"""Outgoing live migrations. Each ends in one of two ways: the VM has left, or it still runs here."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from functools import partial
+from typing import Protocol, TypeVar
+
+from lucos.actors.ports import DomainChanged, Perform
+from lucos.errors import LucError, OperationFailed, Refused, Unreachable
+from lucos.hypervisors.disk_client import Disks, names_of
+from lucos.hypervisors.libvirt.domains import Domains
+from lucos.hypervisors.settings import HypervisorSettings
+from lucos.hypervisors.timeouts import MigrationProgress, Pace, Step
+from lucos.model import VmSpec
+
+_MOVES_MAX = 64
+_LOOK_S = 1.0
+_ABORT_TRIES = 30  # a second apart
+_STATISTICS_S = 2.0  # wait for libvirt to report the downtime after the end
+
+T = TypeVar("T")
+
+
+class Call(Protocol):
+    """Runs a blocking call on the domains in a thread of `pool` (that of actions when None)."""
+
+    async def __call__(
+        self, vm: str, call: Callable[[Domains], T], pool: ThreadPoolExecutor | None = None
+    ) -> T: ...
+
+
+class Migrations:
+    """Runs migrations; `quick` is the pool for calls that must not wait behind other actions."""
+
+    def __init__(
+        self,
+        config: HypervisorSettings,
+        call: Call,
+        publish: Callable[[DomainChanged], None],
+        quick: ThreadPoolExecutor,
+        disks: Disks,
+    ) -> None:
+        self._config = config
+        self._disks = disks
+        self._call = call
+        self._publish = publish
+        self._quick = quick
+        # Each migration blocks a thread, maybe for hours, so they must not use the pool of other actions.
+        self._movers = ThreadPoolExecutor(_MOVES_MAX, "migration")
+        self._downtimes: dict[str, asyncio.Future[float]] = {}
+        self._aborts: dict[str, asyncio.Future[None]] = {}
+        self.waiting: dict[str, Step] = {}
+        """The VMs whose disks are copied before they leave, and how far that is."""
+
+    async def run(self, vm: str, request: Perform) -> float:
+        """Migrate `vm` and return its downtime in ms. An error says where the VM is now."""
+        disk, spec = await self._call(vm, lambda d: (d.uuid(vm), d.spec_of(vm)))
+        with self._disks.leaving(disk, spec):
+            downtime_ms = await self._move(vm, disk, spec, request)
+            await self._ask(partial(self._disks.gone, disk, spec))
+        return downtime_ms
+
+    async def _move(self, vm: str, disk: str, spec: VmSpec, request: Perform) -> float:
+        address = request.destination_address
+        cap_mibps = request.bandwidth_mibps or self._config.bandwidth_mibps
+        try:
+            await self._copy_disks(vm, disk, spec, address, cap_mibps)
+            way = await self._ask(partial(self._disks.leave, disk, address, spec))
+        except LucError as error:
+            await self._ask(partial(self._disks.keep, disk, address, spec))
+            raise type(error)(f"migration of {vm} to {address}: {error.message}", hint=error.hint) from None
+        # It begins only now: the copy of large disks may have taken hours.
+        pace = Pace(_now_s(), min(request.timeout_s, self._config.migration_timeout_s or request.timeout_s))
+        downtime = self._downtimes[vm] = asyncio.get_running_loop().create_future()
+        copying = asyncio.ensure_future(
+            self._call(
+                vm, lambda d: d.migrate(vm, way, cap_mibps, request.force, request.post_copy), self._movers
+            )
+        )
+        try:
+            await self._attend(vm, copying, pace, post_copy=request.post_copy)
+            await copying
+            done, _ = await asyncio.wait({downtime}, timeout=_STATISTICS_S)
+            return downtime.result() if done else 0.0
+        except LucError as error:
+            await self._ask(partial(self._disks.keep, disk, address, spec, way))
+            raise await self._failed(vm, address, error) from None
+        finally:
+            del self._downtimes[vm]
+
+    async def _ask(self, call: Callable[[], T]) -> T:
+        """Call the disk service. That works without libvirtd, which may restart during a copy of hours."""
+        return await asyncio.get_running_loop().run_in_executor(self._movers, call)
+
+    async def _copy_disks(self, vm: str, disk: str, spec: VmSpec, address: str, cap_mibps: float) -> None:
+        """Return when the destination has the disks, so that the guest's pause does not grow with them."""
+        names = [*names_of(disk, spec)]
+
+        def precopy(count: int) -> int | None:
+            # Also those that are in step: a copy that nobody asks about ends.
+            found = (self._disks.precopy(name, address, cap_mibps * 2**20) for name in names[:count])
+            left = [each for each in found if each is not None]
+            return sum(left) if left else None
+
+        abort = self._aborts[vm] = asyncio.get_running_loop().create_future()
+        try:
+            # Only a whole disk can be handed on.
+            fetch = partial(self._disks.elsewhere_bytes, disk, spec)
+            await self._await_copy(vm, "fetching its disk from its former host", fetch, abort)
+            for count in range(1, len(names) + 1):  # in turn, so that each has all of the bandwidth
+                what = f"copying disk {count} of {len(names)}" if len(names) > 1 else "copying its disk"
+                await self._await_copy(vm, what, partial(precopy, count), abort)
+        finally:
+            del self._aborts[vm]
+            self.waiting.pop(vm, None)
+
+    async def _await_copy(
+        self, vm: str, what: str, bytes_left: Callable[[], int | None], abort: asyncio.Future[None]
+    ) -> None:
+        """Poll until `bytes_left` is None. `progress.Gauges` aborts a copy that stands still."""
+        total_bytes, pause_s = 0, _LOOK_S / 16
+        while not abort.done():
+            try:
+                left_bytes = await self._ask(bytes_left)
+                if left_bytes is None and not abort.done():
+                    return
+                total_bytes = max(total_bytes, left_bytes := left_bytes or 0)
+                self.waiting[vm] = Step(what, (total_bytes - left_bytes) / 2**20, total_bytes / 2**20)
+                await self._call(vm, lambda d: d.uuid(vm))  # raises if the guest has ended
+            except Unreachable:  # the disk service or libvirtd restarts
+                if vm not in self.waiting:
+                    raise
+            await asyncio.wait({abort}, timeout=pause_s)
+            pause_s = min(2 * pause_s, _LOOK_S)
+        raise OperationFailed("aborted before it began; it is still here")
+
+    async def inherit(self, vm: str) -> None:
+        """Watch a migration that a previous agent began, and abort it if it makes no progress."""
+        pace, why, tries = Pace(_now_s(), self._config.migration_timeout_s), "", _ABORT_TRIES
+        with suppress(LucError):  # the VM has left, or libvirtd is down
+            while tries and (progress := await self.progress(vm)) is not None:
+                try:
+                    pace.look(_now_s(), progress)
+                except OperationFailed as error:
+                    why, tries = error.message, tries - 1
+                    await self.abort(vm)
+                await asyncio.sleep(_LOOK_S)  # poll: libvirt sends no event for a job that failed
+            if why:
+                text = f"begun before the agent restarted: {why}; it is still here"
+                self._publish(DomainChanged(vm, "migration-failed", text))
+
+    async def abort(self, vm: str) -> None:
+        """End the migration of `vm` if one runs here."""
+        if (abort := self._aborts.get(vm)) and not abort.done():
+            abort.set_result(None)
+        with suppress(LucError):  # nothing to abort: it has ended, or has not begun
+            await self._call(vm, lambda d: d.abort(vm), self._quick)
+
+    def close(self) -> None:
+        self._movers.shutdown(wait=False, cancel_futures=True)
+
+    def completed(self, vm: str, statistics: dict[str, int]) -> None:
+        """Take the downtime from libvirt's statistics of a job that succeeded."""
+        downtime = self._downtimes.get(vm)
+        if downtime is not None and not downtime.done() and "downtime" in statistics:
+            downtime.set_result(float(statistics["downtime"]))
+
+    async def progress(self, vm: str) -> MigrationProgress | None:
+        """The progress of the migration of `vm`, or None if there is none. Raises `UnknownObject`."""
+        job = await self._call(vm, lambda d: d.job(vm), self._quick)
+        if not job.get("memory_total"):
+            return None
+        mib = 1024.0 * 1024.0
+        return MigrationProgress(
+            elapsed_s=job.get("time_elapsed", 0) / 1000.0,
+            memory_total_mib=job["memory_total"] / mib,
+            memory_remaining_mib=job.get("memory_remaining", 0) / mib,
+            rate_mibps=job.get("memory_bps", 0) / mib,
+            rounds=job.get("memory_iteration", 0),
+            sent_mib=job.get("memory_processed", 0) / mib,
+            dirty_mibps=job.get("memory_dirty_rate", 0) * job.get("memory_page_size", 0) / mib,
+        )
+
+    async def _attend(self, vm: str, copying: asyncio.Future[None], pace: Pace, *, post_copy: bool) -> None:
+        """Watch the migration until it ends. If it makes no progress, abort and raise `OperationFailed`."""
+        while not (await asyncio.wait({copying}, timeout=_LOOK_S))[0]:
+            progress = None
+            with suppress(LucError):  # libvirtd is restarting
+                progress = await self.progress(vm)
+            try:
+                pace.look(_now_s(), progress)
+            except OperationFailed as error:
+                await self._end(vm, copying, error)
+                return
+            if post_copy and pace.wants_post_copy:
+                with suppress(LucError):  # it has just ended
+                    await self._call(vm, lambda d: d.find(vm).migrateStartPostCopy(), self._quick)
+                # A migration in post-copy cannot be aborted.
+                await asyncio.wait({copying})
+
+    async def _end(self, vm: str, copying: asyncio.Future[None], why: OperationFailed) -> None:
+        """Repeat the abort until the migration has ended. Raise `why` unless it succeeded after all."""
+        for _ in range(_ABORT_TRIES):
+            await self.abort(vm)
+            if (await asyncio.wait({copying}, timeout=1.0))[0]:
+                break
+        else:
+            # Nobody awaits it from here on. Fetch its exception, or asyncio logs it as never retrieved.
+            copying.add_done_callback(lambda ended: ended.exception())
+        if not copying.done() or copying.exception() is not None:
+            raise why
+
+    async def _failed(self, vm: str, address: str, error: LucError) -> LucError:
+        """Publish the failure of a migration, and build an error that says where the VM is now."""
+        reason, spec = error.message.removeprefix(f"{vm}: "), None
+        try:
+            spec = await self._call(vm, lambda d: d.specs.of(d.find(vm)), self._quick)
+            where = f"it is still here, {await self._call(vm, lambda d: d.state(vm), self._quick)}"
+            if isinstance(error, Unreachable):
+                reason = "the destination stopped answering"
+        except Unreachable:
+            where = "its location is unknown until this host's libvirtd answers again"
+        except LucError:
+            where = "it does not run here any more"
+        if not isinstance(error, Refused):  # refused: it never began
+            self._publish(DomainChanged(vm, "migration-failed", reason, spec))
+        cls = type(error) if isinstance(error, (Refused, Unreachable)) else OperationFailed
+        hint = error.hint or "luc events says more; luc doctor checks the connections between hosts"
+        return cls(f"migration of {vm} to {address}: {reason}; {where}", hint=hint)
+
+
+def _now_s() -> float:
+    return asyncio.get_running_loop().time()

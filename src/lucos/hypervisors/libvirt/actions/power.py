@@ -1,0 +1,188 @@
+"""Shuts down, kills and reboots VMs. A guest is asked first, and gets time to comply."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import TypeVar
+
+from lucos.errors import InputError, OperationFailed, Refused, UnknownObject, Unreachable
+from lucos.hypervisors.disk_client import Disks
+from lucos.hypervisors.libvirt.actions.migration import Call
+from lucos.hypervisors.libvirt.connection import libvirt
+from lucos.hypervisors.libvirt.domains import Domains
+from lucos.hypervisors.timeouts import Step, power_cut, shutting_down
+from lucos.model import Kill, Shutdown, VmSpec
+
+T = TypeVar("T")
+
+_ENDS = ("stopped", "crashed", "left", "suspended", "migration-failed")
+
+_THREADS = 256
+_SECOND_RESET_S = 3.0
+_GUEST_S = 5.0  # for a guest to accept `poweroff`, before its ACPI button is pressed
+# A guest misses its button until a program listens to it. A system that shuts down ignores further presses.
+PRESS_S = 10.0
+
+
+@dataclass
+class _Wait:
+    """The wait for a guest to shut down, and what happens `then`, at `until_s`.
+
+    Only the wait for a `reboot` ends at a reset. An update may restart a guest that was asked to switch off.
+    """
+
+    until_s: float
+    then: str
+    reboot: bool = False
+    over: asyncio.Event = field(default_factory=asyncio.Event)
+    cut: bool = False
+
+
+class PowerControl:
+    """Ends and reboots the VMs of one host.
+
+    `ask` sends a command to a guest. `trouble` says why a guest seems stuck. Its user may have repaired it
+    since, so that shortens no wait.
+    """
+
+    def __init__(
+        self,
+        call: Call,
+        ask: Callable[[str, str, float], Awaitable[str]],
+        disks: Disks,
+        trouble: Callable[[str], str],
+    ) -> None:
+        self._call = call
+        self._ask = ask
+        self._disks = disks
+        self._trouble = trouble
+        self._threads = ThreadPoolExecutor(_THREADS, "hypervisor-ending")
+        self._waiting: dict[str, _Wait] = {}
+        self._resetting: set[str] = set()
+
+    def is_second_reset(self, vm: str) -> bool:
+        """Call it for each reset. SeaBIOS resets the machine once more, which is not another reboot."""
+        wait = self._waiting.get(vm)
+        if vm in self._resetting and not (wait and wait.reboot and not wait.over.is_set()):
+            return True
+        self._resetting.add(vm)
+        asyncio.get_running_loop().call_later(_SECOND_RESET_S, self._resetting.discard, vm)
+        return False
+
+    def changed(self, vm: str, change: str) -> None:
+        """Wake the caller that waits for this VM to end or reboot. `change` is from `DomainChanged`."""
+        if (wait := self._waiting.get(vm)) and (change in _ENDS or (change == "rebooted" and wait.reboot)):
+            wait.over.set()
+
+    def step(self, vm: str) -> Step | None:
+        """How far the end or the reboot of the VM is."""
+        if wait := self._waiting.get(vm):
+            step = shutting_down(wait.until_s - _now_s(), wait.then)
+            if trouble := self._trouble(vm):
+                way_out = f"luc {'reset' if wait.reboot else 'kill'} {vm}"
+                return Step(f"{step.name}; it seems stuck ({trouble}), and {way_out} does not wait")
+            return step
+        return None
+
+    def cut(self, vm: str) -> None:
+        """End the wait for a VM that shuts down, which cuts its power."""
+        if (wait := self._waiting.get(vm)) is None:
+            raise Refused(f"{vm} does not shut down")
+        wait.cut = True
+        wait.over.set()
+
+    async def in_thread(self, wait: Callable[[], T]) -> T:
+        """Run a call that may block for long in a thread where it delays no other call."""
+        return await asyncio.get_running_loop().run_in_executor(self._threads, wait)
+
+    async def run(self, action: Shutdown | Kill, timeout_s: float) -> str:
+        """End a VM and its disks. Returns a note if not all went as asked."""
+        vm, note = action.vm, ""
+        spec = await self._call(vm, lambda d: d.spec_of(vm))
+        disk = "" if spec.adopted else await self._call(vm, lambda d: d.uuid(vm))
+        if isinstance(action, Shutdown):
+            note = await self._shut_down(spec, timeout_s)
+        else:
+            await self._call(vm, lambda d: d.kill(vm))
+        await self.in_thread(lambda: self._disks.follow(disk, "stopped", spec))
+        return note
+
+    async def reboot(self, vm: str, *, hard: bool) -> None:
+        """Reboot the guest, and return at its reset. Without `hard`, the guest shuts down first."""
+
+        def press(domains: Domains) -> None:
+            domain = domains.running(vm, "only a running guest can boot again")
+            if hard:
+                domain.reset()
+            else:
+                domain.reboot(libvirt().VIR_DOMAIN_REBOOT_ACPI_POWER_BTN)
+
+        timeout_s = (await self._call(vm, lambda d: d.spec_of(vm))).shutdown_timeout_s
+        if not await self._press(vm, press, _Wait(_now_s() + timeout_s, "giving up", reboot=True), once=hard):
+            hint = f"luc reset {vm} restarts it without a shutdown"
+            raise OperationFailed(f"{vm} has not shut down within {timeout_s:g} s", hint=hint)
+        await self._call(vm, lambda d: d.state(vm))  # it may have ended instead
+
+    def close(self) -> None:
+        self._threads.shutdown(wait=False, cancel_futures=True)
+
+    async def _shut_down(self, spec: VmSpec, timeout_s: float) -> str:
+        """Ask the guest to shut down, and cut its power after `timeout_s`. Returns a note in that case.
+
+        Only a user cuts the power of an adopted VM, as its disks have no other copy.
+        """
+        vm = spec.id
+        wait = _Wait(_now_s() + timeout_s, "giving up" if spec.adopted else "its power is cut")
+        with suppress(UnknownObject):  # it ended at the last moment
+            if await self._press(vm, lambda d: d.press_power_button(vm), wait, poweroff=True):
+                if not wait.cut:
+                    return ""
+                note = power_cut(None)
+            elif spec.adopted:
+                hint = f"luc kill {vm} cuts its power"
+                raise OperationFailed(f"{vm} has not shut down within {timeout_s:g} s", hint=hint)
+            else:
+                note = power_cut(timeout_s)
+            await self._call(vm, lambda d: d.kill(vm))
+            return note
+        return ""
+
+    async def _press(
+        self,
+        vm: str,
+        press: Callable[[Domains], None],
+        wait: _Wait,
+        *,
+        once: bool = False,
+        poweroff: bool = False,
+    ) -> bool:
+        """Press a button, and return whether the wait was over in time. `poweroff` asks the guest instead."""
+        wait = self._waiting.setdefault(vm, wait)  # a reset joins the reboot that it ends
+        try:
+            if not (poweroff and await self._accepts_poweroff(vm)):
+                await self._call(vm, press)
+            while (left_s := wait.until_s - _now_s()) > 0:
+                with suppress(TimeoutError):
+                    return await asyncio.wait_for(wait.over.wait(), min(left_s, PRESS_S))
+                if not once and left_s > PRESS_S:
+                    # An earlier press may do. `UnknownObject` passes: the event of its end may be lost.
+                    with suppress(OperationFailed, Refused, Unreachable):
+                        await self._call(vm, press)
+            return wait.over.is_set()
+        finally:
+            self._waiting.pop(vm, None)
+
+    async def _accepts_poweroff(self, vm: str) -> bool:
+        try:
+            await self._ask(vm, "poweroff", _GUEST_S)
+        except (Unreachable, InputError):
+            return False
+        return True
+
+
+def _now_s() -> float:
+    return asyncio.get_running_loop().time()

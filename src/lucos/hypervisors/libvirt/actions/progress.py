@@ -1,0 +1,139 @@
+"""Watches long actions on VMs: measures how far each is, reports that, and gives up on one that stalls."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from typing import Any
+
+from lucos.errors import LucError, OperationFailed, UnknownObject
+from lucos.hypervisors.disk_client import Disks, names_of
+from lucos.hypervisors.libvirt.actions.migration import Call, Migrations
+from lucos.hypervisors.libvirt.actions.power import PowerControl
+from lucos.hypervisors.settings import HypervisorSettings
+from lucos.hypervisors.timeouts import Headway, Step, report_pause_s
+from lucos.hypervisors.watchdog import LIBVIRT
+
+_THREADS = 4
+_READING_S = 4.0
+ABORT_S = 20.0
+_MIB = 2**20
+# These leave the guest as it was.
+_ABORTABLE = ("suspend", "checkpoint")
+_NAMES = {
+    "suspend": "saving its memory",
+    "resume": "loading its memory",
+    "checkpoint": "taking its checkpoint",
+    "migrate": "being prepared",
+    "boot": "starting",
+    "shutdown": "being switched off",
+    "kill": "being switched off",
+    "reboot": "rebooting",
+}
+
+
+class Gauges:
+    """The gauges of one host. `what` names an action, as in the adapter's list of busy VMs."""
+
+    def __init__(
+        self,
+        settings: HypervisorSettings,
+        call: Call,
+        disks: Disks,
+        endings: PowerControl,
+        migrations: Migrations,
+    ) -> None:
+        self._settings, self._call, self._disks = settings, call, disks
+        self._endings, self._migrations = endings, migrations
+        self._threads = ThreadPoolExecutor(_THREADS, "hypervisor-gauge")
+
+    def close(self) -> None:
+        self._threads.shutdown(wait=False, cancel_futures=True)
+
+    async def attend(
+        self, work: asyncio.Future[Any], vm: str, what: str, memory_mib: int, tell: Callable[[str], None]
+    ) -> OperationFailed | None:
+        """Wait for `work`, and `tell` its progress. If it stalls, try to abort it and return why.
+
+        `memory_mib` is the size of a VM that is not on this host yet.
+        """
+        watch = asyncio.create_task(self._watch(vm, what, memory_mib, tell))
+        try:
+            await asyncio.wait({work, watch}, return_when=asyncio.FIRST_COMPLETED)
+            if work.done():
+                return None
+            stall = watch.result()
+        finally:
+            watch.cancel()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(ABORT_S):
+                if what == "migrate":
+                    await self._migrations.abort(vm)
+                elif what in _ABORTABLE:
+                    with suppress(LucError):  # libvirt has no job for it
+                        await self._call(vm, lambda d: d.abort(vm), self._threads)
+                await asyncio.wait({work})
+        return None if work.done() and work.exception() is None else stall
+
+    async def _watch(
+        self, vm: str, what: str, memory_mib: int, tell: Callable[[str], None]
+    ) -> OperationFailed:
+        now_s = asyncio.get_running_loop().time
+        began_s, names = now_s(), [vm]
+        await asyncio.sleep(report_pause_s(0.0))
+        plain = step = Step(_NAMES.get(what, "under way"))
+        headway, known = Headway(began_s, memory_mib), False
+        while True:
+            with suppress(LucError, TimeoutError):  # the last reading stands
+                async with asyncio.timeout(_READING_S):
+                    if not known:
+                        with suppress(UnknownObject):  # it is not here yet
+                            uuid, spec = await self._call(
+                                vm, lambda d: (d.uuid(vm), d.spec_of(vm)), self._threads
+                            )
+                            headway, names = Headway(began_s, spec.memory_mib), [vm, *names_of(uuid, spec)]
+                        known = True
+                    step = await self._read(vm, what, names) or plain
+            try:
+                tell(headway.look(now_s(), step))
+            except OperationFailed as stall:
+                return stall
+            await asyncio.sleep(report_pause_s(now_s() - began_s))
+
+    async def _read(self, vm: str, what: str, names: list[str]) -> Step | None:
+        if what in ("shutdown", "kill", "reboot"):
+            return self._endings.step(vm)
+        if what == "migrate" and (step := self._migrations.waiting.get(vm)):
+            return step
+        if what == "migrate" and (moving := await self._migrations.progress(vm)):
+            return Step(str(moving), moving.sent_mib)
+        if what in ("suspend", "checkpoint") and (step := await self._saving(vm)):
+            return step
+        if what == "resume" and (step := self._loading(vm)):
+            return step
+        if what == "suspend":
+            return None
+        return await asyncio.get_running_loop().run_in_executor(self._threads, self._disks.step, names)
+
+    async def _saving(self, vm: str) -> Step | None:
+        with suppress(LucError):  # it is suspended
+            job = await self._call(vm, lambda d: d.job(vm), self._threads)
+            if total_bytes := job.get("memory_total"):
+                done_bytes = total_bytes - job.get("memory_remaining", 0)
+                return Step(_NAMES["suspend"], done_bytes / _MIB, total_bytes / _MIB)
+        return None
+
+    def _loading(self, vm: str) -> Step | None:
+        """libvirt has no statistics of a restore. But QEMU grows by what it reads from the file."""
+        here, saved = self._settings.seen_from_here, self._settings.saved_dir
+        with suppress(OSError, ValueError):  # QEMU has not started
+            pid = int(here(f"{LIBVIRT}/{vm}.pid").read_text())
+            pages = int(here(f"/proc/{pid}/statm").read_text().split()[1])
+            for file in (saved / f"{vm}.save", saved / f"{vm}.partial"):
+                if file.exists():
+                    done_bytes = pages * os.sysconf("SC_PAGE_SIZE")
+                    return Step(_NAMES["resume"], done_bytes / _MIB, file.stat().st_size / _MIB)
+        return None

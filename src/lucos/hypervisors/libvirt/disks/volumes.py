@@ -1,0 +1,198 @@
+"""Answers the messages of `actors.keeping` about disks and images, by way of the disk service.
+
+They may take hours and come by the thousand, so they share no threads and no limits with actions on VMs.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import Callable, Coroutine
+from concurrent.futures import Future, ThreadPoolExecutor
+from functools import partial
+from threading import Thread
+from typing import Any, TypeVar
+
+from msgspec.structs import replace
+
+from lucos.actors import Message, UnderWay
+from lucos.actors.keeping import (
+    ChangeImage,
+    CloseDisk,
+    DisksListed,
+    DiskStored,
+    DropDisk,
+    ImagesFound,
+    ListDisks,
+    LocalDisk,
+    LookUpImages,
+    StoreDisk,
+)
+from lucos.actors.ports import Performed
+from lucos.errors import LucError, OperationFailed, Refused
+from lucos.hypervisors.disk_client import Disks, labels_of, names_of
+from lucos.hypervisors.libvirt.actions.migration import Call
+from lucos.hypervisors.libvirt.domains import Domains, Machine
+from lucos.hypervisors.timeouts import report_pause_s
+from lucos.images.service.disks.locks import UPLOADS_MAX, size_class
+
+_CALLS_MAX = 8
+"""Of each kind, at the disk service at once."""
+
+log = logging.getLogger(__name__)
+
+T = TypeVar("T")
+Request = ListDisks | StoreDisk | CloseDisk | DropDisk | LookUpImages | ChangeImage
+
+
+class Storage:
+    def __init__(self, call: Call, disks: Disks, deliver: Callable[[str, Message], None]) -> None:
+        self._call = call
+        self._disks = disks
+        self._deliver = deliver
+        self._libvirt = ThreadPoolExecutor(1, "hypervisor-storage")
+        self._turns: dict[type[Request], asyncio.Semaphore] = {}
+        self._upload_turns: dict[int, asyncio.Semaphore] = {}  # by size class
+        self._tasks: set[asyncio.Task[Any]] = set()
+        self._uploads: dict[tuple[str, str], asyncio.Task[int]] = {}  # by disk and image
+        self._queued: set[tuple[str, str]] = set()
+        self._listed: dict[str, LocalDisk] = {}
+
+    def receive(self, request: Request, sender: str) -> None:
+        self._spawn(self._attend(request, sender))
+
+    async def close(self) -> None:
+        """The disk service goes on with what it has begun."""
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+        self._libvirt.shutdown(wait=False, cancel_futures=True)
+
+    def _spawn(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+        task = asyncio.get_running_loop().create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        return task
+
+    async def _attend(self, request: Request, sender: str) -> None:
+        began_s, work = time.monotonic(), self._spawn(self._answer(request))
+        while not (await asyncio.wait({work}, timeout=report_pause_s(time.monotonic() - began_s)))[0]:
+            progress = self._step(request.disk) if isinstance(request, StoreDisk) else ""
+            self._deliver(sender, UnderWay(request.call_id, progress))
+        try:
+            answer = work.result()
+        except LucError as error:
+            answer = _failed(request, error)
+        except Exception as error:  # the caller must get an answer in any case
+            log.exception("%s failed", request)
+            answer = _failed(request, OperationFailed(f"internal error: {error}"))
+        if isinstance(answer, Performed):
+            answer = replace(answer, duration_s=time.monotonic() - began_s, time_s=time.time())
+        self._deliver(sender, answer)
+
+    async def _answer(self, request: Request) -> Message:
+        call_id, disks = request.call_id, self._disks
+        match request:
+            case ListDisks():
+                return await self._list(call_id)
+            case StoreDisk():
+                version = await self._store(request.disk, request.image)
+                return DiskStored(call_id, version, superseded=not version)
+            case CloseDisk(disk=disk):
+                if holder := (await self._holders()).get(disk):
+                    raise Refused(f"{holder.spec.id} has the disk {disk}", hint=f"luc stop {holder.spec.id}")
+                for key in [key for key in self._queued if key[0] == disk]:
+                    self._uploads[key].cancel()
+                await self._ask(CloseDisk, partial(disks.shut, disk))
+            case DropDisk():
+                await self._ask(DropDisk, partial(disks.drop, request.disk, left=request.left))
+            case LookUpImages():
+                return ImagesFound(
+                    call_id, *await self._ask(LookUpImages, partial(disks.look_up, request.names))
+                )
+            case ChangeImage():
+                version, images = await self._ask(ChangeImage, partial(disks.change, request.task))
+                return Performed(call_id, True, version=version, images=images)
+        return Performed(call_id, True)
+
+    async def _list(self, call_id: int) -> DisksListed:
+        holders = await self._holders()
+        machines = {machine.disk: machine.spec for machine in holders.values() if machine.disk}
+        labels = {name: label for found in machines.items() for name, label in labels_of(*found).items()}
+        found, full, room_bytes = await self._ask(ListDisks, partial(self._disks.local, labels))
+        if any(not (each.disk in holders or each.ended or each.left) for each in found):
+            holders |= await self._holders()  # its VM may have started meanwhile
+        self._listed = {each.disk: each for each in found}
+
+        def joined(disk: LocalDisk) -> LocalDisk:
+            if holder := holders.get(disk.disk):
+                return replace(disk, vm=holder.spec.id, asleep=holder.asleep, leased=holder.spec.leased)
+            return replace(disk, progress=self._step(disk.disk)) if disk.disk in waiting else disk
+
+        waiting = {disk for disk, _ in self._queued}
+        return DisksListed(call_id, tuple(map(joined, found)), full, room_bytes=room_bytes)
+
+    async def _holders(self) -> dict[str, Machine]:
+        """By disk. In this order, as a promise ends when libvirt knows of the disk."""
+        promised = {disk: Machine("", spec) for disk, spec in [*self._disks.promised.items()]}
+        machines = await self._call("disks", Domains.holders, self._libvirt)
+        return promised | {name: each for each in machines for name in names_of(each.disk, each.spec)}
+
+    async def _store(self, disk: str, image: str) -> int:
+        key, listed = (disk, image), self._listed.get(disk)
+        unsaved_bytes = listed.unsaved_bytes if listed else 0
+        turns = self._upload_turns.setdefault(size_class(unsaved_bytes), asyncio.Semaphore(UPLOADS_MAX))
+
+        def over(_: object) -> None:
+            self._queued.discard(key)
+            del self._uploads[key]
+
+        async def upload() -> int:
+            async with turns:
+                self._queued.discard(key)
+                return await _in_thread(partial(self._disks.store, disk, image, unsaved_bytes))
+
+        if (task := self._uploads.get(key)) is None:
+            self._queued.add(key)
+            task = self._uploads[key] = self._spawn(upload())
+            task.add_done_callback(over)
+        await asyncio.wait({task})
+        if task.cancelled():
+            raise OperationFailed(f"the upload of the disk {disk} was aborted")
+        return task.result()
+
+    def _step(self, disk: str) -> str:
+        listed = self._listed.get(disk)
+        return listed.progress if listed and listed.progress else "waiting for the store"
+
+    async def _ask(self, kind: type[Request], call: Callable[[], T]) -> T:
+        async with self._turns.setdefault(kind, asyncio.Semaphore(_CALLS_MAX)):
+            return await _in_thread(call)
+
+
+async def _in_thread(call: Callable[[], T]) -> T:
+    """Unlike a pool's thread, this one does not keep the agent from ending."""
+    future: Future[T] = Future()
+
+    def run() -> None:
+        if future.set_running_or_notify_cancel():
+            try:
+                future.set_result(call())
+            except Exception as error:
+                future.set_exception(error)
+
+    Thread(target=run, name="hypervisor-storage", daemon=True).start()
+    return await asyncio.wrap_future(future)
+
+
+def _failed(request: Request, error: LucError) -> Message:
+    match request:
+        case ListDisks():
+            return DisksListed(request.call_id, error=error.in_full)
+        case StoreDisk():
+            return DiskStored(request.call_id, error=error.in_full)
+        case LookUpImages():
+            return ImagesFound(request.call_id, error=error.in_full)
+        case _:
+            return Performed(request.call_id, False, error.in_full, error.kind)

@@ -1,0 +1,120 @@
+"""Uploads the disks of VMs to the store periodically, to bound what they lose if their host fails.
+
+UEFI variables and TPMs are always uploaded: they are small, and an encrypted disk is lost without them. The
+same loop sends the disks' shares to the disk service, so these survive a move or a restart of the service.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+
+from lucos.errors import LucError, UnknownObject
+from lucos.hypervisors.disk_client import Disks, lasting, names_of
+from lucos.hypervisors.libvirt.actions.migration import Call
+from lucos.hypervisors.libvirt.domains import Domains
+from lucos.model import VmSpec
+from lucos.model.vm.durability import REPLICATED, every_s
+from lucos.model.vm.limits import USUAL_SHARES
+
+LOOK_S, RETRY_S = 5.0, 30.0
+_AT_ONCE = 2
+
+log = logging.getLogger(__name__)
+
+
+class Writeback:
+    def __init__(self, call: Call, disks: Disks) -> None:
+        self._call = call
+        self._disks = disks
+        self._threads = ThreadPoolExecutor(_AT_ONCE, "saving")
+        self._due_s: dict[str, float] = {}
+        self._shares: dict[str, int] | None = None
+        self._sited: set[str] = set()  # the domains of which the service knows `other_site`
+        self._tasks: list[asyncio.Task[None]] = []
+
+    def start(self) -> None:
+        self._tasks = [asyncio.create_task(self._run()), asyncio.create_task(self._tend())]
+
+    def close(self) -> None:
+        for task in self._tasks:
+            task.cancel()
+        self._threads.shutdown(wait=False, cancel_futures=True)
+
+    async def unsaved(self, vm: str, data: str = "") -> tuple[int, float, str]:
+        """How many bytes of the VM's disks, or of one `data` disk, would be lost with this host.
+
+        Also returns since when (Unix time), and a text that names the hosts with replicas.
+        """
+        uuid, spec = await self._call(vm, lambda d: (d.uuid(vm), d.spec_of(vm)))
+        names = [disk.life for disk in spec.disks if disk.name == data] or [*names_of(uuid, spec)]
+        replicated, disks = spec.durability == REPLICATED, self._disks
+        return await self._call(
+            vm, lambda _: (*disks.unsaved(names), disks.replicas(names) if replicated else "")
+        )
+
+    async def _run(self) -> None:
+        while True:
+            await asyncio.sleep(LOOK_S)
+            with suppress(LucError):  # libvirtd is restarting
+                here = await self._call("saving", lambda d: d.machines(asleep=False))
+                wanted = {uuid: spec for uuid, spec in here if every_s(spec.durability)}
+                # A VM that has just arrived is due at once, as the time of its last upload is unknown.
+                self._due_s = {uuid: self._due_s.get(uuid, 0.0) for uuid in wanted}
+                await asyncio.gather(*(self._save(uuid, spec) for uuid, spec in wanted.items()))
+
+    def _share(self, here: list[tuple[str, VmSpec]]) -> None:
+        unusual = [(uuid, spec) for uuid, spec in here if spec.limits.disk_shares != USUAL_SHARES]
+        shares = {disk: spec.limits.disk_shares for uuid, spec in unusual for disk in names_of(uuid, spec)}
+        if shares or shares != self._shares:
+            with suppress(LucError):  # the next round tries again
+                self._disks.share(shares)
+                self._shares = shares
+
+    def _site(self, here: list[tuple[str, VmSpec]]) -> None:
+        """A disk that came from an older service does not know that its replica belongs on another site."""
+        wanted = {uuid: spec for uuid, spec in here if spec.other_site}
+        self._sited &= wanted.keys()
+        for uuid in wanted.keys() - self._sited:
+            with suppress(LucError):  # it is still arriving
+                self._disks.replicate(uuid, wanted[uuid])
+                self._sited.add(uuid)
+
+    async def _tend(self) -> None:
+        """Update shares and NVRAM in a loop of its own, since disk uploads may take long."""
+
+        def save(domains: Domains) -> None:
+            here = domains.machines(asleep=False)
+            self._share(here)
+            self._site(here)
+            for uuid, spec in here:
+                if spec.hardware.has_nvram and not spec.fresh:
+                    with suppress(LucError):  # moving, or the store is down: the next round retries
+                        self._disks.save_nvram(uuid, spec)
+
+        while True:
+            await asyncio.sleep(LOOK_S)
+            with suppress(LucError):
+                await self._call("saving", save)
+
+    async def _save(self, uuid: str, spec: VmSpec) -> None:
+        loop = asyncio.get_running_loop()
+        began_s = loop.time()
+        if began_s < self._due_s[uuid]:
+            return
+
+        def save() -> None:
+            for disk, (owner, image) in lasting(uuid, spec).items():
+                self._disks.save(disk, owner, image)
+
+        try:
+            await loop.run_in_executor(self._threads, save)
+        except UnknownObject:  # the VM is arriving or leaving
+            pass
+        except LucError as error:
+            log.warning("the store did not get the disks of %s: %s", spec.id, error)
+            self._due_s[uuid] = began_s + RETRY_S
+        else:
+            self._due_s[uuid] = began_s + every_s(spec.durability)

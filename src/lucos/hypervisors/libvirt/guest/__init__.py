@@ -1,0 +1,1 @@
+"""What goes on inside guests: their agents, commands and boots."""

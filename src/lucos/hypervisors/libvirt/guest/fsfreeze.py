@@ -1,0 +1,130 @@
+"""Freezes and thaws the file systems of guests, for checkpoints.
+
+A guest that cannot be thawed at once gets a note in its domain's metadata, which outlasts this agent and goes
+with the VM when it moves. Its host keeps trying until the note is gone.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from xml.etree import ElementTree
+
+from lucos.actors.ports import FREEZE_S
+from lucos.errors import LucError, Refused, UnknownObject
+from lucos.hypervisors.libvirt.actions.migration import Call
+from lucos.hypervisors.libvirt.connection import libvirt
+from lucos.hypervisors.libvirt.domains import Domains
+from lucos.hypervisors.libvirt.guest.agent import GuestAgents, NoAgent, NoAnswer, Rejected, has_agent
+
+NO_AGENT = "its guest runs no qemu-guest-agent"
+_SILENT = "its guest's agent does not answer"
+_STATUS = "guest-fsfreeze-status"
+_TRIES = 3
+_POLL_S, _PAUSE_MAX_S = 0.2, 10.0
+_URI = "urn:lucos:frozen:1"
+
+
+class Freezes:
+    """`held` says whether a checkpoint of a VM is under way."""
+
+    def __init__(self, agents: GuestAgents, call: Call, held: Callable[[str], object]) -> None:
+        self._agents, self._call, self._held = agents, call, held
+        self._retries: dict[str, asyncio.Task[None]] = {}
+
+    def close(self) -> None:
+        for task in self._retries.values():
+            task.cancel()
+
+    async def obstacle(self, vm: str) -> str:
+        """Why the guest cannot be asked to freeze, or "". A silent agent would freeze when it wakes up."""
+        for _ in range(_TRIES):
+            try:
+                with suppress(Rejected):
+                    await self._agents.ask(vm, "guest-ping", timeout_s=5)
+            except NoAgent:
+                return NO_AGENT
+            except NoAnswer:
+                continue
+            return ""
+        return _SILENT
+
+    async def freeze(self, vm: str, wanted: Callable[[], bool]) -> str:
+        """Wait for a freeze while it is `wanted`. Return why it failed, or "". `thaw` must follow always."""
+        until_s = time.monotonic() + FREEZE_S
+        try:
+            with suppress(NoAnswer):
+                count = await self._agents.ask(vm, "guest-fsfreeze-freeze")
+                return "" if count else "its guest has no file system that can be frozen"
+            # One long call would occupy a worker of libvirtd. The agent answers this one after the freeze.
+            while wanted() and time.monotonic() < until_s:
+                with suppress(NoAnswer):
+                    frozen = await self._agents.ask(vm, _STATUS) == "frozen"
+                    return "" if frozen else "the freeze failed in its guest"
+                await asyncio.sleep(_POLL_S)
+        except NoAgent:
+            return "its guest's agent ended during the freeze"
+        except Rejected as error:
+            return f"its guest's agent says: {error.said}"
+        return f"its guest did not finish the freeze within {FREEZE_S:g} s"
+
+    async def thaw(self, vm: str) -> str:
+        """Thaw the guest, now or as soon as it answers. Return why the freeze may not have lasted, or ""."""
+        for _ in range(_TRIES):
+            # A VM that was paused for its disk refuses, for any length of time.
+            with suppress(NoAgent, NoAnswer, Refused):
+                return await self._thaw(vm)
+        await self._call(vm, partial(_note, vm, "<frozen/>"))
+        self.found(vm)
+        return f"{_SILENT}; it is thawed as soon as it does"
+
+    async def restored(self, vm: str) -> None:
+        """Thaw a guest that goes on from a checkpoint, whose memory was saved during the freeze."""
+        if await self._call(vm, lambda d: has_agent(d.find(vm))):
+            await self.thaw(vm)
+
+    def found(self, vm: str) -> None:
+        """Go on trying to thaw the VM, if it has the note."""
+        if earlier := self._retries.get(vm):
+            earlier.cancel()
+        self._retries[vm] = asyncio.create_task(self._retry(vm))
+
+    async def _thaw(self, vm: str) -> str:
+        try:
+            count = await self._agents.ask(vm, "guest-fsfreeze-thaw")
+        except Rejected as error:
+            # Windows ends a freeze by itself after 10 s, and reports that here.
+            with suppress(Rejected):
+                if await self._agents.ask(vm, _STATUS) == "frozen":
+                    raise NoAnswer(error.message) from None
+            return f"its guest's agent says: {error.said}"
+        return "" if count else "its guest ended the freeze early"
+
+    async def _retry(self, vm: str) -> None:
+        pause_s = _POLL_S
+        while True:
+            try:
+                if not await self._call(vm, partial(_is_noted, vm)):
+                    break
+                if not self._held(vm):
+                    await self._thaw(vm)
+                    await self._call(vm, partial(_note, vm, None))
+                    break
+            except UnknownObject:
+                break
+            except LucError:
+                pass
+            await asyncio.sleep(pause_s)
+            pause_s = min(2 * pause_s, _PAUSE_MAX_S)
+        del self._retries[vm]
+
+
+def _note(vm: str, element: str | None, domains: Domains) -> None:
+    domains.find(vm).setMetadata(libvirt().VIR_DOMAIN_METADATA_ELEMENT, element, "freeze", _URI)
+
+
+def _is_noted(vm: str, domains: Domains) -> bool:
+    return ElementTree.fromstring(domains.find(vm).XMLDesc()).find(f"metadata/{{{_URI}}}frozen") is not None

@@ -1,0 +1,339 @@
+"""The adapter by which a simulated agent reaches its own hypervisor in the simulated fleet."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from math import ceil
+
+import msgspec
+
+from lucos.actors import Actor, Message, Reminder, UnderWay, World, address
+from lucos.actors.keeping import (
+    ChangeImage,
+    CloseDisk,
+    DisksListed,
+    DiskStored,
+    DropDisk,
+    Forget,
+    ImagesFound,
+    ImageTask,
+    ListDisks,
+    LookUpImages,
+    Revert,
+    StoreDisk,
+    Verb,
+)
+from lucos.actors.message import actor_of
+from lucos.actors.ports import (
+    HYPERVISOR,
+    MINI_PORT,
+    AbortMigration,
+    Checkpoint,
+    Curb,
+    CutPower,
+    DomainChanged,
+    GiveBack,
+    Guard,
+    Hold,
+    LetGo,
+    Perform,
+    Performed,
+    Ping,
+    Pinged,
+    Ran,
+    Reboot,
+    RenewHold,
+    RunCommand,
+    Sample,
+    Sampled,
+    SetSpec,
+    SetWorkload,
+    Subscribe,
+)
+from lucos.actors.world import Timer
+from lucos.errors import ErrorKind, LucError, Refused
+from lucos.hypervisors.simulated.disks import Superseded
+from lucos.hypervisors.simulated.fleet import SimulatedFleet
+
+__all__ = ["SimulatedFleet", "SimulatedHypervisor", "SimulatedSampleDue"]
+
+
+class SimulatedSampleDue(Reminder, frozen=True):
+    """A timer: send `sender` a reading, if `call_id` is still that of its latest `Sample`."""
+
+    sender: str
+    call_id: int
+
+
+class SimulatedHoldOver(Reminder, frozen=True):
+    """A timer: the hold on a VM has expired."""
+
+    vm: str
+    hold: int
+
+
+class _Waiting(msgspec.Struct):
+    """A request for readings on each change. `since_s`: the last reading. `due`: one is scheduled."""
+
+    call_id: int
+    since_s: float
+    period_s: float
+    due: bool = False
+
+
+class _Told(msgspec.Struct):
+    """The version of a sender's last reading, and the VMs that it knows (a dict, for its order)."""
+
+    version: int
+    vms: dict[str, None]
+
+
+class SimulatedHypervisor(Actor):
+    """The Hypervisor port (`actors.ports`) of one simulated node."""
+
+    def __init__(self, world: World, fleet: SimulatedFleet) -> None:
+        super().__init__(world)
+        self._fleet = fleet
+        self._subscribers: list[str] = []
+        self._waiting: dict[str, _Waiting] = {}
+        # What each sender had last: the version of that reading, and the VMs known from it.
+        self._told: dict[str, _Told] = {}
+        self._holds: dict[str, tuple[Hold, Timer]] = {}
+        self._host = fleet.attach(world.node, self._changed)
+        self._node = fleet.simulation.nodes[world.node]
+        self._address = address(world.node, HYPERVISOR)
+
+    def _changed(self, change: DomainChanged) -> None:
+        for subscriber in self._subscribers:
+            self.world.send(subscriber, change)
+
+    def receive(self, message: Message, sender: str) -> None:
+        match message:
+            case Sample():
+                self._sample(message, sender)
+            case SimulatedSampleDue(sender=asker, call_id=call_id):
+                waiting = self._waiting.get(asker)
+                if waiting is not None and waiting.call_id == call_id:
+                    waiting.due, waiting.since_s = False, self.world.now_s()
+                    if self._told[asker].version != self._host.version:
+                        self._node.deliver(actor_of(asker), self._address, self._changes(asker, call_id))
+                    self._host.watcher = self._look
+            case Guard(until_s=until_s, vms=vms, call_id=call_id):
+                self._fleet.guard(self.world.node, until_s, vms)
+                if call_id:
+                    self._answer(call_id, sender)
+            case Perform():
+                tell = partial(self._under_way, message.call_id, sender)
+                self._fleet.perform(
+                    self.world.node, message, lambda done: self.world.send(sender, done), tell
+                )
+            case CutPower(call_id=call_id, vm=vm):
+                self._attempt(call_id, sender, lambda: self._fleet.cut_power(self.world.node, vm))
+            case AbortMigration(vm=vm):
+                self._fleet.abort_migration(self.world.node, vm)
+            case SetWorkload(call_id=call_id, vm=vm, workload=workload):
+                self._attempt(
+                    call_id, sender, lambda: self._fleet.set_workload(self.world.node, vm, workload)
+                )
+            case Reboot(call_id=call_id, vm=vm):
+                self._attempt(call_id, sender, lambda: self._fleet.reboot(self.world.node, vm))
+            case RunCommand(call_id=call_id, vm=vm) if self._fleet.answers(self.world.node, vm):
+                self.world.send(sender, Performed(call_id, True, ran=Ran(1, 0)))  # nothing is run
+            case RunCommand(call_id=call_id, vm=vm):
+                self._answer(call_id, sender, Refused(f"{vm}: its guest has no agent that answers"))
+            case SetSpec(call_id=call_id, spec=spec, only=only, volumes=volumes):
+                self._attempt(
+                    call_id, sender, lambda: self._fleet.set_spec(self.world.node, spec, only, volumes)
+                )
+            case GiveBack(call_id=call_id, vm=vm):
+                self._attempt(call_id, sender, lambda: self._fleet.give_back(self.world.node, vm))
+            case Ping(call_id=call_id, vm=vm):
+                self.world.send(
+                    sender, Pinged(call_id, self._fleet.answers(self.world.node, vm), port=MINI_PORT)
+                )
+            case Curb(call_id=call_id, until_s=until_s):
+                host = self._host
+                self._fleet.guard(host.name, min(until_s, host.guard_until_s), tuple(host.guarded))
+                self._answer(call_id, sender)
+            case Hold():
+                self._hold(message, sender)
+            case RenewHold(vm=vm, hold=hold) if vm in self._holds and self._holds[vm][0].hold == hold:
+                self._time(self._holds[vm][0])
+            case LetGo(vm=vm, hold=hold) | SimulatedHoldOver(vm=vm, hold=hold):
+                self._fleet.checkpoints.let_go(self._host, vm, hold)
+            case Checkpoint():
+                self._checkpoint(message, sender)
+            case Subscribe():
+                # A subscriber has just started or restarted, so it knows no earlier reading.
+                self._told.pop(sender, None)
+                self._waiting.pop(sender, None)
+                self._host.calm_pct = None
+                if sender not in self._subscribers:
+                    self._subscribers.append(sender)
+            case _:
+                self._keep(message, sender)
+
+    def _keep(self, message: Message, sender: str) -> None:
+        """Answer the messages of `actors.keeping`."""
+        host, disks, store = self._host, self._fleet.disks, self._fleet.store
+        match message:
+            case ListDisks(call_id=call_id):
+                full, room_bytes = host.name in disks.full, disks.room_bytes(host)
+                self.world.send(sender, DisksListed(call_id, disks.report(host), full, room_bytes=room_bytes))
+            case StoreDisk():
+                self._store_disk(message, sender)
+            case CloseDisk(call_id=call_id, disk=disk):
+                self._attempt(call_id, sender, lambda: disks.close(host, disk))
+            case DropDisk(call_id=call_id, disk=disk, left=left):
+                self._attempt(call_id, sender, lambda: disks.drop(host, disk, left=left))
+            case LookUpImages(call_id=call_id, names=names) if store.answers(host):
+                images = {name: store.look_up(name) for name in names}
+                self.world.send(sender, ImagesFound(call_id, images, store.full))
+            case LookUpImages(call_id=call_id):
+                self.world.send(sender, ImagesFound(call_id, error="the image store does not answer"))
+            case ChangeImage(call_id=call_id, task=task):
+                self._change_image(call_id, task, sender)
+            case Revert(call_id=call_id, image=image):
+                name, _, number = image.partition("@")
+                verb = Verb.REVERT if number else Verb.SNAPSHOT
+                self._change_image(call_id, ImageTask(verb, name, image, store.writer(name)), sender)
+            case Forget(call_id=call_id, images=versions):
+                self._attempt(call_id, sender, lambda: self._forget(versions))
+            case _:
+                pass
+
+    def _forget(self, versions: tuple[str, ...]) -> None:
+        self._fleet.store.require(self._host)
+        self._fleet.store.forget(versions)
+
+    def _change_image(self, call_id: int, task: ImageTask, sender: str) -> None:
+        try:
+            version, images = self._fleet.store.change(self._host, task)
+        except LucError as error:
+            self._answer(call_id, sender, error)
+        else:
+            now_s = self.world.now_s()
+            self.world.send(sender, Performed(call_id, True, version=version, time_s=now_s, images=images))
+
+    def _store_disk(self, request: StoreDisk, sender: str) -> None:
+        def stored(version: int, error: LucError | None) -> None:
+            superseded = isinstance(error, Superseded)
+            why = error.message if error and not superseded else ""
+            self.world.send(sender, DiskStored(request.call_id, version, superseded, why))
+
+        tell = partial(self._under_way, request.call_id, sender)
+        try:
+            self._fleet.disks.save(self._host, request.disk, request.image, tell, stored)
+        except LucError as error:
+            stored(0, error)
+
+    def _under_way(self, call_id: int, sender: str, progress: str) -> None:
+        self.world.send(sender, UnderWay(call_id, progress))
+
+    def _attempt(self, call_id: int, sender: str, call: Callable[[], None]) -> None:
+        try:
+            call()
+        except LucError as error:
+            self._answer(call_id, sender, error)
+        else:
+            self._answer(call_id, sender)
+
+    def _answer(self, call_id: int, sender: str, error: LucError | None = None) -> None:
+        why = (error.message, error.kind) if error else ("", ErrorKind.NONE)
+        done = Performed(call_id, error is None, *why, time_s=self.world.now_s())
+        self.world.send(sender, done)
+
+    def _hold(self, request: Hold, sender: str) -> None:
+        try:
+            self._fleet.checkpoints.hold(self._host, request.vm, request.hold, request.still)
+        except LucError as error:
+            self._answer(request.call_id, sender, error)
+            return
+        self._time(request)
+        tell = partial(self._under_way, request.call_id, sender)
+        self._fleet.long.flush(request.vm, tell, partial(self._answer, request.call_id, sender))
+
+    def _time(self, hold: Hold) -> None:
+        if hold.vm in self._holds:
+            self._holds[hold.vm][1].cancel()
+        self._holds[hold.vm] = hold, self.world.after(hold.for_s, SimulatedHoldOver(hold.vm, hold.hold))
+
+    def _checkpoint(self, request: Checkpoint, sender: str) -> None:
+        def kept(version: int, images: tuple[str, ...], error: LucError | None) -> None:
+            if error:
+                self._answer(request.call_id, sender, error)
+            else:
+                now_s = self.world.now_s()
+                self.world.send(
+                    sender, Performed(request.call_id, True, version=version, time_s=now_s, images=images)
+                )
+
+        tell = partial(self._under_way, request.call_id, sender)
+        try:
+            self._fleet.checkpoints.keep(
+                self._host,
+                request.vm,
+                request.hold,
+                kept,
+                memory=request.memory,
+                only=request.disk,
+                tell=tell,
+            )
+        except LucError as error:
+            self._answer(request.call_id, sender, error)
+
+    # --- Readings -------------------------------------------------------------------------------------
+
+    def _tell(self, asker: str, request: Sample) -> None:
+        """Send all VMs. Only requests with a period get `wanted_pct`; others measure, as on real hosts."""
+        call_id, vms = request.call_id, self._fleet.sample(self.world.node)
+        if not request.period_s:
+            vms = tuple(msgspec.structs.replace(vm, wanted_pct=-1.0) for vm in vms)
+        self._told[asker] = _Told(self._host.version, {vm.spec.id: None for vm in vms})
+        self.world.send(asker, Sampled(call_id, self.world.now_s(), vms, others=self._host.others))
+
+    def _changes(self, asker: str, call_id: int) -> Sampled:
+        """A partial reading: the VMs that changed since the asker's last reading."""
+        told, present = self._told[asker], self._host.domains
+        vms = self._fleet.sample(self.world.node, told.version)
+        told.version = self._host.version
+        for sample in vms:
+            told.vms[sample.spec.id] = None
+        gone = () if told.vms.keys() <= present.keys() else tuple(vm for vm in told.vms if vm not in present)
+        for vm in gone:
+            del told.vms[vm]
+        now_s, others = self.world.now_s(), self._host.others
+        return Sampled(call_id, now_s, vms, partial=True, gone=gone, others=others)
+
+    def _sample(self, request: Sample, sender: str) -> None:
+        if request.period_s <= 0.0 or sender not in self._told:
+            self._tell(sender, request)
+        if request.period_s > 0.0:
+            self._waiting[sender] = _Waiting(request.call_id, self.world.now_s(), request.period_s)
+            # Small changes may be held back only if a single sender waits for readings.
+            self._host.calm_pct = request.calm_pct if len(self._waiting) == 1 else None
+            self._node.before[actor_of(sender)] = partial(self._catch_up, sender)
+            self._look()
+
+    def _catch_up(self, asker: str, source: str) -> None:
+        """Before `asker` gets a message from `source`, deliver the changes that `calm_pct` held back."""
+        host = self._host
+        if host.calm_pct is None or source == self._address:
+            return
+        waiting = self._waiting.get(asker)
+        if waiting is not None and self._told[asker].version != host.version:
+            self._node.deliver(actor_of(asker), self._address, self._changes(asker, waiting.call_id))
+
+    def _look(self) -> None:
+        """Schedule a reading for each asker that is behind, at its next period. Watch on for the others."""
+        for asker, waiting in self._waiting.items():
+            if waiting.due or self._told[asker].version == self._host.version:
+                continue
+            waiting.due = True
+            waited = (self.world.now_s() - waiting.since_s) / waiting.period_s
+            periods = max(ceil(waited - 1e-9), 1)
+            delay_s = (periods - waited) * waiting.period_s
+            self.world.after(delay_s, SimulatedSampleDue(asker, waiting.call_id))
+        if not all(waiting.due for waiting in self._waiting.values()):
+            self._host.watcher = self._look

@@ -1,0 +1,622 @@
+"""The disks on the hosts of the simulated fleet: what the disk services do, by the rules of `actors.keeping`.
+
+A VM that was `place`d has none, and costs nothing here.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from copy import copy
+from functools import partial
+from itertools import count
+from random import Random
+
+import msgspec
+from msgspec.structs import replace
+
+from lucos.actors.keeping import Attachment, LocalDisk
+from lucos.actors.ports import LAST, LEFT
+from lucos.errors import AlreadyExists, LucError, OperationFailed, Refused, UnknownObject, Unreachable
+from lucos.hypervisors.simulated.guests import Guests
+from lucos.hypervisors.simulated.host import Disk, Domain, FleetSettings, Host
+from lucos.hypervisors.simulated.progress import Tell, Then
+from lucos.hypervisors.simulated.store import Instant, Replica, Store, Version, Writer
+from lucos.model import VmSpec, VmState
+from lucos.model.vm.data_disk import DataDisk
+from lucos.model.vm.durability import HOST, REPLICATED, every_s
+from lucos.model.vm.volume import OF_ASIDE, is_later, may_commit
+
+STEP_S = 5.0
+"""A long copy reports, and notices a fault, so often."""
+SIZE_BYTES = 1 << 30
+
+
+class Superseded(Refused):
+    """The store names another writer."""
+
+
+class _Rebuild(msgspec.Struct, eq=False):
+    host: Host
+    done_s: float
+
+
+class HostDisk(msgspec.Struct, eq=False):
+    """A disk on `host`, with the fields of `LocalDisk`. `saved` is the data that it last had in the store.
+
+    After a move, the part that was not saved is on the `source` until `lacking_mib` have come. `lacking` are
+    those writes. `turn` grows when its uploads are aborted. `rebuild` is the copy for its next `replica`.
+    An `arriving` disk that is `precopied` is whole at the switch.
+    """
+
+    host: Host
+    name: str
+    volume: str
+    data: Disk
+    saved: Disk
+    vm: str = ""
+    leased: bool = False
+    fresh: bool = False
+    durability: str = HOST
+    ended: bool = False
+    served: bool = True
+    arriving: bool = False
+    left: bool = False
+    untold: bool = False
+    source: HostDisk | None = None
+    lacking: frozenset[int] = frozenset()
+    lacking_mib: float = 0.0
+    dropped: bool = False
+    progress: str = ""
+    turn: int = 0
+    replica: Replica | None = None
+    rebuild: _Rebuild | None = None
+    other_site: bool = False
+    precopied: bool = False
+
+    @property
+    def unsaved_mib(self) -> int:
+        return max(len(self.data.writes ^ self.saved.writes), abs(self.data.written - self.saved.written))
+
+    @property
+    def local_mib(self) -> int:
+        """Guests read nothing, and what the store has takes no room."""
+        return max(self.unsaved_mib - round(self.lacking_mib if self.source else 0.0), 0)
+
+    @property
+    def replicated(self) -> bool:
+        return self.durability == REPLICATED and not self.fresh
+
+
+class _Beginning(msgspec.Struct, frozen=True):
+    """A disk that nothing keeps from beginning. It goes on as `former`, if there is one."""
+
+    name: str
+    volume: str
+    data: Disk
+    former: HostDisk | None = None
+
+
+class Disks:
+    """`on` has each host's disks by name. Drives are nearly `full` on those hosts.
+
+    `drive_mib` has the sizes of drives. Other hosts do not report their room. Hosts that are `leaving` take
+    no replica. In a `late_share` of the moves the disks follow the switch, as after a broken link.
+    """
+
+    def __init__(self, guests: Guests, store: Store, settings: FleetSettings) -> None:
+        self._guests = guests
+        self._simulation = guests.simulation
+        self._store = store
+        self._settings = settings
+        self.on: dict[Host, dict[str, HostDisk]] = {}
+        self.full: set[str] = set()
+        self.drive_mib: dict[str, int] = {}
+        self.leaving: set[str] = set()
+        self.late_share = 0.0
+        self._random = Random(0)
+        self._copies: dict[tuple[Host, str], Version] = {}  # of images, for when the store is away
+        self._replicated: dict[HostDisk, None] = {}
+        self._fetching: dict[HostDisk, None] = {}  # those whose copy waits for its source
+        self._timed: set[HostDisk] = set()
+        self._numbers, self._writes = count(1), count(1)
+        guests.ended = self._end_vm
+        store.promoted = self._promote
+        self._simulation.network.listeners.append(self.look)
+
+    def of(self, domain: Domain) -> Sequence[HostDisk]:
+        disks = self.on.get(domain.host)
+        return [disk for disk in disks.values() if disk.vm == domain.spec.id] if disks else ()
+
+    def write(self, disk: HostDisk) -> int:
+        """The guest writes 1 MiB and flushes. Returns the number of that write, or 0 if its flush waits."""
+        domain = disk.host.domains.get(disk.vm)
+        if domain is None or domain.state is not VmState.RUNNING:
+            return 0
+        if not (self._replica_takes_writes(disk) or self._fall_behind(disk)):
+            return 0
+        number = next(self._writes)
+        disk.data.writes |= {number}
+        disk.data.written += 1
+        self._store.changes += 1
+        return number
+
+    def wipe(self, host: Host) -> None:
+        """Lose all disks of a host, as when it is installed anew."""
+        for disk in list(self.on.get(host, {}).values()):
+            self._delete(disk)
+        self._store.drop_replicas(host.name)
+        self.leaving.discard(host.name)
+
+    def look(self) -> None:
+        """Go on with copies and replace replicas, after hosts or their links have failed or returned."""
+        for disk in list(self._fetching):
+            del self._fetching[disk]
+            self._fetch(disk)
+        for disk in list(self._replicated):
+            if disk.vm and disk.replicated:
+                self._protect(disk)
+            else:
+                del self._replicated[disk]
+
+    # --- Beginnings and ends --------------------------------------------------------------------------
+
+    def begin(self, domain: Domain, spec: VmSpec, image: str, volumes: Mapping[str, Attachment]) -> None:
+        """Put a VM on its host, with the disks of `spec`. Raises a `LucError`, and then changes nothing."""
+        host = domain.host
+        first = self._plan(host, spec, spec.id, image, spec.image, volumes)
+        others = [self._plan_data(host, spec, disk, volumes) for disk in spec.disks]
+        self._guests.admit(domain)
+        domain.disk = self._begin(host, spec, first).data
+        domain.image = domain.disk.image
+        if spec.disks:
+            disks = (self._attach(host, spec, *each) for each in zip(spec.disks, others, strict=True))
+            domain.spec = replace(domain.spec, disks=tuple(disks))
+
+    def change(self, domain: Domain, spec: VmSpec, volumes: Mapping[str, Attachment]) -> VmSpec:
+        """Attach and detach data disks to match `spec`. Returns it with the names of their disks."""
+        host, had = domain.host, {disk.name: disk.life for disk in domain.spec.disks}
+        plans = {d.name: self._plan_data(host, spec, d, volumes) for d in spec.disks if d.name not in had}
+        kept = {spec.id, *(disk.kept for disk in spec.disks)}
+        for disk in self.of(domain):
+            if disk.volume in kept:
+                self._describe(disk, spec)
+            else:
+                self._end(disk)
+        disks = (
+            replace(d, life=had[d.name]) if d.name in had else self._attach(host, spec, d, plans[d.name])
+            for d in spec.disks
+        )
+        return replace(spec, disks=tuple(disks))
+
+    def _plan_data(
+        self, host: Host, spec: VmSpec, disk: DataDisk, volumes: Mapping[str, Attachment]
+    ) -> _Beginning:
+        return self._plan(host, spec, disk.kept, disk.life if "@" in disk.life else LEFT, disk.image, volumes)
+
+    def _attach(self, host: Host, spec: VmSpec, disk: DataDisk, plan: _Beginning) -> DataDisk:
+        return replace(disk, life=self._begin(host, spec, plan).name)
+
+    def _plan(
+        self, host: Host, spec: VmSpec, volume: str, source: str, bare: str, volumes: Mapping[str, Attachment]
+    ) -> _Beginning:
+        """How a volume begins as `source`. It is the image `bare` if that is empty, or it has no image."""
+        store, here = self._store, self.on.get(host, {})
+        how = volumes.get(volume) or self._attachment(host, volume)
+        if how.disk in here:
+            raise AlreadyExists(f"{host.name} has a disk {how.disk} already")
+        if spec.durability == REPLICATED and not spec.fresh:
+            store.require(host)
+        if store.answers(host) and is_later(store.writer(volume), how.disk):
+            raise Refused(f"{volume} began again elsewhere")
+        if source not in (LEFT, LAST) or (spec.fresh and volume == spec.id):
+            named = source not in ("", LEFT, LAST)
+            return _Beginning(how.disk, volume, self._read(host, source if named else bare, named=named))
+        if how.former:
+            holder = self._guests.hosts[how.source] if how.source else host
+            former = self.on.get(holder, {}).get(how.former)
+            if not store.connects(host, holder):
+                raise Unreachable(f"{holder.name} has {volume}, and does not answer {host.name}")
+            if former is None or not former.ended or former.left or (how.source and former.source):
+                raise Refused(f"{holder.name} has no ended disk {how.former} of {volume}")
+            if source_disk := self._missed(former):
+                raise Unreachable(f"a part of {volume} is on {source_disk.host.name}, out of reach")
+            return _Beginning(how.disk, volume, former.data, former)
+        if not store.answers(host):
+            latest = self._copies.get((host, volume))
+            if latest is None or latest.number < how.least or not (how.least or how.force):
+                raise Unreachable(f"{host.name} has no copy of image {volume}, and the store is away")
+        elif store.is_open(volume) and not how.force:
+            raise Refused(f"a host has newer writes to {volume} than the store", hint="try again in a moment")
+        else:
+            latest = store.find(volume)
+            if latest is None and how.least and not how.force:
+                raise Refused(f"the store has lost the image of {volume}")
+        return _Beginning(how.disk, volume, copy(latest.data) if latest else self._read(host, bare))
+
+    def _attachment(self, host: Host, volume: str) -> Attachment:
+        """For a volume of which the request says nothing."""
+        last = self.on.get(host, {}).get(self._store.writer(volume))
+        former = last.name if last and last.ended and not last.left else ""
+        return Attachment(f"disk-{next(self._numbers)}", former)
+
+    def _read(self, host: Host, image: str, *, named: bool = False) -> Disk:
+        """The data of an image. Every host has those that no guest has written, whatever their names."""
+        if self._store.find(image) is None and not (named and "@" in image):
+            return Disk(image)
+        self._store.require(host)
+        return replace(self._store.get(image).data, image=image)
+
+    def _begin(self, host: Host, spec: VmSpec, plan: _Beginning) -> HostDisk:
+        store, here, volume = self._store, self.on.setdefault(host, {}), plan.volume
+        if disk := plan.former:
+            del self.on[disk.host][disk.name]
+            disk.name, disk.ended, disk.served, disk.progress = plan.name, False, True, ""
+            disk.turn += 1
+            if disk.host is not host:
+                self.on[disk.host][disk.name] = disk
+                disk = self._hand_over(disk, host, whole=False)
+        else:
+            disk = HostDisk(host, plan.name, volume, plan.data, copy(plan.data))
+        here[disk.name] = disk
+        disk.vm, disk.untold, disk.fresh = spec.id, not store.answers(host), spec.fresh and volume == spec.id
+        if not disk.untold:
+            store.writers[volume] = Writer(disk.name, open=not disk.fresh)
+            if not plan.former:
+                store.replicas.pop(volume, None)
+            if not plan.former and volume in store.images:
+                self._keep_copy(host, volume, store.commit(volume, disk.data, passing=True))
+        self._describe(disk, spec)
+        return disk
+
+    def _describe(self, disk: HostDisk, spec: VmSpec) -> None:
+        """Keep a disk as its VM's spec asks."""
+        disk.leased, disk.durability, disk.other_site = spec.leased, spec.durability, spec.other_site
+        self._store.changes += 1
+        if disk.replicated:
+            self._replicated[disk] = None
+            self._protect(disk)
+        elif disk.replica and self._fall_behind(disk):
+            disk.replica = None
+            self._store.replicas.pop(disk.volume, None)
+        if disk not in self._timed:
+            self._save_later(disk)
+
+    def _end_vm(self, domain: Domain) -> None:
+        for disk in self.of(domain):
+            self._end(disk)
+
+    def _end(self, disk: HostDisk) -> None:
+        store = self._store
+        disk.vm, disk.ended = "", not disk.arriving
+        store.changes += 1
+        if disk.fresh and disk.ended:
+            self._delete(disk)
+            if disk.host.up and store.answers(disk.host) and store.writer(disk.volume) == disk.name:
+                del store.writers[disk.volume]
+
+    def _delete(self, disk: HostDisk) -> None:
+        if not disk.dropped:
+            del self.on[disk.host][disk.name]
+            disk.dropped = True
+            disk.turn += 1
+            self._store.changes += 1
+
+    # --- Messages about single disks ------------------------------------------------------------------
+
+    def report(self, host: Host) -> tuple[LocalDisk, ...]:
+        return tuple(map(self._described, self.on.get(host, {}).values()))
+
+    def room_bytes(self, host: Host) -> int | None:
+        if host.name not in self.drive_mib:
+            return None
+        used_mib = sum(disk.local_mib for disk in self.on.get(host, {}).values())
+        return max(self.drive_mib[host.name] - used_mib, 0) << 20
+
+    def _described(self, disk: HostDisk) -> LocalDisk:
+        domain = disk.host.domains.get(disk.vm)
+        replica = disk.replica if self._is_in_step(disk) else None
+        return LocalDisk(
+            disk.name,
+            disk.volume,
+            disk.vm,
+            asleep=domain is not None and domain.state is VmState.SLEEPING,
+            leased=disk.leased,
+            fresh=disk.fresh,
+            ended=disk.ended,
+            served=disk.served,
+            arriving=disk.arriving,
+            left=disk.left,
+            whole=disk.source is None,
+            untold=disk.untold,
+            replicated=disk.replicated,
+            replica=replica.host.name if replica else "",
+            size_bytes=SIZE_BYTES,
+            unsaved_bytes=disk.unsaved_mib << 20,
+            progress=disk.progress,
+            local_bytes=disk.local_mib << 20,
+            at_risk=self._risk(disk) if disk.replicated and not (disk.left or disk.arriving) else "",
+            replica_leaves=replica is not None and replica.host.name in self.leaving,
+        )
+
+    def _find(self, host: Host, name: str) -> HostDisk:
+        if (disk := self.on.get(host, {}).get(name)) is None:
+            raise UnknownObject(f"{host.name} has no disk {name}")
+        return disk
+
+    def close(self, host: Host, name: str) -> None:
+        disk = self._find(host, name)
+        if disk.vm:
+            raise Refused(f"{disk.vm} has the disk {name}")
+        disk.turn += 1
+        disk.served, disk.progress = disk.left or disk.source is not None, ""
+        self._end(disk)
+
+    def drop(self, host: Host, name: str, *, left: bool) -> None:
+        if disk := self.on.get(host, {}).get(name):
+            if not (disk.left or (not left and (disk.ended or disk.arriving))):
+                raise Refused(f"the disk {name} on {host.name} is not {'left' if left else 'ended'}")
+            self._delete(disk)
+
+    def save(
+        self, host: Host, name: str, image: str, tell: Tell, done: Callable[[int, LucError | None], None]
+    ) -> None:
+        """Do a `StoreDisk`. `done` gets the version. Raises a `LucError` if it cannot begin."""
+        disk, store = self._find(host, name), self._store
+        if not (disk.ended or disk.left):
+            raise Refused(f"the disk {name} on {host.name} has not ended")
+        store.require(host)
+        aside = image.endswith(OF_ASIDE)
+        if not aside:
+            self.check(disk)
+        disk.served = True
+
+        def uploaded(error: LucError | None) -> None:
+            if error or not (aside or self._may_commit(disk)):
+                done(0, error or Superseded(f"{image} began again elsewhere"))
+                return
+            if aside:
+                version = store.commit(image, disk.data)
+            else:
+                version = self.commit(disk, disk.data)
+                store.writers[image] = Writer(disk.name, open=False)
+                store.replicas.pop(image, None)
+                disk.replica = None
+            done(version.number, None)
+
+        self.upload([disk], tell, uploaded)
+
+    # --- Commits --------------------------------------------------------------------------------------
+
+    def _may_commit(self, disk: HostDisk) -> bool:
+        return may_commit(disk.name, self._store.writer(disk.volume), untold=disk.untold)
+
+    def check(self, disk: HostDisk) -> None:
+        if not self._may_commit(disk):
+            raise Superseded(f"{disk.volume} began again elsewhere: this is what it was before")
+
+    def upload(self, disks: Sequence[HostDisk], tell: Tell, then: Then) -> None:
+        """Take the time to bring disks of one host to the store. They must become whole for that."""
+        if not disks:
+            then(None)
+            return
+        host, rate_mibps = disks[0].host, self._settings.upload_mibps
+        total_mib, power, turns = sum(d.unsaved_mib for d in disks), host.turns, [d.turn for d in disks]
+
+        def go_on(left_s: float) -> None:
+            error: LucError | None = None
+            if host.turns != power or turns != [disk.turn for disk in disks]:
+                error = OperationFailed("the upload was aborted")
+            elif not self._store.answers(host):
+                error = Unreachable(f"the image store does not answer {host.name}")
+            elif source := next(filter(None, map(self._missed, disks)), None):
+                error = Unreachable(f"a part of {source.volume} is on {source.host.name}, out of reach")
+            over = error or (left_s <= 0.0 and not any(disk.source for disk in disks))
+            progress = "" if over else f"{total_mib - left_s * rate_mibps:.0f} of {total_mib} MiB"
+            for disk in disks:
+                disk.progress = progress
+            if over:
+                then(error)
+                return
+            tell(f"storing its disk: {progress}")
+            pause_s = min(left_s, STEP_S) or STEP_S
+            self._simulation.schedule(pause_s, partial(go_on, max(left_s - pause_s, 0.0)))
+
+        go_on(total_mib / rate_mibps if rate_mibps else 0.0)
+
+    def commit(
+        self, disk: HostDisk, data: Disk, instant: Instant | None = None, *, passing: bool = False
+    ) -> Version:
+        """Make `data`, which the disk has or had, the latest version of its image. It has passed `check`."""
+        store, volume = self._store, disk.volume
+        version = store.add(volume, data, instant) if instant else store.commit(volume, data, passing=passing)
+        if store.writer(volume) != disk.name:
+            store.writers[volume] = Writer(disk.name, open=not disk.fresh)
+        if volume in store.replicas and store.replicas[volume].data is not disk.data:
+            del store.replicas[volume]
+        disk.saved, disk.untold = version.data, False
+        store.changes += 1
+        self._keep_copy(disk.host, volume, version)
+        return version
+
+    def _keep_copy(self, host: Host, volume: str, version: Version) -> None:
+        if not version.passing:
+            self._copies[host, volume] = version
+
+    def _can_commit(self, disk: HostDisk) -> bool:
+        return disk.host.up and self._store.answers(disk.host) and not disk.source and self._may_commit(disk)
+
+    def _save_later(self, disk: HostDisk) -> None:
+        """Commit a disk as often as its durability asks."""
+        self._timed.discard(disk)
+        if disk.vm and not disk.fresh and (pause_s := every_s(disk.durability)):
+            self._timed.add(disk)
+            self._simulation.schedule(pause_s, partial(self._save_now, disk))
+
+    def _save_now(self, disk: HostDisk) -> None:
+        data, saved = copy(disk.data), disk.saved
+
+        def uploaded(error: LucError | None) -> None:
+            if not error and disk.vm and disk.saved is saved and self._can_commit(disk):
+                self.commit(disk, data, passing=True)
+            self._save_later(disk)
+
+        self.upload([disk] if disk.vm and disk.host.up else [], lambda _: None, uploaded)
+
+    # --- Replicas -------------------------------------------------------------------------------------
+
+    def _is_in_step(self, disk: HostDisk) -> bool:
+        replica = disk.replica
+        return replica is not None and replica.in_step and self._store.replicas.get(disk.volume) is replica
+
+    def _replica_takes_writes(self, disk: HostDisk) -> bool:
+        """Whether a flush is done without a change of the store's record."""
+        if disk.replica is None or not disk.replica.in_step:
+            return True
+        return (
+            disk.replicated and self._is_in_step(disk) and self._store.connects(disk.host, disk.replica.host)
+        )
+
+    def _may_record(self, disk: HostDisk) -> bool:
+        return disk.host.up and self._store.answers(disk.host) and self._may_commit(disk)
+
+    def _fall_behind(self, disk: HostDisk) -> bool:
+        """Have the store's record say that the replica is behind, if that can be done."""
+        if not self._may_record(disk):
+            return False
+        if disk.replica and disk.replica.in_step:
+            disk.replica.data, disk.replica.in_step = copy(disk.data), False
+            self._store.changes += 1
+        return True
+
+    def _risk(self, disk: HostDisk) -> str:
+        replica = disk.replica
+        if replica and self._is_in_step(disk) and self._store.connects(disk.host, replica.host):
+            near = disk.other_site and replica.host.site == disk.host.site
+            return "no host of another site answers" if near else ""
+        if disk.rebuild:
+            left_mib = (disk.rebuild.done_s - self._simulation.now_s) * self._settings.disk_copy_mibps
+            return f"copying it to {disk.rebuild.host.name}: {left_mib:.0f} MiB left"
+        return f"{replica.host.name} does not answer" if replica else "no other host answers"
+
+    def _protect(self, disk: HostDisk) -> None:
+        """Begin the copy for a replica, unless the best host for it has one in step."""
+        store, former = self._store, disk.replica
+        others = (host for host in self._guests.hosts.values() if host is not disk.host)
+        hosts = [host for host in others if host.name not in self.leaving and store.connects(disk.host, host)]
+        hosts = [host for host in hosts if not disk.other_site or host.site != disk.host.site] or hosts
+        if disk.rebuild and disk.rebuild.host in hosts:
+            return
+        disk.rebuild = None
+        if not hosts or disk.source or not self._may_record(disk):
+            return
+        host, mib = hosts[0], disk.unsaved_mib
+        if former and former.host in hosts and store.replicas.get(disk.volume) is former:
+            if former.in_step:
+                return
+            host, mib, former.consistent = former.host, abs(disk.data.written - former.data.written), False
+        pause_s = mib / self._settings.disk_copy_mibps if self._settings.disk_copy_mibps else 0.0
+        disk.rebuild = _Rebuild(host, self._simulation.now_s + pause_s)
+        if pause_s:
+            self._simulation.schedule(pause_s, partial(self._rebuilt, disk, disk.rebuild))
+        else:
+            self._rebuilt(disk, disk.rebuild)
+
+    def _rebuilt(self, disk: HostDisk, rebuild: _Rebuild) -> None:
+        store = self._store
+        if disk.rebuild is not rebuild:
+            return
+        disk.rebuild = None
+        if disk.vm and disk.replicated and self._may_record(disk) and store.connects(disk.host, rebuild.host):
+            store.writers[disk.volume], disk.untold = Writer(disk.name, open=True), False
+            disk.replica = store.replicas[disk.volume] = Replica(rebuild.host, disk.data)
+            store.changes += 1
+
+    def _promote(self, volume: str, replica: Replica, name: str) -> None:
+        latest = self._store.find(volume)
+        saved = latest.data if latest else Disk(replica.data.image)
+        disk = HostDisk(replica.host, name, volume, copy(replica.data), saved, ended=True)
+        self.on.setdefault(replica.host, {})[name] = disk
+
+    # --- Moves ----------------------------------------------------------------------------------------
+
+    def check_move(self, leaving: Domain, destination: Host) -> None:
+        """Raise a `LucError` unless the VM's disks can go to that host now."""
+        for disk in self.of(leaving):
+            there, source = self.on.get(destination, {}).get(disk.name), disk.source
+            while source and source.host is not destination:
+                source = source.source
+            if source or (there and not (there.arriving or there.left)):
+                raise Refused(f"{destination.name} still has a part of {disk.volume}", hint="try again soon")
+            if disk.replicated:
+                self._store.require(leaving.host)
+                self._store.require(destination)
+
+    def announce(self, leaving: Domain, destination: Host) -> float:
+        """Returns for how long the disks are copied before the memory is."""
+        disks, rate_mibps, total_mib = self.of(leaving), self._settings.disk_copy_mibps, 0
+        late = bool(disks and self.late_share) and self._random.random() < self.late_share
+        for disk in disks:
+            there, empty = self.on.setdefault(destination, {}), Disk(disk.data.image)
+            if disk.name in there:
+                self._delete(there[disk.name])
+            new = HostDisk(
+                destination, disk.name, disk.volume, empty, empty, disk.vm, disk.leased, disk.fresh
+            )
+            there[disk.name] = new
+            new.arriving, new.precopied = True, not (late or disk.source)
+            if new.precopied and not self._has_replica(disk, destination):
+                total_mib += disk.unsaved_mib
+            self._store.changes += 1
+        return total_mib / rate_mibps if rate_mibps else 0.0
+
+    def take_over(self, leaving: Domain, arriving: Domain) -> None:
+        """At the switch. From then on the source only serves what the destination lacks."""
+        for old in self.of(leaving):
+            announced = self.on[arriving.host].get(old.name)
+            if announced:
+                self._delete(announced)
+            new = self._hand_over(old, arriving.host, whole=announced is not None and announced.precopied)
+            self._describe(new, arriving.spec)
+
+    def _has_replica(self, disk: HostDisk, host: Host) -> bool:
+        return disk.replica is not None and disk.replica.host is host and self._is_in_step(disk)
+
+    def _hand_over(self, old: HostDisk, host: Host, *, whole: bool) -> HostDisk:
+        new = self.on[host][old.name] = replace(old, host=host, source=old, progress="", rebuild=None)
+        if old.replica and self._has_replica(old, host) and not old.source:
+            old.replica.host, whole = old.host, True
+        old.data, old.vm, old.left, old.replica = copy(old.data), "", True, None
+        old.turn += 1
+        if whole:
+            new.source = None
+            self._delete(old)
+        else:
+            new.lacking, new.lacking_mib = old.data.writes - old.saved.writes, old.unsaved_mib
+            self._fetch(new)
+        return new
+
+    def _missed(self, disk: HostDisk) -> HostDisk | None:
+        """The former copy that keeps a disk from becoming whole now."""
+        source = disk.source
+        if source is None or source.dropped or not self._store.connects(disk.host, source.host):
+            return source
+        return self._missed(source)
+
+    def _fetch(self, disk: HostDisk, fetched_mib: float = 0.0) -> None:
+        """Copy what a disk lacks while its source can be read. Then release that."""
+        source, rate_mibps = disk.source, self._settings.disk_copy_mibps
+        if source is None or disk.dropped:
+            return
+        if self._missed(disk):
+            self._fetching[disk] = None
+            return
+        disk.lacking_mib -= fetched_mib
+        if source.source or (rate_mibps and disk.lacking_mib > 0.0):
+            step_mib = max(min(disk.lacking_mib, STEP_S * rate_mibps), 0.0)
+            pause_s = step_mib / rate_mibps if step_mib else STEP_S
+            self._simulation.schedule(pause_s, partial(self._fetch, disk, step_mib))
+            return
+        disk.source, disk.lacking = None, frozenset()
+        self._delete(source)
+        if disk.vm and disk.replicated:
+            self._protect(disk)

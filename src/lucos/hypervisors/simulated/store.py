@@ -1,0 +1,272 @@
+"""The image store of the simulated fleet: images with versions, their writers, and replicas on record."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Container
+from copy import copy
+from itertools import count
+
+import msgspec
+
+from lucos.actors.keeping import BEHIND, ImageTask, StoredImage, Verb
+from lucos.actors.simulated import Simulation
+from lucos.errors import AlreadyExists, Refused, UnknownObject, Unreachable
+from lucos.hypervisors.simulated.host import Disk, Domain, Host
+from lucos.model.vm.volume import OF_ASIDE, is_later
+
+
+class Instant(msgspec.Struct, frozen=True):
+    """A version holds the disk as it was from `since_s` to `until_s`, while its VM was not running."""
+
+    since_s: float
+    until_s: float
+
+
+class Version(msgspec.Struct):
+    """Checkpoints have an `instant`. Nobody knows the number of a `passing` one, so the next takes it.
+
+    `changed_s` is the time of the last version that changed the data.
+    """
+
+    number: int
+    data: Disk
+    changed_s: float
+    instant: Instant | None = None
+    passing: bool = False
+
+
+class Image(msgspec.Struct):
+    """`latest` outlasts its entry in `versions`, which has those that can be named."""
+
+    latest: Version
+    versions: dict[int, Version]
+
+
+class Writer(msgspec.Struct, frozen=True):
+    """The disk that began last. It is `open` until the image has all of it. `promoted`: on that host."""
+
+    disk: str
+    open: bool
+    promoted: str = ""
+
+
+class Replica(msgspec.Struct, eq=False):
+    """What `host` keeps of a replicated disk. While it is `in_step`, `data` is that disk's own.
+
+    One that is behind is not `consistent` while it gets what differs.
+    """
+
+    host: Host
+    data: Disk
+    in_step: bool = True
+    consistent: bool = True
+
+
+class Store:
+    """It outlives all hosts. It does not answer those in `away` or `cut_off`.
+
+    `memories` are by `NAME@NUMBER`. `published` has the names of images for users. `changes` counts the
+    changes of the store and of the hosts' disks. `pinned` are the removed hosts whose disks keep their bases.
+    """
+
+    def __init__(self, simulation: Simulation) -> None:
+        self._simulation = simulation
+        self.images: dict[str, Image] = {}
+        self.writers: dict[str, Writer] = {}
+        self.replicas: dict[str, Replica] = {}
+        self.promoted: Callable[[str, Replica, str], None] = lambda _volume, _replica, _disk: None
+        self.memories: dict[str, Domain] = {}
+        self.published: set[str] = set()
+        self.pinned: set[str] = set()
+        self.away: set[str] = set()
+        self.cut_off: Container[str] = ()
+        self.full = False
+        self.changes = 0
+
+    def answers(self, host: Host) -> bool:
+        return host.name not in self.away and host.name not in self.cut_off
+
+    def require(self, host: Host) -> None:
+        if not self.answers(host):
+            raise Unreachable(f"the image store does not answer {host.name}")
+
+    def connects(self, a: Host, b: Host) -> bool:
+        network = self._simulation.network
+        return a.up and b.up and not (network.is_cut(a.name, b.name) or network.is_cut(b.name, a.name))
+
+    # --- Versions -------------------------------------------------------------------------------------
+
+    def find(self, reference: str) -> Version | None:
+        """The version `NAME@NUMBER`, or the latest of `NAME`."""
+        name, _, number = reference.partition("@")
+        if (image := self.images.get(name)) is None:
+            return None
+        return image.versions.get(int(number) if number.isdigit() else 0) if number else image.latest
+
+    def get(self, reference: str) -> Version:
+        if (version := self.find(reference)) is None:
+            name, _, number = reference.partition("@")
+            raise UnknownObject(f"image {name} has no version {number}" if number else f"no image {name}")
+        return version
+
+    def writer(self, name: str) -> str:
+        return self.writers[name].disk if name in self.writers else ""
+
+    def is_open(self, name: str) -> bool:
+        return name in self.writers and self.writers[name].open
+
+    def add(self, name: str, data: Disk, instant: Instant | None = None, *, passing: bool = False) -> Version:
+        """A new version, and the image if need be."""
+        before = self.find(name)
+        number = before.number + (not before.passing) if before else 1
+        changed_s = before.changed_s if before and before.data.same(data) else self._simulation.now_s
+        version = Version(number, copy(data), changed_s, instant, passing)
+        image = self.images.setdefault(name, Image(version, {}))
+        image.latest = image.versions[number] = version
+        self.changes += 1
+        return version
+
+    def commit(self, name: str, data: Disk, *, passing: bool = False) -> Version:
+        """Like `add`, but the latest version will do if it has this data."""
+        latest = self.find(name)
+        if latest is None or latest.data != data or latest.number not in self.images[name].versions:
+            return self.add(name, data, passing=passing)
+        latest.passing &= passing
+        return latest
+
+    def forget(self, references: tuple[str, ...]) -> None:
+        for reference in references:
+            self.memories.pop(reference, None)
+            if version := self.find(reference):
+                del self.images[reference.partition("@")[0]].versions[version.number]
+        self.changes += 1
+
+    def remove(self, name: str) -> None:
+        for number in self.images.pop(name).versions if name in self.images else ():
+            self.memories.pop(f"{name}@{number}", None)
+        self.published.discard(name)
+        self.changes += 1
+
+    def forget_host(self, node: str) -> None:
+        """Give up the replicas on a host that is gone for good."""
+        self.pinned.add(node)
+        self.drop_replicas(node)
+
+    def drop_replicas(self, node: str) -> None:
+        self.replicas = {name: each for name, each in self.replicas.items() if each.host.name != node}
+
+    def look_up(self, name: str) -> StoredImage:
+        latest = self.find(name)
+        number, age_s = (latest.number, self._simulation.now_s - latest.changed_s) if latest else (0, 0.0)
+        replica = self.replicas.get(name)
+        in_step = replica.host.name if replica and replica.in_step else ""
+        return StoredImage(number, age_s, self.writer(name), self.is_open(name), in_step)
+
+    # --- Tasks ----------------------------------------------------------------------------------------
+
+    def change(self, host: Host, task: ImageTask) -> tuple[int, tuple[str, ...]]:
+        """Carry out a task for `host`. Returns the `version` and the `images` of its answer."""
+        self.require(host)
+        if task.verb is Verb.UNPIN:
+            self.pinned.discard(task.source)
+            return 0, tuple(sorted(self.pinned))
+        self.changes += 1
+        made: tuple[str, ...] = ()
+        match task.verb:
+            case Verb.COPY:
+                self._copy(host, task)
+            case Verb.REMOVE if not task.image.endswith(OF_ASIDE):
+                raise Refused(f"{task.image} is not the image of a volume that is set aside")
+            case Verb.REMOVE:
+                self.remove(task.image)
+            case Verb.SNAPSHOT:
+                self._check_closed(task.image)
+                now_s = self._simulation.now_s
+                if latest := self.find(task.image):
+                    self.add(task.image, latest.data, Instant(now_s, now_s))
+            case Verb.PUBLISH:
+                made = self._publish(task.source)
+            case Verb.PROMOTE if self.is_open(task.image):
+                made = self._promote(host, task)
+            case _:
+                self._fenced(host, task)
+        if (latest := self.find(task.image)) is None:
+            return 0, made
+        latest.passing = False
+        return latest.number, made
+
+    def _fenced(self, host: Host, task: ImageTask) -> None:
+        name = task.source if task.verb is Verb.RENAME and task.image.endswith(OF_ASIDE) else task.image
+        if is_later(self.writer(name), task.fence):
+            return
+        if task.verb is Verb.FORGET:
+            if name not in self.images:
+                self.writers.pop(name, None)
+                self.replicas.pop(name, None)
+            return
+        if task.verb is Verb.REVERT:
+            self.commit(name, self.get(task.source).data)
+        elif task.verb is Verb.RENAME:
+            if not task.held:
+                self._commit_replica(host, task.source)
+            self._rename(task.source, task.image)
+        elif not self._commit_replica(host, name) and self.is_open(name):
+            raise Refused(f"{name} has no replica in step that answers")
+        self.replicas.pop(name, None)
+        self.writers[name] = Writer(task.fence, open=False)
+
+    def _promote(self, host: Host, task: ImageTask) -> tuple[str, ...]:
+        name, writer = task.image, self.writers[task.image]
+        if writer.disk == task.fence or is_later(writer.disk, task.fence):
+            return (writer.promoted,) if writer.disk == task.fence else ()
+        replica = self.replicas.get(name)
+        if replica is None or not (replica.in_step or (task.source == BEHIND and replica.consistent)):
+            raise Refused(f"{name} has no replica in step")
+        if not self.connects(host, replica.host):
+            raise Unreachable(f"{replica.host.name} has the replica of {name}, and does not answer")
+        del self.replicas[name]
+        self.writers[name] = Writer(task.fence, open=True, promoted=replica.host.name)
+        self.promoted(name, replica, task.fence)
+        return (replica.host.name,)
+
+    def _commit_replica(self, host: Host, name: str) -> bool:
+        replica = self.replicas.get(name)
+        if replica is None or not (replica.in_step and self.connects(host, replica.host)):
+            return False
+        self.commit(name, replica.data, passing=True)
+        return True
+
+    def _copy(self, host: Host, task: ImageTask) -> None:
+        if task.image in self.images:
+            return
+        if not task.held:
+            self._commit_replica(host, task.source.partition("@")[0])
+        source, unless = self.find(task.source), self.find(task.unless)
+        if source and not (task.unless and source.data.same(unless.data if unless else Disk(task.unless))):
+            self.add(task.image, source.data)
+
+    def _rename(self, source: str, name: str) -> None:
+        if source not in self.images:
+            return
+        if name in self.images and name.endswith(OF_ASIDE):  # luc recover has lost an earlier task
+            self._publish(name)
+        elif name in self.images:
+            raise AlreadyExists(f"image {name} exists")
+        self.images[name] = self.images.pop(source)
+        for number in self.images[name].versions:
+            if memory := self.memories.pop(f"{source}@{number}", None):
+                self.memories[f"{name}@{number}"] = memory
+
+    def _publish(self, source: str) -> tuple[str, ...]:
+        self._check_closed(source)
+        if (version := self.find(source)) is None:
+            return ()
+        names = (source.replace(".", "-") + (f"-{number}" if number > 1 else "") for number in count(1))
+        name = next(name for name in names if name not in self.images)
+        self.add(name, version.data)
+        self.published.add(name)
+        return (name,)
+
+    def _check_closed(self, name: str) -> None:
+        if self.is_open(name):
+            raise Refused(f"a host has newer writes to {name} than the store", hint="try again in a moment")

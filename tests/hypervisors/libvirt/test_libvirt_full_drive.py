@@ -1,0 +1,83 @@
+"""A real guest whose host's drive fills up."""
+
+from __future__ import annotations
+
+import asyncio
+import subprocess
+from collections.abc import Iterator
+from contextlib import ExitStack, suppress
+from pathlib import Path
+
+import pytest
+from conformance import VM, Client
+from hosts import HostUnderTest
+from test_libvirt import LibvirtDriver
+
+from lucos.actors.ports import DISK_FAILED, DISK_RECOVERED
+from lucos.agent.security import create_authority
+from lucos.hypervisors.libvirt.disks import pauses
+from lucos.hypervisors.libvirt.guest.channels import ask_guest
+
+pytestmark = pytest.mark.lab
+
+
+@pytest.fixture
+def host(request: pytest.FixtureRequest, tmp_path: Path, store: Path) -> Iterator[HostUnderTest]:
+    """A host with 64 MiB for the disks of its VMs."""
+    host = HostUnderTest("h1", "127.0.0.1", tmp_path / "h1")
+    host.disks_dir.mkdir(parents=True)
+    with ExitStack() as stack:
+        subprocess.run(["mount", "-t", "tmpfs", "-o", "size=64m", "tmpfs", host.disks_dir], check=True)
+        stack.callback(subprocess.run, ["umount", "--lazy", host.disks_dir], check=True)
+        stack.callback(host.stop)
+        host.start(request.config.cache.mkdir("lucos-libvirt-capabilities") / "libvirt")
+        create_authority(tmp_path / "pki")
+        host.start_disks(store, tmp_path / "pki")
+        host.start_libvirtd()
+        yield host
+
+
+def test_a_guest_waits_for_room_and_its_host_says_so_once(
+    host: HostUnderTest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(pauses, "CALM_S", 2.0)
+    driver, ballast = LibvirtDriver([host], tmp_path), host.disks_dir / "ballast"
+    client = Client(driver)
+    full = f"paused for its disk: the drive of h1 is full (make room there: df -h {host.disks_dir})"
+
+    def heard(change: str) -> list[str]:
+        return [each.detail for each in driver.changes["h1"] if each.change == change]
+
+    async def trouble() -> str:
+        await asyncio.sleep(0.1)  # a host's period
+        return (await client.sample())[VM].trouble
+
+    async def scenario() -> None:
+        await client.boot()
+        await driver.guest_up()
+        (port,) = (host.root / "run/libvirt/qemu/channel").glob("*/org.lucos.guest.0")
+        with suppress(OSError), ballast.open("wb", buffering=0) as file:
+            while True:
+                file.write(bytes(1 << 20))
+        writing = asyncio.create_task(ask_guest(port, VM, "workload disk:2", timeout_s=300.0))
+        while not await trouble():
+            pass
+        while len(heard("paused")) < 4:
+            assert await trouble() == full
+        ballast.unlink()
+        while await trouble():
+            pass
+        await writing
+        assert await ask_guest(port, VM, "write orders many", timeout_s=300.0) == "orders"
+        assert await ask_guest(port, VM, "read orders", timeout_s=300.0) == "many"
+        assert (heard(DISK_FAILED), len(heard(DISK_RECOVERED))) == ([full], 1)
+
+    async def whole() -> None:
+        await driver.start("h1")
+        try:
+            await asyncio.wait_for(scenario(), 300.0)
+        finally:
+            ballast.unlink(missing_ok=True)
+            await driver.close()
+
+    asyncio.run(whole())

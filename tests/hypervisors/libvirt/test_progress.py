@@ -1,0 +1,175 @@
+"""The watch over long actions, with a libvirt that is played, and in virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from math import inf
+from types import SimpleNamespace
+from typing import Any
+from unittest.mock import MagicMock
+
+import pytest
+from msgspec.structs import replace
+
+from lucos.actors.ports import Perform
+from lucos.errors import OperationFailed, Refused, Unreachable
+from lucos.hypervisors.libvirt.actions.migration import Migrations
+from lucos.hypervisors.libvirt.actions.progress import Gauges
+from lucos.hypervisors.timeouts import STANDSTILL_S, Headway, Step
+from lucos.model import DataDisk, Migrate, VmSpec
+from support.virtual_time import in_virtual_time
+
+MEMORY_MIB, RATE_MIBPS = 512 * 1024, 200
+VM = VmSpec("shop.db", "shop", "debian", memory_mib=MEMORY_MIB)
+
+
+@pytest.fixture(autouse=True)
+def without_threads(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Virtual time does not wait for one."""
+
+    async def ask(_: Migrations, call: Callable[[], Any]) -> Any:
+        return call()
+
+    monkeypatch.setattr(Migrations, "_ask", ask)
+
+
+async def suspend(stalls_s: float, told: list[str], *, aborts: bool = True) -> tuple[str, bool]:
+    """Why the watch gave up, and whether the save has ended."""
+    loop = asyncio.get_running_loop()
+    save: asyncio.Future[None] = loop.create_future()
+    if stalls_s == inf:
+        loop.call_later(MEMORY_MIB / RATE_MIBPS, save.set_result, None)
+
+    def job(_vm: str) -> dict[str, float]:
+        left_mib = MEMORY_MIB - RATE_MIBPS * min(loop.time(), stalls_s)
+        return {"memory_total": MEMORY_MIB * 2**20, "memory_remaining": left_mib * 2**20}
+
+    def abort(_vm: str) -> None:
+        if aborts:
+            save.set_exception(OperationFailed("canceled by client"))
+
+    async def call(_vm: str, what: Callable[[Any], Any], _pool: object = None) -> Any:
+        return what(SimpleNamespace(job=job, abort=abort, uuid=str, spec_of=lambda _: VM))
+
+    unused: Any = None
+    gauges = Gauges(unused, call, unused, unused, unused)
+    stall = await gauges.attend(save, VM.id, "suspend", 0, told.append)
+    return stall.message if stall else "", save.done()
+
+
+def test_a_save_may_take_as_long_as_it_moves() -> None:
+    told: list[str] = []
+    assert in_virtual_time(suspend(inf, told))[0] == ("", True)
+    assert any(text.startswith("saving its memory: 50 % of 512.0 GiB, 200 MiB/s, 13") for text in told)
+
+
+@pytest.mark.parametrize("aborts", [True, False])
+def test_a_save_that_stalls_is_aborted_and_says_where_it_stood(aborts: bool) -> None:
+    found, took_s = in_virtual_time(suspend(1320.0, [], aborts=aborts))
+    assert found == ("no progress for 300 s (saving its memory: 50 % of 512.0 GiB)", aborts)
+    assert 1320.0 + STANDSTILL_S < took_s < 1320.0 + STANDSTILL_S + 40.0
+
+
+def test_a_guest_stays_large_when_libvirtd_is_slow_to_say_so() -> None:
+    async def call(_vm: str, what: Callable[[Any], Any], _pool: object = None) -> Any:
+        await asyncio.sleep(10.0 - asyncio.get_running_loop().time())
+        return what(SimpleNamespace(job=lambda _: {}, abort=str, uuid=str, spec_of=lambda _: VM))
+
+    async def story() -> OperationFailed | None:
+        unused: Any = None
+        save = asyncio.create_task(asyncio.sleep(2 * STANDSTILL_S))
+        return await Gauges(unused, call, unused, unused, unused).attend(save, VM.id, "suspend", 0, [].append)
+
+    assert in_virtual_time(story())[0] is None
+
+
+@pytest.mark.parametrize("step", [Step("starting"), Step("saving its memory", 8.0, 8.0)])
+def test_the_time_for_what_nothing_counts_grows_with_the_guest(step: Step) -> None:
+    small, large = Headway(0.0, 1024), Headway(0.0, MEMORY_MIB)
+    for headway in (small, large):
+        headway.look(0.0, step)
+    assert large.look(3600.0, step) == step.name
+    with pytest.raises(OperationFailed, match="no progress for 402 s"):
+        small.look(3600.0, step)
+
+
+async def move_again(stalls_s: float, told: list[str]) -> tuple[str, int]:
+    """A VM whose disk takes an hour to come. Why its move ended, and how often the disk was offered."""
+    loop, disks = asyncio.get_running_loop(), MagicMock()
+    disks.elsewhere_bytes = lambda *_: max(3600 - int(min(loop.time(), stalls_s)), 0) << 28 or None
+    disks.precopy.return_value = None
+    disks.leave.side_effect = Refused("the destination is full")
+
+    async def call(_vm: str, what: Callable[[Any], Any], _pool: object = None) -> Any:
+        return what(SimpleNamespace(job=lambda _: {}, abort=str, uuid=str, spec_of=lambda _: VM))
+
+    unused: Any = MagicMock()
+    migrations = Migrations(unused, call, unused, unused, disks)
+    move = asyncio.create_task(migrations.run(VM.id, Perform(1, Migrate(VM.id, "h2", "h3"))))
+    await Gauges(unused, call, disks, unused, migrations).attend(move, VM.id, "migrate", 0, told.append)
+    return str(move.exception()), disks.leave.call_count
+
+
+def test_a_second_move_waits_for_the_disk_of_the_first() -> None:
+    told: list[str] = []
+    (why, offers), took_s = in_virtual_time(move_again(inf, told))
+    assert (why.endswith("the destination is full"), offers, int(took_s)) == (True, 1, 3600)
+    assert any(text.startswith("fetching its disk from its former host: 50 % of 900.0 GiB") for text in told)
+
+
+def test_a_second_move_is_given_up_when_that_disk_stalls() -> None:
+    (why, offers), _ = in_virtual_time(move_again(100.0, []))
+    assert (why.endswith("aborted before it began; it is still here"), offers) == (True, 0)
+
+
+async def move_large(trouble: Callable[[float], float], told: list[str]) -> tuple[str, MagicMock]:
+    """A VM whose disks are done after 30 and 60 minutes of copying; `trouble` says how long that was."""
+    loop, disks = asyncio.get_running_loop(), MagicMock()
+    spec, needs_s = replace(VM, disks=(DataDisk("data", life="data"),)), {VM.id: 1800, "data": 3600}
+    disks.elsewhere_bytes.return_value = None
+    disks.precopy.side_effect = lambda name, *_: (
+        max(needs_s[name] - int(trouble(loop.time())), 0) << 28 or None
+    )
+    disks.leave.side_effect = Refused("the destination is full")
+
+    async def call(_vm: str, what: Callable[[Any], Any], _pool: object = None) -> Any:
+        return what(SimpleNamespace(job=lambda _: {}, abort=str, uuid=str, spec_of=lambda _: spec))
+
+    unused: Any = MagicMock()
+    migrations = Migrations(unused, call, unused, unused, disks)
+    order = Perform(1, Migrate(VM.id, "h2", "h3"), None, "there", 100.0, 60.0)
+    move = asyncio.create_task(migrations.run(VM.id, order))
+    await Gauges(unused, call, disks, unused, migrations).attend(move, VM.id, "migrate", 0, told.append)
+    return str(move.exception()), disks
+
+
+def test_all_disks_are_copied_in_turn_before_the_memory() -> None:
+    def restart(now_s: float) -> float:
+        if 100 < now_s < 130:
+            raise Unreachable("the disk service restarts")
+        return now_s
+
+    told: list[str] = []
+    (why, disks), took_s = in_virtual_time(move_large(restart, told))
+    assert (why.endswith("the destination is full"), int(took_s)) == (True, 3600)
+    assert any(text.startswith("copying disk 2 of 2: 50 % of 4") for text in told)
+    asked = [each.args for each in disks.precopy.call_args_list]
+    assert asked[:2] == [(VM.id, "there", 100 << 20)] * 2
+    assert asked[-2:] == [(VM.id, "there", 100 << 20), ("data", "there", 100 << 20)]
+    assert disks.keep.call_count == 1
+
+
+def broken(now_s: float) -> float:
+    if now_s > 100:
+        raise OperationFailed("h3 does not answer")
+    return now_s
+
+
+@pytest.mark.parametrize(
+    ("trouble", "cause"),
+    [(broken, "h3 does not answer"), (lambda now_s: min(now_s, 100), "it is still here")],
+)
+def test_a_copy_that_fails_or_stalls_is_cancelled(trouble: Callable[[float], float], cause: str) -> None:
+    (why, disks), _ = in_virtual_time(move_large(trouble, []))
+    assert (why.endswith(cause), disks.leave.call_count, disks.keep.call_count) == (True, 0, 1)
