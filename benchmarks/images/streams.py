@@ -14,7 +14,7 @@ from threading import Thread
 from rich.console import Console
 from rich.table import Table
 
-from lucos.agent.security import create_authority, issue_certificate
+from lucos.agent.cluster.pki import create_authority, issue_certificate
 from lucos.images.service.streams import relay
 from lucos.images.stores.wire import Certificates
 

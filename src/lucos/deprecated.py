@@ -14,6 +14,7 @@ from typing import Any
 MOVED: dict[str, tuple[str, ...]] = {
     "lucos.agent.client": ("lucos.api.client",),
     "lucos.agent.protocol": ("lucos.api.answers", "lucos.api.protocol"),
+    "lucos.agent.registry": ("lucos.agent.cluster.etcd",),
     "lucos.agent.requests": ("lucos.api.requests", "lucos.api.protocol"),
     "lucos.hypervisors.flows": ("lucos.hypervisors.simulated.bandwidth",),
     "lucos.hypervisors.precopy_rounds": ("lucos.hypervisors.simulated.precopy",),

@@ -10,9 +10,9 @@ from types import SimpleNamespace
 import pytest
 
 from lucos.actors import Message
-from lucos.agent import events
-from lucos.agent.events import EventLog, Events, EventsPushed, FollowEvents, QueryEvents
-from lucos.agent.history import past_events
+from lucos.agent import event_log
+from lucos.agent.event_log import EventLog, Events, EventsPushed, FollowEvents, QueryEvents
+from lucos.agent.queries.event_history import past_events
 from lucos.model import Event
 
 
@@ -43,7 +43,7 @@ def test_the_log_survives_a_restart_and_a_line_cut_short(tmp_path: Path) -> None
 
 def test_the_file_is_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     file = tmp_path / "events.jsonl"
-    monkeypatch.setattr(events, "FILE_BYTES_MAX", 1000)
+    monkeypatch.setattr(event_log, "FILE_BYTES_MAX", 1000)
     desk = Desk(file)
     for number in range(100):
         desk.log.record(happening(number))
@@ -60,7 +60,7 @@ def test_queries_get_the_latest_and_followers_are_told_while_their_lease_lasts(t
     desk.log.receive(FollowEvents(), "h2/events")
     desk.log.record(happening(5))
     assert desk.sent.pop() == ("h2/events", EventsPushed((happening(5),)))
-    desk.now_s = events.FOLLOW_LEASE_S + 1
+    desk.now_s = event_log.FOLLOW_LEASE_S + 1
     desk.log.record(happening(6))
     assert desk.sent == []
 
@@ -68,9 +68,9 @@ def test_queries_get_the_latest_and_followers_are_told_while_their_lease_lasts(t
 def test_a_slow_client_loses_events_rather_than_memory(tmp_path: Path) -> None:
     desk = Desk(tmp_path / "events.jsonl")
     queue = desk.log.follow()
-    for number in range(events.FOLLOWER_EVENTS_MAX + 10):
+    for number in range(event_log.FOLLOWER_EVENTS_MAX + 10):
         desk.log.receive(EventsPushed((happening(number),)), "h2/events")
-    assert queue.qsize() == events.FOLLOWER_EVENTS_MAX
+    assert queue.qsize() == event_log.FOLLOWER_EVENTS_MAX
     desk.log.unfollow(queue)
 
 

@@ -15,9 +15,9 @@ import pytest
 
 from lucos.actors.ports import RegistryPut
 from lucos.actors.real.sqlite_registry import SqliteRecords
+from lucos.agent.cluster.join.setup import SetupOptions, found, write_files
 from lucos.agent.config import AgentConfig, load_config
-from lucos.agent.joining.setup import Wishes, found, write_files
-from lucos.agent.private import keep_private
+from lucos.agent.file_permissions import keep_private
 from lucos.hypervisors.libvirt.ledger import Ledger
 from lucos.images.library import Library
 from lucos.images.stores.files import FileStore
@@ -61,7 +61,7 @@ def readable(host: Path) -> list[str]:
 
 def fill(host: Path) -> AgentConfig:
     """Have the product make its folders; images and registry are where several hosts could share them."""
-    config = load_config(write_files(host / "etc", Wishes("h1", "192.0.2.1"), ()))
+    config = load_config(write_files(host / "etc", SetupOptions("h1", "192.0.2.1"), ()))
     config = msgspec.structs.replace(
         config,
         agent=msgspec.structs.replace(
@@ -84,7 +84,7 @@ def use(host: Path) -> None:
 
 def test_what_is_made_is_for_root_alone(host: Path) -> None:
     config = fill(host)
-    found(host / "joined", Wishes("h1", "192.0.2.1", state_dir=str(host / "state")))
+    found(host / "joined", SetupOptions("h1", "192.0.2.1", state_dir=str(host / "state")))
     keep_private(config)
     assert readable(host) == ["run"]  # systemd makes that one, and lets nobody list it
 

@@ -12,10 +12,10 @@ from typing import Any
 
 import pytest
 
-from lucos.agent.copying import unpack
 from lucos.api.answers import GuestRan
 from lucos.api.client import Client
 from lucos.api.requests import Exec
+from lucos.cli.guest_files import unpack
 
 Luc = Callable[..., Any]
 

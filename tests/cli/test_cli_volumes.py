@@ -9,7 +9,7 @@ from collections.abc import Iterator
 import pytest
 from msgspec.structs import replace
 
-from lucos.agent.doctor.volumes import examine_volumes
+from lucos.agent.doctor.checks.volumes import examine_volumes
 from lucos.environments.messages import ENVIRONMENTS, RunVe
 from lucos.environments.vefile.reader import parse_ve
 from lucos.resources.schedulers.strategies import SchedulerSettings

@@ -13,7 +13,7 @@ import pytest
 from fake_agent import WEB1, FakeAgent
 from msgspec.structs import replace
 
-from lucos.agent.rows import ways_to
+from lucos.agent.queries.listings import ways_to
 from lucos.api import requests
 from lucos.api.answers import Info, Login
 from lucos.environments.vefile.reader import parse_ve

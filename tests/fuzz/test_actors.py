@@ -8,7 +8,7 @@ from random import Random
 from anything import any_of
 from seeded import seeded
 
-import lucos.agent.service  # noqa: F401  defines every type of message
+import lucos.agent.daemon  # noqa: F401  defines every type of message
 from lucos.actors import Reminder, WireError, decode_frame, encode_frame
 from lucos.actors.message import _types
 from lucos.simulator import SimulatedLuc

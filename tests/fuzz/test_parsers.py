@@ -9,7 +9,7 @@ import msgspec
 from anything import any_of
 from seeded import damaged, seeded
 
-import lucos.agent.service  # noqa: F401  defines every type of message
+import lucos.agent.daemon  # noqa: F401  defines every type of message
 from lucos.actors import Datagram, Message, WireError, decode_frame, encode_frame
 from lucos.actors.message import _types, decode_datagram
 from lucos.actors.real import SealedDatagrams

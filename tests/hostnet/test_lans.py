@@ -20,7 +20,7 @@ if __name__ == "__main__":
 
     from namespaces import ip, machine, reaches
 
-    from lucos.agent.doctor.lans import check_lans
+    from lucos.agent.doctor.checks.lans import check_lans
     from lucos.hostnet.lan_bridges import presence, settled
     from lucos.hostnet.lans import Lans
     from lucos.lab.processes import wait_until

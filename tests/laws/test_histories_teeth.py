@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from lucos.agent.joining import leaving
+from lucos.agent.cluster.join import leave
 from lucos.environments import durability
 from lucos.environments.records import checkpoints
 from lucos.environments.workflows import checkpoint, remove, terminate
@@ -152,7 +152,7 @@ FAULTS = {
         "lives.is_taken(name) and not lives.is_open(name):",
     ),
     "luc leave --force deletes the disks": in_store(
-        "join with the disks of", 1, leaving._clear, "path.name in kept or ", ""
+        "join with the disks of", 1, leave._clear, "path.name in kept or ", ""
     ),
     "pins of a removed host stay for ever": in_store(
         "pins/", 0, upkeep.release, "mark_removed(blobs, node)", "pass"

@@ -139,7 +139,7 @@ def test_a_rule_that_names_no_vm_binds_all() -> None:
 def test_judging_needs_no_arrays() -> None:
     """Agents judge rules; numpy's memory is for the solver's process."""
     script = """
-import sys, lucos.agent.main, lucos.agent.service, lucos.placement
+import sys, lucos.agent.main, lucos.agent.daemon, lucos.placement
 from lucos.placement.constraints import KINDS
 from lucos.placement.moment import Moment
 for kind in KINDS.values():

@@ -18,12 +18,12 @@ from lucos.actors.real import RealRuntime
 from lucos.actors.real.etcd.client import EtcdFailed
 from lucos.actors.real.etcd.cluster import EtcdCluster
 from lucos.actors.real.etcd.registry import RECORD
-from lucos.agent import registry
+from lucos.agent.cluster import etcd
+from lucos.agent.cluster.etcd.connection import open_registry
+from lucos.agent.cluster.etcd.keeper import Keeper
+from lucos.agent.cluster.etcd.member import client_url, keeps, service, tls
+from lucos.agent.cluster.pki import create_authority, issue_certificate
 from lucos.agent.config import AgentConfig, Identity, RegistryConfig, Security
-from lucos.agent.registry.keeper import Keeper
-from lucos.agent.registry.member import client_url, keeps, service, tls
-from lucos.agent.registry.opening import open_registry
-from lucos.agent.security import create_authority, issue_certificate
 from lucos.errors import LucError
 from lucos.overlay import Member, Status
 from support.etcd_members import address
@@ -80,12 +80,12 @@ class Host:
     async def begin(self) -> None:
         """`luc init`."""
         self.authority_key.write_bytes((self._luc.folder / "authority" / "ca.key").read_bytes())
-        await asyncio.to_thread(registry.begin, self.config)
+        await asyncio.to_thread(etcd.begin, self.config)
         self.start_agent()
 
     def join(self, other: Host) -> None:
         """`luc join`."""
-        registry.use(self.config, registry.known(other.config))
+        etcd.use(self.config, etcd.known(other.config))
         self.start_agent()
 
     def start_agent(self) -> None:

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from lucos.actors import Message
-from lucos.agent.server import Api
+from lucos.agent.api_server import Api
 from lucos.errors import UnknownObject, Unreachable
 from lucos.resources.schedulers.strategies import SchedulerSettings
 from lucos.simulator import SimulatedLuc, agent

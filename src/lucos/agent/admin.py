@@ -63,62 +63,62 @@ def open_images(config: Path, user: str) -> ImageOperations:
 
 
 def has_systemd() -> bool:
-    from lucos.agent.joining import services
+    from lucos.agent.cluster.join import systemd
 
-    return services.systemd_runs()
+    return systemd.systemd_runs()
 
 
 def write_files(directory: Path, options: HostOptions, seeds: Sequence[str], say: Say) -> Path:
     """Write keys and configuration, and start nothing. Returns the configuration's file."""
-    from lucos.agent.joining import setup
+    from lucos.agent.cluster.join import setup
 
-    return setup.write_files(directory, setup.complete(setup.Wishes(**options), say), tuple(seeds))
+    return setup.write_files(directory, setup.complete(setup.SetupOptions(**options), say), tuple(seeds))
 
 
 def init(directory: Path, options: HostOptions, say: Say) -> str:
     """Make this host the first of a new LUC, and start its services. Returns the socket of its agent."""
-    from lucos.agent.joining import host, setup
+    from lucos.agent.cluster.join import init_and_join, setup
 
-    return host.begin(directory, setup.Wishes(**options), say).agent.socket
+    return init_and_join.begin(directory, setup.SetupOptions(**options), say).agent.socket
 
 
 def join(directory: Path, options: HostOptions, address: str, token: str, say: Say) -> None:
-    from lucos.agent.joining import host, setup
+    from lucos.agent.cluster.join import init_and_join, setup
 
-    host.join(directory, setup.Wishes(**options), address, token, say)
+    init_and_join.join(directory, setup.SetupOptions(**options), address, token, say)
 
 
 def share(directory: Path, say: Say) -> None:
     """Let other hosts use the registry and the images of a host that was set up by hand."""
-    from lucos.agent.joining import host
+    from lucos.agent.cluster.join import init_and_join
 
-    host.share(directory, say)
+    init_and_join.share(directory, say)
 
 
 def leave(directory: Path, say: Say, *, force: bool, images: bool) -> None:
-    from lucos.agent.joining import leaving
+    from lucos.agent.cluster.join import leave as leaving
 
     leaving.leave(directory, say, force=force, images=images)
 
 
 def recover_registry(config: Path, confirm: Callable[[], None]) -> None:
     """Let this host keep the registry alone. `confirm` is called before anything changes, and may raise."""
-    from lucos.agent import registry
+    from lucos.agent.cluster import etcd
+    from lucos.agent.cluster.join import systemd
+    from lucos.agent.cluster.join.host_detection import check_root
     from lucos.agent.config import load_config
-    from lucos.agent.joining import services
-    from lucos.agent.joining.machine import check_root
 
     check_root("luc recover")
     settings = load_config(config)
     confirm()
-    managed = services.systemd_runs()
+    managed = systemd.systemd_runs()
     if managed:
-        services.stop_agent()
+        systemd.stop_agent()
     try:
-        registry.recover(settings)
+        etcd.recover(settings)
     finally:
         if managed:
-            services.start(Path(settings.agent.socket))
+            systemd.start(Path(settings.agent.socket))
 
 
 def examine(config: Path) -> list[Finding]:
@@ -130,6 +130,6 @@ def examine(config: Path) -> list[Finding]:
 
 def judge_version(running: str, installed: str) -> Finding:
     """Whether the agent runs the release that is installed."""
-    from lucos.agent.doctor.services import judge_agent
+    from lucos.agent.doctor.checks.services import judge_agent
 
     return judge_agent(running, installed)[0]

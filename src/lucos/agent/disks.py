@@ -18,7 +18,7 @@ from threading import Event, Thread
 
 from lucos.actors.private import private_folder
 from lucos.agent.config import AgentConfig, load_config
-from lucos.agent.private import keep_private
+from lucos.agent.file_permissions import keep_private
 from lucos.errors import LucError, OperationFailed, Unreachable
 from lucos.hypervisors.settings import libvirtd_sockets
 from lucos.images.library import Library
@@ -74,7 +74,7 @@ def shares_images(config: AgentConfig) -> bool:
 
 
 def _registry(config: AgentConfig) -> tuple[str, ...]:
-    from lucos.agent.registry.known import endpoints_of
+    from lucos.agent.cluster.etcd.state_file import endpoints_of
 
     return (*endpoints_of(config),) or (config.registry.path,)
 
@@ -82,7 +82,7 @@ def _registry(config: AgentConfig) -> tuple[str, ...]:
 def member_names(config: AgentConfig) -> set[str]:
     """The hosts that joined and were not removed, whether they run or not. Raises `Unreachable`."""
     from lucos.actors.ports import RegistryGet
-    from lucos.agent.joining.roster import NAMES
+    from lucos.agent.cluster.join.roster import NAMES
 
     with closing(service_settings(config).connect(_registry(config))) as connection:
         reply = connection.answer(RegistryGet(0, NAMES), time.monotonic() + ANSWER_S)

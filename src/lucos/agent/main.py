@@ -46,7 +46,7 @@ def _set_up_logs(path: str) -> None:
 
 
 async def _serve(config: AgentConfig) -> None:
-    from lucos.agent.service import Agent
+    from lucos.agent.daemon import Agent
 
     agent = Agent(config)
     loop = asyncio.get_running_loop()

@@ -8,9 +8,9 @@ from typing import Annotated
 
 import typer
 
-from lucos.agent.copying import copy_from, copy_to, is_windows
 from lucos.api.client import Client
 from lucos.cli.executing import named
+from lucos.cli.guest_files import copy_from, copy_to, is_windows
 from lucos.cli.options import Socket, TimeoutS, examples
 from lucos.cli.render import byte_bar, say
 from lucos.errors import InputError, OperationFailed

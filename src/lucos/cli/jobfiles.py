@@ -11,9 +11,9 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from lucos.agent.copying import unpack
 from lucos.api import requests
 from lucos.api.client import Client
+from lucos.cli.guest_files import unpack
 from lucos.cli.render import byte_bar, say
 from lucos.cli.vefiles import as_typed, user_of_sudo
 from lucos.errors import InputError, OperationFailed

@@ -1,4 +1,7 @@
-"""Carries raw bytes between the user and a VM's console or port. `agent/streams.py` has the agent's half."""
+"""Carries raw bytes between the user and a VM's console or port.
+
+`agent/guests/streams.py` has the agent's half.
+"""
 
 from __future__ import annotations
 

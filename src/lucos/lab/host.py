@@ -11,6 +11,7 @@ import uuid
 from contextlib import closing, suppress
 from pathlib import Path
 
+from lucos.agent.cluster.pki import issue_certificate
 from lucos.agent.config import (
     MEMBERSHIP_PORT,
     AgentConfig,
@@ -23,7 +24,6 @@ from lucos.agent.config import (
 )
 from lucos.agent.config import Host as Capacity
 from lucos.agent.disks import guard_file, service_command
-from lucos.agent.security import issue_certificate
 from lucos.errors import LucError, OperationFailed
 from lucos.hypervisors.watchdog_control import watchdog_command
 from lucos.images.jobfiles import JobFiles

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import msgspec
 
-from lucos.agent.security import create_authority, create_keyring
+from lucos.agent.cluster.pki import create_authority, create_keyring
 from lucos.api import requests
 from lucos.api.client import Client
 from lucos.errors import AlreadyExists, LucError, OperationFailed, UnknownObject

@@ -15,8 +15,8 @@ from lucos.actors import Actor, Message, UnderWay, World
 from lucos.actors.ports import REGISTRY
 from lucos.actors.simulated import Simulation
 from lucos.agent import operations
+from lucos.agent.cluster.join.roster import Roster
 from lucos.agent.config import AgentConfig, Host, Identity, RegistryConfig
-from lucos.agent.joining.roster import Roster
 from lucos.agent.operations import Caller, Context
 from lucos.agent.operations.journal import Journal
 from lucos.api.requests import Request

@@ -12,7 +12,7 @@ import msgspec
 import pytest
 from real_nodes import KEY, LOCALHOST, NumberedDatagram, RealNode, secrets_of, until
 
-import lucos.agent.service  # defines every type of message
+import lucos.agent.daemon  # defines every type of message
 from lucos.actors import Datagram, Message, Reminder, WireError, decode_frame, encode_frame
 from lucos.actors.message import Stamp, decode_datagram
 from lucos.actors.ports import HYPERVISOR, Perform

@@ -18,7 +18,7 @@ from registry_drivers import RealDriver, use
 from lucos.actors.ports import RegistryGet, RegistryLease, RegistryPut, RegistryWatch
 from lucos.actors.real import EtcdRegistry
 from lucos.actors.real.etcd.client import EtcdClient
-from lucos.agent.security import create_authority, issue_certificate
+from lucos.agent.cluster.pki import create_authority, issue_certificate
 from lucos.images.stores.wire import Certificates
 from support.etcd_members import EtcdMembers, address
 

@@ -14,7 +14,7 @@ from hosts import HostUnderTest
 from test_libvirt import LibvirtDriver
 
 from lucos.actors.ports import DISK_FAILED, DISK_RECOVERED
-from lucos.agent.security import create_authority
+from lucos.agent.cluster.pki import create_authority
 from lucos.hypervisors.libvirt.disks import pauses
 from lucos.hypervisors.libvirt.guest.channels import ask_guest
 

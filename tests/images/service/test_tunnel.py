@@ -13,7 +13,7 @@ from threading import Thread
 
 import pytest
 
-from lucos.agent.security import create_authority, issue_certificate
+from lucos.agent.cluster.pki import create_authority, issue_certificate
 from lucos.errors import Refused, Unreachable
 from lucos.images.blobs import Blobs
 from lucos.images.blobs.catalogue import Catalogue

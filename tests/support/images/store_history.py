@@ -23,10 +23,10 @@ import pytest
 
 from lucos.actors.boot import boot_id
 from lucos.actors.keeping import ImageTask, Verb
-from lucos.agent import registry
+from lucos.agent.cluster import etcd
+from lucos.agent.cluster.join import host_detection, leave, setup, systemd
 from lucos.agent.config import AgentConfig, Identity
 from lucos.agent.disks import GUESTS
-from lucos.agent.joining import leaving, machine, services, setup
 from lucos.errors import LucError, Refused
 from lucos.images.blobs import Blobs, BlobSettings, intents
 from lucos.images.blobs.catalogue import Catalogue
@@ -422,11 +422,11 @@ class StoreHistory:
             patch.setattr(setup, "member_config", lambda _: self._config(host.name))
             patch.setattr(setup, "authority_of", lambda _: b"this LUC")
             for module, name in (
-                *((leaving, "_depart"), (leaving, "write_names"), (registry, "end")),
-                *((machine, "check_root"), (services, "systemd_runs")),
+                *((leave, "_depart"), (leave, "write_names"), (etcd, "end")),
+                *((host_detection, "check_root"), (systemd, "systemd_runs")),
             ):
                 patch.setattr(module, name, lambda *_: None)
-            leaving.leave(directory, lambda _: None, force=True, images=self.random.random() < 0.5)
+            leave.leave(directory, lambda _: None, force=True, images=self.random.random() < 0.5)
 
     def _take_out(self, host: Host, command: str, then: Callable[[Host], None]) -> None:
         """Its VMs start elsewhere: with all that they flushed if they are replicated, else from the store."""

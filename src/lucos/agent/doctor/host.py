@@ -15,10 +15,10 @@ from lucos.agent.config import (
     HypervisorConfig,
     load_config,
 )
-from lucos.agent.doctor import identity, machine, services, software, trials
-from lucos.agent.doctor.finding import Check, error, run_checks, warning
-from lucos.agent.doctor.forwarding import check_forwarding
-from lucos.agent.doctor.lans import check_lans
+from lucos.agent.doctor.checks import certificates, dry_runs, machine, services, software
+from lucos.agent.doctor.checks.firewalls import check_forwarding
+from lucos.agent.doctor.checks.lans import check_lans
+from lucos.agent.doctor.findings import Check, error, run_checks, warning
 from lucos.api.answers import Finding
 from lucos.errors import InputError
 from lucos.hostnet.firewall.host_rules import VXLAN_PORT
@@ -53,14 +53,14 @@ def examine_with(
     """Check a host with a known configuration. `more` adds checks, such as that of the agent itself."""
     me = config.agent
     checks: dict[str, Check] = {
-        "configuration": partial(identity.check_configuration, me, file),
-        "certificates": partial(identity.check_certificates, me, config.security),
+        "configuration": partial(certificates.check_configuration, me, file),
+        "certificates": partial(certificates.check_certificates, me, config.security),
         **more,
         "disk service": partial(services.check_disk_service, config),
         "registry": partial(services.check_registry, config),
         "ports": partial(machine.check_ports, needed_ports(config)),
         **_machine_checks(config.hypervisor, me.state_dir),
-        "start": partial(trials.check_domain, config.hypervisor.uri),
+        "start": partial(dry_runs.check_domain, config.hypervisor.uri),
         **({"lans": partial(check_lans, config.network.lans)} if config.network.lans else {}),
     }
     return run_checks(me.node, checks, TIMEOUT_S)
@@ -76,8 +76,8 @@ def _machine_checks(hypervisor: HypervisorConfig, state_dir: str) -> dict[str, C
         "memory": machine.check_memory,
         "disk": partial(machine.check_disk, Path(state_dir)),
         "clock": machine.check_clock,
-        "nftables": trials.check_rules,
-        "devices": trials.check_devices,
+        "nftables": dry_runs.check_rules,
+        "devices": dry_runs.check_devices,
         "forwarding": check_forwarding,
     }
 

@@ -5,12 +5,12 @@ from __future__ import annotations
 from functools import partial
 
 from lucos.actors.ports import Checkpoint
-from lucos.agent.asking import documents_of, lineages_of, survey_of
+from lucos.agent.operations.arguments.selection import for_each
 from lucos.agent.operations.context import Context, Permission
 from lucos.agent.operations.jobs import check_name
-from lucos.agent.operations.selection import for_each
 from lucos.agent.operations.table import operation
 from lucos.agent.operations.trackers import ask_hosts, managed, placed
+from lucos.agent.queries.trackers import documents_of, lineages_of, survey_of
 from lucos.api import requests
 from lucos.api.answers import CheckpointRow, Outcome
 from lucos.environments.messages import CheckpointVe, RemoveCheckpoint, RestoreVe

@@ -8,10 +8,10 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 
 from lucos.actors.process import user_name
-from lucos.agent.asking import Emit
+from lucos.agent.components import AgentComponents
+from lucos.agent.guests.streams import ByteStream
 from lucos.agent.operations.journal import Cancellation
-from lucos.agent.parts import Parts
-from lucos.agent.streams import ByteStream
+from lucos.agent.queries.trackers import Emit
 from lucos.errors import InputError
 from lucos.model import Event
 from lucos.model.events import EventKind
@@ -44,7 +44,7 @@ class Caller:
 class Context:
     """`emit` sends the client an event as progress. `id` is the operation's, if it has a record."""
 
-    agent: Parts
+    agent: AgentComponents
     caller: Caller
     emit: Emit
     id: str = ""

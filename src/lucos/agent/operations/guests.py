@@ -10,18 +10,18 @@ from functools import partial
 from msgspec.structs import replace
 
 from lucos.actors.ports import SetWorkload
-from lucos.agent.asking import (
-    survey_of,
-)
-from lucos.agent.calling import SILENCE_S, Called, call_from
-from lucos.agent.console import serve_line
-from lucos.agent.executing import run_in_guests
+from lucos.agent.guests.commands import run_in_guests
+from lucos.agent.guests.console import serve_line
+from lucos.agent.guests.port_forward import SILENCE_S, Called, call_from
+from lucos.agent.guests.streams import OPENED, pump
+from lucos.agent.operations.arguments.selection import selected
 from lucos.agent.operations.context import Context, Permission
-from lucos.agent.operations.selection import selected
 from lucos.agent.operations.table import operation
 from lucos.agent.operations.trackers import executed, locate, narrated
-from lucos.agent.rows import address_of
-from lucos.agent.streams import OPENED, pump
+from lucos.agent.queries.listings import address_of
+from lucos.agent.queries.trackers import (
+    survey_of,
+)
 from lucos.api import requests
 from lucos.api.answers import GuestRan, Login, Outcome
 from lucos.environments.name_lookup import (

@@ -6,10 +6,10 @@ import asyncio
 from typing import TypeVar
 from weakref import WeakKeyDictionary
 
+from lucos.agent.guests.streams import SocketStream
 from lucos.agent.image_worker import run_worker
 from lucos.agent.operations.context import Context, Permission
 from lucos.agent.operations.table import operation
-from lucos.agent.streams import SocketStream
 from lucos.api import answers, requests
 
 WORKERS_MAX = 8

@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 from lucos.actors import address
-from lucos.agent.asking import (
-    documents_of,
-    survey_of,
-)
-from lucos.agent.description import AGENT, Describe, Description
 from lucos.agent.operations.context import Context, Permission
 from lucos.agent.operations.jobs import vjobs_of
 from lucos.agent.operations.table import operation
 from lucos.agent.operations.volumes import disks
-from lucos.agent.risk import tell_risk
-from lucos.agent.rows import node_rows, ve_rows, vm_rows, ways_to
+from lucos.agent.queries.data_at_risk import tell_risk
+from lucos.agent.queries.description import AGENT, Describe, Description
+from lucos.agent.queries.listings import node_rows, ve_rows, vm_rows, ways_to
+from lucos.agent.queries.trackers import (
+    documents_of,
+    survey_of,
+)
 from lucos.api import requests
 from lucos.api.answers import Info
 from lucos.environments.name_lookup import (

@@ -13,14 +13,14 @@ from itertools import islice
 from msgspec.structs import replace
 
 from lucos.actors import Message
-from lucos.agent.asking import (
+from lucos.agent.operations.arguments.ve_files import vjobs_from
+from lucos.agent.operations.context import Context, Permission
+from lucos.agent.operations.table import operation
+from lucos.agent.queries.trackers import (
     explained,
     survey_of,
 )
-from lucos.agent.media import check_images, with_memory
-from lucos.agent.operations.context import Context, Permission
-from lucos.agent.operations.table import operation
-from lucos.agent.operations.vefiles import vjobs_from
+from lucos.agent.storage.image_checks import check_images, with_memory
 from lucos.api import requests
 from lucos.environments.addresses.job_networks import AddressVjobs, VjobsAddressed
 from lucos.environments.machine_state import with_board

@@ -24,8 +24,8 @@ from msgspec.structs import replace
 
 from lucos.actors import Message, address
 from lucos.actors.ports import REGISTRY, RegistryGet, RegistryReply
-from lucos.agent.asking import explained
-from lucos.agent.surroundings import Surroundings
+from lucos.agent.context import AgentContext
+from lucos.agent.queries.trackers import explained
 from lucos.api.answers import DrainReport, OperationRow, OperationState
 from lucos.api.requests import Request
 from lucos.errors import (
@@ -128,7 +128,7 @@ class Run:
 
 
 class Journal:
-    def __init__(self, agent: Surroundings) -> None:
+    def __init__(self, agent: AgentContext) -> None:
         self._agent = agent
         self._runs: dict[str, Run] = {}
         self._pruning: set[asyncio.Task[None]] = set()

@@ -14,22 +14,22 @@ from msgspec.structs import replace
 
 import lucos
 from lucos.actors.ports import HYPERVISOR, AbortMigration
-from lucos.agent.asking import (
+from lucos.agent.cluster.join.server import VALID_S
+from lucos.agent.config import TRANSPORT_PORT
+from lucos.agent.disks import shares_images
+from lucos.agent.operations.context import Context, Permission
+from lucos.agent.operations.table import operation
+from lucos.agent.operations.trackers import executed, managed, narrated
+from lucos.agent.queries.event_history import tell_events
+from lucos.agent.queries.listings import node_rows
+from lucos.agent.queries.trackers import (
     glance_at,
     lineages_of,
     member_of,
     survey_of,
     warn_of_overloads,
 )
-from lucos.agent.config import TRANSPORT_PORT
-from lucos.agent.disks import shares_images
-from lucos.agent.history import tell_events
-from lucos.agent.joining.door import VALID_S
-from lucos.agent.operations.context import Context, Permission
-from lucos.agent.operations.table import operation
-from lucos.agent.operations.trackers import executed, managed, narrated
-from lucos.agent.replicas import FORCE, check_primaries, hand_replicas_over, warn_of_replicas
-from lucos.agent.rows import node_rows
+from lucos.agent.storage.replica_handover import FORCE, check_primaries, hand_replicas_over, warn_of_replicas
 from lucos.api import requests
 from lucos.api.answers import (
     DrainReport,
@@ -89,7 +89,7 @@ async def events(context: Context, request: requests.Events) -> None:
 
 @operation(requests.Invite, needs=Permission.GOVERN, recorded=False)
 async def invite(context: Context, _: requests.Invite) -> Invitation:
-    token = await context.agent.door.invite()
+    token = await context.agent.join_server.invite()
     me = context.agent.config.agent
     place = me.listen
     if me.transport_port != TRANSPORT_PORT:

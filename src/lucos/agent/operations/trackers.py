@@ -9,12 +9,12 @@ from functools import partial
 from typing import Any
 
 from lucos.actors import address
-from lucos.agent.asking import (
+from lucos.agent.operations.context import Context
+from lucos.agent.queries.trackers import (
     explained,
     survey_of,
     warn_of_overloads,
 )
-from lucos.agent.operations.context import Context
 from lucos.api.answers import Outcome
 from lucos.environments.context import ACTION_TIMEOUT_S
 from lucos.environments.messages import (

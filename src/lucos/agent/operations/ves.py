@@ -11,22 +11,22 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from lucos.agent.asking import (
+from lucos.agent.doctor.checks.replicas import examine_replicas
+from lucos.agent.operations.arguments.selection import for_each
+from lucos.agent.operations.arguments.ve_files import fleet_from, launched, ve_from
+from lucos.agent.operations.context import Context, Permission
+from lucos.agent.operations.jobs import check_name
+from lucos.agent.operations.table import operation
+from lucos.agent.operations.trackers import managed, narrated, placed, switch
+from lucos.agent.queries.listings import ve_rows
+from lucos.agent.queries.trackers import (
     SURVEY_TIMEOUT_S,
     documents_of,
     explained,
     lineages_of,
     survey_of,
 )
-from lucos.agent.doctor.replicas import examine_replicas
-from lucos.agent.media import check_images, warn_of_firmware, with_memory
-from lucos.agent.operations.context import Context, Permission
-from lucos.agent.operations.jobs import check_name
-from lucos.agent.operations.selection import for_each
-from lucos.agent.operations.table import operation
-from lucos.agent.operations.trackers import managed, narrated, placed, switch
-from lucos.agent.operations.vefiles import fleet_from, launched, ve_from
-from lucos.agent.rows import ve_rows
+from lucos.agent.storage.image_checks import check_images, warn_of_firmware, with_memory
 from lucos.api import requests
 from lucos.api.answers import Outcome, VeRow
 from lucos.environments.durability import has_kept_disks

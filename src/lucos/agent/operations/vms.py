@@ -7,17 +7,17 @@ from functools import partial
 import msgspec
 
 from lucos.actors.ports import Reboot
-from lucos.agent.asking import (
+from lucos.agent.operations.arguments.selection import for_each
+from lucos.agent.operations.context import Context, Permission
+from lucos.agent.operations.jobs import check_name, vjobs_of
+from lucos.agent.operations.table import operation
+from lucos.agent.operations.trackers import ask_hosts, managed, placed, switch
+from lucos.agent.queries.listings import vm_rows
+from lucos.agent.queries.trackers import (
     glance_at,
     survey_of,
 )
-from lucos.agent.media import check_cd
-from lucos.agent.operations.context import Context, Permission
-from lucos.agent.operations.jobs import check_name, vjobs_of
-from lucos.agent.operations.selection import for_each
-from lucos.agent.operations.table import operation
-from lucos.agent.operations.trackers import ask_hosts, managed, placed, switch
-from lucos.agent.rows import vm_rows
+from lucos.agent.storage.image_checks import check_cd
 from lucos.api import requests
 from lucos.api.answers import Outcome, VmRow
 from lucos.environments.messages import (

@@ -10,13 +10,13 @@ from math import inf
 from msgspec.structs import replace
 
 from lucos.actors.keeping import LocalDisk
-from lucos.agent.asking import documents_of, lineages_of, reports_of, survey_of
-from lucos.agent.media import update_images
+from lucos.agent.components import AgentComponents
 from lucos.agent.operations.context import Context, Permission
 from lucos.agent.operations.jobs import check_name
 from lucos.agent.operations.table import operation
 from lucos.agent.operations.trackers import managed, narrated, placed
-from lucos.agent.parts import Parts
+from lucos.agent.queries.trackers import documents_of, lineages_of, reports_of, survey_of
+from lucos.agent.storage.image_checks import update_images
 from lucos.api import requests
 from lucos.api.answers import DiskRow, Outcome
 from lucos.environments.durability import volumes_of
@@ -39,7 +39,7 @@ from lucos.volumes.safety import REASONS, UNTRACKED, safety
 class VolumeRows:
     """The rows of volumes, with what their hosts say now."""
 
-    def __init__(self, agent: Parts, lineages: Mapping[str, Lineage]) -> None:
+    def __init__(self, agent: AgentComponents, lineages: Mapping[str, Lineage]) -> None:
         self._agent = agent
         self._lineages = lineages
         self._disks: dict[tuple[str, str], LocalDisk] = {}

@@ -1,0 +1,209 @@
+"""The local API's server: one unix socket, one request a connection (see api.protocol)."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import socket
+import struct
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, TypeVar
+
+from lucos.agent.components import AgentComponents
+from lucos.agent.guests.streams import SocketStream
+from lucos.agent.operations import TABLE, Caller, Context, Permission, answer
+from lucos.agent.operations.arguments.letter_case import respelled
+from lucos.agent.operations.journal import Run
+from lucos.agent.operations.records import repeated
+from lucos.agent.operations.table import check_permission
+from lucos.api.protocol import REQUEST_BYTES_MAX, open_envelope
+from lucos.api.requests import Request
+from lucos.errors import InputError, LucError, Refused, UnknownObject
+from lucos.jsonlines import Failure, defect, encode_line
+from lucos.model import Event
+
+CONNECTIONS_MAX = 64
+# A separate limit for connections to VMs, since a browser opens many.
+CARRIED_MAX = 512
+T = TypeVar("T")
+
+log = logging.getLogger("lucos.api")
+
+
+class Api:
+    def __init__(self, agent: AgentComponents, socket: Path) -> None:
+        self._agent = agent
+        self._socket = socket
+        self._open: set[asyncio.Task[None]] = set()
+        self._carried = 0
+        self._server: asyncio.Server | None = None
+
+    async def start(self) -> None:
+        """Listen on the socket. Replaces a dead agent's socket file; raises `Refused` if an agent answers."""
+        self._socket.parent.mkdir(parents=True, exist_ok=True)
+        if self._socket.exists():
+            try:
+                _, writer = await asyncio.open_unix_connection(str(self._socket))
+                writer.close()
+            except OSError:
+                self._socket.unlink()
+            else:
+                raise Refused(
+                    f"an agent already listens on {self._socket}",
+                    hint="stop it first, or give this one another agent.socket",
+                )
+        old = os.umask(0o177)
+        try:
+            self._server = await asyncio.start_unix_server(
+                self._connected, str(self._socket), limit=REQUEST_BYTES_MAX
+            )
+        finally:
+            os.umask(old)
+
+    async def close(self) -> None:
+        if self._server is not None:
+            self._server.close()
+        await self._agent.journal.close()
+        for task in list(self._open):
+            task.cancel()
+        await asyncio.gather(*self._open, return_exceptions=True)
+        self._socket.unlink(missing_ok=True)
+
+    async def _connected(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        task = asyncio.current_task()
+        assert task is not None
+        self._open.add(task)
+        try:
+            await self._answer(reader, writer)
+        except (ConnectionError, asyncio.CancelledError):
+            pass
+        finally:
+            self._open.discard(task)
+            writer.close()
+
+    async def _answer(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        async def line(value: Any) -> None:
+            writer.write(encode_line(value))
+            await writer.drain()
+
+        async def emit(event: Event) -> None:
+            with suppress(ConnectionError):  # the operation may outlive its client
+                if not writer.is_closing():
+                    await line({"item": event})
+
+        def tell_id(name: str) -> None:
+            if envelope.tell_id:
+                writer.write(encode_line({"operation": name}))
+
+        try:
+            if len(self._open) - self._carried > CONNECTIONS_MAX:
+                raise Refused(f"the agent already serves {CONNECTIONS_MAX} clients", hint="try again")
+            try:
+                envelope, request = open_envelope(await asyncio.wait_for(reader.readline(), 10.0))
+            except (ValueError, TimeoutError) as error:
+                raise InputError(f"not a request: {error}") from None
+            context = Context(self._agent, _peer(writer), emit, connection=SocketStream(reader, writer))
+            if request.carries_bytes:
+                if envelope.key:
+                    raise InputError(f"{request.op} takes no key, as it lasts as long as its connection")
+                await self._carry(context, request)
+                return
+            result = await _result(context, request, envelope.key, reader, tell_id)
+        except LucError as error:
+            await line({"ok": False, "error": Failure.of(error)})
+        except ConnectionError:
+            raise
+        except Exception as error:
+            log.exception("request failed")
+            await line({"ok": False, "error": Failure.of(defect(error))})
+        else:
+            await line({"ok": True, "result": result})
+
+    async def _carry(self, context: Context, request: Request[Any]) -> None:
+        """The handler writes the answer itself, and the raw bytes after it."""
+        if self._carried >= CARRIED_MAX:
+            hint = "close some consoles or connections to VMs"
+            raise Refused(f"the agent already carries {CARRIED_MAX} connections", hint=hint)
+        self._carried += 1
+        try:
+            await _in_any_case(context, request)
+        finally:
+            self._carried -= 1
+
+
+def _peer(writer: asyncio.StreamWriter) -> Caller:
+    """The user whose process has connected, as the kernel tells."""
+    ucred = struct.Struct("iII")
+    told = writer.get_extra_info("socket").getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, ucred.size)
+    _pid, uid, _gid = ucred.unpack(told)
+    return Caller.local(uid)
+
+
+async def _result(
+    context: Context,
+    request: Request[T],
+    key: str,
+    reader: asyncio.StreamReader,
+    tell_id: Callable[[str], None],
+) -> T:
+    entry = TABLE[type(request)]
+    if entry.needs is Permission.LOOK or not (entry.recorded or key):
+        return await _while_connected(_in_any_case(context, request), reader)
+    check_permission(context, request)
+
+    async def work(run: Run) -> T:
+        async def emit(event: Event) -> None:
+            run.tell(event)
+            await context.emit(event)
+
+        own = replace(context, id=run.row.id, emit=emit, cancellation=run.cancellation)
+        return await _in_any_case(own, request)
+
+    run = await context.agent.journal.start(
+        context.caller.name,
+        request,
+        key,
+        work,
+        keeps_result=entry.recorded,
+        interruptible=entry.interruptible,
+    )
+    if isinstance(run, str):
+        tell_id(run)
+        return await _while_connected(repeated(context, request, run), reader)
+    tell_id(run.row.id)
+    try:
+        result: T = await _while_connected(run.result(), reader)
+    except ConnectionError:
+        if not key:  # who gives a key means to come back
+            run.cancel("its client went away")
+        raise
+    return result
+
+
+async def _in_any_case(context: Context, request: Request[T]) -> T:
+    """If a name is unknown, retry with its letter case corrected."""
+    try:
+        return await answer(context, request)
+    except UnknownObject:
+        corrected = await respelled(context, request)
+        if corrected == request:
+            raise
+        return await answer(context, corrected)
+
+
+async def _while_connected(answering: Awaitable[T], reader: asyncio.StreamReader) -> T:
+    """Stop `answering` when the client disconnects."""
+    work = asyncio.ensure_future(answering)
+    gone = asyncio.ensure_future(reader.read(1))
+    try:
+        await asyncio.wait({work, gone}, return_when=asyncio.FIRST_COMPLETED)
+        if not work.done():
+            raise ConnectionResetError
+        return await work
+    finally:
+        work.cancel()
+        gone.cancel()

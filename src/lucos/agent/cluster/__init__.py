@@ -1,0 +1,1 @@
+"""What makes hosts one LUC: their certificates, joining and leaving, and etcd."""

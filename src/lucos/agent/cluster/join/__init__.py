@@ -1,0 +1,6 @@
+"""Joining and leaving a LUC: invitations, certificates, and the set-up of a host.
+
+`init_and_join`, `setup` and `leave` implement `luc init`, `luc join` and `luc leave`. `server` and `client`
+are the two ends of a join. A `token` proves the invitation. `roster` stores invitations, host names and
+removals in the registry.
+"""

@@ -1,0 +1,279 @@
+"""Writes the keys and the configuration of a first or joining host."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from contextlib import suppress
+from itertools import count
+from pathlib import Path
+
+import msgspec
+from cryptography import x509
+from cryptography.hazmat.primitives import serialization
+from cryptography.hazmat.primitives.asymmetric import ec
+
+from lucos.actors.durable import write_durably
+from lucos.agent.cluster import etcd, pki
+from lucos.agent.cluster.join import client, host_detection
+from lucos.agent.cluster.join.config_files import CONFIG, Draft, finish, unwritable
+from lucos.agent.cluster.join.former_luc import FORMER, check_heir
+from lucos.agent.cluster.join.protocol import Membership
+from lucos.agent.cluster.join.token import Token, fingerprint
+from lucos.agent.config import (
+    STATE_DIR,
+    AgentConfig,
+    HypervisorConfig,
+    Identity,
+    Images,
+    NetworkConfig,
+    RegistryConfig,
+    Security,
+    dump_config,
+    load_config,
+)
+from lucos.agent.disks import IMAGES, SHARED_IMAGES
+from lucos.errors import AlreadyExists, InputError, Refused
+from lucos.images.stores.addresses import SHARED
+from lucos.images.stores.packs import link_packs
+from lucos.model.host_port import at_port
+
+Say = Callable[[str], None]
+
+
+class SetupOptions(msgspec.Struct, frozen=True):
+    """The user's options for this host. Empty values are detected."""
+
+    node: str = ""
+    listen: str = ""
+    site: str = ""
+    migration_address: str = ""
+    storage_address: str = ""
+    state_dir: str = STATE_DIR
+    lans: tuple[str, ...] = ()
+
+    @property
+    def addresses(self) -> tuple[str, ...]:
+        """All of this host's addresses, the agent's first."""
+        known = (self.listen, self.migration_address, self.storage_address)
+        return tuple(dict.fromkeys(address for address in known if address))
+
+
+def member_config(directory: Path) -> AgentConfig | None:
+    """The configuration of a host that is a member, else None."""
+    finish(directory)
+    return load_config(directory / CONFIG) if (directory / CONFIG).exists() else None
+
+
+def complete(options: SetupOptions, say: Say = lambda _: None) -> SetupOptions:
+    """Fill in the host's name and address, unless the user chose them."""
+    host_detection.check_interfaces(read_lans(options.lans).lans.values())
+    node = (options.node or host_detection.find_name()).lower()
+    pki.check_name(node)
+    listen = options.listen
+    if not listen:
+        listen, others = host_detection.find_address()
+        if others:
+            say(
+                f"other hosts will reach this one at {listen}; --listen chooses {' or '.join(others)} instead"
+            )
+    return msgspec.structs.replace(options, node=node, listen=listen)
+
+
+def read_lans(texts: tuple[str, ...]) -> NetworkConfig:
+    """Parse options of the form `NAME=INTERFACE`. Raises `InputError`."""
+    for text in texts:
+        if "=" not in text:
+            raise InputError(f"--lan {text}: the LAN's name is missing", hint=f"--lan office={text}")
+    lans = dict(text.split("=", 1) for text in texts)
+    try:
+        return msgspec.convert({"lans": lans}, NetworkConfig)
+    except msgspec.ValidationError:
+        hint = "--lan office=eth1; a name has 1 to 10 of a-z, digits and -"
+        raise InputError(f"--lan {' --lan '.join(texts)}: not NAME=INTERFACE", hint=hint) from None
+
+
+def write_files(directory: Path, options: SetupOptions, seeds: tuple[str, ...]) -> Path:
+    """Write the files of a host that an administrator sets up by hand; the path of its configuration.
+
+    `directory` may hold copies of another host's ca.pem, ca.key and keyring. Raises `AlreadyExists` when it
+    has a configuration.
+    """
+    target = directory / CONFIG
+    if target.exists():
+        raise AlreadyExists(f"{target} exists", hint="remove it to set this host up again")
+    try:
+        if not (directory / "ca.key").exists():
+            pki.create_authority(directory)
+        pair = pki.issue_certificate(directory, options.node, options.addresses)
+        link_certificate(directory, *pair)
+        if not (directory / "keyring").exists():
+            pki.create_keyring(directory / "keyring")
+        files = (directory / "ca.pem", *pair, directory / "keyring")
+        config = AgentConfig(
+            agent=Identity(node=options.node, listen=options.listen, site=options.site, seeds=seeds),
+            security=Security(*map(str, files)),
+            hypervisor=HypervisorConfig(migration_address=options.migration_address),
+            images=Images(address=options.storage_address),
+            network=read_lans(options.lans),
+        )
+        write_durably(target, dump_config(config).encode())
+    except OSError as error:
+        raise unwritable(error) from None
+    return target
+
+
+def found(directory: Path, options: SetupOptions) -> AgentConfig:
+    """Make this host the first of a new LUC: authority, keys, configuration.
+
+    An authority or a keyring that is there already is used.
+    """
+    draft = Draft(directory)
+    draft.clear()
+    for name in ("ca.pem", "ca.key", "keyring"):
+        if (directory / name).exists():
+            draft.write(name, (directory / name).read_bytes())
+    if not (draft.folder / "ca.key").exists():
+        pki.create_authority(draft.folder)
+    if not (draft.folder / "keyring").exists():
+        pki.create_keyring(draft.folder / "keyring")
+    key = _own_key(draft)
+    certificate = pki.sign_request(draft.folder, key.public_key(), options.node, options.addresses)
+    draft.write("host.pem", certificate)
+    config = _config(directory, options)
+    _share_images(Path(options.state_dir))
+    draft.commit(dump_config(config))
+    return config
+
+
+def _share_images(state_dir: Path) -> None:
+    """The images of this machine become those of its LUC."""
+    own, shared = state_dir / IMAGES, state_dir / SHARED_IMAGES
+    if own.exists() and not shared.exists():
+        own.rename(shared)
+
+
+def _set_images_aside(state_dir: Path) -> None:
+    """Rename the shared images of a LUC that this host left by force, to keep their names out of the new one.
+
+    Their chunks are linked into the new store: a LUC that began again on another of these hosts has the same
+    images, but only a part of their data. Any other LUC collects the links.
+    """
+    shared = state_dir / SHARED_IMAGES
+    if shared.exists():
+        names = (shared.with_suffix(f".{number}") for number in count(1))
+        shared.rename(next(name for name in names if not name.exists()))
+    for former in sorted(state_dir.glob(f"{SHARED_IMAGES}.*/"), key=os.path.getmtime, reverse=True):
+        link_packs(former, shared)
+    for folder in state_dir.glob(f"{SHARED_IMAGES}.*/chunks/*/"):
+        chunks = shared / "chunks"
+        for place in (shared, chunks, chunks / folder.name):
+            place.mkdir(0o700, exist_ok=True)
+        for name in os.listdir(folder):
+            with suppress(FileExistsError):
+                os.link(folder / name, chunks / folder.name / name)
+
+
+def enter(directory: Path, options: SetupOptions, place: client.Place, token: Token) -> AgentConfig:
+    """Make this host a member of the LUC that the token names."""
+    greeting, source = client.meet(place, token)
+    if not options.listen:
+        # Assume that the address that reached one member works for all.
+        options = msgspec.structs.replace(options, listen=source)
+    options = complete(options)
+    refuse_copies(directory, token)
+    state_dir = Path(options.state_dir)
+    heir = check_heir(state_dir, token.authority, greeting.former)
+    draft = Draft(directory)
+    # An earlier try may have got a certificate for this key, and with it the name.
+    key = _own_key(draft)
+    membership = client.join(place, token, greeting, key, options.node, options.addresses)
+    if not heir:
+        (state_dir / FORMER).unlink(missing_ok=True)
+    _set_images_aside(state_dir)
+    config = _config(directory, options, membership)
+    draft.write("ca.pem", membership.ca.encode())
+    draft.write("keyring", membership.keyring.encode())
+    draft.write("host.pem", membership.certificate.encode())
+    if membership.members is not None:
+        etcd.use(config, membership.members)
+    draft.commit(dump_config(config))
+    return config
+
+
+def authority_of(config: AgentConfig) -> bytes:
+    """The fingerprint of a member's LUC."""
+    return fingerprint(x509.load_pem_x509_certificate(Path(config.security.ca).read_bytes()))
+
+
+def refuse_other(config: AgentConfig, token: Token) -> None:
+    """Raise `Refused` when this host is a member of another LUC than the token's."""
+    if authority_of(config) != token.authority:
+        raise Refused(
+            f"this host is {config.agent.node} of another LUC than the one that the token invites to",
+            hint="luc leave takes it out of that one; then type luc join again",
+        )
+
+
+def refuse_copies(directory: Path, token: Token) -> None:
+    """Raise `Refused` rather than overwrite another authority that was copied here by hand."""
+    path = directory / "ca.pem"
+    if path.exists() and fingerprint(x509.load_pem_x509_certificate(path.read_bytes())) != token.authority:
+        raise Refused(f"{path} is the authority of another LUC", hint="move it away, or luc leave")
+
+
+def _own_key(draft: Draft) -> ec.EllipticCurvePrivateKey:
+    path = draft.folder / "host.key"
+    try:
+        key = serialization.load_pem_private_key(path.read_bytes(), None)
+        if isinstance(key, ec.EllipticCurvePrivateKey):
+            return key
+    except (FileNotFoundError, ValueError):
+        pass
+    key, text = pki.create_key()
+    draft.write("host.key", text)
+    return key
+
+
+def rewrite(directory: Path, config: AgentConfig) -> None:
+    """Rewrite the configuration after the registry became shared, and offer this host's images too."""
+    folder = Path(config.security.ca).parent
+    link_certificate(folder, Path(config.security.certificate), Path(config.security.key))
+    images = config.images
+    if not images.stores:
+        store = f"luc://{at_port(images.address or config.agent.listen, images.port)}?tls={folder}"
+        images = msgspec.structs.replace(images, stores=(store,), offer=True)
+    path = directory / CONFIG
+    write_durably(path.with_suffix(".toml.old"), path.read_bytes())
+    write_durably(path, dump_config(msgspec.structs.replace(config, images=images)).encode())
+
+
+def link_certificate(folder: Path, certificate: Path, key: Path) -> None:
+    """Link the host's certificate and key under the names that luc:// stores expect."""
+    for file, name in ((certificate, "host.pem"), (key, "host.key")):
+        if not (folder / name).exists():
+            (folder / name).symlink_to(file.absolute())
+
+
+def _config(directory: Path, options: SetupOptions, membership: Membership | None = None) -> AgentConfig:
+    me = Identity(
+        node=options.node,
+        listen=options.listen,
+        site=options.site,
+        seeds=membership.seeds if membership else (),
+        state_dir=options.state_dir,
+    )
+    stores = membership.stores if membership else (SHARED,)
+    return AgentConfig(
+        agent=me,
+        security=Security(*(str(directory / name) for name in ("ca.pem", "host.pem", "host.key", "keyring"))),
+        hypervisor=HypervisorConfig(migration_address=options.migration_address),
+        registry=membership.registry if membership else RegistryConfig(managed=True),
+        images=Images(
+            stores=stores,
+            replicas=membership.replicas if membership else 1,
+            offer=stores == (SHARED,),
+            address=options.storage_address,
+        ),
+        network=read_lans(options.lans),
+    )

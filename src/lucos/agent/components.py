@@ -1,0 +1,43 @@
+"""The parts of an agent that API operations use."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Protocol
+
+from lucos.agent.context import AgentContext
+
+if TYPE_CHECKING:
+    from lucos.actors.real import GrpcTransport
+    from lucos.agent.cluster.etcd.keeper import Keeper
+    from lucos.agent.cluster.join.revocation import Exclusion
+    from lucos.agent.cluster.join.server import JoinServer
+    from lucos.agent.disks import DiskService
+    from lucos.agent.doctor.connectivity import Doctor
+    from lucos.agent.event_log import EventLog
+    from lucos.agent.guests.batch_jobs import Jobs
+    from lucos.agent.operations.journal import Journal
+    from lucos.hypervisors.adapters import Hypervisor
+
+
+class AgentComponents(AgentContext, Protocol):
+    transport: GrpcTransport
+    hypervisor: Hypervisor
+    disk_service: DiskService
+    events: EventLog
+    jobs: Jobs
+    journal: Journal
+    join_server: JoinServer
+    exclusion: Exclusion
+    keeper: Keeper
+    doctor: Doctor
+
+    async def check_image(self, name: str) -> dict[str, str]: ...
+
+    async def image_sizes(self, images: list[str]) -> dict[str, int]: ...
+
+    async def image_room(self, images: list[str]) -> dict[str, int]: ...
+
+    def mark_leaving(self, leaving: bool) -> None:
+        """Tell all hosts whether their replicas must leave this one."""
+
+    def stop_soon(self) -> None: ...

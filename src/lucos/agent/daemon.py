@@ -1,0 +1,455 @@
+"""One agent: the trackers of a host, wired to the ports of the real world."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import resource
+import time
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+
+import msgspec
+
+import lucos
+from lucos.actors import Message, World
+from lucos.actors.jobs import JOBS
+from lucos.actors.ports import HYPERVISOR, LINKS, REGISTRY, SOLVER
+from lucos.actors.real import (
+    GrpcTransport,
+    RealRuntime,
+    SealedDatagrams,
+    Secrets,
+    SolverProcess,
+)
+from lucos.actors.real.tunnel import Tunnel
+from lucos.agent.api_server import Api
+from lucos.agent.capacity import capacity, machine
+from lucos.agent.cluster.etcd.connection import open_registry
+from lucos.agent.cluster.etcd.keeper import Keeper
+from lucos.agent.cluster.etcd.releases import ETCD_TAG, installed_release
+from lucos.agent.cluster.join.protocol import JOINING_OFFSET
+from lucos.agent.cluster.join.revocation import Exclusion
+from lucos.agent.cluster.join.roster import Roster
+from lucos.agent.cluster.join.server import JoinServer
+from lucos.agent.cluster.pki import read_keyring
+from lucos.agent.config import AgentConfig
+from lucos.agent.disks import (
+    LEAVES_TAG,
+    STORAGE_TAG,
+    DiskService,
+    disks_dir,
+    disks_socket,
+    guard_file,
+    open_images,
+    storage_address,
+)
+from lucos.agent.doctor.connectivity import Doctor
+from lucos.agent.doctor.messages import DOCTOR
+from lucos.agent.event_log import COPIED, EVENTS, FOLLOW_LEASE_S, EventLog
+from lucos.agent.file_permissions import keep_private
+from lucos.agent.guests.batch_jobs import STEP_S, Jobs
+from lucos.agent.guests.commands import run_in_guest
+from lucos.agent.guests.console import open_line
+from lucos.agent.guests.port_forward import CALL, answer_call
+from lucos.agent.guests.streams import pump
+from lucos.agent.operations.journal import JOURNAL, Journal
+from lucos.agent.queries.data_at_risk import AskRisk, risk_of
+from lucos.agent.queries.description import AGENT, Describe, Description
+from lucos.agent.queries.migration_progress import AskProgress, progress_of
+from lucos.agent.queries.trackers import LOOKUP_S, all_hosts, member_of
+from lucos.agent.storage.replica_handover import stay_if_undrained
+from lucos.agent.storage.standby_images import keep_holding
+from lucos.environments.messages import ENVIRONMENTS
+from lucos.environments.publishing.publisher import Publisher
+from lucos.environments.reconciler import RECONCILER, Reconciler
+from lucos.environments.tracker import Environments
+from lucos.errors import EnvironmentMissing, LucError, UnknownObject, Unreachable
+from lucos.hostnet.firewall.host_rules import HOST_PORTS
+from lucos.hostnet.lans import Lans
+from lucos.hostnet.links import LinuxLinks, link_mtu
+from lucos.hostnet.qos import Queues
+from lucos.hypervisors import HypervisorSettings
+from lucos.hypervisors.adapters import open_hypervisor
+from lucos.images.jobfiles import JobFiles
+from lucos.model import Detail, Event
+from lucos.model.events import EventKind
+from lucos.model.host_port import at_port
+from lucos.networks.messages import NETWORKS, PORTS
+from lucos.networks.tracker import Networks
+from lucos.networks.underlay import MTU_TAG, MTU_USUAL
+from lucos.overlay import MEMBERSHIP, Leave, Lookup, Member, Membership, MembershipSettings
+from lucos.overlay.messages import SetTags
+from lucos.resources.host.actor import Host
+from lucos.resources.host.settings import HostSettings
+from lucos.resources.messages import HOST, KEEPER, SCHEDULER, StepAside, SteppedAside, VolumesChanged
+from lucos.resources.records import TIMEOUT_S
+from lucos.resources.schedulers.strategies import make_scheduler
+from lucos.volumes.keeper import VOLUMES_TAG, VolumeKeeper
+
+log = logging.getLogger("lucos.agent")
+
+LEAVE_TIMEOUT_S = 2.0
+FIND_TIMEOUT_S = 3.0
+ASIDE_TIMEOUT_S = 6.0
+# How often a host with a partial view reads the addresses of all hosts.
+MEET_S = 600.0
+# For so long after a host has come or gone, the keeper looks often whether disks are at risk.
+RISK_S = 30.0
+
+
+def _read(path: str, what: str) -> bytes:
+    try:
+        return Path(path).read_bytes()
+    except OSError as error:
+        raise EnvironmentMissing(
+            f"cannot read {what} {path}: {error.strerror}", hint="luc init makes certificates and keys"
+        ) from None
+
+
+def _host_ports(config: AgentConfig) -> set[int]:
+    """The ports on which hosts listen, if all are configured like this one."""
+    me = config.agent
+    return {
+        *HOST_PORTS,
+        me.transport_port,
+        me.membership_port,
+        me.transport_port + JOINING_OFFSET,
+        config.images.port,
+    }
+
+
+class Agent:
+    """`await start()`, wait for `stopped`, `await close()`; `start` raises classes of lucos.errors."""
+
+    def __init__(self, config: AgentConfig) -> None:
+        self.config = config
+        self.node = config.agent.node
+        self.stopped = asyncio.Event()
+        self.failure: BaseException | None = None
+        self.refusal: LucError | None = None
+        self._membership: Membership | None = None
+        self._following: asyncio.Task[None] | None = None
+        self._holding: asyncio.Task[None] | None = None
+        state_dir = Path(config.agent.state_dir)
+        keep_private(config)
+        self.disk_service = DiskService(config)
+        security = config.security
+        secrets = Secrets(
+            _read(security.ca, "the authority's certificate"),
+            _read(security.certificate, "this host's certificate"),
+            _read(security.key, "this host's key"),
+        )
+        self.roster = Roster(lambda question: self.runtime.ask(REGISTRY, question, TIMEOUT_S))
+        self.join_server = JoinServer(config, self.roster, self.members, self._note)
+        self.exclusion = Exclusion(
+            self.node, config.agent.listen, secrets.certificate, self.roster, self.refuse, self._note
+        )
+        self.transport = GrpcTransport(
+            self.node,
+            secrets,
+            self._resolve,
+            log,
+            on_tunnel=self._tunnel,
+            objection=self.exclusion.objection,
+            on_objection=self.exclusion.told,
+            find=self._find,
+        )
+        self._datagrams = SealedDatagrams(
+            self.node,
+            read_keyring(Path(security.keyring)),
+            self._resolve_datagram,
+            log,
+            state_dir / "datagrams",
+        )
+        self.runtime = RealRuntime(
+            self.node,
+            state_dir=state_dir,
+            transport=self.transport,
+            datagrams=self._datagrams,
+            on_event=self._on_event,
+            on_fatal=self._on_fatal,
+            log=log,
+        )
+        self.events = EventLog(
+            self.node,
+            state_dir / "events.jsonl",
+            lambda to, message: self.runtime.deliver(to, message, EVENTS),
+            self.runtime.loop.time,
+        )
+        self.hypervisor = open_hypervisor(
+            HypervisorSettings(
+                uri=config.hypervisor.uri,
+                accel=config.hypervisor.accel,
+                disks_dir=disks_dir(config),
+                disks_socket=disks_socket(config),
+                disks_port=config.images.port,
+                console_dir=state_dir / "console",
+                guard=guard_file(config),
+                node=self.node,
+                bandwidth_mibps=config.hypervisor.bandwidth_mibps,
+                migration_timeout_s=config.hypervisor.migration_timeout_s,
+            ),
+            lambda to, message: self.runtime.deliver(to, message, HYPERVISOR),
+        )
+        self.hypervisor.disks.locate = self._locate
+        complain = partial(self._note, EventKind.NETWORK_FAILED)
+        self._links = LinuxLinks(
+            lambda to, message: self.runtime.deliver(to, message, LINKS),
+            _host_ports(config),
+            Queues(config.network.link_mbps, complain),
+        )
+        self._lans = Lans(config.network.lans, complain)
+        self.keeper = Keeper(self, self._note)
+        self._registry = open_registry(
+            config, self.keeper.endpoints, lambda to, message: self.runtime.deliver(to, message, REGISTRY)
+        )
+        self._solver = SolverProcess(lambda to, message: self.runtime.deliver(to, message, SOLVER))
+        self.jobs = Jobs(
+            lambda vm, line, data: run_in_guest(self, vm, self.node, line, STEP_S, data),
+            JobFiles(partial(open_images, config), Path(security.ca)),
+            lambda to, message: self.runtime.deliver(to, message, JOBS),
+        )
+        self.doctor = Doctor(self)
+        self.journal = Journal(self)
+        self._api = Api(self, Path(config.agent.socket))
+
+    async def start(self) -> None:
+        """Bring up ports first, then trackers, then the local API, so that nothing is asked too early."""
+        me = self.config.agent
+        # First of all, as the host's own address may move to a bridge.
+        await self._lans.start()
+        await asyncio.to_thread(self.disk_service.start)
+        await self.hypervisor.start()
+        await self.transport.start(me.listen, me.transport_port, self.runtime.arrive)
+        await self._datagrams.start(me.listen, me.membership_port, self.runtime.arrive)
+        runtime = self.runtime
+        # Other hosts cannot reach private ports. They ask the trackers, which check each request.
+        runtime.register_port(HYPERVISOR, lambda m, s: self.hypervisor.receive(m, s), private=True)
+        runtime.register_port(REGISTRY, lambda m, s: self._registry.receive(m, s), private=True)
+        runtime.register_port(SOLVER, self._solver.receive)
+        runtime.register_port(LINKS, self._links.receive, private=True)
+        runtime.register_port(EVENTS, self.events.receive)
+        runtime.register_port(JOBS, self.jobs.receive)
+        runtime.register_port(AGENT, self._describe)
+        runtime.register_port(DOCTOR, self.doctor.receive)
+        runtime.register_port(JOURNAL, self.journal.receive)
+        self.keeper.start()
+        await self.exclusion.start()
+        runtime.spawn(MEMBERSHIP, self._make_membership)
+        runtime.spawn(NETWORKS, Networks)
+        runtime.spawn(PORTS, lambda world: Publisher(world, self.config.lease))
+        runtime.spawn(KEEPER, lambda world: VolumeKeeper(world, self._all_keep_volumes))
+        runtime.spawn(HOST, lambda world: Host(world, self._host_settings()))
+        runtime.spawn(SCHEDULER, lambda world: make_scheduler(world, self.config.scheduler))
+        runtime.spawn(ENVIRONMENTS, lambda world: Environments(world, self.config.volumes))
+        runtime.spawn(RECONCILER, Reconciler)
+        self._following = asyncio.create_task(self._keep_following())
+        if any(url.startswith("luc://") for url in self.config.images.stores):
+            self._holding = asyncio.create_task(keep_holding(self, self.disk_service))
+        await self._api.start()
+        self._note(EventKind.AGENT_STARTED, f"luc {lucos.__version__}")
+        self.join_server.start()
+
+    async def _keep_following(self) -> None:
+        """Renew event subscriptions, and pass changes of membership on to the agent's parts."""
+        met_s = changed_s = float("-inf")
+        present: list[str] = []
+        while True:
+            await asyncio.sleep(FOLLOW_LEASE_S / 3)
+            if not self.whole and self.runtime.loop.time() > met_s + MEET_S:
+                with suppress(Unreachable):
+                    self._links.know((await self.roster.addresses()).values())
+                    met_s = self.runtime.loop.time()
+            if self.events.followed:
+                self.events.ask_peers((await all_hosts(self))[0])
+            await asyncio.to_thread(self.disk_service.introduce, self.members())
+            if present != (present := self.present()):
+                changed_s = self.runtime.loop.time()
+            if self.runtime.loop.time() < changed_s + RISK_S:
+                self.runtime.deliver(KEEPER, VolumesChanged(), AGENT)
+            with suppress(Unreachable):
+                await stay_if_undrained(self)
+            await asyncio.to_thread(self.disk_service.reach_registry, [*self.keeper.endpoints])
+            if (voided := self.exclusion.voided()) is not None:
+                await asyncio.to_thread(self.disk_service.void, voided)
+                await self.keeper.revoke(self.exclusion.serials())
+
+    def _locate(self, node: str) -> str:
+        """See `Disks.locate`. For threads."""
+        found = asyncio.run_coroutine_threadsafe(member_of(self, node), self.runtime.loop)
+        with suppress(TimeoutError):  # the agent stops
+            if member := found.result(2 * LOOKUP_S):
+                return storage_address(member)
+        return ""
+
+    def mark_leaving(self, leaving: bool) -> None:
+        self.runtime.deliver(MEMBERSHIP, SetTags({LEAVES_TAG: "1" if leaving else ""}), AGENT)
+
+    def stop_soon(self) -> None:
+        self.stopped.set()
+
+    def refuse(self, error: LucError) -> None:
+        """Stop, as this host cannot take part: `refusal` says why."""
+        self.refusal = error
+        self.stopped.set()
+
+    async def close(self) -> None:
+        """Leave the membership and stop. The guests keep running."""
+        await self._api.close()
+        self.jobs.close()
+        self.join_server.close()
+        self.exclusion.close()
+        for task in filter(None, (self._following, self._holding)):
+            task.cancel()
+        if self.failure is None:
+            # A refused host does not own its VMs, so it takes no long lease.
+            self._note(EventKind.AGENT_STOPPED, str(self.refusal or await self._step_aside()))
+            farewell = asyncio.Event()
+            self.runtime.register_port("farewell", lambda _m, _s: farewell.set())
+            self.runtime.deliver(MEMBERSHIP, Leave(), "farewell")
+            try:
+                await asyncio.wait_for(farewell.wait(), LEAVE_TIMEOUT_S)
+            except TimeoutError:
+                log.warning("the farewell took too long")
+        await self.keeper.close()
+        self.runtime.close()
+        self._datagrams.close()
+        await self.transport.close()
+        await self.hypervisor.close()
+        self.disk_service.close()
+        await self._links.close()
+        await self._lans.close()
+        await self._registry.close()
+        await self._solver.close()
+
+    async def _step_aside(self) -> str:
+        """Prepare the guests to run without an agent. Returns the text of the event."""
+        try:
+            aside = await self.runtime.ask(HOST, StepAside, ASIDE_TIMEOUT_S)
+        except Unreachable as error:
+            return f"guests run on; those that may be restarted soon start on other hosts: {error.message}"
+        assert isinstance(aside, SteppedAside)
+        if not aside.leased:
+            return "guests run on"
+        lasts_s = aside.lasts_s
+        time = f"{lasts_s / 60:.0f} minutes" if lasts_s > 90 else f"{lasts_s:.0f} s"
+        text = f"guests run on; after {time} without an agent other hosts start {aside.leased} of them"
+        return f"{text} ({aside.error})" if aside.error else text
+
+    # --- used by API operations -------------------------------------------------------------------------
+
+    def members(self) -> list[Member]:
+        return list(self._membership.members.values()) if self._membership else []
+
+    @property
+    def whole(self) -> bool:
+        return self._membership is None or self._membership.whole
+
+    def present(self) -> list[str]:
+        """Names of the members that are alive or only suspect, this node included."""
+        return sorted({self.node, *(m.node for m in self.members() if m.present)})
+
+    def _all_keep_volumes(self) -> bool:
+        return all(VOLUMES_TAG in member.tags for member in self.members() if member.present)
+
+    async def check_image(self, name: str) -> dict[str, str]:
+        """The image's `about`. Raises `UnknownObject` naming the images there are."""
+        return await asyncio.to_thread(self.hypervisor.disks.describe, name)
+
+    async def image_sizes(self, images: list[str]) -> dict[str, int]:
+        """The size in bytes of each image that exists."""
+        return await asyncio.to_thread(self.hypervisor.disks.sizes, images)
+
+    async def image_room(self, images: list[str]) -> dict[str, int]:
+        """How many bytes each image takes in the store, besides what it began as."""
+        return await asyncio.to_thread(self.hypervisor.disks.room, images)
+
+    # --- wiring -----------------------------------------------------------------------------------------
+
+    def _host_settings(self) -> HostSettings:
+        config = self.config
+        most, room = capacity(config.host, machine())
+        return HostSettings(
+            capacity=most,
+            room=room,
+            site=config.agent.site,
+            platform=msgspec.structs.replace(self.hypervisor.platform, lans=self._lans.ready),
+            migration_address=config.hypervisor.migration_address or config.agent.listen,
+            migration_timeout_s=config.hypervisor.migration_timeout_s,
+            bandwidth_mibps=config.hypervisor.bandwidth_mibps,
+            post_copy=config.hypervisor.post_copy,
+            monitor=config.monitor,
+            lease=config.lease,
+            volumes=True,
+        )
+
+    def _make_membership(self, world: World) -> Membership:
+        me = self.config.agent
+        mtu = link_mtu(me.listen)
+        tags = {VOLUMES_TAG: "1"} | ({} if mtu == MTU_USUAL else {MTU_TAG: str(mtu)})
+        if self.config.registry.managed and (etcd := installed_release()):
+            tags[ETCD_TAG] = etcd
+        if storage := self.config.images.address:
+            tags[STORAGE_TAG] = storage
+        member = Member(self.node, me.listen, me.transport_port, me.membership_port, me.site, tags=tags)
+        seeds = tuple(seed.replace("[", "").replace("]", "") for seed in me.seeds)
+        self._membership = Membership(world, MembershipSettings(), member, seeds)
+        return self._membership
+
+    def _member(self, node: str) -> Member | None:
+        return self._membership.resolve(node) if self._membership else None
+
+    async def _find(self, node: str) -> None:
+        """Look up a host outside the view, so that `_resolve` finds it afterwards."""
+        with suppress(Unreachable):
+            await self.runtime.ask(MEMBERSHIP, partial(Lookup, key=node), FIND_TIMEOUT_S)
+
+    def _resolve(self, node: str) -> str | None:
+        member = self._member(node)
+        return at_port(member.address, member.transport_port) if member else None
+
+    def _resolve_datagram(self, node: str) -> tuple[str, int] | None:
+        member = self._member(node)
+        return (member.address, member.membership_port) if member else None
+
+    def _on_event(self, event: Event) -> None:
+        log.info("%s %s: %s", event.kind, event.subject, event.text)
+        self.events.record(event)
+        if event.kind.startswith(COPIED):
+            self.events.copy(event, self.present())
+
+    def _note(self, kind: EventKind, text: str, subject: str = "") -> None:
+        self._on_event(Event(time.time(), self.node, kind, subject or self.node, text))
+
+    def _on_fatal(self, actor: str, error: BaseException) -> None:
+        log.critical("actor %s failed for good: %r", actor, error)
+        self.failure = error
+        self.stopped.set()
+
+    async def _tunnel(self, kind: str, argument: str, tunnel: Tunnel) -> None:
+        if kind == CALL:
+            await answer_call(self, argument, tunnel)
+        elif kind in ("console", "screen"):
+            await pump(tunnel, await open_line(self, kind, argument))
+        else:
+            raise UnknownObject(f"no tunnel of kind {kind}")
+
+    def _describe(self, message: Message, sender: str) -> None:
+        if isinstance(message, Describe):
+            facts: dict[str, Detail] = {
+                "luc": lucos.__version__,
+                "pid": os.getpid(),
+                "rss_mib": resource.getrusage(resource.RUSAGE_SELF).ru_maxrss // 1024,
+                **self.hypervisor.describe(),
+            }
+            facts |= {"lans": list(self._lans.ready)} if self._lans.ready else {}
+            self.runtime.deliver(sender, Description(message.call_id, facts), AGENT)
+        elif isinstance(message, AskRisk):
+            judging = asyncio.ensure_future(risk_of(self.hypervisor, message))
+            judging.add_done_callback(lambda judged: self.runtime.deliver(sender, judged.result(), AGENT))
+        elif isinstance(message, AskProgress):
+            telling = asyncio.ensure_future(progress_of(self.hypervisor, message))
+            telling.add_done_callback(lambda told: self.runtime.deliver(sender, told.result(), AGENT))

@@ -1,0 +1,109 @@
+"""Tries what the start of a VM needs: the rules of nftables, the network devices, and a domain of libvirt.
+
+Rules and devices are made in a network namespace that ends with the trial, so the host keeps its own.
+"""
+
+from __future__ import annotations
+
+import os
+import shlex
+import shutil
+import subprocess
+from contextlib import closing
+from uuid import uuid4
+
+from lucos.actors.links import Arrange, LanGuest, Neighbour, Passing, Rate, Segment
+from lucos.agent.cluster.join.apparmor import guests_may_enter
+from lucos.agent.doctor.findings import error, ok, warning
+from lucos.api.answers import Finding
+from lucos.hostnet.firewall.host_rules import HOST_PORTS, Closed
+from lucos.hostnet.links import batches, commands, entries_of, tables_of
+from lucos.hypervisors.libvirt.connection import libvirt
+from lucos.model import mac_of
+
+# It has every kind of rule and device. Its addresses are those for examples: RFC 5737 and RFC 3849.
+_HERE, _THERE, _GUEST, _CARD = "192.0.2.1", "192.0.2.2", mac_of(1, 2), "52:54:00:00:00:01"
+_ALLOW = ("tcp/22 from 192.0.2.0/24", "udp/8000-8100")
+SAMPLE = Arrange(
+    0,
+    _HERE,
+    (
+        Segment(
+            1,
+            1450,
+            gateway="198.51.100.1/24",
+            neighbours=(Neighbour(mac_of(1, 3), ("198.51.100.3",), _THERE),),
+            host="198.51.100.254/24",
+            allow={_GUEST: _ALLOW},
+            hosts=(mac_of(1, 254),),
+            own={_GUEST: ("198.51.100.2/24", "2001:db8::2/64")},
+        ),
+    ),
+    hosts=(_HERE, _THERE, "2001:db8:1::1"),
+    passing=(
+        Passing(80, ("198.51.100.2:80", "198.51.100.3:80"), networks=(1,)),
+        Passing(443, ("198.51.100.2:443",), "192.0.2.9", ("203.0.113.0/24",)),
+    ),
+    lan_guests=(LanGuest(_CARD, "203.0.113.2", _ALLOW),),
+    rates=(Rate(100, _GUEST, (_CARD,), shares=100),),
+)
+# A kernel whose package was replaced cannot load modules until the host has booted the new one.
+_NEW_KERNEL = "reboot, if the kernel was upgraded; else apt install linux-image-amd64 nftables iproute2"
+
+# libvirt keeps a log for each name, so all trials have one name.
+_NAME = "luc-doctor"
+_DOMAIN = """<domain type='qemu'>
+  <name>{name}</name><uuid>{uuid}</uuid><memory unit='MiB'>16</memory>
+  <os><type arch='x86_64'>hvm</type></os>
+  <devices><controller type='usb' model='none'/><memballoon model='none'/></devices>
+</domain>"""
+
+
+def check_rules() -> list[Finding]:
+    tables = "".join(tables_of(SAMPLE, (), HOST_PORTS, Closed(("eth0", "br0"), ("br0",))))
+    return _apart("nft", "nft -f -", tables, "nftables", "the rules for guests")
+
+
+def check_devices() -> list[Finding]:
+    lines = batches(commands({}, entries_of(SAMPLE.address, SAMPLE.segments)))
+    script = "".join(f"printf %s {shlex.quote(given)} | {program} -batch -\n" for program, given in lines)
+    return _apart("ip", "sh -e", f"{script}ip tuntap add mode tap\n", "iproute2", "bridges, VXLAN and taps")
+
+
+def _apart(program: str, command: str, given: str, package: str, what: str) -> list[Finding]:
+    if os.geteuid() != 0:
+        return []  # another check says so
+    if not shutil.which(program):
+        return [error(f"{program} is absent: VMs with a network cannot start", f"apt install {package}")]
+    done = subprocess.run(
+        ["unshare", "--net", *command.split()], input=given, capture_output=True, text=True, check=False
+    )
+    if not done.returncode:
+        return [ok(f"the kernel takes {what}")]
+    said = done.stderr.strip().partition("\n")[0]
+    if said.startswith("unshare:"):
+        return [warning(f"{what} cannot be tried: {said}", "sysctl user.max_net_namespaces")]
+    return [error(f"{package} refuses {what}, so VMs with a network cannot start: {said}", _NEW_KERNEL)]
+
+
+def check_domain(uri: str) -> list[Finding]:
+    """Have libvirt start an empty machine, paused. That needs virtlogd, control groups and AppArmor."""
+    if not guests_may_enter():
+        fix = "apt install --reinstall the package of LUC OS; without the package: luc init"
+        return [error("AppArmor's profile for guests does not let them open their disks", fix)]
+    module = libvirt()
+    try:
+        connection = module.open(uri)
+    except module.libvirtError:
+        return []  # another check says so
+    xml = _DOMAIN.format(name=_NAME, uuid=uuid4())
+    with closing(connection):
+        try:
+            flags = module.VIR_DOMAIN_START_PAUSED | module.VIR_DOMAIN_START_AUTODESTROY
+            connection.createXML(xml, flags).destroy()
+        except module.libvirtError as failure:
+            if "already" in str(failure) and _NAME in str(failure):
+                return [ok("another luc doctor tries it now")]
+            said = " ".join(str(failure).split())
+            return [error(f"libvirt cannot start a VM: {said}", "journalctl -u libvirtd -u virtlogd")]
+    return [ok("libvirt starts a VM")]

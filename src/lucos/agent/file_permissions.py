@@ -1,0 +1,29 @@
+"""Restricts VM data and keys to root. Earlier releases let local users read some of them."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+from lucos.actors.private import close_to_others, private_folder
+from lucos.agent.cluster.join.config_files import CONFIG, OURS
+from lucos.agent.config import AgentConfig
+from lucos.api.errors import ending_file
+
+
+def keep_private(config: AgentConfig) -> None:
+    """Close the folders of this host to other users; QEMU's user reaches its sockets by their names."""
+    private_folder(Path(config.agent.state_dir))
+    keys, run, node = (
+        Path(config.security.keyring).parent,
+        Path(config.agent.socket).parent,
+        config.agent.node,
+    )
+    for name in (*OURS, f"{CONFIG}.old", f"{node}.pem", f"{node}.key"):
+        close_to_others(keys / name)
+    if (keys / CONFIG).exists():  # luc init made it; any other folder may have files for others, too
+        close_to_others(keys, passable=True)
+    if str(run) in os.environ.get("RUNTIME_DIRECTORY", "").split(":"):  # systemd made it for us
+        close_to_others(run, passable=True)
+    for name in ("guard", "guard.lock", "boot", ending_file(config.agent.socket).name):
+        close_to_others(run / name)

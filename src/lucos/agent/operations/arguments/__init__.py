@@ -1,0 +1,1 @@
+"""Resolves and checks what a request brings: names, selections and VE files."""

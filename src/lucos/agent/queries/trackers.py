@@ -1,0 +1,170 @@
+"""Queries to the trackers that several operations share, and their errors and warnings."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import TypeVar
+
+from lucos.actors import address
+from lucos.actors.ports import REGISTRY, RegistryGet, RegistryReply
+from lucos.agent.cluster.etcd import health
+from lucos.agent.context import AgentContext
+from lucos.environments.messages import ENVIRONMENTS, Survey, Surveyed
+from lucos.errors import ErrorKind, LucError, Unreachable, from_wire
+from lucos.model import Event
+from lucos.model.events import EventKind
+from lucos.model.overload import Overload, overload_of
+from lucos.overlay import Member
+from lucos.overlay.messages import MEMBERSHIP, LookedUp, Lookup
+from lucos.plain import counted, listed
+from lucos.resources.host.snapshots import AskRoom, Room
+from lucos.resources.messages import HOST, KEEPER
+from lucos.resources.records import TIMEOUT_S, decode
+from lucos.volumes.lineage import Lineage
+from lucos.volumes.messages import CheckVolumes, VolumesChecked
+from lucos.volumes.records import VOLUMES
+
+SURVEY_TIMEOUT_S = 6.0
+HEALTH_S = 1.0
+LOOKUP_S = 5.0
+ROOM_TIMEOUT_S = 3.0
+REPORT_S = 5.0
+NAMED_MAX = 5
+
+T = TypeVar("T")
+Emit = Callable[[Event], Awaitable[None]]
+
+
+async def survey_of(agent: AgentContext, ve: str = "") -> Surveyed:
+    """All hosts that answer and all VEs on record, or at least those of `ve`. Raises `Unreachable`."""
+    answer = await _survey(agent, ve)
+    if answer.error:
+        raise await explained(agent, ErrorKind.REGISTRY_FAILED, answer.error)
+    return answer
+
+
+async def glance_at(agent: AgentContext, emit: Emit, *, quick: bool = False) -> Surveyed:
+    """A survey for listings: it returns what is known, and warns through `emit` of what did not answer."""
+    answer = await _survey(agent, quick=quick)
+    if answer.error:
+        text = (
+            f"{await _blame(agent, answer.error)}: VMs without a host are missing here, and VEs cannot be "
+            "changed; luc doctor says what to do"
+        )
+        await emit(Event(time.time(), agent.node, EventKind.WARNING, "registry", text))
+    await warn_of_silent(agent, answer.silent, emit)
+    return answer
+
+
+async def warn_of_silent(agent: AgentContext, silent: Sequence[str], emit: Emit) -> None:
+    if silent:
+        text = f"no answer from {listed(silent, NAMED_MAX)}: this list is incomplete"
+        await emit(Event(time.time(), agent.node, EventKind.WARNING, "hosts", text))
+
+
+async def warn_of_overloads(agent: AgentContext, nodes: Iterable[str], emit: Emit) -> None:
+    """Tell which of these hosts, which have just got VMs, are short of CPU; the worst first."""
+
+    async def ask(node: str) -> Overload | None:
+        try:
+            room = await agent.runtime.ask(address(node, HOST), AskRoom, ROOM_TIMEOUT_S)
+        except LucError:
+            return None  # the command has done its work all the same
+        assert isinstance(room, Room)
+        return overload_of(node, room.load_pct, room.capacity_pct)
+
+    found = [over for over in await asyncio.gather(*map(ask, sorted(set(nodes)))) if over]
+    found.sort(key=lambda over: over.capacity_pct / over.load_pct)
+    for over in found[:NAMED_MAX]:
+        await emit(Event(time.time(), agent.node, EventKind.WARNING, over.node, str(over)))
+    if rest := found[NAMED_MAX:]:
+        text = f"{counted(len(rest), 'more host')} will be overloaded; luc node ls shows their loads"
+        await emit(Event(time.time(), agent.node, EventKind.WARNING, "hosts", text))
+
+
+async def all_hosts(agent: AgentContext) -> tuple[list[str], list[str]]:
+    """The names of all hosts that may be present, and a description of any that could not be listed.
+
+    Names outside this host's view come from the registry.
+    """
+    present = agent.present()
+    if agent.whole:
+        return present, []
+    known = {member.node for member in agent.members()}
+    try:
+        others = (await agent.roster.addresses()).keys() - known
+    except Unreachable:
+        return present, [f"the hosts that {agent.node} does not know, as the registry is silent"]
+    return sorted({*present, *others}), []
+
+
+async def member_of(agent: AgentContext, node: str) -> Member | None:
+    """The membership record of a host, even outside the view; None if unknown. Raises `Unreachable`."""
+    known = next((member for member in agent.members() if member.node == node), None)
+    if known or agent.whole:
+        return known
+    found = await agent.runtime.ask(MEMBERSHIP, partial(Lookup, key=node), LOOKUP_S)
+    assert isinstance(found, LookedUp)
+    if not found.holders:
+        why = f"it is unknown whether {node} runs: its neighbours on the ring do not answer"
+        raise Unreachable(why, hint="try again in a moment; luc node ls shows which hosts do not answer")
+    return next((holder for holder in found.holders if holder.node == node), None)
+
+
+async def documents_of(agent: AgentContext, prefix: str, kind: type[T]) -> tuple[T, ...]:
+    """The registry's records with that prefix; raises `Unreachable`."""
+    reply = await agent.runtime.ask(REGISTRY, partial(RegistryGet, prefix=prefix), TIMEOUT_S)
+    assert isinstance(reply, RegistryReply)
+    found, error = decode(reply, kind)
+    if error:
+        raise await explained(agent, ErrorKind.REGISTRY_FAILED, error)
+    return found
+
+
+async def _survey(agent: AgentContext, ve: str = "", *, quick: bool = False) -> Surveyed:
+    answer = await agent.runtime.ask(ENVIRONMENTS, partial(Survey, ve=ve, quick=quick), SURVEY_TIMEOUT_S)
+    assert isinstance(answer, Surveyed)
+    return answer
+
+
+async def explained(agent: AgentContext, kind: str, error: str, hint: str = "") -> LucError:
+    """Turn a tracker's error into one for users. A registry failure names the members that are down."""
+    if kind == ErrorKind.REGISTRY_FAILED:
+        return Unreachable(await _blame(agent, error), hint=hint or "luc doctor says what to do")
+    return from_wire(kind, error, hint)
+
+
+async def _blame(agent: AgentContext, error: str) -> str:
+    """The error text, naming the registry's silent members if there are any."""
+    members = (await asyncio.to_thread(health, agent.config, HEALTH_S)).members
+    silent = [member.host for member in members if member.error and not member.version]
+    if not silent:
+        return error
+    about = error.partition("registry: ")[0]
+    return (
+        f"{about}{len(silent)} of {len(members)} members of the registry do not answer ({', '.join(silent)})"
+    )
+
+
+async def lineages_of(agent: AgentContext) -> dict[str, Lineage]:
+    return {lineage.name: lineage for lineage in await documents_of(agent, VOLUMES, Lineage)}
+
+
+async def reports_of(agent: AgentContext, hosts: Iterable[str]) -> dict[str, VolumesChecked]:
+    """The disks of those hosts that answer."""
+    found = {}
+
+    async def ask(host: str) -> None:
+        with suppress(LucError):
+            answer = await agent.runtime.ask(
+                address(host, KEEPER), partial(CheckVolumes, everything=True), REPORT_S
+            )
+            if isinstance(answer, VolumesChecked) and not answer.error:
+                found[host] = answer
+
+    await asyncio.gather(*map(ask, sorted({*hosts})))
+    return found

@@ -1,0 +1,1 @@
+"""What the agent itself does about images and replicas."""

@@ -1,0 +1,84 @@
+"""Checks that VMs' images exist, are of the right kind (disk or CD), and can boot. Sizes VMs by them."""
+
+from __future__ import annotations
+
+import shlex
+import time
+from collections.abc import Iterable, Sequence
+from functools import partial
+
+from msgspec.structs import replace
+
+from lucos.agent.components import AgentComponents
+from lucos.agent.queries.trackers import Emit, explained
+from lucos.environments.context import ACTION_TIMEOUT_S
+from lucos.environments.messages import ENVIRONMENTS, Managed, StoreImages
+from lucos.errors import InputError, UnknownObject
+from lucos.images.boot_detection import CD, lacks_loader
+from lucos.model import Event, VmSpec
+from lucos.model.events import EventKind
+from lucos.model.vm.fields import SMALL_MIB
+from lucos.model.vm.volume import may_be_volume
+
+USUAL_MIB, WINDOWS_MIB = 1024, 4096
+
+
+async def with_memory(agent: AgentComponents, vms: Sequence[VmSpec]) -> tuple[VmSpec, ...]:
+    """Give each VM whose file names no memory as much as suits its image, or its CD if it has none."""
+    # A program may have changed the size since it read the file.
+    vms = [vm if vm.memory_mib == SMALL_MIB else replace(vm, unset=()) for vm in vms]
+    media = {vm.id: vm.image or next(iter(vm.cdroms), "") for vm in vms if "memory_mib" in vm.unset}
+    about = {image: await agent.check_image(image) if image else {} for image in {*media.values()}}
+    return tuple(_sized(vm, about[media[vm.id]]) if vm.id in media else vm for vm in vms)
+
+
+def _sized(vm: VmSpec, about: dict[str, str]) -> VmSpec:
+    if "memory_min_mib" in about:  # the mini image, and those that were made of it
+        memory_mib = max(SMALL_MIB, int(about["memory_min_mib"]))
+    else:
+        memory_mib = WINDOWS_MIB if vm.hardware.settled(about).os == "windows" else USUAL_MIB
+    return replace(vm, memory_mib=min(memory_mib, vm.memory_max_mib or memory_mib))
+
+
+async def update_images(agent: AgentComponents, images: Iterable[str]) -> None:
+    """Wait until the store has those that are the disks of stopped VMs. It may not know them before."""
+    if names := tuple(sorted(set(filter(may_be_volume, images)))):
+        answer = await agent.runtime.ask(ENVIRONMENTS, partial(StoreImages, images=names), ACTION_TIMEOUT_S)
+        assert isinstance(answer, Managed)
+        if answer.error:
+            raise await explained(agent, answer.kind, answer.error, answer.hint)
+
+
+async def check_images(agent: AgentComponents, vms: Sequence[VmSpec]) -> None:
+    await update_images(agent, (vm.image for vm in vms))
+    for image in dict.fromkeys(vm.image for vm in vms if vm.image):
+        if CD in await agent.check_image(image):
+            hint = f'in [[vm]] of a VE file, write cdrom = "{image}" and disk_gib = 20, and no image'
+            raise InputError(f"{image} is a CD, and cannot be the disk of a VM", hint=hint)
+    for image in dict.fromkeys(cd for vm in vms for cd in vm.cdroms):
+        await check_cd(agent, image)
+
+
+async def warn_of_firmware(agent: AgentComponents, vms: Sequence[VmSpec], emit: Emit) -> None:
+    """Only warn: UEFI also finds loaders outside EFI partitions, and a guest may have installed one."""
+    kinds = {(vm.hardware.firmware, vm.image, vm.cdroms): vm for vm in reversed(vms)}
+    for vm in kinds.values():
+        firmware, media = vm.hardware.firmware, [image for image in (vm.image, *vm.cdroms[:1]) if image]
+        lacking = [lacks_loader(await agent.check_image(image), firmware) for image in media if firmware]
+        if lacking and all(lacking):
+            text = (
+                f'{vm.id} has firmware = "{firmware}", but {media[0]} seems to boot only by '
+                f"{'UEFI' if firmware == 'bios' else 'BIOS'}; without that line it gets the image's firmware"
+            )
+            await emit(Event(time.time(), agent.node, EventKind.WARNING, vm.id, text))
+
+
+async def check_cd(agent: AgentComponents, image: str) -> None:
+    try:
+        is_disk = image and CD not in await agent.check_image(image)
+    except (InputError, UnknownObject) as error:
+        if image.lower().endswith(".iso"):
+            error.hint = f"luc image import {shlex.quote(image)} makes an image of the file; name that image"
+        raise
+    if is_disk:
+        raise InputError(f"{image} is a disk, not a CD", hint="luc image import makes a CD of an ISO file")

@@ -1,0 +1,44 @@
+"""Keeps local copies of the images that this host would need to restart VMs."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+
+from lucos.agent.context import AgentContext
+from lucos.agent.disks import DiskService
+from lucos.agent.queries.trackers import all_hosts, documents_of
+from lucos.environments.records import checkpoints
+from lucos.environments.records.ves import PREFIX as VES
+from lucos.errors import Unreachable
+from lucos.model import Restart, RestartFrom, VeCheckpoint, VeState, VirtualEnvironment
+
+LOOK_S = 10.0
+MANY_HOSTS = 10
+"""Each further MANY_HOSTS hosts add LOOK_S to the polling interval."""
+
+
+def images_to_hold(ves: Iterable[VirtualEnvironment], found: Sequence[VeCheckpoint]) -> list[str]:
+    """The images, or versions from the checkpoints `found`, of all VMs that restart after a failure."""
+    images: dict[str, None] = {}
+    for ve in ves:
+        if ve.reliability.restart is Restart.NEVER or ve.state is VeState.TERMINATED:
+            continue
+        kept = ve.reliability.restart_from is RestartFrom.CHECKPOINT
+        own = [checkpoint for checkpoint in found if kept and checkpoint.ve.name == ve.name]
+        last = checkpoints.last_with_each(own, ve)
+        for vm in ve.vms:
+            images[last[vm.id].disks[vm.id] if vm.id in last else vm.image] = None
+    return [image for image in images if image]
+
+
+async def keep_holding(agent: AgentContext, disks: DiskService) -> None:
+    """Periodically send the disk service the images to keep, until cancelled."""
+    while True:
+        with suppress(Unreachable):
+            ves = await documents_of(agent, VES, VirtualEnvironment)
+            found = await documents_of(agent, checkpoints.PREFIX, VeCheckpoint)
+            await asyncio.to_thread(disks.hold, images_to_hold(ves, found))
+        hosts, _ = await all_hosts(agent)
+        await asyncio.sleep(LOOK_S * (1 + len(hosts) / MANY_HOSTS))

@@ -1,0 +1,89 @@
+"""The table of operations: each has a handler, a permission, an entry in the manual and a command."""
+
+from __future__ import annotations
+
+import ast
+import asyncio
+from functools import cache
+from pathlib import Path
+from typing import Any
+
+import pytest
+from typer.main import get_command
+
+import lucos
+from lucos.agent.operations import TABLE, Caller, Context, Permission, answer
+from lucos.api import requests
+from lucos.api.requests import REQUESTS
+from lucos.cli.main import app
+from lucos.errors import Refused
+
+SOURCES = Path(lucos.__file__).parent
+PAGE = Path(__file__).parents[3] / "docs/api.md"
+# Requests that no module of cli/ names: the command that sends each, and through which module.
+INTERNAL = {
+    "connect": ("forward", "api/client.py"),
+    "console": ("console", "api/client.py"),
+    "load": ("experiment run", "experiments/**/*.py"),
+    "store": ("image", "images/**/*.py"),
+    "screen": ("screen", "api/client.py"),
+    "depart": ("leave", "agent/**/*.py"),
+}
+# Forms of earlier releases. `luc` sends them only to agents of those.
+EARLIER = {"disk"}
+# The unit luc-guests sends it when its host shuts down.
+OF_UNITS = {"evacuate"}
+
+
+@cache
+def requests_in(pattern: str) -> set[str]:
+    """The operations that these modules name as `requests.Name`, or import."""
+    found = set()
+    for path in {*SOURCES.glob(pattern)} - {*SOURCES.glob("agent/operations/**/*")}:
+        for node in ast.walk(ast.parse(path.read_text())):
+            match node:
+                case ast.Attribute(value=ast.Name("requests"), attr=name):
+                    found.add(name.lower())
+                case ast.ImportFrom(module=str(module), names=names) if module.startswith("lucos.api"):
+                    found |= {each.name.lower() for each in names if "answers" not in module}
+    return found
+
+
+def exists(words: str) -> bool:
+    command: Any = get_command(app)
+    for word in words.split():
+        command = command and command.get_command(None, word)
+    return command is not None
+
+
+@pytest.mark.parametrize("op", sorted(REQUESTS))
+def test_an_operation_has_a_permission_an_entry_in_the_manual_and_a_command(op: str) -> None:
+    request = REQUESTS[op]
+    (row,) = (
+        line
+        for line in PAGE.read_text().splitlines()
+        if line.startswith(f"| `{op}` |") and line.count(" | ") >= 4
+    )
+    assert f"| {Permission(TABLE[request].needs)} |" in row
+    if request.command:
+        assert exists(request.command.words)
+    elif op in INTERNAL:
+        words, module = INTERNAL[op]
+        assert exists(words)
+        assert op in requests_in(module)
+    elif op in OF_UNITS:
+        assert op in requests_in("agent/**/*.py")
+    else:
+        assert op in requests_in("cli/**/*.py") | EARLIER, "declare its command, or write one"
+
+
+def test_the_table_has_nothing_but_the_requests() -> None:
+    assert {*TABLE} == {*REQUESTS.values()}
+
+
+def test_who_may_only_look_changes_nothing() -> None:
+    guest = Caller("ada", permissions=frozenset({Permission.LOOK}))
+    nothing: Any = None
+    for request in (requests.Kill("shop"), requests.Drain("h1"), requests.Console("shop.db")):
+        with pytest.raises(Refused, match=f"ada lacks the permission to .*, which {request.op} needs"):
+            asyncio.run(answer(Context(nothing, guest, nothing), request))

@@ -1,0 +1,195 @@
+"""What the agent checks itself, whatever a client sends, and whom it names as owner and cause."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from pathlib import Path
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from lucos.agent import operations
+from lucos.agent.operations import Caller, Context, Permission
+from lucos.agent.operations.arguments import ve_files
+from lucos.api import requests
+from lucos.environments.messages import ENVIRONMENTS, ApplyVe, TagVe
+from lucos.environments.validation import checked_ve
+from lucos.environments.vefile.options import ReadOptions
+from lucos.environments.vefile.reader import parse_ve, parse_vjob
+from lucos.errors import InputError, Refused
+from lucos.model import Constraint, Event, Network, Publish, VeState, VirtualEnvironment, from_json
+from lucos.model.vefile import VeFile
+from lucos.simulator import SimulatedLuc
+from lucos.simulator.agent import SimulatedAgent
+from support.asking import Client
+
+TEXT = '[ve]\nname = "shop"\nimage = "mini"\ntags = ["prod"]\n[[vm]]\nname = "db"\n'
+EXAMPLES = Path(__file__).parents[3] / "examples"
+SHOP = parse_ve(TEXT)
+(DB,) = SHOP.vms
+MORE = VeFile(f'{TEXT}[[vm]]\nname = "web"\n')
+
+
+async def ignore(_: Event) -> None:
+    pass
+
+
+class Story:
+    def __init__(self) -> None:
+        self.luc = SimulatedLuc.small(1, 2, disks_stay=True)
+        self.luc.settle()
+
+    def do(self, request: requests.Request[Any], user: str = "anna") -> Any:
+        caller = Caller(user, None, frozenset({Permission.LOOK, Permission.OPERATE}))
+        agent = SimulatedAgent(self.luc, "h1")
+        return agent.run(operations.answer(Context(agent, caller, ignore), request))
+
+    @property
+    def record(self) -> VirtualEnvironment:
+        return from_json(self.luc.registry.records["ve/shop"].value, VirtualEnvironment)
+
+
+@pytest.fixture
+def story() -> Story:
+    return Story()
+
+
+def test_who_starts_a_ve_owns_it_and_each_event_names_who_asked(story: Story) -> None:
+    story.do(requests.Run(file=VeFile(TEXT)))
+    proposal = story.do(requests.Plan(file=MORE), "ben")
+    story.do(requests.Apply(None, proposal.plan, file=MORE, revision=proposal.revision), "ben")
+    story.do(requests.Migrate("shop.db"), "cleo")
+    story.do(requests.Stop("shop"), "dan")
+    assert story.do(requests.Run(file=MORE), "eve").owner == "anna"
+    events = [(e.kind, e.subject, e.by) for e in story.luc.simulation.events if e.subject.startswith("shop")]
+    assert {
+        ("ve.submitted", "shop", "anna"),
+        ("vm.boot", "shop.db", "anna"),
+        ("vm.boot", "shop.web", "ben"),
+        ("migration.end", "shop.db", "cleo"),
+        ("vm.shutdown", "shop.web", "dan"),
+        ("vm.boot", "shop.web", "eve"),
+    } <= {*events}
+
+
+def test_what_the_luc_does_by_itself_names_nobody(story: Story) -> None:
+    story.do(requests.Run(file=VeFile(f'{TEXT}[reliability]\nrestart = "always"\n')))
+    story.do(requests.Migrate("shop.db", "h2"))
+    simulation = story.luc.simulation
+    simulation.run(simulation.now_s + 60.0)
+    before = len(simulation.events)
+    story.luc.crash_host("h2")
+    story.luc.repair_host("h2")
+    simulation.run(simulation.now_s + 120.0)
+    assert {e.by for e in [*simulation.events][before:] if e.subject == "shop.db"} == {""}
+
+
+def test_the_state_in_a_record_is_not_taken_from_a_client(story: Story) -> None:
+    claimed = replace(SHOP, state=VeState.TERMINATED, settled=False, off=(DB.id,), deleting=(DB.id,), sleep=3)
+    story.do(requests.Run(replace(claimed, owner="ben", network=Network(number=77))))
+    record = story.record
+    assert (record.state, record.settled, record.owner) == (VeState.RUNNING, True, "anna")
+    assert (record.off, record.deleting, record.sleep) == ((), (), 0)
+    assert record.network.number != 77
+
+
+def test_a_record_is_checked_as_a_file_is(story: Story) -> None:
+    foreign = Constraint("ban", ("bank.db",), ("h1",))
+    for changes, said in (
+        ({"constraints": (foreign,)}, "names bank.db, which is not a VM of shop"),
+        ({"constraints": (Constraint("split", sets=((DB.id,), ("bank.db",))),)}, "names bank.db"),
+        ({"constraints": (Constraint("sprad", (DB.id,)),)}, "no rule is called sprad"),
+        ({"publish": (Publish(80, ("bank.db",), 80),)}, "port 80 names bank.db"),
+        ({"vms": (replace(DB, id="bank.db"),)}, "bank.db is not a VM of shop"),
+        ({"vms": (DB, DB)}, "are one name"),
+        ({"vms": (replace(DB, cpu=0),)}, "cannot have the cpu 0"),
+        ({"vms": (replace(DB, image="two words"),)}, "cannot have the image"),
+        ({"name": "a b"}, "cannot have the name"),
+        ({"tags": ("Prod",)}, "is not a tag"),
+    ):
+        with pytest.raises(InputError, match=said):
+            story.do(requests.Run(replace(SHOP, **changes)))
+    job = replace(parse_vjob(TEXT), vms=(replace(DB, constraints=(foreign,)),))
+    with pytest.raises(InputError, match=r"names bank\.db"):
+        story.do(requests.Submit([job]))
+    for request in (requests.Run(), requests.Deploy(), requests.Run(SHOP, file=VeFile(TEXT))):
+        with pytest.raises(InputError, match="exactly once"):
+            story.do(request)
+    assert "ve/shop" not in story.luc.registry.records
+
+
+@pytest.mark.parametrize("path", sorted(EXAMPLES.rglob("*.luc")), ids=lambda path: path.stem)
+def test_what_a_file_says_passes_as_a_record_unchanged(path: Path) -> None:
+    """An earlier `luc` sends such records."""
+    ve = parse_ve(path.read_text(), file=str(path), reading=ReadOptions(lambda _: "ssh-ed25519 AAAA"))
+    assert checked_ve(ve) == ve
+
+
+def test_rules_for_all_need_the_permission_to_govern(story: Story) -> None:
+    text = f"{TEXT}[constraints]\nplasma = 'runningCapacity(@h1, 2); drain(@h2); lonely(db);'\n"
+    unbound = replace(SHOP, constraints=(Constraint("drain", nodes=("h2",)),))
+    for request in (requests.Run(file=VeFile(text, rules_for_all=True)), requests.Run(unbound)):
+        with pytest.raises(Refused, match="binds the VMs of all VEs"):
+            story.do(request)
+    story.do(requests.Run(file=VeFile(text)))
+
+
+def test_the_agent_reads_only_the_files_that_it_is_sent(story: Story, tmp_path: Path) -> None:
+    script = tmp_path / "setup.sh"
+    script.write_text("#!/bin/sh\necho on this host\n")
+    file = VeFile(f'{TEXT}[cloud-init]\nuser_data = "{script}"\n', "shop.luc")
+    with pytest.raises(InputError, match=r"shop\.luc:8:1: .* is not among the files"):
+        story.do(requests.Run(file=file))
+    with pytest.raises(InputError, match="is not a public key"):
+        story.do(requests.Launch("mini", "web", ssh_keys=(str(script),)))
+    story.do(requests.Run(file=replace(file, files={str(script): "#!/bin/sh\n"})))
+    assert story.record.vms[0].cloud_init.user_data == "#!/bin/sh\n"
+
+
+def test_a_short_file_cannot_describe_more_than_an_agent_takes(story: Story) -> None:
+    text = f"{TEXT}count = 2000\n[constraints]\nplasma = 'ban($ALL_VMS, {{@h1}});'\n"
+    with pytest.raises(InputError, match="too large"):
+        story.do(requests.Plan(file=VeFile(text)))
+
+
+def test_the_loop_goes_on_while_a_file_is_parsed(monkeypatch: pytest.MonkeyPatch) -> None:
+    served = threading.Event()
+
+    def slowly(text: str, **how: Any) -> VirtualEnvironment:
+        assert served.wait(60.0)
+        return parse_ve(text, **how)
+
+    async def both() -> VirtualEnvironment:
+        asyncio.get_running_loop().call_soon(served.set)
+        return await ve_files.ve_from(Context(None, Caller.local(0), ignore), None, VeFile(TEXT))
+
+    monkeypatch.setattr(ve_files, "parse_ve", slowly)
+    assert asyncio.run(both()) == SHOP
+
+
+def test_apply_refuses_when_another_command_came_first(story: Story) -> None:
+    story.do(requests.Run(SHOP))
+    proposal = story.do(requests.Plan(file=MORE))
+    client, more = Client(story.luc), parse_ve(MORE.text)
+    # Both look at the same record. The second one waits for the lock.
+    first = client.tell("h1", ENVIRONMENTS, lambda c: TagVe(c, "shop", ("frozen",)))
+    simulation, records = story.luc.simulation, story.luc.registry.records
+    assert simulation.run(simulation.now_s + 60.0, stop=lambda: records["ve/shop"].holder == "h1")
+    second = client.tell("h2", ENVIRONMENTS, lambda c: ApplyVe(c, more, proposal.plan, proposal.revision))
+    assert not client.wait(first, 60.0).error
+    assert "shop has changed since the plan was made" in client.wait(second, 60.0).error
+    with pytest.raises(Refused, match=f"not {proposal.revision}"):
+        story.do(requests.Apply(more, proposal.plan, revision=proposal.revision))
+    assert (len(story.record.vms), story.record.tags) == (1, ("frozen", "prod"))
+
+
+def test_nothing_is_deleted_that_the_user_has_not_seen(story: Story) -> None:
+    story.do(requests.Run(SHOP))
+    story.do(requests.Launch("mini", "late", tags=("prod",)))
+    with pytest.raises(Refused, match="the tags now also select late"):
+        story.do(requests.Delete(tags=("prod",), confirmed=("shop",)))
+    with pytest.raises(InputError, match="no VM or VE is named"):
+        story.do(requests.Delete())
+    assert len(story.luc.fleet.running()) == 2
