@@ -6,7 +6,7 @@ from benchmarks.sim.runs import verdict
 from rich.console import Console
 
 from lucos.api.requests import Ps
-from lucos.cli.live import SLOW_S
+from lucos.cli.output.live_view import SLOW_S
 from lucos.simulator import SimulatedLuc
 from lucos.simulator.agent import SimulatedAgent
 from lucos.simulator.experiment import load_scenario, scenario_path

@@ -17,8 +17,8 @@ from typer.main import get_command
 from lucos.api import requests
 from lucos.api.answers import DrainReport, GuestRan, Info, Outcome
 from lucos.cli.main import app
-from lucos.cli.render import event_printer, table
-from lucos.cli.rows import VM_COLUMNS
+from lucos.cli.output.columns import VM_COLUMNS
+from lucos.cli.output.render import event_printer, table
 from lucos.errors import Refused, UnknownObject
 from lucos.model import Event, VmSpec
 

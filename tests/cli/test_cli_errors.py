@@ -21,7 +21,7 @@ from fake_agent import DB, WEB1, FakeAgent
 from typer.main import get_command
 
 from lucos.api import client, requests
-from lucos.cli import words
+from lucos.cli import hints
 from lucos.cli.main import COMMANDS, app
 from lucos.lab.record import Host
 
@@ -82,7 +82,7 @@ def test_usage_errors_exit_2(luc: Luc, arguments: list[str], said: str) -> None:
 
 
 def test_words_of_other_tools_lead_to_commands_that_exist() -> None:
-    for word, hint in words._HINTS.items():
+    for word, hint in hints._HINTS.items():
         assert word not in COMMANDS
         named = re.findall(r"luc (\w+)", hint)
         assert set(named) <= set(COMMANDS)

@@ -11,7 +11,7 @@ import pytest
 
 from lucos import errors
 from lucos.actors.supervision import Decision
-from lucos.cli.render import event_line
+from lucos.cli.output.render import event_line
 from lucos.errors import ErrorKind, LucError, from_wire
 from lucos.model import Action, AnyAction, BootNode, Event, Migrate, ShutdownNode, VeState
 from lucos.model.events import EventKind

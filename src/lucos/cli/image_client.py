@@ -21,7 +21,7 @@ from lucos.api.client import Client, OnEvent
 from lucos.api.diskstream import export_image, import_image
 from lucos.api.errors import UnknownOperation
 from lucos.cli.options import CONFIG
-from lucos.cli.render import say, working
+from lucos.cli.output.render import say, working
 from lucos.errors import EnvironmentMissing, LucError
 from lucos.model.events import EventKind
 from lucos.plain import one_line

@@ -16,79 +16,79 @@ from typer.main import get_command, get_group
 from lucos.cli.options import HelpfulGroup
 from lucos.errors import InputError, LucError
 
-# The headings of `luc --help`. Below each are its commands, with the module that has each.
+# The headings of `luc --help`. Below each are its commands, with the module in `commands` that has each.
 SECTIONS: dict[str, dict[str, str]] = {
     "Everyday": {
-        "launch": "launching",
-        "run": "control",
-        "ps": "view",
-        "top": "view",
-        "info": "view",
-        "events": "view",
-        "start": "control",
-        "stop": "control",
-        "reboot": "control",
-        "rm": "control",
-        "ssh": "reaching",
-        "console": "control",
+        "launch": "vms.launch",
+        "run": "vms.lifecycle",
+        "ps": "vms.status",
+        "top": "vms.status",
+        "info": "vms.status",
+        "events": "vms.status",
+        "start": "vms.lifecycle",
+        "stop": "vms.lifecycle",
+        "reboot": "vms.lifecycle",
+        "rm": "vms.lifecycle",
+        "ssh": "guests.ssh_forward",
+        "console": "vms.lifecycle",
     },
     "Change VMs and virtual environments": {
-        "plan": "changes",
-        "apply": "changes",
-        "deploy": "deploying",
-        "migrate": "control",
-        "pause": "control",
-        "suspend": "control",
-        "resume": "control",
-        "reset": "control",
-        "kill": "control",
-        "ve": "nodes",
-        "queue": "queue",
-        "operation": "operations",
+        "plan": "vms.plan_apply",
+        "apply": "vms.plan_apply",
+        "deploy": "vms.deploy",
+        "migrate": "vms.lifecycle",
+        "pause": "vms.lifecycle",
+        "suspend": "vms.lifecycle",
+        "resume": "vms.lifecycle",
+        "reset": "vms.lifecycle",
+        "kill": "vms.lifecycle",
+        "ve": "hosts.node",
+        "queue": "vms.queue",
+        "operation": "vms.operation",
     },
     "Reach guests": {
-        "exec": "executing",
-        "cp": "copying",
-        "screen": "screens",
-        "forward": "reaching",
+        "exec": "guests.exec",
+        "cp": "guests.cp",
+        "screen": "guests.screen",
+        "forward": "guests.ssh_forward",
     },
     "Disks, images and checkpoints": {
-        "disk": "datadisks",
-        "cdrom": "cdroms",
-        "image": "images",
-        "checkpoint": "control",
-        "checkpoints": "checkpoints",
-        "restore": "checkpoints",
-        "undo": "checkpoints",
+        "disk": "storage.disk",
+        "cdrom": "storage.cdrom",
+        "image": "storage.image",
+        "checkpoint": "vms.lifecycle",
+        "checkpoints": "vms.checkpoints",
+        "restore": "vms.checkpoints",
+        "undo": "vms.checkpoints",
     },
     "Hosts": {
-        "node": "nodes",
-        "doctor": "doctor",
-        "init": "host",
-        "invite": "host",
-        "join": "host",
-        "leave": "host",
-        "recover": "registry",
-        "agent": "host",
+        "node": "hosts.node",
+        "doctor": "hosts.doctor",
+        "init": "hosts.setup",
+        "invite": "hosts.setup",
+        "join": "hosts.setup",
+        "leave": "hosts.setup",
+        "recover": "hosts.recover",
+        "agent": "hosts.setup",
     },
     "VMs from elsewhere": {
-        "import": "importing",
-        "adopt": "adopting",
-        "release": "adopting",
+        "import": "vms.import_vm",
+        "adopt": "vms.adopt",
+        "release": "vms.adopt",
     },
     "Placement rules, without hosts": {
-        "solve": "solving",
-        "check": "solving",
-        "explain": "solving",
-        "fmt": "fmt",
+        "solve": "placement.solve",
+        "check": "placement.solve",
+        "explain": "placement.solve",
+        "fmt": "placement.fmt",
     },
     "Labs and simulation": {
-        "demo": "labs",
-        "lab": "labs",
-        "load": "control",
-        "experiment": "experiments",
-        "sim": "sim",
-        "trace": "traces",
+        "demo": "simulation.lab",
+        "lab": "simulation.lab",
+        "load": "vms.lifecycle",
+        "experiment": "simulation.experiment",
+        "sim": "simulation.sim",
+        "trace": "simulation.trace",
     },
 }
 COMMANDS = {name: module for section in SECTIONS.values() for name, module in section.items()}
@@ -116,7 +116,7 @@ luc solve, check and explain have other codes: their --help lists them.
 
 def _declared(*group: str) -> dict[str, Callable[[], Any]]:
     """What makes each command that a request declares in this group, or at the top."""
-    from lucos.cli.declared import declared, make_command
+    from lucos.cli.declared_commands import declared, make_command
 
     return {name: partial(make_command, name, kind) for name, kind in declared(*group).items()}
 
@@ -141,7 +141,7 @@ class LazyGroup(HelpfulGroup):
                 command.rich_help_panel = MORE
                 return command
             return None
-        module = import_module(f"lucos.cli.{COMMANDS[cmd_name]}")
+        module = import_module(f"lucos.cli.commands.{COMMANDS[cmd_name]}")
         command = get_group(module.app).commands[cmd_name]
         if isinstance(command, HelpfulGroup):
             command.commands.update({name: make() for name, make in _declared(cmd_name).items()})
@@ -150,7 +150,7 @@ class LazyGroup(HelpfulGroup):
 
     def resolve_command(self, ctx: Any, args: list[str]) -> Any:
         if args and not args[0].startswith("-") and args[0] not in COMMANDS and args[0] not in _declared():
-            from lucos.cli.words import hint_for
+            from lucos.cli.hints import hint_for
 
             raise InputError(f"there is no command {args[0]!r}", hint=hint_for(args[0], COMMANDS))
         return super().resolve_command(ctx, args)
@@ -213,7 +213,7 @@ def main(arguments: list[str] | None = None) -> None:
 
 
 def _complain(message: str, hint: str, code: int) -> int:
-    from lucos.cli.render import paint
+    from lucos.cli.output.render import paint
     from lucos.plain import plain
 
     print(paint("error:", "red", sys.stderr), plain(message), file=sys.stderr)

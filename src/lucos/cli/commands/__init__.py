@@ -1,0 +1,1 @@
+"""The commands of `luc`, by topic. `main` lists them."""

@@ -1,0 +1,63 @@
+"""`luc cp`: files to and from guests."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from lucos.api.client import Client
+from lucos.cli.commands.guests.exec import named
+from lucos.cli.guest_files import copy_from, copy_to, is_windows
+from lucos.cli.options import Socket, TimeoutS, examples
+from lucos.cli.output.render import byte_bar, say
+from lucos.errors import InputError, OperationFailed
+from lucos.plain import one_line
+
+app = typer.Typer()
+
+_IN_GUEST = re.compile(r"([^/:]+):(.*)", re.DOTALL)
+
+
+@app.command(epilog=examples("luc cp site/ 'shop.web*:/var/www'", "luc cp shop:/var/log/syslog logs"))
+def cp(
+    source: Annotated[str, typer.Argument(help="A file or folder here, or VMS:PATH as for luc exec.")],
+    destination: Annotated[str, typer.Argument(help="Its new name, or a folder to put it in.")],
+    timeout_s: TimeoutS = 300.0,
+    socket: Socket = "",
+) -> None:
+    """Copy a file or folder to the guests of VMs, or from them.
+
+    It needs no network, but qemu-guest-agent in the guest. From several VMs, each gets DESTINATION/VM.
+    """
+    fetched, sent = _IN_GUEST.fullmatch(source), _IN_GUEST.fullmatch(destination)
+    there = fetched or sent
+    if not there or (fetched and sent):
+        raise InputError("exactly one side must be VM:PATH", hint="write ./a:b for a file here with a colon")
+    target, path = there.groups()
+    if not (path.startswith("/") or is_windows(path)):
+        raise InputError(
+            "a path in a guest begins with /, or on Windows with a drive",
+            hint=f"such as {target}:/srv/{path}",
+        )
+    try:
+        with byte_bar(source) as progress:
+            if sent:
+                copied = copy_to(Client(socket), Path(source), target, path, timeout_s, progress)
+            else:
+                if destination.endswith("/"):
+                    Path(destination).mkdir(exist_ok=True)
+                copied = copy_from(Client(socket), target, path, Path(destination), timeout_s, progress)
+    except OSError as error:
+        raise InputError(str(error.strerror), file=str(error.filename or "")) from None
+    for special in copied.left_out:
+        say(one_line(f"left out {special}: it is a link or a special file"))
+    if copied.done:
+        print(f"copied {'to' if sent else 'from'} {named(copied.done)}")
+    alike: dict[str, list[str]] = {}
+    for vm, why in copied.failed.items():
+        alike.setdefault(why.removeprefix(f"{vm}: "), []).append(vm)
+    if alike:
+        raise OperationFailed("\n".join(f"failed for {named(vms)}: {why}" for why, vms in alike.items()))

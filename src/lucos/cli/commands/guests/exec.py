@@ -1,0 +1,202 @@
+"""`luc exec`: a command in the guests of VMs, as on one machine."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import subprocess
+import sys
+import tempfile
+from collections import Counter
+from collections.abc import Iterable
+from concurrent.futures import ThreadPoolExecutor
+from typing import Annotated, Any
+
+import typer
+from typer.core import TyperCommand
+
+from lucos.api import requests
+from lucos.api.answers import GuestRan
+from lucos.api.client import Client
+from lucos.cli.commands.guests.ssh_forward import ssh_command
+from lucos.cli.options import Format, Output, Socket, Tagged, TimeoutS, examples, tags_of
+from lucos.cli.output.render import say, show
+from lucos.errors import InputError, OperationFailed, UnknownObject
+from lucos.model.names import matches
+from lucos.plain import one_line, plain
+
+app = typer.Typer()
+
+NAMED_MAX = 8
+NOT_FOUND = 127
+# Each takes two processes here, and a connection to the agent.
+SSH_AT_ONCE = 32
+SSH_BYTES_MAX = 1024 * 1024
+
+
+class _ExecCommand(TyperCommand):
+    """Takes options before and after the target. From the command's first word on, all is the guest's."""
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        with_value = {
+            name for each in self.params if not getattr(each, "is_flag", True) for name in each.opts
+        }
+
+        def end_of_options(at: int) -> int:
+            while at < len(args) and args[at].startswith("-") and args[at] != "--":
+                at += 2 if args[at] in with_value else 1
+            return at
+
+        target = end_of_options(0)
+        if any(word.partition("=")[0] == "--tag" for word in args[:target]):  # it stands for the target
+            return super().parse_args(ctx, [*args[:target], "", *args[target:]])
+        command = end_of_options(target + 1)
+        if command <= len(args):
+            args = [*args[:target], *args[target + 1 : command], args[target], *args[command:]]
+        return super().parse_args(ctx, args)
+
+
+@app.command(
+    name="exec",
+    cls=_ExecCommand,
+    context_settings={"allow_interspersed_args": False},
+    epilog=examples(
+        "luc exec web1 uptime",
+        "luc exec web1 --timeout 600 -- apt-get -y upgrade",
+        "luc exec 'shop.web*' 'df -h / | tail -1'",
+        "luc exec --tag prod -- uptime",
+    ),
+)
+def execute(
+    target: Annotated[
+        str,
+        typer.Argument(help="A VM, a VE for all its VMs, or a pattern such as 'shop.w*'. Not with --tag."),
+    ],
+    command: Annotated[
+        list[str], typer.Argument(help="What to run there. A single word is a line of the shell.")
+    ],
+    tag: Tagged = None,
+    parallel: Annotated[int, typer.Option(min=0, help="In so many VMs at a time; 0: in all.")] = 0,
+    ssh: Annotated[
+        bool, typer.Option("--ssh", help="Log in as luc ssh does; USER@TARGET names the user.")
+    ] = False,
+    each: Annotated[
+        bool, typer.Option("--each", help="Show every VM's lines after its name, also equal ones.")
+    ] = False,
+    timeout_s: TimeoutS = 60.0,
+    output: Output = Format.TABLE,
+    socket: Socket = "",
+) -> None:
+    """Run a command in the guests of VMs, and print what it says when it has ended.
+
+    It needs no network, but qemu-guest-agent in the guest. Of one VM luc exits as the command did.
+    The command gets no standard input. The shell is sh, and PowerShell on Windows.
+    """
+    words = command[command[0] == "--" :]
+    if not words or (command[0] != "--" and words[0].startswith("-")):
+        hint = f"write luc exec {shlex.quote(target)} --timeout 60 -- COMMAND"
+        raise InputError("a command must follow the VMs", hint=hint)
+    line = words[0] if len(words) == 1 else shlex.join(words)
+    tags = tags_of(tag)
+    if target and tags:
+        raise InputError(f"both {target} and --tag are given", hint="leave one of them out")
+    if ssh:
+        results = _by_ssh(Client(socket), target, tags, line, timeout_s, parallel)
+    else:
+        # The time-out is that of each VM, and some wait for their turn.
+        request = requests.Exec(target, line, timeout_s, parallel, shell="any", tags=tags)
+        try:
+            results = Client(socket).call(request, answer_timeout_s=None)
+        except KeyboardInterrupt:
+            say("the command goes on in the guests where it has begun")
+            raise
+    if output is Format.TABLE and len(results) == 1 and not each:
+        _print(results[0])
+    else:
+        show(results, output, lambda: _by_guest(results) if each else _folded(results))
+    failed = [ran for ran in results if ran.code != 0]
+    if len(results) == 1 and failed and failed[0].code is not None:
+        raise typer.Exit(failed[0].code if 0 < failed[0].code < 256 else 255)  # Windows has larger ones
+    if len(results) == 1 and failed:
+        raise OperationFailed(f"failed for {failed[0].vm}: {_error(failed[0])}")
+    if failed:
+        codes = Counter(_ending(ran.code) for ran in results)
+        summed = ", ".join(f"{count} with {ending}" for ending, count in codes.most_common())
+        absent = all(ran.code == NOT_FOUND for ran in results)
+        hint = "no guest has that command; luc cp copies programs to them" if absent else ""
+        raise OperationFailed(f"failed for {len(failed)} of {len(results)} VMs: {summed}", hint=hint)
+
+
+def _by_ssh(
+    client: Client, target: str, tags: tuple[str, ...], line: str, timeout_s: float, parallel: int
+) -> list[GuestRan]:
+    user, _, name = target.rpartition("@")
+    rows = client.call(requests.Ps(tags=tags))
+    if tags and not rows:
+        raise UnknownObject("no VM of the selected VEs runs", hint="luc ps -a lists stopped VMs, too")
+    vms = [
+        row.id for row in rows if tags or row.ve == name or (set(name) & set("*?[") and matches(row.id, name))
+    ]
+
+    def one(vm: str) -> GuestRan:
+        command = [*ssh_command(client, vm, user, "BatchMode=yes"), line]
+        with tempfile.TemporaryFile() as out, tempfile.TemporaryFile() as err:
+            try:
+                ran = subprocess.run(
+                    command, stdin=subprocess.DEVNULL, stdout=out, stderr=err, timeout=timeout_s
+                )
+            except subprocess.TimeoutExpired:
+                return GuestRan(vm, error=f"it has not ended within {timeout_s:g} s")
+            cut = "more was printed than can be shown" if max(out.tell(), err.tell()) > SSH_BYTES_MAX else ""
+            said = [os.pread(file.fileno(), SSH_BYTES_MAX, 0).decode(errors="replace") for file in (out, err)]
+        return GuestRan(vm, ran.returncode, said[0], said[1], cut)
+
+    with ThreadPoolExecutor(min(parallel or SSH_AT_ONCE, SSH_AT_ONCE)) as pool:
+        return list(pool.map(one, vms or [client.call(requests.Login(name)).vm]))
+
+
+def named(vms: list[str]) -> str:
+    more = f" and {len(vms) - NAMED_MAX} more" if len(vms) > NAMED_MAX else ""
+    return ", ".join(vms[:NAMED_MAX]) + more
+
+
+def _print(ran: GuestRan) -> None:
+    for text, stream in ((ran.out, sys.stdout), (ran.err, sys.stderr)):
+        stream.write(plain(text) if stream.isatty() else text)
+        stream.flush()
+    if "\N{REPLACEMENT CHARACTER}" in ran.out:
+        say(f"\n{ran.vm}: bytes that are not UTF-8 were replaced; luc cp copies files unchanged")
+    if ran.error and ran.code is not None:
+        say(f"\n{ran.vm}: {one_line(ran.error)}")
+
+
+def _error(ran: GuestRan) -> str:
+    return ran.error.removeprefix(f"{ran.vm}: ").replace(f"{ran.vm} ", "it ", ran.error.startswith(ran.vm))
+
+
+def _ending(code: int | None) -> str:
+    return "no result" if code is None else f"exit code {code}"
+
+
+def _lines(ran: GuestRan) -> tuple[str, ...]:
+    return tuple(line for text in (ran.out, ran.err, _error(ran)) for line in plain(text).splitlines())
+
+
+def _by_guest(results: Iterable[GuestRan]) -> list[str]:
+    return [
+        f"{ran.vm}: {line}"
+        for ran in results
+        for line in (*_lines(ran), *([f"({_ending(ran.code)})"] if ran.code else ()))
+    ]
+
+
+def _folded(results: Iterable[GuestRan]) -> list[str]:
+    """What several VMs say alike is shown once."""
+    alike: dict[tuple[int | None, tuple[str, ...]], list[str]] = {}
+    for ran in results:
+        alike.setdefault((ran.code, _lines(ran)), []).append(ran.vm)
+    lines = []
+    for (code, said), vms in alike.items():
+        ended = "" if code == 0 else f" (exit code {code})" if code is not None else " (failed)"
+        lines += [f"{named(vms)}{ended}:", *(f"  {line}" for line in said)]
+    return lines

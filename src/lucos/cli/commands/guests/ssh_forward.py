@@ -1,0 +1,129 @@
+"""Commands that reach VMs through the agents: ssh and forward."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import shutil
+import socket as sockets
+import sys
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from typing import Annotated
+
+import typer
+
+from lucos.api import requests
+from lucos.api.client import Client
+from lucos.cli.options import Socket, examples
+from lucos.cli.output.render import say
+from lucos.cli.streams import READ_BYTES, pump, write_all
+from lucos.errors import EnvironmentMissing, InputError, LucError, Refused
+from lucos.plain import one_line
+
+app = typer.Typer()
+
+_WORDS = {"ignore_unknown_options": True, "allow_interspersed_args": False}
+
+
+@app.command(
+    context_settings=_WORDS,
+    epilog=examples("luc ssh web1", "luc ssh anna@shop.web1 uptime", "luc ssh web1 journalctl -f"),
+)
+def ssh(
+    vm: Annotated[str, typer.Argument(help="The VM, or USER@VM.")],
+    command: Annotated[list[str] | None, typer.Argument(help="The command to run in the VM.")] = None,
+    socket: Socket = "",
+) -> None:
+    """Log in to a VM with ssh, even if it has no uplink. The session survives migrations.
+
+    USER defaults to cloud-init.user of the VE file.
+    """
+    user, _, name = vm.rpartition("@")
+    words = ssh_command(Client(socket), name, user)
+    sys.stdout.flush()
+    os.execvp("ssh", [*words, *(command or ())])
+
+
+def ssh_command(client: Client, name: str, user: str, *more: str) -> list[str]:
+    """What logs in to a VM, with `more` options."""
+    if not shutil.which("ssh"):
+        raise EnvironmentMissing("the program ssh is absent", hint="apt-get install openssh-client")
+    login = client.call(requests.Login(name))
+    proxy = shlex.join(
+        [sys.executable, "-m", "lucos.cli", "forward", "--socket", client.path, "-", f"{login.vm}:22"]
+    )
+    options = [f"ProxyCommand={proxy.replace('%', '%%')}", f"HostKeyAlias={login.vm}", *more]
+    if login.host_key:
+        options += [f"KnownHostsCommand=/bin/echo {login.vm} {login.host_key}", "StrictHostKeyChecking=yes"]
+    if user or login.user:
+        options.append(f"User={user or login.user}")
+    arguments = [word for option in options for word in ("-o", option)]
+    return ["ssh", *arguments, "--", login.vm]
+
+
+@app.command(
+    epilog=examples(
+        "luc forward 8080 web1:80", "luc forward 0.0.0.0:5432 shop.db:5432", "luc forward - web1:22"
+    )
+)
+def forward(
+    here: Annotated[
+        str,
+        typer.Argument(
+            help="PORT or ADDRESS:PORT of this machine, or - for one connection by input and output."
+        ),
+    ],
+    there: Annotated[str, typer.Argument(help="VM:PORT")],
+    socket: Socket = "",
+) -> None:
+    """Connect a port of this machine with a port of a VM, until ctrl-C.
+
+    With ProxyCommand luc forward - %h:%p in ~/.ssh/config, programs such as scp and rsync find VMs, too.
+    """
+    vm, port = _place(there, "VM:PORT")
+    client = Client(socket)
+    if here == "-":
+        line, said = client.connect(vm, port)
+        with line:
+            _carry(line, said, lambda: os.read(0, READ_BYTES), partial(write_all, 1))
+        return
+    full = client.call(requests.Login(vm)).vm
+    address, own = _place(here if ":" in here else f"127.0.0.1:{here}", "PORT or ADDRESS:PORT")
+    try:
+        server = sockets.create_server((address, own))
+    except OSError as error:
+        hint = "choose another port" if own else ""
+        raise Refused(f"cannot listen at {address}:{own}: {error.strerror}", hint=hint) from None
+    with server:
+        say(f"{address}:{server.getsockname()[1]} leads to port {port} of {full}; ctrl-C ends it")
+        while True:
+            caller = server.accept()[0]
+            threading.Thread(target=_serve, args=(client, caller, full, port), daemon=True).start()
+
+
+def _place(text: str, what: str) -> tuple[str, int]:
+    name, _, port = text.rpartition(":")
+    if not name or not port.isdecimal() or int(port) > 65535:
+        raise InputError(f"{text!r} is not {what}", hint="luc forward 8080 web1:80")
+    return name, int(port)
+
+
+def _serve(client: Client, caller: sockets.socket, vm: str, port: int) -> None:
+    with caller:
+        try:
+            line, said = client.connect(vm, port)
+        except LucError as error:
+            say(one_line(error.message))
+            return
+        with line:
+            _carry(line, said, lambda: caller.recv(READ_BYTES), caller.sendall)
+
+
+def _carry(
+    line: sockets.socket, said: bytes, read: Callable[[], bytes], write: Callable[[bytes], object]
+) -> None:
+    with suppress(OSError):  # a connection that breaks has ended
+        pump(line, said, iter(read, b""), write, half_close=True)

@@ -1,0 +1,1 @@
+"""Commands on hosts: set them up, drain, examine and repair them."""

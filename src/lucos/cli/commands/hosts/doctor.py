@@ -1,0 +1,90 @@
+"""`luc doctor`: prints faults, and the commands that repair them."""
+
+from __future__ import annotations
+
+import sys
+from collections import Counter
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Annotated
+
+import msgspec
+import typer
+
+from lucos import __version__
+from lucos.agent import admin
+from lucos.api import requests
+from lucos.api.answers import Finding, Status
+from lucos.api.client import Client
+from lucos.cli.options import CONFIG, Format, Output, Socket, examples
+from lucos.cli.output.render import paint, say, show
+from lucos.errors import LucError, OperationFailed
+from lucos.plain import counted, one_line
+
+app = typer.Typer()
+
+PING_S = 10.0
+ANSWER_S = 60.0
+
+_STYLES = {Status.OK: "green", Status.WARNING: "yellow", Status.ERROR: "red"}
+
+
+@app.command(epilog=examples("luc doctor", "luc doctor --all", "luc doctor -o json"))
+def doctor(
+    everyone: Annotated[bool, typer.Option("--all", help="Let every host check itself too.")] = False,
+    config: Annotated[Path, typer.Option(help="The configuration of this host's agent.")] = CONFIG,
+    output: Output = Format.TABLE,
+    socket: Socket = "",
+) -> None:
+    """Check this host and its connections to others, and name the command that repairs each fault.
+
+    It needs neither an agent nor a registry. It exits with 6 if it finds an error.
+    """
+    findings = examine(config, socket, everyone=everyone)
+    show(findings, output, lambda: [*lines(findings), "", summary(findings)])
+    if any(finding.status is Status.ERROR for finding in findings):
+        raise typer.Exit(OperationFailed.exit_code)
+
+
+def check_after_setup(config: Path) -> None:
+    """What `luc init` and `luc join` say in the end: only what is not right, and how much is."""
+    findings = examine(config)
+    for line in lines([finding for finding in findings if finding.status is not Status.OK]):
+        say(line)
+    say(f"luc doctor: {summary(findings)}")
+
+
+def examine(config: Path, socket: str = "", *, everyone: bool = False) -> list[Finding]:
+    """What the agent finds, which knows other hosts; without one, what can be found on this host."""
+    own = admin.agent_socket(config)
+    try:
+        client = Client(socket or own)
+        running = client.call(requests.Ping(), answer_timeout_s=PING_S)
+        found = client.call(requests.Doctor(everyone), answer_timeout_s=ANSWER_S)
+    except LucError:
+        if socket not in ("", own):
+            raise
+        return admin.examine(config)
+    agent = admin.judge_version(str(running["version"]), __version__)
+    return [msgspec.structs.replace(agent, node=str(running["node"]), check="agent"), *found]
+
+
+def lines(findings: Sequence[Finding]) -> list[str]:
+    """One for each finding, and one below it with what mends it."""
+    hosts = max((len(finding.node) for finding in findings), default=0)
+    checks = max((len(finding.check) for finding in findings), default=0)
+    told = []
+    for finding in findings:
+        status = paint(f"{finding.status:<7}", _STYLES[finding.status], sys.stdout)
+        told.append(f"{finding.node:<{hosts}}  {finding.check:<{checks}}  {status}  {one_line(finding.text)}")
+        if finding.fix:
+            fix = f"{paint('to repair:', 'cyan', sys.stdout)} {one_line(finding.fix)}"
+            told.append(f"{'':<{hosts + checks + 11}}  {fix}")
+    return told
+
+
+def summary(findings: Sequence[Finding]) -> str:
+    """`15 checks: 1 error, 2 warnings`."""
+    counts = Counter(finding.status for finding in findings)
+    wrong = [counted(counts[status], status) for status in (Status.ERROR, Status.WARNING) if counts[status]]
+    return f"{counted(len(findings), 'check')}: {', '.join(wrong) or 'all is well'}"

@@ -1,0 +1,136 @@
+"""Commands on hosts and on virtual environments as a whole: node, ve."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import typer
+
+from lucos.api import requests
+from lucos.api.answers import DrainReport
+from lucos.api.client import Client
+from lucos.cli.commands.vms.lifecycle import act
+from lucos.cli.options import (
+    AddedTags,
+    Format,
+    Output,
+    RemovedTags,
+    Socket,
+    Tagged,
+    WaitS,
+    Watch,
+    Yes,
+    confirm,
+    examples,
+    group,
+    tags_of,
+)
+from lucos.cli.output.columns import NODE_COLUMNS, VE_COLUMNS, disks_copied
+from lucos.cli.output.render import say, show, show_rows, warn
+from lucos.errors import OperationFailed
+from lucos.plain import one_line
+
+app = typer.Typer()
+node = group("Hosts: list, empty, take out.", "luc node ls")
+ve = group("Virtual environments.", "luc ve ls")
+app.add_typer(node, name="node")
+app.add_typer(ve, name="ve")
+
+REMOVAL_TIMEOUT_S = 90.0
+
+Node = Annotated[str, typer.Argument(help="The host.")]
+
+
+@node.command("ls", epilog=examples("luc node ls", "luc node ls -o yaml"))
+def node_ls(output: Output = Format.TABLE, socket: Socket = "") -> None:
+    """List hosts: their state, their load, and what is wrong."""
+    rows = Client(socket).call(requests.Nodes(), on_event=warn)
+    show_rows(rows, NODE_COLUMNS, output, empty="no host")
+
+
+@ve.command("ls", epilog=examples("luc ve ls", "luc ve ls --tag prod"))
+def ve_ls(tag: Tagged = None, output: Output = Format.TABLE, socket: Socket = "") -> None:
+    """List virtual environments, their running VMs, and the disk space of their stopped VMs."""
+    rows = Client(socket).call(requests.Ves(tags_of(tag)))
+    show_rows(rows, VE_COLUMNS, output, empty="no VE; luc run FILE starts one")
+
+
+@ve.command("tag", epilog=examples("luc ve tag shop prod team=web", "luc ve tag shop --remove prod"))
+def ve_tag(
+    name: Annotated[str, typer.Argument(help="The VE.")],
+    tags: AddedTags = None,
+    remove: RemovedTags = None,
+    output: Output = Format.TABLE,
+    socket: Socket = "",
+) -> None:
+    """Add or remove tags of a VE. With --tag, commands such as luc ps and luc stop select by them."""
+    outcome = act(requests.TagVe(name, tags_of(tags), tags_of(remove)), f"tagging {name}", False, socket)
+    show(outcome, output, lambda: [f"{outcome.vm} {outcome.note}"])
+
+
+@node.command(epilog=examples("luc node drain h2", "luc node drain h2 --timeout 120 --watch"))
+def drain(
+    name: Node,
+    wait: Annotated[bool, typer.Option(help="Wait until the host is empty, also of disks.")] = True,
+    timeout_s: WaitS = None,
+    watch: Watch = False,
+    output: Output = Format.TABLE,
+    socket: Socket = "",
+) -> None:
+    """Move all VMs off a host, and keep new VMs away."""
+    request = requests.Drain(name, wait, timeout_s)
+    report = act(request, f"draining {name}", watch, socket)
+    show(report, output, lambda: _drain_lines(report, waited=wait))
+    if report.stuck:
+        raise OperationFailed(
+            f"could not leave {report.node}: {', '.join(report.stuck)}",
+            hint="VMs go when others have room and their rules allow it, disks when they can be copied; "
+            f"luc node undrain {report.node} lets it take VMs again",
+        )
+
+
+def _drain_lines(report: DrainReport, *, waited: bool) -> list[str]:
+    lines = [f"{vm} left {report.node}" for vm in report.moved]
+    lines += disks_copied(report.disk_mib, "copied")
+    lines += [f"{vm} stays on {report.node}: {why}" for vm, why in report.stuck.items()]
+    if waited and not report.stuck:
+        lines.append(f"{report.node} is empty; luc node undrain {report.node} lets it take VMs again")
+    return lines or [f"{report.node} is draining"]
+
+
+@node.command(epilog=examples("luc node undrain h2"))
+def undrain(name: Node, socket: Socket = "") -> None:
+    """Let a drained host take VMs again."""
+    Client(socket).call(requests.Undrain(name))
+    print(f"{name} takes VMs again")
+
+
+@node.command(epilog=examples("luc node leave --yes --socket /run/luc/agent.sock"))
+def leave(yes: Yes = False, socket: Socket = "") -> None:
+    """Stop the agent. To take its host out of the LUC, use luc leave."""
+    client = Client(socket)
+    confirm(f"take the host of {client.path} out of the LUC?", yes)
+    client.call(requests.Leave())
+    print("the host left")
+
+
+def say_losses(client: Client, node: str, fate: str) -> bool:
+    """List what only this host has. Returns whether there is anything."""
+    losses = client.call(requests.Losses(node))
+    if losses:
+        say(f"only {node or 'this host'} has this data, which {fate}:")
+    for loss in losses:
+        say(f"  {one_line(loss)}")
+    return bool(losses)
+
+
+@node.command(epilog=examples("luc node remove h3 --yes"))
+def remove(name: Node, yes: Yes = False, socket: Socket = "") -> None:
+    """Remove a host that is gone for good. If it comes back it must join again."""
+    lost = say_losses(Client(socket), name, "goes with it, unless it joins again with its disks")
+    confirm(
+        f"is {name} off for good{', and is that given up' if lost else ''}? all hosts then forget it", yes
+    )
+    # Another host may have to take its part of the registry first.
+    Client(socket).call(requests.Remove(name), answer_timeout_s=REMOVAL_TIMEOUT_S)
+    print(f"{name} is out of the LUC")

@@ -1,0 +1,165 @@
+"""Commands that make a host part of a LUC: init, join, invite, agent."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from lucos.agent import admin
+from lucos.api import requests
+from lucos.api.answers import Invitation
+from lucos.api.client import Client
+from lucos.cli.options import CONFIG, DIRECTORY, Format, Output, Socket, Yes, confirm, examples
+from lucos.cli.output.render import say, show
+from lucos.errors import LucError, Refused
+
+app = typer.Typer()
+
+
+Node = Annotated[str, typer.Option(help="This host's name in the LUC.", show_default="its host name")]
+Listen = Annotated[
+    str, typer.Option(help="The IP address at which other hosts reach this one.", show_default="found out")
+]
+Site = Annotated[str, typer.Option(help="The site of this host.")]
+MigrationAddress = Annotated[
+    str, typer.Option(help="The IP address for incoming migrations.", show_default="that of --listen")
+]
+StorageAddress = Annotated[
+    str, typer.Option(help="The IP address for disks and images.", show_default="that of --listen")
+]
+Lan = Annotated[
+    list[str] | None,
+    typer.Option(help="NAME=INTERFACE: a LAN that VMs can be on, at this bridge, interface or VLAN."),
+]
+
+
+@app.command(epilog=examples("luc agent --config /etc/luc/agent.toml"))
+def agent(
+    config: Annotated[Path, typer.Option(help="The configuration that luc init wrote.")] = CONFIG,
+) -> None:
+    """Run this host's agent until SIGTERM or ctrl-C."""
+    admin.run_agent(config)
+
+
+@app.command(
+    epilog=examples("luc init", "luc init --site paris --listen 192.0.2.1 --migration-address 198.51.100.1")
+)
+def init(
+    node: Node = "",
+    listen: Listen = "",
+    site: Site = "",
+    migration_address: MigrationAddress = "",
+    storage_address: StorageAddress = "",
+    lan: Lan = None,
+    seed: Annotated[
+        list[str] | None,
+        typer.Option(help="ADDRESS:PORT of a member, for a host that has copies of ca.* and keyring."),
+    ] = None,
+    directory: Annotated[
+        Path | None, typer.Option(help="Only write the files, into this folder.", show_default=str(DIRECTORY))
+    ] = None,
+) -> None:
+    """Make this host the first of a new LUC, and print what to type on the others.
+
+    On a host that is a member already it changes nothing and prints that line again. Without systemd, or with
+    --seed or --directory, it only writes keys and configuration.
+    """
+    options = _options(node, listen, site, migration_address, storage_address, lan)
+    if seed or directory or not admin.has_systemd():
+        target = admin.write_files(directory or DIRECTORY, options, seed or (), print)
+        print(f"wrote {target}; start the agent with: luc agent --config {target}")
+        return
+    socket = admin.init(DIRECTORY, options, print)
+    _check()
+    try:
+        print(_line(_invite(socket)))
+    except Refused as error:  # this host joined others, which keep the registry
+        print(f"to add another host: {error.hint}")
+
+
+@app.command(
+    epilog=examples("luc join 192.0.2.1 TOKEN", "luc join h1:7410 TOKEN --site paris --lan office=eth1")
+)
+def join(
+    address: Annotated[str, typer.Argument(help="The host that printed this line, with :PORT if not 7410.")],
+    token: Annotated[str, typer.Argument(help="The token that it printed.")],
+    node: Node = "",
+    listen: Listen = "",
+    site: Site = "",
+    migration_address: MigrationAddress = "",
+    storage_address: StorageAddress = "",
+    lan: Lan = None,
+) -> None:
+    """Make this host a member of a LUC: luc init or luc invite on another host prints the line to type."""
+    options = _options(node, listen, site, migration_address, storage_address, lan)
+    admin.join(DIRECTORY, options, address, token, print)
+    _check()
+
+
+@app.command(epilog=examples("luc invite"))
+def invite(output: Output = Format.TABLE, socket: Socket = "") -> None:
+    """Print the line that makes other hosts members. It is valid for an hour."""
+    if not (socket or os.environ.get("LUC_SOCKET")):
+        admin.share(DIRECTORY, say)
+    invitation = _invite(socket)
+    show(invitation, output, lambda: [_line(invitation)])
+
+
+@app.command(epilog=examples("luc leave", "luc leave --yes --images"))
+def leave(
+    yes: Yes = False,
+    images: Annotated[
+        bool, typer.Option("--images", help="Delete the images that this host keeps, too.")
+    ] = False,
+    force: Annotated[
+        bool,
+        typer.Option("--force", help="Leave even if the LUC does not answer, or needs this host's images."),
+    ] = False,
+) -> None:
+    """Take this host out of its LUC: stop its services, delete its keys.
+
+    Empty it first: luc node drain. It waits until the LUC has all disks of this host.
+    """
+    if force:
+        from lucos.cli.commands.hosts.node import say_losses
+
+        try:
+            say_losses(Client(""), "", "stays on its drive, and is lost to the LUC")
+        except LucError:
+            say("its LUC does not answer: the disks on this host stay on its drive, and are lost to the LUC")
+    confirm("take this host out of its LUC?", yes)
+    admin.leave(DIRECTORY, print, force=force, images=images)
+
+
+def _options(
+    node: str, listen: str, site: str, migration: str, storage: str, lans: list[str] | None
+) -> admin.HostOptions:
+    return admin.HostOptions(
+        node=node,
+        listen=listen,
+        site=site,
+        migration_address=migration,
+        storage_address=storage,
+        lans=tuple(lans or ()),
+    )
+
+
+def _invite(socket: str) -> Invitation:
+    return Client(socket).call(requests.Invite())
+
+
+def _line(invitation: Invitation) -> str:
+    minutes = round(invitation.valid_s / 60)
+    return (
+        f"on each other host, within {minutes} minutes, type:\n"
+        f"  luc join {invitation.address} {invitation.token}"
+    )
+
+
+def _check() -> None:
+    from lucos.cli.commands.hosts.doctor import check_after_setup
+
+    check_after_setup(CONFIG)

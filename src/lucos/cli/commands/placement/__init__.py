@@ -1,0 +1,1 @@
+"""Commands on placement rules, which need no hosts."""

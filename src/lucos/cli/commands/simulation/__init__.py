@@ -1,0 +1,1 @@
+"""Commands on labs, simulations and experiments."""

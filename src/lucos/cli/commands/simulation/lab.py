@@ -1,0 +1,210 @@
+"""Commands on labs (several hosts on this machine), and the demo that uses one."""
+
+from __future__ import annotations
+
+import os
+from enum import StrEnum
+from importlib import import_module
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from lucos.cli.options import Format, Output, examples, group
+from lucos.cli.output.columns import mib, state_style
+from lucos.cli.output.render import Column, rows_for_people, say, show, show_rows
+
+if TYPE_CHECKING:
+    from lucos.lab import LabState
+
+app = typer.Typer()
+lab = group("Labs: several hosts on this one machine, with real guests. Root only.", "luc lab up --nodes 4")
+app.add_typer(lab, name="lab")
+
+Name = Annotated[str, typer.Option("--name", envvar="LUC_LAB", help="The lab.")]
+Host = Annotated[str, typer.Argument(help="A host of the lab: h1, h2, ...")]
+
+
+class Registry(StrEnum):
+    SQLITE = "sqlite"
+    ETCD = "etcd"
+
+
+class Part(StrEnum):
+    AGENT = "agent"
+    LIBVIRTD = "libvirtd"
+    ETCD = "etcd"
+
+
+_HOST_COLUMNS = (
+    Column("HOST", lambda r: r.name, keep=True),
+    Column("SITE", lambda r: r.site),
+    Column("STATUS", lambda r: r.status, lambda r: state_style(r.status)),
+    Column("ADDRESS", lambda r: r.address),
+    Column("AGENT", lambda r: str(r.pids.get("agent", "-")), right=True),
+    Column("GUESTS", lambda r: str(len(r.guests)), right=True),
+    Column("SOCKET", lambda r: r.socket),
+)
+
+
+def _same(name: str) -> str:
+    """What further commands for the same lab need."""
+    return "" if name == "lab" else f" --name {name}"
+
+
+def _show(state: LabState, output: Format) -> None:
+    head = (
+        f"lab {state.name}: {len(state.hosts)} hosts, each {state.cpus:g} cores and {mib(state.memory_mib)}"
+    )
+    if state.sites > 1:
+        head += f", on {state.sites} sites {state.rtt_ms:g} ms apart"
+    if state.registry == "etcd":
+        members = [host.name for host in state.hosts if "etcd" in host.pids]
+        head += f"; etcd runs on {', '.join(members) or 'none'}"
+    show(state, output, lambda: [head, "", *rows_for_people(state.hosts, _HOST_COLUMNS)])
+
+
+@lab.command(epilog=examples("luc lab up --nodes 4 --sites 2 --rtt-ms 10", "luc lab up --scheduler queue"))
+def up(
+    nodes: Annotated[int, typer.Option(help="How many hosts.")] = 4,
+    sites: Annotated[int, typer.Option(help="Over how many sites they are spread.")] = 1,
+    rtt_ms: Annotated[float, typer.Option(help="Round trip between two sites, in milliseconds.")] = 0.0,
+    cpus: Annotated[float, typer.Option(help="Cores that the VMs of one host share.")] = 0.5,
+    memory_mib: Annotated[int, typer.Option(help="Memory that the VMs of one host share.")] = 1024,
+    registry: Annotated[
+        Registry, typer.Option(help="Records in one SQLite file, or in etcd on the first three hosts.")
+    ] = Registry.SQLITE,
+    scheduler: Annotated[str, typer.Option(help="The scheduler, as scheduler.strategy names it.")] = "dvms",
+    name: Name = "lab",
+    output: Output = Format.TABLE,
+) -> None:
+    """Start a lab: hosts with a libvirtd and an agent each."""
+    from lucos.lab import QUICK_QUEUE, lab_together, lab_up
+    from lucos.resources.schedulers.strategies import SchedulerSettings
+
+    state = lab_up(
+        name,
+        nodes=nodes,
+        sites=sites,
+        rtt_ms=rtt_ms,
+        cpus=cpus,
+        memory_mib=memory_mib,
+        registry=registry.value,
+        scheduler=SchedulerSettings(scheduler, queue=QUICK_QUEUE),
+        say=say,
+    )
+    lab_together(state)
+    _show(state, output)
+
+
+@lab.command("ls", epilog=examples("luc lab ls", "luc lab ls mylab -o json"))
+def lab_ls(
+    name: Annotated[str, typer.Argument(help="Show the hosts of this lab.", show_default=False)] = "",
+    output: Output = Format.TABLE,
+) -> None:
+    """List labs, or the hosts of one."""
+    from lucos.lab import lab_list, lab_state
+
+    if name:
+        _show(lab_state(name), output)
+        return
+    columns = (Column("LAB", str, keep=True),)
+    show_rows(lab_list(), columns, output, empty="no lab; luc lab up starts one")
+
+
+@lab.command(epilog=examples("luc lab shell h1"))
+def shell(host: Host, name: Name = "lab") -> None:
+    """Open a shell inside a host."""
+    from lucos.lab import lab_shell_argv
+
+    argv = lab_shell_argv(name, host)
+    os.execvp(argv[0], argv)
+
+
+@lab.command(
+    epilog=examples("luc lab cut h3", "luc lab cut h1 h2 --from-site s2", "luc lab cut h1 --from h2 --oneway")
+)
+def cut(
+    hosts: Annotated[list[str], typer.Argument(help="The hosts to cut off.")],
+    peers: Annotated[
+        list[str] | None, typer.Option("--from", help="Only from this host; may be repeated.")
+    ] = None,
+    from_site: Annotated[str, typer.Option(help="Only from the hosts of this site.")] = "",
+    oneway: Annotated[bool, typer.Option("--oneway", help="Drop only what the hosts send.")] = False,
+    name: Name = "lab",
+) -> None:
+    """Cut hosts off the network, from all others or from some."""
+    from lucos.lab import lab_cut
+
+    lab_cut(name, hosts, peers=peers or (), from_site=from_site, oneway=oneway)
+    print(f"{', '.join(hosts)} cut; luc lab heal{_same(name)} ends it")
+
+
+@lab.command(epilog=examples("luc lab heal"))
+def heal(name: Name = "lab") -> None:
+    """End all cuts."""
+    from lucos.lab import lab_heal
+
+    lab_heal(name)
+    print("all cuts are healed")
+
+
+@lab.command(epilog=examples("luc lab kill h2", "luc lab kill h1 --only etcd"))
+def kill(
+    host: Host,
+    only: Annotated[Part | None, typer.Option(help="Kill this alone.", show_default=False)] = None,
+    name: Name = "lab",
+) -> None:
+    """Kill a host as a power cut would: its agent, libvirtd and guests, or one part of it."""
+    from lucos.lab import kill_agent, kill_etcd, kill_libvirtd, lab_kill
+
+    if only is None:
+        lab_kill(name, host)
+        print(f"{host} is dead; luc lab revive {host}{_same(name)} starts it again, with the VMs left on it")
+    else:
+        {Part.AGENT: kill_agent, Part.LIBVIRTD: kill_libvirtd, Part.ETCD: kill_etcd}[only](name, host)
+        print(f"{only.value} of {host} is dead; luc lab revive {host}{_same(name)} starts it again")
+
+
+@lab.command(epilog=examples("luc lab revive h2"))
+def revive(host: Host, name: Name = "lab") -> None:
+    """Start again what was killed of a host."""
+    from lucos.lab import lab_revive, lab_seen
+
+    lab_revive(name, host)
+    print(f"{host} is back" if lab_seen(name, host) else f"{host} runs, but no other host sees it")
+
+
+@lab.command(epilog=examples("luc lab down"))
+def down(
+    name: Annotated[str, typer.Argument(envvar="LUC_LAB", help="The lab to remove.")] = "lab",
+) -> None:
+    """Remove a lab and everything in it."""
+    from lucos.lab import lab_down
+
+    lab_down(name, say=say)
+
+
+@lab.command(
+    epilog=examples("luc lab campaign --faults 12", "luc lab campaign --seed 7 --report campaign.json")
+)
+def campaign(
+    faults: Annotated[int, typer.Option(help="How many.", min=1)] = 60,
+    seed: Annotated[int, typer.Option(help="Chooses their order.")] = 1,
+    report: Annotated[
+        Path | None, typer.Option(help="Write what happened as JSON.", show_default=False)
+    ] = None,
+) -> None:
+    """Break things in a new lab while VEs run, and check that nothing is lost; half a minute a fault."""
+    import_module("lucos.lab.campaign").run_campaign(seed, faults, report, say)
+
+
+@app.command(epilog=examples("luc demo", "luc demo --simulated --report demo-report.json"))
+def demo(
+    simulated: Annotated[bool, typer.Option("--simulated", help="Without root or QEMU.")] = False,
+    report: Annotated[
+        Path | None, typer.Option(help="Also write the report as JSON.", show_default=False)
+    ] = None,
+) -> None:
+    """Show an overload, a host drained and a host lost, in a lab that is removed afterwards."""
+    import_module("lucos.lab.demo").run_demo(simulated=simulated, report=report)

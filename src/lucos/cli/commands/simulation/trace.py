@@ -1,0 +1,69 @@
+"""Commands that convert recorded loads into traces."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from lucos.cli.options import Format, examples, group
+from lucos.cli.output.render import show
+
+app = typer.Typer()
+trace = group("Recorded VMs and their loads, for the simulator.", "luc trace import azure-2017 downloads")
+app.add_typer(trace, name="trace")
+
+
+@trace.command(
+    "import",
+    epilog=examples(
+        "luc trace import planetlab 20110303.tar.gz -o planetlab.npz",
+        "luc trace import azure-2017 downloads --vms 2400 --duration-s 86400 -o azure.npz",
+        "luc trace import csv load.csv --memory-mib 4096 -o mine.npz",
+        "luc trace import swf KTH-SP2-1996-2.1-cln.swf.gz --cpu 4 -o kth.npz",
+    ),
+)
+def import_(
+    form: Annotated[
+        str,
+        typer.Argument(
+            metavar="FORMAT",
+            help="planetlab, bitbrains, azure-2017, azure-2019, google-2011, google-2019, alibaba-2018, swf; "
+            "csv: a table of your own.",
+        ),
+    ],
+    source: Annotated[Path, typer.Argument(help="A file or folder, as it was downloaded.")],
+    file: Annotated[Path, typer.Option("-o", help="Write the trace here.")] = Path("trace.npz"),
+    begin_s: Annotated[
+        float, typer.Option(min=0, help="Skip this much time at the start of the trace.")
+    ] = 0.0,
+    duration_s: Annotated[float, typer.Option(min=0, help="The length of time to import; 0: all.")] = 0.0,
+    vms: Annotated[int, typer.Option(min=0, help="Sample this many VMs; 0: all.")] = 0,
+    seed: Annotated[int, typer.Option(min=0, help="The seed of the sample.")] = 1,
+    cpu: Annotated[float, typer.Option(min=0.01, help="Virtual CPUs, where the trace does not say.")] = 1.0,
+    memory_mib: Annotated[float, typer.Option(min=1, help="Memory, where the trace does not say.")] = 1024.0,
+    machine_cores: Annotated[
+        float, typer.Option(min=1, help="Cores of the largest machine, where VMs have parts of it.")
+    ] = 64.0,
+    machine_memory_mib: Annotated[
+        float, typer.Option(min=1, help="Memory of the largest machine, where VMs have parts of it.")
+    ] = 262144.0,
+    idle_ends: Annotated[
+        bool, typer.Option("--idle-ends", help="End VMs that want nothing twice in a row, as CloudSim does.")
+    ] = False,
+    output: Annotated[Format, typer.Option("--format", help="The output format.")] = Format.TABLE,
+) -> None:
+    """Convert a downloaded public trace, or your own table, into a trace for the simulator."""
+    from lucos.simulator.traces.formats import import_trace
+    from lucos.simulator.traces.recorder import Wishes
+
+    wishes = Wishes(
+        begin_s, duration_s, vms, seed, cpu, memory_mib, machine_cores, machine_memory_mib, idle_ends
+    )
+    said = import_trace(form, source, file, wishes)
+    lines = [
+        f"{file}: {said['vms']:,} VMs, {said['changes']:,} changes of load in {said['duration_s']:,.0f} s",
+        *(f"left out: {note}" for note in said["left_out"]),
+    ]
+    show(said, output, lambda: lines)

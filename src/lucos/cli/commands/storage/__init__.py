@@ -1,0 +1,1 @@
+"""Commands on disks, CDs and images."""

@@ -1,0 +1,231 @@
+"""Commands on disks: luc disk ..."""
+
+from __future__ import annotations
+
+import re
+from typing import Annotated
+
+import msgspec
+import typer
+
+from lucos.api import requests
+from lucos.api.client import Client
+from lucos.cli.commands.vms.lifecycle import Vm, act, confirm_known
+from lucos.cli.options import (
+    AddedTags,
+    Format,
+    NewTags,
+    Output,
+    RemovedTags,
+    Socket,
+    Tagged,
+    Yes,
+    confirm,
+    examples,
+    group,
+    mib_of,
+    tags_of,
+)
+from lucos.cli.output.columns import ASIDE_COLUMNS, DISK_COLUMNS
+from lucos.cli.output.render import show, show_rows
+from lucos.errors import InputError
+from lucos.model import Outcome
+from lucos.model.lifecycle import VolumeState
+from lucos.model.vm.data_disk import DISK_NAME_RULE, OF_DISK, DiskName
+from lucos.plain import counted
+
+app = typer.Typer()
+disk = group("Disks: those of VMs, data disks, and what is set aside.", "luc disk ls")
+app.add_typer(disk, name="disk")
+
+Name = Annotated[str, typer.Argument(help="The disk.")]
+_ID = re.compile(r"[0-9a-fA-F]{12}")
+_SIZE = "Its size, such as 100g or 2t, rounded up to whole GiB. A plain number means GiB."
+Size = Annotated[str, typer.Argument(help=_SIZE)]
+
+
+@disk.command("ls", epilog=examples("luc disk ls", "luc disk ls --set-aside", "luc disk ls -o json"))
+def disk_ls(
+    set_aside: Annotated[
+        bool, typer.Option("--set-aside", help="List the disks that were removed, or lost against others.")
+    ] = False,
+    tag: Tagged = None,
+    output: Output = Format.TABLE,
+    socket: Socket = "",
+) -> None:
+    """List all disks: which VM has each, where it lies, and how safe it is now."""
+    rows = Client(socket).call(requests.Disks(volumes=not set_aside, set_aside=set_aside, tags=tags_of(tag)))
+    if set_aside:
+        show_rows(rows, ASIDE_COLUMNS, output, empty="no disk is set aside")
+    else:
+        show_rows(rows, DISK_COLUMNS, output, empty="no disk; luc disk create makes a data disk")
+
+
+@disk.command(epilog=examples("luc disk recover 3f9c01d27ab4", "luc disk recover 3f9c01d27ab4 --as orders"))
+def recover(
+    volume: Annotated[str, typer.Argument(metavar="ID", help="As luc disk ls --set-aside shows it.")],
+    name: Annotated[
+        str, typer.Option("--as", metavar="NAME", help="Make a new data disk of it.", show_default=False)
+    ] = "",
+    yes: Yes = False,
+    output: Output = Format.TABLE,
+    socket: Socket = "",
+) -> None:
+    """Bring back a disk that is set aside: as the disk that it was, or as a new data disk.
+
+    The disk that it replaces is set aside in turn. A VM that runs with that is shut down, and started again.
+    """
+    if not _ID.fullmatch(volume):
+        raise InputError(f"{volume!r} is not the id of a disk", hint="luc disk ls --set-aside shows the ids")
+    if name:
+        _check_name(name)
+    if vm := "" if name else _user_of(volume.lower(), Client(socket)):
+        confirm(f"shut {vm} down, and start it with {volume} in place of its present disk?", yes)
+    outcome = act(requests.Recover(volume, name or None, bool(vm)), f"recovering {volume}", False, socket)
+    show(outcome, output, lambda: [f"recovered {outcome.vm}: {outcome.note}"])
+
+
+@disk.command(epilog=examples("luc disk purge --yes"))
+def purge(yes: Yes = False, output: Output = Format.TABLE, socket: Socket = "") -> None:
+    """Delete all disks that are set aside, for good. After that luc undo takes nothing back."""
+    if not yes:
+        rows = Client(socket).call(requests.Disks(set_aside=True))
+        show_rows(rows, ASIDE_COLUMNS, Format.TABLE, empty="no disk is set aside")
+        confirm(f"delete {counted(len(rows), 'disk')} for good?", not rows)
+    outcomes = act(requests.Discard(""), "deleting", False, socket)
+    show(outcomes, output, lambda: [f"deleted {counted(len(outcomes), 'disk')}"])
+
+
+@disk.command(epilog=examples("luc disk create data --size 100", "luc disk create seed --image debian"))
+def create(
+    name: Name,
+    size: Annotated[str, typer.Option(help=_SIZE, show_default=False)] = "0",
+    image: Annotated[str, typer.Option(help="Create the disk from this image.", show_default=False)] = "",
+    tag: NewTags = None,
+    output: Output = Format.TABLE,
+    socket: Socket = "",
+) -> None:
+    """Create a data disk. It takes space only for the data written to it."""
+    _check_name(name)
+    size_gib = _gib(size, "--size", least=0)
+    if not size_gib and not image:
+        raise InputError("how large?", hint=f"luc disk create {name} --size 100")
+    request = requests.CreateDisk(name, size_gib, image, tags_of(tag))
+    _do(request, f"creating {name}", f"made {name}", output, socket)
+
+
+@disk.command("tag", epilog=examples("luc disk tag data prod", "luc disk tag data --remove prod"))
+def disk_tag(
+    name: Name,
+    tags: AddedTags = None,
+    remove: RemovedTags = None,
+    output: Output = Format.TABLE,
+    socket: Socket = "",
+) -> None:
+    """Add or remove tags of a data disk. luc disk ls --tag selects by them."""
+    _check_name(name)
+    outcome = act(requests.TagDisk(name, tags_of(tags), tags_of(remove)), f"tagging {name}", False, socket)
+    show(outcome, output, lambda: [f"{name} {outcome.note}"])
+
+
+@disk.command(epilog=examples("luc disk resize data 200"))
+def resize(name: Name, size: Size, output: Output = Format.TABLE, socket: Socket = "") -> None:
+    """Enlarge a data disk, also while a VM runs with it."""
+    size_gib = _gib(size, "SIZE", least=1)
+    _do(requests.ResizeDisk(name, size_gib), f"resizing {name}", f"{name} has {size_gib} GiB", output, socket)
+
+
+@disk.command(epilog=examples("luc disk attach data shop.db"))
+def attach(
+    name: Name,
+    vm: Vm,
+    from_store: Annotated[
+        bool,
+        typer.Option("--from-store", help="Use the disk in the store; a lost host's newer one is set aside."),
+    ] = False,
+    output: Output = Format.TABLE,
+    socket: Socket = "",
+) -> None:
+    """Attach a data disk to a running or stopped VM.
+
+    Its guest finds it at /dev/disk/by-id/virtio-NAME.
+    """
+    _do(requests.AttachDisk(name, vm, from_store), f"attaching {name}", f"attached {name}", output, socket)
+
+
+@disk.command(epilog=examples("luc disk detach data"))
+def detach(name: Name, output: Output = Format.TABLE, socket: Socket = "") -> None:
+    """Detach a data disk from its VM. Unmount it in the guest first."""
+    _do(requests.DetachDisk(name), f"detaching {name}", f"detached {name}", output, socket)
+
+
+@disk.command(epilog=examples("luc disk snapshot data", 'luc disk snapshot data --note "before the upgrade"'))
+def snapshot(
+    name: Name,
+    note: Annotated[str, typer.Option(help="A few words, for luc image log.")] = "",
+    output: Output = Format.TABLE,
+    socket: Socket = "",
+) -> None:
+    """Take a snapshot of a data disk, for luc disk revert. luc image log NAME+disk lists snapshots."""
+    _do(requests.SnapshotDisk(name, note), f"saving {name}", "saved", output, socket)
+
+
+@disk.command(epilog=examples("luc disk revert data@3"))
+def revert(
+    saved: Annotated[
+        str, typer.Argument(metavar="NAME@NUMBER", help="The snapshot, as luc disk snapshot printed it.")
+    ],
+    yes: Yes = False,
+    output: Output = Format.TABLE,
+    socket: Socket = "",
+) -> None:
+    """Revert a detached data disk to a snapshot."""
+    name, _, number = saved.partition("@")
+    if not number.isdecimal():
+        raise InputError(f"{saved} names no snapshot", hint=f"luc disk revert {name or 'data'}@3")
+    question = f"take the disk {name} back to snapshot {number}? what was written since stays a snapshot"
+    confirm_known(name + OF_DISK, socket, question, yes)
+    request = requests.RevertDisk(name, int(number))
+    _do(request, f"reverting {name}", f"{name} is as it was in {saved}", output, socket)
+
+
+@disk.command(epilog=examples("luc disk rm data --yes"))
+def rm(name: Name, yes: Yes = False, output: Output = Format.TABLE, socket: Socket = "") -> None:
+    """Delete a detached data disk with its snapshots. It stays set aside for a day.
+
+    With the id of a disk that is set aside, delete that for good.
+    """
+    if _ID.fullmatch(name) and all(row.name != name for row in Client(socket).call(requests.Disks())):
+        confirm(f"delete the disk {name} for good?", yes)
+        (outcome,) = act(requests.Discard(name), f"deleting {name}", False, socket)
+        show(outcome, output, lambda: [f"deleted {outcome.vm}, once {outcome.note}"])
+        return
+    confirm_known(name + OF_DISK, socket, f"delete the disk {name} with all that was written to it?", yes)
+    _do(requests.DeleteDisk(name), f"deleting {name}", f"deleted {name}", output, socket)
+
+
+def _user_of(aside: str, client: Client) -> str:
+    """The VM that runs with the disk that the volume `aside` would replace; "" if none."""
+    was = {(row.kind, row.name) for row in client.call(requests.Disks(set_aside=True)) if row.id == aside}
+    rows = (row for row in client.call(requests.Disks(volumes=True)) if (row.kind, row.name) in was)
+    return next((row.vm for row in rows if row.state == VolumeState.OPEN), "")
+
+
+def _check_name(name: str) -> None:
+    try:
+        msgspec.convert(name, DiskName)
+    except msgspec.ValidationError:
+        raise InputError(f"a disk cannot be called {name!r}", hint=f"use {DISK_NAME_RULE}") from None
+
+
+def _gib(size: str, option: str, least: int) -> int:
+    size_gib = -(-mib_of(f"{size}g" if size.isdecimal() else size, option) // 1024)
+    if not least <= size_gib <= 16384:
+        raise InputError(f"{option}: a disk has 1 to 16384 GiB, not {size_gib}")
+    return size_gib
+
+
+def _do(request: requests.Request[Outcome], doing: str, done: str, output: Format, socket: str) -> None:
+    outcome = act(request, doing, False, socket)
+    said = " ".join(filter(None, (done, outcome.image)))
+    show(outcome, output, lambda: [f"{said}: {outcome.note}" if outcome.note else said])

@@ -1,0 +1,127 @@
+"""Commands on the disk that an image has on this machine: serve, commit, prefetch.
+
+They are no operations of the API: the disk is a folder here, and this process serves it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from lucos.cli.image_client import ImageClient
+from lucos.cli.options import examples
+from lucos.cli.output.columns import size
+from lucos.cli.output.render import byte_bar, say, working
+from lucos.errors import InputError
+
+if TYPE_CHECKING:
+    from lucos.images.library import Library
+    from lucos.images.mirrors import Mirror
+
+Reference = Annotated[str, typer.Argument(help="NAME, NAME@VERSION or NAME@TAG.")]
+
+
+@contextmanager
+def library(reference: str) -> Iterator[Library]:
+    with ImageClient() as images:
+        yield images.library(reference)
+
+
+def add_to(image: typer.Typer) -> None:
+    image.command(
+        epilog=examples(
+            "luc image serve web --nbd unix:/run/web.sock",
+            "luc image serve web --nbd tcp:127.0.0.1:10809 --read-only",
+            "luc image serve web --fuse /mnt/images",
+        )
+    )(serve)
+    image.command(epilog=examples("luc image commit web", 'luc image commit web --note "with nginx"'))(commit)
+    image.command(epilog=examples("luc image prefetch web"))(prefetch)
+
+
+def serve(
+    reference: Reference,
+    nbd: Annotated[str, typer.Option(help="Where to listen: unix:PATH or tcp:HOST:PORT.")] = "",
+    fuse: Annotated[Path | None, typer.Option(help="Serve it as a file in this folder.")] = None,
+    read_only: Annotated[bool, typer.Option("--read-only", help="Refuse writes.")] = False,
+) -> None:
+    """Serve an image as a disk to VMs and tools that speak NBD, or as a file, until ctrl-C.
+
+    What is written stays here: serving the image again goes on from there, and
+    luc image commit publishes it as the next version, also meanwhile.
+    NAME@VERSION and NAME@TAG cannot be written.
+    """
+    if bool(nbd) == bool(fuse):
+        raise InputError("an image is served in one way at a time", hint="give either --nbd or --fuse")
+    with library(reference) as images, images.disk(reference, read_only=read_only) as (name, mirror):
+        if fuse:
+            _serve_file(images, name, mirror, fuse)
+        else:
+            _serve_nbd(images, name, mirror, nbd)
+        if "@" not in name and mirror.modified_bytes:
+            say(f"{size(mirror.modified_bytes)} modified; luc image commit {name} publishes it")
+
+
+def _serve_nbd(images: Library, name: str, mirror: Mirror, address: str) -> None:
+    from lucos.actors.process import asked_to_end
+    from lucos.images.service.nbd.server import Export, NbdServer
+
+    ended = asked_to_end()
+    with (
+        closing(NbdServer([Export("", mirror, read_only="@" in name)], address)) as server,
+        images.answering(name, mirror, server.uri),
+    ):
+        _say_served(name, server.uri)
+        ended.wait()
+
+
+def _serve_file(images: Library, name: str, mirror: Mirror, folder: Path) -> None:
+    """The image's other versions are there too, to read."""
+    from lucos.images.fuse.filesystem import DISK, mount
+
+    image = images.catalogue.get(name.partition("@")[0])
+    place = f"{image.name}/{name.partition('@')[2] or DISK}"
+    with images.answering(name, mirror, str(folder / place)):
+        mount(
+            folder,
+            images.blobs,
+            {image.name: image.blob},
+            images.mounts_dir / name,
+            disks={place: mirror},
+            mounted=lambda: _say_served(name, str(folder / place)),
+        )
+
+
+def _say_served(name: str, where: str) -> None:
+    print(where, flush=True)
+    say(f"serving {name} to read{'' if '@' in name else ' and write'}; ctrl-C ends it")
+
+
+def commit(
+    name: Annotated[str, typer.Argument(help="The image.")],
+    note: Annotated[str, typer.Option(help="A few words on what is new, for luc image log.")] = "",
+) -> None:
+    """Publish what was modified on an image's disk as its next version.
+
+    It may be served meanwhile, and its guest may run.
+    The version is what the disk would be after a loss of power at that moment.
+    """
+    with library(name) as images, working(f"committing {name}"):
+        before = images.catalogue.resolve(name).version
+        version = images.commit(name, note)
+        if version.number == before.number:
+            print(f"nothing was modified since {name}@{version.number}")
+            return
+        changed = sum(size_bytes for _, size_bytes in images.diff(f"{name}@{before.number}", name))
+        print(f"committed {name}@{version.number}: {size(changed)} changed")
+
+
+def prefetch(reference: Reference) -> None:
+    """Fetch all of an image now, so that its guest waits for nothing."""
+    with library(reference) as images, byte_bar(reference) as progress:
+        images.prefetch(reference, progress)
+    print(f"all of {reference} is on this machine")

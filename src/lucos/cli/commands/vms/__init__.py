@@ -1,0 +1,1 @@
+"""Commands that show and change VMs, VEs and batch jobs."""

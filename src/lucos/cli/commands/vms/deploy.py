@@ -1,0 +1,89 @@
+"""`luc deploy`: many VMs from one file, on real or simulated hosts."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from lucos.api import requests
+from lucos.api.client import Client
+from lucos.cli.commands.guests.exec import named
+from lucos.cli.options import ForAll, Format, Output, Socket, Watch, examples
+from lucos.cli.output.render import say, show, working
+from lucos.cli.ve_files import packed
+from lucos.environments.vefile.options import reading_of
+from lucos.errors import InputError, OperationFailed
+from lucos.model import Outcome
+from lucos.plain import counted, one_line
+
+app = typer.Typer()
+
+
+@app.command(
+    epilog=examples(
+        "luc deploy storm.luc --watch", "luc deploy storm.luc --simulated --count 10000 --hosts 500"
+    )
+)
+def deploy(
+    file: Annotated[Path, typer.Argument(help="The VE file (.luc).")],
+    watch: Watch = False,
+    count: Annotated[int | None, typer.Option(min=1, help="Instead of each count in the file.")] = None,
+    simulated: Annotated[bool, typer.Option("--simulated", help="On simulated hosts.")] = False,
+    hosts: Annotated[
+        int | None, typer.Option(min=1, max=2000, help="Simulated hosts.", show_default="1 for 20 VMs")
+    ] = None,
+    cores: Annotated[
+        float | None, typer.Option(min=0.1, max=1024, help="Of a simulated host.", show_default="8")
+    ] = None,
+    memory_mib: Annotated[
+        int | None, typer.Option(min=1, max=2**24, help="Of a simulated host.", show_default="32768")
+    ] = None,
+    for_all: ForAll = False,
+    output: Output = Format.TABLE,
+    socket: Socket = "",
+) -> None:
+    """Start many VMs, a few at a time on each host, and wait until their guests answer.
+
+    A VM that fails is tried on other hosts, and the rest goes on.
+    """
+    if not simulated and (hosts or cores or memory_mib):
+        raise InputError("--hosts, --cores and --memory-mib describe simulated hosts", hint="add --simulated")
+    name, described, told, _ = packed(file, for_all=for_all)
+    for path in told:
+        say(f"{name}: its VMs get what is in {one_line(path)}")
+    with working("deploying", watch=watch) as tell:
+        if simulated:
+            from lucos.environments.vefile.reader import parse_fleet
+            from lucos.simulator.fleets import deploy_simulated, simulated_hosts, unplugged
+
+            reading = reading_of(described, [])
+            fleet = parse_fleet(described.text, file=described.name, reading=reading, count=count or 0)
+            for note in reading.notes:
+                say(one_line(note))
+            luc = simulated_hosts(hosts or -(-len(fleet.ve.vms) // 20), cores or 8, memory_mib or 32768)
+            outcomes = deploy_simulated(luc, unplugged(fleet), tell)
+        else:
+            request = requests.Deploy(file=described, count=count or 0)
+            try:
+                outcomes = Client(socket).call(request, on_event=tell, answer_timeout_s=None)
+            except KeyboardInterrupt:
+                say(f"no more VMs start; if some are up, they stay until luc rm {name}")
+                raise
+    show(outcomes, output, lambda: _summary(name, outcomes, "simulated host" if simulated else "host"))
+    if failed := sum(not outcome.ok for outcome in outcomes):
+        hint = f"luc start {name} tries them again"
+        raise OperationFailed(f"{failed:,} of {len(outcomes):,} VMs did not start", hint=hint)
+
+
+def _summary(name: str, outcomes: list[Outcome], host: str) -> list[str]:
+    up = [outcome for outcome in outcomes if outcome.ok]
+    alike: dict[str, list[str]] = {}
+    for outcome in outcomes:
+        alike.setdefault(outcome.error or outcome.note, []).append(outcome.vm)
+    hosts, took_s = counted(len({each.node for each in up}), host), max(each.duration_s for each in up)
+    return [
+        *(f"{named(vms)}: {one_line(why)}" for why, vms in alike.items() if why),
+        f"{name}: {counted(len(up), 'VM')} up on {hosts} after {took_s:.1f} s",
+    ]

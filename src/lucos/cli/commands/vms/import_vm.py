@@ -1,0 +1,173 @@
+"""`luc import`: a whole VM of another program becomes images and a VE file."""
+
+from __future__ import annotations
+
+import re
+import shlex
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from lucos.api import requests
+from lucos.api.client import Client
+from lucos.cli.image_client import ImageClient
+from lucos.cli.options import Yes, confirm, examples
+from lucos.cli.output.columns import size
+from lucos.cli.output.render import byte_bar
+from lucos.cli.restart_option import RestartCommand, Restarts
+from lucos.errors import AlreadyExists, InputError, LucError
+from lucos.model.names import VE_NAME_RULE
+from lucos.plain import one_line
+
+if TYPE_CHECKING:
+    from lucos.images.formats import DiskFile
+    from lucos.images.formats.qemu import Progress
+    from lucos.images.machines.machine import Machine
+    from lucos.model import VmSpec
+
+app = typer.Typer()
+
+
+@app.command(
+    "import",
+    cls=RestartCommand,
+    epilog=examples(
+        "luc import appliance.ova",
+        "luc import mail/mail.vmx --lan office --restart",
+        "luc import web.xml --dry-run",
+        "luc import 100.conf --lan vmbr0=office --disk vm-100-disk-0=/dev/fast/vm-100-disk-0",
+    ),
+)
+def import_(
+    file: Annotated[
+        Path, typer.Argument(help="An OVA, OVF, .vmx, libvirt XML or Proxmox VE .conf file, or its folder.")
+    ],
+    name: Annotated[str, typer.Option(help="The name of the VE and its images. Default: the VM's.")] = "",
+    lan: Annotated[
+        list[str] | None,
+        typer.Option(help="LAN puts all cards on a LAN of the hosts, NETWORK=LAN those of one network."),
+    ] = None,
+    disk: Annotated[list[str] | None, typer.Option(help="NAME=FILE: where a disk is now.")] = None,
+    restart: Restarts = None,
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Only print the VE file.")] = False,
+    yes: Yes = False,
+) -> None:
+    """Make images and a VE file of a VM from VMware, VirtualBox, libvirt or Proxmox VE.
+
+    Shut the VM down first. luc writes NAME.luc in this folder, and lists all that differs from the old VM.
+    """
+    from lucos.environments.vefile.reader import parse_ve
+    from lucos.images.machines.converter import convert
+    from lucos.images.machines.reader import description_at, read_machine
+
+    file = description_at(file)
+    machine = read_machine(file)
+    name = _name(machine.name or file.stem, name)
+    lans = dict(pair.rpartition("=")[::2] for pair in lan or ())
+    text, notes = convert(machine, name, file.name, lans, restart or "")
+    try:
+        (vm,) = parse_ve(text).vms
+    except InputError as error:
+        why = re.sub(r"^\d+:\d+: ", "", error.message)
+        raise InputError(f"LUC OS cannot run this VM: {why}", file=str(file), hint=error.hint) from None
+    if dry_run:
+        print(text, end="")
+        return
+    files, target = _files(machine, file, disk or [], yes), Path(f"{name}.luc")
+    request = requests.ImportImage(name, note=one_line(f"from {file.name}"))
+    with ImageClient() as images:
+        _check_free(images, vm, target)
+        with byte_bar(file.name) as progress, _new_file(target, text):
+            disks = _opened(file, files, progress)
+            added = images.import_disks(request, disks, progress)
+    sources = (each.source for each in machine.disks if each.source)
+    for image, read, source in zip(added, disks, sources, strict=False):
+        print(one_line(f"imported {image.name}: {size(read.size_bytes)}, from {source}"))
+        notes += [one_line(f"left out: snapshot {each} of {source}") for each in read.snapshots]
+    unused = "; its last lines name the settings that were not used" if machine.unused else ""
+    print(*notes, f"wrote {target}{unused}", f"luc run {target} starts the VM", sep="\n")
+
+
+def _name(own: str, asked: str) -> str:
+    from lucos.environments.workflows.adopt import ve_name
+
+    try:
+        return ve_name(own, asked)
+    except InputError as error:
+        raise InputError(error.message, hint=f"--name gives it one: {VE_NAME_RULE}") from None
+
+
+def _check_free(images: ImageClient, vm: VmSpec, target: Path) -> None:
+    """Name all that is in the way. With a VE or data disk of the same name the VM would get old data."""
+    taken = {}
+    with suppress(LucError):  # importing needs no agent
+        ves = Client("").call(requests.Ves())
+        taken = {f"the VE {ve.name}": f"luc rm {ve.name}" for ve in ves if ve.name.lower() == vm.ve.lower()}
+    wanted = {disk.kept: (f"the data disk {disk.name}", f"luc disk rm {disk.name}") for disk in vm.disks}
+    for image in filter(None, (vm.image, *(disk.image for disk in vm.disks))):
+        wanted[image] = f"the image {image}", f"luc image rm {image}"
+    there = {row.name for row in images.call(requests.Images(everything=True, names=tuple(wanted))).images}
+    taken.update(pair for image, pair in wanted.items() if image in there)
+    if target.exists():
+        taken[f"the file {target}"] = f"rm {target}"
+    if taken:
+        hint = "\n  ".join(("choose another --name, or delete the old data for good:", *taken.values()))
+        raise AlreadyExists(f"the name {vm.ve} is in use by {', '.join(taken)}", hint=hint)
+
+
+def _files(machine: Machine, file: Path, pairs: Sequence[str], yes: bool) -> dict[Path, str]:
+    """The files with the VM's disks, each with its format if the description says raw."""
+    from lucos.images.machines.reader import find_disks, is_archive
+
+    if is_archive(file):
+        if pairs:
+            raise InputError("--disk: an OVA has its disks in it", hint="unpack it, and import its .ovf")
+        return {file: ""}
+    given = {}
+    for pair in pairs:
+        source, _, path = pair.partition("=")
+        if not path:
+            raise InputError(f"--disk: {pair!r} is not NAME=FILE")
+        given[source] = Path(path).expanduser()
+    found = find_disks(machine, file, given)
+    named = [path for path in found if path not in given.values()]
+    # A description from elsewhere could name any file or device of this host.
+    if outside := [str(p.resolve()) for p in named if not p.resolve().is_relative_to(file.parent.resolve())]:
+        confirm(one_line(f"read {shlex.join(outside)}, outside the folder of {file.name}?"), yes)
+    return {path: "raw" if path in named and disk.format == "raw" else "" for path, disk in found.items()}
+
+
+def _opened(file: Path, files: dict[Path, str], progress: Progress) -> list[DiskFile]:
+    from lucos.images.formats import open_disks
+    from lucos.images.formats.ova import verify_beside
+    from lucos.images.formats.probe import NeedsConverting
+
+    if file.suffix.lower() == ".ovf":
+        verify_beside(file, progress)
+    try:
+        return [disk for path, format in files.items() for disk in open_disks(path, format, progress)]
+    except NeedsConverting as error:
+        if file not in files:
+            error.hint += "; then name that with --disk NAME=FILE"
+        raise
+
+
+@contextmanager
+def _new_file(path: Path, text: str) -> Iterator[None]:
+    """The file appears when the block has ended well. It is written first, so a full disk fails early."""
+    partial = path.with_name(f".{path.name}.partial")
+    try:
+        try:
+            partial.unlink(missing_ok=True)
+            with partial.open("x", encoding="utf-8") as file:
+                file.write(text)
+        except OSError as error:
+            raise InputError(f"cannot write: {error.strerror}", file=str(path.absolute())) from None
+        yield
+        partial.rename(path)
+    finally:
+        with suppress(OSError):
+            partial.unlink()

@@ -1,0 +1,86 @@
+"""`luc launch`: one VM in one line, which stands for a VE file."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from lucos.api import requests
+from lucos.cli.commands.vms.lifecycle import begin
+from lucos.cli.options import Format, NewTags, Output, Socket, WaitS, Watch, examples, mib_of, tags_of
+from lucos.cli.output.render import say
+from lucos.cli.restart_option import RestartCommand, Restarts
+from lucos.cli.ve_files import read_as_typed
+from lucos.errors import AlreadyExists, InputError
+
+app = typer.Typer()
+
+_KEYS = ("id_ed25519.pub", "id_ecdsa.pub", "id_rsa.pub", "authorized_keys")
+
+
+@app.command(
+    cls=RestartCommand,
+    epilog=examples(
+        "luc launch debian web --cpu 2 --memory 2g --disk 20g --publish 443:8443",
+        "luc launch debian files --lan office --restart",
+        "luc launch mini try --tag test",
+    ),
+)
+def launch(
+    image: Annotated[str, typer.Argument(help="The image: luc image ls lists them.")],
+    name: Annotated[str, typer.Argument(help="The VM's name.")],
+    cpu: Annotated[int, typer.Option(min=1, help="Virtual CPUs.")] = 1,
+    memory: Annotated[str, typer.Option(help="Such as 512m or 2g. Default: as suits the image.")] = "",
+    disk: Annotated[str, typer.Option(help="Such as 20g. Default: the size of the image.")] = "",
+    publish: Annotated[
+        list[str] | None,
+        typer.Option(help="PORT or PORT:PORT: forward a port of all hosts to the VM. May be repeated."),
+    ] = None,
+    lan: Annotated[str, typer.Option(help="Put it on this LAN of the hosts.")] = "",
+    restart: Restarts = None,
+    tag: NewTags = None,
+    watch: Watch = False,
+    timeout_s: WaitS = None,
+    output: Output = Format.TABLE,
+    socket: Socket = "",
+) -> None:
+    """Start one VM. Your ssh keys open it, if its image has cloud-init.
+
+    luc info NAME --file prints the VE file that this stands for; luc apply changes the VM.
+    """
+    keys = _own_keys()
+    request = requests.Launch(
+        image,
+        name,
+        cpu,
+        memory_mib=mib_of(memory, "--memory") if memory else None,
+        disk_gib=-(-mib_of(disk, "--disk") // 1024) if disk else 0,
+        publish=tuple(publish or ()),
+        lan=lan,
+        restart=restart,
+        ssh_keys=tuple(keys),
+        tags=tags_of(tag),
+        timeout_s=timeout_s,
+    )
+    try:
+        begin(request, name, watch, output, socket)
+    except AlreadyExists as error:
+        hint = f"choose another name; luc info {name} shows that one"
+        raise AlreadyExists(error.message, hint=hint) from None
+    if not keys:
+        say(f"you have no ssh key here: ssh-keygen makes one; luc console {name} needs none")
+
+
+def _own_keys() -> list[str]:
+    """The public keys of who types, and those that open the same account here."""
+    found: dict[str, None] = {}
+    for name in _KEYS:
+        try:
+            text = read_as_typed(Path("~/.ssh", name))
+        except InputError:
+            continue
+        lines = (line.strip() for line in text.split("\n"))
+        found.update(dict.fromkeys(line for line in lines if line and not line.startswith("#")))
+    return list(found)

@@ -1,0 +1,166 @@
+"""Commands that preview and make changes to a VE: plan, apply."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+from typing import Annotated
+
+import msgspec
+import typer
+
+from lucos.api import requests
+from lucos.api.answers import Proposal
+from lucos.api.client import Client
+from lucos.cli.commands.vms.lifecycle import act, report
+from lucos.cli.options import ForAll, Format, Output, Socket, WaitS, Watch, Yes, confirm, examples
+from lucos.cli.output.columns import disks_copied, seconds
+from lucos.cli.output.render import Column, colours_on, rows_for_people, say, show, width_of, working
+from lucos.cli.ve_files import Packed, client_for, packed
+from lucos.errors import OperationFailed, Refused
+from lucos.placement.display import gantt
+from lucos.placement.verification.timeline import kind_of
+from lucos.plain import counted, one_line
+
+app = typer.Typer()
+
+# The agent gives up before that, and says why.
+PLANNING_TIMEOUT_S = 150.0
+PLANS_MAX = 3
+
+Svg = Annotated[Path | None, typer.Option("--svg", help="Draw the plan over time into this file.")]
+
+
+@app.command(epilog=examples("luc plan web.luc", "luc plan web.luc --svg plan.svg", "luc plan"))
+def plan(
+    file: Annotated[
+        Path | None, typer.Argument(help="The VE file (.luc). Without it: a plan that ends all violations.")
+    ] = None,
+    svg: Svg = None,
+    for_all: ForAll = False,
+    output: Output = Format.TABLE,
+    socket: Socket = "",
+) -> None:
+    """Show what luc apply would do: where VMs boot, what must move and why, and when."""
+    described = packed(file, for_all=for_all) if file else None
+    proposal = _proposed(client_for(described.file if described else None, socket), described)
+    _show(proposal, output, svg)
+    if output is Format.TABLE and proposal.changes and proposal.revision:
+        say(f"luc apply --revision {proposal.revision} refuses if {proposal.ve} changes until then")
+
+
+@app.command(epilog=examples("luc apply web.luc", "luc apply web.luc --yes --watch"))
+def apply(
+    file: Annotated[Path, typer.Argument(help="The VE file (.luc).")],
+    yes: Yes = False,
+    revision: Annotated[
+        str, typer.Option(help="Refuse unless the VE is as luc plan saw it.", show_default=False)
+    ] = "",
+    watch: Watch = False,
+    timeout_s: WaitS = None,
+    svg: Svg = None,
+    for_all: ForAll = False,
+    output: Output = Format.TABLE,
+    socket: Socket = "",
+) -> None:
+    """Update a virtual environment to match its file: show the plan, ask, then carry it out."""
+    described = packed(file, for_all=for_all)
+    client, name = client_for(described.file, socket), described.name
+    for attempt in range(PLANS_MAX):
+        proposal = _proposed(client, described)
+        if revision not in ("", proposal.revision):
+            why = f"it has the revision {proposal.revision}, not {revision}"
+            hint = "luc events shows who changed it, and luc plan what would be done now"
+            raise Refused(f"{name} has changed since the plan was made: {why}", hint=hint)
+        if output is Format.TABLE:
+            _show(proposal, output, svg)
+        if not proposal.changes:
+            break
+        confirm(f"do this to {name}?", yes)
+        try:
+            request = requests.Apply(None, proposal.plan, timeout_s, described.file, proposal.revision)
+            outcomes = act(request, f"changing {name}", watch, client.path)
+        except Refused as refusal:
+            if attempt + 1 == PLANS_MAX:
+                raise
+            say(f"{refusal.message}; planning again")
+            continue
+        if outcomes or output is not Format.TABLE:
+            report(outcomes, output)
+        else:
+            print(f"{name} is now as its file says")
+        return
+    if output is not Format.TABLE:
+        show([], output, list)
+
+
+def _proposed(client: Client, described: Packed | None) -> Proposal:
+    file, files = (described.file, described.told) if described else (None, ())
+    with working("planning") as tell:
+        proposal = client.call(requests.Plan(file=file), on_event=tell, answer_timeout_s=PLANNING_TIMEOUT_S)
+    return msgspec.structs.replace(proposal, files=files)
+
+
+def _show(proposal: Proposal, output: Format, svg: Path | None) -> None:
+    show(proposal, output, lambda: _lines(proposal))
+    if svg is not None:
+        try:
+            svg.write_text(gantt.svg_of(proposal.plan, title=proposal.ve))
+        except OSError as error:
+            raise OperationFailed(f"cannot write {svg}: {error.strerror}") from None
+
+
+_STEP_COLUMNS = (
+    Column("START", lambda s: seconds(s.start_s) if s.start_s else "0 s", right=True),
+    Column("ACTION", lambda s: kind_of(s.action), keep=True),
+    Column("VM", lambda s: s.action.vm, keep=True),
+    Column("WHERE", gantt.where),
+    Column("TAKES", lambda s: seconds(s.end_s - s.start_s), right=True),
+    Column("WHY", lambda s: s.reason),
+)
+
+
+def _lines(proposal: Proposal) -> list[str]:
+    lines = []
+    if proposal.ve:
+        parts = [
+            f"{counted(len(vms), 'VM')} {what}"
+            for vms, what in (
+                (proposal.added, "to start"),
+                (proposal.removed, "to shut down"),
+                (proposal.kept, "stays" if len(proposal.kept) == 1 else "stay"),
+            )
+            if vms
+        ]
+        lines.append(f"{proposal.ve}: {', '.join(parts)}")
+        lines += [f"  its VMs get the contents of {one_line(file)}" for file in proposal.files]
+        lines += [f"  + {one_line(str(rule))}" for rule in proposal.rules_added]
+        lines += [f"  - {one_line(str(rule))}" for rule in proposal.rules_removed]
+        lines += [f"  ~ {one_line(setting)}" for setting in proposal.settings]
+    steps = proposal.plan.actions
+    if not steps:
+        nothing = "nothing has to move" if proposal.changes or not proposal.ve else "nothing to do"
+        return [*lines, nothing]
+    fewest = proposal.status == "optimal" or proposal.values[:1] <= proposal.bounds[:1]
+    best = (
+        "the least to copy"
+        if proposal.objectives[:1] == ("migrated_memory",)
+        else "the fewest moves possible"
+    )
+    quality = best if fewest else _quality(proposal)
+    return [
+        *lines,
+        "",
+        *rows_for_people(steps, _STEP_COLUMNS),
+        "",
+        gantt.text_of(proposal.plan, width=width_of(sys.stdout), colour=colours_on(sys.stdout)).rstrip(),
+        "",
+        f"{counted(len(steps), 'action')} in about {seconds(proposal.plan.makespan_s)}; {quality}",
+        *disks_copied(proposal.disk_mib, "copies"),
+        *(f"warning: {overload}" for overload in proposal.overloads),
+    ]
+
+
+def _quality(proposal: Proposal) -> str:
+    known = zip(proposal.objectives, proposal.values, proposal.bounds, strict=False)
+    return ", ".join(f"{name} {value:g} (no plan below {bound:g})" for name, value, bound in known)

@@ -1,0 +1,207 @@
+"""Commands that only read: ps, top, info, events."""
+
+from __future__ import annotations
+
+import sys
+import time
+from functools import partial
+from typing import Annotated
+
+import msgspec
+import typer
+
+from lucos.api import requests
+from lucos.api.answers import Info, VmRow
+from lucos.api.client import Client
+from lucos.cli.commands.guests.exec import named
+from lucos.cli.options import Format, Output, Socket, Tagged, examples, tags_of
+from lucos.cli.output.columns import COLUMNS, VM_COLUMNS, workload_word
+from lucos.cli.output.render import event_line, fact_lines, rows_for_people, show, show_rows, warn
+from lucos.errors import InputError
+from lucos.model import Event
+from lucos.model.events import EventKind
+from lucos.model.vm.limits import NO_LIMITS
+from lucos.plain import one_line, plain
+
+app = typer.Typer()
+
+_SECONDS = {"s": 1, "m": 60, "h": 3600, "d": 86400}
+
+
+@app.command(epilog=examples("luc ps", "luc ps shop -o json", "luc ps -a --tag prod"))
+def ps(
+    ve: Annotated[str, typer.Argument(help="Only the VMs of this VE.", show_default=False)] = "",
+    everything: Annotated[bool, typer.Option("--all", "-a", help="Also list stopped VMs.")] = False,
+    tag: Tagged = None,
+    output: Output = Format.TABLE,
+    socket: Socket = "",
+) -> None:
+    """List VMs with their hosts, states, and CPU demand and use."""
+    tags, client, warnings = tags_of(tag), Client(socket), list[Event]()
+
+    def ask(quick: bool) -> list[VmRow]:
+        return client.call(
+            requests.Ps(ve, everything, quick, tags), on_event=None if quick else warnings.append
+        )
+
+    try:
+        if sys.stdout.isatty():
+            from lucos.cli.output import live_view
+
+            rows = live_view.with_preview(ask, partial(rows_for_people, columns=VM_COLUMNS))
+        else:
+            rows = ask(False)
+    finally:  # a silent host may be the reason for an error
+        for warning in warnings:
+            warn(warning)
+    empty = "no VM" if everything else "no VM runs; luc ps -a lists stopped VMs, too"
+    show_rows(rows, VM_COLUMNS, output, empty=f"{empty}; luc run FILE starts a virtual environment")
+    if output is Format.TABLE and (troubled := [row for row in rows if row.trouble]):
+        print("", *(one_line(f"{row.id}: {row.trouble}") for row in troubled), sep="\n")
+        if stuck := [row for row in troubled if row.state == "stuck"]:
+            print(f"luc screen {stuck[0].id} -o shot.png writes a picture of its screen")
+    if output is Format.TABLE:
+        for why in sorted({row.no_heartbeat for row in rows} - {""}):
+            print(one_line(f"no heartbeat of {named([r.id for r in rows if r.no_heartbeat == why])}: {why}"))
+        for why in sorted({row.at_risk for row in rows} - {""}):
+            print(one_line(f"{named([r.id for r in rows if r.at_risk == why])} at risk: {why}"))
+
+
+@app.command(epilog=examples("luc info shop.web1", "luc info shop --file > shop.luc", "luc info h2 -o yaml"))
+def info(
+    name: Annotated[str, typer.Argument(help="A VM, VE, vjob, node or data disk; @h1 is always a node.")],
+    file: Annotated[
+        bool, typer.Option("--file", help="Print the VE file that a VE was started with.")
+    ] = False,
+    output: Output = Format.TABLE,
+    socket: Socket = "",
+) -> None:
+    """Show the details of a VM, VE, batch job, host or data disk."""
+    found = Client(socket).call(requests.Info(name))
+    if file:
+        if not found.file:
+            raise InputError(f"{found.name} is not a VE with a file", hint="luc ve ls lists VEs")
+        print(plain(found.file.rstrip("\n")))
+        return
+    show(found, output, lambda: _info_lines(found))
+
+
+def _setting(value: str | int) -> str:
+    """A field of `Hardware`; "" for one that needs no line."""
+    if value is True:
+        return "2.0"
+    return "" if value in (False, 1, "other") else str(value)
+
+
+def _info_lines(found: Info) -> list[str]:
+    row = found.row
+    pairs: dict[str, str] = {}
+    if row:
+        pairs = {column.title.lower(): column.cell(row) for column in COLUMNS[type(row)]}
+    elif found.spec:
+        pairs = {"image": found.spec.image, "workload": workload_word(found.spec.workload)}
+    if isinstance(row, VmRow):
+        pairs["owner"] = row.owner
+        pairs["trouble"] = row.trouble
+        pairs["at risk"] = row.at_risk
+        pairs["heartbeat"] = row.no_heartbeat and f"none: {row.no_heartbeat}"
+    if found.spec:
+        hardware = found.spec.hardware
+        chosen = (hardware.settled() if found.spec.machine else hardware).chosen().items()
+        pairs |= {key.replace("_", " "): _setting(value) for key, value in chosen}
+        pairs |= {"cpu model": found.spec.cpu_model, "machine": found.spec.machine}
+        pairs["uuid"] = found.spec.uuid
+        pairs["shutdown"] = f"may take {found.spec.shutdown_timeout_s:g} s (shutdown_timeout_s)"
+        pairs |= {f"cd drive {drive}": cd or "empty" for drive, cd in enumerate(found.spec.cdroms, 1)}
+        if link := found.spec.interface:
+            pairs |= {"address": ", ".join(link.addresses), "mac address": link.card_mac}
+        if found.spec.disk_gib:
+            pairs["disk"] = f"at least {found.spec.disk_gib} GiB"
+        if found.spec.disks:
+            pairs["data disks"] = ", ".join(disk.name for disk in found.spec.disks)
+        for number, card in enumerate(found.spec.links, 1 + bool(link)):
+            known = card.address or found.spec.address_on(card) or "no address by DHCP yet"
+            pairs[f"card {number}"] = (
+                f"{card.mac} on {card.lan}: {known}" if card.lan else f"{card.mac}, no LAN"
+            )
+        most = {"CPUs": found.spec.cpu_max, "MiB": found.spec.memory_max_mib}
+        pairs["can grow to"] = ", ".join(f"{amount} {unit}" for unit, amount in most.items() if amount)
+        if found.spec.limits != NO_LIMITS:
+            pairs["limits"] = str(found.spec.limits)
+    pairs |= {key: fact(value) for key, value in found.facts.items()}
+    if found.kind == "ve" and len(found.vms) == 1:
+        pairs["its vm"] = f"luc info {found.vms[0].id} says more"
+    lines = fact_lines(f"{found.kind} {found.name}", {key: value for key, value in pairs.items() if value})
+    if found.constraints:
+        lines += ["", "constraints", *(f"  {constraint}" for constraint in found.constraints)]
+    if found.vms:
+        lines += ["", *rows_for_people(found.vms, VM_COLUMNS)]
+    return lines
+
+
+def fact(value: object) -> str:
+    """For people."""
+    if isinstance(value, bool):
+        return "yes" if value else "no"
+    if isinstance(value, list):
+        parts = [str(part) for part in value]
+        return ("; " if any(", " in part for part in parts) else ", ").join(parts)
+    return "" if value is None else str(value)
+
+
+@app.command(epilog=examples("luc events --since 10m", "luc events --follow -o json"))
+def events(
+    follow: Annotated[bool, typer.Option("--follow", "-f", help="Keep printing new events.")] = False,
+    since: Annotated[str, typer.Option(help="How far back: 30s, 10m, 2h, 1d.")] = "1h",
+    limit: Annotated[int, typer.Option(min=1, max=10_000, help="Print at most this many past events.")] = 100,
+    output: Output = Format.TABLE,
+    socket: Socket = "",
+) -> None:
+    """Print events, one per line.
+
+    With -o json each line is an object. With -o yaml each event is a document.
+    """
+
+    since_s = time.time() - duration_s(since)
+
+    def tell(event: Event) -> None:
+        if event.kind == EventKind.WARNING:
+            warn(event)
+            return
+        if output is Format.JSON:
+            line = msgspec.json.encode(event).decode()
+        elif output is Format.YAML:
+            import yaml
+
+            line = "---\n" + yaml.safe_dump(msgspec.to_builtins(event), sort_keys=False).rstrip()
+        else:
+            line = event_line(event, sys.stdout)
+        print(line, flush=True)
+
+    Client(socket).call(
+        requests.Events(since_s, limit, follow), on_event=tell, answer_timeout_s=None if follow else 30.0
+    )
+
+
+def duration_s(text: str) -> float:
+    """Seconds of `90`, `30s`, `10m`, `2h` or `1d`."""
+    number, unit = (text[:-1], text[-1]) if text[-1:] in _SECONDS else (text, "s")
+    if not (number.isascii() and number.isdigit() and len(number) < 10):
+        raise InputError(f"{text!r} is not a duration", hint="write 30s, 10m, 2h or 1d")
+    return float(int(number) * _SECONDS[unit])
+
+
+@app.command(epilog=examples("luc top", "luc top --once"))
+def top(
+    once: Annotated[bool, typer.Option("--once", help="Print once and end.")] = False,
+    interval: Annotated[float, typer.Option(min=0.2, max=60, help="Seconds between two updates.")] = 1.0,
+    socket: Socket = "",
+) -> None:
+    """Watch hosts, VMs and events live; q or ctrl-C quits."""
+    from lucos.cli.output import live_view
+
+    draw = partial(live_view.picture, Client(socket))
+    if once or not sys.stdout.isatty():
+        print("\n".join(draw()))
+    else:
+        live_view.watch(draw, first=lambda: live_view.with_preview(draw, list), interval_s=interval)

@@ -1,0 +1,1 @@
+"""How answers look: tables, columns, screens that refresh, and the raw terminal."""

@@ -1,0 +1,256 @@
+"""The columns of each kind of row, their units and colours."""
+
+from __future__ import annotations
+
+import time
+
+from lucos.api.answers import CheckpointRow, DiskRow, NodeRow, OperationRow, Outcome, VeRow, VjobRow, VmRow
+from lucos.cli.output.render import Column
+from lucos.model.migration_cost import LARGE_MIB
+from lucos.plain import amount, lasted, listed
+
+_STYLES = {
+    "green": ("running", "alive", "up", "ok", "done"),
+    "yellow": ("paused", "suspect", "waiting", "restoring", "stopping", "unconfirmed", "cut", "unknown"),
+    "red": ("dead", "killed", "crashed", "failed", "stuck"),
+    "blue": ("sleeping",),
+    "dim": ("ready", "left", "stopped", "terminated"),
+}
+_STYLE_OF = {word: style for style, words in _STYLES.items() for word in words}
+
+
+def state_word(state: str) -> str:
+    """A state as tables name it; JSON and YAML keep the life cycle's own word."""
+    return "suspended" if state == "sleeping" else state
+
+
+def workload_word(workload: str) -> str:
+    """Nothing for `idle`, which every VM has that is no guest of the lab."""
+    return "" if workload == "idle" else workload
+
+
+def state_style(state: str) -> str:
+    """The colour of a state or status, "" for one without."""
+    return _STYLE_OF.get(state, "")
+
+
+def mib(amount: float) -> str:
+    """An amount of memory: 96 MiB, 1.5 GiB."""
+    if round(amount) < 1024:
+        return f"{amount:.0f} MiB"
+    value, unit = (amount / 1024, "GiB") if amount < 1024 * 1024 else (amount / 1024 / 1024, "TiB")
+    return f"{value:.1f}".removesuffix(".0") + f" {unit}"
+
+
+def size(amount_bytes: int) -> str:
+    """An amount of data: 12 KiB, 1.5 GiB."""
+    if amount_bytes < 1024 * 1024:
+        return f"{-(-amount_bytes // 1024)} KiB"
+    return mib(amount_bytes / 1024 / 1024)
+
+
+def _stays(row: DiskRow) -> str:
+    if row.kept_for:
+        return f"for {row.kept_for}"
+    if row.expires_s is None:
+        return "until its host is back" if row.state == "stranded" else "until deleted"
+    return lasted(row.expires_s)
+
+
+def moment(time_s: float) -> str:
+    """A point in time, local: 2026-01-31 21:04."""
+    return time.strftime("%Y-%m-%d %H:%M", time.localtime(time_s))
+
+
+def seconds(amount: float) -> str:
+    """A duration: 85 ms, 3.2 s, 2 min 5 s."""
+    if amount < 1:
+        return f"{amount * 1000:.0f} ms"
+    return f"{amount:.1f} s" if amount < 60 else whole_seconds(amount)
+
+
+def whole_seconds(amount: float) -> str:
+    """A duration that may be long: 12 s, 2 min 5 s, 8 h 20 min."""
+    minutes, left_s = divmod(round(amount), 60)
+    if minutes >= 60:
+        return f"{minutes // 60} h {minutes % 60} min"
+    return f"{minutes} min {left_s} s" if minutes else f"{left_s} s"
+
+
+def _left(amount_s: float) -> str:
+    return f"in {whole_seconds(amount_s)}" if amount_s > 0 else "missed"
+
+
+def _over(wanted: float, room: float) -> str:
+    return "red" if wanted > room > 0 else ""
+
+
+def _notes(row: NodeRow) -> list[str]:
+    partition = row.partition and f"partition {row.partition}"
+    draining = row.draining and "draining" not in row.violation and "draining"
+    others = row.memory_others_mib and f"{mib(row.memory_others_mib)} used by others"
+    return [note for note in (draining, row.violation, partition, others) if note]
+
+
+def _transition(row: VmRow) -> str:
+    if row.migrating_to:
+        return f"migrating to {row.migrating_to}"
+    return {"shutdown": "shutting down", "reboot": "rebooting"}.get(row.doing, "")
+
+
+VM_COLUMNS = (
+    Column("VM", lambda r: r.id, keep=True),
+    Column(
+        "STATE",
+        lambda r: _transition(r) or state_word(r.state),
+        lambda r: "cyan" if _transition(r) else state_style(r.state),
+        keep=True,
+    ),
+    Column("NODE", lambda r: r.node or "-"),
+    Column("ADDRESS", lambda r: r.address, keep=True),
+    Column("CPUS", lambda r: str(r.cpu), right=True),
+    Column("CPU USED", lambda r: f"{r.cpu_used_pct:.0f} %", right=True),
+    Column(
+        "WANTED",
+        lambda r: f"{r.cpu_demand_pct:.0f} %",
+        # A tenth of a core of difference is within what sampling can tell.
+        lambda r: _over(r.cpu_demand_pct, r.cpu_used_pct + 10),
+        right=True,
+    ),
+    Column("MEMORY", lambda r: mib(r.memory_mib), right=True),
+    Column("IMAGE", lambda r: r.image),
+    Column("WORKLOAD", lambda r: workload_word(r.workload)),
+    Column("TAGS", lambda r: ", ".join(r.tags)),
+)
+
+NODE_COLUMNS = (
+    Column("NODE", lambda r: r.name, keep=True),
+    Column("SITE", lambda r: r.site),
+    Column("STATUS", lambda r: r.status, lambda r: state_style(r.status)),
+    Column("ADDRESS", lambda r: r.address),
+    Column("VMS", lambda r: str(r.vms), right=True),
+    Column(
+        "CPU WANTED",
+        lambda r: f"{r.cpu_demand_pct:.0f} of {r.cpu_capacity_pct:.0f} %" if r.cpu_capacity_pct else "",
+        lambda r: _over(r.cpu_demand_pct, r.cpu_capacity_pct),
+        right=True,
+    ),
+    Column(
+        "MEMORY",
+        lambda r: (
+            f"{mib(r.memory_used_mib)} of {mib(r.memory_capacity_mib)}" if r.memory_capacity_mib else ""
+        ),
+        lambda r: _over(r.memory_used_mib, r.memory_capacity_mib),
+        right=True,
+    ),
+    Column("NOTES", lambda r: ", ".join(_notes(r)), lambda r: "red" if r.violation else "yellow"),
+)
+
+VE_COLUMNS = (
+    Column("VE", lambda r: r.name, keep=True),
+    Column("STATE", lambda r: state_word(r.state), lambda r: state_style(r.state)),
+    Column("RUNNING", lambda r: f"{r.running} of {r.vms}", right=True),
+    Column("DISKS", lambda r: size(round(r.disk_mib * 2**20)) if r.disk_mib else "", right=True),
+    Column("NODES", lambda r: ", ".join(r.nodes)),
+    Column("OWNER", lambda r: r.owner),
+    Column("TAGS", lambda r: ", ".join(r.tags)),
+)
+
+VJOB_COLUMNS = (
+    Column("VJOB", lambda r: r.name, keep=True),
+    Column("STATE", lambda r: state_word(r.state), lambda r: state_style(r.state), keep=True),
+    Column("VMS", lambda r: str(r.vms), right=True),
+    Column("PRIORITY", lambda r: str(r.priority or ""), right=True),
+    Column("AGE", lambda r: whole_seconds(r.age_s), right=True),
+    Column("RAN", lambda r: whole_seconds(r.ran_s) if r.ran_s else "", right=True),
+    Column(
+        "DEADLINE",
+        lambda r: _left(r.deadline_s - r.age_s) if r.deadline_s else "",
+        lambda r: "red" if r.age_s > r.deadline_s else "",
+        right=True,
+    ),
+    Column("NODES, OR WHY NOT", lambda r: ": ".join(filter(None, (", ".join(r.nodes), r.why)))),
+)
+
+DISK_COLUMNS = (
+    Column("DISK", lambda r: r.name, keep=True),
+    Column("SIZE", lambda r: mib(r.size_mib) if r.size_mib else "", right=True),
+    Column("VM", lambda r: r.vm or "-", keep=True),
+    Column("NODE", lambda r: r.hosts[-1] if r.hosts else r.node),
+    Column("DATA", lambda r: r.safety, keep=True),
+    Column("IN STORE", lambda r: mib(r.room_mib) if r.kind == "data" else "", right=True),
+    Column("IMAGE", lambda r: r.image),
+    Column("ID", lambda r: r.id),
+    Column("OWNER", lambda r: r.owner),
+    Column("TAGS", lambda r: ", ".join(r.tags)),
+)
+
+ASIDE_COLUMNS = (
+    Column("ID", lambda r: r.id, keep=True),
+    Column("WAS", lambda r: r.name, keep=True),
+    Column("SIZE", lambda r: mib(r.size_mib) if r.size_mib else "", right=True),
+    Column("WHY", lambda r: r.why),
+    Column("DATA", lambda r: r.safety),
+    Column("STAYS", _stays, keep=True),
+)
+
+CHECKPOINT_COLUMNS = (
+    Column("VE", lambda r: r.ve, keep=True),
+    Column("NUMBER", lambda r: str(r.number), right=True, keep=True),
+    Column("AGE", lambda r: whole_seconds(time.time() - r.time_s), right=True, keep=True),
+    Column("KEEPS", lambda r: "disks, memory" if r.memory else "disks"),
+    Column("NOTE", lambda r: r.note),
+    Column("IMAGES", lambda r: ", ".join(r.images.values())),
+)
+
+OUTCOME_COLUMNS = (
+    Column("VM", lambda r: r.vm, keep=True),
+    Column("RESULT", lambda r: "ok" if r.ok else "failed", lambda r: state_style("ok" if r.ok else "failed")),
+    Column(
+        "STATE",
+        lambda r: "stopped" if r.state == "ready" else state_word(r.state),
+        lambda r: state_style(r.state),
+    ),
+    Column("NODE", lambda r: r.node),
+    Column("IMAGE", lambda r: r.image),
+    Column("TOOK", lambda r: seconds(r.duration_s) if r.duration_s else "", right=True),
+    Column("FROZEN", lambda r: seconds(r.downtime_ms / 1000) if r.downtime_ms else "", right=True),
+    Column("WHY", lambda r: r.error or r.note),
+)
+
+
+def _operation_note(row: OperationRow) -> str:
+    if row.error:
+        return row.error.message
+    return row.note or (f"{row.progress.subject} {row.progress.text}" if row.progress else "")
+
+
+OPERATION_COLUMNS = (
+    Column("ID", lambda r: r.id, keep=True),
+    Column("OPERATION", lambda r: f"{r.op} {r.subject}".rstrip()),
+    Column("STATE", lambda r: r.state, lambda r: state_style(r.state), keep=True),
+    Column("BY", lambda r: r.caller),
+    Column("NODE", lambda r: r.node),
+    Column("STARTED", lambda r: moment(r.started_s), keep=True),
+    Column("TOOK", lambda r: seconds(r.ended_s - r.started_s) if r.ended_s else "", right=True),
+    Column("NOTE", _operation_note),
+)
+
+COLUMNS: dict[type, tuple[Column, ...]] = {
+    VmRow: VM_COLUMNS,
+    NodeRow: NODE_COLUMNS,
+    VeRow: VE_COLUMNS,
+    VjobRow: VJOB_COLUMNS,
+    CheckpointRow: CHECKPOINT_COLUMNS,
+    DiskRow: DISK_COLUMNS,
+    Outcome: OUTCOME_COLUMNS,
+    OperationRow: OPERATION_COLUMNS,
+}
+
+
+def disks_copied(disk_mib: dict[str, int], verb: str) -> list[str]:
+    """A line on the disks that moves copy, the largest first; none if that is little."""
+    if (total_mib := sum(disk_mib.values())) < LARGE_MIB:
+        return []
+    each = (f"{vm} {amount(disk_mib[vm] << 20)}" for vm in sorted(disk_mib, key=lambda vm: -disk_mib[vm]))
+    return [f"{verb} about {amount(total_mib << 20)} of disks: {listed(each)}"]

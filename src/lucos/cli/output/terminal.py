@@ -1,0 +1,54 @@
+"""Raw terminal input, and its connection to a VM's serial console."""
+
+from __future__ import annotations
+
+import os
+import socket
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from functools import partial
+
+from lucos.cli.output.render import say
+from lucos.cli.streams import READ_BYTES, pump, write_all
+
+DETACH = b"\x1d"  # ctrl-]
+
+
+def attach(line: socket.socket, said: bytes, vm: str) -> None:
+    """Carry bytes both ways until ctrl-] or the line ends. Without a terminal, the end of input is no end."""
+    keyboard, screen = sys.stdin.fileno(), sys.stdout.fileno()
+    interactive = sys.stdin.isatty()
+    if interactive:
+        say(f"console of {vm}; ctrl-] leaves")
+
+    def typed() -> Iterator[bytes]:
+        while keys := os.read(keyboard, READ_BYTES):
+            kept, detach, _ = keys.partition(DETACH) if interactive else (keys, b"", b"")
+            yield kept
+            if detach:
+                line.shutdown(socket.SHUT_RDWR)
+                return
+
+    # A line that breaks is a line that ended.
+    with key_by_key(raw=True), suppress(ConnectionResetError):
+        pump(line, said, typed(), partial(write_all, screen), half_close=False)
+    if interactive:
+        say(f"\nleft the console of {vm}; it runs on")
+
+
+@contextmanager
+def key_by_key(*, raw: bool) -> Iterator[bool]:
+    """Each key at once, without echo, ctrl-C too if `raw`; the value says if there is a keyboard."""
+    import termios
+    import tty
+
+    if not sys.stdin.isatty():
+        yield False
+        return
+    before = termios.tcgetattr(sys.stdin)
+    try:
+        (tty.setraw if raw else tty.setcbreak)(sys.stdin)
+        yield True
+    finally:
+        termios.tcsetattr(sys.stdin, termios.TCSADRAIN, before)
