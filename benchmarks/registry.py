@@ -31,7 +31,7 @@ from lucos.actors.records import Request
 from lucos.agent.cluster.join.revocation import LOOK_S
 from lucos.agent.cluster.join.roster import REMOVED
 from lucos.lab.etcd import client_url, member_command
-from lucos.simulator.experiment import load_scenario, scenario_path
+from lucos.simulator.inputs.scenario_files import load_scenario, scenario_path
 from lucos.simulator.run import LucRun
 
 SETTLED_S = 100.0

@@ -9,7 +9,7 @@ from lucos.api.requests import Ps
 from lucos.cli.output.live_view import SLOW_S
 from lucos.simulator import SimulatedLuc
 from lucos.simulator.agent import SimulatedAgent
-from lucos.simulator.experiment import load_scenario, scenario_path
+from lucos.simulator.inputs.scenario_files import load_scenario, scenario_path
 from lucos.simulator.scenario import platform_of
 
 DEAD_EVERY = 50

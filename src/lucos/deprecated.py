@@ -31,6 +31,7 @@ MOVED: dict[str, tuple[str, ...]] = {
     "lucos.resources.entropy": ("lucos.resources.schedulers.entropy",),
     "lucos.resources.queue": ("lucos.resources.schedulers.queue",),
     "lucos.resources.snooze": ("lucos.resources.schedulers.snooze",),
+    "lucos.simulator.injectors": ("lucos.simulator.workload.injectors",),
 }
 
 

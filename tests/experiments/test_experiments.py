@@ -21,8 +21,8 @@ from lucos.experiments import Experiment, Results, fit, write_report
 from lucos.experiments.real import Lab
 from lucos.experiments.report import missing_of
 from lucos.experiments.testbeds import Simulator
-from lucos.simulator.compare import Spread
-from lucos.simulator.plots import draw_series
+from lucos.simulator.reports.compare import Spread
+from lucos.simulator.reports.plots import draw_series
 
 ROOT = Path(__file__).parents[2]
 MOVES = """\

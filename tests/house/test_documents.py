@@ -16,7 +16,7 @@ from typer.main import get_command
 from lucos.agent.config import dump_config, load_config
 from lucos.cli.main import app
 from lucos.environments.vefile.reader import load_ve
-from lucos.simulator.experiment import load_runs
+from lucos.simulator.inputs.scenario_files import load_runs
 
 
 @pytest.mark.parametrize("page", documents.PAGES, ids=documents.name_of)

@@ -23,7 +23,7 @@ from lucos.images.blobs.maintenance import garbage_collection
 from lucos.images.blobs.versions import Versions
 from lucos.images.library import Library
 from lucos.images.service.store import upkeep
-from lucos.simulator.laws import LawBroken
+from lucos.simulator.laws.cluster import LawBroken
 from lucos.volumes import reports, transfers
 from lucos.volumes.acquisition import Acquisition
 from support import volume_history

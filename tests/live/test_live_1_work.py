@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from live_luc import LiveLuc, Pulse, figure
 
-from lucos.lab.account import Account, Report
+from lucos.lab.demo_report import Account, Report
 from lucos.lab.loads import calibrate
 from lucos.lab.processes import PATIENCE_S, wait_until
 

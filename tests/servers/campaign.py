@@ -15,7 +15,7 @@ from lucos.api.client import Client
 from lucos.errors import LucError
 from lucos.lab import processes
 from lucos.lab.campaign import run_on
-from lucos.lab.campaign.ground import DISK_MIB, GUESTS, Mend
+from lucos.lab.campaign.testbed import DISK_MIB, GUESTS, Mend
 from lucos.simulator.campaign import Kind
 from servers import Servers
 from support.stock_debian import newest_package, with_package

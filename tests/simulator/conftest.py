@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from lucos.simulator.experiment import load_scenario
+from lucos.simulator.inputs.scenario_files import load_scenario
 from lucos.simulator.scenario import Scenario
 
 SMALL = """\

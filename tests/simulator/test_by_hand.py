@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from lucos.simulator.experiment import load_scenario
+from lucos.simulator.inputs.scenario_files import load_scenario
 from lucos.simulator.run import run_one
 
 Figures = dict[str, Any]

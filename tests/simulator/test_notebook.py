@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from lucos.simulator.experiment import load_runs
+from lucos.simulator.inputs.scenario_files import load_runs
 from lucos.simulator.run import run_one
 
 EXAMPLES = Path(__file__).parents[2] / "examples"

@@ -14,11 +14,11 @@ import pytest
 
 from lucos.errors import InputError, OperationFailed
 from lucos.overlay import MEMBERSHIP
-from lucos.simulator.experiment import load_scenario, scenario_path
-from lucos.simulator.faultplan import FaultPlan
-from lucos.simulator.laws import LawBroken, Laws
+from lucos.simulator.inputs.scenario_files import load_scenario, scenario_path
+from lucos.simulator.laws.cluster import LawBroken, Laws
 from lucos.simulator.run import SCENARIO, SUMMARY, WALL_CLOCK, LucRun, Progress, run_one
 from lucos.simulator.scenario import Scenario
+from lucos.simulator.workload.faults import FaultPlan
 
 Small = Callable[..., Scenario]
 

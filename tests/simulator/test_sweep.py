@@ -16,8 +16,8 @@ import msgspec
 import pytest
 
 from lucos.errors import EnvironmentMissing, InputError, OperationFailed, Unreachable
-from lucos.simulator.compare import caveats
-from lucos.simulator.experiment import Run, load_runs
+from lucos.simulator.inputs.scenario_files import Run, load_runs
+from lucos.simulator.reports.compare import caveats
 from lucos.simulator.run import SUMMARY, WALL_CLOCK, run_one
 from lucos.simulator.sweep import INDEX, RunState, Sweep
 

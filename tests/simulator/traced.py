@@ -7,8 +7,8 @@ from pathlib import Path
 from lucos.model import Resources
 from lucos.resources.host.settings import HostSettings
 from lucos.simulator import SimulatedLuc
+from lucos.simulator.outputs.trace_rows import EVENTS, Row, read_rows
 from lucos.simulator.platform import HostPlan, Platform, SitePlan, VmPlan
-from lucos.simulator.rows import EVENTS, Row, read_rows
 
 WATTS = (90.0, 130.0)
 

@@ -9,7 +9,7 @@ import difflib
 import os
 from pathlib import Path
 
-from lucos.simulator.transcript import Transcript
+from lucos.simulator.outputs.transcript import Transcript
 
 __all__ = ["Transcript", "check_transcript"]
 

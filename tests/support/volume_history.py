@@ -32,9 +32,9 @@ from lucos.resources.host.settings import HostSettings
 from lucos.resources.records import value_of
 from lucos.simulator.agent import SimulatedAgent
 from lucos.simulator.cluster import SimulatedLuc
-from lucos.simulator.laws import LawBroken
+from lucos.simulator.laws.cluster import LawBroken
+from lucos.simulator.laws.volumes import VolumeLaws, Writes
 from lucos.simulator.platform import HostPlan, Platform, SitePlan
-from lucos.simulator.volumelaws import VolumeLaws, Writes
 from lucos.volumes import settings
 from lucos.volumes.lineage import Lineage, Volume, Why
 from lucos.volumes.messages import TendVolumes

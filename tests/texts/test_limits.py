@@ -16,7 +16,8 @@ from lucos.images.formats import reader as importing
 from lucos.model.ve import vjob
 from lucos.placement.interchange import json_reader
 from lucos.plasma import compiler, modules, syntax, values
-from lucos.simulator import loadtraces, tables
+from lucos.simulator.inputs import spreadsheets
+from lucos.simulator.workload import recorded_loads
 from lucos.texts import TEXT_BYTES_MAX, TOML_DEPTH_MAX, size_of
 
 PAGE = Path(__file__).parents[2] / "docs/limits.md"
@@ -35,10 +36,10 @@ def test_the_page_states_the_limits_that_are_kept() -> None:
         "scripts that import": f"{modules.IMPORTS_MAX:,}, and {modules.IMPORT_DEPTH_MAX} deep",
         "queue": f"{vjob.VJOBS_MAX:,} vjobs",
         "cluster or plan": f"{size_of(json_reader.SIZE_MAX)}, unpacked",
-        "table of loads": f"{size_of(tables.TABLE_BYTES_MAX)}, "
+        "table of loads": f"{size_of(spreadsheets.TABLE_BYTES_MAX)}, "
         f"{csv.field_size_limit():,} characters in a cell, "
-        f"{tables.TITLE_LINES_MAX} lines above the names of its columns",
-        "PlanetLab's": f"{loadtraces.TRACE_FILES_MAX:,} files, {size_of(tables.TABLE_BYTES_MAX)}",
+        f"{spreadsheets.TITLE_LINES_MAX} lines above the names of its columns",
+        "PlanetLab's": f"{recorded_loads.TRACE_FILES_MAX:,} files, {size_of(spreadsheets.TABLE_BYTES_MAX)}",
         "OVA": f"{ova.FILES_MAX:,} files, {ova.DISKS_MAX} disks, "
         f"{size_of(ova.TEXT_BYTES_MAX)} of description and of manifest",
         "VMDK": f"{importing.VMDK_PARTS_MAX:,} files",

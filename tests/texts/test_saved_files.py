@@ -16,7 +16,7 @@ from lucos.environments.vefile.reader import load_ve
 from lucos.errors import InputError
 from lucos.placement.interchange import load
 from lucos.plasma import read_source
-from lucos.simulator.experiment import load_scenario
+from lucos.simulator.inputs.scenario_files import load_scenario
 from lucos.texts import TEXT_BYTES_MAX, read_text
 
 VE = """[ve]

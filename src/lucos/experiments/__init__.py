@@ -3,9 +3,9 @@
 `Experiment(file).run(folder)` gives `Results`; `write_report` and `fit` take them. See docs/experiments.md.
 """
 
-from lucos.experiments.fitting import fit
+from lucos.experiments.calibration import fit
 from lucos.experiments.report import write_report
 from lucos.experiments.results import Results
-from lucos.experiments.running import Experiment
+from lucos.experiments.runner import Experiment
 
 __all__ = ["Experiment", "Results", "fit", "write_report"]

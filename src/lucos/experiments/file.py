@@ -14,7 +14,7 @@ from lucos.hypervisors.simulated.host import FleetSettings
 from lucos.model import Vjob, VmSpec
 from lucos.model.ve.fleet import Fleet
 from lucos.resources.schedulers.strategies import SchedulerSettings
-from lucos.simulator import experiment
+from lucos.simulator.inputs import scenario_files
 
 RUNS_MAX = 1000
 Value = bool | int | float | str
@@ -173,7 +173,7 @@ def folder_of(keys: dict[str, Value], seed: int) -> str:
         short[key] = (
             text if re.fullmatch(r"[a-z0-9.]{1,20}", text) else f"{text[:12]}-{crc32(text.encode()):08x}"
         )
-    return experiment.folder_of(short, seed)
+    return scenario_files.folder_of(short, seed)
 
 
 def label_of(keys: dict[str, Value]) -> str:

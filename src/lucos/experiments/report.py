@@ -16,10 +16,10 @@ from lucos.experiments.real import Lab
 from lucos.experiments.results import Results
 from lucos.experiments.testbeds import Simulator
 from lucos.plain import counted, listed, one_line
-from lucos.simulator.compare import Spread
-from lucos.simulator.parquet import write_table
-from lucos.simulator.plots import RED, draw, draw_series
-from lucos.simulator.report import REPORT, document, section
+from lucos.simulator.outputs.parquet import write_table
+from lucos.simulator.reports.compare import Spread
+from lucos.simulator.reports.html import REPORT, document, section
+from lucos.simulator.reports.plots import RED, draw, draw_series
 from lucos.simulator.sweep import FAILURE
 
 Points = Sequence[tuple[dict[str, Value], Spread]]

@@ -12,8 +12,8 @@ import msgspec
 
 from lucos.errors import InputError
 from lucos.experiments.file import About, Hosts, Published, Value, folder_of
-from lucos.simulator.compare import Spread, spread
-from lucos.simulator.digest import SUMMARY
+from lucos.simulator.reports.compare import Spread, spread
+from lucos.simulator.reports.digest import SUMMARY
 from lucos.simulator.sweep import FAILURE
 
 HEADING = "experiment.json"

@@ -21,12 +21,12 @@ from lucos.api.requests import Request
 from lucos.errors import EnvironmentMissing, OperationFailed, Unreachable
 from lucos.images.library import Library
 from lucos.images.mini import install_mini
-from lucos.lab.account import Account, Report, Say, ViolationEntry
+from lucos.lab.demo_report import Account, Report, Say, ViolationEntry
+from lucos.lab.demo_scenario import BUSY_PCT, CPUS, HOSTS, RTT_MS, SITES, busy_hosts, demo_ve
 from lucos.lab.host import STORE
 from lucos.lab.lab import LabState, lab_down, lab_kill, lab_together, lab_up
 from lucos.lab.loads import calibrate, give_workload, wait_booted
 from lucos.lab.processes import PATIENCE_S, wait_until
-from lucos.lab.shop import BUSY_PCT, CPUS, HOSTS, RTT_MS, SITES, busy_hosts, demo_ve
 from lucos.model import VirtualEnvironment
 
 LAB = "demo"

@@ -9,8 +9,8 @@ from lucos.actors.ports import SetWorkload
 from lucos.actors.simulated import Link, Network
 from lucos.environments.messages import ENVIRONMENTS, RunVe
 from lucos.errors import OperationFailed
-from lucos.lab.account import Account, Report, Say
-from lucos.lab.shop import BUSY_PCT, CPUS, HOSTS, RTT_MS, SITES, busy_hosts, demo_ve
+from lucos.lab.demo_report import Account, Report, Say
+from lucos.lab.demo_scenario import BUSY_PCT, CPUS, HOSTS, RTT_MS, SITES, busy_hosts, demo_ve
 from lucos.model import Resources
 from lucos.resources.messages import HOST
 from lucos.simulator import SimulatedLuc

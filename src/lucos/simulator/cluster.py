@@ -28,8 +28,8 @@ from lucos.resources.host.settings import HostSettings
 from lucos.resources.messages import HOST, KEEPER, SCHEDULER, Execute, SetDraining, StepAside, SteppedAside
 from lucos.resources.schedulers.dvms import Dvms
 from lucos.resources.schedulers.strategies import SchedulerSettings, make_scheduler
+from lucos.simulator.coordinates import coordinates_of
 from lucos.simulator.oracle import OracleMembership, OraclePlatform
-from lucos.simulator.places import coordinates_of
 from lucos.simulator.platform import HostPlan, Platform, SitePlan
 from lucos.volumes.keeper import VolumeKeeper
 from lucos.volumes.settings import VolumeSettings

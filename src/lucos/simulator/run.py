@@ -18,18 +18,18 @@ from lucos.actors.simulated.solver import SimulatedSolver
 from lucos.errors import InputError, OperationFailed
 from lucos.model import Resources
 from lucos.resources.host.settings import HostSettings
-from lucos.simulator.clients import Clients
 from lucos.simulator.cluster import SimulatedLuc
-from lucos.simulator.faultplan import FaultPlan
-from lucos.simulator.injectors import Driver, stream_of
-from lucos.simulator.laws import LawBroken, Laws
-from lucos.simulator.loads import HOSTS, VMS, LoadTables
-from lucos.simulator.metrics import Metrics
-from lucos.simulator.otherkinds import measure_cloudsim, measure_vjobs
-from lucos.simulator.owners import hire
+from lucos.simulator.laws.cluster import LawBroken, Laws
+from lucos.simulator.laws.ves import VeLaws
+from lucos.simulator.other_experiments import measure_cloudsim, measure_vjobs
+from lucos.simulator.outputs.load_tables import HOSTS, VMS, LoadTables
+from lucos.simulator.outputs.metrics import Metrics
+from lucos.simulator.outputs.trace import FORMATS, TraceWriter
 from lucos.simulator.scenario import Scenario, guests_of, platform_of, settings_of
-from lucos.simulator.trace import FORMATS, TraceWriter
-from lucos.simulator.velaws import VeLaws
+from lucos.simulator.workload.clients import Clients
+from lucos.simulator.workload.faults import FaultPlan
+from lucos.simulator.workload.injectors import Driver, stream_of
+from lucos.simulator.workload.owners import hire
 from lucos.tomlfile import to_toml
 from lucos.usage import peak_rss_mb, use_huge_pages
 

@@ -1,4 +1,4 @@
-"""Scenarios: what a simulated run consists of, as TOML. Here are its tables; `experiment` reads the files.
+"""Scenarios: what a simulated run consists of, as TOML. Here are its tables; `inputs` reads the files.
 
 A scenario of kind `luc` runs whole LUCs of the production trackers. The kinds `cloudsim` and `vjobs` are
 experiments of their own, which share the sweep, the seeds and the summary.
@@ -20,12 +20,12 @@ from lucos.overlay import MembershipSettings
 from lucos.resources.load.violations import MonitorSettings
 from lucos.resources.schedulers.strategies import SchedulerSettings
 from lucos.simulator.cloudsim.settings import CloudSimSettings
-from lucos.simulator.fields import AtLeastOne, Count, NotNegative, Percent, Positive, Share, Table
-from lucos.simulator.hardware import PlatformTable, Site, host_plans, site_plans, sites_of
+from lucos.simulator.inputs.fields import AtLeastOne, Count, NotNegative, Percent, Positive, Share, Table
+from lucos.simulator.inputs.platform_table import PlatformTable, Site, host_plans, site_plans, sites_of
+from lucos.simulator.inputs.vms_table import Guest, Placer, Size, VmsTable, sizes_of
 from lucos.simulator.platform import HostPlan, Platform, VmPlan
-from lucos.simulator.population import Guest, Placer, Size, VmsTable, sizes_of
 from lucos.simulator.traces.columns import Trace
-from lucos.simulator.traces.drawing import guests_in
+from lucos.simulator.traces.sample import guests_in
 from lucos.simulator.vjobs import VjobsSettings
 
 # The tables that a scenario of each kind has, beside the fields of all.
@@ -220,7 +220,7 @@ def settings_of(scenario: Scenario) -> dict[str, Any]:
 
 
 def platform_of(scenario: Scenario, seed: int) -> Platform:
-    """The hosts, links and VMs of a scenario of kind `luc` in which `mistakes.problems` finds nothing."""
+    """The hosts, links and VMs of a scenario of kind `luc` in which `validation.problems` finds nothing."""
     table = scenario.platform
     hosts = tuple(host_plans(table))
     pairs = {tuple(pair.split("/")): rtt_ms for pair, rtt_ms in table.pairs_rtt_ms.items()}

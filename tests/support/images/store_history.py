@@ -37,7 +37,7 @@ from lucos.images.service.store.upkeep import release
 from lucos.images.stores import StoreFailed
 from lucos.model.vm.data_disk import OF_DISK
 from lucos.model.vm.volume import OF_ASIDE, Token
-from lucos.simulator.laws import LawBroken
+from lucos.simulator.laws.cluster import LawBroken
 from support.images.disk_hosts import Host, hurry
 from support.images.memory_store import HookedStore, MemoryStore
 from support.images.mirrors import read

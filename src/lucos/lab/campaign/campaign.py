@@ -21,11 +21,11 @@ from lucos.errors import LucError, OperationFailed, Unreachable
 from lucos.images.library import Library
 from lucos.images.mini import install_mini
 from lucos.lab import lab
-from lucos.lab.campaign.ground import Ground
 from lucos.lab.campaign.injection import Injection
-from lucos.lab.campaign.lab_ground import LabGround
+from lucos.lab.campaign.lab_testbed import LabGround
 from lucos.lab.campaign.observer import Observer, Stamp
 from lucos.lab.campaign.report import Report, Row
+from lucos.lab.campaign.testbed import Ground
 from lucos.lab.host import STORE
 from lucos.lab.processes import wait_until
 from lucos.model import Event, VirtualEnvironment

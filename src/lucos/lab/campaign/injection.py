@@ -11,7 +11,7 @@ from pathlib import Path
 from lucos.errors import LucError
 from lucos.hypervisors.libvirt.guest.channels import ask_guest
 from lucos.hypervisors.libvirt.xml.domain import GUEST_PORT
-from lucos.lab.campaign.ground import DISK_MIB, GUESTS, Ground, Mend
+from lucos.lab.campaign.testbed import DISK_MIB, GUESTS, Ground, Mend
 from lucos.simulator.campaign import Fault, Kind
 
 _BALLAST = f"{GUESTS}/ballast"

@@ -8,7 +8,7 @@ import numpy as np
 
 from lucos.errors import InputError
 from lucos.simulator.cloudsim.datacenter import DAY_S, STEP_S, Floats
-from lucos.simulator.injectors import generator, read_planetlab
+from lucos.simulator.workload.injectors import generator, read_planetlab
 
 SAMPLES = round(DAY_S / STEP_S)
 

@@ -12,7 +12,7 @@ from lucos.simulator.traces.azure import azure
 from lucos.simulator.traces.downloads import DOWNLOADS
 from lucos.simulator.traces.google import google_2011, google_2019
 from lucos.simulator.traces.measured import bitbrains, planetlab
-from lucos.simulator.traces.recorder import Recorder, Wishes
+from lucos.simulator.traces.recorder import ImportOptions, Recorder
 from lucos.simulator.traces.swf import swf
 from lucos.simulator.traces.tabular import table
 from lucos.texts import suggestion
@@ -30,7 +30,7 @@ FORMATS: dict[str, Callable[[Path, Recorder], None]] = {
 }
 
 
-def import_trace(form: str, source: Path, into: Path, wishes: Wishes) -> dict[str, Any]:
+def import_trace(form: str, source: Path, into: Path, wishes: ImportOptions) -> dict[str, Any]:
     """Read a trace as it was downloaded, write its columns, and say what they are."""
     if form not in FORMATS:
         words = f"there is no format {form}{suggestion(form, FORMATS)}"

@@ -8,9 +8,9 @@ from pathlib import Path
 import numpy as np
 
 from lucos.errors import InputError
-from lucos.simulator.loadtraces import samples_of
 from lucos.simulator.traces.downloads import files_in
 from lucos.simulator.traces.recorder import Recorder
+from lucos.simulator.workload.recorded_loads import samples_of
 
 STEP_S = 300.0
 _BITBRAINS = 7  # columns that are looked at

@@ -18,7 +18,7 @@ from lucos.simulator.traces.columns import VMS_MAX, write_trace
 CHANGES_MAX = 100_000_000
 
 
-class Wishes(msgspec.Struct, frozen=True):
+class ImportOptions(msgspec.Struct, frozen=True):
     """What is wanted of a trace: the time from `begin_s` for `duration_s` (0: all), and `vms` of it (0: all).
 
     `cpu` and `memory_mib` are for VMs of which the trace does not say them, `machine_cores` and
@@ -44,7 +44,7 @@ class Wishes(msgspec.Struct, frozen=True):
 class Recorder:
     """First all VMs, then `choose`, then their samples. Times are the trace's own, in seconds."""
 
-    def __init__(self, wishes: Wishes) -> None:
+    def __init__(self, wishes: ImportOptions) -> None:
         self.wishes = wishes
         self.left_out: Counter[str] = Counter()
         self.numbers: dict[str, int] = {}

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from lucos.model import Resources
 from lucos.simulator.cluster import SimulatedLuc
-from lucos.simulator.experiment import load_scenario, scenario_path
+from lucos.simulator.inputs.scenario_files import load_scenario, scenario_path
 from lucos.simulator.platform import HostPlan, Platform, SitePlan, VmPlan
 from lucos.simulator.run import run_one
 

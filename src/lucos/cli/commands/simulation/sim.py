@@ -19,8 +19,8 @@ from lucos.errors import InputError, OperationFailed
 from lucos.plain import one_line
 
 if TYPE_CHECKING:
-    from lucos.simulator.compare import Configuration
-    from lucos.simulator.experiment import Run
+    from lucos.simulator.inputs.scenario_files import Run
+    from lucos.simulator.reports.compare import Configuration
     from lucos.simulator.run import LawsMode, Tell
     from lucos.simulator.sweep import Sweep
 
@@ -70,7 +70,7 @@ def run(
 
     Exits with 6 when a law was broken or a run failed.
     """
-    from lucos.simulator.experiment import load_runs, scenario_path
+    from lucos.simulator.inputs.scenario_files import load_runs, scenario_path
 
     notes: list[str] = []
     runs = load_runs(scenario_path(scenario), sets or (), seed, notes)
@@ -195,7 +195,7 @@ def _show(summaries: list[dict[str, Any]], directory: Path | None, output: Forma
         show(summaries[0] if len(summaries) == 1 else summaries, output, list)
         return
     if len(summaries) > 1 and directory is not None:
-        from lucos.simulator.compare import caveats, compare
+        from lucos.simulator.reports.compare import caveats, compare
 
         lines = [*_compared_lines(compare([directory])), *caveats([directory])]
     else:
@@ -275,7 +275,7 @@ _FACTS: tuple[tuple[str, tuple[tuple[str, str, str], ...]], ...] = (
 
 
 def _facts(summary: dict[str, Any]) -> list[str]:
-    from lucos.simulator.compare import figure
+    from lucos.simulator.reports.compare import figure
 
     title = (
         f"{summary['scenario']}: {summary['strategy']}, {summary['hosts']} hosts, {summary['vms']} VMs, "
@@ -341,7 +341,7 @@ _WIDE = 240
 
 def _compared_lines(rows: Sequence[Configuration]) -> list[str]:
     """The table of configurations, and what to know of it."""
-    from lucos.simulator.compare import remarks
+    from lucos.simulator.reports.compare import remarks
 
     return [*_table(rows, _COMPARED), *remarks(rows)]
 
@@ -371,7 +371,7 @@ def report(
     ] = None,
 ) -> None:
     """Write a report as one HTML file, with plots and timelines; of a sweep, one for each run too."""
-    from lucos.simulator.report import write_report
+    from lucos.simulator.reports.html import write_report
 
     with working("writing the report"):
         written = write_report(directory, output)
@@ -419,14 +419,14 @@ def compare(
     output: Annotated[Shown, typer.Option("--format", help="The output format.")] = Shown.TABLE,
 ) -> None:
     """Compare configurations, one row each: means over seeds, ± one standard deviation."""
-    from lucos.simulator.compare import caveats, differences
-    from lucos.simulator.compare import compare as compared
+    from lucos.simulator.reports.compare import caveats, differences
+    from lucos.simulator.reports.compare import compare as compared
 
     rows = differences(directories, against) if against else compared(directories)
     for note in caveats(directories):
         say(note)
     if plot is not None:
-        from lucos.simulator.plots import View, save_comparison
+        from lucos.simulator.reports.plots import View, save_comparison
 
         save_comparison(rows, plot, View(x, tuple(figures or View().figures), facets, against))
     if output is Shown.JSON:
@@ -456,7 +456,7 @@ def replay(
     ] = False,
 ) -> None:
     """Run a scenario again and tell what happened around an instant."""
-    from lucos.simulator.replay import replay as replayed
+    from lucos.simulator.reports.replay import replay as replayed
 
     with working("running it again"):
         text = replayed(directory, at, seed=seed, for_s=span, node=node, everything=everything)

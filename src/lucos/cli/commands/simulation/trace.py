@@ -56,9 +56,9 @@ def import_(
 ) -> None:
     """Convert a downloaded public trace, or your own table, into a trace for the simulator."""
     from lucos.simulator.traces.formats import import_trace
-    from lucos.simulator.traces.recorder import Wishes
+    from lucos.simulator.traces.recorder import ImportOptions
 
-    wishes = Wishes(
+    wishes = ImportOptions(
         begin_s, duration_s, vms, seed, cpu, memory_mib, machine_cores, machine_memory_mib, idle_ends
     )
     said = import_trace(form, source, file, wishes)

@@ -1,0 +1,137 @@
+"""A table of the hosts that there are, as people keep it in a spreadsheet, as kinds of hosts."""
+
+from __future__ import annotations
+
+import re
+from math import inf
+from pathlib import Path
+from unicodedata import normalize
+
+import msgspec
+
+from lucos.errors import InputError
+from lucos.simulator.inputs.platform_table import HostKind
+from lucos.simulator.inputs.spreadsheets import Numbers, read_table
+
+_WANTED = ("cores", "memory")
+_OPTIONAL = ("name", "site", "number", "speed", "link", "idle_watts", "full_watts")
+# What else these columns are called, without units.
+_NAMES = {
+    "name": ("host", "hostname", "host_name", "node", "server", "machine"),
+    "site": ("location", "datacenter", "datacentre", "data_center", "data_centre", "room"),
+    "number": ("count", "quantity", "qty", "hosts"),
+    "cores": ("cpu_cores", "cpus", "cpu", "physical_cores", "pes"),
+    "memory": ("ram", "mem"),
+    "link": ("network", "nic", "bandwidth", "bw"),
+    "idle_watts": ("idle_power", "power_idle", "watts_idle", "idle_w", "idle_(w)"),
+    "full_watts": (
+        *("full_power", "max_power", "power_max", "watts_full", "max_watts", "max_w", "max_(w)"),
+        *("peak_power", "power_peak", "peak_watts", "peak_w", "peak_(w)"),
+    ),
+}
+_MEANT = {other: name for name, others in _NAMES.items() for other in others}
+_UNIT = re.compile(r"_*[(\[]?(mib/s|mibps|gbit/s|gbps|gbe|mbit/s|mbps|mib|gib|tib|mb|gb|tb|w)[)\]]?")
+_CELL = re.compile(r"([-+\d.,\s]*\d)\s*([A-Za-z/]*)")
+# Memory is sold by powers of two, whatever it is called.
+_MIB = {"mib": 1.0, "mb": 1.0, "gib": 1024.0, "gb": 1024.0, "tib": 2.0**20, "tb": 2.0**20}
+_MIBPS = {"mib/s": 1.0, "mibps": 1.0}
+_MIBPS |= dict.fromkeys(("gbit/s", "gbps", "gbe"), 1e9 / 8 / 2**20)
+_MIBPS |= dict.fromkeys(("mbit/s", "mbps"), 1e6 / 8 / 2**20)
+_FACTORS = {"memory": _MIB, "link": _MIBPS, "idle_watts": {"w": 1.0}, "full_watts": {"w": 1.0}}
+_TOTALS = ("total", "totals", "sum")
+
+
+def read_inventory(path: Path, notes: list[str] | None = None) -> tuple[HostKind, ...]:
+    """The hosts of a table, line by line; raises `InputError` with the line and column at fault.
+
+    `notes` gets a sentence if columns have no effect.
+    """
+    table = read_table(path, _WANTED, _OPTIONAL, _meant)
+    if table.others and notes is not None:
+        note = f"{path.name}: columns without effect: {', '.join(table.others)}"
+        if re.search("mips|[mg]hz", " ".join(table.others).lower()):
+            note += "; only a column speed says how fast cores are: 1 is the core that loads are percent of"
+        notes.append(note)
+    columns = (*_WANTED, *_OPTIONAL)
+    units = {column: _unit_of(title) for column, title in zip(columns, table.titles, strict=True)}
+    found: list[HostKind] = []
+    for line, cells in table.rows:
+        row = _Row(path, line, dict(zip(columns, cells, strict=True)), units, table.numbers)
+        kind = row.kind()
+        if found and not kind.name and found[-1] == msgspec.structs.replace(kind, number=found[-1].number):
+            kind = msgspec.structs.replace(kind, number=found.pop().number + kind.number)
+        found.append(kind)
+    if not found:
+        raise InputError("the table has no hosts", file=str(path), hint="write a line for each host")
+    return tuple(found)
+
+
+def _meant(name: str) -> str:
+    """The column that a title means: `memory` for `ram_(gb)`."""
+    plain = re.sub(rf"{_UNIT.pattern}$", "", name) if name not in _MEANT else name
+    return _MEANT.get(plain, plain if plain in (*_WANTED, *_OPTIONAL) else name)
+
+
+def _unit_of(title: str) -> str:
+    found = re.search(rf"[\s_-]*{_UNIT.pattern}$", title.lower())
+    return found[1] if found else ""
+
+
+class _Row:
+    """One line of the table."""
+
+    def __init__(
+        self, path: Path, line: int, cells: dict[str, str], units: dict[str, str], numbers: Numbers
+    ) -> None:
+        self._path, self._line, self._cells, self._units, self._numbers = path, line, cells, units, numbers
+
+    def kind(self) -> HostKind:
+        name, site = (
+            re.sub(r"[^\w.-]+", "-", normalize("NFC", self._cells[key])).strip("-.")
+            for key in ("name", "site")
+        )
+        if name.lower() in _TOTALS:
+            raise self._wrong("name", f"{name} is no host", "take the line of totals out")
+        watts = tuple(self._number(key) for key in ("idle_watts", "full_watts") if self._cells[key])
+        if len(watts) == 1:
+            raise self._wrong("full_watts", "power is known only with both idle_watts and full_watts")
+        if watts and watts[0] > watts[1]:
+            words = f"a host draws {watts[1]:g} W at full load, and {watts[0]:g} W without any"
+            raise self._wrong("full_watts", words, "are the columns the wrong way round?")
+        return HostKind(
+            number=self._whole("number") if self._cells["number"] else 1,
+            name=name,
+            site=site.replace(".", "-"),
+            cores=self._whole("cores"),
+            speed=self._number("speed") if self._cells["speed"] else 1.0,
+            memory_mib=round(self._number("memory")),
+            link_mibps=self._number("link") if self._cells["link"] else 0.0,
+            watts=watts,
+        )
+
+    def _whole(self, column: str) -> int:
+        value = self._number(column)
+        if value != int(value):
+            raise self._wrong(column, f"{self._cells[column]} is no whole number")
+        return int(value)
+
+    def _number(self, column: str) -> float:
+        """The value of a cell in our unit, which the cell or the column's title names."""
+        text = self._cells[column]
+        cell = _CELL.fullmatch(text)
+        factors = _FACTORS.get(column, {})
+        unit = (cell[2].lower() if cell else "") or self._units[column]
+        try:
+            value = self._numbers.read(cell[1] if cell else text)
+        except ValueError as error:
+            raise self._wrong(column, str(error)) from None
+        if not 0 < value < inf:
+            raise self._wrong(column, f"{text} is not possible: it must be above 0")
+        if factors and unit not in factors and "w" not in factors:
+            words = f"{text} has no unit" if not unit else f"{unit} is no unit of {column}"
+            example = "256 GB" if column == "memory" else "10 Gbit/s"
+            raise self._wrong(column, words, f"write {example}, or the unit into the column's name")
+        return value * factors.get(unit, 1.0)
+
+    def _wrong(self, column: str, what: str, hint: str = "") -> InputError:
+        return InputError(f"{column}: {what}", file=str(self._path), line=self._line, hint=hint)

@@ -1,0 +1,1 @@
+"""The laws, checked against what really is on the simulated hosts."""

@@ -1,0 +1,107 @@
+"""The laws of VEs, against the physical truth of hosts, their links and the registry.
+
+They speak of what comes to be, so a VE is judged by how long it is not so: whoever looks sees VEs that are
+being changed, or that lost a host a moment ago.
+"""
+
+from __future__ import annotations
+
+from array import array
+from collections.abc import Callable, Iterator
+from typing import Any
+
+from lucos.actors.links import Neighbour
+from lucos.environments.records.ves import PREFIX
+from lucos.hypervisors.simulated.host import Domain
+from lucos.model import VeState, VmState
+from lucos.simulator.cluster import SimulatedLuc
+from lucos.simulator.outputs.metrics import spread_of
+from lucos.simulator.workload.owners import Owners, Wish
+
+LOOK_S = 10.0
+LATE_S = 300.0
+CUT_OFF_S = 60.0
+
+Fail = Callable[[int, str], None]
+
+
+class VeLaws:
+    """Looks at all VEs every `LOOK_S` from now on; `fail` is called with the number of a law and what broke.
+
+    6. Each VE is what its owner last asked for, at the latest `LATE_S` after that or after it lost something.
+    7. Each VM that runs reaches all others of its VE, at the latest after `CUT_OFF_S`.
+    """
+
+    def __init__(self, luc: SimulatedLuc, owners: Owners, fail: Fail) -> None:
+        self._luc = luc
+        self._owners = owners
+        self._fail = fail
+        self._wishes: dict[str, Wish] = {}
+        self._vms: dict[str, dict[str, None]] = {}  # by VE, all that it ever had
+        self._since_s: dict[tuple[int, str], float] = {}  # by law and VE
+        self._reached: dict[str, object] = {}  # by VE, how things were when law 7 last held
+        self._took_s = {6: array("d"), 7: array("d")}
+        luc.simulation.schedule(LOOK_S, self._look)
+
+    def summary(self) -> dict[str, Any]:
+        """For how long VEs were not as asked, and VMs not reached, each time that somebody looked."""
+        return {"not_as_asked": spread_of(self._took_s[6]), "not_reached": spread_of(self._took_s[7])}
+
+    def _look(self) -> None:
+        self._luc.simulation.schedule(LOOK_S, self._look)
+        for name, wish in self._owners.wishes.items():
+            if self._wishes.get(name) is not wish:
+                self._wishes[name] = wish
+                self._vms.setdefault(name, {}).update(dict.fromkeys(vm.id for vm in wish.ve.vms))
+                self._since_s.pop((6, name), None)
+            places = self._places(wish)
+            self._note(6, name, LATE_S, self._missing(wish, places))
+            self._note(7, name, CUT_OFF_S, self._unreached(name, places))
+
+    def _note(self, law: int, name: str, patience_s: float, wrong: Iterator[str]) -> None:
+        now_s, first = self._luc.simulation.now_s, next(wrong, None)
+        if first is None:
+            if (since_s := self._since_s.pop((law, name), None)) is not None:
+                self._took_s[law].append(now_s - since_s)
+            return
+        lasts_s = now_s - self._since_s.setdefault((law, name), now_s)
+        if lasts_s > patience_s:
+            self._fail(law, f"{name} for {lasts_s:.0f} s: {first}")
+
+    def _places(self, wish: Wish) -> dict[str, Domain]:
+        """The VMs that run."""
+        lives = ((vm, life) for vm in self._vms[wish.ve.name] for life in self._luc.fleet.lives(vm))
+        return {vm: life for vm, life in lives if life.state is VmState.RUNNING}
+
+    def _missing(self, wish: Wish, places: dict[str, Domain]) -> Iterator[str]:
+        """Why a VE is not what its owner wants."""
+        record = self._luc.registry.records.get(PREFIX + wish.ve.name)
+        wanted = {vm.id for vm in wish.ve.vms} if wish.state is VeState.RUNNING else set()
+        for vm in sorted(wanted ^ places.keys()):
+            yield f"{vm} runs on {places[vm].host.name}" if vm in places else f"{vm} does not run"
+        if (record is None) is not (wish.state is VeState.TERMINATED):
+            yield f"it is {'not ' if record is None else ''}on record"
+
+    def _neighbours(self, life: Domain) -> tuple[Neighbour, ...]:
+        """What the host of a VM knows of the others in its network."""
+        link = life.spec.interface
+        for segment in self._luc.segments.get(life.host.name, ()):
+            if link and segment.network == link.network:
+                return segment.neighbours
+        return ()
+
+    def _unreached(self, name: str, places: dict[str, Domain]) -> Iterator[str]:
+        """The first VM whose host does not know where another of their VE is."""
+        things = [(life, life.spec, self._neighbours(life)) for life in places.values()]
+        if things == self._reached.get(name):
+            return
+        links = {vm: life.spec.interface for vm, life in places.items()}
+        for life, _, neighbours in things:
+            host, known = life.host.name, {neighbour.mac: neighbour.host for neighbour in neighbours}
+            for vm, link in links.items():
+                if link is None or (there := places[vm].host.name) == host:
+                    continue
+                if known.get(link.mac) != there:
+                    yield f"{host} takes {vm} to be on {known.get(link.mac, 'no host')}, not on {there}"
+                    return
+        self._reached[name] = things

@@ -1,0 +1,234 @@
+"""The laws of volumes, against the data that the simulated hosts and the store really have.
+
+Guests write through `VolumeLaws.write`, which numbers each write. Whoever plays the owner says what was asked
+for. The laws read the records of volumes only to learn what is on record, never to learn where data is.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from math import inf
+
+from lucos.actors.keeping import Verb
+from lucos.hypervisors.simulated.disks import HostDisk
+from lucos.hypervisors.simulated.host import Disk, Domain
+from lucos.model import VmState
+from lucos.model.lifecycle import VolumeState
+from lucos.model.vm.durability import REPLICATED
+from lucos.model.vm.volume import OF_ASIDE
+from lucos.resources.records import value_of
+from lucos.simulator.cluster import SimulatedLuc
+from lucos.simulator.laws.ves import Fail
+from lucos.volumes.lineage import Lineage, Volume
+from lucos.volumes.records import VOLUMES
+
+Writes = frozenset[int]
+
+
+class VolumeLaws:
+    """Looks after each event that changes a disk, an image, a volume's record, or where VMs run.
+
+    9. What a guest has flushed is in its volume, or set aside, or its owner has deleted it, or it is on hosts
+       that are lost for good. No VM goes on without it, unless its file or a command asks for that.
+    10. A volume has one writer. So no VM runs twice, and no data disk has two VMs.
+
+    `latest` has the data of each volume's last writer, and `began` what that writer began with.
+    """
+
+    def __init__(self, luc: SimulatedLuc, fail: Fail) -> None:
+        self._luc = luc
+        self._store, self._disks = luc.fleet.store, luc.fleet.disks
+        self._fail = fail
+        self.lineages: dict[str, Lineage] = {}
+        self.latest: dict[str, Disk] = {}
+        self.began: dict[str, Writes] = {}
+        self.troubled_s = -inf
+        """Until when something was out of order: only then may a VM that does not wait go back in time."""
+        self.records_lost = False
+        """The registry has gone back in time, so images may be set aside that no record names."""
+        self.crowded = False
+        """Room has been short, so what `luc undo` needs may have made way."""
+        self._began_s: dict[str, float] = {}
+        self._owed: dict[int, str] = {}  # write -> its volume's name
+        self._given_up: set[int] = set()
+        self._deleted: set[str] = set()  # ids
+        self._aside_s: dict[str, float] = {}  # id -> since when it is set aside, and known to be at rest
+        self._allowed: dict[str, bool] = {}  # volume -> whether only for its next writer
+        self._twice: set[str] = set()  # volumes that an unfinished command may take back, too
+        self._promised: dict[str, Writes] = {}
+        self._changes = -1
+        luc.registry.on_write.append(self._record_changed)
+        luc.fleet.on_run.append(self._run_changed)
+        luc.simulation.after_each.append(self.check)
+
+    # --- What guests and owners do --------------------------------------------------------------------
+
+    def write(self, disk: HostDisk) -> int:
+        """The guest writes and flushes. Returns the write's number, or 0 if it cannot now."""
+        number = self._disks.write(disk)
+        if number and not disk.fresh:
+            self._owed[number] = disk.volume
+        return number
+
+    def in_use(self) -> Iterator[tuple[Domain, HostDisk]]:
+        """The disks of the VMs that run."""
+        for host, disks in self._disks.on.items():
+            for disk in disks.values():
+                if (domain := host.domains.get(disk.vm)) and domain.state is VmState.RUNNING:
+                    yield domain, disk
+
+    def allow(self, names: Iterable[str]) -> None:
+        """A command lets these volumes go back in time, once. It may take effect long after it has failed."""
+        for name in names:
+            if self._allowed.get(name) is False:
+                self._twice.add(name)
+            self._allowed[name] = False
+            self._promised.pop(name, None)
+
+    def done(self, names: Iterable[str]) -> None:
+        """That command has succeeded, so it concerns only a writer that has yet to begin."""
+        running = {disk.volume for _, disk in self.in_use()}
+        for name in self._allowed.keys() & names:
+            self._allowed[name] = True
+            self._twice.discard(name)
+            if name in running:
+                del self._allowed[name]
+
+    def is_settled(self, name: str) -> bool:
+        """Whether the volume must go on with its `latest` data."""
+        return name in self.latest and name not in self._allowed
+
+    def owed(self, writes: Writes) -> Writes:
+        return writes.intersection(self._owed)
+
+    def promise(self, name: str, writes: Writes) -> None:
+        """The volume's next writer must begin with exactly these writes."""
+        self._promised[name] = writes
+
+    def delete(self, volume_ids: Iterable[str]) -> None:
+        """The owner deletes these volumes by name."""
+        self._deleted.update(volume_ids)
+        self._changes = -1
+        self.check()
+
+    def give_up(self, writes: Iterable[int]) -> None:
+        """The owner deletes these writes in another way, as by reverting a data disk."""
+        self._given_up.update(writes)
+
+    # --- What is looked at ----------------------------------------------------------------------------
+
+    def _record_changed(self, key: str) -> None:
+        if key.startswith(VOLUMES):
+            name, record = key.split("/")[1], self._luc.registry.records.get(key)
+            self._note_given_up()
+            self.lineages.pop(name, None)
+            if record:
+                lineage = self.lineages[name] = value_of(record, Lineage)
+                for volume in lineage.volumes:
+                    if volume.state is VolumeState.ASIDE:
+                        self._aside_s.setdefault(volume.id, self._luc.simulation.now_s)
+                    elif not volume.why and not self.records_lost:
+                        self._aside_s.pop(volume.id, None)
+            self._changes = -1
+
+    def _run_changed(self, _domain: Domain) -> None:
+        self._changes = -1
+
+    def check(self) -> None:
+        if self._changes != self._store.changes:
+            self._changes = self._store.changes
+            self._check_writers()
+            self._check_kept()
+
+    def _check_writers(self) -> None:
+        for text in self._luc.fleet.broken:
+            self._fail(10, text)
+        writers: dict[str, HostDisk] = {}
+        for domain, disk in self.in_use():
+            name = disk.volume
+            if (other := writers.setdefault(name, disk)) is not disk:
+                both = f"{other.vm} on {other.host.name} and {disk.vm} on {disk.host.name}"
+                self._fail(10, f"{both} write to {name}")
+            if self.latest.get(name) is not disk.data:
+                self._check_beginning(domain, disk)
+
+    def _check_beginning(self, domain: Domain, disk: HostDisk) -> None:
+        name, writes, spec = disk.volume, disk.data.writes, domain.spec
+        before, promised = self.latest.get(name), self._promised.pop(name, None)
+        missing = (before.writes - writes) & self._owed.keys() if before else set()
+        risks = spec.leased and not spec.waits_for_host and spec.durability != REPLICATED
+        by_file = disk.fresh or (risks and self.troubled_s >= self._began_s.get(name, inf))
+        place = f"{disk.vm} runs on {disk.host.name}, and {name}"
+        if missing and not (by_file or name in self._allowed):
+            self._fail(9, f"{place} lacks the writes {sorted(missing)}")
+        if promised is not None and promised != writes and not disk.fresh:
+            self._fail(9, f"{place} has the writes {sorted(writes)} instead of {sorted(promised)}")
+        if missing and name in self._twice:
+            self._twice.remove(name)
+        elif missing or self._allowed.get(name):
+            self._allowed.pop(name, None)
+        self.latest[name], self.began[name] = disk.data, writes
+        self._began_s[name] = self._luc.simulation.now_s
+
+    def _check_kept(self) -> None:
+        missing = set(self._owed)
+        for disks in self._disks.on.values():  # also of hosts that are off, or lost for good
+            for disk in disks.values():
+                missing -= disk.data.writes - disk.lacking
+        for replica in self._store.replicas.values():
+            missing -= replica.data.writes
+        for name, image in self._store.images.items():
+            if not missing.isdisjoint(image.latest.data.writes) and self._is_on_record(name):
+                missing -= image.latest.data.writes
+        if missing:
+            self._note_given_up()
+        for number in sorted(missing):
+            name = self._owed.pop(number)
+            if number not in self._given_up:
+                self._fail(9, f"the write {number} to {name} is nowhere: lost are {sorted(missing)}")
+
+    def _is_on_record(self, image: str) -> bool:
+        if self.records_lost or not image.endswith(OF_ASIDE):
+            return True
+        for lineage in self.lineages.values():
+            if any(v.image == image and v.state is not VolumeState.DELETED for v in lineage.aside):
+                return True
+            if any(
+                task.verb in (Verb.RENAME, Verb.REVERT) and task.source == image for task in lineage.tasks
+            ):
+                return True
+        return False
+
+    def _note_given_up(self) -> None:
+        """Note the writes that only volumes have which may be deleted now."""
+        for lineage in self.lineages.values():
+            if doomed := [volume for volume in lineage.aside if self._may_go(volume)]:
+                others = [
+                    v for v in lineage.volumes if v not in doomed and v.state is not VolumeState.DELETED
+                ]
+                self._given_up |= self.writes_of(lineage, doomed) - self.writes_of(lineage, others, own=True)
+
+    def _may_go(self, volume: Volume) -> bool:
+        kept_s = self._luc.simulation.now_s - self._aside_s.get(volume.id, inf)
+        crowded = volume.undoable and self.crowded
+        return volume.id in self._deleted or crowded or kept_s >= self._luc.volumes.limit_s(volume)
+
+    def writes_of(self, lineage: Lineage, volumes: Iterable[Volume], *, own: bool = False) -> set[int]:
+        """What these volumes have, on hosts and in the store.
+
+        The copies that a move leaves share a name. With `own`, only what is on their own hosts counts.
+        """
+        found: set[int] = set()
+        for volume in volumes:
+            image = lineage.image_of(volume)
+            coming = [task.source for task in lineage.tasks if task.image == image and task.source]
+            for name in coming[-1:] if coming and not volume.why else (image, *coming):
+                version, replica = self._store.find(name), self._store.replicas.get(name)
+                found.update(*(each.data.writes for each in (version, replica) if each))
+            for host, disks in self._disks.on.items():
+                for disk in (disks[d] for d in (volume.disk, volume.former) if d in disks):
+                    if not own or host.name in volume.hosts:
+                        found |= disk.data.writes
+                    elif host.name in volume.removed and not volume.hosts:
+                        found |= disk.data.writes - disk.lacking
+        return found

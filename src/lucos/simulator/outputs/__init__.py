@@ -1,0 +1,1 @@
+"""What a run writes: its figures, traces and transcript."""

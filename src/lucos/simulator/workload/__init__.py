@@ -1,0 +1,1 @@
+"""What happens to a simulated LUC: loads, users, owners and faults."""
