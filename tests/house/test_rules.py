@@ -27,6 +27,20 @@ FORBIDDEN = {"time", "random", "socket", "asyncio", "threading", "subprocess"}
 # Time budgets and statistics of the solver; what is decided under a work budget never asks for the time.
 CLOCK = "src/lucos/placement/clock.py"
 
+MODULES_MAX = 17
+ONE_MODULE_FOR_EACH_KIND = {"src/lucos/placement/constraints"}
+# By installed units, or by processes of an earlier release that still run.
+STARTED_BY_NAME = (
+    "agent/disks",
+    "agent/leaving",
+    "hypervisors/bridging",
+    "hypervisors/watchdog",
+    "images/serving/gc",
+    "images/serving/mender",
+    "images/serving/service",
+    "placement/worker",
+)
+
 # Written in pieces, so that this file does not find itself.
 REGISTRIES = tuple(
     ".".join(parts)
@@ -95,6 +109,18 @@ def test_no_path_of_a_machine_is_named() -> None:
 @pytest.mark.parametrize("path", PYTHON, ids=_name)
 def test_python_files_say_what_they_are(path: Path) -> None:
     assert ast.get_docstring(ast.parse(path.read_text())), "no module docstring"
+
+
+def test_no_folder_is_crowded() -> None:
+    """Beyond about 15 modules, a folder gets sub-folders."""
+    modules = Counter(_name(path.parent) for path in PYTHON if path.stem not in ("__init__", "conftest"))
+    crowded = {folder for folder, count in modules.items() if count > MODULES_MAX}
+    assert crowded == ONE_MODULE_FOR_EACH_KIND
+
+
+def test_what_others_start_by_name_stays() -> None:
+    for name in STARTED_BY_NAME:
+        assert 'if __name__ == "__main__":' in (ROOT / "src" / "lucos" / f"{name}.py").read_text(), name
 
 
 def test_no_two_tests_have_one_name() -> None:
