@@ -100,7 +100,7 @@ async def serve_tunnel(context: grpc.aio.ServicerContext[bytes, bytes], on_tunne
     except LucError as error:
         content = msgspec.msgpack.encode((error.kind, error.message, error.hint))
         await context.abort(
-            grpc.StatusCode.FAILED_PRECONDITION, error.kind, trailing_metadata=((_ERROR_KEY, content),)
+            grpc.StatusCode.FAILED_PRECONDITION, error.kind.value, trailing_metadata=((_ERROR_KEY, content),)
         )
 
 
