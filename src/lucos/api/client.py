@@ -48,8 +48,8 @@ class _Line(msgspec.Struct):
 class Client:
     """Requests to one agent. `path` empty means the agent that `find_socket` finds."""
 
-    def __init__(self, path: str = "") -> None:
-        self.path = path or find_socket()
+    def __init__(self, path: str | os.PathLike[str] = "") -> None:
+        self.path = os.fspath(path) or find_socket()
         self._latest: _Connection | None = None
 
     @property
