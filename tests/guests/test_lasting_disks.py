@@ -8,11 +8,12 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from guest_lab import GuestLab
+from guest_lab import BOOT_S, GuestLab
 
+from lucos.api import Client, requests
 from lucos.lab import cgroups, lab_down, lab_kill, lab_revive, lab_together, lab_up
-from lucos.lab.host import disks_group, libvirt_uri
-from lucos.lab.processes import run, wait_until
+from lucos.lab.host import disks_group
+from lucos.lab.processes import wait_until
 from lucos.lab.record import read_record
 
 pytestmark = pytest.mark.lab
@@ -83,21 +84,26 @@ def test_a_killed_host_costs_a_replicated_vm_nothing(three: GuestLab) -> None:
     assert words(three) == ["four", "four"]
 
 
-def test_a_replicated_vm_waits_for_another_host(three: GuestLab) -> None:
+def test_a_replicated_vm_runs_on_alone_and_gets_a_replica_again(three: GuestLab) -> None:
     first, host = boot(three), three.host
     replicate(three)
-    (service,) = cgroups.pids(disks_group(read_record(three.name).host(host)))
+    record = read_record(three.name).host(host)
+    (service,) = cgroups.pids(disks_group(record))
     os.kill(service, signal.SIGKILL)
     write(three, "one")
-    three.sh("(while sleep 1; do echo x | dd of=/disk/x conv=fsync; done) >/dev/null 2>&1 &")
-    others = {"h1", "h2", "h3"} - {host}
+    here, others = Client(record.agent_socket), {"h1", "h2", "h3"} - {host}
+
+    def at_risk() -> bool:
+        return bool(here.call(requests.Ps(three.ve))[0].at_risk)
+
     for other in others:
         lab_kill(three.name, other)
-    state = ["virsh", "-c", libvirt_uri(read_record(three.name).host(host)), "domstate", f"{three.ve}.web"]
-    wait_until(lambda: "paused" in run(state), 120.0, "a pause", poll_s=0.5)
+    line = "echo two | dd of=/disk/word conv=fsync && echo two | dd of=/dev/vdb conv=fsync && sync"
+    assert here.call(requests.Exec(three.ve, line, BOOT_S), answer_timeout_s=BOOT_S)[0].code == 0
+    wait_until(at_risk, BOOT_S, "the word that it is at risk", poll_s=0.5)
     for other in others:
         lab_revive(three.name, other)
-    write(three, "two")
+    wait_until(lambda: not at_risk(), BOOT_S, "a replica", poll_s=0.5)
     assert boot(three) == first
     lab_kill(three.name, host)
     assert words(three) == ["two", "two"]
