@@ -53,7 +53,6 @@ from lucos.model.vm.fields import SMALL_MIB, VmTable
 from lucos.model.vm.hardware import CD_DRIVES
 from lucos.model.vm.limits import Limits
 from lucos.model.vm.workload import check_workload
-from lucos.plasma import Source, compile_script, format_script
 from lucos.texts import parse_toml, read_text
 from lucos.tomlfile import Document, Places
 
@@ -389,6 +388,7 @@ def _rules(content: _File, vms: list[str], file: str, places: Places) -> list[Co
     from lucos.placement.cluster import Cluster, Node, Vm
     from lucos.placement.constraints import SIGNATURES
     from lucos.placement.preparation.validation import contradictions
+    from lucos.plasma import Source, compile_script
 
     def wrong(rules: Sequence[Constraint]) -> list[str]:
         # The real hosts are unknown here. Use the named hosts, plus one placeholder for each VM.
@@ -420,6 +420,8 @@ def _rules(content: _File, vms: list[str], file: str, places: Places) -> list[Co
 
 def format_ve(text: str, *, file: str = "") -> str:
     """The text of a VE file with its Plasma script formatted; raises as `parse_ve` does."""
+    from lucos.plasma import Source, format_script
+
     content, places = _decode(text, file)
     script = content.constraints.plasma
     line, column = places.text_start("constraints", "plasma")
