@@ -140,6 +140,7 @@ class Reboot(Message, frozen=True, tag="RebootVm"):
     call_id: int
     vm: str
     hard: bool = False
+    by: By = msgspec.UNSET
 
 
 class RunCommand(Message, frozen=True, tag="RunInVm"):

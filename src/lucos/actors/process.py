@@ -8,6 +8,8 @@ import resource
 import signal
 from threading import Event, Thread
 
+_NO_LOGIN = 2**32 - 1
+
 
 def begin_process() -> None:
     """Make new files private, and raise the limit of open files to the hard limit.
@@ -25,6 +27,16 @@ def user_name(uid: int) -> str:
         return pwd.getpwuid(uid).pw_name
     except KeyError:
         return str(uid)
+
+
+def login_name(pid: int, uid: int) -> str:
+    """Who logged in and started process `pid`, also through `sudo`. Without a login, the user `uid`."""
+    try:
+        with open(f"/proc/{pid}/loginuid", "rb") as file:
+            login = int(file.read())
+    except (OSError, ValueError):  # it has ended, is in another namespace, or the kernel keeps no logins
+        login = _NO_LOGIN
+    return user_name(uid if login == _NO_LOGIN else login)
 
 
 def asked_to_end() -> Event:

@@ -139,8 +139,8 @@ def _peer(writer: asyncio.StreamWriter) -> Caller:
     """The user whose process has connected, as the kernel tells."""
     ucred = struct.Struct("iII")
     told = writer.get_extra_info("socket").getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, ucred.size)
-    _pid, uid, _gid = ucred.unpack(told)
-    return Caller.local(uid)
+    pid, uid, _gid = ucred.unpack(told)
+    return Caller.local(uid, pid)
 
 
 async def _result(

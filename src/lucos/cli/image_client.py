@@ -139,12 +139,12 @@ class ImageClient:
 
     @cached_property
     def _operations(self) -> ImageOperations:
-        from lucos.actors.process import user_name
+        from lucos.actors.process import login_name
         from lucos.images.library import Library, default_state_dir
         from lucos.images.operations import ImageOperations
         from lucos.images.stores import StoreFailed
 
-        user = user_name(os.geteuid())
+        user = login_name(os.getpid(), os.geteuid())
         try:
             if self._in_luc:
                 operations = admin.open_images(CONFIG, user)

@@ -130,6 +130,7 @@ class EventKind(StrEnum):
 
     # Hosts
     NODE_JOINED = "node.joined"
+    NODE_REMOVED = "node.removed"
     NODE_REFUSED = "node.refused"
     NODE_DRAINING = "node.draining"
     NODE_UNDRAINED = "node.undrained"

@@ -86,7 +86,13 @@ class SimulatedAgent:
         self.exclusion = SimpleNamespace(close=lambda: None)
         self.disk_service = SimpleNamespace(forget_host=luc.fleet.store.forget_host)
         self._generation = luc.simulation.nodes[node].generation
-        self.events = SimpleNamespace(follow=asyncio.Queue, unfollow=lambda _: None, ask_peers=lambda _: None)
+        self.recorded: list[Event] = []
+        self.events = SimpleNamespace(
+            follow=asyncio.Queue,
+            unfollow=lambda _: None,
+            ask_peers=lambda _: None,
+            record=self.recorded.append,
+        )
         self.journal = Journal(self)  # type: ignore[arg-type]
         self._selector = _Selector(luc.simulation)
         self._calls = count(1)

@@ -7,7 +7,7 @@ import time
 from dataclasses import dataclass, field
 from enum import StrEnum
 
-from lucos.actors.process import user_name
+from lucos.actors.process import login_name
 from lucos.agent.components import AgentComponents
 from lucos.agent.guests.streams import ByteStream
 from lucos.agent.operations.journal import Cancellation
@@ -28,16 +28,16 @@ class Permission(StrEnum):
 
 @dataclass(frozen=True)
 class Caller:
-    """Who asks. `uid` is that of a process on this host."""
+    """Who asks. `uid` is that of a process on this host. Under `sudo`, `name` is who logged in."""
 
     name: str
     uid: int | None = None
     permissions: frozenset[Permission] = frozenset()
 
     @classmethod
-    def local(cls, uid: int) -> Caller:
+    def local(cls, uid: int, pid: int = 0) -> Caller:
         """A user of this host. Whoever can open the agent's socket has all permissions."""
-        return cls(user_name(uid), uid, frozenset(Permission))
+        return cls(login_name(pid, uid), uid, frozenset(Permission))
 
 
 @dataclass(frozen=True)

@@ -100,7 +100,7 @@ async def submit(context: Context, request: requests.Submit) -> list[VjobRow]:
             raise await explained(context.agent, answer.kind, answer.error, answer.hint)
         vjobs = answer.vjobs
     context.begin_step()
-    return await _ask(context, partial(SubmitVjob, vjob=vjobs[0], more=vjobs[1:]))
+    return await _ask(context, partial(SubmitVjob, vjob=vjobs[0], more=vjobs[1:], by=context.caller.name))
 
 
 async def _completed(context: Context, vjobs: Sequence[Vjob]) -> tuple[Vjob, ...]:
@@ -134,7 +134,7 @@ async def history(context: Context, request: requests.History) -> list[VjobRow]:
 async def cancel(context: Context, request: requests.Cancel) -> VjobRow:
     await _check_queued(context, request.name)
     context.begin_step()
-    first, *more = await _ask(context, partial(CancelVjob, name=request.name))
+    first, *more = await _ask(context, partial(CancelVjob, name=request.name, by=context.caller.name))
     return replace(first, why=f"and {len(more)} more of {first.array}") if more else first
 
 
@@ -142,7 +142,8 @@ async def cancel(context: Context, request: requests.Cancel) -> VjobRow:
 async def prioritize(context: Context, request: requests.Prioritize) -> list[VjobRow]:
     await _check_queued(context, request.name)
     context.begin_step()
-    return await _ask(context, partial(PrioritizeVjob, name=request.name, priority=request.priority))
+    order = partial(PrioritizeVjob, name=request.name, priority=request.priority, by=context.caller.name)
+    return await _ask(context, order)
 
 
 @operation(requests.Purge, needs=Permission.OPERATE)

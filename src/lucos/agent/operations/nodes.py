@@ -50,6 +50,7 @@ from lucos.environments.name_lookup import (
 )
 from lucos.errors import LucError, Refused, Unreachable
 from lucos.model import Event, Instance, VmState
+from lucos.model.actions import BY
 from lucos.model.events import EventKind
 from lucos.model.host_port import at_port
 from lucos.model.migration_cost import move_cost
@@ -148,7 +149,7 @@ async def _hand_disks_over(context: Context) -> None:
     """Wait until this host has no disk and no replica. Raises `Refused` if it cannot go safely."""
     me = context.agent.node
     check_primaries(me, await survey_of(context.agent), await lineages_of(context.agent))
-    await executed(context, me, lambda c: SetDraining(c, True), 5.0)
+    await executed(context, me, lambda c: SetDraining(c, True, by=context.caller.name), 5.0)
     try:
         await hand_replicas_over(context.agent, context.emit)
     except Refused as error:
@@ -178,6 +179,10 @@ async def remove(context: Context, request: requests.Remove) -> None:
     await context.agent.keeper.remove(node)
     await managed(context, partial(ForgetHost, node=node), {node})
     await context.agent.roster.remove(node, context.agent.node, time.time())
+    text, by = "was removed from the LUC", context.caller.name
+    context.agent.events.record(
+        Event(time.time(), context.agent.node, EventKind.NODE_REMOVED, node, text, {BY: by})
+    )
     await asyncio.to_thread(context.agent.disk_service.forget_host, node)
     context.agent.runtime.deliver(ENVIRONMENTS, TendVolumes(), HOST)  # frees what no volume waits for
 

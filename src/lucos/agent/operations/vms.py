@@ -144,7 +144,8 @@ async def _reboot(context: Context, hard: bool, target: str) -> list[Outcome]:
     survey = await survey_of(context.agent, ve_of(target))
     where, vms = locations(survey), resolve_target(survey, target)
     on = [vm for vm in vms if vm in where] or vms
-    outcomes = await ask_hosts(context, on, where, partial(Reboot, hard=hard), SILENCE_S)
+    order = partial(Reboot, hard=hard, by=context.caller.name)
+    outcomes = await ask_hosts(context, on, where, order, SILENCE_S)
     return [msgspec.structs.replace(o, state=VmState.RUNNING if o.ok else "") for o in outcomes]
 
 

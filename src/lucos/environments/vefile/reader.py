@@ -211,6 +211,8 @@ def parse_vjob(text: str, *, file: str = "", name: str = "", reading: ReadOption
         content.ve = replace(content.ve, name=name)
     if content.disk:
         raise places.error("VMs of jobs have no data disks", "disk")
+    if content.ve.tags:
+        raise places.error("batch jobs have no tags", "ve", 0, "tags", hint="take this line out")
     ve = _described(content, places, text, file, reading or ReadOptions())
     for number, group in enumerate(content.vm):
         if group.lan or group.card:
@@ -388,7 +390,7 @@ def _rules(content: _File, vms: list[str], file: str, places: Places) -> list[Co
     from lucos.placement.cluster import Cluster, Node, Vm
     from lucos.placement.constraints import SIGNATURES
     from lucos.placement.preparation.validation import contradictions
-    from lucos.plasma import Source, compile_script
+    from lucos.plasma import compile_script
 
     def wrong(rules: Sequence[Constraint]) -> list[str]:
         # The real hosts are unknown here. Use the named hosts, plus one placeholder for each VM.

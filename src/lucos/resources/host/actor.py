@@ -272,7 +272,10 @@ class Host(Actor):
                     self._leases.ended(vm)
             case _:
                 pass
-        tell_change(self.world, message, here=bool(self._inventory.get(vm)), asked=vm in self._flights)
+        by = self._orders.reboots.pop(vm, "") if message.change == "rebooted" else ""
+        tell_change(
+            on_behalf(self.world, by), message, here=bool(self._inventory.get(vm)), asked=vm in self._flights
+        )
         self._tell_flights()
 
     # --- actions in flight ---------------------------------------------------------------------------

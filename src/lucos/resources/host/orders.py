@@ -5,7 +5,7 @@ from __future__ import annotations
 from msgspec.structs import astuple, replace
 
 from lucos.actors import Calls, UnderWay, World
-from lucos.actors.attribution import on_behalf
+from lucos.actors.attribution import By, on_behalf
 from lucos.actors.message import actor_of
 from lucos.actors.ports import (
     HYPERVISOR,
@@ -63,6 +63,7 @@ class Orders:
         self._leases = leases
         self._volumes = volumes
         self._holds: dict[str, int] = {}  # by VM, until its `Checkpoint`
+        self.reboots: dict[str, By] = {}  # who asked, by VM, until its guest boots again
         self.closing = False
 
     def close(self) -> None:
@@ -93,6 +94,8 @@ class Orders:
             self._holds[vm] = order.hold
         elif isinstance(order, Checkpoint) and self._holds.get(vm) == order.hold:
             del self._holds[vm]
+        elif isinstance(order, Reboot):
+            self.reboots[vm] = order.by
 
         call_id, began_s = 0, self._world.now_s()
         flight = Flight("checkpoint" if isinstance(order, Hold) else type(order).__name__.lower(), "")
@@ -117,6 +120,8 @@ class Orders:
                 answer = Performed(order.call_id, False, error, ErrorKind.OPERATION_FAILED)
             elif answer.ok:
                 self._note(order, answer)
+            if isinstance(order, Reboot) and not answer.ok:
+                self.reboots.pop(vm, None)
             if gets_lease:
                 self._leases.newly_leased.discard(vm)
             if isinstance(order, SetSpec):

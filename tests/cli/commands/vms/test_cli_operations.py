@@ -30,6 +30,7 @@ Luc = Callable[..., Any]
 SHOP = '[ve]\nname = "shop"\nimage = "mini"\n[[vm]]\nname = "web"\ncount = 2\n'
 WEB = "shop.web1"
 PATIENCE_S = 60.0
+ME = Caller.local(os.getuid(), os.getpid()).name
 
 
 class Host(SimulatedAgent):
@@ -126,7 +127,7 @@ def test_another_host_tells_the_result_after_the_client_has_gone(h1: Host, luc: 
     client, answer, name = h1.begin(requests.Pause(WEB))
     hang_up(h1, client, answer, name)
     line = luc("operation", "ls").out.splitlines()[-1].split()
-    assert line[:6] == [name, "pause", WEB, "running", Caller.local(os.getuid()).name, "h1"]
+    assert line[:6] == [name, "pause", WEB, "running", ME, "h1"]
     assert luc("operation", "wait", name, "--timeout", "0").code == 4
     h1.finish()
     assert luc("operation", "wait", name).code == 0
@@ -152,7 +153,7 @@ def test_the_client_of_a_host_that_leaves_learns_who_cancelled_it(h1: Host, luc:
     assert luc("kill", "shop", "--yes").code == 0
     _, answer, name = h1.begin(requests.Depart())
     assert "cancelled" in luc("operation", "cancel", name).out
-    with pytest.raises(OperationFailed, match=f"{Caller.local(os.getuid()).name} cancelled it"):
+    with pytest.raises(OperationFailed, match=f"{ME} cancelled it"):
         answer.result(PATIENCE_S)
 
 

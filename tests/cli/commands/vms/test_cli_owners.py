@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
-import getpass
+import os
+import subprocess
+import sys
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -12,6 +15,7 @@ import pytest
 from fake_agent import FakeAgent
 from msgspec.structs import replace
 
+from lucos.actors.process import login_name, user_name
 from lucos.api import requests
 from lucos.api.client import Client
 from lucos.environments.vefile.reader import parse_ve
@@ -21,7 +25,7 @@ from lucos.resources.schedulers.strategies import SchedulerSettings
 from support.simulated_agent import SimulatedAgent
 
 Luc = Callable[..., Any]
-ME = getpass.getuser()
+ME = login_name(os.getpid(), os.getuid())
 VE = '[ve]\nname = "shop"\nimage = "mini"\n{tags}\n[[vm]]\nname = "db"\n'
 
 
@@ -213,6 +217,48 @@ def test_events_show_who_caused_them(agent: FakeAgent, luc: Luc) -> None:
     agent.events = (event, replace(event, data={}))
     first, second = luc("events").out.splitlines()
     assert first == f"{second} (by anna)"
+
+
+def test_under_sudo_the_owner_is_who_logged_in(host: SimulatedAgent) -> None:
+    login = "echo 4711 > /proc/self/loginuid || exit 77"
+    program = "from lucos.api import Client, requests; Client().call(requests.Launch('mini', 'web'))"
+    ran = subprocess.run(
+        ["sh", "-c", f'{login}; exec "$@"', "sh", sys.executable, "-c", program], check=False
+    )
+    if ran.returncode == 77:
+        pytest.skip("this process may not begin a login")
+    assert record(host, "web").owner == user_name(4711)
+    assert [e.by for e in host.luc.simulation.events if e.kind == "vm.boot"] == [user_name(4711)]
+
+
+def test_only_the_reboot_that_a_user_asked_for_names_that_user(host: SimulatedAgent, luc: Luc) -> None:
+    done(luc, "launch mini web")
+    node = done(luc, "reboot web")[0]["node"]
+    host.luc.fleet.reboot(node, "web.web")
+    host.pass_time(5.0)
+    assert [e.by for e in host.luc.simulation.events if e.kind == "vm.rebooted"] == [ME, ""]
+
+
+def test_the_removal_of_a_host_names_who_asked(host: SimulatedAgent, luc: Luc) -> None:
+    host.luc.crash_host("h2")
+    host.pass_time(60.0)
+    assert luc("node", "remove", "h2", "--yes").code == 0
+    assert [(e.kind, e.subject, e.by) for e in host.recorded] == [("node.removed", "h2", ME)]
+
+
+def test_batch_jobs_name_who_asked_and_take_no_tags(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, luc: Luc, file: Path
+) -> None:
+    monkeypatch.setenv("LUC_SOCKET", str(tmp_path / "agent.sock"))
+    with closing(SimulatedAgent(tmp_path / "agent.sock", SchedulerSettings(strategy="queue"))) as host:
+        ran = luc("queue", "submit", file)
+        assert (ran.code, f"{file}:4:1: batch jobs have no tags" in ran.err) == (2, True), ran.err
+        file.write_text(VE.format(tags=""))
+        done(luc, f"queue submit {file}")
+        Client().call(requests.Prioritize("shop", 5))
+        Client().call(requests.Cancel("shop"))
+        named = [e.kind for e in host.luc.simulation.events if e.by == ME]
+        assert named == ["vjob.submitted", "vjob.priority", "vjob.cancelled"]
 
 
 def test_an_agent_of_an_earlier_release_is_named_as_the_cause(agent: FakeAgent, luc: Luc, file: Path) -> None:

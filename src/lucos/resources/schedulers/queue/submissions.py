@@ -9,6 +9,7 @@ from functools import partial
 from msgspec.structs import replace
 
 from lucos.actors import Calls, World, address
+from lucos.actors.attribution import on_behalf
 from lucos.actors.ports import PANIC, SWITCHED_OFF, DomainChanged
 from lucos.errors import AlreadyExists, InputError, LucError, Refused, RegistryFailed, UnknownObject
 from lucos.model import Vjob, VjobRow
@@ -69,16 +70,18 @@ class Desk:
         rows = [record.row(queue.head, now_s) for record in queue.vjobs.values()]
         match request:
             case SubmitVjob():
-                return await self._submit((request.vjob, *request.more), queue, now_s)
-            case CancelVjob(name=name):
+                return await self._submit(request, queue, now_s)
+            case CancelVjob(name=name, by=by):
                 rows = await self._change(name, rows, partial(replace, cancelled=True))
-                self._world.emit(EventKind.VJOB_CANCELLED, name, "taken out of the queue")
+                on_behalf(self._world, by).emit(EventKind.VJOB_CANCELLED, name, "taken out of the queue")
                 return [replace(row, state="cancelled", why="") for row in rows]
-            case PrioritizeVjob(name=name, priority=new):
+            case PrioritizeVjob(name=name, priority=new, by=by):
                 rows = await self._change(
                     name, rows, lambda r: replace(r, vjob=replace(r.vjob, priority=new))
                 )
-                self._world.emit(EventKind.VJOB_PRIORITY, name, f"priority {new}", priority=new)
+                on_behalf(self._world, by).emit(
+                    EventKind.VJOB_PRIORITY, name, f"priority {new}", priority=new
+                )
                 return [replace(row, priority=new, why="") for row in rows]
             case ForgetVjob(name=name):
                 rows = meant_by(name, await history(self._calls, now_s))
@@ -92,8 +95,9 @@ class Desk:
                 # taken.
                 return sorted({r.number: r for r in (*ended, *rows)}.values(), key=lambda r: r.number)
 
-    async def _submit(self, vjobs: Sequence[Vjob], queue: QueueRecords, now_s: float) -> list[VjobRow]:
+    async def _submit(self, request: SubmitVjob, queue: QueueRecords, now_s: float) -> list[VjobRow]:
         """Reserve ranks first, then write the vjobs. A failure in between leaves a harmless gap."""
+        vjobs = (request.vjob, *request.more)
         needs_history = any(vjob.after or vjob.command for vjob in vjobs)
         ended = await history(self._calls, now_s) if needs_history else []
         _check_all(vjobs, [record.vjob for record in queue.vjobs.values()], ended)
@@ -114,7 +118,7 @@ class Desk:
                 await self._amend(rows, partial(replace, cancelled=True))
             raise RegistryFailed(error.message, hint="luc queue ls shows whether any job got in") from None
         for vjob in vjobs:
-            self._world.emit(
+            on_behalf(self._world, request.by).emit(
                 EventKind.VJOB_SUBMITTED, vjob.name, counted(len(vjob.vms), "VM"), priority=vjob.priority
             )
         return rows

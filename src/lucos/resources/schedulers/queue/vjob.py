@@ -5,6 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from lucos.actors import Message
+from lucos.actors.attribution import By
 from lucos.errors import ErrorKind
 from lucos.model import VeState, Vjob, VjobRow
 from lucos.model.ve.vjob import Exit
@@ -136,6 +137,7 @@ class SubmitVjob(Message, frozen=True):
     call_id: int
     vjob: Vjob
     more: tuple[Vjob, ...] = ()
+    by: By = msgspec.UNSET
 
 
 class CancelVjob(Message, frozen=True):
@@ -143,6 +145,7 @@ class CancelVjob(Message, frozen=True):
 
     call_id: int
     name: str
+    by: By = msgspec.UNSET
 
 
 class PrioritizeVjob(Message, frozen=True):
@@ -151,6 +154,7 @@ class PrioritizeVjob(Message, frozen=True):
     call_id: int
     name: str
     priority: int
+    by: By = msgspec.UNSET
 
 
 class ForgetVjob(Message, frozen=True):
