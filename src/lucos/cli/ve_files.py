@@ -8,6 +8,8 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
+from msgspec.structs import replace
+
 from lucos.api.client import Client
 from lucos.environments.vefile.options import ReadOptions, read_file, reading_of
 from lucos.errors import InputError, Unreachable
@@ -32,6 +34,8 @@ def packed(path: Path, *, for_all: bool = False) -> Packed:
 
     reading = ReadOptions(read_as_typed, for_all)
     name, file = pack(path, reading)
+    # A file's name need not be UTF-8, but a request must be.
+    file = replace(file, name=os.fsencode(file.name).decode(errors="replace"))
     return Packed(name, file, tuple(map(str, reading.files)), reading.inputs)
 
 

@@ -39,7 +39,7 @@ from lucos.errors import (
 )
 from lucos.jsonlines import Failure, defect
 from lucos.model import Event, Outcome
-from lucos.resources.records import TIMEOUT_S, failure, value_of, write
+from lucos.resources.records import TIMEOUT_S, failure, record_of, value_of, write
 
 JOURNAL = "journal"
 PREFIX = "operation/"
@@ -134,6 +134,9 @@ class Journal:
         self._pruning: set[asyncio.Task[None]] = set()
         self._claiming = asyncio.Lock()
         self._claimed: OperationRow | None = None
+        # Claims without an answer. They started nothing, but the registry may have their records.
+        self._void: dict[str, OperationRow] = {}
+        self._freeing: set[asyncio.Task[None]] = set()
         # One write at a time: a silent registry must not keep all connections from the host's leases.
         self._writing = asyncio.Lock()
 
@@ -174,7 +177,7 @@ class Journal:
             run.work.cancel()
         if runs:
             await asyncio.wait([run.keeping for run in runs], timeout=RECORD_WAIT_S)
-        tasks = [*self._pruning, *(task for run in runs for task in (run.work, run.keeping))]
+        tasks = [*self._pruning, *self._freeing, *(task for run in runs for task in (run.work, run.keeping))]
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
@@ -198,8 +201,10 @@ class Journal:
             else:
                 self._claimed = run.row  # other hosts may ask as soon as the record is there
                 try:
+                    await self._free(name)
                     reply = await self._ask(write(PREFIX + name, _Stored(run.row, run.digest), 0))
                 except Unreachable as error:
+                    self._free_later(run.row)
                     hint = "a key needs the registry; send the request again later, with the same key"
                     raise Unreachable(f"nothing was started: {error.message}", hint=hint) from None
                 finally:
@@ -213,6 +218,29 @@ class Journal:
                 "this key was used for another request", hint=f"luc operation show {name} shows it"
             )
         return False
+
+    def _free_later(self, row: OperationRow) -> None:
+        if len(self._void) < RUNS_MAX:
+            self._void.setdefault(row.id, row)
+        if all(task.done() for task in self._freeing):
+            self._freeing = {asyncio.create_task(self._free_all())}
+
+    async def _free_all(self) -> None:
+        while self._void:
+            await asyncio.sleep(RETRY_S)
+            with suppress(Unreachable):
+                for name in list(self._void):
+                    async with self._claiming:
+                        await self._free(name)
+
+    async def _free(self, name: str) -> None:
+        """Delete the record of a void claim, or its key would answer `unknown` for ever."""
+        if name not in self._void:
+            return
+        record = record_of(await self._ask(partial(RegistryGet, prefix=PREFIX + name)), PREFIX + name)
+        if record and value_of(record, _Stored).row == self._void[name]:
+            await self._ask(write(record.key, None, record.version))
+        del self._void[name]
 
     async def _keep(self, run: Run) -> None:
         if not run.version:

@@ -36,9 +36,10 @@ async def show(context: Context, request: requests.ShowOperation) -> OperationRo
 
 @operation(requests.WaitOperation, needs=Permission.LOOK)
 async def wait(context: Context, request: requests.WaitOperation) -> OperationRow:
+    row = await context.agent.journal.find(request.id)
     try:
         async with asyncio.timeout(request.timeout_s):
-            row = await _ended(context, request.id)
+            row = await _ended(context, row.id) if _runs(row) else row
     except TimeoutError:
         why = f"operation {request.id} has not ended after {request.timeout_s:g} s"
         raise Unreachable(why, hint=f"it goes on; luc operation show {request.id} shows how far") from None

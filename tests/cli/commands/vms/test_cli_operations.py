@@ -15,7 +15,7 @@ import pytest
 
 from lucos.actors import Message, node_of
 from lucos.actors.message import decode_frame, encode_frame
-from lucos.actors.ports import REGISTRY
+from lucos.actors.ports import REGISTRY, RegistryPut
 from lucos.agent.operations import TABLE, Caller, Context, Permission, journal, records
 from lucos.agent.operations.journal import AskOperation, Journal, OperationTold
 from lucos.agent.operations.table import Entry
@@ -40,6 +40,7 @@ class Host(SimulatedAgent):
         self.socket = str(folder / ("h2.sock" if beside else "h1.sock"))
         self.hosts: dict[str, Host] = beside.hosts if beside else {}
         self.up, self.slow, self.has_registry = True, False, True
+        self.loses_answer = False
         self.orders, self.ordered, self.done = 0, threading.Event(), asyncio.Event()
         super().__init__(Path(self.socket), SchedulerSettings(), beside=beside)
         self.hosts[self.node] = self
@@ -53,6 +54,10 @@ class Host(SimulatedAgent):
             other.journal.receive(decode_frame(encode_frame(to, "", message))[2], "")
             return other.told
         if to == REGISTRY and not self.has_registry:
+            raise Unreachable("registry: no answer")
+        if isinstance(message, RegistryPut) and self.loses_answer:
+            self.loses_answer = False
+            await super().ask(to, question, timeout_s)
             raise Unreachable("registry: no answer")
         if to == ENVIRONMENTS and not isinstance(message, Survey):
             self.orders += 1
@@ -206,6 +211,35 @@ def test_only_a_key_needs_the_registry_and_the_record_follows_later(
     monkeypatch.setattr(journal, "RECORD_WAIT_S", PATIENCE_S)
     h1.stop(crash=False)
     assert shown(luc, client.operation_id)["state"] == "done"
+
+
+@pytest.mark.parametrize("again_at", ["h1", "h2"])
+def test_a_key_is_free_again_if_its_record_was_written_and_nothing_was_started(
+    h1: Host, monkeypatch: pytest.MonkeyPatch, again_at: str
+) -> None:
+    monkeypatch.setattr(journal, "RETRY_S", PATIENCE_S if again_at == "h1" else 0.0)
+    h1.loses_answer = True
+    with pytest.raises(Unreachable, match="nothing was started"):
+        Client(h1.socket).call(requests.Pause(WEB), key="once")
+    h1.latest()  # the agent has turned to the record before it answers another
+    assert Client(h1.hosts[again_at].socket).call(requests.Pause(WEB), key="once")[0].ok
+
+
+def test_a_wait_without_patience_tells_of_an_operation_that_has_ended(
+    h1: Host, luc: Luc, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def ask(*question: Any) -> Any:
+        await asyncio.sleep(0)  # a real registry does not answer in the same turn of the loop
+        return await Host.ask(h1.hosts["h2"], *question)
+
+    monkeypatch.setattr(h1.hosts["h2"], "ask", ask)
+    assert luc("operation", "wait", h1.latest().id, "--timeout", "0").code == 0
+
+
+def test_a_file_runs_whose_name_is_not_utf_8(h1: Host, luc: Luc, tmp_path: Path) -> None:
+    file = tmp_path / os.fsdecode(b"caf\xe9.luc")
+    file.write_text(SHOP.replace("shop", "cafe"))
+    assert luc("run", file).code == 0
 
 
 def test_a_failure_is_kept_and_reads_leave_no_record(h1: Host, luc: Luc) -> None:
