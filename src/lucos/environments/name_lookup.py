@@ -20,6 +20,7 @@ from lucos.errors import (
 )
 from lucos.model import Instance, Platform, VirtualEnvironment, VmState
 from lucos.model.names import spelled
+from lucos.model.tags import has_tags
 from lucos.resources.ownership import HOSTS, read_note
 
 
@@ -90,9 +91,14 @@ def resolve_vm(survey: Surveyed, name: str) -> str:
     raise unknown("VM", name, ids)
 
 
-def resolve_target(survey: Surveyed, name: str) -> list[str]:
-    """The VMs meant by `name`: those of the VE of that name, or one VM."""
+def resolve_target(survey: Surveyed, name: str, tags: Sequence[str] = ()) -> list[str]:
+    """The VMs meant by `name`: those of the VE of that name, or one VM.
+
+    A name that `tags` have selected means only a VE that still has them, and never a VM of another VE.
+    """
     ve = find_ve(survey, name)
+    if tags and not (ve and has_tags(ve.tags or (), tags)):
+        raise UnknownObject(f"{name} has {'lost its tag' if ve else 'been deleted'} since it was selected")
     if ve is not None:
         return [vm.id for vm in ve.vms]
     try:

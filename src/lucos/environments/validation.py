@@ -37,14 +37,17 @@ def checked_ve(ve: VirtualEnvironment) -> VirtualEnvironment:
     """Only what a file could say of the VE, without the registry's state. Raises `InputError`."""
     vms = _checked_vms(ve.name, ve.vms)
     ids = {vm.id for vm in vms}
-    _check_rules(ve.name, ve.constraints, ids)
+    # Hosts keep the rules that VMs carry, so a program may have named a rule only there.
+    known = {*ve.constraints}
+    rules = (*ve.constraints, *{rule: None for vm in vms for rule in vm.constraints if rule not in known})
+    _check_rules(ve.name, rules, ids)
     for entry in ve.publish:
         _check_own(ve.name, f"the published port {entry.port}", entry.vms, ids)
-    binding, restarts = by_vm(ve.constraints, ids), ve.reliability.restart is not Restart.NEVER
+    binding, restarts = by_vm(rules, ids), ve.reliability.restart is not Restart.NEVER
     return VirtualEnvironment(
         ve.name,
         tuple(replace(vm, constraints=binding[vm.id], leased=vm.leased or restarts) for vm in vms),
-        ve.constraints,
+        rules,
         source=ve.source,
         reliability=ve.reliability,
         network=_checked_network(ve.name, ve.network, ids),

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from lucos.agent import operations
 from lucos.agent.operations import Caller, Context, Permission
-from lucos.agent.operations.arguments import ve_files
+from lucos.agent.operations.arguments import selection, ve_files
 from lucos.api import requests
 from lucos.environments.messages import ENVIRONMENTS, ApplyVe, TagVe
 from lucos.environments.validation import checked_ve
@@ -111,7 +111,7 @@ def test_a_record_is_checked_as_a_file_is(story: Story) -> None:
     ):
         with pytest.raises(InputError, match=said):
             story.do(requests.Run(replace(SHOP, **changes)))
-    job = replace(parse_vjob(TEXT), vms=(replace(DB, constraints=(foreign,)),))
+    job = replace(parse_vjob(TEXT.replace('tags = ["prod"]', "")), vms=(replace(DB, constraints=(foreign,)),))
     with pytest.raises(InputError, match=r"names bank\.db"):
         story.do(requests.Submit([job]))
     for request in (requests.Run(), requests.Deploy(), requests.Run(SHOP, file=VeFile(TEXT))):
@@ -193,3 +193,26 @@ def test_nothing_is_deleted_that_the_user_has_not_seen(story: Story) -> None:
     with pytest.raises(InputError, match="no VM or VE is named"):
         story.do(requests.Delete())
     assert len(story.luc.fleet.running()) == 2
+
+
+@pytest.mark.parametrize("meanwhile", [requests.Delete("db"), requests.TagVe("db", remove=("test",))])
+def test_a_selection_spares_what_has_left_it_before_its_turn(
+    story: Story, monkeypatch: pytest.MonkeyPatch, meanwhile: requests.Request[Any]
+) -> None:
+    """Once the VE db is gone, its name is short for shop.db."""
+    story.do(requests.Run(SHOP))
+    story.do(requests.Launch("mini", "db", tags=("test",)))
+    seen = [from_json(story.luc.registry.records["ve/db"].value, VirtualEnvironment)]
+    story.do(meanwhile)
+    running = {*story.luc.fleet.running()}
+    monkeypatch.setattr(selection, "documents_of", lambda *_: asyncio.sleep(0, seen))
+    for kind in (requests.Delete, requests.Kill, requests.Reboot, requests.Checkpoint, requests.Start):
+        (outcome,) = story.do(kind(tags=("test",)))
+        assert (outcome.vm, outcome.ok) == ("db", False)
+    assert {*story.luc.fleet.running()} == running
+
+
+def test_a_rule_that_a_program_gives_only_to_its_vm_still_binds_it(story: Story) -> None:
+    ban = Constraint("ban", (DB.id,), ("h1",))
+    story.do(requests.Run(replace(SHOP, vms=(replace(DB, constraints=(ban,)),))))
+    assert story.record.vms[0].constraints == (ban,)

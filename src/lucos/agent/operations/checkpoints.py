@@ -23,15 +23,15 @@ from lucos.resources.host.orders import SILENCE_S
 
 @operation(requests.Checkpoint, needs=Permission.OPERATE)
 async def checkpoint(context: Context, request: requests.Checkpoint) -> list[Outcome]:
-    act = partial(_checkpoint, context, request.note, request.memory)
-    return await for_each(context, request.target, request.tags, act)
+    return await for_each(context, request.target, request.tags, partial(_checkpoint, context, request))
 
 
-async def _checkpoint(context: Context, note: str, memory: bool, target: str) -> list[Outcome]:
+async def _checkpoint(context: Context, request: requests.Checkpoint, target: str) -> list[Outcome]:
     """Checkpoint the disk of one VM, or all VMs of a VE at one instant."""
+    note, memory = request.note, request.memory
     survey = await survey_of(context.agent, ve_of(target))
     where = locations(survey)
-    vms = resolve_target(survey, target)
+    vms = resolve_target(survey, target, request.tags)
     if find_ve(survey, target) is not None:
         question = partial(CheckpointVe, ve=target, note=note, memory=memory)
         return await managed(context, question, {target, *vms})

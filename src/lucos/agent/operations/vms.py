@@ -65,6 +65,7 @@ async def ps(context: Context, request: requests.Ps) -> list[VmRow]:
 async def _manage(
     context: Context,
     verb: str,
+    tags: tuple[str, ...],
     target: str,
     *,
     keep: bool = False,
@@ -72,79 +73,82 @@ async def _manage(
     store: bool = False,
 ) -> list[Outcome]:
     about = {target, f"{target}.*", f"*.{target}"}
-    return await managed(context, lambda c: ManageVms(c, verb, target, keep, shutdown_s, store), about)
+    return await managed(context, lambda c: ManageVms(c, verb, target, keep, shutdown_s, store, tags), about)
 
 
 @operation(requests.Pause, needs=Permission.OPERATE)
 async def pause(context: Context, request: requests.Pause) -> list[Outcome]:
-    return await for_each(context, request.target, request.tags, partial(_manage, context, "pause"))
+    act = partial(_manage, context, "pause", request.tags)
+    return await for_each(context, request.target, request.tags, act)
 
 
 @operation(requests.Resume, needs=Permission.OPERATE)
 async def resume(context: Context, request: requests.Resume) -> list[Outcome]:
-    return await for_each(context, request.target, request.tags, partial(_resume, context))
+    return await for_each(context, request.target, request.tags, partial(_resume, context, request.tags))
 
 
-async def _resume(context: Context, target: str) -> list[Outcome]:
+async def _resume(context: Context, tags: tuple[str, ...], target: str) -> list[Outcome]:
     """Resume a suspended VE, or unpause VMs."""
     ve = find_ve(await survey_of(context.agent, ve_of(target)), target)
     if ve is not None and ve.state is VeState.SLEEPING:
         return await switch(context, "resume", target)
-    return await _manage(context, "unpause", target)
+    return await _manage(context, "unpause", tags, target)
 
 
 @operation(requests.Stop, needs=Permission.OPERATE)
 async def stop(context: Context, request: requests.Stop) -> list[Outcome]:
-    act = partial(_manage, context, "shutdown", shutdown_s=request.timeout_s, store=request.store)
+    act = partial(
+        _manage, context, "shutdown", request.tags, shutdown_s=request.timeout_s, store=request.store
+    )
     return await for_each(context, request.target, request.tags, act)
 
 
 @operation(requests.Kill, needs=Permission.OPERATE)
 async def kill(context: Context, request: requests.Kill) -> list[Outcome]:
-    act = partial(_manage, context, "kill")
+    act = partial(_manage, context, "kill", request.tags)
     return await for_each(context, request.target, request.tags, act, request.confirmed)
 
 
 @operation(requests.Start, needs=Permission.OPERATE)
 async def start(context: Context, request: requests.Start) -> list[Outcome]:
-    return await for_each(context, request.target, request.tags, partial(_start, context, request.from_store))
+    return await for_each(context, request.target, request.tags, partial(_start, context, request))
 
 
-async def _start(context: Context, from_store: bool, target: str) -> list[Outcome]:
+async def _start(context: Context, request: requests.Start, target: str) -> list[Outcome]:
     """Start stopped or failed VMs with their disks."""
-    vms = resolve_target(await survey_of(context.agent, ve_of(target)), target)
+    vms = resolve_target(await survey_of(context.agent, ve_of(target)), target, request.tags)
     ve = ve_of(vms[0])
     question = partial(
-        SwitchVe, ve=ve, event="start", restart=tuple(vms), lost=tuple(vms) if from_store else ()
+        SwitchVe, ve=ve, event="start", restart=tuple(vms), lost=tuple(vms) if request.from_store else ()
     )
     return await placed(context, question, {ve, *vms})
 
 
 @operation(requests.Delete, needs=Permission.OPERATE)
 async def delete(context: Context, request: requests.Delete) -> list[Outcome]:
-    act = partial(_delete, context, request.keep_disks)
+    act = partial(_delete, context, request)
     return await for_each(context, request.target, request.tags, act, request.confirmed)
 
 
-async def _delete(context: Context, keep_disks: bool, target: str) -> list[Outcome]:
-    if keep_disks:
-        stopped = await _manage(context, "shutdown", target)
+async def _delete(context: Context, request: requests.Delete, target: str) -> list[Outcome]:
+    if request.keep_disks:
+        stopped = await _manage(context, "shutdown", request.tags, target)
         if not all(outcome.ok for outcome in stopped):
             return stopped
-    return await _manage(context, "remove", target, keep=keep_disks)
+    return await _manage(context, "remove", request.tags, target, keep=request.keep_disks)
 
 
 @operation(requests.Reboot, needs=Permission.OPERATE)
 async def reboot(context: Context, request: requests.Reboot) -> list[Outcome]:
-    act = partial(_reboot, context, request.hard)
+    act = partial(_reboot, context, request)
     return await for_each(context, request.target, request.tags, act, request.confirmed)
 
 
-async def _reboot(context: Context, hard: bool, target: str) -> list[Outcome]:
+async def _reboot(context: Context, request: requests.Reboot, target: str) -> list[Outcome]:
     survey = await survey_of(context.agent, ve_of(target))
-    where, vms = locations(survey), resolve_target(survey, target)
+    where, vms = locations(survey), resolve_target(survey, target, request.tags)
     on = [vm for vm in vms if vm in where] or vms
-    order = partial(Reboot, hard=hard, by=context.caller.name)
+    order = partial(Reboot, hard=request.hard, by=context.caller.name)
     outcomes = await ask_hosts(context, on, where, order, SILENCE_S)
     return [msgspec.structs.replace(o, state=VmState.RUNNING if o.ok else "") for o in outcomes]
 

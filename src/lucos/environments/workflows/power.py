@@ -75,7 +75,7 @@ async def manage(luc: Luc, request: ManageVms) -> tuple[Outcome, ...]:
     if verb not in _VERBS:
         raise InputError(f"no such action: {verb}", hint=f"there are: {', '.join(_VERBS)}")
     survey = await luc.survey(ve_of(target))
-    vms = resolve_target(survey, target)
+    vms = resolve_target(survey, target, request.tags)
     name = ve_of(vms[0]) if vms else target
     if _VERBS[verb] is Kill and (cut := await _cut_short(luc, survey, vms)):
         left = locations(survey).keys() & set(vms) - {outcome.vm for outcome in cut}
@@ -85,7 +85,8 @@ async def manage(luc: Luc, request: ManageVms) -> tuple[Outcome, ...]:
         # Survey again: the lock's previous holder may have moved VMs.
         survey = await luc.survey(name)
         ve = find_ve(survey, name)
-        vms = [vm.id for vm in ve.vms] if ve and target == name else vms
+        if request.tags or (ve and target == name):
+            vms = resolve_target(survey, target, request.tags)
         if verb in ("pause", "unpause"):
             return await _hold(luc, survey, ve, vms, request)
         if ve and any(vm.adopted for vm in ve.vms):
