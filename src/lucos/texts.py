@@ -72,6 +72,12 @@ def decoded(data: bytes, file: str) -> str:
         text = data[len(mark) :].decode(encoding)
     except UnicodeDecodeError as error:
         raise _undecodable(data[len(mark) :], error, encoding, file) from None
+    return cleaned(text)
+
+
+def cleaned(text: str) -> str:
+    """Without a byte-order mark, and with lines that end in \\n."""
+    text = text.removeprefix("\ufeff")
     return text.replace("\r\n", "\n").replace("\r", "\n") if "\r" in text else text
 
 

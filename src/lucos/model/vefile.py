@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import msgspec
+from msgspec.structs import force_setattr
+
+from lucos.texts import cleaned
 
 
 class VeFile(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
@@ -17,3 +20,7 @@ class VeFile(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fie
     name: str = ""
     files: dict[str, str] = {}
     rules_for_all: bool = False
+
+    def __post_init__(self) -> None:
+        force_setattr(self, "text", cleaned(self.text))
+        force_setattr(self, "files", {name: cleaned(text) for name, text in self.files.items()})

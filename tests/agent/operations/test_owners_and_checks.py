@@ -7,6 +7,7 @@ import threading
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 from msgspec.structs import replace
 
@@ -54,6 +55,13 @@ class Story:
 @pytest.fixture
 def story() -> Story:
     return Story()
+
+
+def test_a_program_may_send_a_file_as_windows_saved_it(story: Story) -> None:
+    text = f'\ufeff{TEXT}[cloud-init]\nuser_data = "first.sh"\n'.replace("\n", "\r\n")
+    sent = {"text": text, "files": {"first.sh": "\ufeff#!/bin/sh\r\necho hello\r\n"}}
+    story.do(requests.Run(file=msgspec.convert(sent, VeFile)))
+    assert story.record.vms[0].cloud_init.user_data == "#!/bin/sh\necho hello\n"
 
 
 def test_who_starts_a_ve_owns_it_and_each_event_names_who_asked(story: Story) -> None:
