@@ -35,6 +35,11 @@ class ErrorKind(StrEnum):
     REFUSED = "Refused"
     OPERATION_FAILED = "OperationFailed"
     RESULT_LOST = "ResultLost"
+    # These have no class. They travel as `cause` beside the kind, which earlier releases must know.
+    DISK_FAILED = "DiskFailed"
+    KERNEL_PANIC = "KernelPanic"
+    UNKNOWN_OPERATION = "UnknownOperation"
+    UNKNOWN_ARGUMENT = "UnknownArgument"
 
     @classmethod
     def _missing_(cls, _value: object) -> ErrorKind:
@@ -46,6 +51,7 @@ class LucError(Exception):
     """Base of all errors shown to users; `exit_code` is what `luc` exits with."""
 
     exit_code = 1
+    cause = ErrorKind.NONE
 
     def __init__(self, message: str, *, hint: str = "") -> None:
         super().__init__(message)
@@ -131,3 +137,19 @@ _BY_NAME: dict[str, type[LucError]] = {
 def from_wire(kind: str, message: str, hint: str = "") -> LucError:
     """Rebuild an error that crossed a socket; an unknown kind becomes the base class."""
     return _BY_NAME.get(kind, LucError)(message, hint=hint)
+
+
+def cause_of(told: object, text: str, op: str = "") -> ErrorKind:
+    """The cause that a host has `told`. Hosts of b20ff81 tell none: only here is it read from their text.
+
+    `op`: the operation that `text` answers, if any.
+    """
+    if isinstance(told, ErrorKind):
+        return told
+    beginnings = {
+        "registry: ": ErrorKind.REGISTRY_FAILED,
+        "paused for its disk: ": ErrorKind.DISK_FAILED,
+        f"no operation {op!r}": ErrorKind.UNKNOWN_OPERATION,
+        f"{op}: Object contains unknown field": ErrorKind.UNKNOWN_ARGUMENT,
+    }
+    return next((kind for words, kind in beginnings.items() if text.startswith(words)), ErrorKind.NONE)

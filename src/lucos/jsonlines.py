@@ -18,15 +18,16 @@ _READ_BYTES = 65536
 
 
 class Failure(msgspec.Struct, frozen=True):
-    """An error on the wire. `kind` is the name of its class in `lucos.errors`."""
+    """An error on the wire. `kind` is the name of its class in `lucos.errors`. `cause` may say more."""
 
     kind: ErrorKind = ErrorKind.OTHER
     message: str = ""
     hint: str = ""
+    cause: ErrorKind | msgspec.UnsetType = msgspec.UNSET
 
     @classmethod
     def of(cls, error: LucError) -> Self:
-        return cls(error.kind, error.message, error.hint)
+        return cls(error.kind, error.message, error.hint, error.cause or msgspec.UNSET)
 
     def error(self) -> LucError:
         return from_wire(self.kind, self.message, self.hint)

@@ -11,11 +11,20 @@ import pytest
 
 from lucos import errors
 from lucos.actors.supervision import Decision
+from lucos.api.errors import UnknownOperation
 from lucos.cli.output.render import event_line
 from lucos.errors import ErrorKind, LucError, from_wire
+from lucos.jsonlines import Failure
 from lucos.model import Action, AnyAction, BootNode, Event, Migrate, ShutdownNode, VeState
 from lucos.model.events import EventKind
-from lucos.resources.messages import Executed
+from lucos.resources.messages import Executed, VmView
+
+CAUSES = (
+    ErrorKind.DISK_FAILED,
+    ErrorKind.KERNEL_PANIC,
+    ErrorKind.UNKNOWN_OPERATION,
+    ErrorKind.UNKNOWN_ARGUMENT,
+)
 
 
 def test_the_manual_lists_each_kind_of_event_once() -> None:
@@ -45,7 +54,7 @@ def test_each_class_of_errors_has_its_kind() -> None:
     classes = [
         each for each in vars(errors).values() if isinstance(each, type) and issubclass(each, LucError)
     ]
-    assert {each("").kind for each in classes} == set(ErrorKind) - {ErrorKind.NONE}
+    assert {each("").kind for each in classes} == set(ErrorKind) - {ErrorKind.NONE, *CAUSES}
     assert all(type(from_wire(each("").kind, "")) is each for each in classes)
 
 
@@ -72,3 +81,18 @@ def test_a_host_without_the_registry_is_told_from_one_without_room(
     fields: dict[str, str], lacks: bool
 ) -> None:
     assert executed(kind="Refused", **fields).lacks_registry is lacks
+
+
+def test_a_failed_disk_is_known_by_its_cause_and_from_an_earlier_host_by_its_text() -> None:
+    def failed(trouble: str, **cause: ErrorKind) -> bool:
+        return VmView(None, 0.0, "", trouble=trouble, **cause).disk_failed
+
+    assert failed("in any words", cause=ErrorKind.DISK_FAILED)
+    assert failed("paused for its disk: the drive is full")
+    assert not failed("paused for its disk: said the guest", cause=ErrorKind.NONE)
+
+
+def test_an_unknown_operation_keeps_the_kind_that_earlier_clients_know() -> None:
+    sent = msgspec.to_builtins(Failure.of(UnknownOperation("fly")))
+    assert (sent["kind"], sent["cause"]) == ("InputError", "UnknownOperation")
+    assert "cause" not in msgspec.to_builtins(Failure.of(LucError("")))

@@ -293,8 +293,8 @@ class VmSample(msgspec.Struct, frozen=True):
     `run_delay_s` is time its threads were runnable but not running: demand that a saturated host hides.
     `incoming` is a VM still being received: it does not run here yet. `migrating` is one being sent away.
     `wanted_pct` is what the guest wants now, in percent of a core, from a port that knows; below 0 it does
-    not, and the counters must tell. `trouble` says why the guest does not come up. After `DISK_TROUBLE` it
-    says why its disk fails; such a VM runs while it retries.
+    not, and the counters must tell. `trouble` says why the guest does not come up. With the `cause`
+    `ErrorKind.DISK_FAILED` it says why its disk fails; such a VM runs while it retries.
     """
 
     spec: VmSpec
@@ -307,6 +307,7 @@ class VmSample(msgspec.Struct, frozen=True):
     workload: str = ""
     wanted_pct: float = -1.0
     trouble: str = ""
+    cause: ErrorKind = ErrorKind.NONE
 
 
 class Sampled(Message, frozen=True):
@@ -346,12 +347,14 @@ class DomainChanged(Message, frozen=True):
     (the last two with an empty `vm`: the hypervisor itself went away or came back). `detail` says why, where
     that is known: `SWITCHED_OFF` for a guest that stopped by itself. A guest that does not come up is stuck,
     and unstuck when it goes on. `DISK_FAILED` and `DISK_RECOVERED` come once, however often a VM retries.
+    The `cause` of a guest that is stuck in a panic is `ErrorKind.KERNEL_PANIC`.
     """
 
     vm: str
     change: str
     detail: str = ""
     spec: VmSpec | None = None
+    cause: ErrorKind = ErrorKind.NONE
 
 
 # --- Registry -----------------------------------------------------------------------------------

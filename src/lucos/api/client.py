@@ -16,7 +16,7 @@ import msgspec
 from lucos.api.errors import UnknownOperation, read_ending
 from lucos.api.protocol import API_VERSION, REQUEST_BYTES_MAX
 from lucos.api.requests import Connect, Console, Request, Screen
-from lucos.errors import InputError, OperationFailed, Unreachable
+from lucos.errors import ErrorKind, InputError, OperationFailed, Unreachable, cause_of
 from lucos.jsonlines import Failure, LineReader, LineTooLong, encode_line
 from lucos.model import Event
 from lucos.model.ready import ready
@@ -145,11 +145,13 @@ class _Connection:
             if on_event and answer.item is not msgspec.UNSET:
                 on_event(self._decoded(op, answer.item, Event))
         if not answer.ok:
-            unknown = UnknownOperation(op, hint=_OLDER_AGENT)
+            cause = cause_of(answer.error.cause, answer.error.message, op)
+            if cause is ErrorKind.UNKNOWN_OPERATION:
+                raise UnknownOperation(op, hint=_OLDER_AGENT)
             # This client sends only arguments that the agent of its own release knows.
-            if answer.error.message.startswith(f"{op}: Object contains unknown field"):
+            if cause is ErrorKind.UNKNOWN_ARGUMENT:
                 raise InputError(f"the agent does not know this form of {op}", hint=_OLDER_AGENT)
-            raise unknown if answer.error.message == unknown.message else answer.error.error()
+            raise answer.error.error()
         return self._decoded(op, answer.result, request.result_type())
 
     def _line(self, op: str) -> _Line:

@@ -10,12 +10,14 @@ from pathlib import Path
 
 import msgspec
 
-from lucos.errors import InputError, LucError, Refused
+from lucos.errors import ErrorKind, InputError, LucError, Refused
 from lucos.model.ready import ready
 
 
 class UnknownOperation(InputError):
-    """The agent does not have this operation. Clients know it by its message, which never changes."""
+    """The agent does not have this operation."""
+
+    cause = ErrorKind.UNKNOWN_OPERATION
 
     def __init__(self, op: str, *, hint: str = "") -> None:
         super().__init__(f"no operation {op!r}", hint=hint)

@@ -11,7 +11,7 @@ from lucos.actors import Message
 from lucos.actors.attribution import By
 from lucos.actors.keeping import Attachment
 from lucos.actors.ports import Performed
-from lucos.errors import ErrorKind
+from lucos.errors import ErrorKind, cause_of
 from lucos.model import AnyAction, Boot, Instance, Node, Resources, Resume, VmSpec
 
 HOST = "host"
@@ -66,9 +66,7 @@ class Executed(Performed, frozen=True):
     @property
     def lacks_registry(self) -> bool:
         """Whether the host refused because it cannot use the registry."""
-        if self.cause is UNSET:
-            return self.error.startswith("registry: ")
-        return self.cause is ErrorKind.REGISTRY_FAILED
+        return cause_of(self.cause, self.error) is ErrorKind.REGISTRY_FAILED
 
     @property
     def gone(self) -> bool:
@@ -135,7 +133,7 @@ class TakeSnapshot(Message, frozen=True):
 
 
 class VmView(msgspec.Struct, frozen=True):
-    """A VM as listings show it. `VmSample` describes `trouble`, `VmRow` `no_heartbeat` and `at_risk`.
+    """A VM in listings. `VmSample` describes `trouble` and `cause`, `VmRow` `no_heartbeat` and `at_risk`.
 
     `parked`: a plan suspended the VM, and this plan or the next must resume it. `frozen`: the host may not
     run the VM now, since another host may have taken it over. `doing`: the action under way, if any.
@@ -153,6 +151,12 @@ class VmView(msgspec.Struct, frozen=True):
     no_heartbeat: str = ""
     at_risk: str = ""
     replicas: tuple[str, ...] = ()
+    cause: Cause = UNSET
+
+    @property
+    def disk_failed(self) -> bool:
+        """Whether the VM is paused for its disk."""
+        return bool(self.trouble) and cause_of(self.cause, self.trouble) is ErrorKind.DISK_FAILED
 
 
 class Snapshot(Message, frozen=True):

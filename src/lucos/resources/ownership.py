@@ -100,6 +100,14 @@ async def fence(world: World, calls: Calls, vms: Iterable[str]) -> None:
             world.send(address(node, HOST), CheckClaim(vm))
 
 
+class StillOwned(Refused):
+    """These `hosts` of a VM still have their leases."""
+
+    def __init__(self, vm: str, hosts: list[str], hint: str) -> None:
+        super().__init__(f"{vm} may run on {' or '.join(hosts)}", hint=hint)
+        self.hosts = hosts
+
+
 async def free(calls: Calls, vm: str, ended: str = "lost") -> None:
     """Remove hosts without a lease from the VM's record. Raises `Refused` if one still has its lease."""
     record = await find_record(calls, VMS + vm)
@@ -110,7 +118,7 @@ async def free(calls: Calls, vm: str, ended: str = "lost") -> None:
     holders = {host.holder for node in claim.nodes for host in await records(calls, HOSTS + node)}
     if alive := [node for node in claim.nodes if node in holders]:
         hint = f"try again in {FREE_S:g} s, when hosts that are gone have lost their leases"
-        raise Refused(f"{vm} may run on {' or '.join(alive)}", hint=hint)
+        raise StillOwned(vm, alive, hint)
     lost = Claim((), claim.epoch, ended, _union(claim.fenced, claim.nodes))
     if claim.nodes and not await put(calls, record.key, lost, record.version):
         raise Refused(f"a host of {vm} came back", hint="luc ps shows where it runs")

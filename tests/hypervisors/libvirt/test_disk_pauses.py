@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from lucos.actors.ports import DISK_FAILED, DISK_RECOVERED, DISK_TROUBLE, VmSample
-from lucos.errors import Unreachable
+from lucos.errors import ErrorKind, Unreachable
 from lucos.hypervisors.libvirt.disks import pauses
 from lucos.hypervisors.libvirt.disks.pauses import CALM_S, CALM_UNSEEN_S, DiskPauses, Health, ask_health
 from lucos.images.service import control, protocol
@@ -17,7 +17,7 @@ from lucos.images.service.nbd.faults import ExportHealth, Fault
 from lucos.model import DataDisk, VmSpec, VmState
 
 SPEC = VmSpec("shop.db", "shop", "mini", disks=(DataDisk("data", 1, life="life"),))
-FAILED = VmSample(SPEC, VmState.PAUSED, trouble=DISK_TROUBLE)
+FAILED = VmSample(SPEC, VmState.PAUSED, cause=ErrorKind.DISK_FAILED)
 RUNNING, PAUSED = VmSample(SPEC, VmState.RUNNING), VmSample(SPEC, VmState.PAUSED)
 FULL = "the drive of h1 is full (make room there: df -h /guests)"
 

@@ -6,7 +6,6 @@ from collections.abc import Iterable, Mapping
 
 from msgspec.structs import replace
 
-from lucos.actors.ports import DISK_TROUBLE
 from lucos.api.answers import NodeRow, VeRow, VmRow
 from lucos.environments.messages import Surveyed
 from lucos.environments.name_lookup import locations
@@ -49,7 +48,7 @@ def _present_row(view: VmView, node: str) -> VmRow:
     spec = view.instance.spec
     state: str = view.instance.state
     trouble = view.trouble
-    if trouble.startswith(DISK_TROUBLE):
+    if view.disk_failed:
         state = VmState.PAUSED  # also while it retries
     elif trouble and state is VmState.RUNNING:
         state = "stuck"

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Collection
 from contextlib import suppress
 from functools import partial
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -32,10 +32,17 @@ from lucos.volumes.transfers import check, wait_stored
 UNCONFIRMED = "unconfirmed"
 """The state in the outcome of a VM that may still run."""
 AGAIN_S = 1.0
-_COMING = "it is on its way to"
 AGAIN = "repeat the command when the registry answers"
 
 Make = Callable[[str, str], AnyAction]
+
+
+class Doubt(NamedTuple):
+    """`why` a VM may run on `host`, if that is known. `coming`: it is on its way there."""
+
+    why: str
+    host: str = ""
+    coming: bool = False
 
 
 def has_ended(outcome: Outcome) -> bool:
@@ -44,7 +51,7 @@ def has_ended(outcome: Outcome) -> bool:
 
 async def may_run(
     luc: Luc, survey: Surveyed, ve: VirtualEnvironment, vms: Collection[str], ended: str = ""
-) -> dict[str, str]:
+) -> dict[str, Doubt]:
     """Why those of these VMs that no host reports may run all the same.
 
     It takes leased VMs from hosts whose leases have ended, and waits for leases that are about to end.
@@ -56,53 +63,61 @@ async def may_run(
     coming = {vm: node for node, host in survey.snapshots.items() for vm in (*host.incoming, *host.starting)}
     until_s = luc.world.now_s() + ownership.FREE_S + 2 * AGAIN_S
 
-    async def why(vm: VmSpec) -> str:
+    async def why(vm: VmSpec) -> Doubt | None:
         volume = lineages[vm.id].current if vm.id in lineages else None
         held = volume is not None and volume.state is VolumeState.OPEN
         if vm.id in coming:
-            return f"{_COMING} {coming[vm.id]}"
+            return Doubt(f"it is on its way to {coming[vm.id]}", coming[vm.id], coming=True)
         if vm.id in ve.off and not held:
-            return ""
+            return None
         if vm.leased and not (volume and held and not volume.leased):
             return await _revoke(luc, survey, vm.id, until_s, ended)
         return _may_run_unleased(survey, vm, volume)
 
     found = await together([partial(why, vm) for vm in missing], AT_ONCE)
-    return {vm.id: text for vm, text in zip(missing, found, strict=True) if text}
+    return {vm.id: doubt for vm, doubt in zip(missing, found, strict=True) if doubt}
 
 
 async def check_ended(
     luc: Luc, survey: Surveyed, ve: VirtualEnvironment, vms: Collection[str], then: str, ended: str = ""
 ) -> None:
     """Raise `Refused` if one of these VMs may run although no host reports it. The user may `then` go on."""
-    for vm, why in (await may_run(luc, survey, ve, vms, ended)).items():
-        host = next(iter(re.findall(r" on ([^ ,]+)", why)), "HOST")
+    for vm, doubt in (await may_run(luc, survey, ve, vms, ended)).items():
+        host = doubt.host or "HOST"
         hint = f"wait until it is back; if it is off for good: luc node remove {host}, then {then}"
-        if why.startswith(_COMING):
+        if doubt.coming:
             hint = f"wait until it is there, then {then}"
-        raise Refused(f"{vm}{why.removeprefix('it')}", hint=hint)
+        raise Refused(f"{vm}{doubt.why.removeprefix('it')}", hint=hint)
 
 
-async def _revoke(luc: Luc, survey: Surveyed, vm: str, until_s: float, ended: str) -> str:
+async def _revoke(luc: Luc, survey: Surveyed, vm: str, until_s: float, ended: str) -> Doubt | None:
     if vm in survey.away:
         if survey.away[vm][1] != VmState.SLEEPING:
-            return hidden(survey, vm)
+            return _hidden(survey, vm)
         await ownership.fence(luc.world, luc.calls, [vm])  # its host reads that before it resumes the VM
-        return ""
+        return None
     while True:
         try:
             await ownership.free(luc.calls, vm, ended)
         except Refused as error:
             if luc.world.now_s() >= until_s:
-                return f"{error.message.replace(vm, 'it')}, which does not answer"
+                host = error.hosts[0] if isinstance(error, ownership.StillOwned) else ""
+                return Doubt(f"{error.message.replace(vm, 'it')}, which does not answer", host)
             await luc.calls.pause(AGAIN_S)
         else:
-            return ""
+            return None
 
 
-def _may_run_unleased(survey: Surveyed, vm: VmSpec, volume: Volume | None) -> str:
+def _hidden(survey: Surveyed, vm: str) -> Doubt | None:
+    if not (why := hidden(survey, vm)):
+        return None
+    node, state = survey.away.get(vm, ("", VmState.SLEEPING))
+    return Doubt(why, survey.silent[0] if state == VmState.SLEEPING else node)
+
+
+def _may_run_unleased(survey: Surveyed, vm: VmSpec, volume: Volume | None) -> Doubt | None:
     if vm.adopted:
-        return hidden(survey, vm.id)
+        return _hidden(survey, vm.id)
     if volume is None or volume.state is VolumeState.UNTRACKED:
         hosts = [*survey.lost, *(survey.away[vm.id][:1] if vm.id in survey.away else ())]
     else:
@@ -110,8 +125,8 @@ def _may_run_unleased(survey: Surveyed, vm: VmSpec, volume: Volume | None) -> st
             host for host in volume.hosts if host not in survey.snapshots and volume.state is VolumeState.OPEN
         ]
     if hosts and (vm.id not in survey.away or survey.away[vm.id][1] == VmState.SLEEPING):
-        return f"it may run on {' or '.join(hosts)}, which does not answer"
-    return hidden(survey, vm.id)
+        return Doubt(f"it may run on {' or '.join(hosts)}, which does not answer", hosts[0])
+    return _hidden(survey, vm.id)
 
 
 async def end_vms(
@@ -132,7 +147,7 @@ async def end_vms(
 
     def outcome(vm: str) -> Outcome:
         if vm in doubts:
-            return Outcome(vm, False, UNCONFIRMED, "", f"{doubts[vm]}; it ends when its host answers")
+            return Outcome(vm, False, UNCONFIRMED, "", f"{doubts[vm].why}; it ends when its host answers")
         if vm not in where:
             return Outcome(vm, True, VmState.READY) if ve and vm in ve.off else outcome_of(vm, "", None, "")
         done = outcome_of(vm, where[vm], answers[vm], VmState.KILLED if make is Kill else VmState.READY)

@@ -16,8 +16,8 @@ from urllib.parse import quote
 
 import msgspec
 
-from lucos.actors.ports import DISK_TROUBLE, Perform, VmSample
-from lucos.errors import AlreadyExists, InputError, Refused, UnknownObject
+from lucos.actors.ports import Perform, VmSample
+from lucos.errors import AlreadyExists, ErrorKind, InputError, Refused, UnknownObject
 from lucos.hypervisors.cloud_init import seed_files
 from lucos.hypervisors.disk_client import Disks
 from lucos.hypervisors.libvirt.capabilities import offers_cores, platform
@@ -455,7 +455,7 @@ class Domains:
                     incoming=incoming and not migrating,
                     migrating=migrating,
                     workload=spec.workload,
-                    trouble=DISK_TROUBLE if failed else "",  # `DiskPauses` adds the cause
+                    cause=ErrorKind.DISK_FAILED if failed else ErrorKind.NONE,  # `DiskPauses` says why
                 )
             )
         return Reading(tuple(samples), self._others.samples(others), max(set_aside_mib, 0.0))

@@ -9,7 +9,7 @@ from typing import Annotated
 import msgspec
 
 from lucos.actors.ports import DomainChanged, VmSample
-from lucos.errors import AlreadyExists, Refused, UnknownObject
+from lucos.errors import AlreadyExists, ErrorKind, Refused, UnknownObject
 from lucos.hypervisors.simulated.bandwidth import Link
 from lucos.hypervisors.simulated.energy import Meter, Power
 from lucos.hypervisors.simulated.guest_program import Run
@@ -341,6 +341,7 @@ class Host:
                 # The source host reports the demand of an incoming VM.
                 -1.0 if domain.incoming else domain.demand_pct if state is RUNNING else 0.0,
                 domain.trouble,
+                ErrorKind.DISK_FAILED if domain.trouble else ErrorKind.NONE,
             )
             found.append(sample)
         return tuple(found)
@@ -356,7 +357,9 @@ class Host:
             watcher, self.watcher = self.watcher, None
             watcher()
 
-    def notify(self, domain: Domain, change: str, detail: str = "") -> None:
+    def notify(
+        self, domain: Domain, change: str, detail: str = "", cause: ErrorKind = ErrorKind.NONE
+    ) -> None:
         self.changed(domain)
         if self.up and self.listener is not None:
-            self.listener(DomainChanged(domain.spec.id, change, detail, domain.spec))
+            self.listener(DomainChanged(domain.spec.id, change, detail, domain.spec, cause))

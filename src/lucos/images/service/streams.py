@@ -1,4 +1,8 @@
-"""Relays bytes between two sockets until both directions are closed."""
+"""Relays bytes between two sockets until both directions are closed.
+
+The pump of `cli/streams.py` cannot do this. It reads and writes a socket from two threads at once, which
+OpenSSL forbids, and it returns when one direction has ended.
+"""
 
 from __future__ import annotations
 

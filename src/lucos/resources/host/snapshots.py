@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from msgspec import UNSET
+
 from lucos.actors import Message
 from lucos.resources.host.actions_in_flight import Flights
 from lucos.resources.host.guest_heartbeat import Heartbeats
@@ -67,6 +69,7 @@ class Snapshots:
                     no_heartbeat=self._heartbeats.note(spec.id),
                     at_risk=inventory.drive.at_risk(spec.id),
                     replicas=tuple(inventory.drive.replicas_mib(spec.id)),
+                    cause=sample.cause if sample.trouble else UNSET,
                 )
                 views.append(view)
         return Snapshot(

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from queue_stories import QUICK, QueueLuc
 
 from lucos.actors.ports import REGISTRY, Perform, Performed, RegistryPut
+from lucos.errors import ErrorKind
 from lucos.model import Kill, Migrate, Resume
 from lucos.resources.messages import HOST, Execute
 
@@ -178,7 +179,7 @@ def test_a_guest_that_hangs_in_a_panic_starts_its_vjob_again() -> None:
     story.submit("job", LONG)
     story.pass_time(20.0)
     (domain,) = story.luc.fleet.lives("job.a")
-    domain.host.notify(domain, "stuck", "kernel panic: out of memory")
+    domain.host.notify(domain, "stuck", "kernel panic: out of memory", ErrorKind.KERNEL_PANIC)
     story.until_event("vjob.restarted", "job", 30.0)
     assert "job.a crashed: kernel panic: out of memory" in story.told()
 

@@ -6,7 +6,6 @@ from collections.abc import Iterable
 from pathlib import Path
 
 import lucos
-from lucos.actors.ports import DISK_TROUBLE
 from lucos.agent.cluster.etcd import Health, health
 from lucos.agent.config import AgentConfig
 from lucos.agent.disks import disks_dir
@@ -59,7 +58,7 @@ def judge_vms(node: str, vms: Iterable[VmView]) -> list[Finding]:
     return [
         Finding(node, "vms", Status.ERROR, f"{vm.instance.spec.id} is {vm.trouble}", fix)
         for vm in vms
-        if vm.trouble.startswith(DISK_TROUBLE)
+        if vm.disk_failed
     ]
 
 

@@ -16,7 +16,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from lucos.actors.ports import DISK_FAILED, DISK_RECOVERED, DISK_TROUBLE, DomainChanged, VmSample
-from lucos.errors import LucError, Unreachable
+from lucos.errors import ErrorKind, LucError, Unreachable
 from lucos.hypervisors.disk_client import names_of
 from lucos.hypervisors.libvirt.connection import libvirt
 from lucos.images.service import control, protocol
@@ -72,7 +72,7 @@ class DiskPauses:
         self._time_s = float("-inf")
 
     def need_health(self, samples: Iterable[VmSample]) -> bool:
-        return bool(self._pauses) or any(sample.trouble == DISK_TROUBLE for sample in samples)
+        return bool(self._pauses) or any(sample.cause is ErrorKind.DISK_FAILED for sample in samples)
 
     def update(self, samples: Iterable[VmSample], health: Health, time_s: float) -> list[DomainChanged]:
         """Take in a reading that began at `time_s`, and return what began or ended."""
@@ -83,7 +83,7 @@ class DiskPauses:
         self._pauses = {vm: pause for vm, pause in self._pauses.items() if vm in here}
         for vm, sample in here.items():
             pause = self._pauses.get(vm)
-            if pause is None and sample.trouble == DISK_TROUBLE:
+            if pause is None and sample.cause is ErrorKind.DISK_FAILED:
                 unknown = f"the disk service of {self._node} knows of no error ({self._log})"
                 self._pauses[vm] = _Pause(time_s, time_s, self._cause(vm, health) or unknown)
                 changes.append(DomainChanged(vm, DISK_FAILED, DISK_TROUBLE + self._pauses[vm].cause))
@@ -101,9 +101,9 @@ class DiskPauses:
     def marked(self, sample: VmSample) -> VmSample:
         """The sample with the cause as its `trouble`, unless its user or its host has paused the VM."""
         pause = self._pauses.get(sample.spec.id)
-        if pause and (sample.trouble or sample.state is VmState.RUNNING):
-            return replace(sample, trouble=DISK_TROUBLE + pause.cause)
-        return replace(sample, trouble="") if sample.trouble else sample
+        if pause and (sample.cause or sample.state is VmState.RUNNING):
+            return replace(sample, trouble=DISK_TROUBLE + pause.cause, cause=ErrorKind.DISK_FAILED)
+        return replace(sample, cause=ErrorKind.NONE) if sample.cause else sample
 
     @property
     def _log(self) -> str:

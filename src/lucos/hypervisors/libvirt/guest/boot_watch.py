@@ -18,7 +18,7 @@ from xml.sax.saxutils import escape
 import msgspec
 
 from lucos.actors.ports import DomainChanged, VmSample
-from lucos.errors import LucError, Refused, UnknownObject
+from lucos.errors import ErrorKind, LucError, Refused, UnknownObject
 from lucos.hypervisors.libvirt.actions.migration import Call
 from lucos.hypervisors.libvirt.connection import libvirt
 from lucos.hypervisors.libvirt.domains import Domains, Reading
@@ -62,6 +62,7 @@ class Watch:
         self._settings = settings
         self.picture = settings.console_dir / f"{vm}.png"
         self.trouble = ""
+        self.cause = ErrorKind.NONE
         self.over = self.booted = False
         self.began_s = time.monotonic()
         self._log = settings.console_dir / f"{vm}.log"
@@ -107,6 +108,7 @@ class Watch:
             with suppress(OSError):
                 self.picture.touch(0o600)
                 self.picture.write_bytes(picture.png())
+        self.cause = ErrorKind.KERNEL_PANIC if symptom and symptom.cause == PANIC else ErrorKind.NONE
         self.trouble = str(symptom or "")
         self.over &= not symptom
 
@@ -240,7 +242,7 @@ class Boots:
                 continue
             if watch.trouble and watch.trouble != before:
                 picture = f"; its screen: {watch.picture}" if watch.picture.exists() else ""
-                self._publish(DomainChanged(watch.vm, "stuck", watch.trouble + picture))
+                self._publish(DomainChanged(watch.vm, "stuck", watch.trouble + picture, cause=watch.cause))
             elif before and not watch.trouble:
                 self._publish(DomainChanged(watch.vm, "unstuck", f"it has recovered from: {before}"))
         del self._watches[watch.vm]

@@ -10,8 +10,16 @@ from msgspec.structs import replace
 
 from lucos.actors import Calls, World, address
 from lucos.actors.attribution import on_behalf
-from lucos.actors.ports import PANIC, SWITCHED_OFF, DomainChanged
-from lucos.errors import AlreadyExists, InputError, LucError, Refused, RegistryFailed, UnknownObject
+from lucos.actors.ports import SWITCHED_OFF, DomainChanged
+from lucos.errors import (
+    AlreadyExists,
+    ErrorKind,
+    InputError,
+    LucError,
+    Refused,
+    RegistryFailed,
+    UnknownObject,
+)
 from lucos.model import Vjob, VjobRow
 from lucos.model.events import EventKind
 from lucos.model.ve.vjob import Exit, meant_by
@@ -142,7 +150,7 @@ class Desk:
     async def report(self, event: DomainChanged) -> None:
         """Record how a vjob's VM on this node ended, which only its host knows."""
         vm, stopped = event.vm, event.change == "stopped"
-        if not (stopped or event.change == "crashed" or event.detail.startswith(PANIC)):
+        if not (stopped or event.change == "crashed" or event.cause is ErrorKind.KERNEL_PANIC):
             return
 
         def mark(record: VjobRecord | None) -> VjobRecord:
