@@ -527,6 +527,19 @@ def test_a_replica_whose_record_the_registry_lost_is_set_aside(vm: VmHistory) ->
     assert vm.blobs.open(Catalogue(vm.blobs).get("1+aside").blob).read(0, 2 * CELL) == PAID + b"\xff" * CELL
 
 
+def test_a_replica_that_is_set_aside_keeps_what_its_disk_has_grown_by(vm: VmHistory) -> None:
+    name = vm.names[ROOT]
+    end = vm.host.served(name).size_bytes
+    vm.host.disks.resize(name, end + CELL)
+    vm.protect()
+    vm.host.served(name).write(end, memoryview(PAID))
+    vm.host.served(name).flush()
+    vm.hosts[1].store(back_to_a_backup(vm), "1+aside")
+    stored = vm.blobs.open(Catalogue(vm.blobs).get("1+aside").blob)
+    assert stored.size_bytes == end + CELL
+    assert stored.read(0, CELL) == stored.read(end, CELL) == PAID
+
+
 def test_a_replica_is_never_laid_over_another_version_with_the_number_of_its_base(vm: VmHistory) -> None:
     (state,) = vm.hosts[1].folder.glob("replicas/*/state.json")
     vm.hosts[1].stop()

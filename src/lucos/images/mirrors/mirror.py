@@ -435,7 +435,10 @@ class Mirror(LazyDisk):
         with self._blobs.keeping():
             self._base.check_stored()
             blob = self._blobs.clone(self._base.state.blob, self._base.state.number)
-            self._base.move(self._blobs.latest(blob))
+            version = self._blobs.latest(blob)
+            if version.size_bytes < self.size_bytes:  # a replica keeps its base when its disk grows
+                version = self._blobs.enlarge(version, self.size_bytes)
+            self._base.move(version)
             return blob
 
     def _while_sound(self, chunks: Iterator[tuple[int, Data]], failures: int) -> Iterator[tuple[int, Data]]:

@@ -12,6 +12,9 @@ from msgspec.structs import replace
 from lucos.agent.doctor.checks.volumes import examine_volumes
 from lucos.environments.messages import ENVIRONMENTS, RunVe
 from lucos.environments.vefile.reader import parse_ve
+from lucos.hypervisors.simulated.disks import HostDisk
+from lucos.hypervisors.simulated.host import Disk
+from lucos.model.vm.volume import NAMELESS
 from lucos.resources.schedulers.strategies import SchedulerSettings
 from support.simulated_agent import SimulatedAgent
 
@@ -151,6 +154,25 @@ def test_a_disk_that_lost_is_set_aside_and_comes_back(shop):
     shop.does("disk", "recover", shop.aside()[DB]["id"])
     shop.does("start", DB)
     assert shop.has(later)
+
+
+def test_replicas_without_a_record_wait_until_somebody_recovers_or_deletes_them(shop):
+    shop.run()
+    host = shop.fleet.host(shop.home())
+    here = shop.fleet.disks.on[host]
+    for name in ("replica-a", "replica-b"):
+        data = Disk("mini", 1, frozenset({1000}))
+        here[name] = HostDisk(host, name, NAMELESS, data, Disk("mini"), ended=True, served=False)
+    shop.agent.pass_time(70.0)
+    one, other = json.loads(shop.does("disk", "ls", "--set-aside", "-o", "json").out)
+    assert (one["name"], one["expires_s"]) == (NAMELESS, None)
+    assert "--as NAME" in shop.fails("disk", "recover", one["id"], "--yes")
+    shop.does("disk", "recover", one["id"], "--as", "old")
+    shop.does("disk", "attach", "old", DB)
+    assert shop.has({"old+disk": 1000})
+    shop.does("disk", "rm", other["id"], "--yes")
+    assert not shop.aside()
+    assert not [disk for disk in here.values() if disk.volume == NAMELESS]
 
 
 def test_a_data_disk_comes_back_while_its_vm_has_it(shop):
