@@ -48,6 +48,20 @@ def agent_socket(config: Path) -> str:
         return ""
 
 
+def images_socket(config: Path) -> str:
+    """Like `agent_socket`; "" also if the agent may not reach the store as this process does."""
+    from lucos.agent.config import load_config
+
+    if socket := agent_socket(config):
+        settings = load_config(config)
+        if not all(url.startswith("luc:") for url in settings.images.stores):  # else `luc` loads far less
+            from lucos.agent.disks import needs_own_credentials, temporary_store
+
+            if temporary_store(settings) or needs_own_credentials(settings):
+                return ""
+    return socket
+
+
 def state_dir(config: Path) -> Path:
     from lucos.agent.config import load_config
 

@@ -25,7 +25,7 @@ from lucos.images.library import Library
 from lucos.images.peers import Peer
 from lucos.images.service import control, protocol
 from lucos.images.service.daemon import ServiceSettings, announce
-from lucos.images.stores.addresses import SHARED
+from lucos.images.stores.addresses import S3, SHARED, folder_of
 from lucos.images.stores.registry import ANSWER_S
 from lucos.images.stores.wire import Certificates
 from lucos.overlay import Member, distance_s
@@ -38,6 +38,8 @@ RESTART_S = 1.0
 PEERS_MAX, SITE_PEERS = 32, 4
 IMAGES, SHARED_IMAGES = "store", "images"
 """The folders of images: this machine's own store, and the store that hosts share."""
+TEMPORARY = (Path("/tmp"), Path("/var/tmp"))
+"""The agent's unit has folders of its own there, which go when it stops. That of the disk service has not."""
 GUESTS = "guests"
 """The folder of disks."""
 STORAGE_TAG = "storage"
@@ -125,6 +127,20 @@ def service_command(config: AgentConfig) -> list[str]:
 def open_images(config: AgentConfig) -> Library:
     """The images of this host's LUC; the caller closes them."""
     return Library(Path(config.agent.state_dir), service_settings(config).open_blobs())
+
+
+def temporary_store(config: AgentConfig) -> str:
+    """A store that lies in one of the `TEMPORARY` folders; "" for none."""
+    for url in config.images.stores:
+        if (folder := folder_of(url)) and any(map(folder.resolve().is_relative_to, TEMPORARY)):
+            return url
+    return ""
+
+
+def needs_own_credentials(config: AgentConfig) -> bool:
+    """Whether a store is on S3, and this process has `AWS_*` variables, which the agent may lack."""
+    on_s3 = any(url.startswith(S3) for url in config.images.stores)
+    return on_s3 and any(name.startswith("AWS_") for name in os.environ)
 
 
 def storage_address(member: Member) -> str:

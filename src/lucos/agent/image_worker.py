@@ -20,10 +20,10 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import msgspec
 
 from lucos.agent.config import AgentConfig
-from lucos.agent.disks import member_names, open_images
+from lucos.agent.disks import UNIT_VARIABLE, member_names, open_images, temporary_store
 from lucos.api import requests
 from lucos.api.diskstream import DiskStream, IncomingDisk
-from lucos.errors import LucError, OperationFailed
+from lucos.errors import LucError, OperationFailed, Refused
 from lucos.images.formats.writer import blocks_of
 from lucos.images.operations import ImageOperations, StreamedSource
 from lucos.jsonlines import LINE_BYTES_MAX, Failure, encode_line
@@ -144,6 +144,11 @@ def main() -> None:
     task = msgspec.msgpack.decode(sys.stdin.buffer.read(), type=Task)
     request = msgspec.json.decode(task.args, type=requests.REQUESTS[task.op])
     try:
+        if UNIT_VARIABLE in os.environ and (store := temporary_store(task.config)):
+            raise Refused(
+                f"the agent has temporary folders of its own, so it does not see the store {store}",
+                hint="luc image works with it; for other programs move it out of /tmp and /var/tmp",
+            )
         with closing(operations_of(task.config, task.user)) as operations:
             operations.emit = lambda event: _report(Report(event=event))
             carries = request.carries_bytes

@@ -40,7 +40,7 @@ T = TypeVar("T")
 
 
 class ImageClient:
-    """Works in this process without a LUC, and if the agent does not answer or is of an earlier release."""
+    """Works in this process without a LUC, and if the agent is away, too old, or may not reach the store."""
 
     def __init__(self) -> None:
         self._held = ExitStack()
@@ -117,7 +117,7 @@ class ImageClient:
             tell = held.enter_context(working(doing or "waiting for the image store")) if shown else None
 
             def told(event: Event) -> None:
-                if tell and event.kind == EventKind.WARNING:
+                if event.kind == EventKind.WARNING and not quiet:
                     say(one_line(event.text))
                 elif tell:
                     tell(event)
@@ -126,7 +126,7 @@ class ImageClient:
 
     @cached_property
     def _agent(self) -> Client | None:
-        if self._in_luc and (socket := admin.agent_socket(CONFIG)):
+        if self._in_luc and (socket := admin.images_socket(CONFIG)):
             with suppress(LucError):
                 agent = Client(socket)
                 agent.call(requests.Ping())

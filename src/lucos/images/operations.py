@@ -76,8 +76,10 @@ class ImageOperations:
             if not older_will_do and (isinstance(error, Refused) or lives.has_newer(reference)):
                 raise
         if lives.has_newer(reference):
-            text = f"{reference} is as it was last stored, without what its VM has written since"
-            self.emit(Event(time.time(), self.images.blobs.node, EventKind.WARNING, reference, text))
+            self._warn(reference, "is as it was last stored, without what its VM has written since")
+
+    def _warn(self, name: str, text: str) -> None:
+        self.emit(Event(time.time(), self.images.blobs.node, EventKind.WARNING, name, f"{name} {text}"))
 
     # --- Import and export ------------------------------------------------------------------------------
 
@@ -329,7 +331,11 @@ class ImageOperations:
 
     def _left_out_bytes(self, reference: str) -> int:
         """Versions have nothing of what was written since to the image's disk."""
-        return 0 if "@" in reference else self.images.modified_bytes(reference)
+        try:
+            return 0 if "@" in reference else self.images.modified_bytes(reference)
+        except (LucError, OSError) as error:  # a disk that is busy or damaged must not hold up a rescue
+            self._warn(reference, f"is taken without what was modified on its disk, if anything: {error}")
+            return 0
 
 
 class StreamedSource:

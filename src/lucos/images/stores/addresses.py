@@ -17,6 +17,7 @@ from lucos.texts import parse_toml, read_text
 
 SHARED = "luc:"
 """Stands for the stores of all hosts that keep images for their LUC."""
+S3 = "s3:"
 FORMS = (
     "a folder, file:FOLDER, luc://HOST:PORT[?tls=FOLDER with ca.pem, host.pem and host.key]"
     " or s3://BUCKET[/PREFIX][?endpoint=URL&region=NAME]"
@@ -43,10 +44,15 @@ def open_store(url: str) -> ChunkStore:
         return RemoteStore(parts.hostname, port, _certificates(options.get("tls")))
     if parts.scheme not in ("", "file") or ("://" in url and parts.netloc):
         raise _wrong(url, "no such kind of store")
-    folder = url.removeprefix("file:").removeprefix("//")
-    if not folder:
+    if not (folder := folder_of(url)):
         raise _wrong(url, "the folder is missing")
-    return FileStore(Path(folder).absolute())
+    return FileStore(folder)
+
+
+def folder_of(url: str) -> Path | None:
+    """None unless the store is a folder."""
+    folder = url.removeprefix("file:").removeprefix("//")
+    return Path(folder).absolute() if folder and not url.startswith((SHARED, S3)) else None
 
 
 def open_stores(urls: Sequence[str], mine: Sequence[str], offered: Path | None) -> list[ChunkStore]:

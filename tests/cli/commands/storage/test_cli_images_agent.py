@@ -4,19 +4,20 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterator
-from contextlib import closing
+from contextlib import closing, contextmanager
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 
 import msgspec
 import pytest
 
 from lucos.actors.process import user_name
-from lucos.agent.config import dump_config
+from lucos.agent.config import Images, dump_config
 from lucos.api import Client, requests
 from lucos.api.diskstream import export_image, import_image
 from lucos.cli import image_client
-from lucos.errors import InputError, OperationFailed, UnknownObject
+from lucos.errors import InputError, OperationFailed, Refused, UnknownObject
 from lucos.images import operations
 from lucos.images.library import Library
 from lucos.images.service.disks.generations import Generations
@@ -27,19 +28,25 @@ Luc = Callable[..., Any]
 MIB = 2**20
 
 
-@pytest.fixture
-def client(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Client]:
+@contextmanager
+def agent_of(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *stores: str) -> Iterator[Client]:
     socket = tmp_path / "agent.sock"
     with closing(SimulatedAgent(socket, SchedulerSettings(), nodes=1)) as agent:
         me = msgspec.structs.replace(
             agent.config.agent, state_dir=str(tmp_path / "state"), socket=str(socket)
         )
-        agent.config = msgspec.structs.replace(agent.config, agent=me)
+        agent.config = msgspec.structs.replace(agent.config, agent=me, images=Images(stores))
         (tmp_path / "h1.toml").write_text(dump_config(agent.config))
         monkeypatch.delenv("LUC_STATE")
         monkeypatch.setattr(image_client, "CONFIG", tmp_path / "h1.toml")
-        monkeypatch.setattr("lucos.agent.admin.open_images", lambda *_: pytest.fail("luc opened the store"))
         yield Client(str(socket))
+
+
+@pytest.fixture
+def client(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Client]:
+    monkeypatch.setattr("lucos.agent.admin.open_images", lambda *_: pytest.fail("luc opened the store"))
+    with agent_of(tmp_path, monkeypatch) as client:
+        yield client
 
 
 def test_a_disk_goes_through_the_agent_with_its_holes(client: Client, luc: Luc, tmp_path: Path) -> None:
@@ -105,6 +112,39 @@ def test_luc_does_the_work_beside_an_agent_of_an_earlier_release(
     assert luc("image", "import", tmp_path / "web.img").code == 0
     assert "web" in luc("image", "ls").out
     assert agent.asked(requests.Images)
+
+
+def test_luc_works_on_a_store_in_a_temporary_folder_that_the_agent_does_not_see(
+    luc: Luc, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("LUC_DISKS_UNIT", "luc-disks.service")
+    (tmp_path / "web.img").write_bytes(os.urandom(MIB))
+    with TemporaryDirectory(dir="/var/tmp") as store, agent_of(tmp_path, monkeypatch, store) as client:
+        assert luc("image", "import", tmp_path / "web.img").code == 0
+        with pytest.raises(Refused, match="the agent has temporary folders of its own"):
+            client.call(requests.Images())
+
+
+def test_luc_uses_the_credentials_for_s3_that_it_was_given(
+    luc: Luc, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def open_images(_: Path, user: str) -> operations.ImageOperations:
+        return operations.ImageOperations(Library(tmp_path / "bucket"), user)
+
+    monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "only luc has it")
+    monkeypatch.setattr("lucos.agent.admin.open_images", open_images)
+    monkeypatch.setattr("lucos.agent.operations.images.run_worker", None)
+    with agent_of(tmp_path, monkeypatch, "s3://images"):
+        assert luc("image", "ls").code == 0
+
+
+def test_an_image_is_exported_while_its_disk_is_prefetched(luc: Luc, tmp_path: Path) -> None:
+    (tmp_path / "web.img").write_bytes(data := os.urandom(MIB))
+    luc("image", "import", tmp_path / "web.img")
+    with closing(Library(tmp_path / "state")) as images, images.disk("web"):
+        ran = luc("image", "export", "web", tmp_path / "copy.img")
+    assert (ran.code, "without what was modified on its disk" in ran.err) == (0, True), ran
+    assert (tmp_path / "copy.img").read_bytes() == data
 
 
 def test_tags_select_images_and_go_with_them(luc: Luc, tmp_path: Path) -> None:
