@@ -81,11 +81,18 @@ class _Stored(msgspec.Struct, frozen=True):
 
 @dataclass
 class Cancellation:
-    """`why`: somebody wants the operation to end. `begun`: the hosts have got an order."""
+    """`why`: somebody wants the operation to end. `begun`: the hosts have got an order.
+
+    `abortable`: the handler can take its order back. It does so when a user sets `abort`; Ctrl-C does not.
+    `outcome`: what came of that.
+    """
 
     interruptible: bool = True
     why: str = ""
     begun: bool = False
+    abortable: bool = False
+    abort: asyncio.Event = field(default_factory=asyncio.Event)
+    outcome: str = ""
 
     @property
     def ordered(self) -> bool:
@@ -117,6 +124,15 @@ class Run:
             self.row = replace(self.row, note=f"{why}; the hosts finish what they have begun")
         else:
             self.work.cancel()
+
+    def abort(self, why: str) -> None:
+        """As `cancel`, but the handler also takes its order back if it can."""
+        if self.work.done() or not self.cancellation.abortable:
+            self.cancel(why)
+            return
+        self.cancellation.why = why
+        self.cancellation.abort.set()
+        self.row = replace(self.row, note=f"{why}; a move that the hosts cannot abort goes on to its end")
 
     async def result(self) -> Any:
         """Raises what the handler raised. To cancel this wait does not cancel the operation."""
@@ -310,7 +326,7 @@ class Journal:
         if name not in self._runs:
             return self._claimed if self._claimed and self._claimed.id == name else None
         if cancel:
-            self._runs[name].cancel(cancel)
+            self._runs[name].abort(cancel)
         return self._runs[name].row
 
     async def _now(self, row: OperationRow, cancel: str = "") -> OperationRow:
@@ -363,6 +379,8 @@ def _unknown(row: OperationRow, why: str) -> OperationRow:
 
 def _note_end(run: Run, keeps_result: bool, work: asyncio.Task[Any]) -> None:
     row = replace(run.row, ended_s=time.time(), progress=None)
+    if run.cancellation.abort.is_set():
+        row = replace(row, note=run.cancellation.outcome)
     state = OperationState.FAILED
     error: LucError | None
     if work.cancelled() and not run.cancellation.why:
@@ -371,7 +389,8 @@ def _note_end(run: Run, keeps_result: bool, work: asyncio.Task[Any]) -> None:
         return
     if work.cancelled():
         hint = "what it has done stays done; luc events shows that"
-        error = run.raised = OperationFailed(f"{row.op} has ended early: {run.cancellation.why}", hint=hint)
+        why = "; ".join(filter(None, (run.cancellation.why, run.cancellation.outcome)))
+        error = run.raised = OperationFailed(f"{row.op} has ended early: {why}", hint=hint)
         state, row = OperationState.CANCELLED, replace(row, note="")
     elif raised := work.exception():
         error = run.raised = raised if isinstance(raised, LucError) else defect(raised)

@@ -19,7 +19,7 @@ from lucos.agent.config import TRANSPORT_PORT
 from lucos.agent.disks import shares_images
 from lucos.agent.operations.context import Context, Permission
 from lucos.agent.operations.table import operation
-from lucos.agent.operations.trackers import executed, managed, narrated
+from lucos.agent.operations.trackers import abort_moves, executed, managed, narrated, until_abort
 from lucos.agent.queries.event_history import tell_events
 from lucos.agent.queries.listings import node_rows
 from lucos.agent.queries.trackers import (
@@ -49,13 +49,14 @@ from lucos.environments.name_lookup import (
     unknown,
 )
 from lucos.errors import LucError, Refused, Unreachable
-from lucos.model import Event, Instance, VmState
+from lucos.model import Event, VmState
 from lucos.model.actions import BY
 from lucos.model.events import EventKind
 from lucos.model.host_port import at_port
 from lucos.model.migration_cost import move_cost
 from lucos.networks.messages import NETWORKS, PORTS, TakePorts
 from lucos.overlay.messages import MEMBERSHIP, Remove, Removed
+from lucos.plain import counted
 from lucos.resources.messages import HOST, SetDraining, Snapshot, TakeSnapshot, VmView
 from lucos.volumes.messages import TendVolumes
 
@@ -196,16 +197,45 @@ async def _check_empty(context: Context) -> None:
         )
 
 
-async def _vms_on(context: Context, node: str) -> dict[str, Instance]:
+async def _snapshot_of(context: Context, node: str) -> Snapshot:
     snapshots = (await survey_of(context.agent)).snapshots
     if node not in snapshots:
         raise unknown("live node", node, snapshots)
-    return {instance.spec.id: instance for instance in snapshots[node].instances}
+    return snapshots[node]
 
 
 @operation(requests.Drain, needs=Permission.GOVERN, interruptible=True)
 async def drain(context: Context, request: requests.Drain) -> DrainReport:
-    before, began_s = await _vms_on(context, request.node), asyncio.get_running_loop().time()
+    before = await _snapshot_of(context, request.node)
+    draining = asyncio.create_task(_drain(context, request, before))
+    try:
+        if not await until_abort(context, draining):
+            return await draining
+    finally:
+        draining.cancel()
+        await asyncio.gather(draining, return_exceptions=True)
+    context.cancellation.outcome = await _abort_drain(context, request.node, before)
+    raise asyncio.CancelledError
+
+
+async def _abort_drain(context: Context, node: str, before: Snapshot) -> str:
+    """Take a drain back, and say what came of that. What was under way `before` it goes on."""
+    if before.node.draining:
+        return f"{node} was drained before, so its VMs go on leaving: luc node undrain {node} ends that"
+    await executed(context, node, lambda c: SetDraining(c, False, by=context.caller.name), 5.0)
+    earlier = {view.instance.spec.id for view in before.vms if view.migrating_to}
+    quiet = 0
+    while quiet < 3:  # a scheduler's plan may begin its next move when one has failed
+        now = await _snapshot_of(context, node)
+        moving = {view.instance.spec.id for view in now.vms if view.migrating_to} - earlier
+        quiet = 0 if moving else quiet + 1
+        await abort_moves(context, node, sorted(moving))
+    return f"{node} takes VMs again, and keeps {counted(len(now.vms), 'VM')}"
+
+
+async def _drain(context: Context, request: requests.Drain, snapshot: Snapshot) -> DrainReport:
+    before = {instance.spec.id: instance for instance in snapshot.instances}
+    began_s = asyncio.get_running_loop().time()
     work = _drained(context, request.node, set(before), request.wait, request.timeout_s)
     report: DrainReport = await narrated(context, work, {request.node, *before})
     if request.wait:
@@ -276,7 +306,7 @@ async def _drained(
 
 @operation(requests.Undrain, needs=Permission.GOVERN)
 async def undrain(context: Context, request: requests.Undrain) -> None:
-    await _vms_on(context, request.node)
+    await _snapshot_of(context, request.node)
     await executed(context, request.node, lambda c: SetDraining(c, False, by=context.caller.name), 5.0)
 
 

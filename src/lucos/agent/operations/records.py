@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from contextlib import suppress
 from typing import TypeVar
 
 import msgspec
@@ -19,6 +20,9 @@ from lucos.model import Event
 from lucos.model.events import EventKind
 
 POLL_S = 0.5
+ABORT_S = 5.0
+"""How long `cancel` waits for the end of a move that it aborts."""
+_ABORTED = ("migrate", "drain")
 T = TypeVar("T")
 
 
@@ -60,7 +64,12 @@ async def cancel(context: Context, request: requests.CancelOperation) -> Operati
         raise Refused(f"operation {row.id} has ended already", hint=f"luc operation show {row.id} shows how")
     if row.error and not row.ended_s:
         raise row.error.error()
-    return row if row.note else await _ended(context, row.id)
+    if not row.note:
+        return await _ended(context, row.id)
+    if row.op in _ABORTED:
+        with suppress(TimeoutError):
+            return await asyncio.wait_for(_ended(context, row.id), ABORT_S)
+    return row
 
 
 async def repeated(context: Context, request: requests.Request[T], name: str) -> T:

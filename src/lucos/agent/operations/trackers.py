@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -29,12 +30,13 @@ from lucos.environments.name_lookup import (
     resolve_vm,
 )
 from lucos.errors import LucError, Refused, Unreachable, from_wire
-from lucos.model import Event, VmSpec, VmState
+from lucos.model import Event, Migrate, VmSpec, VmState
 from lucos.model.events import EventKind
-from lucos.resources.messages import HOST, Executed
+from lucos.resources.messages import HOST, Execute, Executed
 
 # Clients give up on an agent that says nothing, so it is never quiet for longer than this.
 QUIET_S = 60.0
+ABORT_AGAIN_S = 0.5
 
 
 async def narrated(context: Context, work: Awaitable[Any], about: set[str]) -> Any:
@@ -133,6 +135,32 @@ async def executed(context: Context, node: str, question: Callable[[int], Any], 
     if not answer.ok:
         raise from_wire(answer.kind, answer.error)
     return answer
+
+
+async def until_abort(context: Context, work: asyncio.Task[Any]) -> bool:
+    """Wait until `work` ends, or a user cancels the operation. Returns whether the user did."""
+    context.cancellation.abortable = True
+    asked = asyncio.create_task(context.cancellation.abort.wait())
+    try:
+        await asyncio.wait({work, asked}, return_when=asyncio.FIRST_COMPLETED)
+    finally:
+        asked.cancel()
+    context.cancellation.abortable = context.cancellation.abort.is_set()
+    return context.cancellation.abortable
+
+
+async def abort_moves(context: Context, node: str, vms: Iterable[str]) -> None:
+    """Order VMs to stay on `node`. It aborts their moves, unless they have switched to the other host.
+
+    The order goes to that host itself, so it never brings back a VM that has left. Its answer tells nothing.
+    """
+
+    async def stay(vm: str) -> None:
+        order = partial(Execute, action=Migrate(vm, node, node), cause="asked to stay")
+        with suppress(LucError):
+            await executed(context, node, order, ABORT_AGAIN_S)
+
+    await asyncio.gather(*map(stay, vms), asyncio.sleep(ABORT_AGAIN_S))
 
 
 async def locate(context: Context, vm: str) -> tuple[VmSpec, str]:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+from contextlib import suppress
 from functools import partial
 
 import msgspec
@@ -11,7 +13,7 @@ from lucos.agent.operations.arguments.selection import for_each
 from lucos.agent.operations.context import Context, Permission
 from lucos.agent.operations.jobs import check_name, vjobs_of
 from lucos.agent.operations.table import operation
-from lucos.agent.operations.trackers import ask_hosts, managed, placed, switch
+from lucos.agent.operations.trackers import abort_moves, ask_hosts, managed, placed, switch, until_abort
 from lucos.agent.queries.listings import vm_rows
 from lucos.agent.queries.trackers import (
     glance_at,
@@ -38,6 +40,7 @@ from lucos.environments.name_lookup import (
 )
 from lucos.environments.ownership import select
 from lucos.environments.workflows.adopt import ve_name
+from lucos.environments.workflows.power import moves_of
 from lucos.errors import Unreachable
 from lucos.model import VeState, VmState
 from lucos.resources.host.orders import SILENCE_S
@@ -170,7 +173,27 @@ async def migrate(context: Context, request: requests.Migrate) -> Outcome:
     survey = await survey_of(context.agent, request.vm.rpartition(".")[0])
     full = resolve_vm(survey, request.vm)
     question = partial(MoveVm, vm=full, node=request.node, force=request.force)
-    return (await placed(context, question, {full}))[0]
+    source = locations(survey).get(full, "")
+    moving = asyncio.create_task(placed(context, question, {full}))
+    try:
+        if not await until_abort(context, moving):
+            return (await moving)[0]
+        while not moving.done():  # its move may not have begun yet
+            going = ""
+            with suppress(Unreachable):
+                going = moves_of(await survey_of(context.agent, ve_of(full))).get(full, "")
+            await abort_moves(context, source, [full] if going and request.node in ("", going) else [])
+        (outcome,) = await moving
+    finally:
+        moving.cancel()
+    if outcome.ok:
+        context.cancellation.outcome = f"too late to cancel: {full} runs on {outcome.node}"
+        return outcome
+    survey = await survey_of(context.agent, ve_of(full))
+    if locations(survey).get(full) != source or full in moves_of(survey):
+        return outcome
+    context.cancellation.outcome = f"{full} stays on {source}"
+    raise asyncio.CancelledError
 
 
 @operation(requests.Cdrom, needs=Permission.OPERATE)

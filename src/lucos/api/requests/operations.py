@@ -43,7 +43,7 @@ class WaitOperation(Request[OperationRow], frozen=True):
 
 
 class CancelOperation(Request[OperationRow], frozen=True):
-    """Let an operation begin no further step. The hosts finish the step that is under way.
+    """Abort a migration or a drain. Any other operation finishes its step, and begins no further one.
 
     `id`: the operation's id.
     """
