@@ -49,6 +49,7 @@ class ManageVms(Message, frozen=True):
     VMs that are shut down or killed stay on record, with their disks. Removing sets the disks aside. With
     `keep` the disks become images; all VMs must then be off already. `shutdown_s` replaces the VMs' own times
     to shut down. The verb finish completes a stop: it shuts down the VMs that run, and kills the others.
+    The verb note-off records that a guest has switched itself off, unless its VM runs again.
     With `store`, a stop ends when the store has the disks. With `tags`, the target is a VE that has them.
     """
 

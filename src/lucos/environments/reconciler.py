@@ -129,7 +129,7 @@ class Reconciler(Actor):
                 if spec.leased:
                     perform(self._tell(ve_of(vm), VmEnded()))
                 elif detail == SWITCHED_OFF and not (spec.fresh or spec.adopted):
-                    off = partial(ManageVms, verb="finish", target=vm)
+                    off = partial(ManageVms, verb="note-off", target=vm)
                     self._calls.ask(ENVIRONMENTS, off, ACTION_TIMEOUT_S, lambda _answer: None)
             case DomainChanged(change="arrived", spec=spec) if spec:
                 perform(record_boards(self._calls, [spec]))

@@ -166,7 +166,7 @@ def test_an_unknown_verb_is_an_error_of_the_request(story: Story) -> None:
     story.started("shop", "web")
     answer = story.manage("dance", "shop")
     assert (answer.kind, answer.error) == ("InputError", "no such action: dance")
-    assert answer.hint == "there are: pause, unpause, shutdown, finish, kill, remove"
+    assert answer.hint == "there are: pause, unpause, shutdown, finish, note-off, kill, remove"
 
 
 def test_two_who_end_the_last_two_vms_at_the_same_instant_end_the_ve(story: Story) -> None:

@@ -101,6 +101,25 @@ def test_a_guest_that_switches_itself_off_keeps_its_disk(shop: Story) -> None:
     shop.check()
 
 
+@pytest.mark.parametrize("at_once", [False, True])
+def test_a_guest_that_obeys_a_stop_is_stopped_only_once(
+    monkeypatch: pytest.MonkeyPatch, at_once: bool
+) -> None:
+    story = Story()
+    story.started("shop", "web", restart=Restart.NEVER)
+    guests = story.luc.fleet._guests
+    # libvirt reports a guest that obeys as it reports one that switches itself off.
+    monkeypatch.setattr(guests, "remove", partial(guests.remove, detail=SWITCHED_OFF))
+    away = next(name for name in story.luc.names if name != story.where(WEB))
+    assert story.manage("shutdown", "shop", at=away).outcomes[0].ok
+    story.pass_time(0.0 if at_once else 20.0)
+    assert start(story, at=away).outcomes[0].ok
+    story.pass_time(20.0)
+    assert story.where(WEB)
+    assert story.kinds("shop").count("ve.stopped") == 1
+    story.check()
+
+
 def test_a_vm_that_fails_goes_on_with_its_disk(shop: Story) -> None:
     shop.luc.fleet.crash_vm(WEB)
     shop.pass_time(20.0)

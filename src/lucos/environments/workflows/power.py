@@ -65,6 +65,7 @@ _VERBS: dict[str, Make | None] = {
     "unpause": Unpause,
     "shutdown": Shutdown,
     "finish": None,
+    "note-off": None,
     "kill": Kill,
     "remove": Kill,
 }
@@ -87,6 +88,8 @@ async def manage(luc: Luc, request: ManageVms) -> tuple[Outcome, ...]:
         ve = find_ve(survey, name)
         if request.tags or (ve and target == name):
             vms = resolve_target(survey, target, request.tags)
+        if verb == "note-off" and not _is_newly_off(survey, ve, target):
+            return ()
         if verb in ("pause", "unpause"):
             return await _hold(luc, survey, ve, vms, request)
         if ve and any(vm.adopted for vm in ve.vms):
@@ -96,7 +99,7 @@ async def manage(luc: Luc, request: ManageVms) -> tuple[Outcome, ...]:
         if ve is None:  # the VM is left over from a removed VE
             return await end_vms(luc, survey, name, vms, _VERBS[verb], f"asked to {verb}", request.shutdown_s)
         outcomes = await _stop(luc, survey, ve, vms, request)
-    if verb == "finish":
+    if verb in ("finish", "note-off"):
         return outcomes
     ended = {outcome.vm for outcome in outcomes if has_ended(outcome)}
     off = [vm for vm in ve.vms if vm.id in ended]
@@ -113,6 +116,11 @@ async def manage(luc: Luc, request: ManageVms) -> tuple[Outcome, ...]:
         else replace(o, note="; ".join(filter(None, (o.note, notes.get(o.vm)))))
         for o in outcomes
     )
+
+
+def _is_newly_off(survey: Surveyed, ve: VirtualEnvironment | None, vm: str) -> bool:
+    """A guest that obeys a stop switches itself off, too. It is on record by now, and may run again."""
+    return ve is not None and vm not in ve.off and vm not in locations(survey)
 
 
 async def update_images(luc: Luc, request: StoreImages) -> tuple[Outcome, ...]:
