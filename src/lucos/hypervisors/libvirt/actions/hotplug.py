@@ -22,7 +22,6 @@ from lucos.hypervisors.libvirt.connection import libvirt
 from lucos.hypervisors.libvirt.domains import Domains
 from lucos.hypervisors.libvirt.guest.commands import Commands
 from lucos.hypervisors.libvirt.xml import size
-from lucos.hypervisors.libvirt.xml.devices import IO_THREAD
 from lucos.hypervisors.libvirt.xml.domain import (
     FIRST_DISK,
     cdrom_xml,
@@ -31,6 +30,7 @@ from lucos.hypervisors.libvirt.xml.domain import (
     device_of,
     free_device,
 )
+from lucos.hypervisors.libvirt.xml.hardware import IO_THREAD
 from lucos.model import DataDisk, VmSpec
 from lucos.model.vm.durability import REPLICATED
 from lucos.model.vm.workload import parse_workload

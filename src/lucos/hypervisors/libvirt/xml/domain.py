@@ -20,7 +20,7 @@ from lucos.errors import InputError
 from lucos.hostnet.links import bridge_of
 from lucos.hostnet.taps import lan_bridge, lan_tap, ve_tap
 from lucos.hypervisors.libvirt.xml.board import board_xml
-from lucos.hypervisors.libvirt.xml.devices import (
+from lucos.hypervisors.libvirt.xml.hardware import (
     IO_THREAD,
     clock_xml,
     controllers_xml,
