@@ -98,6 +98,16 @@ def test_a_selection_that_means_nothing_is_an_error(luc: Luc, file: Path) -> Non
         assert (ran.code, said in ran.err) == (2, True), ran.err
 
 
+@pytest.mark.usefixtures("host")
+def test_an_empty_list_speaks_only_of_the_selection(luc: Luc, file: Path) -> None:
+    done(luc, f"run {file}")
+    done(luc, "launch mini a --tag test")
+    done(luc, "stop a")
+    for line, said in (("ps a", "no VM of a runs;"), ("ps --tag test", "no VM tagged test runs;")):
+        ran = luc(*line.split())
+        assert said in ran.out + ran.err
+
+
 def test_one_ve_that_fails_does_not_keep_the_others_from_their_turn(host: SimulatedAgent, luc: Luc) -> None:
     for name in "ab":
         done(luc, f"launch mini {name} --tag test")

@@ -46,7 +46,7 @@ def plan(
     proposal = _proposed(client_for(described.file if described else None, socket), described)
     _show(proposal, output, svg)
     if output is Format.TABLE and proposal.changes and proposal.revision:
-        say(f"luc apply --revision {proposal.revision} refuses if {proposal.ve} changes until then")
+        say(f"with --revision {proposal.revision}, luc apply refuses if somebody changes {proposal.ve} first")
 
 
 @app.command(epilog=examples("luc apply web.luc", "luc apply web.luc --yes --watch"))

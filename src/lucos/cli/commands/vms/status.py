@@ -28,6 +28,12 @@ app = typer.Typer()
 _SECONDS = {"s": 1, "m": 60, "h": 3600, "d": 86400}
 
 
+def _no_vm(ve: str, tags: tuple[str, ...], *, everything: bool) -> str:
+    which = (f" of {ve}" if ve else "") + (f" tagged {' and '.join(tags)}" if tags else "")
+    text = f"no VM{which}" if everything else f"no VM{which} runs; luc ps -a lists stopped VMs, too"
+    return text if which else f"{text}; luc run FILE starts a virtual environment"
+
+
 @app.command(epilog=examples("luc ps", "luc ps shop -o json", "luc ps -a --tag prod"))
 def ps(
     ve: Annotated[str, typer.Argument(help="Only the VMs of this VE.", show_default=False)] = "",
@@ -54,8 +60,7 @@ def ps(
     finally:  # a silent host may be the reason for an error
         for warning in warnings:
             warn(warning)
-    empty = "no VM" if everything else "no VM runs; luc ps -a lists stopped VMs, too"
-    show_rows(rows, VM_COLUMNS, output, empty=f"{empty}; luc run FILE starts a virtual environment")
+    show_rows(rows, VM_COLUMNS, output, empty=_no_vm(ve, tags, everything=everything))
     if output is Format.TABLE and (troubled := [row for row in rows if row.trouble]):
         print("", *(one_line(f"{row.id}: {row.trouble}") for row in troubled), sep="\n")
         if stuck := [row for row in troubled if row.state == "stuck"]:
