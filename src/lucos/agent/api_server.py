@@ -110,7 +110,7 @@ class Api:
             if request.carries_bytes:
                 if envelope.key:
                     raise InputError(f"{request.op} takes no key, as it lasts as long as its connection")
-                await self._carry(context, request)
+                await self._carry(context, request, tell_id)
                 return
             result = await _result(context, request, envelope.key, reader, tell_id)
         except LucError as error:
@@ -123,14 +123,20 @@ class Api:
         else:
             await line({"ok": True, "result": result})
 
-    async def _carry(self, context: Context, request: Request[Any]) -> None:
+    async def _carry(self, context: Context, request: Request[Any], tell_id: Callable[[str], None]) -> None:
         """The handler writes the answer itself, and the raw bytes after it."""
         if self._carried >= CARRIED_MAX:
             hint = "close some consoles or connections to VMs"
             raise Refused(f"the agent already carries {CARRIED_MAX} connections", hint=hint)
         self._carried += 1
         try:
-            await _in_any_case(context, request)
+            if TABLE[type(request)].recorded:
+                run = await _started(context, request, "")
+                assert isinstance(run, Run)  # it has no key
+                tell_id(run.row.id)
+                await run.result()
+            else:
+                await _in_any_case(context, request)
         finally:
             self._carried -= 1
 
@@ -153,24 +159,7 @@ async def _result(
     entry = TABLE[type(request)]
     if entry.needs is Permission.LOOK or not (entry.recorded or key):
         return await _while_connected(_in_any_case(context, request), reader)
-    check_permission(context, request)
-
-    async def work(run: Run) -> T:
-        async def emit(event: Event) -> None:
-            run.tell(event)
-            await context.emit(event)
-
-        own = replace(context, id=run.row.id, emit=emit, cancellation=run.cancellation)
-        return await _in_any_case(own, request)
-
-    run = await context.agent.journal.start(
-        context.caller.name,
-        request,
-        key,
-        work,
-        keeps_result=entry.recorded,
-        interruptible=entry.interruptible,
-    )
+    run = await _started(context, request, key)
     if isinstance(run, str):
         tell_id(run)
         return await _while_connected(repeated(context, request, run), reader)
@@ -182,6 +171,29 @@ async def _result(
             run.cancel("its client went away")
         raise
     return result
+
+
+async def _started(context: Context, request: Request[Any], key: str) -> Run | str:
+    """As `Journal.start`."""
+    entry = TABLE[type(request)]
+    check_permission(context, request)
+
+    async def work(run: Run) -> T:
+        async def emit(event: Event) -> None:
+            run.tell(event)
+            await context.emit(event)
+
+        own = replace(context, id=run.row.id, emit=emit, cancellation=run.cancellation)
+        return await _in_any_case(own, request)
+
+    return await context.agent.journal.start(
+        context.caller.name,
+        request,
+        key,
+        work,
+        keeps_result=entry.recorded,
+        interruptible=entry.interruptible,
+    )
 
 
 async def _in_any_case(context: Context, request: Request[T]) -> T:

@@ -105,7 +105,7 @@ class Client:
         answer_timeout_s: float | None = CONNECT_TIMEOUT_S,
     ) -> tuple[T, socket.socket, bytes]:
         """For a request that `carries_bytes`: its answer, the socket, and the bytes already read."""
-        connection = _Connection(self.path, answer_timeout_s)
+        connection = self._latest = _Connection(self.path, answer_timeout_s)
         try:
             answer = connection.ask(request, on_event)
         except BaseException:

@@ -95,19 +95,19 @@ async def set_workloads(context: Context, request: requests.Workload) -> list[Ou
     return list(await narrated(context, asyncio.gather(*map(one, sorted(vms))), set()))
 
 
-@operation(requests.Console, needs=Permission.OPERATE)
+@operation(requests.Console, needs=Permission.OPERATE, recorded=False)
 async def console(context: Context, request: requests.Console) -> None:
     spec, node = await locate(context, request.vm)
     await serve_line(context.agent, request.op, spec.id, node, context.stream)
 
 
-@operation(requests.Screen, needs=Permission.OPERATE)
+@operation(requests.Screen, needs=Permission.OPERATE, recorded=False)
 async def screen(context: Context, request: requests.Screen) -> None:
     spec, node = await locate(context, request.vm)
     await serve_line(context.agent, request.op, spec.id, node, context.stream)
 
 
-@operation(requests.Connect, needs=Permission.OPERATE)
+@operation(requests.Connect, needs=Permission.OPERATE, recorded=False)
 async def connect(context: Context, request: requests.Connect) -> None:
     vm = await call_from(context.agent, *await _called(context, request))
     try:

@@ -35,7 +35,7 @@ def operation(
     request: type[Request[Any]], *, needs: Permission, recorded: bool = True, interruptible: bool = False
 ) -> Callable[[Handler], Handler]:
     """Enter a function in the table as the handler of `request`. See `Entry`."""
-    recorded = recorded and needs is not Permission.LOOK and not request.carries_bytes
+    recorded = recorded and needs is not Permission.LOOK
 
     def enter(handler: Handler) -> Handler:
         assert request not in TABLE, f"{request.__name__} has two handlers"

@@ -12,7 +12,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from lucos.actors.process import user_name
+from lucos.actors.process import login_name
 from lucos.agent.config import Images, dump_config
 from lucos.api import Client, requests
 from lucos.api.diskstream import export_image, import_image
@@ -58,16 +58,19 @@ def test_a_disk_goes_through_the_agent_with_its_holes(client: Client, luc: Luc, 
         luc("image", "import", disk, "--name", "shop.db").out == "imported shop.db: 1 TiB, of it 1 MiB data\n"
     )
     with closing(Library(tmp_path / "state")) as images:
-        assert images.catalogue.get("shop.db").owner == user_name(os.geteuid())
+        assert images.catalogue.get("shop.db").owner == login_name(os.getpid(), os.geteuid())
         Generations(images.blobs).begin("shop.db", "disk")
     ran = luc("image", "export", "shop.db", copy)
     assert (ran.code, "as it was last stored" in ran.err) == (0, True)
     with copy.open("rb") as file:
         assert os.pread(file.fileno(), MIB, 2**39) == data
     assert (copy.stat().st_size, copy.stat().st_blocks * 512 < 2 * MIB) == (2**40, True)
+    ids = {row.op: row.id for row in client.call(requests.Operations())}
+    for op in ("importimage", "exportimage"):
+        assert client.call(requests.WaitOperation(ids[op])).state == "done"
     ran = luc("image", "rm", "shop.db", "--yes")
     assert (ran.code, "is the disk of a VM that runs" in ran.err) == (5, True)
-    (record,) = client.call(requests.Operations())
+    record = client.call(requests.Operations())[-1]
     assert (record.op, record.subject) == ("deleteimage", "shop.db")
 
 
@@ -173,3 +176,14 @@ def test_a_long_difference_comes_in_parts(luc: Luc, tmp_path: Path, monkeypatch:
     monkeypatch.setattr(operations, "RANGES_MAX", 2)
     rows = msgspec.json.decode(luc("image", "diff", "a", "b", "-o", "json").out)
     assert [row["offset"] // MIB for row in rows] == [0, 1, 2, 3, 4]
+
+
+def test_a_cancelled_import_makes_no_image(client: Client) -> None:
+    def disk() -> Iterator[tuple[int, bytes]]:
+        yield 0, os.urandom(MIB)
+        assert Client(client.path).call(requests.CancelOperation(client.operation_id)).state == "cancelled"
+
+    with pytest.raises(OperationFailed, match="cancelled it"):
+        import_image(client, requests.ImportImage("half", sizes_bytes=(2 * MIB,)), [disk()])
+    with pytest.raises(UnknownObject):
+        client.call(requests.ImageInfo("half"))
