@@ -18,6 +18,7 @@ import pytest
 from lucos.api import Client, requests
 from lucos.api.protocol import read_request
 from lucos.errors import InputError
+from lucos.model import Outcome
 from lucos.resources.schedulers.strategies import SchedulerSettings
 from support.simulated_agent import SimulatedAgent
 
@@ -66,3 +67,14 @@ def test_an_earlier_agent_gets_the_form_that_it_knows(tmp_path: Path) -> None:
         thread.join()
     assert got[1]["args"] == {"verb": "attach", "disk": "data", "vm": "shop.web"}
     assert "earlier release" in refused.value.hint
+
+
+def test_a_program_of_47fff8c_calls_an_operation_by_its_name(tmp_path: Path) -> None:
+    with closing(SimulatedAgent(tmp_path / "agent.sock", SchedulerSettings())):
+        client = Client(tmp_path / "agent.sock")
+        client.call(requests.Launch("mini", "web"))
+        with pytest.warns(DeprecationWarning, match="lucos.api.requests"):
+            (paused,) = client.call("pause", list[Outcome], target="web", answer_timeout_s=None)
+        assert (paused.vm, paused.state) == ("web.web", "paused")
+        with pytest.raises(TypeError, match="'ve'"):
+            client.call(requests.Ps(), ve="web")

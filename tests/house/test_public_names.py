@@ -13,6 +13,7 @@ import pytest
 from documents import ROOT
 
 from lucos.deprecated import MOVED
+from lucos.placement.interchange import Numbered
 
 OFFERED, _, DEPRECATED = (ROOT / "docs" / "python.md").read_text().partition("\n## Deprecated\n")
 
@@ -77,3 +78,7 @@ SimulatedCampaign(1, 1).run()
     assert ran.returncode == 0, ran.stderr
     assert "<string>:2: DeprecationWarning: lucos.resources.dvms is deprecated" in ran.stderr
     assert "<string>:3: DeprecationWarning: lucos.simulator.campaign.SimulatedCampaign" in ran.stderr
+
+
+def test_the_numbers_of_a_problem_keep_their_released_positions() -> None:
+    assert Numbered.__match_args__[6:] == ("ongoing", "vm_numbers", "node_numbers")

@@ -6,10 +6,11 @@ import os
 import socket
 import subprocess
 import time
+import warnings
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
-from typing import TypeVar
+from typing import Any, TypeVar, cast, overload
 
 import msgspec
 
@@ -57,6 +58,7 @@ class Client:
         """The id of the latest call's operation, as soon as the agent has told it; else ""."""
         return self._latest.operation_id if self._latest else ""
 
+    @overload
     def call(
         self,
         request: Request[T],
@@ -64,12 +66,37 @@ class Client:
         key: str = "",
         on_event: OnEvent | None = None,
         answer_timeout_s: float | None = ANSWER_TIMEOUT_S,
+    ) -> T: ...
+
+    @overload
+    def call(self, request: str, result: type[T], **args: Any) -> T: ...
+
+    def call(
+        self,
+        request: Request[T] | str,
+        result: type[T] | None = None,
+        *,
+        key: str = "",
+        on_event: OnEvent | None = None,
+        answer_timeout_s: float | None = ANSWER_TIMEOUT_S,
+        **args: Any,
     ) -> T:
         """The result of `request`; `on_event` gets each event as it comes.
 
         `answer_timeout_s` bounds each wait for a line (None: no bound). Raises `Unreachable`, or what the
         agent raised. If the `key` was used before, the agent starts nothing, and gives the earlier answer.
+        Deprecated: `request` may be an operation's name, with the type of its `result` and its `args`.
         """
+        if isinstance(request, str):
+            advice = "give it a request of lucos.api.requests"
+            warnings.warn(
+                f"Client.call with a name is deprecated: {advice}", DeprecationWarning, stacklevel=2
+            )
+            with closing(_Connection(self.path, answer_timeout_s)) as connection:
+                self._latest = connection
+                return connection.ask_by_name(request, args, cast("type[T]", result), on_event, key)
+        if args or result is not None:
+            raise TypeError(f"call() got an unexpected argument {next(iter(args), 'result')!r}")
         try:
             with closing(_Connection(self.path, answer_timeout_s)) as connection:
                 self._latest = connection
@@ -127,8 +154,12 @@ class _Connection:
         self.socket.close()
 
     def ask(self, request: Request[T], on_event: OnEvent | None = None, key: str = "") -> T:
-        op = request.op
-        envelope = {"v": API_VERSION, "op": op, "args": request.args, "key": key, "tell_id": True}
+        return self.ask_by_name(request.op, request.args, request.result_type(), on_event, key)
+
+    def ask_by_name(
+        self, op: str, args: dict[str, Any], result: type[T], on_event: OnEvent | None, key: str
+    ) -> T:
+        envelope = {"v": API_VERSION, "op": op, "args": args, "key": key, "tell_id": True}
         try:
             line = encode_line(envelope)
         except UnicodeEncodeError:
@@ -152,7 +183,7 @@ class _Connection:
             if cause is ErrorKind.UNKNOWN_ARGUMENT:
                 raise InputError(f"the agent does not know this form of {op}", hint=_OLDER_AGENT)
             raise answer.error.error()
-        return self._decoded(op, answer.result, request.result_type())
+        return self._decoded(op, answer.result, result)
 
     def _line(self, op: str) -> _Line:
         try:

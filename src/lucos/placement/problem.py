@@ -52,7 +52,13 @@ class Budget(msgspec.Struct, frozen=True):
     moves: int | None = None
 
 
-class Problem(msgspec.Struct, frozen=True):
+class _ByKeyword(msgspec.Struct, frozen=True, kw_only=True):
+    """Fields of `Problem` that take no position, so that those of its subclasses keep theirs."""
+
+    nominal: dict[str, dict[str, float]] = {}
+
+
+class Problem(_ByKeyword, frozen=True):
     """Bring `cluster` to satisfy `constraints`, at the least `objective`.
 
     VMs and nodes keep their state unless a constraint asks for another. Soft constraints put `penalty`
@@ -70,7 +76,6 @@ class Problem(msgspec.Struct, frozen=True):
     limits: Limits = Limits()
     horizon_s: float = HORIZON_S
     ongoing: tuple[PlannedAction, ...] = ()
-    nominal: dict[str, dict[str, float]] = {}
 
     def __post_init__(self) -> None:
         given = (self.objective,) if isinstance(self.objective, str) else self.objective
