@@ -378,9 +378,8 @@ def _unknown(row: OperationRow, why: str) -> OperationRow:
 
 
 def _note_end(run: Run, keeps_result: bool, work: asyncio.Task[Any]) -> None:
-    row = replace(run.row, ended_s=time.time(), progress=None)
-    if run.cancellation.abort.is_set():
-        row = replace(row, note=run.cancellation.outcome)
+    note = run.cancellation.outcome if run.cancellation.abort.is_set() else run.cancellation.why
+    row = replace(run.row, ended_s=time.time(), progress=None, note=note)
     state = OperationState.FAILED
     error: LucError | None
     if work.cancelled() and not run.cancellation.why:

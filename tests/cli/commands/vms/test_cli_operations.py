@@ -136,6 +136,7 @@ def test_another_host_tells_the_result_after_the_client_has_gone(h1: Host, luc: 
     assert luc("operation", "wait", name, "--timeout", "0").code == 4
     h1.finish()
     assert luc("operation", "wait", name).code == 0
+    assert "finish" not in shown(luc, name)["note"]
     h1.stop(crash=False)
     assert [(each["vm"], each["state"]) for each in shown(luc, name)["result"]] == [(WEB, "paused")]
     assert "ended already" in luc("operation", "cancel", name).err
