@@ -91,7 +91,7 @@ FAULTS = {
         "law 10",
         51,
         (
-            (terminate.may_run, "if text}", "if False}"),
+            (terminate.may_run, "if doubt}", "if False}"),
             (Acquisition._way_from_others, "if volume.state is VolumeState.OPEN and not", "if False and not"),
         ),
     ),
