@@ -33,7 +33,7 @@ class Flow(msgspec.Struct, frozen=True):
     packets: Count
 
 
-class Carried(Message, frozen=True):
+class TrafficReport(Message, frozen=True):
     """To `NEAR` of the same host, each `REPORT_S` while there is traffic: that of the last `span_s`.
 
     It has at most `FLOWS_MAX` flows with a peer.
