@@ -13,6 +13,9 @@ from lucos.images.mini import install_mini
 
 sys.path.insert(0, str(Path(__file__).parent))
 
+# Each has a command of its own: make test-NAME.
+collect_ignore = ["examples", "guests", "kvm", "servers"]
+
 # A shell that starts the tests with & makes them ignore Ctrl-C, and their processes would inherit that.
 if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
