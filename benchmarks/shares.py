@@ -20,8 +20,8 @@ from benchmarks.fleet import luc
 from msgspec.structs import replace
 
 from lucos.agent.config import NetworkConfig, dump_config, load_config
+from lucos.hypervisors.common.writeback import LOOK_S
 from lucos.hypervisors.libvirt.connection import libvirt
-from lucos.hypervisors.libvirt.disks.writeback import LOOK_S
 from lucos.lab import cgroups, host, lab_down
 from lucos.lab.processes import start, wait_until
 from lucos.lab.record import Host, read_record

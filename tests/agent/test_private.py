@@ -18,7 +18,7 @@ from lucos.actors.real.sqlite_registry import SqliteRecords
 from lucos.agent.cluster.join.setup import SetupOptions, found, write_files
 from lucos.agent.config import AgentConfig, load_config
 from lucos.agent.file_permissions import keep_private
-from lucos.hypervisors.libvirt.ledger import Ledger
+from lucos.hypervisors.common.ledger import Ledger
 from lucos.images.library import Library
 from lucos.images.stores.files import FileStore
 from lucos.model import CloudInit, VmSpec

@@ -12,7 +12,7 @@ import pytest
 from guest_lab import BOOT_S, GuestLab
 
 from lucos.errors import Unreachable
-from lucos.hypervisors.libvirt.guest.channels import ask_guest
+from lucos.hypervisors.common.guest.channels import ask_guest
 from lucos.hypervisors.libvirt.xml.domain import guest_socket
 from lucos.lab.host import libvirt_uri
 from lucos.lab.processes import run, wait_until

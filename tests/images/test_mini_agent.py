@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from lucos.hypervisors.libvirt.guest.commands import SEND_BYTES_MAX, STREAM_BYTES_MAX
+from lucos.hypervisors.common.guest.commands import SEND_BYTES_MAX, STREAM_BYTES_MAX
 from lucos.images.mini import build_program
 
 pytestmark = pytest.mark.skipif(platform.machine() != "x86_64", reason="the guest is a PC")

@@ -17,7 +17,7 @@ from threading import Event
 import pytest
 from live_luc import LiveLuc, figure
 
-from lucos.hypervisors.libvirt.guest.channels import ask_guest
+from lucos.hypervisors.common.guest.channels import ask_guest
 from lucos.lab import cgroups
 from lucos.lab.host import agent_group, disks_group
 from lucos.lab.processes import PATIENCE_S, wait_until

@@ -22,7 +22,7 @@ import msgspec
 from lucos.api import requests
 from lucos.api.client import Client
 from lucos.errors import InputError, LucError
-from lucos.hypervisors.libvirt.guest import powershell
+from lucos.hypervisors.common.guest import powershell
 from lucos.model.vm.guest_commands import FilePiece, Shell
 
 # Pieces grow while a transfer takes under `QUICK_S`, so that a slow guest agent does not time out.

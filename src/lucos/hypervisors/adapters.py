@@ -6,8 +6,9 @@ import socket
 from typing import Protocol
 
 from lucos.actors import Message
+from lucos.hypervisors.common.adapter import Deliver
 from lucos.hypervisors.disk_client import Disks
-from lucos.hypervisors.libvirt.adapter import Deliver, LibvirtHypervisor
+from lucos.hypervisors.libvirt.adapter import LibvirtHypervisor
 from lucos.hypervisors.settings import HypervisorSettings
 from lucos.hypervisors.timeouts import MigrationProgress
 from lucos.model.platform import Platform

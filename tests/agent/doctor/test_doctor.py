@@ -23,7 +23,7 @@ from lucos.agent.doctor.checks.certificates import Papers, judge_certificates
 from lucos.agent.doctor.findings import ok, run_checks
 from lucos.api.answers import Finding, Status
 from lucos.api.errors import write_ending
-from lucos.hypervisors.libvirt.kvm_probe import Verdict
+from lucos.hypervisors.common.kvm_probe import Verdict
 
 
 @pytest.fixture
@@ -238,6 +238,6 @@ def test_a_check_that_hangs_or_fails_holds_nobody_up() -> None:
 def test_kvm_is_tested_also_if_the_configuration_demands_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("lucos.hypervisors.libvirt.kvm_probe.KVM_DEVICE", tmp_path / "kvm")
+    monkeypatch.setattr("lucos.hypervisors.common.kvm_probe.KVM_DEVICE", tmp_path / "kvm")
     (demanded,), (emulated,) = (software.check_kvm(accel, tmp_path) for accel in ("kvm", "tcg"))
     assert (demanded.status, emulated.status) == (Status.ERROR, Status.OK)

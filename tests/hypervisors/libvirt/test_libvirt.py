@@ -13,7 +13,6 @@ from pwd import getpwnam
 
 import msgspec
 import pytest
-from conformance import BOARD, CREEPING_MIBPS, SCENARIOS, VM, Client, Scenario
 from hosts import DISKS_PORT, DISKS_SOCKET, HostUnderTest
 
 from lucos.actors import Message, UnderWay
@@ -21,7 +20,8 @@ from lucos.actors.keeping import CloseDisk, DropDisk, StoreDisk
 from lucos.actors.ports import DomainChanged, Subscribe
 from lucos.errors import EnvironmentMissing, Unreachable
 from lucos.hypervisors import HypervisorSettings, LibvirtHypervisor
-from lucos.hypervisors.libvirt.guest.channels import ask_guest
+from lucos.hypervisors.common.guest.channels import ask_guest
+from lucos.hypervisors.conformance import BOARD, CREEPING_MIBPS, SCENARIOS, VM, Client, Scenario
 from lucos.images.blobs import Blobs
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.stores import FileStore

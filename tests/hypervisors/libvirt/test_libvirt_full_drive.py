@@ -9,14 +9,14 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 
 import pytest
-from conformance import VM, Client
 from hosts import HostUnderTest
 from test_libvirt import LibvirtDriver
 
 from lucos.actors.ports import DISK_FAILED, DISK_RECOVERED
 from lucos.agent.cluster.pki import create_authority
-from lucos.hypervisors.libvirt.disks import pauses
-from lucos.hypervisors.libvirt.guest.channels import ask_guest
+from lucos.hypervisors.common import pauses
+from lucos.hypervisors.common.guest.channels import ask_guest
+from lucos.hypervisors.conformance import VM, Client
 
 pytestmark = pytest.mark.lab
 

@@ -10,11 +10,11 @@ from string import Template
 
 import msgspec
 import pytest
-from conformance import BOARD, VM, Client
 from test_libvirt import LibvirtDriver, Play, play, runner  # noqa: F401
 
 from lucos.actors.ports import RunCommand
 from lucos.hostnet.taps import lan_bridge
+from lucos.hypervisors.conformance import BOARD, VM, Client
 from lucos.model import DataDisk, Kill, Migrate, Resume, Suspend, VmSpec
 from lucos.model.ve.network import LanLink
 

@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 import test_libvirt
-from conformance import VM, Client
 from test_libvirt import LibvirtDriver, Play
 
 from lucos.actors.ports import GiveBack
+from lucos.hypervisors.conformance import VM, Client
 from lucos.hypervisors.libvirt.connection import libvirt
 from lucos.hypervisors.libvirt.metadata import Specs
 from lucos.model import Adopted, Boot, Kill, Pause, Unpause, VmSpec, VmState

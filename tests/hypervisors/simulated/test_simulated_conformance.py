@@ -6,11 +6,11 @@ import asyncio
 from collections.abc import Callable
 
 import pytest
-from conformance import SCENARIOS, Scenario
 
 from lucos.actors import Actor, Message, World
 from lucos.actors.ports import HYPERVISOR, DomainChanged, Subscribe
 from lucos.actors.simulated import SimulatedNode, Simulation
+from lucos.hypervisors.conformance import SCENARIOS, Scenario
 from lucos.hypervisors.simulated.adapter import SimulatedFleet, SimulatedHypervisor
 from lucos.model import Resources
 

@@ -1,190 +1,68 @@
-"""The Hypervisor port over libvirt: messages in, answers and events out, all in one asyncio loop's thread.
-
-Blocking libvirt calls run in two bounded pools: one for actions, which may take a minute, and one for what
-must never wait behind them (samples, aborts, events).
-"""
+"""The Hypervisor port over libvirt: its connection, its events, and what only libvirt does."""
 
 from __future__ import annotations
 
 import asyncio
 import socket
-import time
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
-from functools import partial
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, TypeVar
 
-from lucos.actors import Message, UnderWay
-from lucos.actors.keeping import (
-    ChangeImage,
-    CloseDisk,
-    DropDisk,
-    Forget,
-    ListDisks,
-    LookUpImages,
-    Revert,
-    StoreDisk,
-)
 from lucos.actors.ports import (
-    AbortMigration,
-    Checkpoint,
-    Curb,
-    CutPower,
     DomainChanged,
-    GiveBack,
-    Guard,
-    Hold,
-    LetGo,
     Perform,
-    Performed,
-    Ping,
-    Pinged,
-    Ran,
-    Reboot,
-    RenewHold,
-    RunCommand,
-    Sample,
-    Sampled,
-    SetSpec,
-    SetWorkload,
-    Subscribe,
 )
 from lucos.errors import (
-    EnvironmentMissing,
-    ErrorKind,
-    InputError,
     LucError,
-    OperationFailed,
-    Refused,
     Unreachable,
 )
-from lucos.hypervisors.cloud_init import seed_files
-from lucos.hypervisors.disk_client import Disks
-from lucos.hypervisors.libvirt import kvm_probe
-from lucos.hypervisors.libvirt.actions.checkpoints import Checkpoints
-from lucos.hypervisors.libvirt.actions.clones import clone
-from lucos.hypervisors.libvirt.actions.hotplug import Hotplug
-from lucos.hypervisors.libvirt.actions.migration import Migrations
-from lucos.hypervisors.libvirt.actions.power import PowerControl
-from lucos.hypervisors.libvirt.actions.progress import Gauges
+from lucos.hypervisors.common import kvm_probe
+from lucos.hypervisors.common.adapter import Adapter, Deliver
+from lucos.hypervisors.common.guest.channels import open_console
+from lucos.hypervisors.common.machines import Reading
+from lucos.hypervisors.libvirt.clones import clone
 from lucos.hypervisors.libvirt.connection import Connection, dotted, explain, libvirt
-from lucos.hypervisors.libvirt.disks.pauses import DiskPauses, ask_health
-from lucos.hypervisors.libvirt.disks.volumes import Storage
-from lucos.hypervisors.libvirt.disks.writeback import Writeback
 from lucos.hypervisors.libvirt.domains import Domains
 from lucos.hypervisors.libvirt.events import Changes, reason
 from lucos.hypervisors.libvirt.guest.agent import GuestAgents
 from lucos.hypervisors.libvirt.guest.boot_watch import Boots
-from lucos.hypervisors.libvirt.guest.channels import ask_guest, open_console
-from lucos.hypervisors.libvirt.guest.commands import Commands
-from lucos.hypervisors.libvirt.guest.pings import ping
+from lucos.hypervisors.libvirt.hotplug import Hotplug
 from lucos.hypervisors.libvirt.vnc import open_screen
-from lucos.hypervisors.libvirt.xml.domain import guest_socket, serial_pty
+from lucos.hypervisors.libvirt.xml.domain import serial_pty
 from lucos.hypervisors.settings import HypervisorSettings
-from lucos.hypervisors.timeouts import MigrationProgress
-from lucos.hypervisors.watchdog_control import heed
 from lucos.images.service.qemu_user import QemuUser, admit
-from lucos.model import Boot, Kill, Migrate, Pause, Platform, Resume, Shutdown, Suspend, Unpause
-from lucos.model.vm.workload import parse_workload
+from lucos.model import VmSpec
 
-_TASKS_MAX = 256
-_ACTION_THREADS = 8
 _RECONNECT_FIRST_S, _RECONNECT_MAX_S = 0.2, 5.0
 
-Deliver = Callable[[str, Message], None]
 T = TypeVar("T")
 
 
-class _Done(NamedTuple):
-    """The fields of a successful `Performed`."""
-
-    downtime_ms: float = 0.0
-    version: int = 0
-    images: tuple[str, ...] = ()
-    ran: Ran | None = None
-    unsure: bool = False
-    note: str = ""
-
-
-class LibvirtHypervisor:
-    """One host's hypervisor. `deliver(to, message)` is called in the loop's thread."""
+class LibvirtHypervisor(Adapter[Domains]):
+    """One host's libvirt. `deliver(to, message)` is called in the loop's thread."""
 
     def __init__(self, config: HypervisorSettings, deliver: Deliver) -> None:
-        self._config = config
-        self._deliver = deliver
-        self._actions = ThreadPoolExecutor(_ACTION_THREADS, "hypervisor-action")
-        # Saving or loading memory may take an hour, and must not keep other actions waiting.
-        self._savers = ThreadPoolExecutor(_TASKS_MAX, "hypervisor-memory")
-        self._quick = ThreadPoolExecutor(2, "hypervisor-quick")
-        # One thread, so that events keep their order while their specs are looked up.
-        self._event_thread = ThreadPoolExecutor(1, "hypervisor-events")
-        self._tasks: set[asyncio.Task[None]] = set()
-        self._subscribers: list[str] = []
-        self._busy: dict[str, str] = {}
-        self.disks = Disks(config.disks_dir, config.disks_port, config.node)
-        self._migrations = Migrations(config, self._call, self._publish, self._quick, self.disks)
-        self._agents = GuestAgents(config.uri, self._call)
-        self._checkpoints = Checkpoints(config.saved_dir, self._call, self.disks, self._quick, self._agents)
-        self.savings = Writeback(self._call, self.disks)
-        self.unsaved = self.savings.unsaved
+        super().__init__(config, deliver)
         self._boots = Boots(config, self._call, self._publish, self._busy)
-        self._pauses = DiskPauses(config.node, config.disks_dir)
-        self._power = PowerControl(self._call, self._ask, self.disks, self._boots.trouble)
-        self._gauges = Gauges(config, self._call, self.disks, self._power, self._migrations)
-        self._commands = Commands(self._agents, self._boots.lacks_agent)
         parts = self.disks, self._checkpoints, config.disks_socket, self._commands
-        self._hotplug = Hotplug(self._call, self._ask, *parts)
-        self._storage = Storage(self._call, self.disks, deliver)
+        self._spec_changes = Hotplug(self._call, self._ask, *parts)
         self._changes = Changes()
-        self._verdict = kvm_probe.Verdict("undecided", "not connected")
-        self.platform = Platform()
         self._connection: Connection | None = None
-        self._domains: Domains | None = None
-        self._closing = False
 
-    # --- Start and stop -----------------------------------------------------------------------------
+    # --- The connection -----------------------------------------------------------------------------
 
-    async def start(self) -> None:
-        """Connect; raises `EnvironmentMissing` (libvirt absent or old, not root) or `Unreachable`."""
-        self._loop = asyncio.get_running_loop()
-        for folder in (self._config.console_dir, self._config.saved_dir):
-            try:
-                folder.mkdir(parents=True, exist_ok=True)
-            except OSError as error:
-                raise EnvironmentMissing(
-                    f"{folder} cannot be made: {error}", hint="run the agent as root"
-                ) from None
+    async def _open(self) -> None:
         self._qemu = await kvm_probe.qemu_version()
         user = await self._in(self._quick, self._connect)
         known = self._config.state_dir / "accel.json"
         self._verdict = await kvm_probe.decide(self._config.accel, known, user)
         self.platform = await self._call("platform", lambda d: d.platform(self._verdict.accel))
-        self._checkpoints.start()
-        here = await self._call("disks", lambda d: d.machines())
-        await self._in(self._actions, lambda: self.disks.tend(here))
-        self.savings.start()
-        self._boots.found(spec.id for _, spec in here)
-        for _, spec in here:
-            self._checkpoints.freezes.found(spec.id)
+        self._boots.found(spec.id for _, spec in await self._call("boots", lambda d: d.machines()))
 
-    async def close(self) -> None:
-        """Disconnect; guests keep running. Migrations under way are aborted: their VMs stay here."""
-        self._closing = True
-        for vm in [vm for vm, what in self._busy.items() if what == "migrate"]:
-            await self._migrations.abort(vm)
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
-        await self._storage.close()
-        await self._checkpoints.close()
+    async def _release(self) -> None:
         if self._connection is not None:
             await self._in(self._event_thread, self._connection.close)
-        for part in (self._migrations, self.savings, self._boots, self._power, self._agents):
-            part.close()
-        self._gauges.close()
-        for pool in (self._actions, self._savers, self._quick, self._event_thread):
-            pool.shutdown(wait=False, cancel_futures=True)
+        self._boots.close()
 
     def is_alive(self) -> bool:
         """Whether libvirtd is connected now."""
@@ -213,20 +91,20 @@ class LibvirtHypervisor:
         connection = Connection(
             self._config.uri,
             from_event_thread(self._on_lifecycle),
-            from_event_thread(self._migrations.completed),
+            from_event_thread(self._on_job),
             from_event_thread(lambda vm, uuid: self._spawn(self._changed(vm, uuid, "rebooted", ""))),
             from_event_thread(self._on_lost),
         )
         try:
             socket = self._config.seen_from_here(str(self._config.disks_socket))
             admit(self._config.disks_dir, socket, connection.qemu_user)
-            self._domains = Domains(self._config, connection)
+            self._machines = Domains(self._config, connection)
         except libvirt().libvirtError as error:
             connection.close()
             raise explain(error, "libvirtd") from None
-        self._changes.found(self._domains.found)
+        self._changes.found(self._machines.found)
         self._connection = connection
-        for vm in self._domains.outgoing:
+        for vm in self._machines.outgoing:
             self._loop.call_soon_threadsafe(self._spawn, self._migrations.inherit(vm))
         return connection.qemu_user
 
@@ -249,130 +127,9 @@ class LibvirtHypervisor:
                 self._publish(DomainChanged("", "connection-restored"))
                 return
 
-    # --- Messages -----------------------------------------------------------------------------------
-
-    def receive(self, message: Message, sender: str) -> None:
-        """Take one message of the Hypervisor port; its answer goes to `sender`."""
-        match message:
-            case Subscribe() if sender not in self._subscribers:
-                self._subscribers.append(sender)
-            case AbortMigration(vm=vm):
-                self._spawn(self._migrations.abort(vm))
-            case Sample(call_id=call_id):
-                self._spawn(self._sample(call_id, sender))
-            case Ping():
-                self._spawn(self._ping(message, sender))
-            case Guard(call_id=call_id) | Curb(call_id=call_id):
-                heed(self._config.guard, message)
-                if call_id:
-                    self._deliver(sender, Performed(call_id, True))
-            case Perform():
-                vm, what = message.action.vm, type(message.action).__name__.lower()
-                work, memory_mib = (
-                    partial(self._perform, message),
-                    message.spec.memory_mib if message.spec else 0,
-                )
-                self._answer(message.call_id, sender, vm, what, work, memory_mib=memory_mib)
-            case CutPower(call_id=call_id, vm=vm):
-                self._answer(call_id, sender, vm, "kill", lambda: self._cut_power(vm))
-            case SetSpec(call_id=call_id, spec=spec):
-                self._answer(call_id, sender, spec.id, "describe", lambda: self._hotplug.describe(message))
-            case GiveBack(call_id=call_id, vm=vm):
-                self._answer(
-                    call_id, sender, vm, "release", lambda: self._call(vm, lambda d: d.give_back(vm))
-                )
-            case Reboot(call_id=call_id, vm=vm, hard=hard):
-                what = "reset" if hard and self._busy.get(vm) == "reboot" else "reboot"
-                self._answer(call_id, sender, vm, what, lambda: self._power.reboot(vm, hard=hard))
-            case RunCommand(call_id=call_id, vm=vm):
-                about = f"command {call_id} in {vm}"  # not the VM's name, so the VM is not marked busy
-                self._answer(call_id, sender, about, "run", lambda: self._run_command(message))
-            case SetWorkload(call_id=call_id, vm=vm):
-                self._answer(call_id, sender, vm, "load", lambda: self._hotplug.load(message))
-            case RenewHold(vm=vm, hold=hold):
-                self._checkpoints.renew(vm, hold)
-            case LetGo(vm=vm, hold=hold):
-                self._spawn(self._checkpoints.let_go(vm, hold))
-            case Hold(call_id=call_id, vm=vm, hold=hold) | Checkpoint(call_id=call_id, vm=vm, hold=hold):
-                self._answer(call_id, sender, vm, "checkpoint", lambda: self._checkpoint(message), hold)
-            case Forget(call_id=call_id, images=images):
-                self._answer(call_id, sender, images[0], "forget", lambda: self._checkpoint(message))
-            case Revert(call_id=call_id, image=image):
-                self._answer(call_id, sender, image, "revert", lambda: self._revert(image))
-            case ListDisks() | StoreDisk() | CloseDisk() | DropDisk() | LookUpImages() | ChangeImage():
-                self._storage.receive(message, sender)
-            case _:
-                pass
-
-    def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
-        task = self._loop.create_task(work)
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
-
-    def _answer(
-        self,
-        call_id: int,
-        sender: str,
-        vm: str,
-        what: str,
-        work: Callable[[], Coroutine[Any, Any, _Done | None]],
-        hold: int = 0,
-        memory_mib: int = 0,
-    ) -> None:
-        """Run `work`, and send its progress and its outcome.
-
-        Refuse if the VM is busy or under a hold other than `hold`.
-        """
-        interrupts = what in ("kill", "reset")
-        started_s = time.monotonic()
-
-        def reply(error: LucError | None, done: _Done = _Done()) -> None:  # noqa: B008 - immutable
-            why = (error.in_full, error.kind) if error else ("", ErrorKind.NONE)
-            took_s = time.monotonic() - started_s
-            ok, time_s = error is None, time.time()
-            self._deliver(sender, Performed(call_id, ok, *why, took_s, **done._asdict(), time_s=time_s))
-
-        def tell(progress: str) -> None:
-            self._deliver(sender, UnderWay(call_id, progress))
-
-        async def run() -> None:
-            working = asyncio.create_task(work())
-            try:
-                if stall := await self._gauges.attend(working, vm, what, memory_mib, tell):
-                    reply(stall, _Done(unsure=not working.done()))
-                    # What could not be aborted keeps the VM busy.
-                    await asyncio.gather(working, return_exceptions=True)
-                else:
-                    reply(None, working.result() or _Done())
-            except asyncio.CancelledError:
-                working.cancel()
-                await asyncio.gather(working, return_exceptions=True)
-                raise
-            except LucError as error:
-                reply(error)
-            except Exception as error:  # the caller must get an answer in any case
-                reply(OperationFailed(f"{what} of {vm}: {error}"))
-                raise
-            finally:
-                if not interrupts:
-                    del self._busy[vm]
-
-        if len(self._tasks) >= _TASKS_MAX:
-            reply(Refused("too many calls are under way on this hypervisor", hint="try again later"))
-        elif interrupts:
-            self._spawn(run())
-        elif vm in self._busy or self._checkpoints.holder(vm) not in (0, hold):
-            reply(Refused(f"{vm} is busy: {self._busy.get(vm, 'checkpoint')}", hint="wait for it to end"))
-        else:
-            self._busy[vm] = what
-            self._spawn(run())
-
-    async def _in(self, pool: ThreadPoolExecutor, call: Callable[[], T]) -> T:
-        return await self._loop.run_in_executor(pool, call)
-
     async def _call(self, vm: str, call: Callable[[Domains], T], pool: ThreadPoolExecutor | None = None) -> T:
         """Run `call` on the domains in a worker thread, and translate libvirt's errors."""
-        domains = self._domains
+        domains = self._machines
         if self._connection is None or domains is None:
             raise Unreachable(f"{vm}: libvirtd is not connected", hint="systemctl status libvirtd")
         try:
@@ -380,150 +137,62 @@ class LibvirtHypervisor:
         except libvirt().libvirtError as error:
             raise explain(error, vm) from None
 
-    # --- Actions ------------------------------------------------------------------------------------
+    # --- Guests -------------------------------------------------------------------------------------
 
-    async def _perform(self, request: Perform) -> _Done:
-        """Carry out the action, or raise a LucError."""
-        action, vm = request.action, request.action.vm
-        if not (isinstance(action, Boot) or (isinstance(action, Resume) and request.image)):
-            await self._call(vm, lambda d: d.next_state(action))
-        match action:
-            case Boot():
-                await self._boot(request)
-            case Shutdown() | Kill():
-                return _Done(note=await self._power.run(action, request.timeout_s))
-            case Pause():
-                await self._call(vm, lambda d: d.pause(vm))
-            case Unpause():
-                await self._call(vm, lambda d: d.unpause(vm))
-            case Suspend():
-                await self._call(vm, lambda d: d.suspend(vm), self._savers)
-            case Resume() if request.clones and request.spec:
-                parts = self.disks, self._commands, self._checkpoints.freezes
-                await clone(request.spec, request.image, request.volumes, self._config, self._call, *parts)
-            case Resume() if request.image:
-                await self._call(vm, lambda d: d.wake(request, self.disks), self._savers)
-                await self._checkpoints.freezes.restored(vm)
-            case Resume():
-                await self._call(vm, lambda d: d.resume(vm, self._verdict.accel), self._savers)
-            case Migrate():
-                return _Done(downtime_ms=await self._migrations.run(vm, request))
-            case _:
-                pass
-        return _Done()
+    def _reach_guests(self) -> GuestAgents:
+        return GuestAgents(self._config, self._call)
 
-    async def _cut_power(self, vm: str) -> None:
-        if self._busy.get(vm) != "shutdown":
-            raise Refused(f"{vm} does not shut down")
-        self._power.cut(vm)
+    async def _adopt(self, spec: VmSpec) -> None:
+        adopted = spec.adopted
+        assert adopted is not None
+        await self._call(adopted.name, lambda d: d.adopt(spec, adopted))
 
-    async def _boot(self, request: Perform) -> None:
-        spec = request.spec
-        if spec is None or spec.id != request.action.vm:
-            raise InputError(f"boot of {request.action.vm} without its specification")
-        parse_workload(spec.workload)
-        if adopted := spec.adopted:
-            await self._call(adopted.name, lambda d: d.adopt(spec, adopted))
-            return
-        vm = spec.id
-        await self._call(vm, lambda d: d.check_new(vm))
-        with self.disks.promise(spec, request.volumes) as volumes:
-            equip, disk = (
-                partial(self.disks.equip, volumes, spec, request.image, seed_files(spec)),
-                volumes[vm].disk,
-            )
-            about, ready = await self._power.in_thread(equip)
-            try:
-                memory_min_mib, kind = int(about.get("memory_min_mib", 0)), self._verdict.accel
-                await self._call(vm, lambda d: d.boot(ready, disk, memory_min_mib, kind))
-            except BaseException:
-                await self._in(self._actions, lambda: self.disks.follow(disk, "stopped", ready))
-                raise
+    async def _give_back(self, vm: str) -> None:
+        await self._call(vm, lambda d: d.give_back(vm))
 
-    async def _checkpoint(self, request: Hold | Checkpoint | Forget) -> _Done:
-        kept = await self._checkpoints.take(request)
-        return _Done(version=kept.version, images=kept.images, note=kept.note)
-
-    async def _revert(self, image: str) -> _Done:
-        return _Done(version=await self._in(self._actions, lambda: self.disks.revert(image)))
-
-    async def _run_command(self, request: RunCommand) -> _Done:
-        return _Done(ran=await self._commands.run(request))
-
-    async def _ask(self, vm: str, command: str, timeout_s: float = 8.0) -> str:
-        path = guest_socket(await self._call(vm, lambda d: d.xml(vm)))
-        return await ask_guest(self._config.seen_from_here(path), vm, command, timeout_s)
-
-    async def _ping(self, request: Ping, sender: str) -> None:
-        def excused() -> bool:
-            return request.vm in self._busy or bool(self._checkpoints.holder(request.vm))
-
-        answer = Pinged(request.call_id, True)
-        with suppress(LucError):
-            heard = answer if excused() else await ping(request, self._agents, self._config)
-            answer = answer if excused() else heard
-        self._deliver(sender, answer)
+    async def _clone(self, spec: VmSpec, request: Perform) -> None:
+        parts = self.disks, self._commands, self._checkpoints.freezes
+        await clone(spec, request.image, request.volumes, self._config, self._call, *parts)
 
     async def console(self, vm: str) -> int:
-        """An open file descriptor of the guest's serial line, raw, both ways; the caller closes it."""
         path = serial_pty(await self._call(vm, lambda d: d.xml(vm), self._quick))
         return open_console(self._config.seen_from_here(path), vm)
 
     async def screen(self, vm: str) -> socket.socket:
         return await self._call(vm, lambda d: open_screen(d, vm, self._config))
 
-    async def migration_progress(self, vm: str) -> MigrationProgress | None:
-        """The progress of the outgoing migration of `vm`, or None if there is none."""
-        return await self._migrations.progress(vm)
+    def _trouble(self, vm: str) -> str:
+        return self._boots.trouble(vm)
 
-    # --- Samples and events ---------------------------------------------------------------------------
+    def _lacks_agent(self, vm: str) -> bool:
+        return self._boots.lacks_agent(vm)
 
-    async def _sample(self, call_id: int, sender: str) -> None:
-        leaving = {vm for vm, what in self._busy.items() if what == "migrate"}
-        # Take the time first, so that any event during the reading counts as newer.
-        time_s, stopped = time.monotonic(), self._checkpoints.stopped
-        try:
-            reading = await self._call("sample", lambda d: d.sample(leaving, stopped), self._quick)
-            if self._pauses.need_health(reading.vms):
-                ask = partial(ask_health, self._config.disks_dir)
-                health = await self._call("sample", lambda d: ask(d.machines(asleep=False)), self._quick)
-                for change in self._pauses.update(reading.vms, health, time_s):
-                    self._publish(change)
-                reading = reading._replace(vms=tuple(map(self._pauses.marked, reading.vms)))
-        except LucError as error:
-            self._deliver(sender, Sampled(call_id, time_s, error=error.message))
-        else:
-            took_s, reading = time.monotonic() - time_s, self._boots.marked(reading)
-            self._deliver(sender, Sampled(call_id, time_s, took_s=took_s, **reading._asdict()))
+    def _marked(self, reading: Reading) -> Reading:
+        return self._boots.marked(reading)
+
+    # --- Events -------------------------------------------------------------------------------------
+
+    def _on_job(self, vm: str, statistics: dict[str, int]) -> None:
+        if "downtime" in statistics:
+            self._migrations.completed(vm, float(statistics["downtime"]))
 
     def _on_lifecycle(self, vm: str, uuid: str, event: int, detail: int) -> None:
         change = self._changes.change(vm, event, detail)
-        vm = self._domains.specs.id_of(uuid, vm) if self._domains else vm
-        # Checkpoints and suspends pause the VM as one of their steps. Do not report that.
-        if self._checkpoints.conceals(vm, change):
-            return
-        if change and not (change == "paused" and self._busy.get(vm) == "suspend"):
+        vm = self._machines.specs.id_of(uuid, vm) if self._machines else vm
+        if change and not self._conceals(vm, change):
             self._spawn(self._changed(vm, uuid, change, reason(event, detail)))
 
     async def _changed(self, vm: str, uuid: str, change: str, why: str) -> None:
-        if (domains := self._domains) is None:
+        if (domains := self._machines) is None:
             return
         spec = await self._in(self._event_thread, lambda: domains.specs.by_uuid(uuid))
-        vm = spec.id if spec else vm
-        if spec is not None and not spec.adopted and change in ("stopped", "crashed", "arrived"):
-            await self._power.in_thread(partial(self.disks.follow, uuid, change, spec))
         if change in ("stopped", "crashed", "left", "suspended", "migration-failed"):
             domains.forget(uuid)
-        if change == "rebooted" and self._power.is_second_reset(vm):
-            return
-        self._power.changed(vm, change)
-        if spec is not None:
-            await self._in(self._event_thread, partial(domains.account, uuid, change, spec))
-            self._publish(DomainChanged(vm, change, why, spec))
+        if spec is None:
+            self._power.changed(vm, change)
+        else:
+            await self._report(domains, uuid, spec, change, why)
 
     def _publish(self, change: DomainChanged) -> None:
         self._boots.changed(change.vm, change.change)
-        if change.change in ("arrived", "resumed"):
-            self._checkpoints.freezes.found(change.vm)
-        for subscriber in self._subscribers:
-            self._deliver(subscriber, change)
+        super()._publish(change)

@@ -11,66 +11,45 @@ import time
 from contextlib import closing, suppress
 from functools import cached_property
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 from urllib.parse import quote
 
 import msgspec
 
-from lucos.actors.ports import Perform, VmSample
+from lucos.actors.ports import VmSample
 from lucos.errors import AlreadyExists, ErrorKind, InputError, Refused, UnknownObject
-from lucos.hypervisors.cloud_init import seed_files
-from lucos.hypervisors.disk_client import Disks
+from lucos.hypervisors.common.counters import kernel_mib
+from lucos.hypervisors.common.ledger import Left
+from lucos.hypervisors.common.machines import FETCHED, SAVING, Caller, Machine, Machines, Reading
 from lucos.hypervisors.libvirt.capabilities import offers_cores, platform
 from lucos.hypervisors.libvirt.connection import Connection, libvirt
-from lucos.hypervisors.libvirt.disks.pauses import retry
-from lucos.hypervisors.libvirt.ledger import Ledger, Left
 from lucos.hypervisors.libvirt.metadata import Specs
 from lucos.hypervisors.libvirt.qemu_processes import Processes
-from lucos.hypervisors.libvirt.statistics import kernel_mib, memory_used_mib, state_of
+from lucos.hypervisors.libvirt.statistics import memory_used_mib, state_of
 from lucos.hypervisors.libvirt.unmanaged_vms import OtherVms
 from lucos.hypervisors.libvirt.xml.board import board_of
 from lucos.hypervisors.libvirt.xml.domain import BALLOON_PERIOD_S, domain_xml, spec_of_domain, uuid_of_domain
 from lucos.hypervisors.libvirt.xml.saved_memory import renew, snapshot_xml
 from lucos.hypervisors.settings import HypervisorSettings, uri_of_running
+from lucos.hypervisors.timeouts import MigrationProgress
+from lucos.hypervisors.watchdog import LIBVIRT
 from lucos.images.service.migration.tunnel import Way
 from lucos.model import (
     Adopted,
-    AnyAction,
-    BootNode,
-    Kill,
     Platform,
-    ShutdownNode,
     VmSpec,
     VmState,
-    after_vm_event,
 )
 
 # Pause reasons of a failed disk: 5, or 0 (unknown) if it fails again at once. Not a user (1) or a move (2).
 _PAUSED_BY_DISK = (0, 5)
-_SAVING = ".saving"
 
 
-class Reading(NamedTuple):
-    """The readings that a `Sampled` message carries."""
-
-    vms: tuple[VmSample, ...]
-    others: tuple[VmSample, ...]
-    set_aside_mib: float
-
-
-class Machine(NamedTuple):
-    """A VM of this host, and the UUID that names its disk. `asleep`: its memory is saved, or being saved."""
-
-    disk: str
-    spec: VmSpec
-    asleep: bool = False
-
-
-class Domains:
+class Domains(Machines):
     """The domains of one connection, and the suspended VMs on disk."""
 
     def __init__(self, settings: HypervisorSettings, connection: Connection) -> None:
-        self._settings = settings
+        super().__init__(settings)
         self._lv = libvirt()
         self._raw = connection.raw
         self._qemu_version = connection.qemu_version
@@ -80,11 +59,8 @@ class Domains:
         self._others = OtherVms(self._processes)
         self._balloon_due_s = 0.0
         self.outgoing: set[str] = set()  # migrations that a previous agent began
-        self._saved_disks: dict[str, str] = {}  # UUIDs of VMs that are suspended, or about to be
         self.sleeping = self._read_saved()
-        self._cold: dict[str, Left] = {}
-        self._saving: dict[str, VmSpec] = {}  # VMs in the middle of a save or restore
-        for file in [*settings.saved_dir.glob(f"*{_SAVING}"), *settings.saved_dir.glob("*.save")]:
+        for file in [*settings.saved_dir.glob(f"*{SAVING}"), *settings.saved_dir.glob("*.save")]:
             self._catch_up(file.stem)
         ours = [domain for domain in self._raw.listAllDomains() if self.specs.of(domain)]
         self.found = {domain.name() for domain in self._raw.listAllDomains() if domain.isActive()}
@@ -92,11 +68,7 @@ class Domains:
         for domain in ours:
             if domain.name() not in self.outgoing and not self._processes.is_frozen(domain):
                 self.specs.hide(domain.UUIDString())
-        self._ledger = Ledger(settings.ledger_dir, settings.boot_file)
-        self._cold = self._ledger.take_stock({d.UUIDString(): s for d in ours if (s := self.specs.of(d))})
-        # Prefer saved memory: it restores more than the disk alone.
-        self._cold = {vm: left for vm, left in self._cold.items() if vm not in self.sleeping}
-        self.sleeping |= {vm: left.spec for vm, left in self._cold.items()}
+        self._take_stock({d.UUIDString(): s for d in ours if (s := self.specs.of(d))})
 
     # --- Records ------------------------------------------------------------------------------------
 
@@ -106,15 +78,11 @@ class Domains:
         self._others.forget(uuid)
 
     def account(self, uuid: str, change: str, spec: VmSpec) -> None:
-        """Record in the ledger which VMs run, for recovery after a power cut."""
         if change in ("started", "resumed", "suspended"):
             self._catch_up(spec.id)
         if change in ("started", "resumed", "arrived"):
             self.specs.hide(uuid)
-            self._ledger.note(uuid, spec)
-        elif change in ("stopped", "crashed", "left", "suspended") and not spec.adopted:
-            # An adopted VM stays in the ledger: libvirt stops it at host shutdown, and it must return.
-            self._ledger.drop(uuid)
+        super().account(uuid, change, spec)
 
     def find(self, vm: str) -> Any:
         """Our domain of that name; raises libvirtError (no such domain) or `UnknownObject` (not ours)."""
@@ -124,67 +92,31 @@ class Domains:
             raise UnknownObject(f"{vm} on this host is not a VM of LUC OS", hint=hint)
         return domain
 
-    def spec_of(self, vm: str) -> VmSpec:
-        """The spec of our running or suspended VM of that name. Raises like `state`."""
-        spec = self.sleeping.get(vm) or self.specs.of(self.find(vm))
+    def _lookup(self, vm: str) -> tuple[str, VmSpec]:
+        domain = self.find(vm)
+        spec = self.specs.of(domain)
         assert spec is not None
-        return spec
+        return domain.UUIDString(), spec
 
-    def uuid(self, vm: str) -> str:
-        """The UUID of the VM's domain, which also names its disk. Raises like `state`."""
-        if vm in self._cold:
-            return self._cold[vm].disk
-        if vm in self.sleeping:
-            return self._saved_disks[vm]
-        return str(self.find(vm).UUIDString())
-
-    def machines(self, *, asleep: bool = True) -> list[tuple[str, VmSpec]]:
-        """All our VMs on this host, each with the UUID that names its disk."""
-        found = [(d.UUIDString(), s) for d in self._raw.listAllDomains() if (s := self.specs.of(d))]
-        return found + [(self.uuid(vm), spec) for vm, spec in list(self.sleeping.items()) if asleep]
+    def _awake(self) -> list[tuple[str, VmSpec]]:
+        return [(d.UUIDString(), s) for d in self._raw.listAllDomains() if (s := self.specs.of(d))]
 
     def holders(self) -> list[Machine]:
-        """All our VMs that have disks here, also those that are suspended or resumed during this call."""
-        before, awake = self._dormant(), self.machines(asleep=False)
-        for file in self._settings.saved_dir.glob(f"*{_SAVING}"):
+        found = super().holders()
+        for file in self._settings.saved_dir.glob(f"*{SAVING}"):
             self._catch_up(file.stem)
-        return [*before, *(Machine(*found) for found in awake), *self._dormant()]
+        return [*found, *self._dormant()]
 
-    def _dormant(self) -> list[Machine]:
-        found = [Machine(left.disk, left.spec) for left in [*self._cold.values()]]
-        for vm, spec in {**self._saving, **self.sleeping}.items():
-            if vm not in self._cold and (disk := self._saved_disks.get(vm)):
-                found.append(Machine(disk, spec, asleep=True))
-        return found
+    def _state(self, vm: str) -> tuple[VmState | None, bool]:
+        return state_of(*self.find(vm).state())
 
-    def state(self, vm: str) -> VmState:
-        """Raises libvirtError or `UnknownObject` when this host has no such VM."""
-        if vm in self.sleeping:
-            return VmState.SLEEPING
-        found, incoming = state_of(*self.find(vm).state())
-        if incoming:
-            raise Refused(f"{vm} is still being received here", hint="wait for its migration to end")
-        return found or VmState.KILLED
+    def is_frozen(self, vm: str) -> bool:
+        return self._processes.is_frozen(self.find(vm))
 
     def running(self, vm: str, hint: str) -> Any:
-        """Our running domain of that name. Raises `Refused` with `hint` if it is in another state."""
-        if (state := self.state(vm)) is not VmState.RUNNING:
-            raise Refused(f"{vm} is {state}", hint=hint)
+        """Our running domain of that name. Raises like `check_runs`."""
+        self.check_runs(vm, hint)
         return self.find(vm)
-
-    def next_state(self, action: AnyAction) -> VmState:
-        """The VM's state after `action`. Raises `Refused` if it is not allowed, else like `state`."""
-        if isinstance(action, BootNode | ShutdownNode):
-            hint = "drain it instead"
-            raise Refused(f"{action.node} cannot be switched on or off by its hypervisor", hint=hint)
-        state = self.state(action.vm)
-        awake = state is not VmState.SLEEPING and not isinstance(action, Kill)
-        if awake and self._processes.is_frozen(self.find(action.vm)):
-            # A frozen QEMU process would not answer.
-            raise Refused(
-                f"{action.vm} is frozen: this host has no lease", hint="it resumes when the registry answers"
-            )
-        return after_vm_event(state, type(action).__name__.lower())
 
     def platform(self, accel: str) -> Platform:
         """The CPU models and the machine type that this host offers to guests."""
@@ -193,28 +125,14 @@ class Domains:
 
     # --- Actions ------------------------------------------------------------------------------------
 
-    def check_new(self, vm: str) -> None:
-        """Raise `AlreadyExists` when there is such a domain, ours or not."""
-        if vm in self.sleeping or any(d.name() == vm for d in self._raw.listAllDomains()):
-            raise AlreadyExists(f"a VM {vm} exists already on this host", hint="luc ps shows its state")
+    def _exists(self, vm: str) -> bool:
+        return any(d.name() == vm for d in self._raw.listAllDomains())
 
     @cached_property
     def _offers_cores(self) -> bool:
         return offers_cores(Path("/proc/cpuinfo").read_text())
 
-    def boot(self, spec: VmSpec, uuid: str, memory_min_mib: int, accel: str) -> None:
-        """Start a new domain from the disk named `uuid`. The guest is booting when this returns."""
-        if spec.memory_mib < memory_min_mib:
-            raise InputError(
-                f"{spec.id}: image {spec.image} needs {memory_min_mib} MiB, not {spec.memory_mib}",
-                hint="raise memory_mib",
-            )
-        available_mib = kernel_mib("MemAvailable")
-        if spec.memory_mib > available_mib:
-            raise Refused(
-                f"{spec.id} needs {spec.memory_mib} MiB of memory, this host has {available_mib} MiB left",
-                hint="free some, or boot it elsewhere",
-            )
+    def _create(self, spec: VmSpec, uuid: str, accel: str) -> None:
         log = self._settings.console_dir / f"{spec.id}.log"
         cores = accel != "kvm" or self._offers_cores
         try:
@@ -246,10 +164,7 @@ class Domains:
         self.specs.write(domain, None)
         self._ledger.drop(domain.UUIDString())
 
-    def kill(self, vm: str) -> None:
-        if vm in self.sleeping:
-            self._drop_saved(vm)
-            return
+    def _kill(self, vm: str) -> None:
         domain = self.find(vm)
         if self._processes.is_frozen(domain):
             # libvirt would wait for it to end by itself.
@@ -263,52 +178,39 @@ class Domains:
             if self.find(vm).state()[0] not in (self._lv.VIR_DOMAIN_SHUTDOWN, self._lv.VIR_DOMAIN_SHUTOFF):
                 raise
 
+    def reboot(self, vm: str, *, hard: bool) -> None:
+        if hard:
+            self.find(vm).reset()
+        else:
+            self.find(vm).reboot(self._lv.VIR_DOMAIN_REBOOT_ACPI_POWER_BTN)
+
     def pause(self, vm: str) -> None:
         self.find(vm).suspend()
 
     def unpause(self, vm: str) -> None:
         self.find(vm).resume()
 
-    def suspend(self, vm: str) -> None:
-        """Save the VM's memory to disk. The file appears complete or not at all."""
-        domain, path = self.find(vm), self._saved(vm)
-        partial = path.with_suffix(_SAVING)
-        spec = self.specs.of(domain)
-        assert spec is not None
-        # The state on disk always continues as running, also when the VM was paused before.
-        self._saved_disks[vm] = domain.UUIDString()
-        self._saving[vm] = spec
-        try:
-            with self._apart() as apart:
-                saving = apart.lookupByUUIDString(domain.UUIDString())
-                saving.saveFlags(str(partial), None, self._lv.VIR_DOMAIN_SAVE_RUNNING)
-            partial.rename(path)
-            self.sleeping[vm] = spec
-        finally:
-            del self._saving[vm]
-            if vm not in self.sleeping:
-                del self._saved_disks[vm]
+    def _save(self, vm: str, path: Path) -> None:
+        with self._apart() as apart:
+            saving = apart.lookupByUUIDString(self.find(vm).UUIDString())
+            saving.saveFlags(str(path), None, self._lv.VIR_DOMAIN_SAVE_RUNNING)
 
-    def resume(self, vm: str, accel: str) -> None:
-        """Resume a VM from its saved memory. If a power cut lost that, boot it from its disk."""
-        if (left := self._cold.get(vm)) and left.spec.adopted:
+    def _boot_again(self, left: Left, accel: str) -> None:
+        if left.spec.adopted:
             self.adopt(left.spec, left.spec.adopted)  # libvirt may have started it with the host
-        elif left:
-            self.boot(left.spec, left.disk, 0, accel)
         else:
-            self._saving[vm] = self.sleeping[vm]
-            try:
-                with self._apart() as apart:
-                    apart.restore(str(self._saved(vm)))
-                self._drop_saved(vm)
-            finally:
-                del self._saving[vm]
-            return
-        self._drop_saved(vm)
+            super()._boot_again(left, accel)
 
-    def saved_memory(self, vm: str) -> Path | None:
-        """The memory file of a suspended VM, if it has one."""
-        return self._saved(vm) if vm in self.sleeping and vm not in self._cold else None
+    def loading(self, vm: str) -> tuple[int, int] | None:
+        """libvirt has no statistics of a restore. But QEMU grows by what it reads from the file."""
+        here, saved = self._settings.seen_from_here, self._saved(vm)
+        with suppress(OSError, ValueError):  # QEMU has not started
+            pid = int(here(f"{LIBVIRT}/{vm}.pid").read_text())
+            pages = int(here(f"/proc/{pid}/statm").read_text().split()[1])
+            for file in (saved, saved.with_suffix(FETCHED)):
+                if file.exists():
+                    return pages * os.sysconf("SC_PAGE_SIZE"), file.stat().st_size
+        return None
 
     def copy_memory(self, vm: str, path: Path) -> None:
         """Write a paused VM's memory to a file in the format of a suspend. The VM stays paused."""
@@ -318,27 +220,8 @@ class Domains:
             saving = apart.lookupByUUIDString(domain.UUIDString())
             saving.snapshotCreateXML(snapshot_xml(domain.XMLDesc(), path), flags)
 
-    def wake(self, request: Perform, disks: Disks) -> None:
-        """Resume a VM on this host from a checkpoint with memory, which any host may have taken."""
-        spec, vm = request.spec, request.action.vm
-        if spec is None or spec.id != vm:
-            raise InputError(f"resume of {vm} from {request.image} without its specification")
-        self.check_new(vm)
-        memory = self._saved(vm).with_suffix(".partial")
-        self._saving[vm] = spec
-        try:
-            disks.recall(request.image, memory)
-            with disks.promise(spec, request.volumes) as volumes:
-                _, spec = disks.equip(volumes, spec, request.image, seed_files(spec))
-                try:
-                    renew(memory, volumes[vm].disk, spec)
-                    self.restore(memory)
-                except BaseException:
-                    disks.follow(volumes[vm].disk, "stopped", spec)
-                    raise
-        finally:
-            del self._saving[vm]
-            memory.unlink(missing_ok=True)
+    def _renew(self, memory: Path, disk: str, spec: VmSpec) -> None:
+        renew(memory, disk, spec)
 
     def restore(self, memory: Path) -> None:
         with self._apart() as apart:
@@ -348,13 +231,8 @@ class Domains:
         """A connection for a call that may take hours: libvirtd runs only five calls per client."""
         return closing(self._lv.open(uri_of_running(self._settings.uri)))
 
-    def set_spec(self, vm: str, spec: VmSpec) -> None:
-        """Write another spec into the domain's metadata."""
-        known = self.spec_of(vm)
-        from_boot = ("cpu_model", "machine", "hardware", "lan", "cards", "cpu_max", "memory_max_mib", "uuid")
-        kept = {field: getattr(known, field) for field in from_boot}
-        leases = spec.leases or known.leases
-        self._describe(self.find(vm), msgspec.structs.replace(spec, **kept, leases=leases))
+    def _write_spec(self, vm: str, spec: VmSpec) -> None:
+        self._describe(self.find(vm), spec)
 
     def _describe(self, domain: Any, spec: VmSpec) -> None:
         self.specs.write(domain, spec)
@@ -393,9 +271,23 @@ class Domains:
     def abort(self, vm: str) -> None:
         self.find(vm).abortJob()
 
-    def job(self, vm: str) -> dict[str, Any]:
-        """libvirt's statistics of the job under way; empty when none."""
-        return dict(self.find(vm).jobStats())
+    def start_post_copy(self, vm: str) -> None:
+        self.find(vm).migrateStartPostCopy()
+
+    def progress(self, vm: str) -> MigrationProgress | None:
+        job = self.find(vm).jobStats()
+        if not job.get("memory_total"):
+            return None
+        mib = 1024.0 * 1024.0
+        return MigrationProgress(
+            elapsed_s=job.get("time_elapsed", 0) / 1000.0,
+            memory_total_mib=job["memory_total"] / mib,
+            memory_remaining_mib=job.get("memory_remaining", 0) / mib,
+            rate_mibps=job.get("memory_bps", 0) / mib,
+            rounds=job.get("memory_iteration", 0),
+            sent_mib=job.get("memory_processed", 0) / mib,
+            dirty_mibps=job.get("memory_dirty_rate", 0) * job.get("memory_page_size", 0) / mib,
+        )
 
     def _is_leaving(self, domain: Any) -> bool:
         if self._processes.is_frozen(domain):
@@ -440,7 +332,7 @@ class Domains:
             if failed := state is VmState.PAUSED and by_disk:
                 # The disk was full or unreachable. Retry: QEMU pauses the guest again if it still is.
                 with suppress(self._lv.libvirtError):
-                    retry(domain)
+                    _retry(domain)
             if spec.id in self.outgoing and not self._is_leaving(domain):
                 self.outgoing.discard(spec.id)
             migrating = spec.id in leaving or spec.id in self.outgoing
@@ -480,23 +372,12 @@ class Domains:
 
     # --- Suspended VMs ------------------------------------------------------------------------------
 
-    def _saved(self, vm: str) -> Path:
-        return self._settings.saved_dir / f"{vm}.save"
-
     def _saved_xml(self, path: Path) -> str:
         return str(self._raw.saveImageGetXMLDesc(str(path)))
 
-    def _drop_saved(self, vm: str) -> None:
-        if left := self._cold.pop(vm, None):
-            self._ledger.over(left)
-        else:
-            self._saved(vm).unlink()
-        del self.sleeping[vm]
-        self._saved_disks.pop(vm, None)
-
     def _catch_up(self, vm: str) -> None:
         """Finish a suspend or resume that an earlier agent began. libvirtd went on with it alone."""
-        saving = self._saved(vm).with_suffix(_SAVING)
+        saving = self._saved(vm).with_suffix(SAVING)
         if vm in self._saving or vm in self._cold or not (vm in self.sleeping or saving.exists()):
             return
         with suppress(self._lv.libvirtError, InputError):  # the file is not whole, or the domain has ended
@@ -524,3 +405,19 @@ class Domains:
                     found[spec.id] = msgspec.structs.replace(spec, uuid=board_of(xml))
                     self._saved_disks[spec.id] = uuid_of_domain(xml)
         return found
+
+
+Call = Caller[Domains]
+
+
+def _retry(domain: Any) -> None:
+    """Resume a domain that libvirt shows as paused for its disk. Blocks; raises libvirtError."""
+    import libvirt_qemu
+
+    lv = libvirt()
+    domain.resume()
+    if tuple(domain.state()) == (lv.VIR_DOMAIN_PAUSED, lv.VIR_DOMAIN_PAUSED_IOERROR):
+        # QEMU reports errors up to a second late. libvirt then takes a guest that runs again for paused,
+        # until QEMU reports that it resumes. Only a guest that is stopped does so.
+        libvirt_qemu.qemuMonitorCommand(domain, '{"execute": "stop"}', 0)
+        domain.resume()

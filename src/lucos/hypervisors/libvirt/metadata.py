@@ -8,6 +8,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from lucos.errors import InputError
+from lucos.hypervisors.common.guest.identity import shown
 from lucos.hypervisors.libvirt.connection import libvirt
 from lucos.hypervisors.libvirt.statistics import state_of
 from lucos.hypervisors.libvirt.xml.board import board_of
@@ -15,7 +16,6 @@ from lucos.hypervisors.libvirt.xml.domain import (
     METADATA_KEY,
     METADATA_URI,
     metadata_xml,
-    shown,
     spec_of_metadata,
 )
 from lucos.model import VmSpec

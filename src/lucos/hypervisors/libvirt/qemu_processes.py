@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from lucos.hypervisors.libvirt.statistics import run_delay_s
+from lucos.hypervisors.common.counters import run_delay_s
 from lucos.hypervisors.settings import HypervisorSettings
 from lucos.hypervisors.watchdog import LIBVIRT, is_frozen
 
@@ -30,7 +30,7 @@ class Processes:
         return is_frozen(self.pid(domain), self._settings.seen_from_here("/proc"))
 
     def run_delay_s(self, domain: Any) -> float:
-        """See `statistics.run_delay_s`."""
+        """See `counters.run_delay_s`."""
         pid = self.pid(domain)
         return run_delay_s(pid, self._settings.seen_from_here("/proc")) if pid else 0.0
 

@@ -9,7 +9,7 @@ from functools import partial
 from pathlib import Path
 
 from lucos.errors import LucError
-from lucos.hypervisors.libvirt.guest.channels import ask_guest
+from lucos.hypervisors.common.guest.channels import ask_guest
 from lucos.hypervisors.libvirt.xml.domain import GUEST_PORT
 from lucos.lab.campaign.testbed import DISK_MIB, GUESTS, Ground, Mend
 from lucos.simulator.campaign import Fault, Kind

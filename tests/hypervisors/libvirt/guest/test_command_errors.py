@@ -16,9 +16,9 @@ import pytest
 
 from lucos.actors.ports import Ran, RunCommand
 from lucos.errors import EnvironmentMissing, InputError, LucError, OperationFailed, Refused, UnknownObject
-from lucos.hypervisors.libvirt.guest import powershell
+from lucos.hypervisors.common.guest import powershell
+from lucos.hypervisors.common.guest.commands import Commands
 from lucos.hypervisors.libvirt.guest.agent import GuestAgents
-from lucos.hypervisors.libvirt.guest.commands import Commands
 from lucos.model.vm.guest_commands import FilePiece
 
 FROZEN = ("ping", "info", "sync", "fsfreeze-status", "fsfreeze-thaw")
@@ -64,7 +64,7 @@ class Agent:
         async def call(_vm: str, ask: Callable[[Any], Any], _pool: object) -> Any:
             return ask(Mock())
 
-        with closing(GuestAgents("test:///default", call)) as agents:
+        with closing(GuestAgents(Mock(), call)) as agents:
             return asyncio.run(Commands(agents, lambda _vm: False).run(RunCommand(1, "ve.a", line, **more)))
 
 

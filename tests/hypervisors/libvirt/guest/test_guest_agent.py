@@ -14,8 +14,8 @@ import pytest
 
 from lucos.actors.ports import Checkpoint, Hold
 from lucos.errors import OperationFailed
-from lucos.hypervisors.libvirt.actions.checkpoints import MARK, Checkpoints
-from lucos.hypervisors.libvirt.guest import fsfreeze
+from lucos.hypervisors.common.checkpoints import MARK, Checkpoints
+from lucos.hypervisors.common.guest import fsfreeze
 from lucos.hypervisors.libvirt.guest.agent import GuestAgents, NoAgent
 from lucos.model import VmSpec, VmState
 from support.virtual_time import in_virtual_time
@@ -87,7 +87,7 @@ def play(guest: Guest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Play:
         return work(domains)
 
     def start() -> Checkpoints:
-        checkpoints = Checkpoints(tmp_path, call, disks, Mock(), GuestAgents("", call))
+        checkpoints = Checkpoints(tmp_path, call, disks, Mock(), GuestAgents(Mock(), call))
         checkpoints.start()
         checkpoints.freezes.found(VM)
         return checkpoints
@@ -197,7 +197,7 @@ class Paused:
 @pytest.fixture
 def two_disks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(
-        "lucos.hypervisors.libvirt.actions.checkpoints.names_of", lambda *_: dict.fromkeys("ab", (VM, ""))
+        "lucos.hypervisors.common.checkpoints.names_of", lambda *_: dict.fromkeys("ab", (VM, ""))
     )
 
 

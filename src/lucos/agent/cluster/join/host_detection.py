@@ -14,7 +14,7 @@ from lucos.agent.doctor.checks.software import PACKAGES, check_libvirt
 from lucos.api.answers import Status
 from lucos.errors import EnvironmentMissing, InputError
 from lucos.hostnet.lan_bridges import ip
-from lucos.hypervisors.libvirt.kvm_probe import QEMU
+from lucos.hypervisors.common.kvm_probe import QEMU
 
 # Virtual interfaces, whose addresses no other host can reach.
 _INNER = re.compile(r"lo$|virbr|docker|br-|veth|vnet|luc(?!l-)|lxc|podman|cni|tap|tun")

@@ -13,8 +13,8 @@ from pathlib import Path
 
 from lucos.agent.doctor.findings import error, ok, warning
 from lucos.api.answers import Finding
+from lucos.hypervisors.common.kvm_probe import KVM_DEVICE, QEMU, Verdict, decide
 from lucos.hypervisors.libvirt.connection import LIBVIRT_MIN, dotted, libvirt
-from lucos.hypervisors.libvirt.kvm_probe import KVM_DEVICE, QEMU, Verdict, decide
 from lucos.images.service.qemu_user import QemuUser, known_user
 from lucos.images.uefi import FIRMWARE_FILES
 

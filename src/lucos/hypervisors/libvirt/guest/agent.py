@@ -6,55 +6,34 @@ import json
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 from threading import local
 from typing import Any, TypeVar
 from xml.etree import ElementTree
 
-from lucos.actors.ports import AGENT_PORT
-from lucos.errors import OperationFailed
-from lucos.hypervisors.libvirt.actions.migration import Call
+from lucos.actors.ports import AGENT_PORT, MINI_PORT
+from lucos.errors import Refused
+from lucos.hypervisors.common.guest.agent import ANSWER_S, SYNC_S, Guests, NoAgent, NoAnswer, Rejected
 from lucos.hypervisors.libvirt.connection import libvirt
-from lucos.hypervisors.libvirt.domains import Domains
+from lucos.hypervisors.libvirt.domains import Call, Domains
+from lucos.hypervisors.libvirt.qemu_processes import Processes
+from lucos.hypervisors.libvirt.xml.domain import guest_socket
+from lucos.hypervisors.settings import HypervisorSettings
 
-ANSWER_S = 10
-SYNC_S = 3
-"""After a miss libvirt first sends `guest-sync`, and waits this long for it at least."""
 # libvirtd has 20 workers. A guest that hangs occupies one for seconds.
 _THREADS = 12
 _COMMAND_TIMEOUT = 112
 """VIR_ERR_AGENT_COMMAND_TIMEOUT, which the Python binding of Debian 12 has no name for."""
+_FROZEN_URI = "urn:lucos:frozen:1"
 
 T = TypeVar("T")
 
 
-class NoAgent(OperationFailed):
-    """No program in the guest has the agent's port open."""
-
-
-class NoAnswer(OperationFailed):
-    """The agent has its port open, and has not answered. It may still carry out the request.
-
-    Unless it `timed_out`, libvirt may not have asked: it waits for another request, or has dropped the agent.
-    """
-
-    def __init__(self, message: str, *, timed_out: bool = False) -> None:
-        super().__init__(message)
-        self.timed_out = timed_out
-
-
-class Rejected(OperationFailed):
-    """The agent answered with an error. It has no error codes, only the text `said`."""
-
-    def __init__(self, vm: str, said: str) -> None:
-        super().__init__(f"{vm}: its guest's agent: {said}")
-        self.said = said
-
-
-class GuestAgents:
+class GuestAgents(Guests):
     """Each thread has its own connection, as libvirtd carries out only five calls of a client at once."""
 
-    def __init__(self, uri: str, call: Call) -> None:
-        self._uri, self._call = uri, call
+    def __init__(self, settings: HypervisorSettings, call: Call) -> None:
+        self._settings, self._call = settings, call
         self._threads = ThreadPoolExecutor(_THREADS, "guest-agent")
         self._thread = local()
 
@@ -64,15 +43,42 @@ class GuestAgents:
     async def ask(
         self, vm: str, command: str, arguments: dict[str, Any] | None = None, timeout_s: int = ANSWER_S
     ) -> Any:
-        """Return the agent's result. Raises the errors above, or `Refused` if the VM does not run."""
         return await self.on_domain(vm, lambda domain: _ask(domain, vm, command, arguments or {}, timeout_s))
+
+    async def has_agent(self, vm: str) -> bool:
+        return await self._call(vm, lambda d: has_agent(d.find(vm)))
+
+    async def open_port(self, vm: str) -> str:
+        xml = await self.on_domain(vm, lambda domain: domain.XMLDesc())
+        return next((port for port in (MINI_PORT, AGENT_PORT) if is_open(xml, port)), "")
+
+    async def mini_socket(self, vm: str) -> Path:
+        xml = await self._call(vm, lambda d: d.xml(vm), self._threads)
+        return self._settings.seen_from_here(guest_socket(xml))
+
+    async def activity(self, vm: str, *, with_io: bool) -> tuple[int, float]:
+        def count(domain: Any) -> tuple[int, float]:
+            processes = Processes(self._settings)
+            if processes.is_frozen(domain):
+                raise Refused(f"{vm} is frozen: this host has no lease")
+            return _io_count(domain, domain.XMLDesc()) if with_io else 0, processes.run_delay_s(domain)
+
+        return await self.on_domain(vm, count)
+
+    async def note_frozen(self, vm: str, frozen: bool) -> None:
+        kind, element = libvirt().VIR_DOMAIN_METADATA_ELEMENT, "<frozen/>" if frozen else None
+        await self._call(vm, lambda d: d.find(vm).setMetadata(kind, element, "freeze", _FROZEN_URI))
+
+    async def is_noted(self, vm: str) -> bool:
+        xml = await self._call(vm, lambda d: d.find(vm).XMLDesc())
+        return ElementTree.fromstring(xml).find(f"metadata/{{{_FROZEN_URI}}}frozen") is not None
 
     async def on_domain(self, vm: str, work: Callable[[Any], T]) -> T:
         """Do blocking work on the domain of a running VM."""
 
         def run(domains: Domains) -> T:
             if getattr(self._thread, "domains", None) is not domains:  # libvirtd was restarted
-                self._thread.connection, self._thread.domains = libvirt().open(self._uri), domains
+                self._thread.connection, self._thread.domains = libvirt().open(self._settings.uri), domains
             domains.running(vm, "only running guests take commands")
             return work(self._thread.connection.lookupByName(domains.specs.name_of(vm)))
 
@@ -87,6 +93,12 @@ def is_open(xml: str, port: str) -> bool:
 
 def has_agent(domain: Any) -> bool:
     return is_open(domain.XMLDesc(), AGENT_PORT)
+
+
+def _io_count(domain: Any, xml: str) -> int:
+    reads, _, writes, _, _ = domain.blockStats("")
+    cards = ElementTree.fromstring(xml).iterfind("devices/interface/target[@dev]")
+    return int(reads + writes + sum(domain.interfaceStats(card.get("dev"))[5] for card in cards))
 
 
 def _ask(domain: Any, vm: str, command: str, arguments: dict[str, Any], timeout_s: int) -> Any:

@@ -19,9 +19,9 @@ import msgspec
 
 from lucos.actors.ports import DomainChanged, VmSample
 from lucos.errors import ErrorKind, LucError, Refused, UnknownObject
-from lucos.hypervisors.libvirt.actions.migration import Call
+from lucos.hypervisors.common.machines import Reading
 from lucos.hypervisors.libvirt.connection import libvirt
-from lucos.hypervisors.libvirt.domains import Domains, Reading
+from lucos.hypervisors.libvirt.domains import Call, Domains
 from lucos.hypervisors.libvirt.guest.boot_symptoms import (
     LOADER,
     PANIC,

@@ -19,6 +19,7 @@ from lucos.actors.ports import MINI_PORT
 from lucos.errors import InputError
 from lucos.hostnet.links import bridge_of
 from lucos.hostnet.taps import lan_bridge, lan_tap, ve_tap
+from lucos.hypervisors.common.guest.identity import shown, words_of
 from lucos.hypervisors.libvirt.xml.board import board_xml
 from lucos.hypervisors.libvirt.xml.hardware import (
     IO_THREAD,
@@ -32,8 +33,7 @@ from lucos.hypervisors.libvirt.xml.hardware import (
 )
 from lucos.hypervisors.libvirt.xml.size import sized
 from lucos.images.service.disks.cloud_init_seeds import SEED
-from lucos.model import HOST_CPU, CloudInit, DataDisk, Hardware, VmSpec, from_json, to_json
-from lucos.model.names import NAME_MAX, host_name
+from lucos.model import HOST_CPU, DataDisk, Hardware, VmSpec, from_json, to_json
 from lucos.model.vm.hardware import CD_EXPORT
 
 METADATA_URI = "urn:lucos:vm:1"
@@ -225,30 +225,6 @@ def _interfaces(spec: VmSpec, hardware: Hardware, cpus: int) -> Iterator[str]:
             yield card(bridge=lan_bridge(lan.lan), tap=lan_tap(lan.mac), mac=lan.mac, mtu="")
         else:
             yield _UNPLUGGED.format(mac=lan.mac, model=model)
-
-
-def guest_name(spec: VmSpec) -> str:
-    """The mini guest's host name, which may have at most NAME_MAX characters."""
-    return spec.id if len(spec.id) <= NAME_MAX else host_name(spec.id.partition(".")[2])
-
-
-def words_of(spec: VmSpec) -> Iterator[str]:
-    """The `luc.KEY=VALUE` settings that a guest reads from its SMBIOS serial number."""
-    yield f"luc.name={guest_name(spec)}"
-    yield f"luc.workload={spec.workload}"
-    if spec.interface:
-        yield f"luc.address={','.join(spec.interface.addresses)}"
-        if spec.interface.gateway:
-            yield f"luc.gateway={spec.interface.gateway.partition('/')[0]}"
-        rows = [f"{r.name}:{r.first or ''}:{r.count}:{r.address}" for r in spec.interface.hosts]
-        yield f"luc.hosts={','.join(rows)}"
-    if lan := spec.lan:
-        yield f"luc.lan={lan.address},{lan.gateway}" if lan.address else "luc.lan=dhcp"
-
-
-def shown(spec: VmSpec) -> VmSpec:
-    """The spec without its cloud-init data, since libvirt shows a domain's XML to all local users."""
-    return msgspec.structs.replace(spec, cloud_init=CloudInit()) if spec.cloud_init else spec
 
 
 def metadata_xml(spec: VmSpec) -> str:

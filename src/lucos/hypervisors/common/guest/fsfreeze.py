@@ -1,7 +1,7 @@
 """Freezes and thaws the file systems of guests, for checkpoints.
 
-A guest that cannot be thawed at once gets a note in its domain's metadata, which outlasts this agent and goes
-with the VM when it moves. Its host keeps trying until the note is gone.
+A guest that cannot be thawed at once gets a note, which outlasts this agent and goes with the VM when it
+moves. Its host keeps trying until the note is gone.
 """
 
 from __future__ import annotations
@@ -10,29 +10,23 @@ import asyncio
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from functools import partial
-from xml.etree import ElementTree
 
 from lucos.actors.ports import FREEZE_S
 from lucos.errors import LucError, Refused, UnknownObject
-from lucos.hypervisors.libvirt.actions.migration import Call
-from lucos.hypervisors.libvirt.connection import libvirt
-from lucos.hypervisors.libvirt.domains import Domains
-from lucos.hypervisors.libvirt.guest.agent import GuestAgents, NoAgent, NoAnswer, Rejected, has_agent
+from lucos.hypervisors.common.guest.agent import Guests, NoAgent, NoAnswer, Rejected
 
 NO_AGENT = "its guest runs no qemu-guest-agent"
 _SILENT = "its guest's agent does not answer"
 _STATUS = "guest-fsfreeze-status"
 _TRIES = 3
 _POLL_S, _PAUSE_MAX_S = 0.2, 10.0
-_URI = "urn:lucos:frozen:1"
 
 
 class Freezes:
     """`held` says whether a checkpoint of a VM is under way."""
 
-    def __init__(self, agents: GuestAgents, call: Call, held: Callable[[str], object]) -> None:
-        self._agents, self._call, self._held = agents, call, held
+    def __init__(self, agents: Guests, held: Callable[[str], object]) -> None:
+        self._agents, self._held = agents, held
         self._retries: dict[str, asyncio.Task[None]] = {}
 
     def close(self) -> None:
@@ -77,13 +71,13 @@ class Freezes:
             # A VM that was paused for its disk refuses, for any length of time.
             with suppress(NoAgent, NoAnswer, Refused):
                 return await self._thaw(vm)
-        await self._call(vm, partial(_note, vm, "<frozen/>"))
+        await self._agents.note_frozen(vm, True)
         self.found(vm)
         return f"{_SILENT}; it is thawed as soon as it does"
 
     async def restored(self, vm: str) -> None:
         """Thaw a guest that goes on from a checkpoint, whose memory was saved during the freeze."""
-        if await self._call(vm, lambda d: has_agent(d.find(vm))):
+        if await self._agents.has_agent(vm):
             await self.thaw(vm)
 
     def found(self, vm: str) -> None:
@@ -107,11 +101,11 @@ class Freezes:
         pause_s = _POLL_S
         while True:
             try:
-                if not await self._call(vm, partial(_is_noted, vm)):
+                if not await self._agents.is_noted(vm):
                     break
                 if not self._held(vm):
                     await self._thaw(vm)
-                    await self._call(vm, partial(_note, vm, None))
+                    await self._agents.note_frozen(vm, False)
                     break
             except UnknownObject:
                 break
@@ -120,11 +114,3 @@ class Freezes:
             await asyncio.sleep(pause_s)
             pause_s = min(2 * pause_s, _PAUSE_MAX_S)
         del self._retries[vm]
-
-
-def _note(vm: str, element: str | None, domains: Domains) -> None:
-    domains.find(vm).setMetadata(libvirt().VIR_DOMAIN_METADATA_ELEMENT, element, "freeze", _URI)
-
-
-def _is_noted(vm: str, domains: Domains) -> bool:
-    return ElementTree.fromstring(domains.find(vm).XMLDesc()).find(f"metadata/{{{_URI}}}frozen") is not None

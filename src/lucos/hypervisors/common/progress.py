@@ -3,19 +3,17 @@
 from __future__ import annotations
 
 import asyncio
-import os
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from typing import Any
 
 from lucos.errors import LucError, OperationFailed, UnknownObject
+from lucos.hypervisors.common.machines import Call
+from lucos.hypervisors.common.migration import Migrations
+from lucos.hypervisors.common.power import PowerControl
 from lucos.hypervisors.disk_client import Disks, names_of
-from lucos.hypervisors.libvirt.actions.migration import Call, Migrations
-from lucos.hypervisors.libvirt.actions.power import PowerControl
-from lucos.hypervisors.settings import HypervisorSettings
 from lucos.hypervisors.timeouts import Headway, Step, report_pause_s
-from lucos.hypervisors.watchdog import LIBVIRT
 
 _THREADS = 4
 _READING_S = 4.0
@@ -40,13 +38,12 @@ class Gauges:
 
     def __init__(
         self,
-        settings: HypervisorSettings,
         call: Call,
         disks: Disks,
         endings: PowerControl,
         migrations: Migrations,
     ) -> None:
-        self._settings, self._call, self._disks = settings, call, disks
+        self._call, self._disks = call, disks
         self._endings, self._migrations = endings, migrations
         self._threads = ThreadPoolExecutor(_THREADS, "hypervisor-gauge")
 
@@ -73,7 +70,7 @@ class Gauges:
                 if what == "migrate":
                     await self._migrations.abort(vm)
                 elif what in _ABORTABLE:
-                    with suppress(LucError):  # libvirt has no job for it
+                    with suppress(LucError):  # no memory is on its way
                         await self._call(vm, lambda d: d.abort(vm), self._threads)
                 await asyncio.wait({work})
         return None if work.done() and work.exception() is None else stall
@@ -112,7 +109,7 @@ class Gauges:
             return Step(str(moving), moving.sent_mib)
         if what in ("suspend", "checkpoint") and (step := await self._saving(vm)):
             return step
-        if what == "resume" and (step := self._loading(vm)):
+        if what == "resume" and (step := await self._loading(vm)):
             return step
         if what == "suspend":
             return None
@@ -120,20 +117,11 @@ class Gauges:
 
     async def _saving(self, vm: str) -> Step | None:
         with suppress(LucError):  # it is suspended
-            job = await self._call(vm, lambda d: d.job(vm), self._threads)
-            if total_bytes := job.get("memory_total"):
-                done_bytes = total_bytes - job.get("memory_remaining", 0)
-                return Step(_NAMES["suspend"], done_bytes / _MIB, total_bytes / _MIB)
+            if job := await self._call(vm, lambda d: d.progress(vm), self._threads):
+                total_mib = job.memory_total_mib
+                return Step(_NAMES["suspend"], total_mib - job.memory_remaining_mib, total_mib)
         return None
 
-    def _loading(self, vm: str) -> Step | None:
-        """libvirt has no statistics of a restore. But QEMU grows by what it reads from the file."""
-        here, saved = self._settings.seen_from_here, self._settings.saved_dir
-        with suppress(OSError, ValueError):  # QEMU has not started
-            pid = int(here(f"{LIBVIRT}/{vm}.pid").read_text())
-            pages = int(here(f"/proc/{pid}/statm").read_text().split()[1])
-            for file in (saved / f"{vm}.save", saved / f"{vm}.partial"):
-                if file.exists():
-                    done_bytes = pages * os.sysconf("SC_PAGE_SIZE")
-                    return Step(_NAMES["resume"], done_bytes / _MIB, file.stat().st_size / _MIB)
-        return None
+    async def _loading(self, vm: str) -> Step | None:
+        found = await self._call(vm, lambda d: d.loading(vm), self._threads)
+        return Step(_NAMES["resume"], found[0] / _MIB, found[1] / _MIB) if found else None

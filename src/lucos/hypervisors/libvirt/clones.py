@@ -18,13 +18,13 @@ from lucos.actors.ports import RunCommand
 from lucos.environments.workflows.fleets.guest_identity import identity_script
 from lucos.errors import LucError, OperationFailed, Refused
 from lucos.hypervisors.cloud_init import seed_files
+from lucos.hypervisors.common.guest.commands import Commands
+from lucos.hypervisors.common.guest.fsfreeze import Freezes
+from lucos.hypervisors.common.guest.identity import words_of
 from lucos.hypervisors.disk_client import Disks, Volumes
-from lucos.hypervisors.libvirt.actions.migration import Call
-from lucos.hypervisors.libvirt.domains import Domains
-from lucos.hypervisors.libvirt.guest.commands import Commands
-from lucos.hypervisors.libvirt.guest.fsfreeze import Freezes
+from lucos.hypervisors.libvirt.domains import Call, Domains
 from lucos.hypervisors.libvirt.xml.board import with_board
-from lucos.hypervisors.libvirt.xml.domain import domain_xml, spec_of_domain, uuid_of_domain, words_of
+from lucos.hypervisors.libvirt.xml.domain import domain_xml, spec_of_domain, uuid_of_domain
 from lucos.hypervisors.libvirt.xml.saved_memory import description, redescribe
 from lucos.hypervisors.settings import HypervisorSettings
 from lucos.hypervisors.ssh_host_keys import host_key

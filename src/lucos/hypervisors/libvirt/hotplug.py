@@ -1,4 +1,4 @@
-"""Changes to a running VM: its spec, its workload, its size and its disks."""
+"""Changes to a running VM: its size, its limits, its CDs and its disks."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ from xml.etree import ElementTree
 import msgspec
 
 from lucos.actors.keeping import Attachment
-from lucos.actors.ports import RunCommand, SetSpec, SetWorkload
+from lucos.actors.ports import RunCommand, SetSpec
 from lucos.errors import LucError, Refused
+from lucos.hypervisors.common.checkpoints import Checkpoints
+from lucos.hypervisors.common.guest.commands import Commands
+from lucos.hypervisors.common.spec_changes import SpecChanges
 from lucos.hypervisors.disk_client import Disks
-from lucos.hypervisors.libvirt.actions.checkpoints import Checkpoints
-from lucos.hypervisors.libvirt.actions.migration import Call
 from lucos.hypervisors.libvirt.connection import libvirt
-from lucos.hypervisors.libvirt.domains import Domains
-from lucos.hypervisors.libvirt.guest.commands import Commands
+from lucos.hypervisors.libvirt.domains import Call, Domains
 from lucos.hypervisors.libvirt.xml import size
 from lucos.hypervisors.libvirt.xml.domain import (
     FIRST_DISK,
@@ -32,10 +32,7 @@ from lucos.hypervisors.libvirt.xml.domain import (
 )
 from lucos.hypervisors.libvirt.xml.hardware import IO_THREAD
 from lucos.model import DataDisk, VmSpec
-from lucos.model.vm.durability import REPLICATED
-from lucos.model.vm.workload import parse_workload
 
-_GUEST_S = 8.0
 _LETS_GO_S, _LOOK_S = 12.0, 0.2
 # Debian leaves new CPUs and memory offline, and its kernel needs a moment to find them.
 _SWITCH_ON = """cd /sys/devices/system && for pause in 0 1 4 10; do
@@ -43,27 +40,21 @@ _SWITCH_ON = """cd /sys/devices/system && for pause in 0 1 4 10; do
 done"""
 
 
-def _note(domains: Domains, vm: str, **fields: object) -> VmSpec:
-    """Change these fields in the VM's record, and return that."""
-    domains.set_spec(vm, msgspec.structs.replace(domains.spec_of(vm), **fields))
-    return domains.spec_of(vm)
-
-
 def _enlarge(wanted: VmSpec, domains: Domains) -> VmSpec:
     """Give a VM more CPUs and memory. Update its record after each step, as the next one may fail."""
     for field, add in (("cpu", size.add_cpus), ("memory_mib", size.add_memory)):
         if (amount := getattr(wanted, field)) > getattr(domains.spec_of(wanted.id), field):
             add(domains.find(wanted.id), amount)
-            _note(domains, wanted.id, **{field: amount})
+            domains.amend(wanted.id, **{field: amount})
     return domains.spec_of(wanted.id)
 
 
 def _limit(wanted: VmSpec, domains: Domains) -> VmSpec:
     size.limit(domains.find(wanted.id), domains.spec_of(wanted.id).limits, wanted.limits)
-    return _note(domains, wanted.id, limits=wanted.limits)
+    return domains.amend(wanted.id, limits=wanted.limits)
 
 
-class Hotplug:
+class Hotplug(SpecChanges):
     """Changes running VMs. `ask` sends a command to a guest. QEMU reaches the disk service at `socket`."""
 
     def __init__(
@@ -75,19 +66,16 @@ class Hotplug:
         socket: Path,
         commands: Commands,
     ) -> None:
-        self._call = call
-        self._ask = ask
-        self._disks = disks
+        super().__init__(call, ask, disks)
+        self._call: Call = call
         self._checkpoints = checkpoints
         self._socket = socket
         self._commands = commands
 
     async def describe(self, request: SetSpec) -> None:
         """Apply a new spec to a VM. What cannot change while the VM runs stays as it is."""
-        spec, vm = request.spec, request.spec.id
-        known = await self._call(vm, lambda d: d.spec_of(vm))
-        if request.only:
-            spec = msgspec.structs.replace(known, **{field: getattr(spec, field) for field in request.only})
+        known, spec = await self._known_and_wanted(request)
+        vm = spec.id
         disks, wanted = {disk.name: disk for disk in known.disks}, {disk.name for disk in spec.disks}
         if known.hardware.settled().disk_bus == "sata" and disks.keys() != wanted:
             raise Refused(
@@ -106,14 +94,12 @@ class Hotplug:
         if spec.disk_gib > known.disk_gib:
             disk = await self._call(vm, lambda d: d.uuid(vm))
             await self._grow(vm, disk, FIRST_DISK, spec.disk_gib)
-        differs = (spec.durability, spec.other_site) != (known.durability, known.other_site)
-        if differs and REPLICATED in (spec.durability, known.durability):
-            known = await self._replicate(known, spec)
+        known = await self._replicate(known, spec)
         if disks.keys() != wanted:
             await self._check_runs(vm, "its disks change")
 
         async def note() -> None:
-            await self._call(vm, lambda d: _note(d, vm, disks=tuple(disks.values())))
+            await self._call(vm, lambda d: d.amend(vm, disks=tuple(disks.values())))
 
         for name in disks.keys() - wanted:
             await self._unplug(vm, disks[name])
@@ -134,13 +120,6 @@ class Hotplug:
             await self._call(vm, partial(_limit, spec))
         await self._call(vm, lambda d: d.set_spec(vm, spec))
 
-    async def load(self, request: SetWorkload) -> None:
-        vm = request.vm
-        parse_workload(request.workload)
-        await self._call(vm, lambda d: d.running(vm, "only a running guest takes a workload"))
-        await self._ask(vm, f"workload {request.workload}", _GUEST_S)
-        await self._call(vm, lambda d: _note(d, vm, workload=request.workload))
-
     def _change_cds(self, wanted: VmSpec, domains: Domains) -> VmSpec:
         """Insert the wanted CDs and empty the drives that have none. Return the updated spec."""
         vm, cds = wanted.id, [*domains.spec_of(wanted.id).cdroms]
@@ -150,7 +129,7 @@ class Hotplug:
                 domain = domains.running(vm, "CDs change while a VM runs or is stopped")
                 domain.updateDeviceFlags(cdrom_xml(drive, cd, self._socket), flags)
                 cds[drive] = cd
-                _note(domains, vm, cdroms=tuple(cds))
+                domains.amend(vm, cdroms=tuple(cds))
         return domains.spec_of(vm)
 
     async def _check_runs(self, vm: str, what: str) -> None:
@@ -158,18 +137,6 @@ class Hotplug:
 
     async def _devices(self, vm: str) -> dict[str, ElementTree.Element]:
         return data_devices(await self._call(vm, lambda d: d.xml(vm)))
-
-    async def _replicate(self, known: VmSpec, wanted: VmSpec) -> VmSpec:
-        """Change the durability of all disks of a VM. On failure, change it back for all."""
-        vm = known.id
-        spec = msgspec.structs.replace(known, durability=wanted.durability, other_site=wanted.other_site)
-        try:
-            await self._call(vm, lambda d: self._disks.replicate(d.uuid(vm), spec))
-            await self._call(vm, lambda d: d.set_spec(vm, spec))
-        except LucError:
-            await self._call(vm, lambda d: self._disks.replicate(d.uuid(vm), known))
-            raise
-        return spec
 
     async def _plug(self, vm: str, disk: DataDisk, how: Attachment, spec: VmSpec) -> DataDisk:
         """Attach a data disk, or raise without having done so."""

@@ -10,10 +10,8 @@ from dataclasses import dataclass, field
 from typing import TypeVar
 
 from lucos.errors import InputError, OperationFailed, Refused, UnknownObject, Unreachable
+from lucos.hypervisors.common.machines import Call, Machines
 from lucos.hypervisors.disk_client import Disks
-from lucos.hypervisors.libvirt.actions.migration import Call
-from lucos.hypervisors.libvirt.connection import libvirt
-from lucos.hypervisors.libvirt.domains import Domains
 from lucos.hypervisors.timeouts import Step, power_cut, shutting_down
 from lucos.model import Kill, Shutdown, VmSpec
 
@@ -114,12 +112,9 @@ class PowerControl:
     async def reboot(self, vm: str, *, hard: bool) -> None:
         """Reboot the guest, and return at its reset. Without `hard`, the guest shuts down first."""
 
-        def press(domains: Domains) -> None:
-            domain = domains.running(vm, "only a running guest can boot again")
-            if hard:
-                domain.reset()
-            else:
-                domain.reboot(libvirt().VIR_DOMAIN_REBOOT_ACPI_POWER_BTN)
+        def press(machines: Machines) -> None:
+            machines.check_runs(vm, "only a running guest can boot again")
+            machines.reboot(vm, hard=hard)
 
         timeout_s = (await self._call(vm, lambda d: d.spec_of(vm))).shutdown_timeout_s
         if not await self._press(vm, press, _Wait(_now_s() + timeout_s, "giving up", reboot=True), once=hard):
@@ -154,7 +149,7 @@ class PowerControl:
     async def _press(
         self,
         vm: str,
-        press: Callable[[Domains], None],
+        press: Callable[[Machines], None],
         wait: _Wait,
         *,
         once: bool = False,

@@ -19,11 +19,10 @@ import msgspec
 from lucos.actors.keeping import Forget
 from lucos.actors.ports import Checkpoint, Hold
 from lucos.errors import LucError, Refused, UnknownObject, Unreachable
+from lucos.hypervisors.common.guest.agent import Guests
+from lucos.hypervisors.common.guest.fsfreeze import Freezes
+from lucos.hypervisors.common.machines import Call, Machines
 from lucos.hypervisors.disk_client import Disks, names_of
-from lucos.hypervisors.libvirt.actions.migration import Call
-from lucos.hypervisors.libvirt.domains import Domains
-from lucos.hypervisors.libvirt.guest.agent import GuestAgents
-from lucos.hypervisors.libvirt.guest.fsfreeze import Freezes
 from lucos.model import Pause, Unpause, VmState
 from lucos.model.vm.data_disk import OF_DISK
 
@@ -68,9 +67,9 @@ class Checkpoints:
     """Takes checkpoints. `quick` is the thread pool for calls that must not wait behind others."""
 
     def __init__(
-        self, folder: Path, call: Call, disks: Disks, quick: ThreadPoolExecutor, agents: GuestAgents
+        self, folder: Path, call: Call, disks: Disks, quick: ThreadPoolExecutor, agents: Guests
     ) -> None:
-        self.freezes = Freezes(agents, call, self.holder)
+        self.freezes = Freezes(agents, self.holder)
         self._folder = folder
         self._call = call
         self._disks = disks
@@ -212,12 +211,12 @@ class Checkpoints:
             self._disks.remember(f"{vm}@{version}", memory)
         return version, tuple(f"{disks[disk]}@{self._disks.kept(disk)}" for disk in others)
 
-    def _prepare(self, domains: Domains, vm: str) -> VmState:
+    def _prepare(self, machines: Machines, vm: str) -> VmState:
         """Prepare the disks for a checkpoint, and return the VM's state."""
-        for disk, whose in names_of(domains.uuid(vm), domains.spec_of(vm)).items():
+        for disk, whose in names_of(machines.uuid(vm), machines.spec_of(vm)).items():
             self._disks.prepare(disk, *whose)
-        if (state := domains.state(vm)) is VmState.RUNNING:
-            domains.next_state(Pause(vm, ""))  # raises if the VM cannot be paused
+        if (state := machines.state(vm)) is VmState.RUNNING:
+            machines.next_state(Pause(vm, ""))  # raises if the VM cannot be paused
         return state
 
     async def _freeze(self, vm: str, held: _Held) -> str:
@@ -231,12 +230,12 @@ class Checkpoints:
             return await self.freezes.freeze(vm, lambda: not held.ending)
 
     async def _stop(self, vm: str, held: _Held) -> None:
-        def stop(domains: Domains) -> bool:
-            if domains.state(vm) is not VmState.RUNNING:
+        def stop(machines: Machines) -> bool:
+            if machines.state(vm) is not VmState.RUNNING:
                 return False
-            domains.next_state(Pause(vm, ""))
+            machines.next_state(Pause(vm, ""))
             self._mark(vm).touch()
-            domains.pause(vm)
+            machines.pause(vm)
             return True
 
         self._concealed.add(vm)
@@ -249,10 +248,10 @@ class Checkpoints:
     async def _go_on(self, vm: str) -> str:
         """Resume and thaw a VM that has a marker file, as soon as possible. Return as `Freezes.thaw`."""
 
-        def go_on(domains: Domains) -> None:
-            if domains.state(vm) is VmState.PAUSED:
-                domains.next_state(Unpause(vm, ""))
-                domains.unpause(vm)
+        def go_on(machines: Machines) -> None:
+            if machines.state(vm) is VmState.PAUSED:
+                machines.next_state(Unpause(vm, ""))
+                machines.unpause(vm)
 
         mark, lapse = self._mark(vm), ""
         while mark.exists():
@@ -285,19 +284,19 @@ class Checkpoints:
         return self._folder / f"{vm}{MARK}"
 
 
-def _disks_of(domains: Domains, vm: str, data: str) -> dict[str, str]:
+def _disks_of(machines: Machines, vm: str, data: str) -> dict[str, str]:
     """Map disk name -> image for all disks of the VM, its boot disk first, or for one `data` disk."""
-    names = names_of(domains.uuid(vm), domains.spec_of(vm))
+    names = names_of(machines.uuid(vm), machines.spec_of(vm))
     found = {disk: image for disk, (image, _) in names.items() if not data or image == data + OF_DISK}
     if not found:
         raise UnknownObject(f"{vm} has no disk {data}", hint="luc disk ls shows which VM has it")
     return found
 
 
-def _memory(domains: Domains, vm: str, wanted: bool, copy: Path) -> Path | None:
+def _memory(machines: Machines, vm: str, wanted: bool, copy: Path) -> Path | None:
     """The memory file of a suspended VM. For a paused VM, write it to `copy` if `wanted`."""
-    saved = domains.saved_memory(vm)
+    saved = machines.saved_memory(vm)
     if saved or not wanted:
         return saved
-    domains.copy_memory(vm, copy)
+    machines.copy_memory(vm, copy)
     return copy

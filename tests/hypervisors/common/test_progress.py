@@ -14,9 +14,9 @@ from msgspec.structs import replace
 
 from lucos.actors.ports import Perform
 from lucos.errors import OperationFailed, Refused, Unreachable
-from lucos.hypervisors.libvirt.actions.migration import Migrations
-from lucos.hypervisors.libvirt.actions.progress import Gauges
-from lucos.hypervisors.timeouts import STANDSTILL_S, Headway, Step
+from lucos.hypervisors.common.migration import Migrations
+from lucos.hypervisors.common.progress import Gauges
+from lucos.hypervisors.timeouts import STANDSTILL_S, Headway, MigrationProgress, Step
 from lucos.model import DataDisk, Migrate, VmSpec
 from support.virtual_time import in_virtual_time
 
@@ -41,19 +41,19 @@ async def suspend(stalls_s: float, told: list[str], *, aborts: bool = True) -> t
     if stalls_s == inf:
         loop.call_later(MEMORY_MIB / RATE_MIBPS, save.set_result, None)
 
-    def job(_vm: str) -> dict[str, float]:
+    def progress(_vm: str) -> MigrationProgress:
         left_mib = MEMORY_MIB - RATE_MIBPS * min(loop.time(), stalls_s)
-        return {"memory_total": MEMORY_MIB * 2**20, "memory_remaining": left_mib * 2**20}
+        return MigrationProgress(loop.time(), MEMORY_MIB, left_mib, RATE_MIBPS, 1)
 
     def abort(_vm: str) -> None:
         if aborts:
             save.set_exception(OperationFailed("canceled by client"))
 
     async def call(_vm: str, what: Callable[[Any], Any], _pool: object = None) -> Any:
-        return what(SimpleNamespace(job=job, abort=abort, uuid=str, spec_of=lambda _: VM))
+        return what(SimpleNamespace(progress=progress, abort=abort, uuid=str, spec_of=lambda _: VM))
 
     unused: Any = None
-    gauges = Gauges(unused, call, unused, unused, unused)
+    gauges = Gauges(call, unused, unused, unused)
     stall = await gauges.attend(save, VM.id, "suspend", 0, told.append)
     return stall.message if stall else "", save.done()
 
@@ -74,12 +74,12 @@ def test_a_save_that_stalls_is_aborted_and_says_where_it_stood(aborts: bool) -> 
 def test_a_guest_stays_large_when_libvirtd_is_slow_to_say_so() -> None:
     async def call(_vm: str, what: Callable[[Any], Any], _pool: object = None) -> Any:
         await asyncio.sleep(10.0 - asyncio.get_running_loop().time())
-        return what(SimpleNamespace(job=lambda _: {}, abort=str, uuid=str, spec_of=lambda _: VM))
+        return what(SimpleNamespace(progress=lambda _: None, abort=str, uuid=str, spec_of=lambda _: VM))
 
     async def story() -> OperationFailed | None:
         unused: Any = None
         save = asyncio.create_task(asyncio.sleep(2 * STANDSTILL_S))
-        return await Gauges(unused, call, unused, unused, unused).attend(save, VM.id, "suspend", 0, [].append)
+        return await Gauges(call, unused, unused, unused).attend(save, VM.id, "suspend", 0, [].append)
 
     assert in_virtual_time(story())[0] is None
 
@@ -102,12 +102,12 @@ async def move_again(stalls_s: float, told: list[str]) -> tuple[str, int]:
     disks.leave.side_effect = Refused("the destination is full")
 
     async def call(_vm: str, what: Callable[[Any], Any], _pool: object = None) -> Any:
-        return what(SimpleNamespace(job=lambda _: {}, abort=str, uuid=str, spec_of=lambda _: VM))
+        return what(SimpleNamespace(progress=lambda _: None, abort=str, uuid=str, spec_of=lambda _: VM))
 
     unused: Any = MagicMock()
     migrations = Migrations(unused, call, unused, unused, disks)
     move = asyncio.create_task(migrations.run(VM.id, Perform(1, Migrate(VM.id, "h2", "h3"))))
-    await Gauges(unused, call, disks, unused, migrations).attend(move, VM.id, "migrate", 0, told.append)
+    await Gauges(call, disks, unused, migrations).attend(move, VM.id, "migrate", 0, told.append)
     return str(move.exception()), disks.leave.call_count
 
 
@@ -134,13 +134,13 @@ async def move_large(trouble: Callable[[float], float], told: list[str]) -> tupl
     disks.leave.side_effect = Refused("the destination is full")
 
     async def call(_vm: str, what: Callable[[Any], Any], _pool: object = None) -> Any:
-        return what(SimpleNamespace(job=lambda _: {}, abort=str, uuid=str, spec_of=lambda _: spec))
+        return what(SimpleNamespace(progress=lambda _: None, abort=str, uuid=str, spec_of=lambda _: spec))
 
     unused: Any = MagicMock()
     migrations = Migrations(unused, call, unused, unused, disks)
     order = Perform(1, Migrate(VM.id, "h2", "h3"), None, "there", 100.0, 60.0)
     move = asyncio.create_task(migrations.run(VM.id, order))
-    await Gauges(unused, call, disks, unused, migrations).attend(move, VM.id, "migrate", 0, told.append)
+    await Gauges(call, disks, unused, migrations).attend(move, VM.id, "migrate", 0, told.append)
     return str(move.exception()), disks
 
 

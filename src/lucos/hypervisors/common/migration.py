@@ -7,12 +7,12 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
-from typing import Protocol, TypeVar
+from typing import TypeVar
 
 from lucos.actors.ports import DomainChanged, Perform
 from lucos.errors import LucError, OperationFailed, Refused, Unreachable
+from lucos.hypervisors.common.machines import Call
 from lucos.hypervisors.disk_client import Disks, names_of
-from lucos.hypervisors.libvirt.domains import Domains
 from lucos.hypervisors.settings import HypervisorSettings
 from lucos.hypervisors.timeouts import MigrationProgress, Pace, Step
 from lucos.model import VmSpec
@@ -20,17 +20,9 @@ from lucos.model import VmSpec
 _MOVES_MAX = 64
 _LOOK_S = 1.0
 _ABORT_TRIES = 30  # a second apart
-_STATISTICS_S = 2.0  # wait for libvirt to report the downtime after the end
+_STATISTICS_S = 2.0  # wait for the driver to report the downtime after the end
 
 T = TypeVar("T")
-
-
-class Call(Protocol):
-    """Runs a blocking call on the domains in a thread of `pool` (that of actions when None)."""
-
-    async def __call__(
-        self, vm: str, call: Callable[[Domains], T], pool: ThreadPoolExecutor | None = None
-    ) -> T: ...
 
 
 class Migrations:
@@ -163,27 +155,15 @@ class Migrations:
     def close(self) -> None:
         self._movers.shutdown(wait=False, cancel_futures=True)
 
-    def completed(self, vm: str, statistics: dict[str, int]) -> None:
-        """Take the downtime from libvirt's statistics of a job that succeeded."""
+    def completed(self, vm: str, downtime_ms: float) -> None:
+        """Take the downtime of a migration that succeeded."""
         downtime = self._downtimes.get(vm)
-        if downtime is not None and not downtime.done() and "downtime" in statistics:
-            downtime.set_result(float(statistics["downtime"]))
+        if downtime is not None and not downtime.done():
+            downtime.set_result(downtime_ms)
 
     async def progress(self, vm: str) -> MigrationProgress | None:
         """The progress of the migration of `vm`, or None if there is none. Raises `UnknownObject`."""
-        job = await self._call(vm, lambda d: d.job(vm), self._quick)
-        if not job.get("memory_total"):
-            return None
-        mib = 1024.0 * 1024.0
-        return MigrationProgress(
-            elapsed_s=job.get("time_elapsed", 0) / 1000.0,
-            memory_total_mib=job["memory_total"] / mib,
-            memory_remaining_mib=job.get("memory_remaining", 0) / mib,
-            rate_mibps=job.get("memory_bps", 0) / mib,
-            rounds=job.get("memory_iteration", 0),
-            sent_mib=job.get("memory_processed", 0) / mib,
-            dirty_mibps=job.get("memory_dirty_rate", 0) * job.get("memory_page_size", 0) / mib,
-        )
+        return await self._call(vm, lambda d: d.progress(vm), self._quick)
 
     async def _attend(self, vm: str, copying: asyncio.Future[None], pace: Pace, *, post_copy: bool) -> None:
         """Watch the migration until it ends. If it makes no progress, abort and raise `OperationFailed`."""
@@ -198,7 +178,7 @@ class Migrations:
                 return
             if post_copy and pace.wants_post_copy:
                 with suppress(LucError):  # it has just ended
-                    await self._call(vm, lambda d: d.find(vm).migrateStartPostCopy(), self._quick)
+                    await self._call(vm, lambda d: d.start_post_copy(vm), self._quick)
                 # A migration in post-copy cannot be aborted.
                 await asyncio.wait({copying})
 
@@ -218,12 +198,12 @@ class Migrations:
         """Publish the failure of a migration, and build an error that says where the VM is now."""
         reason, spec = error.message.removeprefix(f"{vm}: "), None
         try:
-            spec = await self._call(vm, lambda d: d.specs.of(d.find(vm)), self._quick)
+            spec = await self._call(vm, lambda d: d.spec_of(vm), self._quick)
             where = f"it is still here, {await self._call(vm, lambda d: d.state(vm), self._quick)}"
             if isinstance(error, Unreachable):
                 reason = "the destination stopped answering"
         except Unreachable:
-            where = "its location is unknown until this host's libvirtd answers again"
+            where = "its location is unknown until this host's hypervisor answers again"
         except LucError:
             where = "it does not run here any more"
         if not isinstance(error, Refused):  # refused: it never began

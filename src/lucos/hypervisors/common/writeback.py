@@ -12,9 +12,8 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
 from lucos.errors import LucError, UnknownObject
+from lucos.hypervisors.common.machines import Call, Machines
 from lucos.hypervisors.disk_client import Disks, lasting, names_of
-from lucos.hypervisors.libvirt.actions.migration import Call
-from lucos.hypervisors.libvirt.domains import Domains
 from lucos.model import VmSpec
 from lucos.model.vm.durability import REPLICATED, every_s
 from lucos.model.vm.limits import USUAL_SHARES
@@ -32,7 +31,7 @@ class Writeback:
         self._threads = ThreadPoolExecutor(_AT_ONCE, "saving")
         self._due_s: dict[str, float] = {}
         self._shares: dict[str, int] | None = None
-        self._sited: set[str] = set()  # the domains of which the service knows `other_site`
+        self._sited: set[str] = set()  # the machines of which the service knows `other_site`
         self._tasks: list[asyncio.Task[None]] = []
 
     def start(self) -> None:
@@ -85,8 +84,8 @@ class Writeback:
     async def _tend(self) -> None:
         """Update shares and NVRAM in a loop of its own, since disk uploads may take long."""
 
-        def save(domains: Domains) -> None:
-            here = domains.machines(asleep=False)
+        def save(machines: Machines) -> None:
+            here = machines.machines(asleep=False)
             self._share(here)
             self._site(here)
             for uuid, spec in here:

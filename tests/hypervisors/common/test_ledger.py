@@ -8,7 +8,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from lucos.hypervisors.libvirt.ledger import Ledger, Left
+from lucos.hypervisors.common.ledger import Ledger, Left
 from lucos.model import VmSpec
 
 WEB, DB = VmSpec("shop.web", "shop", "mini"), VmSpec("shop.db", "shop", "mini")

@@ -1,6 +1,6 @@
 """Explains why VMs are paused for their disks, and tells when that begins and ends.
 
-QEMU pauses a guest when a request to its disk fails. `Domains.sample` resumes it, and QEMU repeats the
+QEMU pauses a guest when a request to its disk fails. The driver resumes it, and QEMU repeats the
 request. That may wait for half a minute before it fails again, so a running VM has not always recovered.
 """
 
@@ -11,14 +11,12 @@ import os
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 
 from msgspec.structs import replace
 
 from lucos.actors.ports import DISK_FAILED, DISK_RECOVERED, DISK_TROUBLE, DomainChanged, VmSample
 from lucos.errors import ErrorKind, LucError, Unreachable
 from lucos.hypervisors.disk_client import names_of
-from lucos.hypervisors.libvirt.connection import libvirt
 from lucos.images.service import control, protocol
 from lucos.images.service.nbd.faults import ExportHealth, Fault
 from lucos.model import VmSpec, VmState
@@ -41,19 +39,6 @@ def ask_health(folder: Path, machines: Iterable[tuple[str, VmSpec]]) -> Health:
     except LucError as error:
         return error
     return {spec.id: [found.get(name) for name in names_of(uuid, spec)] for uuid, spec in machines}
-
-
-def retry(domain: Any) -> None:
-    """Resume a domain that libvirt shows as paused for its disk. Blocks; raises libvirtError."""
-    import libvirt_qemu
-
-    lv = libvirt()
-    domain.resume()
-    if tuple(domain.state()) == (lv.VIR_DOMAIN_PAUSED, lv.VIR_DOMAIN_PAUSED_IOERROR):
-        # QEMU reports errors up to a second late. libvirt then takes a guest that runs again for paused,
-        # until QEMU reports that it resumes. Only a guest that is stopped does so.
-        libvirt_qemu.qemuMonitorCommand(domain, '{"execute": "stop"}', 0)
-        domain.resume()
 
 
 @dataclass

@@ -11,8 +11,8 @@ from unittest.mock import Mock
 
 from lucos.actors import Message, UnderWay
 from lucos.actors.keeping import Attachment, CloseDisk, DiskStored, ListDisks, LocalDisk, StoreDisk
+from lucos.hypervisors.common.volumes import Storage
 from lucos.hypervisors.disk_client import Disks
-from lucos.hypervisors.libvirt.disks.volumes import Storage
 from lucos.images.service.disks.locks import UPLOADS_MAX
 from lucos.model import VmSpec
 

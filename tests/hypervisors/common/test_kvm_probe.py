@@ -11,8 +11,8 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from lucos.hypervisors.libvirt import kvm_probe
-from lucos.hypervisors.libvirt.kvm_probe import Verdict, decide
+from lucos.hypervisors.common import kvm_probe
+from lucos.hypervisors.common.kvm_probe import Verdict, decide
 from lucos.images.service.qemu_user import QemuUser
 
 ME = QemuUser(os.geteuid(), os.getegid())

@@ -31,9 +31,8 @@ from lucos.actors.keeping import (
 )
 from lucos.actors.ports import Performed
 from lucos.errors import LucError, OperationFailed, Refused
+from lucos.hypervisors.common.machines import Call, Machine
 from lucos.hypervisors.disk_client import Disks, labels_of, names_of
-from lucos.hypervisors.libvirt.actions.migration import Call
-from lucos.hypervisors.libvirt.domains import Domains, Machine
 from lucos.hypervisors.timeouts import report_pause_s
 from lucos.images.service.disks.locks import UPLOADS_MAX, size_class
 
@@ -51,7 +50,7 @@ class Storage:
         self._call = call
         self._disks = disks
         self._deliver = deliver
-        self._libvirt = ThreadPoolExecutor(1, "hypervisor-storage")
+        self._thread = ThreadPoolExecutor(1, "hypervisor-storage")
         self._turns: dict[type[Request], asyncio.Semaphore] = {}
         self._upload_turns: dict[int, asyncio.Semaphore] = {}  # by size class
         self._tasks: set[asyncio.Task[Any]] = set()
@@ -67,7 +66,7 @@ class Storage:
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
-        self._libvirt.shutdown(wait=False, cancel_futures=True)
+        self._thread.shutdown(wait=False, cancel_futures=True)
 
     def _spawn(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         task = asyncio.get_running_loop().create_task(work)
@@ -134,9 +133,9 @@ class Storage:
         return DisksListed(call_id, tuple(map(joined, found)), full, room_bytes=room_bytes)
 
     async def _holders(self) -> dict[str, Machine]:
-        """By disk. In this order, as a promise ends when libvirt knows of the disk."""
+        """By disk. In this order, as a promise ends when the driver knows of the disk."""
         promised = {disk: Machine("", spec) for disk, spec in [*self._disks.promised.items()]}
-        machines = await self._call("disks", Domains.holders, self._libvirt)
+        machines = await self._call("disks", lambda d: d.holders(), self._thread)
         return promised | {name: each for each in machines for name in names_of(each.disk, each.spec)}
 
     async def _store(self, disk: str, image: str) -> int:

@@ -10,8 +10,8 @@ import pytest
 
 from lucos.actors.ports import DISK_FAILED, DISK_RECOVERED, DISK_TROUBLE, VmSample
 from lucos.errors import ErrorKind, Unreachable
-from lucos.hypervisors.libvirt.disks import pauses
-from lucos.hypervisors.libvirt.disks.pauses import CALM_S, CALM_UNSEEN_S, DiskPauses, Health, ask_health
+from lucos.hypervisors.common import pauses
+from lucos.hypervisors.common.pauses import CALM_S, CALM_UNSEEN_S, DiskPauses, Health, ask_health
 from lucos.images.service import control, protocol
 from lucos.images.service.nbd.faults import ExportHealth, Fault
 from lucos.model import DataDisk, VmSpec, VmState

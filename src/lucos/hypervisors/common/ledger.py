@@ -1,4 +1,4 @@
-"""Records which VMs run on this host and on which disks, since libvirt forgets them in a power cut."""
+"""Records which VMs run on this host and on which disks, since hypervisors forget them in a power cut."""
 
 from __future__ import annotations
 

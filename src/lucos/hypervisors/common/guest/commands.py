@@ -20,8 +20,8 @@ from lucos.errors import (
     ResultLost,
     UnknownObject,
 )
-from lucos.hypervisors.libvirt.guest import powershell
-from lucos.hypervisors.libvirt.guest.agent import GuestAgents, NoAgent, NoAnswer, Rejected
+from lucos.hypervisors.common.guest import powershell
+from lucos.hypervisors.common.guest.agent import Guests, NoAgent, NoAnswer, Rejected
 from lucos.model.vm.guest_commands import FilePiece
 
 # Both streams, in base64, must fit into one message between agents.
@@ -53,7 +53,7 @@ class _Windows(EnvironmentMissing):
 
 
 class Commands:
-    def __init__(self, agents: GuestAgents, lacks_agent: Callable[[str], bool]) -> None:
+    def __init__(self, agents: Guests, lacks_agent: Callable[[str], bool]) -> None:
         self._agents, self._lacks_agent = agents, lacks_agent
         self._running = 0
 

@@ -1,0 +1,1 @@
+"""The driver `command`: a program that speaks JSON runs the guests."""

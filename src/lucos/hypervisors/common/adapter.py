@@ -1,0 +1,492 @@
+"""The Hypervisor port over a driver's `Machines`: messages in, answers and events out, in one asyncio loop.
+
+Blocking calls run in two bounded pools: one for actions, which may take a minute, and one for what
+must never wait behind them (samples, aborts, events).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Coroutine
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from functools import partial
+from typing import Any, Generic, NamedTuple, TypeVar
+
+from lucos.actors import Message, UnderWay
+from lucos.actors.keeping import (
+    ChangeImage,
+    CloseDisk,
+    DropDisk,
+    Forget,
+    ListDisks,
+    LookUpImages,
+    Revert,
+    StoreDisk,
+)
+from lucos.actors.ports import (
+    AbortMigration,
+    Checkpoint,
+    Curb,
+    CutPower,
+    DomainChanged,
+    GiveBack,
+    Guard,
+    Hold,
+    LetGo,
+    Perform,
+    Performed,
+    Ping,
+    Pinged,
+    Ran,
+    Reboot,
+    RenewHold,
+    RunCommand,
+    Sample,
+    Sampled,
+    SetSpec,
+    SetWorkload,
+    Subscribe,
+)
+from lucos.errors import (
+    EnvironmentMissing,
+    ErrorKind,
+    InputError,
+    LucError,
+    OperationFailed,
+    Refused,
+    Unreachable,
+)
+from lucos.hypervisors.cloud_init import seed_files
+from lucos.hypervisors.common import kvm_probe
+from lucos.hypervisors.common.checkpoints import Checkpoints
+from lucos.hypervisors.common.guest.agent import Guests
+from lucos.hypervisors.common.guest.channels import ask_guest
+from lucos.hypervisors.common.guest.commands import Commands
+from lucos.hypervisors.common.guest.pings import ping
+from lucos.hypervisors.common.machines import Machines, Reading
+from lucos.hypervisors.common.migration import Migrations
+from lucos.hypervisors.common.pauses import DiskPauses, ask_health
+from lucos.hypervisors.common.power import PowerControl
+from lucos.hypervisors.common.progress import Gauges
+from lucos.hypervisors.common.spec_changes import SpecChanges
+from lucos.hypervisors.common.volumes import Storage
+from lucos.hypervisors.common.writeback import Writeback
+from lucos.hypervisors.disk_client import Disks
+from lucos.hypervisors.settings import HypervisorSettings
+from lucos.hypervisors.timeouts import MigrationProgress
+from lucos.hypervisors.watchdog_control import heed
+from lucos.model import (
+    Boot,
+    Kill,
+    Migrate,
+    Pause,
+    Platform,
+    Resume,
+    Shutdown,
+    Suspend,
+    Unpause,
+    VmSpec,
+)
+from lucos.model.vm.workload import parse_workload
+
+_TASKS_MAX = 256
+_ACTION_THREADS = 8
+
+Deliver = Callable[[str, Message], None]
+T = TypeVar("T")
+M = TypeVar("M", bound=Machines)
+
+
+class _Done(NamedTuple):
+    """The fields of a successful `Performed`."""
+
+    downtime_ms: float = 0.0
+    version: int = 0
+    images: tuple[str, ...] = ()
+    ran: Ran | None = None
+    unsure: bool = False
+    note: str = ""
+
+
+class Adapter(ABC, Generic[M]):
+    """One host's hypervisor. `deliver(to, message)` is called in the loop's thread.
+
+    A driver sets `_machines` in `_open`, and passes each change of a VM to `_report`.
+    """
+
+    def __init__(self, config: HypervisorSettings, deliver: Deliver) -> None:
+        self._config = config
+        self._deliver = deliver
+        self._actions = ThreadPoolExecutor(_ACTION_THREADS, "hypervisor-action")
+        # Saving or loading memory may take an hour, and must not keep other actions waiting.
+        self._savers = ThreadPoolExecutor(_TASKS_MAX, "hypervisor-memory")
+        self._quick = ThreadPoolExecutor(2, "hypervisor-quick")
+        # One thread, so that events keep their order while their specs are looked up.
+        self._event_thread = ThreadPoolExecutor(1, "hypervisor-events")
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._subscribers: list[str] = []
+        self._busy: dict[str, str] = {}
+        self.disks = Disks(config.disks_dir, config.disks_port, config.node)
+        self._migrations = Migrations(config, self._call, self._publish, self._quick, self.disks)
+        self._agents = self._reach_guests()
+        self._checkpoints = Checkpoints(config.saved_dir, self._call, self.disks, self._quick, self._agents)
+        self.savings = Writeback(self._call, self.disks)
+        self.unsaved = self.savings.unsaved
+        self._pauses = DiskPauses(config.node, config.disks_dir)
+        self._power = PowerControl(self._call, self._ask, self.disks, self._trouble)
+        self._gauges = Gauges(self._call, self.disks, self._power, self._migrations)
+        self._commands = Commands(self._agents, self._lacks_agent)
+        self._spec_changes = SpecChanges(self._call, self._ask, self.disks)
+        self._storage = Storage(self._call, self.disks, deliver)
+        self._verdict = kvm_probe.Verdict("undecided", "not connected")
+        self.platform = Platform()
+        self._machines: M | None = None
+        self._closing = False
+
+    # --- What a driver adds -------------------------------------------------------------------------
+
+    @abstractmethod
+    async def _open(self) -> None:
+        """Find the VMs. Set `_machines`, `_verdict` and `platform`."""
+
+    @abstractmethod
+    async def _release(self) -> None:
+        """Give up what `_open` took, also after a part of it. Guests keep running."""
+
+    @abstractmethod
+    def _reach_guests(self) -> Guests: ...
+
+    @abstractmethod
+    def describe(self) -> dict[str, str]:
+        """Facts for `luc info @HOST`, at least `kind` and `accel`."""
+
+    @abstractmethod
+    async def console(self, vm: str) -> int:
+        """An open file descriptor of the guest's serial line, raw, both ways; the caller closes it."""
+
+    @abstractmethod
+    async def screen(self, vm: str) -> socket.socket:
+        """A connection to the VM's VNC server."""
+
+    async def _check(self, _request: Perform) -> None:
+        """Raise `Refused` for an action that this driver cannot do. Nothing has changed yet."""
+        return
+
+    async def _adopt(self, spec: VmSpec) -> None:
+        raise Refused(f"{spec.id} is a VM of libvirt, which this host does not use")
+
+    async def _give_back(self, vm: str) -> None:
+        raise Refused(f"{vm} was not adopted from libvirt", hint="luc stop ends it")
+
+    async def _clone(self, spec: VmSpec, _request: Perform) -> None:
+        hint = 'take start = "clone" out of its VE file'
+        raise Refused(f"{spec.id}: the hypervisor of {self._config.node} cannot clone VMs", hint=hint)
+
+    def _trouble(self, _vm: str) -> str:
+        """Why the guest does not come up; "" if nothing says so."""
+        return ""
+
+    def _lacks_agent(self, _vm: str) -> bool:
+        """Whether the guest is known to have finished its boot without an agent."""
+        return False
+
+    def _marked(self, reading: Reading) -> Reading:
+        """The reading with the `trouble` of guests."""
+        return reading
+
+    # --- Start and stop -----------------------------------------------------------------------------
+
+    async def start(self) -> None:
+        """Raises `EnvironmentMissing` (the hypervisor is absent or old, not root) or `Unreachable`."""
+        self._loop = asyncio.get_running_loop()
+        for folder in (self._config.console_dir, self._config.saved_dir):
+            try:
+                folder.mkdir(parents=True, exist_ok=True)
+            except OSError as error:
+                raise EnvironmentMissing(
+                    f"{folder} cannot be made: {error}", hint="run the agent as root"
+                ) from None
+        await self._open()
+        self._checkpoints.start()
+        here = await self._call("disks", lambda d: d.machines())
+        await self._in(self._actions, lambda: self.disks.tend(here))
+        self.savings.start()
+        for _, spec in here:
+            self._checkpoints.freezes.found(spec.id)
+
+    async def close(self) -> None:
+        """Disconnect; guests keep running. Migrations under way are aborted: their VMs stay here."""
+        self._closing = True
+        for vm in [vm for vm, what in self._busy.items() if what == "migrate"]:
+            await self._migrations.abort(vm)
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await self._storage.close()
+        await self._checkpoints.close()
+        await self._release()
+        for part in (self._migrations, self.savings, self._power, self._agents):
+            part.close()
+        self._gauges.close()
+        for pool in (self._actions, self._savers, self._quick, self._event_thread):
+            pool.shutdown(wait=False, cancel_futures=True)
+
+    # --- Messages -----------------------------------------------------------------------------------
+
+    def receive(self, message: Message, sender: str) -> None:
+        """Take one message of the Hypervisor port; its answer goes to `sender`."""
+        match message:
+            case Subscribe() if sender not in self._subscribers:
+                self._subscribers.append(sender)
+            case AbortMigration(vm=vm):
+                self._spawn(self._migrations.abort(vm))
+            case Sample(call_id=call_id):
+                self._spawn(self._sample(call_id, sender))
+            case Ping():
+                self._spawn(self._ping(message, sender))
+            case Guard(call_id=call_id) | Curb(call_id=call_id):
+                heed(self._config.guard, message)
+                if call_id:
+                    self._deliver(sender, Performed(call_id, True))
+            case Perform():
+                vm, what = message.action.vm, type(message.action).__name__.lower()
+                work, memory_mib = (
+                    partial(self._perform, message),
+                    message.spec.memory_mib if message.spec else 0,
+                )
+                self._answer(message.call_id, sender, vm, what, work, memory_mib=memory_mib)
+            case CutPower(call_id=call_id, vm=vm):
+                self._answer(call_id, sender, vm, "kill", lambda: self._cut_power(vm))
+            case SetSpec(call_id=call_id, spec=spec):
+                self._answer(
+                    call_id, sender, spec.id, "describe", lambda: self._spec_changes.describe(message)
+                )
+            case GiveBack(call_id=call_id, vm=vm):
+                self._answer(call_id, sender, vm, "release", lambda: self._give_back(vm))
+            case Reboot(call_id=call_id, vm=vm, hard=hard):
+                what = "reset" if hard and self._busy.get(vm) == "reboot" else "reboot"
+                self._answer(call_id, sender, vm, what, lambda: self._power.reboot(vm, hard=hard))
+            case RunCommand(call_id=call_id, vm=vm):
+                about = f"command {call_id} in {vm}"  # not the VM's name, so the VM is not marked busy
+                self._answer(call_id, sender, about, "run", lambda: self._run_command(message))
+            case SetWorkload(call_id=call_id, vm=vm):
+                self._answer(call_id, sender, vm, "load", lambda: self._spec_changes.load(message))
+            case RenewHold(vm=vm, hold=hold):
+                self._checkpoints.renew(vm, hold)
+            case LetGo(vm=vm, hold=hold):
+                self._spawn(self._checkpoints.let_go(vm, hold))
+            case Hold(call_id=call_id, vm=vm, hold=hold) | Checkpoint(call_id=call_id, vm=vm, hold=hold):
+                self._answer(call_id, sender, vm, "checkpoint", lambda: self._checkpoint(message), hold)
+            case Forget(call_id=call_id, images=images):
+                self._answer(call_id, sender, images[0], "forget", lambda: self._checkpoint(message))
+            case Revert(call_id=call_id, image=image):
+                self._answer(call_id, sender, image, "revert", lambda: self._revert(image))
+            case ListDisks() | StoreDisk() | CloseDisk() | DropDisk() | LookUpImages() | ChangeImage():
+                self._storage.receive(message, sender)
+            case _:
+                pass
+
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
+        task = self._loop.create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    def _answer(
+        self,
+        call_id: int,
+        sender: str,
+        vm: str,
+        what: str,
+        work: Callable[[], Coroutine[Any, Any, _Done | None]],
+        hold: int = 0,
+        memory_mib: int = 0,
+    ) -> None:
+        """Run `work`, and send its progress and its outcome.
+
+        Refuse if the VM is busy or under a hold other than `hold`.
+        """
+        interrupts = what in ("kill", "reset")
+        started_s = time.monotonic()
+
+        def reply(error: LucError | None, done: _Done = _Done()) -> None:  # noqa: B008 - immutable
+            why = (error.in_full, error.kind) if error else ("", ErrorKind.NONE)
+            took_s = time.monotonic() - started_s
+            ok, time_s = error is None, time.time()
+            self._deliver(sender, Performed(call_id, ok, *why, took_s, **done._asdict(), time_s=time_s))
+
+        def tell(progress: str) -> None:
+            self._deliver(sender, UnderWay(call_id, progress))
+
+        async def run() -> None:
+            working = asyncio.create_task(work())
+            try:
+                if stall := await self._gauges.attend(working, vm, what, memory_mib, tell):
+                    reply(stall, _Done(unsure=not working.done()))
+                    # What could not be aborted keeps the VM busy.
+                    await asyncio.gather(working, return_exceptions=True)
+                else:
+                    reply(None, working.result() or _Done())
+            except asyncio.CancelledError:
+                working.cancel()
+                await asyncio.gather(working, return_exceptions=True)
+                raise
+            except LucError as error:
+                reply(error)
+            except Exception as error:  # the caller must get an answer in any case
+                reply(OperationFailed(f"{what} of {vm}: {error}"))
+                raise
+            finally:
+                if not interrupts:
+                    del self._busy[vm]
+
+        if len(self._tasks) >= _TASKS_MAX:
+            reply(Refused("too many calls are under way on this hypervisor", hint="try again later"))
+        elif interrupts:
+            self._spawn(run())
+        elif vm in self._busy or self._checkpoints.holder(vm) not in (0, hold):
+            reply(Refused(f"{vm} is busy: {self._busy.get(vm, 'checkpoint')}", hint="wait for it to end"))
+        else:
+            self._busy[vm] = what
+            self._spawn(run())
+
+    async def _in(self, pool: ThreadPoolExecutor, call: Callable[[], T]) -> T:
+        return await self._loop.run_in_executor(pool, call)
+
+    async def _call(self, vm: str, call: Callable[[M], T], pool: ThreadPoolExecutor | None = None) -> T:
+        """Run `call` on the machines in a worker thread."""
+        if (machines := self._machines) is None:
+            raise Unreachable(f"{vm}: the hypervisor of {self._config.node} is not connected")
+        return await self._in(pool or self._actions, lambda: call(machines))
+
+    # --- Actions ------------------------------------------------------------------------------------
+
+    async def _perform(self, request: Perform) -> _Done:
+        """Carry out the action, or raise a LucError."""
+        action, vm = request.action, request.action.vm
+        if not (isinstance(action, Boot) or (isinstance(action, Resume) and request.image)):
+            await self._call(vm, lambda d: d.next_state(action))
+        await self._check(request)
+        match action:
+            case Boot():
+                await self._boot(request)
+            case Shutdown() | Kill():
+                return _Done(note=await self._power.run(action, request.timeout_s))
+            case Pause():
+                await self._call(vm, lambda d: d.pause(vm))
+            case Unpause():
+                await self._call(vm, lambda d: d.unpause(vm))
+            case Suspend():
+                await self._call(vm, lambda d: d.suspend(vm), self._savers)
+            case Resume() if request.clones and request.spec:
+                await self._clone(request.spec, request)
+            case Resume() if request.image:
+                await self._call(vm, lambda d: d.wake(request, self.disks), self._savers)
+                await self._checkpoints.freezes.restored(vm)
+            case Resume():
+                await self._call(vm, lambda d: d.resume(vm, self._verdict.accel), self._savers)
+            case Migrate():
+                return _Done(downtime_ms=await self._migrations.run(vm, request))
+            case _:
+                pass
+        return _Done()
+
+    async def _cut_power(self, vm: str) -> None:
+        if self._busy.get(vm) != "shutdown":
+            raise Refused(f"{vm} does not shut down")
+        self._power.cut(vm)
+
+    async def _boot(self, request: Perform) -> None:
+        spec = request.spec
+        if spec is None or spec.id != request.action.vm:
+            raise InputError(f"boot of {request.action.vm} without its specification")
+        parse_workload(spec.workload)
+        if spec.adopted:
+            await self._adopt(spec)
+            return
+        vm = spec.id
+        await self._call(vm, lambda d: d.check_new(vm))
+        with self.disks.promise(spec, request.volumes) as volumes:
+            equip, disk = (
+                partial(self.disks.equip, volumes, spec, request.image, seed_files(spec)),
+                volumes[vm].disk,
+            )
+            about, ready = await self._power.in_thread(equip)
+            try:
+                memory_min_mib, kind = int(about.get("memory_min_mib", 0)), self._verdict.accel
+                await self._call(vm, lambda d: d.boot(ready, disk, memory_min_mib, kind))
+            except BaseException:
+                await self._in(self._actions, lambda: self.disks.follow(disk, "stopped", ready))
+                raise
+
+    async def _checkpoint(self, request: Hold | Checkpoint | Forget) -> _Done:
+        kept = await self._checkpoints.take(request)
+        return _Done(version=kept.version, images=kept.images, note=kept.note)
+
+    async def _revert(self, image: str) -> _Done:
+        return _Done(version=await self._in(self._actions, lambda: self.disks.revert(image)))
+
+    async def _run_command(self, request: RunCommand) -> _Done:
+        return _Done(ran=await self._commands.run(request))
+
+    async def _ask(self, vm: str, command: str, timeout_s: float = 8.0) -> str:
+        return await ask_guest(await self._agents.mini_socket(vm), vm, command, timeout_s)
+
+    async def _ping(self, request: Ping, sender: str) -> None:
+        def excused() -> bool:
+            return request.vm in self._busy or bool(self._checkpoints.holder(request.vm))
+
+        answer = Pinged(request.call_id, True)
+        with suppress(LucError):
+            heard = answer if excused() else await ping(request, self._agents)
+            answer = answer if excused() else heard
+        self._deliver(sender, answer)
+
+    async def migration_progress(self, vm: str) -> MigrationProgress | None:
+        """The progress of the outgoing migration of `vm`, or None if there is none."""
+        return await self._migrations.progress(vm)
+
+    # --- Samples and events ---------------------------------------------------------------------------
+
+    async def _sample(self, call_id: int, sender: str) -> None:
+        leaving = {vm for vm, what in self._busy.items() if what == "migrate"}
+        # Take the time first, so that any event during the reading counts as newer.
+        time_s, stopped = time.monotonic(), self._checkpoints.stopped
+        try:
+            reading = await self._call("sample", lambda d: d.sample(leaving, stopped), self._quick)
+            if self._pauses.need_health(reading.vms):
+                ask = partial(ask_health, self._config.disks_dir)
+                health = await self._call("sample", lambda d: ask(d.machines(asleep=False)), self._quick)
+                for change in self._pauses.update(reading.vms, health, time_s):
+                    self._publish(change)
+                reading = reading._replace(vms=tuple(map(self._pauses.marked, reading.vms)))
+        except LucError as error:
+            self._deliver(sender, Sampled(call_id, time_s, error=error.message))
+        else:
+            took_s, reading = time.monotonic() - time_s, self._marked(reading)
+            self._deliver(sender, Sampled(call_id, time_s, took_s=took_s, **reading._asdict()))
+
+    def _conceals(self, vm: str, change: str) -> bool:
+        """Checkpoints and suspends pause the VM as one of their steps. That is not reported."""
+        return self._checkpoints.conceals(vm, change) or (
+            change == "paused" and self._busy.get(vm) == "suspend"
+        )
+
+    async def _report(self, machines: M, uuid: str, spec: VmSpec, change: str, why: str) -> None:
+        """Tell the disk service, the ledger, who waits and the subscribers; see `DomainChanged`."""
+        if not spec.adopted and change in ("stopped", "crashed", "arrived"):
+            await self._power.in_thread(partial(self.disks.follow, uuid, change, spec))
+        if change == "rebooted" and self._power.is_second_reset(spec.id):
+            return
+        self._power.changed(spec.id, change)
+        await self._in(self._event_thread, partial(machines.account, uuid, change, spec))
+        self._publish(DomainChanged(spec.id, change, why, spec))
+
+    def _publish(self, change: DomainChanged) -> None:
+        if change.change in ("arrived", "resumed"):
+            self._checkpoints.freezes.found(change.vm)
+        for subscriber in self._subscribers:
+            self._deliver(subscriber, change)

@@ -1,0 +1,72 @@
+"""How the shared parts reach guests, and how a request to qemu-guest-agent fails."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from pathlib import Path
+from typing import Any
+
+from lucos.errors import OperationFailed
+
+ANSWER_S = 10
+SYNC_S = 3
+"""After a miss libvirt first sends `guest-sync`, and waits this long for it at least."""
+
+
+class NoAgent(OperationFailed):
+    """No program in the guest has the agent's port open."""
+
+
+class NoAnswer(OperationFailed):
+    """The agent has its port open, and has not answered. It may still carry out the request.
+
+    Unless it `timed_out`, libvirt may not have asked: it waits for another request, or has dropped the agent.
+    """
+
+    def __init__(self, message: str, *, timed_out: bool = False) -> None:
+        super().__init__(message)
+        self.timed_out = timed_out
+
+
+class Rejected(OperationFailed):
+    """The agent answered with an error. It has no error codes, only the text `said`."""
+
+    def __init__(self, vm: str, said: str) -> None:
+        super().__init__(f"{vm}: its guest's agent: {said}")
+        self.said = said
+
+
+class Guests(ABC):
+    """A driver's ways into the guests of one host."""
+
+    @abstractmethod
+    async def ask(
+        self, vm: str, command: str, arguments: dict[str, Any] | None = None, timeout_s: int = ANSWER_S
+    ) -> Any:
+        """The result from qemu-guest-agent. Raises the errors above, or `Refused` if the VM does not run."""
+
+    @abstractmethod
+    async def has_agent(self, vm: str) -> bool:
+        """Whether a program in the guest has `AGENT_PORT` open."""
+
+    @abstractmethod
+    async def open_port(self, vm: str) -> str:
+        """The first of `MINI_PORT` and `AGENT_PORT` that a running guest has open, or ""."""
+
+    @abstractmethod
+    async def mini_socket(self, vm: str) -> Path:
+        """The host's end of `MINI_PORT`."""
+
+    @abstractmethod
+    async def activity(self, vm: str, *, with_io: bool) -> tuple[int, float]:
+        """`io_count` and `run_delay_s` of `Pinged`. Raises `Refused` while the VM is frozen."""
+
+    @abstractmethod
+    async def note_frozen(self, vm: str, frozen: bool) -> None:
+        """Keep with the VM, also when it moves, whether its file systems have yet to be thawed."""
+
+    @abstractmethod
+    async def is_noted(self, vm: str) -> bool: ...
+
+    @abstractmethod
+    def close(self) -> None: ...

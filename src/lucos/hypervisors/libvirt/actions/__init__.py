@@ -1,1 +1,0 @@
-"""What is done to a running VM: migration, checkpoints, hotplug and shutdown."""
