@@ -63,6 +63,7 @@ from lucos.agent.queries.trackers import LOOKUP_S, all_hosts, member_of
 from lucos.agent.storage.replica_handover import stay_if_undrained
 from lucos.agent.storage.standby_images import keep_holding
 from lucos.environments.messages import ENVIRONMENTS
+from lucos.environments.near.tracker import NearTracker
 from lucos.environments.publishing.publisher import Publisher
 from lucos.environments.reconciler import RECONCILER, Reconciler
 from lucos.environments.tracker import Environments
@@ -79,6 +80,7 @@ from lucos.model.events import EventKind
 from lucos.model.host_port import at_port
 from lucos.networks.messages import NETWORKS, PORTS
 from lucos.networks.tracker import Networks
+from lucos.networks.traffic import NEAR
 from lucos.networks.underlay import MTU_TAG, MTU_USUAL
 from lucos.overlay import MEMBERSHIP, Leave, Lookup, Member, Membership, MembershipSettings
 from lucos.overlay.messages import SetTags
@@ -245,6 +247,7 @@ class Agent:
         runtime.spawn(HOST, lambda world: Host(world, self._host_settings()))
         runtime.spawn(SCHEDULER, lambda world: make_scheduler(world, self.config.scheduler))
         runtime.spawn(ENVIRONMENTS, lambda world: Environments(world, self.config.volumes))
+        runtime.spawn(NEAR, NearTracker)
         runtime.spawn(RECONCILER, Reconciler)
         self._following = asyncio.create_task(self._keep_following())
         if any(url.startswith("luc://") for url in self.config.images.stores):

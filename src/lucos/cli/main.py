@@ -37,6 +37,7 @@ SECTIONS: dict[str, dict[str, str]] = {
         "apply": "vms.plan_apply",
         "deploy": "vms.deploy",
         "migrate": "vms.lifecycle",
+        "near": "vms.near",
         "pause": "vms.lifecycle",
         "suspend": "vms.lifecycle",
         "resume": "vms.lifecycle",

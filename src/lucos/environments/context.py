@@ -20,6 +20,7 @@ from lucos.environments.records.ves import PREFIX, decode
 from lucos.environments.surveyor import Surveyor
 from lucos.errors import ErrorKind, OperationFailed, RegistryFailed
 from lucos.model import AnyAction, Outcome, Plan, VirtualEnvironment, VmSpec
+from lucos.model.vm.near import site_in
 from lucos.overlay.members import Member, Status
 from lucos.overlay.messages import MEMBERSHIP, Attend, MembersChanged
 from lucos.resources.messages import HOST, Execute, Executed
@@ -165,6 +166,8 @@ class Luc:
         self, ve: VirtualEnvironment, nodes: Iterable[str] = (), *, room: bool = True
     ) -> Surveyed:
         """The survey that is needed to place `ve` on `nodes`, and with `room` also elsewhere."""
+        if {site_in(vm.near_to) for vm in ve.vms} - {"", *(member.site.lower() for member in self.members)}:
+            return await self.survey()
         new = all(vm.leased for vm in ve.vms)
         return await self.survey(ve.name, {*hosts_named(ve), *nodes}, room=room, new=new)
 

@@ -338,6 +338,7 @@ class Surveyed(Message, frozen=True):
     `dropped`: by host, stale copies of VMs that other hosts have taken over.
     `lost`: hosts declared dead, on which VMs may still run. `members`: the membership records.
     `partial`: the survey covers only some hosts, but all VMs of one VE.
+    `wished`: VMs that are to be placed, with the sites that their rule `near` asks for.
     """
 
     call_id: int
@@ -351,6 +352,7 @@ class Surveyed(Message, frozen=True):
     lost: tuple[str, ...] = ()
     members: tuple[Member, ...] = ()
     partial: bool = False
+    wished: dict[str, str] = {}
 
 
 class LookAgain(Message, frozen=True):

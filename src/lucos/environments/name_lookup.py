@@ -18,9 +18,10 @@ from lucos.errors import (
     UnknownObject,
     Unreachable,
 )
-from lucos.model import Instance, Platform, VirtualEnvironment, VmState
+from lucos.model import Instance, Platform, VirtualEnvironment, VmSpec, VmState
 from lucos.model.names import spelled
 from lucos.model.tags import has_tags
+from lucos.model.vm.near import site_in
 from lucos.resources.ownership import HOSTS, read_note
 
 
@@ -206,6 +207,7 @@ def check_placeable(survey: Surveyed, ve: VirtualEnvironment) -> None:
         for node in rule.nodes:
             if node not in nodes and node not in survey.silent:
                 raise unknown(f"node (in {rule})", node, nodes)
+    check_sites(survey, ve.vms)
     _check_platforms(ve, [node.platform for node in nodes.values()])
     largest_mib = max((n.capacity.memory_mib for n in nodes.values()), default=inf)
     for vm in ve.vms:
@@ -214,6 +216,19 @@ def check_placeable(survey: Surveyed, ve: VirtualEnvironment) -> None:
                 f"{vm.id} asks for {vm.memory_mib} MiB of memory; the largest host has {largest_mib:.0f} MiB"
             )
             raise Refused(text, hint="lower its memory_mib, or add a larger host")
+
+
+def check_sites(survey: Surveyed, vms: Iterable[VmSpec]) -> None:
+    """Raise `UnknownObject` if a VM is to be near a site that no host is of."""
+    named = {site: vm.id for vm in vms if (site := site_in(vm.near_to))}
+    sites = {member.site.lower() for member in survey.members} - {""} if named else set()
+    for site in sorted(named.keys() - sites):
+        hint = (
+            unknown("site", site, sites).hint
+            if sites
+            else "site in [agent] of a host's configuration names it"
+        )
+        raise UnknownObject(f"{named[site]} is to be near the site {site}, which has no host", hint=hint)
 
 
 def _check_platforms(ve: VirtualEnvironment, platforms: Sequence[Platform]) -> None:

@@ -14,6 +14,7 @@ from lucos.actors import Calls, Reply, World
 from lucos.actors.ports import SOLVER, Solve, Solved
 from lucos.environments.messages import Surveyed
 from lucos.environments.name_lookup import locations
+from lucos.environments.near.first_placement import wished_sites, wishes
 from lucos.environments.own_rules import by_vm
 from lucos.errors import ErrorKind, InputError, LucError, from_wire
 from lucos.model import (
@@ -32,7 +33,7 @@ from lucos.placement.live import LACKS, NO_DRIVE, NOT_LIVE, judged, moment_of, o
 from lucos.placement.problem import Budget, Objective, Problem, Solution
 from lucos.placement.verification.instants import broken
 from lucos.resources.load.demand import expected_cpu_pct
-from lucos.resources.repair_problem import ANSWER_MARGIN_S, STARVED_SOLVE_S, holding, why_not
+from lucos.resources.repair_problem import ANSWER_MARGIN_S, POLICY, STARVED_SOLVE_S, holding, why_not
 
 SOLVE_TIMEOUT_S = STARVED_SOLVE_S
 SOLVE_WORK = 1.0
@@ -68,6 +69,8 @@ async def ask_solver(
 
     That second try is left to a survey of all hosts, where one can be had: the others may have CPU to spare.
     """
+    if ve and (wished := await wished_sites(calls, survey, ve)):
+        survey = replace(survey, wished=wished)
     posed = await _ask(calls, survey, pose, ve, work)
     if overload and why_not(posed.answer) and (not survey.partial or survey.silent):
         return await _ask(calls, survey, overload, ve, work)
@@ -132,7 +135,10 @@ def few_hosts(survey: Surveyed, ve: VirtualEnvironment) -> Surveyed:
 
     ranked = sorted(map(rank, survey.snapshots))
     kept = [name for other, _, _, name in ranked if not other]
-    kept += [name for other, _, _, name in ranked if other][:count]
+    others = [name for other, _, _, name in ranked if other]
+    kept += others[:count]
+    for site in dict.fromkeys(survey.wished.values()):
+        kept += [name for name in others if survey.snapshots[name].node.site.lower() == site][:count]
     return replace(survey, snapshots={name: survey.snapshots[name] for name in sorted(kept)})
 
 
@@ -275,6 +281,14 @@ def change_problem(
     return problem_of(configuration, rules, ended=removed, objective=_objective(overload), overload=overload)
 
 
+def move_problem(survey: Surveyed, ve: VirtualEnvironment, vm: str, hosts: tuple[str, ...]) -> Problem:
+    """Bring `vm` to one of `hosts`, which keeps so much CPU free that no scheduler has to relieve it."""
+    configuration, rules = _known(survey, replace(ve, vms=()), any_trouble=True, overload=False)
+    rules.append(Constraint("fence", (vm,), hosts, continuous=False, label="near"))
+    fixed = (other for other in configuration.instances if other != vm)
+    return problem_of(configuration, rules, fixed=fixed, headroom=POLICY.packing, objective=STARTING)
+
+
 def _off_full_drives(
     configuration: Configuration, exempt: Container[str] = (), *, soft: bool = False
 ) -> list[Constraint]:
@@ -351,7 +365,7 @@ def _known(
     moment = moment_of(configuration)
     hard = set(judged(foreign))
     rules = dict.fromkeys(rule for rule in foreign if rule not in hard or not broken(rule, moment))
-    rules |= dict.fromkeys(ve.constraints)
+    rules |= dict.fromkeys((*ve.constraints, *wishes(configuration, survey.wished, shut)))
     for name in shut:
         elsewhere = tuple(vm for vm, instance in instances.items() if instance.node != name)
         if elsewhere:

@@ -15,6 +15,8 @@ from collections.abc import Callable, Collection, Mapping
 from functools import partial
 from math import inf
 
+from msgspec.structs import replace
+
 from lucos.actors import Actor, Calls, Message, Reminder, Timer, World, address, node_of, perform
 from lucos.actors.ports import (
     HYPERVISOR,
@@ -40,6 +42,7 @@ from lucos.environments.messages import (
     SwitchVe,
 )
 from lucos.environments.name_lookup import ve_of
+from lucos.environments.near.messages import FollowVes
 from lucos.environments.records.ves import PREFIX, decode
 from lucos.environments.workflows.disks.expiry import TEND_S
 from lucos.environments.workflows.host_return import resume_own_vms
@@ -47,6 +50,7 @@ from lucos.environments.workflows.restart import WAITING
 from lucos.environments.workflows.terminate import UNCONFIRMED
 from lucos.model import Restart, VeState, VirtualEnvironment
 from lucos.model.events import EventKind
+from lucos.networks.traffic import NEAR
 from lucos.overlay.members import Status
 from lucos.overlay.messages import MEMBERSHIP, LookedUp, Lookup, MembersChanged, Watch
 from lucos.overlay.ring import POSITIONS, Ring, ring_distance, ring_position
@@ -108,7 +112,7 @@ class Reconciler(Actor):
         self._mine: list[str] = []
         self._list_due_s = 0.0
         self._watched: tuple[str, ...] = ()
-        self._watching = False
+        self._watching = self._following = False
         self._read_due_s = 0.0  # the next read, unless the watch reports a change
         self._claimants: set[str] = set()
         self._holders: set[str] | None = None
@@ -210,6 +214,7 @@ class Reconciler(Actor):
         self._wake_at(self.world.now_s() + (LOOK_S if mine and self._whole else IDLE_LOOK_S))
         self._checkpoint_due_s = {ve: due_s for ve, due_s in self._checkpoint_due_s.items() if ve in mine}
         if not mine:
+            self._follow([])
             return
         unchanged = self._watching and at_s < self._read_due_s
         if unchanged and (not self._whole or await self._leases(self._claimants) == self._holders):
@@ -228,12 +233,20 @@ class Reconciler(Actor):
         if leases is None or any(failure(reply) for reply in replies.values()):
             self._look_in(LOOK_S)
             return
+        self._follow([replace(ve, settled=False) if holders[ve.name] else ve for ve in ves])
         # The largest first: their rules leave them the fewest places.
         for ve in sorted(ves, key=lambda ve: -len(ve.vms)):
             if holders[ve.name] or ve.name in self._busy:
                 self._look_in(LOOK_S)
             else:
                 self._reconcile(ve, known, leases)
+
+    def _follow(self, ves: list[VirtualEnvironment]) -> None:
+        """Pass the VEs with the rule `near` on. It moves no VM of a VE that is not settled."""
+        ruled = tuple(ve for ve in ves if any(vm.near_to for vm in ve.vms))
+        if ruled or self._following:
+            self.world.send(NEAR, FollowVes(ruled))
+        self._following = bool(ruled)
 
     async def _list(self) -> bool:
         """List the VEs that this host reconciles. Returns False if the registry read fails."""

@@ -18,6 +18,7 @@ from lucos.model.vm.data_disk import DISKS_MAX, DiskGib
 from lucos.model.vm.durability import Durability
 from lucos.model.vm.fields import Cpu, MemoryMib, ShutdownTimeoutS
 from lucos.model.vm.hardware import CD_DRIVES
+from lucos.model.vm.near import USERS, checked_near
 from lucos.model.vm.workload import check_workload
 from lucos.placement.constraints import KINDS
 
@@ -43,6 +44,9 @@ def checked_ve(ve: VirtualEnvironment) -> VirtualEnvironment:
     _check_rules(ve.name, rules, ids)
     for entry in ve.publish:
         _check_own(ve.name, f"the published port {entry.port}", entry.vms, ids)
+    for vm in vms:
+        if vm.near == USERS and not ve.publish:
+            raise InputError(f"{vm.id} has no users to be near, as {ve.name} publishes no port")
     binding, restarts = by_vm(rules, ids), ve.reliability.restart is not Restart.NEVER
     return VirtualEnvironment(
         ve.name,
@@ -64,6 +68,8 @@ def checked_vjob(vjob: Vjob) -> Vjob:
     for vm in vms:
         if vm.disks or vm.links:
             raise InputError(f"{vm.id}: VMs of batch jobs have no data disks and no LAN")
+        if vm.near_to:
+            raise InputError(f"{vm.id}: batch jobs have no rule near")
     return replace(vjob, vms=vms, network=_checked_network(vjob.name, vjob.network, ids))
 
 
@@ -121,6 +127,7 @@ def _without_state(vm: VmSpec) -> VmSpec:
         interface=None,
         leases=(),
         vendor="",
+        near=checked_near(vm.near_to) if vm.near_to else msgspec.UNSET,
         unset=tuple(field for field in vm.unset if field == "memory_mib"),
         cloud_init=vm.cloud_init and replace(vm.cloud_init, host_seed=""),
         disks=tuple(DataDisk(disk.name, disk.size_gib, disk.image) for disk in vm.disks),

@@ -146,6 +146,12 @@ class VmSpec(msgspec.Struct, frozen=True):
     shutdown_timeout_s: Annotated[float, msgspec.Meta(gt=0)] = 600.0
     waits_for_host: bool = False
     other_site: bool = False
+    near: str | msgspec.UnsetType = msgspec.UNSET
+
+    @property
+    def near_to(self) -> str:
+        """Its rule `near`; "" if it has none."""
+        return "" if self.near is msgspec.UNSET else self.near
 
     @property
     def links(self) -> tuple[LanLink, ...]:

@@ -111,6 +111,7 @@ class EventKind(StrEnum):
     MANAGER_DISMISSED = "manager.dismissed"
     GROUP_JOINED = "group.joined"
     GROUP_LEFT = "group.left"
+    NEAR_REFUSED = "near.refused"
 
     # Batch jobs
     VJOB_SUBMITTED = "vjob.submitted"

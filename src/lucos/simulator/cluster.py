@@ -11,6 +11,7 @@ from lucos.actors.simulated import Link, Network, SimulatedNode, Simulation
 from lucos.actors.simulated.registry import SimulatedRegistry, SimulatedRegistryStore
 from lucos.actors.simulated.solver import SimulatedSolver, SolverCost
 from lucos.environments.messages import ENVIRONMENTS
+from lucos.environments.near.tracker import NearTracker
 from lucos.environments.publishing.publisher import Publisher
 from lucos.environments.reconciler import RECONCILER, Reconciler
 from lucos.environments.tracker import Environments
@@ -20,6 +21,7 @@ from lucos.hypervisors.simulated.links import SimulatedLinks
 from lucos.model import Boot, Constraint, Migrate, Resources, VmSpec
 from lucos.networks.messages import NETWORKS, PORTS
 from lucos.networks.tracker import Networks
+from lucos.networks.traffic import NEAR
 from lucos.overlay import MEMBERSHIP, Leave, Member, Membership, MembershipSettings
 from lucos.overlay.detection_time import draw_detection_s
 from lucos.overlay.ring import Ring
@@ -181,6 +183,8 @@ class SimulatedLuc:
         node.spawn(SCHEDULER, lambda world: make_scheduler(world, self.scheduler))
         if self._environments:
             node.spawn(ENVIRONMENTS, lambda world: Environments(world, self.volumes))
+            # At its first message: each spawn changes the random streams of later ones, and so a seed's run.
+            node.before[NEAR] = lambda _sender: None if node.actor(NEAR) else node.spawn(NEAR, NearTracker)
             node.spawn(RECONCILER, Reconciler)
             node.spawn(LINKS, lambda world: SimulatedLinks(world, self.segments, self.addresses))
             node.spawn(NETWORKS, Networks)

@@ -19,6 +19,7 @@ from lucos.agent.operations.jobs import check_name
 from lucos.agent.operations.table import operation
 from lucos.agent.operations.trackers import managed, narrated, placed, switch
 from lucos.agent.queries.listings import ve_rows
+from lucos.agent.queries.nearness import nearness_of
 from lucos.agent.queries.trackers import (
     SURVEY_TIMEOUT_S,
     documents_of,
@@ -50,6 +51,7 @@ from lucos.errors import InputError, LucError
 from lucos.hypervisors.ssh_host_keys import with_host_seed
 from lucos.model import VirtualEnvironment
 from lucos.model.ve.fleet import Fleet
+from lucos.model.ve.nearness import Nearness
 from lucos.model.ve.proposal import Proposal
 from lucos.model.vm.durability import REPLICATED
 from lucos.plain import listed
@@ -177,3 +179,8 @@ async def checked(context: Context, ve: VirtualEnvironment, *, warn: bool = True
         for lack in examine_replicas(context.agent, ve.vms):
             await context.warn(ve.name, f"{lack.text} ({lack.fix})")
     return replace(ve, vms=await with_memory(context.agent, ve.vms))
+
+
+@operation(requests.Near, needs=Permission.LOOK)
+async def near(context: Context, request: requests.Near) -> Nearness:
+    return await nearness_of(context.agent, request.ve)

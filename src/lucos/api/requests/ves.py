@@ -16,6 +16,7 @@ from lucos.model import Plan as PlanToApply
 from lucos.model import Restart, VirtualEnvironment
 from lucos.model.tags import Tags
 from lucos.model.ve.fleet import Fleet
+from lucos.model.ve.nearness import Nearness
 from lucos.model.vefile import VeFile as VeFile
 
 
@@ -80,6 +81,12 @@ class Apply(Request[list[Outcome]], frozen=True):
 class Suspend(Request[list[Outcome]], frozen=True):
     ve: str = ""
     tags: Tags = ()
+
+
+class Near(Request[Nearness], frozen=True):
+    """What the rule `near` knows of a VE's users, and why its VMs move or stay."""
+
+    ve: str
 
 
 class TagVe(Request[Outcome], frozen=True):

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from lucos.environments.durability import may_go_back
 from lucos.environments.messages import Surveyed
-from lucos.environments.name_lookup import check_seen, find_ve, instances_of
+from lucos.environments.name_lookup import check_seen, check_sites, find_ve, instances_of
 from lucos.errors import Refused
 from lucos.model import Constraint, Reliability, VirtualEnvironment, VmSpec
 from lucos.model.vm.durability import REPLICATED
@@ -41,6 +41,8 @@ def difference(survey: Surveyed, ve: VirtualEnvironment) -> Difference:
     recorded = {vm.id for vm in record.vms} if record else set()
     off = set(record.off) if record else set()
     check_seen(survey.silent, recorded - before.keys() - off)
+    known = {vm.near for vm in record.vms} if record else set()
+    check_sites(survey, (vm for vm in ve.vms if vm.near not in known))
     emulating = (host for host in survey.snapshots.values() if host.node.platform.accel == "tcg")
     emulated = {instance.spec.id for host in emulating for instance in host.instances}
     for vm in sorted(wanted.keys() & before.keys()):
@@ -58,14 +60,14 @@ def difference(survey: Surveyed, ve: VirtualEnvironment) -> Difference:
     }
     workloads = {vm: now.workload for vm, (was, now) in kept.items() if was.workload != now.workload}
     # Ignore labels: moving a rule within the file is not a change.
-    known = {_unlabelled(rule) for rule in old}
+    had = {_unlabelled(rule) for rule in old}
     asked = {_unlabelled(rule) for rule in new}
     return Difference(
         before,
         tuple(vm for vm in wanted if vm not in before),
         tuple(vm for vm in before if vm not in wanted),
         tuple(vm for vm in wanted if vm in before),
-        tuple(rule for rule in new if _unlabelled(rule) not in known),
+        tuple(rule for rule in new if _unlabelled(rule) not in had),
         tuple(rule for rule in old if _unlabelled(rule) not in asked),
         workloads,
         tuple(_settings(record, ve, kept)) if record else (),
@@ -152,6 +154,8 @@ def _data_disks(was: VmSpec, now: VmSpec) -> list[str]:
 
 def _said(value: object) -> str:
     """Format a value as in a VE file."""
+    if value is msgspec.UNSET:
+        return "none"
     if isinstance(value, tuple):
         return msgspec.json.encode(value).decode()
     if isinstance(value, bool):

@@ -52,6 +52,7 @@ from lucos.model.vm.durability import HOST, OTHER_SITE, REPLICATED, Durability, 
 from lucos.model.vm.fields import SMALL_MIB, VmTable
 from lucos.model.vm.hardware import CD_DRIVES
 from lucos.model.vm.limits import Limits
+from lucos.model.vm.near import USERS, checked_near
 from lucos.model.vm.workload import check_workload
 from lucos.texts import parse_toml, read_text
 from lucos.tomlfile import Document, Places
@@ -217,6 +218,10 @@ def parse_vjob(text: str, *, file: str = "", name: str = "", reading: ReadOption
     for number, group in enumerate(content.vm):
         if group.lan or group.card:
             raise places.error("VMs of batch jobs have no LAN", "vm", number, "lan")
+        if group.near:
+            raise places.error(
+                "batch jobs have no rule near", "vm", number, "near", hint="take this line out"
+            )
     if reading:
         reading.inputs = content.job.input
     return read_job(content.job, ve, places)
@@ -244,6 +249,7 @@ def _described(
     content: _File, places: Places, text: str, file: str, reading: ReadOptions
 ) -> VirtualEnvironment:
     vms = _vm_names(content.vm, places)
+    content.vm = [replace(group, near=_near(content, n, places)) for n, group in enumerate(content.vm)]
     ids = {f"{content.ve.name}.{vm}": number for vm, number in vms.items()}
     constraints = _rules(content, list(vms), file, places) if content.constraints.plasma else []
     binding: dict[str, tuple[Constraint, ...]] = {}
@@ -307,6 +313,19 @@ def _described(
         publish=read_publish(content.publish, ids, [group.name for group in content.vm], network, places),
         tags=content.ve.tags and checked_tags(content.ve.tags),
     )
+
+
+def _near(content: _File, number: int, places: Places) -> str | None:
+    if (text := content.vm[number].near) is None:
+        return None
+    try:
+        near = checked_near(text)
+    except InputError as error:
+        raise places.error(error.message, "vm", number, "near", hint=error.hint) from None
+    if near == USERS and not content.publish:
+        why = f"{content.ve.name} has no users to be near, as it publishes no port"
+        raise places.error(why, "vm", number, "near", hint="add a [[publish]], or name a site or an address")
+    return near
 
 
 def _durability(content: _File, number: int, places: Places) -> tuple[str, bool]:

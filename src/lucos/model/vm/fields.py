@@ -32,6 +32,7 @@ class VmTable(Hardware, frozen=True):
     cpu_max: Cpu | None = None
     memory_max_mib: MemoryMib | None = None
     shutdown_timeout_s: ShutdownTimeoutS = _DEFAULT.shutdown_timeout_s
+    near: str | None = None
 
     def spec_fields(self) -> dict[str, Any]:
         keys = set(VmTable.__struct_fields__) - {"name", *FIELDS}
@@ -82,4 +83,5 @@ VM_FIELDS = {
     "unset": Changes.ELSEWHERE,
     "waits_for_host": Changes.LIVE,
     "other_site": Changes.LIVE,
+    "near": Changes.LIVE,
 }

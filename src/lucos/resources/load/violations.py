@@ -123,6 +123,8 @@ class Monitor:
         return [inventory.instance(s, now_s) for s in inventory.here()] if inventory.drive.has_large else []
 
     def _worth_emptying(self) -> bool:
+        if any(sample.spec.near_to for sample in self._inventory.here()):
+            return False
         lasted_s = self._detector.underloaded_s(self._world.now_s())
         return all(move_cost(vm).worth_after_s <= lasted_s for vm in self._with_large_disks())
 

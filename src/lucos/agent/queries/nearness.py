@@ -1,0 +1,41 @@
+"""Asks the follower of a VE what it knows."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from lucos.actors import address
+from lucos.agent.context import AgentContext
+from lucos.agent.queries.trackers import documents_of
+from lucos.environments.name_lookup import unknown, ve_of
+from lucos.environments.near.messages import ExplainNear, NearExplained
+from lucos.environments.records.ves import PREFIX
+from lucos.errors import Refused, Unreachable
+from lucos.model import VirtualEnvironment
+from lucos.model.ve.nearness import Nearness, NearVm
+from lucos.networks.traffic import NEAR
+from lucos.overlay.messages import MEMBERSHIP, LookedUp, Lookup
+from lucos.resources.records import TIMEOUT_S
+
+
+async def nearness_of(agent: AgentContext, name: str) -> Nearness:
+    """`name` is that of a VE, or of one of its VMs."""
+    ves = {ve.name: ve for ve in await documents_of(agent, PREFIX, VirtualEnvironment)}
+    if (ve := ves.get(ve_of(name))) is None:
+        raise unknown("VE", name, ves)
+    if not (ruled := [vm for vm in ve.vms if vm.near_to]):
+        hint = 'write near = "users" in a [[vm]] of its file, and run luc apply'
+        raise Refused(f"no VM of {ve.name} has the rule near", hint=hint)
+    found = await agent.runtime.ask(MEMBERSHIP, partial(Lookup, key=ve.name), TIMEOUT_S)
+    assert isinstance(found, LookedUp)
+    node = found.holders[0].node if found.holders else agent.node
+    try:
+        told = await agent.runtime.ask(address(node, NEAR), partial(ExplainNear, ve=ve.name), TIMEOUT_S)
+    except Unreachable:
+        why = f"{node} decides for {ve.name}, and does not answer"
+        raise Unreachable(
+            why, hint=f"luc info @{node} shows it; an earlier release lacks the rule near"
+        ) from None
+    assert isinstance(told, NearExplained)
+    waiting = (NearVm(vm.id, vm.near_to, "", "", f"{node} has yet to read the rule") for vm in ruled)
+    return told.nearness or Nearness(ve.name, node, tuple(waiting), ())

@@ -1,0 +1,58 @@
+"""luc near: why VMs with the rule `near` move or stay."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import typer
+
+from lucos.api import requests
+from lucos.api.client import Client
+from lucos.cli.options import Format, Output, Socket, examples
+from lucos.cli.output.render import Column, rows_for_people, show
+from lucos.model.ve.nearness import Nearness
+from lucos.plain import one_line
+
+app = typer.Typer()
+
+
+def _figure(value: float | None) -> str:
+    return "" if value is None else f"{value:.1f}"
+
+
+_VMS = (
+    Column("VM", lambda row: row.vm, keep=True),
+    Column("NEAR", lambda row: row.near),
+    Column("NODE", lambda row: row.node),
+    Column("SITE", lambda row: row.site),
+    Column("STATE", lambda row: row.state, keep=True),
+)
+_SIGHTINGS = (
+    Column("SEEN BY", lambda row: row.node, keep=True),
+    Column("SITE", lambda row: row.site),
+    Column("OF", lambda row: row.of),
+    Column("TRIPS/S", lambda row: _figure(row.trips_per_s), right=True),
+    Column("TO HOST MS", lambda row: _figure(row.rtt_ms), right=True),
+    Column("ON TO VM MS", lambda row: _figure(row.onward_ms), right=True),
+)
+
+
+@app.command(epilog=examples("luc near shop", "luc near shop -o json"))
+def near(
+    ve: Annotated[str, typer.Argument(help="A VE whose VMs have the rule near.")],
+    output: Output = Format.TABLE,
+    socket: Socket = "",
+) -> None:
+    """Show where the users of a VE are, and why its VMs move or stay."""
+    found = Client(socket).call(requests.Near(ve))
+    show(found, output, lambda: _lines(found))
+
+
+def _lines(found: Nearness) -> list[str]:
+    moves = [one_line(f"{row.vm} moved {row.last_move}") for row in found.vms if row.last_move]
+    parts = (
+        rows_for_people(found.vms, _VMS),
+        found.sightings and rows_for_people(found.sightings, _SIGHTINGS),
+        moves,
+    )
+    return [line for part in parts if part for line in ("", *part)][1:]

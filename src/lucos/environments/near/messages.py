@@ -1,0 +1,66 @@
+"""Messages to `NEAR`. A VE's follower is on the host of its reconciler."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import msgspec
+
+from lucos.actors import Message, Reminder
+from lucos.model import VirtualEnvironment
+from lucos.model.ve.nearness import Nearness
+from lucos.networks.traffic import Seconds
+from lucos.overlay.members import Member
+
+
+class FollowVes(Reminder, frozen=True):
+    """From the reconciler of the same host: all of its VEs that have the rule."""
+
+    ves: tuple[VirtualEnvironment, ...]
+
+
+class PortUse(msgspec.Struct, frozen=True, array_like=True):
+    """So often users waited for a round trip through a port. `rtt_s` is its part outside; 0 if unknown."""
+
+    port: int
+    trips: Annotated[float, msgspec.Meta(ge=0, le=1e12)]
+    rtt_s: Seconds
+
+
+class UsersSeen(Message, frozen=True):
+    """To the follower of `ve`: what entered at the host `entry`. Only `NotFollowed` answers it."""
+
+    ve: str
+    entry: Member
+    span_s: Seconds
+    uses: tuple[PortUse, ...]
+
+
+class NotFollowed(Message, frozen=True):
+    ve: str
+
+
+class FindRoundTrips(Message, frozen=True):
+    """Has this host measured the way to these addresses or ranges? Answered by `RoundTripsFound`."""
+
+    call_id: int
+    addresses: tuple[str, ...]
+
+
+class RoundTripsFound(Message, frozen=True):
+    call_id: int
+    rtt_s: dict[str, Seconds]
+
+
+class ExplainNear(Message, frozen=True):
+    """To the follower of `ve`; answered by `NearExplained`."""
+
+    call_id: int
+    ve: str
+
+
+class NearExplained(Message, frozen=True):
+    """None if the receiver does not follow that VE."""
+
+    call_id: int
+    nearness: Nearness | None
