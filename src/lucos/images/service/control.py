@@ -14,8 +14,8 @@ from typing import Any, ClassVar, Generic, NamedTuple, ParamSpec, TypeVar, get_a
 
 import msgspec
 
-from lucos.errors import ErrorKind, LucError, Refused, Unreachable
-from lucos.jsonlines import Failure, LineReader, LineTooLong, defect, encode_line
+from lucos.errors import ErrorKind, LucError, Refused, Unreachable, from_wire
+from lucos.jsonlines import LineReader, LineTooLong, defect, encode_line
 from lucos.model.ready import ready
 
 NAME = "control.sock"
@@ -93,8 +93,16 @@ class _Call(msgspec.Struct):
     args: dict[str, Any] = {}
 
 
-class _Failure(Failure, frozen=True, array_like=True):
-    """On this socket it has always been a list."""
+class _Failure(NamedTuple):
+    """On this socket an error is a list of three, as processes of b20ff81 expect it."""
+
+    kind: ErrorKind
+    message: str
+    hint: str
+
+    @classmethod
+    def of(cls, error: LucError) -> _Failure:
+        return cls(error.kind, error.message, error.hint)
 
 
 @ready
@@ -137,12 +145,12 @@ def ask(folder: Path, request: Request[T], silence_s: float | None = None) -> T:
     if failure := answer.error:
         if answer.unsupported or (answer.unsupported is None and _is_too_new(call, failure)):
             raise Unsupported(failure.message, hint=failure.hint)
-        raise failure.error()
+        raise from_wire(*failure)
     result: T = request.answers.decode(answer.result)
     return result
 
 
-def _is_too_new(call: _Call, failure: Failure) -> bool:
+def _is_too_new(call: _Call, failure: _Failure) -> bool:
     """A process of b20ff81 answers what it does not know with an internal error."""
     new = call.op not in _FIRST_OPERATIONS or not _LATER_ARGUMENTS.isdisjoint(call.args)
     return new and failure.kind is ErrorKind.OTHER
