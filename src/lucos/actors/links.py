@@ -74,7 +74,8 @@ class Arrange(Message, frozen=True):
     """Set up exactly these segments on this host, which others reach at `address`; answered by `Arranged`.
 
     `hosts` are the addresses of the LUC's hosts. Only they may send VXLAN frames, and outbound traffic of VMs
-    cannot reach them. `lan_guests` are on this host or about to arrive.
+    cannot reach them. `lan_guests` are on this host or about to arrive. `ves` names the VE of each
+    network whose traffic with the outside this host carries: the port reports that to `NEAR`.
     """
 
     call_id: int
@@ -84,6 +85,7 @@ class Arrange(Message, frozen=True):
     passing: tuple[Passing, ...] = ()
     lan_guests: tuple[LanGuest, ...] = ()
     rates: tuple[Rate, ...] = ()
+    ves: dict[int, str] = {}
 
 
 class Arranged(Message, frozen=True):

@@ -55,9 +55,11 @@ from lucos.hostnet.firewall.table_watch import TableWatch
 from lucos.hostnet.floating_ips import answer_place
 from lucos.hostnet.programs import read, run
 from lucos.hostnet.qos import Queues, rate_rules
+from lucos.hostnet.traffic.meter import TrafficMeter
 from lucos.hostnet.update_batches import Newcomers
 from lucos.hostnet.vm_connections import answers, listeners
 from lucos.model import mac_at, mac_of
+from lucos.networks.traffic import NEAR
 from lucos.networks.underlay import MTU_USUAL
 
 log = logging.getLogger("lucos.links")
@@ -230,6 +232,7 @@ class LinuxLinks:
         self._rules: tuple[str, ...] = ()
         self._newcomers = Newcomers(self._arrange_now)
         self._dhcp, self._dhcp6 = DhcpServer(), DhcpServer(dhcp6.listening, dhcp6.heed)
+        self._meter = TrafficMeter(lambda report: deliver(NEAR, report))
         self._watch: TableWatch | None = None
         self._hosts: frozenset[str] = frozenset()
         self._asked: tuple[Arrange, str] | None = None
@@ -284,6 +287,7 @@ class LinuxLinks:
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
+        await self._meter.close()
 
     async def _answer(self, request: Arrange, sender: str) -> None:
         segments = request.segments
@@ -300,6 +304,7 @@ class LinuxLinks:
                 bridges = {segment.network: bridge_of(segment.network) for segment in segments}
                 self._dhcp.serve(bridges, segments)
                 self._dhcp6.serve(bridges, segments)
+                await self._meter.follow(request.ves)
         except LucError as error:
             said = error.message
         else:

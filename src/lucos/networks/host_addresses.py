@@ -115,6 +115,10 @@ class HostAddresses:
             else:
                 self._entering.append((request, sender))
 
+    def ves(self) -> dict[int, str]:
+        """The VEs that publish ports, by network."""
+        return {entrance.network: entrance.ve for _, _, entrance in self._ports.entrances}
+
     def silent(self, network: int) -> tuple[str, ...]:
         """The local VMs that fail their checks, in the format of `Attached.silent`."""
         return self._checks.silent(network)

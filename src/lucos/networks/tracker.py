@@ -420,8 +420,12 @@ class Networks(Actor):
     def _hosts_in(self, network: int) -> tuple[str, ...]:
         return tuple(sorted(link.mac for _, link in self._whereabouts.places(network) if link.of_host))
 
+    def _uplinks(self) -> dict[str, int]:
+        """The network of each VE whose VMs reach the outside through this host."""
+        return {vm.partition(".")[0]: link.network for vm, link in self._here.items() if link.gateway}
+
     def _passes(self) -> tuple[Passing, ...]:
-        leaving = {vm.partition(".")[0]: link.network for vm, link in self._here.items() if link.gateway}
+        leaving = self._uplinks()
         for network in self._host_addresses.links:
             if network not in self._passing:
                 self._passing[network] = self._host_addresses.passing(network, self._hosts, leaving)
@@ -436,7 +440,8 @@ class Networks(Actor):
         hosts = self._addresses if segments else ()
         if segments and (more := self._inherited.hosts()):
             hosts = tuple(sorted(more.union(hosts)))
-        wanted = Arrange(0, me, segments, hosts, self._passes(), self._lans.all(), self._lans.rates())
+        ves = {network: ve for ve, network in self._uplinks().items()} | self._host_addresses.ves()
+        wanted = Arrange(0, me, segments, hosts, self._passes(), self._lans.all(), self._lans.rates(), ves)
         if wanted == self._arranged:
             self._answer("")
             return

@@ -7,18 +7,14 @@ from __future__ import annotations
 
 import asyncio
 import errno
-import socket
-import struct
 from collections.abc import Callable, Iterator
 
-_NETLINK_NETFILTER = 12
+from lucos.hostnet.firewall.netlink import RECEIVE_BYTES, attributes, messages, netfilter_socket
+
 _GROUP_NFTABLES = 1 << (7 - 1)
 _SUBSYSTEM_NFTABLES = 10
 _NEW_TABLE, _DELETE_TABLE = 0, 2
 _TABLE_NAME = 1
-_HEADER, _FAMILY_BYTES = struct.Struct("=IHHII"), 4
-_ATTRIBUTE = struct.Struct("=HH")
-_RECEIVE_BYTES = 1 << 18
 
 
 class TableWatch:
@@ -26,7 +22,7 @@ class TableWatch:
 
     def __init__(self, gone: Callable[[set[str]], None]) -> None:
         self._gone = gone
-        self._socket = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, _NETLINK_NETFILTER)
+        self._socket = netfilter_socket()
         self._socket.setblocking(False)
         self._socket.bind((0, _GROUP_NFTABLES))
         asyncio.get_running_loop().add_reader(self._socket, self._read)
@@ -40,7 +36,7 @@ class TableWatch:
         gone: set[str] = set()
         while True:
             try:
-                data = self._socket.recv(_RECEIVE_BYTES)
+                data = self._socket.recv(RECEIVE_BYTES)
             except BlockingIOError:
                 break
             except OSError as error:
@@ -57,19 +53,7 @@ class TableWatch:
 
 def tables_in(data: bytes) -> Iterator[tuple[int, str]]:
     """Parse netlink messages into (created or deleted, table name)."""
-    while len(data) >= _HEADER.size:
-        length, kind, *_ = _HEADER.unpack_from(data)
+    for kind, body in messages(data):
         subsystem, what = divmod(kind, 256)
-        message, data = data[_HEADER.size : length], data[max(_aligned(length), _HEADER.size) :]
-        if subsystem != _SUBSYSTEM_NFTABLES or what not in (_NEW_TABLE, _DELETE_TABLE):
-            continue
-        attributes = message[_FAMILY_BYTES:]
-        while len(attributes) >= _ATTRIBUTE.size:
-            size, name = _ATTRIBUTE.unpack_from(attributes)
-            if name == _TABLE_NAME:
-                yield what, attributes[_ATTRIBUTE.size : size].rstrip(b"\0").decode(errors="replace")
-            attributes = attributes[max(_aligned(size), _ATTRIBUTE.size) :]
-
-
-def _aligned(length: int) -> int:
-    return (length + 3) & ~3
+        if subsystem == _SUBSYSTEM_NFTABLES and what in (_NEW_TABLE, _DELETE_TABLE):
+            yield what, attributes(body).get(_TABLE_NAME, b"").rstrip(b"\0").decode(errors="replace")

@@ -1,0 +1,1 @@
+"""What a host measures of the connections that it carries for VMs."""
