@@ -62,7 +62,7 @@ async def _plan(luc: Luc, survey: Surveyed, ve: VirtualEnvironment, vm: str, sit
     if len(actions) != 1 or not isinstance(actions[0], Migrate):
         raise Refused("no single migration brings it there")
     for node in (actions[0].source, actions[0].destination):
-        if survey.snapshots[node].busy >= BUSY_MAX or survey.snapshots[node].partition:
+        if survey.snapshots[node].busy >= BUSY_MAX:
             raise Busy(f"{node} is busy with other moves")
     return actions[0]
 

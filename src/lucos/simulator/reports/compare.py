@@ -76,6 +76,8 @@ FIGURES = {
     "wh_per_core_h": "service.wh_per_core_h",
     "otf_percent": "otf_percent",
     "slav_percent": "slav_percent",
+    "latency_ms": "users.latency_ms",
+    "best_latency_ms": "users.best_ms",
 }
 
 
@@ -111,6 +113,8 @@ class Configuration(msgspec.Struct, frozen=True):
     slav_percent: Spread = Spread()
     alike: bool = False
     one_load: bool = False
+    latency_ms: Spread = Spread()
+    best_latency_ms: Spread = Spread()
 
     @property
     def keys(self) -> dict[str, str]:

@@ -242,6 +242,15 @@ _FACTS: tuple[tuple[str, tuple[tuple[str, str, str], ...]], ...] = (
             ("gave up", "partitions.gave_up", ""),
         ),
     ),
+    (
+        "users",
+        (
+            ("latency", "users.latency_ms", "ms"),
+            ("best in hindsight", "users.best_ms", "ms"),
+            ("best without moves", "users.best_fixed_ms", "ms"),
+            ("moves between sites", "users.moves_between_sites", ""),
+        ),
+    ),
     ("messages", (("", "messages.count", ""), ("per host", "messages.per_host_per_s", "a second"))),
     ("registry", (("", "registry.requests", "requests"), ("a second", "registry.per_s", ""))),
     (
@@ -317,6 +326,8 @@ _COMPARED = (
     Column("INTRA", lambda r: str(r.intra_share), right=True),
     Column("KWH", lambda r: str(r.energy_kwh), right=True),
     Column("UNSERVED %", lambda r: str(r.unserved_percent), right=True),
+    Column("LATENCY MS", lambda r: str(r.latency_ms), right=True, keep=True),
+    Column("BEST MS", lambda r: str(r.best_latency_ms), right=True, keep=True),
     Column("MSG/HOST/S", lambda r: str(r.messages_per_host_per_s), right=True),
     Column("WALL S", lambda r: str(r.wall_s), right=True),
 )
@@ -332,6 +343,7 @@ _DIFFERENCES = (
             ("UNSERVED %", "unserved_percent"),
             ("OTF %", "otf_percent"),
             ("SLAV %", "slav_percent"),
+            ("LATENCY MS", "latency_ms"),
         )
     ),
 )
