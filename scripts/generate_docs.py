@@ -27,6 +27,7 @@ from lucos.model import VE_LIFE, VM_LIFE, Event, mermaid
 from lucos.model.lifecycle import VOLUME_LIFE
 from lucos.model.ve.vjob import Exit
 from lucos.overlay import MembershipSettings
+from lucos.policies import Decision, Host, Job, State, Vm
 
 DOCS = Path(__file__).resolve().parents[1] / "docs"
 NEXT = "\n\n"
@@ -203,6 +204,7 @@ def blocks() -> dict[str, str]:
         "disk-stream": module_text(diskstream),
         "api": f"{module_text(protocol)}\n{operations()}",
         "api-structs": api_structs(),
+        "policy-types": "\n".join(map(section, (State, Host, Vm, Job, Decision))),
         "membership-settings": f"{told(MembershipSettings)[0]}\n\n{fields_table(MembershipSettings)}",
     }
 

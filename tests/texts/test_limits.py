@@ -7,6 +7,7 @@ import csv
 import pstats
 from pathlib import Path
 
+from lucos import spreadsheets
 from lucos.actors.real.etcd import registry
 from lucos.api import protocol
 from lucos.environments.vefile import cloud_init, reader
@@ -16,7 +17,6 @@ from lucos.images.formats import reader as importing
 from lucos.model.ve import vjob
 from lucos.placement.interchange import json_reader
 from lucos.plasma import compiler, modules, syntax, values
-from lucos.simulator.inputs import spreadsheets
 from lucos.simulator.workload import recorded_loads
 from lucos.texts import TEXT_BYTES_MAX, TOML_DEPTH_MAX, size_of
 

@@ -16,6 +16,7 @@ import msgspec
 import lucos
 from lucos.actors import Message, World
 from lucos.actors.jobs import JOBS
+from lucos.actors.policy import POLICY
 from lucos.actors.ports import HYPERVISOR, LINKS, REGISTRY, SOLVER
 from lucos.actors.real import (
     GrpcTransport,
@@ -24,6 +25,7 @@ from lucos.actors.real import (
     Secrets,
     SolverProcess,
 )
+from lucos.actors.real.policy import PolicyPort
 from lucos.actors.real.tunnel import Tunnel
 from lucos.agent.api_server import Api
 from lucos.agent.capacity import capacity, machine
@@ -209,6 +211,11 @@ class Agent:
             config, self.keeper.endpoints, lambda to, message: self.runtime.deliver(to, message, REGISTRY)
         )
         self._solver = SolverProcess(lambda to, message: self.runtime.deliver(to, message, SOLVER))
+        self._policy = PolicyPort(
+            config.scheduler.own_policy,
+            config.scheduler.policy,
+            lambda to, message: self.runtime.deliver(to, message, POLICY),
+        )
         self.jobs = Jobs(
             lambda vm, line, data: run_in_guest(self, vm, self.node, line, STEP_S, data),
             JobFiles(partial(open_images, config), Path(security.ca)),
@@ -233,6 +240,7 @@ class Agent:
         runtime.register_port(REGISTRY, lambda m, s: self._registry.receive(m, s), private=True)
         runtime.register_port(SOLVER, self._solver.receive)
         runtime.register_port(LINKS, self._links.receive, private=True)
+        runtime.register_port(POLICY, self._policy.receive, private=True)
         runtime.register_port(EVENTS, self.events.receive)
         runtime.register_port(JOBS, self.jobs.receive)
         runtime.register_port(AGENT, self._describe)
@@ -254,6 +262,7 @@ class Agent:
             self._holding = asyncio.create_task(keep_holding(self, self.disk_service))
         await self._api.start()
         self._note(EventKind.AGENT_STARTED, f"luc {lucos.__version__}")
+        self._policy.start(partial(self._note, EventKind.POLICY_FAILED))
         self.join_server.start()
 
     async def _keep_following(self) -> None:
@@ -327,6 +336,7 @@ class Agent:
         await self._lans.close()
         await self._registry.close()
         await self._solver.close()
+        await self._policy.close()
 
     async def _step_aside(self) -> str:
         """Prepare the guests to run without an agent. Returns the text of the event."""

@@ -22,6 +22,7 @@ from lucos.hypervisors.simulated.host import FleetSettings
 from lucos.model.names import matches
 from lucos.model.vm.workload import check_workload
 from lucos.plain import counted
+from lucos.policies.source import with_copies
 from lucos.texts import read_text, suggestion
 from lucos.tomlfile import Document
 
@@ -56,7 +57,7 @@ def read_runs(path: Path, sets: Mapping[str, Any], model: Path | None, reading: 
         one.data = {key: data.pop(key) for key in Tables.__struct_fields__ if key in data}
         try:
             run = Run(keys, 1, one.convert(Tables), settings, str(path.resolve().parent))
-            run = _checked(_with_vms(run, path, text, replace(reading, tables=data)), one)
+            run = _checked(_with_vms(_with_policy(run), path, text, replace(reading, tables=data)), one)
         except InputError as error:
             which = f" (with {label_of(keys)})" if runs else ""
             raise InputError(error.message + which, hint=error.hint) from None
@@ -114,6 +115,16 @@ def _filled(data: Any, keys: Mapping[str, Value], document: Document, path: str)
             raise document.error(path[:-1], f"[sweep] has no {name}{suggestion(name, keys)}")
     alone = _PARAMETER.fullmatch(data)
     return keys[alone[1]] if alone else _PARAMETER.sub(lambda found: str(keys[found[1]]), data)
+
+
+def _with_policy(run: Run) -> Run:
+    """The run with copies of its policy's files. Results of another version then do not count as its own."""
+    given = run.tables.scheduler
+    scheduler = replace(
+        given, policy=with_copies(given.own_policy, given.policy, Path(run.directory).joinpath)
+    )
+    copies = {"policy": scheduler.policy.copies} if scheduler.policy.copies else {}
+    return replace(run, tables=replace(run.tables, scheduler=scheduler), settings=run.settings | copies)
 
 
 def _with_vms(run: Run, path: Path, text: str, reading: ReadOptions) -> Run:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine, Mapping
+from contextlib import closing
 from functools import partial
 from typing import Any, TypeVar, cast
 
@@ -113,7 +114,10 @@ class Simulator(Testbed):
             luc.settle()
         luc.simulation.run(luc.simulation.now_s + 2.0)
         self._agent = SimulatedAgent(luc, run.spared[0])
-        return self._agent.run(work())
+        with closing(luc.policies) as own:
+            result = self._agent.run(work())
+        own.check()
+        return result
 
     async def call(self, request: Request[T]) -> T:
         if isinstance(request, Deploy) and request.fleet:

@@ -6,8 +6,10 @@ import msgspec
 
 from lucos.actors import Actor, Message, World, address
 from lucos.actors.links import Segment
+from lucos.actors.policy import POLICY
 from lucos.actors.ports import HYPERVISOR, LINKS, REGISTRY, SOLVER
 from lucos.actors.simulated import Link, Network, SimulatedNode, Simulation
+from lucos.actors.simulated.policy import SimulatedPolicies, SimulatedPolicy
 from lucos.actors.simulated.registry import SimulatedRegistry, SimulatedRegistryStore
 from lucos.actors.simulated.solver import SimulatedSolver, SolverCost
 from lucos.environments.messages import ENVIRONMENTS
@@ -75,6 +77,7 @@ class SimulatedLuc:
         self.fleet.store.cut_off = self.registry.cut_off
         self.names = [plan.name for plan in platform.hosts]
         self.scheduler = scheduler or SchedulerSettings()
+        self.policies = SimulatedPolicies(self.scheduler.own_policy, self.scheduler.policy, seed)
         self._host = host or HostSettings(Resources())
         self._membership = membership or MembershipSettings()
         self.volumes = volumes or VolumeSettings()
@@ -176,6 +179,8 @@ class SimulatedLuc:
         node.spawn(HYPERVISOR, lambda world: SimulatedHypervisor(world, self.fleet))
         node.spawn(REGISTRY, lambda world: SimulatedRegistry(world, self.registry))
         node.spawn(SOLVER, lambda world: SimulatedSolver(world, self._solver))
+        if self.policies.name:
+            node.spawn(POLICY, lambda world: SimulatedPolicy(world, self.policies))
         node.spawn(MEMBERSHIP, self._overlay)
         if self._environments:
             node.spawn(KEEPER, VolumeKeeper)

@@ -130,8 +130,9 @@ class LucRun:
         self.laws.expect(vm)
 
     def to(self, at_s: float) -> None:
-        """Run on until `at_s` seconds after the beginning."""
+        """Run on until `at_s` seconds after the beginning. Raises `OperationFailed` if a policy fails."""
         self.luc.simulation.run(self.begin_s + at_s, events_max=2**62)
+        self.luc.policies.check()
 
     def summary(self) -> dict[str, Any]:
         """What the run measured so far, with the laws checked once more."""
@@ -256,6 +257,7 @@ def _run_luc(
         stack.callback(gc.set_threshold, *gc.get_threshold())
         gc.set_threshold(0)
         run = LucRun(scenario, seed, laws=laws)
+        stack.callback(run.luc.policies.close)
         if out_dir is not None:
             _export(run, out_dir, stack)
         # What was built stays: the collector need not look at it again.

@@ -10,6 +10,7 @@ Lebre, Menaud, VTDC 2010).
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import closing
 from functools import partial
 from random import Random
 
@@ -21,6 +22,7 @@ from lucos.hypervisors.simulated.guest_program import Phase, Program
 from lucos.hypervisors.simulated.host import FleetSettings, Host
 from lucos.model import Constraint, Event, Resources, Vjob, VmSpec, VmState
 from lucos.model.events import EventKind
+from lucos.policies.settings import OwnPolicySettings
 from lucos.resources.host.settings import HostSettings
 from lucos.resources.messages import SCHEDULER
 from lucos.resources.schedulers.queue import QueueSettings, SubmitVjob
@@ -59,6 +61,7 @@ class VjobsSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     queue: QueueSettings = QueueSettings()
     simulated_s_max: float = 86400.0
     trace: str = ""
+    policy: OwnPolicySettings = OwnPolicySettings()
 
 
 class Task(msgspec.Struct, frozen=True):
@@ -243,7 +246,7 @@ def run_vjobs(seed: int, settings: VjobsSettings, jobs: list[Job] | None = None)
     luc = SimulatedLuc(
         seed,
         Platform((SitePlan("s1"),), hosts),
-        scheduler=SchedulerSettings("queue", queue=settings.queue),
+        scheduler=SchedulerSettings("queue", queue=settings.queue, policy=settings.policy),
         overlay="oracle",
         host=HostSettings(Resources(), notices=True),
         fleet=settings.fleet,
@@ -267,7 +270,10 @@ def run_vjobs(seed: int, settings: VjobsSettings, jobs: list[Job] | None = None)
             ended.add(event.subject)
 
     simulation.listeners.append(heard)
-    everything = simulation.run(began_s + settings.simulated_s_max, stop=lambda: len(ended) == len(jobs))
+    with closing(luc.policies) as own:
+        until_s = began_s + settings.simulated_s_max
+        everything = simulation.run(until_s, stop=lambda: len(ended) == len(jobs) or bool(own.failure))
+    own.check()
     if simulation.failures or luc.fleet.broken:
         raise RuntimeError(
             f"seed {seed}: after {simulation.now_s:.0f} s {sorted(ended)} have ended; "

@@ -18,6 +18,7 @@ from lucos.agent.config import (
 from lucos.agent.doctor.checks import certificates, dry_runs, machine, services, software
 from lucos.agent.doctor.checks.firewalls import check_forwarding
 from lucos.agent.doctor.checks.lans import check_lans
+from lucos.agent.doctor.checks.policy import check_policy
 from lucos.agent.doctor.findings import Check, error, run_checks, warning
 from lucos.api.answers import Finding
 from lucos.errors import InputError
@@ -62,6 +63,7 @@ def examine_with(
         **_machine_checks(config.hypervisor, me.state_dir),
         "start": partial(dry_runs.check_domain, config.hypervisor.uri),
         **({"lans": partial(check_lans, config.network.lans)} if config.network.lans else {}),
+        **({"policy": partial(check_policy, config.scheduler)} if config.scheduler.own_policy else {}),
     }
     return run_checks(me.node, checks, TIMEOUT_S)
 

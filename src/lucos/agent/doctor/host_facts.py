@@ -12,6 +12,7 @@ import lucos
 from lucos.actors.boot import boot_id
 from lucos.agent.cluster.etcd import known
 from lucos.agent.config import AgentConfig
+from lucos.agent.doctor.checks.policy import policy_of
 from lucos.agent.doctor.messages import About
 from lucos.errors import LucError
 from lucos.hypervisors.libvirt.connection import libvirt
@@ -27,6 +28,7 @@ def about_this_host(config: AgentConfig) -> About:
         _first(r"model name\s*: (.*)", text),
         _registry(config),
         board,
+        policy_of(config.scheduler),
     )
 
 

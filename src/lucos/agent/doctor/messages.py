@@ -14,7 +14,7 @@ DOCTOR = "doctor"
 class About(msgspec.Struct, frozen=True):
     """An agent's report on its host. `registry` is the registry's id, `board` the host's UUID in libvirt.
 
-    Both are "" if unknown.
+    Both are "" if unknown. `policy` is the administrator's own with its version; "" if none is in use.
     """
 
     version: str
@@ -23,6 +23,7 @@ class About(msgspec.Struct, frozen=True):
     processor: str
     registry: str = ""
     board: str = ""
+    policy: str = ""
 
 
 class Sight(msgspec.Struct, frozen=True):

@@ -17,7 +17,7 @@ from lucos.overlay import MembersChanged
 from lucos.placement.problem import Problem
 from lucos.resources.messages import InFlight, Snapshot, Violation
 from lucos.resources.schedulers.election import Claim, Election
-from lucos.resources.schedulers.rounds import Allegiance, Result, Round, RoundSettings
+from lucos.resources.schedulers.rounds import Allegiance, Propose, Result, Round, RoundSettings
 
 # A new controller gives nodes this long to register before its first loop.
 GATHER_S = 3.0
@@ -48,7 +48,7 @@ class _Loop(Reminder, frozen=True):
 class Controlled(Actor):
     """A scheduler with one controller. Subclasses implement `decide`."""
 
-    def __init__(self, world: World, settings: LoopSettings) -> None:
+    def __init__(self, world: World, settings: LoopSettings, propose: Propose | None = None) -> None:
         super().__init__(world)
         self._settings = settings
         self._calls = Calls(world)
@@ -58,6 +58,7 @@ class Controlled(Actor):
         self._loops = 0
         self._missed: dict[str, int] = {}
         self._verified_s = 0.0
+        self._propose = propose
         self.election = Election(world, EventKind.CONTROLLER_ELECTED, self._preferred, self._changed)
 
     def receive(self, message: Message, sender: str) -> None:
@@ -117,6 +118,7 @@ class Controlled(Actor):
             nodes,
             self.decide,
             lambda result: self._ended(nodes, result),
+            self._propose,
         )
 
     def decide(self, snapshots: dict[str, Snapshot]) -> Problem | Plan | None:

@@ -8,12 +8,12 @@ In the same way it resumes VMs that an earlier plan left suspended.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from enum import StrEnum
 
 import msgspec
 
-from lucos.actors import Calls, Message, Reminder, World, address
+from lucos.actors import Calls, Message, Reminder, Reply, World, address, perform
 from lucos.actors.ports import SOLVER, Solve, Solved, Warm
 from lucos.model import Plan
 from lucos.model.events import EventKind
@@ -35,6 +35,9 @@ SOLVE_S_MIN = 0.5
 
 Decide = Callable[[dict[str, Snapshot]], Problem | Plan | None]
 """Decides for these online nodes: a problem to solve, a plan to carry out, or nothing."""
+Solving = Callable[[Problem], Reply[Solved | None]]
+Propose = Callable[[dict[str, Snapshot], Solving], Awaitable[Plan]]
+"""Comes before `Decide`, and may ask others. If its plan has actions, nothing else is decided."""
 
 
 class RoundSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -88,7 +91,9 @@ class Round:
         nodes: Iterable[str],
         decide: Decide,
         ended: Callable[[Result], None],
+        propose: Propose | None = None,
     ) -> None:
+        self._propose = propose
         self._world = world
         self._calls = calls
         self._settings = settings
@@ -159,7 +164,23 @@ class Round:
             if snapshot.partition == self._partition and not snapshot.busy
         }
         self._snapshots = ours
-        self._awake = awake = {name: snapshot for name, snapshot in ours.items() if snapshot.node.online}
+        self._awake = {name: snapshot for name, snapshot in ours.items() if snapshot.node.online}
+        if self._awake and self._propose:
+            perform(self._proposed(self._propose))
+        else:
+            self._decided()
+
+    async def _proposed(self, propose: Propose) -> None:
+        plan = await propose(self._awake, lambda problem: Reply(lambda then: self._ask(problem, then)))
+        if self._over:
+            return
+        if plan.actions:
+            self._carry_out(plan)
+        else:
+            self._decided()
+
+    def _decided(self) -> None:
+        awake = self._awake
         decision = self._decide(awake) if awake else None
         if decision is None:
             self._end(Outcome.NOTHING)
@@ -173,6 +194,9 @@ class Round:
     # --- plan and execute -------------------------------------------------------------------------------
 
     def _solve(self, problem: Problem) -> None:
+        self._ask(problem, self._solved)
+
+    def _ask(self, problem: Problem, then: Callable[[Solved | None], None]) -> None:
         settings = self._settings
         most_s = max(settings.solve_s_max, SOLVE_S_MIN)
         work = min(most_s, max(len(self._snapshots) / settings.nodes_per_solve_s, SOLVE_S_MIN))
@@ -181,7 +205,7 @@ class Round:
             SOLVER,
             lambda call_id: Solve(call_id, problem, Budget(work=work), limit_s),
             limit_s + ANSWER_MARGIN_S,
-            self._solved,
+            then,
         )
 
     def _solved(self, answer: Solved | None) -> None:

@@ -25,8 +25,10 @@ import msgspec
 
 from lucos.actors import Actor, World
 from lucos.errors import InputError
+from lucos.policies.settings import FORMS, OwnPolicySettings, is_policy
 from lucos.resources.schedulers.dvms import Dvms, DvmsSettings
 from lucos.resources.schedulers.entropy import Entropy, EntropySettings
+from lucos.resources.schedulers.entropy.guided import Guided
 from lucos.resources.schedulers.none import Nobody
 from lucos.resources.schedulers.queue import Queue, QueueSettings
 from lucos.resources.schedulers.snooze import Snooze, SnoozeSettings
@@ -36,12 +38,14 @@ from lucos.resources.schedulers.threshold import Threshold, ThresholdSettings
 class SchedulerSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """[scheduler]: who decides where VMs run.
 
-    `strategy`: `dvms`, `entropy`, `snooze`, `queue`, `threshold` or `none`; the same on all hosts.
+    `strategy`: `dvms`, `entropy`, `snooze`, `queue`, `threshold`, `none`, or a [policy](policies.md) such as
+    `mine.py:Policy`; the same on all hosts.
     `dvms`: settings of that strategy.
     `entropy`: settings of that strategy.
     `snooze`: settings of that strategy.
     `queue`: settings of that strategy.
     `threshold`: settings of that strategy.
+    `policy`: settings of a policy of your own.
     """
 
     strategy: str = "dvms"
@@ -50,12 +54,19 @@ class SchedulerSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True)
     snooze: SnoozeSettings = SnoozeSettings()
     queue: QueueSettings = QueueSettings()
     threshold: ThresholdSettings = ThresholdSettings()
+    policy: OwnPolicySettings = OwnPolicySettings()
+
+    @property
+    def own_policy(self) -> str:
+        """The name of the administrator's own policy; empty if none is in use."""
+        name = self.queue.policy.policy if self.strategy == "queue" else self.strategy
+        return name if is_policy(name) else ""
 
     def __post_init__(self) -> None:
-        if self.strategy not in STRATEGIES:
+        if self.strategy not in STRATEGIES and not is_policy(self.strategy):
             raise InputError(
                 f"scheduler.strategy {self.strategy!r} is unknown",
-                hint=f"strategies are {', '.join(STRATEGIES)}",
+                hint=f"strategies are {', '.join(STRATEGIES)}; a policy of your own is {FORMS}",
             )
 
 
@@ -71,4 +82,8 @@ STRATEGIES: dict[str, Callable[[World, Any], Actor]] = {
 
 
 def make_scheduler(world: World, settings: SchedulerSettings) -> Actor:
+    if is_policy(settings.strategy):
+        return Guided(world, settings.entropy, settings.strategy, settings.policy)
+    if settings.own_policy:
+        return Queue(world, settings.queue, settings.policy)
     return STRATEGIES[settings.strategy](world, getattr(settings, settings.strategy, None))

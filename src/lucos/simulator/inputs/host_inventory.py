@@ -11,7 +11,7 @@ import msgspec
 
 from lucos.errors import InputError
 from lucos.simulator.inputs.platform_table import HostKind
-from lucos.simulator.inputs.spreadsheets import Numbers, read_table
+from lucos.spreadsheets import Numbers, read_table
 
 _WANTED = ("cores", "memory")
 _OPTIONAL = ("name", "site", "number", "speed", "link", "idle_watts", "full_watts")

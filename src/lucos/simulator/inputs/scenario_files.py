@@ -6,7 +6,7 @@ Everything is checked before the first run begins.
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from copy import deepcopy
 from itertools import product
 from pathlib import Path
@@ -16,6 +16,8 @@ import msgspec
 from msgspec.inspect import StructType
 
 from lucos.errors import InputError
+from lucos.policies.settings import file_of, is_policy
+from lucos.policies.source import with_copies
 from lucos.simulator.inputs.host_inventory import read_inventory
 from lucos.simulator.inputs.validation import problems
 from lucos.simulator.scenario import TABLES, Scenario, guests_of, settings_of
@@ -181,6 +183,8 @@ def _resolved(document: Document, key: str, sweep: Mapping[str, Any], origin: st
     kind = str(document.data.get("kind", "luc"))
     path, short = _path(document, key), SHORT.get(kind, {})
     steps = tuple(path.split("."))
+    if steps[1:3] == ("policy", "options") and len(steps) == 4 and steps[0] in TABLES.get(kind, ()):
+        return path
     info = field_info(Scenario, steps)
     elsewhere = steps[0] not in TABLES.get(kind, ()) if len(steps) > 1 else path not in short.values()
     if info is None or isinstance(info, StructType) or elsewhere:
@@ -191,7 +195,8 @@ def _resolved(document: Document, key: str, sweep: Mapping[str, Any], origin: st
         table = document.data.get("scheduler", {})
         chosen = next((sweep[each] for each in ("strategy", "scheduler.strategy") if each in sweep), None)
         chosen = chosen or [table.get("strategy", "dvms") if isinstance(table, dict) else ""]
-        if steps[1] not in chosen:
+        own = any(is_policy(str(each)) for each in chosen)
+        if steps[1] not in (*chosen, "policy", *("entropy",) * own):
             runs = ", ".join(map(str, chosen))
             words = f"{origin}: {key} concerns the strategy {steps[1]}, this scenario runs {runs}"
             raise InputError(words, hint=f"--set strategy={steps[1]} runs it")
@@ -252,7 +257,26 @@ def _checked(document: Document, path: Path, notes: list[str] | None = None) -> 
         scenario = _with_inventory(scenario, document, path, notes)
         for field, message, hint in problems(scenario):
             raise document.error(field, message, hint)
-    return _with_trace(scenario, document, path)
+    return _with_policy(_with_trace(scenario, document, path), document, path)
+
+
+def _with_policy(scenario: Scenario, document: Document, path: Path) -> Scenario:
+    """The scenario with copies of its policy's files. So results say what ran, and other machines have it."""
+    replace, scheduler, vjobs = msgspec.structs.replace, scenario.scheduler, scenario.vjobs
+
+    def finder(name: str, field: str) -> Callable[[str], Path]:
+        table = f"{field.partition('.')[0]}.policy.table"
+        return lambda file: _file(file, field if file == file_of(name) else table, document, path)
+
+    if scenario.kind == "vjobs" and is_policy(scenario.strategy):
+        find = finder(scenario.strategy, "vjobs.queue.policy.policy")
+        policy = with_copies(scenario.strategy, vjobs.policy, find)
+        return replace(scenario, vjobs=replace(vjobs, policy=policy))
+    if scenario.kind == "luc" and (name := scheduler.own_policy):
+        field = "scheduler.strategy" if name == scheduler.strategy else "scheduler.queue.policy.policy"
+        policy = with_copies(name, scheduler.policy, finder(name, field))
+        return replace(scenario, scheduler=replace(scheduler, policy=policy))
+    return scenario
 
 
 def _with_inventory(scenario: Scenario, document: Document, path: Path, notes: list[str] | None) -> Scenario:

@@ -7,10 +7,10 @@ from pathlib import Path
 import numpy as np
 
 from lucos.errors import InputError
-from lucos.simulator.inputs.spreadsheets import read_table
 from lucos.simulator.inputs.timestamps import Moments
 from lucos.simulator.traces.recorder import Recorder
 from lucos.simulator.workload.recorded_loads import COLUMNS, Rows
+from lucos.spreadsheets import read_table
 
 _OPTIONAL = ("owner", "cpus", "memory_mib")
 

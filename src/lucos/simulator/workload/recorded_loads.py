@@ -16,8 +16,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from lucos.errors import InputError
-from lucos.simulator.inputs.spreadsheets import TABLE_BYTES_MAX, Numbers, read_table
 from lucos.simulator.inputs.timestamps import EXCEL_DAYS, Moments, date_of, since_first
+from lucos.spreadsheets import TABLE_BYTES_MAX, Numbers, read_table
 from lucos.texts import decoded, read_bytes, size_of
 
 TRACE_FILES_MAX = 100_000

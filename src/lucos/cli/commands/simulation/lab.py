@@ -13,9 +13,11 @@ import typer
 from lucos.cli.options import Format, Output, examples, group
 from lucos.cli.output.columns import mib, state_style
 from lucos.cli.output.render import Column, rows_for_people, say, show, show_rows
+from lucos.errors import InputError
 
 if TYPE_CHECKING:
     from lucos.lab import LabState
+    from lucos.resources.schedulers.strategies import SchedulerSettings
 
 app = typer.Typer()
 lab = group("Labs: several hosts on this one machine, with real guests. Root only.", "luc lab up --nodes 4")
@@ -75,12 +77,17 @@ def up(
         Registry, typer.Option(help="Records in one SQLite file, or in etcd on the first three hosts.")
     ] = Registry.SQLITE,
     scheduler: Annotated[str, typer.Option(help="The scheduler, as scheduler.strategy names it.")] = "dvms",
+    queue_policy: Annotated[
+        str, typer.Option(help="Who runs under the scheduler queue, such as fcfs or mine.py:Policy.")
+    ] = "consolidation",
+    table: Annotated[
+        str, typer.Option(help="The CSV file of a policy of your own.", show_default=False)
+    ] = "",
     name: Name = "lab",
     output: Output = Format.TABLE,
 ) -> None:
     """Start a lab: hosts with a libvirtd and an agent each."""
-    from lucos.lab import QUICK_QUEUE, lab_together, lab_up
-    from lucos.resources.schedulers.strategies import SchedulerSettings
+    from lucos.lab import lab_together, lab_up
 
     state = lab_up(
         name,
@@ -90,11 +97,35 @@ def up(
         cpus=cpus,
         memory_mib=memory_mib,
         registry=registry.value,
-        scheduler=SchedulerSettings(scheduler, queue=QUICK_QUEUE),
+        scheduler=_scheduler(scheduler, queue_policy, table),
         say=say,
     )
     lab_together(state)
     _show(state, output)
+
+
+def _scheduler(strategy: str, queue_policy: str, table: str) -> SchedulerSettings:
+    """With copies of a policy's files: hosts of a lab take none that a user may write."""
+    from msgspec.structs import replace
+
+    from lucos.lab import QUICK_QUEUE
+    from lucos.policies.runner import try_policy
+    from lucos.policies.settings import OwnPolicySettings
+    from lucos.policies.source import with_copies
+    from lucos.resources.schedulers.queue import decide
+    from lucos.resources.schedulers.strategies import SchedulerSettings
+
+    queue = replace(QUICK_QUEUE, policy=replace(QUICK_QUEUE.policy, policy=queue_policy))
+    if queue != QUICK_QUEUE and strategy != "queue":
+        raise InputError("--queue-policy needs the scheduler queue", hint="add --scheduler queue")
+    decide((), {}, queue.policy, 0.0)  # it refuses a name that it does not know
+    settings = SchedulerSettings(strategy, queue=queue)
+    settings = replace(settings, policy=with_copies(settings.own_policy, OwnPolicySettings(table), Path))
+    if table and not settings.own_policy:
+        raise InputError("only a policy of your own reads --table", hint="add --scheduler mine.py:Policy")
+    if settings.own_policy and (error := try_policy(settings.own_policy, settings.policy).error):
+        raise InputError(error)
+    return settings
 
 
 @lab.command("ls", epilog=examples("luc lab ls", "luc lab ls mylab -o json"))

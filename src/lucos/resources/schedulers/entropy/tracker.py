@@ -30,6 +30,10 @@ class EntropySettings(LoopSettings, frozen=True, forbid_unknown_fields=True):
     watts: tuple[float, ...] = (100.0, 200.0)
 
 
+def needs_repair(snapshots: dict[str, Snapshot]) -> bool:
+    return any(s.violation or any(view.parked for view in s.vms) for s in snapshots.values())
+
+
 class Entropy(Controlled):
     def __init__(self, world: World, settings: EntropySettings | None = None) -> None:
         self._mine = settings or EntropySettings()
@@ -37,7 +41,7 @@ class Entropy(Controlled):
         self._packing = Packing(self._mine.consolidation, self._mine.watts)
 
     def decide(self, snapshots: dict[str, Snapshot]) -> Problem | Plan | None:
-        if any(s.violation or any(view.parked for view in s.vms) for s in snapshots.values()):
+        if needs_repair(snapshots):
             return repair_problem(snapshots, policy=self._mine.repair)
         if self._mine.consolidate:
             return self._packing.plan(self.world.now_s(), snapshots)

@@ -7,6 +7,8 @@
 - `consolidation`: the sample scheduler of the context-switch paper (Hermenier, Lebre, Menaud, VTDC 2010): the
   queue in order of priority, each vjob taken if its VMs fit, first fit decreasing, beside those taken before
   it with what they want *now*; one that does not fit is suspended as a whole and resumed when it fits again.
+
+The administrator's own policy gives `consolidation` its order, and may leave vjobs out.
 """
 
 from __future__ import annotations
@@ -20,6 +22,7 @@ import msgspec
 from lucos.errors import InputError
 from lucos.model import Constraint, Resources, VeState
 from lucos.plain import listed
+from lucos.policies.settings import FORMS, is_policy
 from lucos.resources.schedulers.queue.packing import Need, Packing
 
 
@@ -70,7 +73,7 @@ class Decision(msgspec.Struct, frozen=True):
 class PolicySettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Who runs. All but `policy` and `shares` concern `consolidation`.
 
-    `policy`: `consolidation`, `fcfs` or `easy`.
+    `policy`: `consolidation`, `fcfs`, `easy`, or [your own](policies.md) such as `mine.py:Policy`.
     `ageing_s`: a job that waited so long counts as one level of priority higher, up to the highest there is.
     `run_s_min`: a job runs at least so long before it may be suspended.
     `sleep_s_min`: it stays suspended at least so long.
@@ -89,18 +92,32 @@ class PolicySettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     urgent_s: float = 300.0
     shares: dict[str, Annotated[float, msgspec.Meta(gt=0)]] = {}
 
+    @property
+    def consolidates(self) -> bool:
+        """Whether vjobs count with what they want now, and may be suspended."""
+        return self.policy == "consolidation" or is_policy(self.policy)
+
 
 Room = Mapping[str, Resources]
 """What vjobs may use of each node."""
 
 
-def decide(vjobs: Sequence[Candidate], room: Room, settings: PolicySettings, crowded_s: float) -> Decision:
-    """Choose the vjobs to run. `crowded_s` is how long the running ones have exceeded the capacity."""
-    if settings.policy == "consolidation":
-        return _consolidation(vjobs, room, settings, crowded_s)
+def decide(
+    vjobs: Sequence[Candidate],
+    room: Room,
+    settings: PolicySettings,
+    crowded_s: float,
+    chosen: Sequence[str] | None = None,
+) -> Decision:
+    """Choose the vjobs to run. `crowded_s` is how long the running ones have exceeded the capacity.
+
+    `chosen` is the answer of the administrator's own policy, if there is one.
+    """
+    if settings.consolidates:
+        return _consolidation(vjobs, room, settings, crowded_s, chosen)
     if settings.policy in ("fcfs", "easy"):
         return _reserve(vjobs, room, settings, backfill=settings.policy == "easy")
-    hint = "policies are consolidation, fcfs, easy"
+    hint = f"policies are consolidation, fcfs, easy; one of your own is {FORMS}"
     raise InputError(f"unknown queue policy {settings.policy!r}", hint=hint)
 
 
@@ -195,9 +212,17 @@ def _levels(vjobs: Sequence[Candidate], settings: PolicySettings) -> dict[str, t
 
 
 def _consolidation(
-    vjobs: Sequence[Candidate], room: Room, settings: PolicySettings, crowded_s: float
+    vjobs: Sequence[Candidate],
+    room: Room,
+    settings: PolicySettings,
+    crowded_s: float,
+    chosen: Sequence[str] | None,
 ) -> Decision:
-    levels = _levels(vjobs, settings)
+    ranks = {name: rank for rank, name in enumerate(chosen or ())}
+    if chosen is None:
+        levels = _levels(vjobs, settings)
+    else:
+        levels = {vjob.name: (ranks.get(vjob.name, len(ranks)), inf) for vjob in vjobs}
     turns = _turns(sorted(vjobs, key=lambda v: (levels[v.name], v.rank)), settings)
     queue = sorted(vjobs, key=lambda v: (levels[v.name], turns[v.name]))
     order = {v.name: i for i, v in enumerate(queue)}
@@ -217,6 +242,9 @@ def _consolidation(
     too_large: dict[object, str] = {}  # the jobs of an array need one try
     for vjob in queue:
         if vjob in taken:
+            continue
+        if chosen is not None and vjob.name not in ranks:
+            why_not[vjob.name] = f"{settings.policy} does not choose it"
             continue
         begins = vjob.state is not VeState.RUNNING
         shape = (

@@ -15,6 +15,7 @@ from lucos.model import Migrate, Plan, PlannedAction, VeState
 from lucos.model.events import EventKind
 from lucos.placement.problem import Budget, Problem
 from lucos.plain import counted
+from lucos.policies.verdict import Verdict
 from lucos.resources.plan_execution import Execution, beyond_hosts
 from lucos.resources.records import amended
 from lucos.resources.repair_problem import (
@@ -24,8 +25,10 @@ from lucos.resources.repair_problem import (
     tell_unresolved,
     why_not,
 )
+from lucos.resources.schedulers.own_policy import Adviser
 from lucos.resources.schedulers.queue.packing import Need, Packing
 from lucos.resources.schedulers.queue.policy import Candidate, Decision, decide
+from lucos.resources.schedulers.queue.policy_state import instances_of, state_of
 from lucos.resources.schedulers.queue.records import VJOBS, Conflict, QueueRecords, read
 from lucos.resources.schedulers.queue.settings import QueueSettings
 from lucos.resources.schedulers.queue.settlement import LeaderMemory, Settlement
@@ -68,7 +71,10 @@ class Round:
         alive: Iterable[str],
         kept: LeaderMemory,
         ended: Callable[[float], None],
+        adviser: Adviser | None = None,
     ) -> None:
+        self._adviser = adviser
+        self._verdict: Verdict | None = None
         self._world = world
         self._calls = calls
         self._settings = settings
@@ -248,7 +254,7 @@ class Round:
             return []
         running = [v for v in self._candidates.values() if v.state is VeState.RUNNING]
         running = [v for v in running if v.name not in leaving]
-        if self._settings.policy.policy == "consolidation":
+        if self._settings.policy.consolidates:
             empty = Packing(survey.room())
             return [v.name for v in running if empty.trial().put(v.needs, v.rules) is None]
         full = overfull(survey, (need for v in running for need in v.declared))
@@ -257,7 +263,7 @@ class Round:
     def _immovable(self) -> list[str]:
         """The vjobs on draining nodes that do not fit in the free room of the others."""
         leaving, packing = self._leaving(), Packing(self._survey.room())
-        reserving = self._settings.policy.policy != "consolidation"
+        reserving = not self._settings.policy.consolidates
         stuck = [name for name, job in leaving.items() if job.asleep]
         running = [v for v in self._candidates.values() if v.state is VeState.RUNNING and v.name not in stuck]
         for vjob in sorted(running, key=lambda v: (v.name in leaving, -v.priority)):
@@ -270,7 +276,8 @@ class Round:
         kept = self._kept
         since_s = kept.now_s if kept.crowded_since_s is None else kept.crowded_since_s
         vjobs = list(self._candidates.values())
-        decision = decide(vjobs, self._survey.room(), self._settings.policy, kept.now_s - since_s)
+        chosen = self._verdict.run if self._verdict else None
+        decision = decide(vjobs, self._survey.room(), self._settings.policy, kept.now_s - since_s, chosen)
         if stay := [name for name in self._leaving() if name not in decision.run]:
             self._let_stay(stay)
             return self._decide()
@@ -296,6 +303,8 @@ class Round:
             self._gather()
         if self._leaving():
             self._let_stay(self._immovable())
+        if self._adviser and self._candidates:
+            self._verdict = await self._adviser.ask(state_of(self._survey, self._candidates))
         decision, kept = self._decide(), self._kept
         run, static = list(decision.run), decision.static
         needs = {n.vm: n for v in self._candidates.values() for n in (v.declared if static else v.needs)}
@@ -304,10 +313,12 @@ class Round:
         while True:
             fed = [needs[need.vm] for name in run for need in self._candidates[name].needs]
             misplaced = not decision.crowded and not static and overfull(self._survey, fed)
-            if not (self._turning(run) or self._leaving() or misplaced):
-                return None
+            needed = bool(self._turning(run) or self._leaving() or misplaced)
             target = Target(frozenset(run), needs, places, static, frozenset(kept.unmoved_s))
-            plan, why = await self._solve(switch_problem(self._survey, target))
+            wished = await self._wished(target, needed)
+            if wished is None and not needed:
+                return None
+            plan, why = (wished, "") if wished else await self._solve(switch_problem(self._survey, target))
             if not why:
                 kept.stuck = 0
                 return with_unpauses(plan, self._survey.jobs), run, needs
@@ -325,6 +336,17 @@ class Round:
             victim = (victims or run)[-1]
             self._why[victim] = f"no plan lets it run: {why}"
             run.remove(victim)
+
+    async def _wished(self, target: Target, needed: bool) -> Plan | None:
+        """The switch that also brings VMs to the places of the administrator's own policy, if any does."""
+        if not (self._adviser and self._verdict and self._verdict.places):
+            return None
+        vms = instances_of(self._survey, {name: self._candidates[name] for name in target.run})
+        wishes = self._adviser.wishes(vms, self._verdict.places)
+        if not (wishes.due or needed):
+            return None
+        plan, why = await self._solve(wishes.added_to(switch_problem(self._survey, target)))
+        return plan if self._adviser.accepts(wishes, vms, plan, why) and plan.actions else None
 
     # --- switching --------------------------------------------------------------------------------------
 

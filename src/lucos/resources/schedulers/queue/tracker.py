@@ -19,7 +19,9 @@ from lucos.actors.ports import HYPERVISOR, REGISTRY, DomainChanged, RegistryLeas
 from lucos.actors.world import Timer
 from lucos.model.events import EventKind
 from lucos.overlay.messages import MEMBERSHIP, MembersChanged, Watch
+from lucos.policies.settings import OwnPolicySettings
 from lucos.resources.records import amend
+from lucos.resources.schedulers.own_policy import Adviser
 from lucos.resources.schedulers.queue.records import HEAD
 from lucos.resources.schedulers.queue.round import Round
 from lucos.resources.schedulers.queue.settings import QueueSettings
@@ -42,10 +44,14 @@ class _Look(Reminder, frozen=True):
 
 
 class Queue(Actor):
-    def __init__(self, world: World, settings: QueueSettings | None = None) -> None:
+    def __init__(
+        self, world: World, settings: QueueSettings | None = None, own: OwnPolicySettings | None = None
+    ) -> None:
         super().__init__(world)
         self.settings = settings or QueueSettings()
         self.calls = Calls(world)
+        name = self.settings.policy.policy
+        self._adviser = Adviser(world, self.calls, name, own, "consolidation") if own else None
         self._desk = Desk(world, self.calls)
         self.alive: list[str] = [world.node]
         self._beating = False
@@ -134,7 +140,7 @@ class Queue(Actor):
             return
         self._hurried = False
         here = (self.world, self.calls, self.settings)
-        self._round = Round(*here, self.alive, self._kept, self._ended)
+        self._round = Round(*here, self.alive, self._kept, self._ended, self._adviser)
 
     def _ended(self, again_s: float) -> None:
         """A round is over; the next one comes `again_s` later."""

@@ -93,7 +93,17 @@ def read_table(
 
     Others have no effect. `meant` turns a name in small letters into that of a column.
     """
-    text = read_text(path, TABLE_BYTES_MAX)
+    return table_in(read_text(path, TABLE_BYTES_MAX), path, wanted, optional, meant)
+
+
+def table_in(
+    text: str,
+    path: Path,
+    wanted: Sequence[str],
+    optional: Sequence[str] = (),
+    meant: Callable[[str], str] = lambda name: name,
+) -> Table:
+    """As `read_table`, for the text of that file."""
     lacking = list(wanted)
     for number, line in enumerate(islice(_lines(text), TITLE_LINES_MAX)):
         for separator in _SEPARATORS:

@@ -1,0 +1,66 @@
+"""The simulated Policy port: the same process as on a host, and its answers take no virtual time."""
+
+from __future__ import annotations
+
+import sys
+
+from lucos.actors.message import Message
+from lucos.actors.policy import AskPolicy, PolicyAnswered
+from lucos.actors.world import Actor, World
+from lucos.errors import OperationFailed
+from lucos.policies.runner import PolicyRunner
+from lucos.policies.settings import OwnPolicySettings
+from lucos.policies.state import State
+from lucos.policies.verdict import Verdict
+
+# Only hosts that decide have a process. There are several while the network is cut.
+PROCESSES_MAX = 4
+
+
+class SimulatedPolicies:
+    """The processes of a whole LUC. `failure` is the first error of the policy."""
+
+    def __init__(self, name: str, settings: OwnPolicySettings, seed: int) -> None:
+        self.name = name
+        self.failure = ""
+        self._settings = settings
+        self._seed = seed
+        self._runners: dict[str, PolicyRunner] = {}  # the one asked last is last
+
+    def ask(self, node: str, state: State, time_s: float) -> Verdict:
+        runner = self._runners.pop(node, None)
+        if runner is None:
+            runner = PolicyRunner(self.name, self._settings, sys.stderr.write, live=False, seed=self._seed)
+        self._runners[node] = runner
+        if len(self._runners) > PROCESSES_MAX:
+            self.forget(next(iter(self._runners)))
+        verdict = runner.ask(state, time_s)
+        self.failure = self.failure or verdict.error
+        return verdict
+
+    def check(self) -> None:
+        """Raises `OperationFailed` if the policy has failed: figures would then be those of the fallback."""
+        if self.failure:
+            raise OperationFailed(self.failure, hint=f"mend {self.name}, and run again")
+
+    def forget(self, node: str) -> None:
+        if runner := self._runners.pop(node, None):
+            runner.close()
+
+    def close(self) -> None:
+        for node in list(self._runners):
+            self.forget(node)
+
+
+class SimulatedPolicy(Actor):
+    """The port of one node. As on a host, the policy's instance does not outlive the agent."""
+
+    def __init__(self, world: World, policies: SimulatedPolicies) -> None:
+        super().__init__(world)
+        self._policies = policies
+        policies.forget(world.node)
+
+    def receive(self, message: Message, sender: str) -> None:
+        if isinstance(message, AskPolicy):
+            verdict = self._policies.ask(self.world.node, message.state, self.world.now_s())
+            self.world.send(sender, PolicyAnswered(message.call_id, verdict))

@@ -1,0 +1,60 @@
+"""What passes between a policy's process and its owner: frames of 4 bytes of length, and msgpack."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from pathlib import Path
+
+import msgspec
+
+from lucos.model.ready import ready
+from lucos.policies.source import Source
+from lucos.policies.state import State
+
+LENGTH_BYTES = 4
+ANSWER_BYTES_MAX = 16 * 2**20
+_NOT_THEIRS = ("<", str(Path(__file__).parents[1]) + "/")
+
+
+class Start(msgspec.Struct, frozen=True):
+    """The first frame. `faults_fd` gets the Python stack if the process is late or crashes."""
+
+    source: Source
+    options: dict[str, bool | int | float | str]
+    timeout_s: float
+    memory_mib: int
+    faults_fd: int
+    confined: bool
+    seed: int | None
+
+
+class Question(msgspec.Struct, frozen=True):
+    """Without a state, the policy is only loaded."""
+
+    state: State | None
+
+
+@ready
+class Answer(msgspec.Struct, frozen=True):
+    """A decision, or the `error` in its place. `at` is the `FILE:LINE` that returned or raised it."""
+
+    run: tuple[str, ...] = ()
+    places: dict[str, tuple[str, ...]] = {}
+    error: str = ""
+    at: str = ""
+
+
+def frame(message: Start | Question | Answer) -> bytes:
+    body = msgspec.msgpack.encode(message)
+    return len(body).to_bytes(LENGTH_BYTES, "big") + body
+
+
+def own_line(stack: Iterable[tuple[str, int]], source: Source) -> str:
+    """`FILE:LINE` of the policy's innermost frame in a stack of (file, line), the innermost first."""
+    top = source.module.partition(".")[0]
+    for file, line in stack:
+        if source.file and file in (source.file, source.file.encode("ascii", "backslashreplace").decode()):
+            return f"{source.file}:{line}"
+        if top and (f"/{top}/" in file or file.endswith(f"/{top}.py")) and not file.startswith(_NOT_THEIRS):
+            return f"{file}:{line}"
+    return source.file or source.module

@@ -1,0 +1,65 @@
+"""Entropy's loop under the administrator's own policy, which says where VMs should be."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from lucos.actors import World
+from lucos.model import Plan
+from lucos.placement.problem import Problem
+from lucos.policies import State
+from lucos.policies.settings import OwnPolicySettings
+from lucos.resources.messages import Snapshot
+from lucos.resources.plan_execution import beyond_hosts
+from lucos.resources.repair_problem import repair_problem, short_of, why_not
+from lucos.resources.schedulers.control_loop import Controlled
+from lucos.resources.schedulers.entropy.tracker import EntropySettings, needs_repair
+from lucos.resources.schedulers.own_policy import Adviser, Wishes, host_of, vm_of
+from lucos.resources.schedulers.rounds import Solving
+
+
+class Guided(Controlled):
+    """Without an answer, or without a plan for it, violations are repaired as by `Entropy`."""
+
+    def __init__(self, world: World, settings: EntropySettings, name: str, own: OwnPolicySettings) -> None:
+        super().__init__(world, settings, self._follow)
+        self._adviser = Adviser(world, self._calls, name, own, "entropy")
+
+    def decide(self, snapshots: dict[str, Snapshot]) -> Problem | None:
+        return repair_problem(snapshots, policy=self._settings.repair) if needs_repair(snapshots) else None
+
+    async def _follow(self, snapshots: dict[str, Snapshot], solve: Solving) -> Plan:
+        vms = {vm.spec.id: vm for snapshot in snapshots.values() for vm in snapshot.instances}
+        state = State(
+            tuple(host_of(s.node, s.node.capacity - s.reserved) for s in snapshots.values()),
+            tuple(vm_of(vms[name]) for name in sorted(vms)),
+            rules=tuple(dict.fromkeys(rule for vm in vms.values() for rule in vm.spec.constraints)),
+        )
+        if (verdict := await self._adviser.ask(state)) is None:
+            return Plan()
+        wishes = self._adviser.wishes(vms, verdict.places)
+        if not (wishes.due or (wishes.kept and needs_repair(snapshots))):
+            return Plan()
+        plan = Plan()
+        if not (why := short_of(snapshots)):
+            problem = repair_problem(_unanchored(snapshots, wishes), policy=self._settings.repair)
+            answer = await solve(wishes.added_to(problem))
+            plan = answer.solution.plan if answer and answer.solution else plan
+            why = why_not(answer) or beyond_hosts(plan)
+        return plan if self._adviser.accepts(wishes, vms, plan, why) else Plan()
+
+
+def _unanchored(snapshots: dict[str, Snapshot], wishes: Wishes) -> dict[str, Snapshot]:
+    """VMs that are due have waited as long as their disks demand."""
+    return {
+        name: replace(
+            snapshot,
+            vms=tuple(
+                replace(view, instance=replace(view.instance, anchored=False, tethered=False))
+                if view.instance.spec.id in wishes.due
+                else view
+                for view in snapshot.vms
+            ),
+        )
+        for name, snapshot in snapshots.items()
+    }
