@@ -20,7 +20,7 @@ PACKAGES=(
     ovmf swtpm swtpm-tools
     python3-venv python3-dev gcc libc6-dev pkg-config make
     busybox-static cpio kmod xz-utils syslinux mtools tcc nftables iproute2 util-linux procps
-    fuse3 libnbd-bin fio etcd-server
+    fuse3 libnbd-bin fio etcd-server wireguard-tools wireguard-go
     debootstrap mmdebstrap fdisk xorriso systemd-container tcpdump openssh-client e2fsprogs libfaketime
 )
 

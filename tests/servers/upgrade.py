@@ -64,7 +64,9 @@ def previous_package() -> Path:
 
 @pytest.fixture(scope="module")
 def luc(bed: Bed) -> Iterator[Servers]:
-    servers = Servers(bed, bed.up(3, with_package(previous_package(), 12)))
+    # The servers reach no archive when they are upgraded.
+    new_needs = ("wireguard-tools", "wireguard-go")
+    servers = Servers(bed, bed.up(3, with_package(previous_package(), 12, new_needs)))
     servers.set_up()
     servers.watch([f"{ve}.vm" for ve in VES])
     servers.vms = [f"{ve}.vm" for ve in RUNNING]

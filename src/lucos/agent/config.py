@@ -13,6 +13,7 @@ from lucos.errors import InputError
 from lucos.hypervisors.settings import DISKS_PORT
 from lucos.model.ready import ready
 from lucos.model.safe_strings import LanName
+from lucos.networks.encryption import Encrypt
 from lucos.resources.leases import LeaseSettings
 from lucos.resources.load.violations import MonitorSettings
 from lucos.resources.schedulers.strategies import SchedulerSettings
@@ -43,7 +44,7 @@ class Identity(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     `node`: the host's name in the LUC.
     `listen`: the address at which other hosts reach it.
     `site`: its site. Copies of images, the registry and replicas with `other-site` spread over sites.
-    `transport_port`: TCP port of the agents.
+    `transport_port`: TCP port of the agents, and UDP port of WireGuard.
     `membership_port`: UDP port of membership.
     `seeds`: `ADDRESS:PORT` (membership) of some other hosts; the agent finds the rest through them.
     `state_dir`: folder of disks, images and all that survives a restart.
@@ -151,10 +152,13 @@ class NetworkConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     `lans`: names of LANs, each with the interface of this host that leads there: `eth1`, a bridge such as
     `br0`, or a VLAN such as `eth1.20`.
     `link_mbps`: the interfaces that VMs share by `network_shares`, each with the Mbit/s that it can send.
+    `encrypt`: to which hosts the traffic of VMs goes through WireGuard: `between-sites`, `always` or `never`.
+    Two hosts encrypt if one of them wants to.
     """
 
     lans: dict[LanName, Device] = {}
     link_mbps: dict[Device, Annotated[int, msgspec.Meta(ge=1, le=400_000)]] = {}
+    encrypt: Encrypt = "between-sites"
 
 
 @ready

@@ -13,7 +13,7 @@ import json
 import logging
 import re
 import subprocess
-from collections.abc import Callable, Coroutine, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
 from shutil import which
@@ -48,7 +48,6 @@ from lucos.hostnet.firewall.host_rules import (
     VXLAN_PORT,
     Closed,
     find_resolver,
-    is_address,
     rules_for,
 )
 from lucos.hostnet.firewall.table_watch import TableWatch
@@ -59,6 +58,7 @@ from lucos.hostnet.traffic.meter import TrafficMeter
 from lucos.hostnet.update_batches import Newcomers
 from lucos.hostnet.vm_connections import answers, listeners
 from lucos.model import mac_at, mac_of
+from lucos.model.host_port import is_address
 from lucos.networks.traffic import NEAR
 from lucos.networks.underlay import MTU_USUAL
 
@@ -218,13 +218,19 @@ def _with(key: Entry, value: str) -> Iterator[tuple[str, str]]:
 class LinuxLinks:
     """One host's links. `deliver(to, message)` is called in the loop's thread.
 
-    Guests cannot connect to `ports`, where the hosts of the LUC listen, at any address.
+    Guests cannot connect to `ports`, where the hosts of the LUC listen, at any address. `cover` gets the
+    addresses of hosts before frames go to them, and sees to their encryption.
     """
 
     def __init__(
-        self, deliver: Deliver, ports: Iterable[int] = HOST_PORTS, queues: Queues | None = None
+        self,
+        deliver: Deliver,
+        ports: Iterable[int] = HOST_PORTS,
+        queues: Queues | None = None,
+        cover: Callable[[Iterable[str]], Awaitable[None]] | None = None,
     ) -> None:
         self._queues = queues
+        self._cover = cover
         self._deliver = deliver
         self._ports = tuple(ports)
         self._closed: Closed | None = None
@@ -300,6 +306,8 @@ class LinuxLinks:
                     await self._queues.arrange(request.rates)
                 if forward:
                     _FORWARDING.write_text("1")
+                if self._cover:
+                    await self._cover(request.hosts)
                 await self._arrange(entries_of(request.address, segments))
                 bridges = {segment.network: bridge_of(segment.network) for segment in segments}
                 self._dhcp.serve(bridges, segments)

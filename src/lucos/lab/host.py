@@ -25,6 +25,7 @@ from lucos.agent.config import (
 from lucos.agent.config import Host as Capacity
 from lucos.agent.disks import guard_file, service_command
 from lucos.errors import LucError, OperationFailed
+from lucos.hostnet.wireguard import DEVICE, userspace_program
 from lucos.hypervisors.watchdog_control import watchdog_command
 from lucos.images.jobfiles import JobFiles
 from lucos.images.library import Library
@@ -88,6 +89,11 @@ def disks_group(host: Host) -> Path:
 def watchdog_group(host: Host) -> Path:
     """The cgroup of the watchdog, which outlives everything but the host."""
     return cgroups.tree(host.lab) / f"{host.name}-watchdog"
+
+
+def wireguard_group(host: Host) -> Path:
+    """The cgroup of wireguard-go, which outlives the agent."""
+    return cgroups.tree(host.lab) / f"{host.name}-wireguard"
 
 
 def etcd_group(host: Host) -> Path:
@@ -227,6 +233,8 @@ def start_agent(record: LabRecord, host: Host) -> None:
     if agent_pid(host) is not None:
         return
     start_disks(host)
+    if record.sites > 1:
+        _make_wireguard_device(host)
     if not cgroups.pids(watchdog_group(host)):
         guard = guard_file(load_config(host.root_dir / "etc/luc/agent.toml"))
         start(watchdog_group(host), inside(host, *watchdog_command(guard)), log=Path(os.devnull))
@@ -234,6 +242,14 @@ def start_agent(record: LabRecord, host: Host) -> None:
     start(agent_group(host), command, log=host.agent_log)
     what = f"the agent of {host.name}"
     _wait_for_socket(host.agent_socket, agent_group(host), what, host.agent_log)
+
+
+def _make_wireguard_device(host: Host) -> None:
+    """The agent would start wireguard-go in its own cgroup, which the lab kills as a whole."""
+    make = f'ip link show {DEVICE} || ip link add {DEVICE} type wireguard || "$0" {DEVICE}'
+    command = inside(host, "sh", "-c", f"{make} || true", userspace_program() or "true")
+    group = cgroups.create(host.lab, wireguard_group(host).name)
+    run(["sh", "-c", JOIN, str(group), "setsid", "--wait", *command])
 
 
 def stop_agent(host: Host) -> None:
@@ -264,6 +280,7 @@ def kill_host(host: Host) -> None:
     cgroups.kill_all(disks_group(host))
     cgroups.kill_all(guests_group(host))
     cgroups.kill_all(watchdog_group(host))
+    cgroups.kill_all(wireguard_group(host))
     with suppress(LucError):  # its namespace may be gone
         run(inside(host, "nft", "delete table inet luc"))  # else the kernel keeps serving published ports
 

@@ -21,12 +21,15 @@ PROGRAMS = {
     "virsh": "libvirt-clients",
     "qemu-system-x86_64": "qemu-system-x86",
     "etcd": "etcd-server",
+    "wg": "wireguard-tools",
 }
 
 
 def packages_for(missing: Iterable[str]) -> str:
     """The Debian packages that bring `missing` programs, as `apt-get install` takes them."""
     packages = {PROGRAMS[program] for program in missing}
+    if "wireguard-tools" in packages:
+        packages.add("wireguard-go")
     if "libvirt-daemon" in packages:
         packages |= {"libvirt-daemon-driver-qemu", "libvirt-daemon-driver-network"}
     return " ".join(sorted(packages))
@@ -45,7 +48,8 @@ def check_machine(*, sites: int, registry: str = "sqlite") -> None:
     """Raise `EnvironmentMissing` naming all that is absent and how to get it."""
     require_root()
     path = environment()["PATH"]
-    wanted = [program for program in PROGRAMS if program != "etcd" or registry == "etcd"]
+    needed = {"etcd": registry == "etcd", "wg": sites > 1}
+    wanted = [program for program in PROGRAMS if needed.get(program, True)]
     missing = [program for program in wanted if shutil.which(program, path=path) is None]
     if missing:
         raise EnvironmentMissing(

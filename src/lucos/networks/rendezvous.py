@@ -80,7 +80,11 @@ class Rendezvous:
 
     def addresses(self) -> dict[str, str]:
         """The address of each host that shares a network with this one."""
-        return {node: m.address for group in self._met.values() for node, m in group.members.items()}
+        return {member.node: member.address for member in self.members()}
+
+    def members(self) -> list[Member]:
+        """The hosts that share a network with this one, once for each."""
+        return [member for group in self._met.values() for member in group.members.values()]
 
     def visit(self, networks: Iterable[int], me: Member, *, news: bool) -> None:
         """Report this host's networks to their meeting places: to all with `news`, else alternating."""

@@ -281,6 +281,10 @@ class Networks(Actor):
             self._neighbours.pop(network, None)
             self._passing.pop(network, None)
 
+    def partners(self) -> list[Member]:
+        """The hosts that share a network with this one, if views do not hold all hosts."""
+        return self._rendezvous.members()
+
     def _rearrange(self) -> None:
         self._neighbours.clear()
         self._passing.clear()

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from itertools import combinations
 
+from lucos.networks.encryption import ENCRYPT_TAG, encrypts, endpoint_of
 from lucos.overlay.members import Member
 
 MTU_TAG = "mtu"
@@ -12,11 +14,16 @@ MTU_USUAL = 1500
 
 # VXLAN's overhead: the inner Ethernet header, and the VXLAN, UDP and IP headers around it.
 _HEADERS_IPV4, _HEADERS_IPV6 = 50, 70
+WIREGUARD_BYTES = 80
+"""WireGuard's overhead over IPv6. As wg-quick does, we leave as much room over IPv4."""
 
 
 def guest_mtu(members: Iterable[Member]) -> int:
     """The longest packets of guests that fit the links of all these hosts, in bytes."""
-    return min(
-        int(member.tags.get(MTU_TAG, MTU_USUAL)) - (_HEADERS_IPV6 if ":" in member.address else _HEADERS_IPV4)
-        for member in members
+    hosts = [*members]
+    plain_bytes = min(
+        int(host.tags.get(MTU_TAG, MTU_USUAL)) - (_HEADERS_IPV6 if ":" in host.address else _HEADERS_IPV4)
+        for host in hosts
     )
+    able = [endpoint_of(host) for host in hosts if ENCRYPT_TAG in host.tags]
+    return plain_bytes - WIREGUARD_BYTES * any(encrypts(a, b) for a, b in combinations(able, 2))

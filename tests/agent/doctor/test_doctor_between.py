@@ -109,3 +109,10 @@ def test_a_host_whose_agent_was_stopped_is_not_passed_over() -> None:
     (found,) = judge_stopped(["h2"])
     assert (found.node, found.check, found.status) == ("h2", "agent", Status.WARNING)
     assert "systemctl start luc-agent on h2" in found.fix
+
+
+def test_between_sites_the_port_of_wireguard_is_named_and_its_header_counts() -> None:
+    blocked = judged(wireguard_port=7410, there=Sight({}, True, 0))["network"]
+    assert blocked.text.startswith("h1 does not reach 7410/udp (nothing comes through WireGuard")
+    short = judged(wireguard_port=7410, packet_bytes=1420, there=Sight({}, True, 1320))["mtu"]
+    assert "more than 1400 bytes are lost, though the MTU is 1500" in short.text

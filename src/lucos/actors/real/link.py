@@ -72,8 +72,9 @@ class Dialler:
 
     def dial(self, node: str) -> grpc.aio.Channel | None:
         where = self.resolve(node)
-        if where is None:
-            return None
+        return None if where is None else self.dial_at(node, where)
+
+    def dial_at(self, node: str, where: str) -> grpc.aio.Channel:
         credentials = grpc.ssl_channel_credentials(
             self.secrets.ca, private_key=self.secrets.key, certificate_chain=self.secrets.certificate
         )

@@ -26,12 +26,15 @@ from lucos.actors.message import (
 from lucos.actors.real.limits import PeerStatistics, TransportLimits
 from lucos.actors.real.link import FRAMES, SERVICE, Dialler, Link, Secrets, common_options
 from lucos.actors.real.tunnel import TUNNEL, OnTunnel, Tunnel, open_tunnel, serve_tunnel
-from lucos.errors import Refused, UnknownObject
+from lucos.errors import LucError, Refused, UnknownObject, Unreachable
 from lucos.model.host_port import at_port
 
 SHUTDOWN_GRACE_S = 0.2
+EXCHANGE = "Exchange"
+EXCHANGE_S = 15.0
 
 OnMessage = Callable[[str, str, Message], None]
+OnExchange = Callable[[str, bytes], Awaitable[bytes]]
 _Context = grpc.aio.ServicerContext[bytes, bytes]
 
 
@@ -42,6 +45,7 @@ class GrpcTransport:
     `statistics[peer]` counts what was sent, received and dropped. `on_tunnel(kind, argument, tunnel)` serves
     the byte streams that peers open with `tunnel`. `objection(certificate)` gets a peer's PEM and returns why
     it is denied access, or "". `on_objection(why)` is called when a peer denies this node access.
+    `on_exchange(peer, question)` answers a peer's `exchange`.
     """
 
     def __init__(
@@ -56,6 +60,7 @@ class GrpcTransport:
         on_objection: Callable[[str], None] = lambda _: None,
         limits: TransportLimits | None = None,
         find: Callable[[str], Awaitable[None]] | None = None,
+        on_exchange: OnExchange | None = None,
     ) -> None:
         self.node = node
         self.statistics: defaultdict[str, PeerStatistics] = defaultdict(PeerStatistics)
@@ -64,6 +69,7 @@ class GrpcTransport:
         self._dialler = Dialler(secrets, resolve, self._limits, find)
         self._log = log
         self._on_tunnel = on_tunnel or _no_tunnels
+        self._on_exchange = on_exchange or _no_exchanges
         self._objection = objection
         self._on_objection = on_objection
         self._on_message: OnMessage | None = None
@@ -77,6 +83,7 @@ class GrpcTransport:
         methods: dict[str, grpc.RpcMethodHandler[bytes, bytes]] = {
             FRAMES: grpc.stream_stream_rpc_method_handler(self._serve_frames),
             TUNNEL: grpc.stream_stream_rpc_method_handler(self._serve_tunnel),
+            EXCHANGE: grpc.unary_unary_rpc_method_handler(self._serve_exchange),
         }
         # The peers' pings are never too many: without this the server would hang up on quiet connections.
         pings = ("grpc.http2.max_ping_strikes", 0)
@@ -124,6 +131,22 @@ class GrpcTransport:
     async def tunnel(self, node: str, kind: str, argument: str) -> Tunnel:
         """A byte stream to `node`'s `on_tunnel`; raises `UnknownObject` or `Unreachable`."""
         return await open_tunnel(self._dialler, node, kind, argument)
+
+    async def exchange(self, node: str, where: str, question: bytes) -> bytes:
+        """Ask `node` at `ip:port`. It answers on the same connection, so it need not reach this node.
+
+        Raises `Unreachable`.
+        """
+        async with self._dialler.dial_at(node, where) as channel:
+            call: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary(
+                f"/{SERVICE}/{EXCHANGE}"
+            )
+            try:
+                return await call(question, timeout=EXCHANGE_S)
+            except grpc.aio.AioRpcError as error:
+                if error.code() is grpc.StatusCode.PERMISSION_DENIED:
+                    self._on_objection(error.details() or "")
+                raise Unreachable(f"{node} at {where}: {error.details() or error.code().name}") from None
 
     @property
     def connected(self) -> list[str]:
@@ -182,10 +205,21 @@ class GrpcTransport:
         await self._turn_away(context)
         await serve_tunnel(context, self._on_tunnel)
 
+    async def _serve_exchange(self, question: bytes, context: _Context) -> bytes:
+        await self._turn_away(context)
+        try:
+            return await self._on_exchange(_names_of(context)[0], question)
+        except LucError as error:
+            await context.abort(grpc.StatusCode.FAILED_PRECONDITION, error.message)
+
     async def _turn_away(self, context: _Context) -> None:
         """Abort the call if the peer's certificate is denied access."""
         if why := self._objection(next(iter(context.auth_context()["x509_pem_cert"]))):
             await context.abort(grpc.StatusCode.PERMISSION_DENIED, why)
+
+
+async def _no_exchanges(peer: str, _: bytes) -> bytes:
+    raise UnknownObject(f"this host exchanges nothing with {peer}")
 
 
 async def _no_tunnels(kind: str, argument: str, _: Tunnel) -> None:

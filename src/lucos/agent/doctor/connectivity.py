@@ -14,8 +14,10 @@ from lucos.actors import Message, address
 from lucos.actors.message import node_of
 from lucos.agent.cluster.etcd import known
 from lucos.agent.cluster.etcd.releases import releases_of
+from lucos.agent.cluster.key_exchange import KeyExchange
 from lucos.agent.config import REGISTRY_PEER_PORT, REGISTRY_PORT
 from lucos.agent.context import AgentContext
+from lucos.agent.doctor.checks.encryption import judge_encryption
 from lucos.agent.doctor.checks.services import judge_vms
 from lucos.agent.doctor.checks.volumes import examine_volumes
 from lucos.agent.doctor.host import TIMEOUT_S, examine_with
@@ -33,7 +35,8 @@ from lucos.agent.doctor.packets import Ear, Voice
 from lucos.agent.queries.trackers import all_hosts, member_of
 from lucos.api.answers import Finding, Status
 from lucos.errors import LucError
-from lucos.networks.underlay import MTU_TAG, MTU_USUAL
+from lucos.networks.encryption import encrypts, endpoint_of
+from lucos.networks.underlay import MTU_TAG, MTU_USUAL, WIREGUARD_BYTES
 from lucos.overlay import Member
 from lucos.overlay import Status as MemberStatus
 from lucos.resources.messages import HOST, Snapshot, TakeSnapshot
@@ -51,8 +54,9 @@ LENGTHS = (576, 1280, 1400)
 class Doctor:
     """`receive` answers the doctors of other hosts, `examine` is for `luc doctor`."""
 
-    def __init__(self, agent: AgentContext) -> None:
+    def __init__(self, agent: AgentContext, encryption: KeyExchange | None = None) -> None:
         self._agent = agent
+        self._encryption = encryption
         self._knocked: dict[str, float] = {}
         self._tasks: set[asyncio.Task[None]] = set()
 
@@ -118,6 +122,8 @@ class Doctor:
             asyncio.gather(*map(self._visit, visited)),
             self._vms(),
         )
+        if encryption := self._encryption:
+            here += judge_encryption(encryption.keys, self._agent.members(), encryption.trouble)
         return here + vms + judge_visits(CheckedHost(config.agent.node, config.agent.listen), about, visits)
 
     async def _vms(self) -> list[Finding]:
@@ -146,6 +152,7 @@ class Doctor:
             behind_s,
             self._packet_bytes(member),
             member.membership_port,
+            member.transport_port if self._encrypts(member) else 0,
         )
 
     async def _ask_meeting(self, member: Member) -> tuple[Met | None, float]:
@@ -177,7 +184,7 @@ class Doctor:
     async def _look_at(self, member: Member, meanwhile: asyncio.Future[Any]) -> Sight:
         """Try another host's TCP ports, and exchange datagrams with it until `meanwhile` is done."""
         began_s = time.monotonic()
-        lengths = (*LENGTHS, self._packet_bytes(member))
+        lengths = (*(length - self._tunnel_bytes(member) for length in LENGTHS), self._packet_bytes(member))
         ports = self._ports(member)
         trying = asyncio.gather(*(_try(member.address, port) for port in ports))
         with Ear(member.address) as ear, Voice(member.address, lengths) as voice:
@@ -199,9 +206,15 @@ class Doctor:
         return ports
 
     def _packet_bytes(self, member: Member) -> int:
-        """The smaller MTU of the two hosts."""
+        """The smaller MTU of the two hosts, less what WireGuard takes."""
         mine = next(m for m in self._agent.members() if m.node == self._agent.node)
-        return min(int(m.tags.get(MTU_TAG, MTU_USUAL)) for m in (mine, member))
+        return min(int(m.tags.get(MTU_TAG, MTU_USUAL)) for m in (mine, member)) - self._tunnel_bytes(member)
+
+    def _tunnel_bytes(self, member: Member) -> int:
+        return WIREGUARD_BYTES if self._encrypts(member) else 0
+
+    def _encrypts(self, member: Member) -> bool:
+        return self._encryption is not None and encrypts(self._encryption.keys.me, endpoint_of(member))
 
     def _begin(self, work: Coroutine[object, object, None]) -> None:
         task = asyncio.create_task(work)

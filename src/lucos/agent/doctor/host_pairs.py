@@ -14,6 +14,7 @@ from lucos.agent.doctor.messages import About, Sight
 from lucos.api.answers import Finding, Status
 from lucos.hostnet.firewall.host_rules import VXLAN_PORT
 from lucos.hypervisors.settings import DISKS_PORT
+from lucos.networks.underlay import WIREGUARD_BYTES
 
 CLOCK_LOW_S = 1.0
 CLOCK_HIGH_S = 30.0
@@ -34,6 +35,7 @@ class Visit(NamedTuple):
     """`here` is our view of the other host, `there` its view of us (None if it did not answer).
 
     `packet_bytes` is the expected MTU between the two. `behind_s` is how far its clock is behind ours.
+    `wireguard_port` is the other host's, if VXLAN between the two goes through WireGuard.
     """
 
     other: CheckedHost
@@ -43,6 +45,7 @@ class Visit(NamedTuple):
     behind_s: float = 0.0
     packet_bytes: int = 0
     membership_port: int = 0
+    wireguard_port: int = 0
 
 
 def judge_visits(me: CheckedHost, mine: About, visits: Sequence[Visit]) -> list[Finding]:
@@ -128,7 +131,11 @@ def _way(
     blocked = dict(closed)
     if not heard.membership:
         blocked[f"{visit.membership_port}/udp"] = "nothing comes"
-    if heard.packet_bytes == 0:
+    if heard.packet_bytes == 0 and visit.wireguard_port:
+        blocked[f"{visit.wireguard_port}/udp"] = (
+            f"nothing comes through WireGuard, or to {VXLAN_PORT}/udp in it"
+        )
+    elif heard.packet_bytes == 0:
         blocked[f"{VXLAN_PORT}/udp"] = "nothing comes"
     if blocked:
         told = ", ".join(f"{port} ({why})" for port, why in blocked.items())
@@ -137,12 +144,14 @@ def _way(
         fix = f"systemctl restart {' '.join(units)}" if idle else _open(source)
         yield Finding(target.name, "network", Status.ERROR, f"{source.name} does not reach {told}", fix)
     if 0 < heard.packet_bytes < visit.packet_bytes:
+        around_bytes = WIREGUARD_BYTES if visit.wireguard_port else 0
+        longest_bytes = heard.packet_bytes + around_bytes
         text = (
-            f"packets from {source.name} of more than {heard.packet_bytes} bytes are lost, "
-            f"though the MTU is {visit.packet_bytes}: connections of VMs will hang"
+            f"packets from {source.name} of more than {longest_bytes} bytes are lost, "
+            f"though the MTU is {visit.packet_bytes + around_bytes}: connections of VMs will hang"
         )
         fix = (
-            f"ip link set mtu {heard.packet_bytes} dev DEVICE, where DEVICE has {target.address}; "
+            f"ip link set mtu {longest_bytes} dev DEVICE, where DEVICE has {target.address}; "
             "then systemctl restart luc-agent"
         )
         yield Finding(target.name, "mtu", Status.ERROR, text, fix)

@@ -211,15 +211,6 @@ def _lines(rules: Iterable[str]) -> str:
     return "\n    ".join(rules)
 
 
-def is_address(text: str) -> bool:
-    """Whether the text is an IP address. Addresses that other hosts report end up in commands."""
-    try:
-        ip_address(text)
-    except ValueError:
-        return False
-    return "%" not in text
-
-
 _NAMESERVER = re.compile(r"nameserver\s+([^\s#;]+)")
 _RESOLVERS = (Path("/run/systemd/resolve/resolv.conf"), Path("/etc/resolv.conf"))
 

@@ -10,6 +10,7 @@ from pathlib import Path
 from lucos.agent.cluster import etcd
 from lucos.agent.cluster.join import config_files, host_detection, setup, systemd
 from lucos.agent.cluster.join.former_luc import kept_disks, note_former
+from lucos.agent.cluster.key_exchange import keys_file
 from lucos.agent.config import AgentConfig
 from lucos.agent.disks import GUESTS, IMAGES, SHARED_IMAGES
 from lucos.agent.leaving import progress_printer
@@ -17,6 +18,7 @@ from lucos.api import requests
 from lucos.api.client import Client
 from lucos.api.errors import clear_ending, read_ending
 from lucos.errors import Refused, Unreachable
+from lucos.hostnet import wireguard
 from lucos.hostnet.etc_hosts import write_names
 from lucos.hypervisors.libvirt.connection import libvirt
 from lucos.hypervisors.libvirt.xml.domain import METADATA_URI
@@ -49,6 +51,9 @@ def leave(directory: Path, say: Callable[[str], None], *, force: bool, images: b
         systemd.stop()
     etcd.end(config)
     write_names({})
+    if keys_file(config).exists():
+        wireguard.remove_all()
+        keys_file(config).unlink()
     state_dir = Path(config.agent.state_dir)
     kept = len(kept_disks(state_dir))
     _clear(state_dir, images and not kept, {GUESTS, JOURNALS, REPLICAS} if kept or force else set())

@@ -1,0 +1,204 @@
+"""Exchanges WireGuard keys with other agents, and keeps this host's device as `Keys` plans it."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import time
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from contextlib import suppress
+from ipaddress import ip_address
+from pathlib import Path
+
+import msgspec
+from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
+
+from lucos.actors.durable import write_durably
+from lucos.agent.config import AgentConfig
+from lucos.errors import LucError, Refused
+from lucos.hostnet.firewall.table_watch import TableWatch
+from lucos.hostnet.links import link_mtu
+from lucos.hostnet.wireguard import TABLE, WireGuard, device_index
+from lucos.model.host_port import at_port, is_address
+from lucos.networks.encryption import KEY_BYTES, RENEW_S, Endpoint, Keys, Offer, Plan
+from lucos.overlay import Member
+
+LOOK_S = 0.5
+RETRY_S = 3.0
+# Other programs may delete routes, and no event says so.
+REPAIR_S = 60.0
+EXCHANGES_MAX = 16
+
+log = logging.getLogger("lucos.encryption")
+
+Exchange = Callable[[str, str, bytes], Awaitable[bytes]]
+
+
+def keys_file(config: AgentConfig) -> Path:
+    """It must not survive a reboot, so that no drive has the keys."""
+    return Path(config.agent.socket).with_name("wireguard.json")
+
+
+def own_endpoint(config: AgentConfig) -> Endpoint:
+    me = config.agent
+    # Agents on loopback share one machine, and its routes.
+    able = is_address(me.listen) and not ip_address(me.listen).is_loopback
+    return Endpoint(me.node, me.listen, me.transport_port, me.site, config.network.encrypt if able else "")
+
+
+class KeyExchange:
+    """`exchange(node, where, question)` asks another agent's `answer` over mutual TLS.
+
+    `members` are the hosts that this one knows, and `removals` is `Exclusion.voided`. `trouble` says why the
+    device does not work, and `complain` gets each new reason.
+    """
+
+    def __init__(
+        self,
+        config: AgentConfig,
+        exchange: Exchange,
+        members: Callable[[], list[Member]],
+        removals: Callable[[], Mapping[str, float] | None],
+        complain: Callable[[str], None],
+    ) -> None:
+        self._exchange, self._members, self._removals, self._complain = exchange, members, removals, complain
+        self._file = keys_file(config)
+        self.keys = _load(self._file, own_endpoint(config))
+        self.trouble: LucError | None = None
+        self._saved = b""
+        self._in_use: frozenset[str] = frozenset()
+        # An earlier agent may have left routes, also if this one's configuration needs none.
+        self._guarded: Plan | None = None if self._file.exists() else Plan()
+        self._connected: tuple[Plan, int] | None = None if self._file.exists() else (Plan(), 0)
+        self._device: WireGuard | None = None
+        self._watch: TableWatch | None = None
+        self._turn = asyncio.Lock()
+        self._few = asyncio.Semaphore(EXCHANGES_MAX)
+        self._asking: dict[str, asyncio.Task[None]] = {}
+        self._following: asyncio.Task[None] | None = None
+
+    def start(self) -> None:
+        if self.keys.me.encrypt:
+            self._following = asyncio.create_task(self._follow())
+
+    async def close(self) -> None:
+        """Stop; the device and its peers stay as they are."""
+        tasks = [*filter(None, (self._following, *self._asking.values()))]
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+        if self._watch:
+            self._watch.close()
+
+    async def cover(self, addresses: Iterable[str]) -> None:
+        """Call this before frames go to these hosts. It raises if some might go in plain text."""
+        self._in_use = frozenset(addresses)
+        if self.keys.me.encrypt:
+            async with self._turn:
+                await self._guard()
+
+    async def answer(self, node: str, question: bytes) -> bytes:
+        """This host's offer for the offer of `node`. The device has the new key when this returns."""
+        ours = self.keys.offer(node)
+        await self._agree(node, ours, question)
+        return msgspec.json.encode(ours)
+
+    async def _ask(self, host: Endpoint) -> None:
+        try:
+            async with self._few:
+                ours, where = self.keys.offer(host.node), at_port(host.address, host.port)
+                answer = await self._exchange(host.node, where, msgspec.json.encode(ours))
+                await self._agree(host.node, ours, answer)
+        except LucError as error:
+            log.info("no keys exchanged with %s: %s", host.node, error.message)
+        try:
+            await asyncio.sleep(0 if self.keys.agreed(host) else RETRY_S)
+        finally:
+            del self._asking[host.node]
+
+    async def _agree(self, node: str, ours: Offer, said: bytes) -> None:
+        try:
+            theirs = msgspec.json.decode(said, type=Offer)
+        except msgspec.MsgspecError as error:
+            raise Refused(f"{node} sent no offer of keys: {error}") from None
+        if theirs.host.node != node or not is_address(theirs.host.address) or not self.keys.me.encrypt:
+            raise Refused(f"{self.keys.me.node} does not take the keys that {node} offers")
+        self.keys.agree(ours, theirs, (self._removals() or {}).get(node, 0.0))
+        await self._arrange()
+
+    async def _follow(self) -> None:
+        repaired_s = time.monotonic()
+        while True:
+            now_s = time.monotonic()
+            if now_s > self.keys.renewed_s + RENEW_S:
+                self.keys.renew(os.urandom(KEY_BYTES), now_s)
+            if now_s > repaired_s + REPAIR_S and self._guarded != Plan():
+                self._guarded, self._connected, repaired_s = None, None, now_s
+            await self._arrange()
+            for host in self.keys.due(self._members()):
+                if host.node not in self._asking:
+                    self._asking[host.node] = asyncio.create_task(self._ask(host))
+            await asyncio.sleep(RETRY_S if self.trouble else LOOK_S)
+
+    async def _arrange(self) -> None:
+        async with self._turn:
+            try:
+                plan = await self._guard()
+                if self._connected != (plan, device_index() if plan != Plan() else 0):
+                    self._connected = None
+                    await self._wireguard().connect(plan, self.keys.private_key)
+                    self._connected = plan, device_index()
+            except OSError as error:  # the device went away meanwhile, or /run is full
+                self._failed(Refused(str(error), hint="systemctl restart luc-agent"))
+            except LucError as error:
+                self._failed(error)
+            else:
+                self.trouble = None
+
+    def _failed(self, error: LucError) -> None:
+        if self.trouble is None or self.trouble.message != error.message:
+            self._complain(
+                f"VMs may not reach other sites, as WireGuard fails: {error.message} ({error.hint})"
+            )
+        self.trouble = error
+
+    async def _guard(self) -> Plan:
+        self.keys.learn(self._members(), self._in_use, time.monotonic())
+        self.keys.revoke(self._removals() or {})
+        plan = self.keys.plan()
+        if (plan != Plan() or self._guarded != Plan()) and (
+            state := msgspec.json.encode(self.keys)
+        ) != self._saved:
+            try:
+                write_durably(self._file, state)
+            except OSError as error:
+                raise Refused(f"cannot write {self._file}: {error.strerror}", hint="df /run") from None
+            self._saved = state
+        if self._guarded != (guarded := plan._replace(peers=())):
+            self._guarded = None
+            await self._wireguard().guard(plan)
+            self._guarded = guarded
+            self._watch = self._watch or TableWatch(self._tables_gone)
+        return plan
+
+    def _tables_gone(self, tables: set[str]) -> None:
+        if tables & {"", TABLE} and self._guarded != Plan():
+            self._guarded = None
+
+    def _wireguard(self) -> WireGuard:
+        me = self.keys.me
+        file = self._file.with_suffix(".conf")
+        self._device = self._device or WireGuard(me.address, me.port, link_mtu(me.address), file)
+        return self._device
+
+
+def _load(file: Path, me: Endpoint) -> Keys:
+    """The keys of this boot, or new ones."""
+    with suppress(OSError, msgspec.MsgspecError):
+        keys = msgspec.json.decode(file.read_bytes(), type=Keys)
+        if keys.me.node == me.node:
+            return msgspec.structs.replace(keys, me=me)
+    key = X25519PrivateKey.generate()
+    pair = key.private_bytes_raw(), key.public_key().public_bytes_raw()
+    return Keys(me, *pair, os.urandom(KEY_BYTES), time.monotonic())

@@ -1,0 +1,52 @@
+"""Says between which hosts the traffic of VMs is encrypted, and where it crosses sites in plain text."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+
+from lucos.api.answers import Finding, Status
+from lucos.errors import LucError
+from lucos.networks.encryption import Keys, encrypts, endpoint_of
+from lucos.overlay import Member
+
+_NAMED_MAX = 8
+
+
+def judge_encryption(keys: Keys, members: Iterable[Member], trouble: LucError | None) -> list[Finding]:
+    me = keys.me
+    found = _judged(keys, members, trouble) if me.encrypt else ()
+    return [Finding(me.node, "encryption", status, text, fix) for status, text, fix in found]
+
+
+def _judged(
+    keys: Keys, members: Iterable[Member], trouble: LucError | None
+) -> Iterator[tuple[Status, str, str]]:
+    me = keys.me
+    hosts = [keys.hosts.get(m.node) or endpoint_of(m) for m in members if m.present and m.node != me.node]
+    encrypted = {host.node for host in hosts if encrypts(me, host)}
+    plain = [host for host in hosts if host.node not in encrypted]
+    old = {
+        host.node for host in plain if not host.encrypt and (host.site != me.site or me.encrypt == "always")
+    }
+    chosen = {host.node for host in plain if host.site != me.site} - old
+    if trouble:
+        text = f"VMs may not reach {_names(encrypted)}, as WireGuard fails: {trouble.message}"
+        yield Status.ERROR, text, trouble.hint
+    elif waiting := encrypted - keys.agreements.keys():
+        text = f"VMs do not reach {_names(waiting)}: no keys are exchanged yet"
+        yield Status.ERROR, text, "journalctl -u luc-agent | grep keys"
+    elif encrypted:
+        yield Status.OK, f"the traffic of VMs is encrypted to {_names(encrypted)}", ""
+    if old:
+        text = f"the traffic of VMs is plain to {_names(old)}: an earlier release cannot encrypt"
+        yield Status.WARNING, text, "install the newest package there"
+    if chosen:
+        yield Status.OK, f'the traffic of VMs is plain to {_names(chosen)}: both say encrypt = "never"', ""
+    if near := {host.node for host in plain} - old - chosen:
+        yield Status.OK, f"the traffic of VMs is plain within the site, to {_names(near)}", ""
+
+
+def _names(nodes: Iterable[str]) -> str:
+    names = sorted(nodes)
+    more = f" and {len(names) - _NAMED_MAX} more" if len(names) > _NAMED_MAX else ""
+    return ", ".join(names[:_NAMED_MAX]) + more or "other sites"

@@ -1,0 +1,229 @@
+"""The WireGuard device of a host, and the routes that lead VXLAN into it.
+
+Packets in the tunnel have the hosts' usual addresses, so the networks of VEs know nothing of it. A rule sends
+VXLAN to a routing table of ours. There each encrypted host has a route into the device, and behind it one
+that refuses, for when the device is gone. nftables drops what would still pass in plain text, both ways.
+
+Guests whose MTU is too large for the tunnel must not notice it, as they may ignore ICMP. So VXLAN sees a
+route with the MTU of the link. nftables then marks long packets, which reroutes them to be fragmented before
+they are encrypted. Linux does not fragment VXLAN over IPv6: there it fragments the encrypted packets.
+"""
+
+from __future__ import annotations
+
+import json
+import socket
+import subprocess
+from base64 import b64encode
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from ipaddress import ip_network
+from pathlib import Path
+from shutil import which
+
+from lucos.actors.durable import write_durably
+from lucos.errors import EnvironmentMissing, OperationFailed
+from lucos.hostnet.firewall.host_rules import VXLAN_PORT
+from lucos.hostnet.programs import read, run
+from lucos.model.host_port import at_port
+from lucos.networks.encryption import Peer, Plan
+from lucos.networks.underlay import WIREGUARD_BYTES
+
+DEVICE = "lucwg"
+TABLE = "luc_wg"
+INSTALL = "apt install wireguard-tools wireguard-go"
+_VXLAN_ROUTES, _TUNNEL_ROUTES = 7410, 7411
+_LONG_MARK = 0x4C5543
+# Any reverse path filter drops all that comes in at a device without an address.
+_OWN_ADDRESS = "169.254.74.10/32"
+# systemd-networkd deletes the routes and rules of other programs, except those of the kernel.
+_KEPT = "protocol kernel"
+
+_NO_RULES = f"table inet {TABLE}\ndelete table inet {TABLE}\n"
+_RULES = """table inet {table} {{
+  set encrypted {{ type {kind}; elements = {{ {addresses} }} }}
+  chain received {{
+    type filter hook input priority filter - 20
+    udp dport {port} iifname != "{device}" {ip} saddr @encrypted drop
+  }}
+  chain sent {{
+    type filter hook postrouting priority filter - 20
+    udp dport {port} oifname != "{device}" {ip} daddr @encrypted drop
+  }}
+  chain long {{
+    type route hook output priority mangle
+    oifname "{device}" meta nfproto ipv4 udp dport {port} meta length > {mtu} meta mark set {mark}
+  }}
+}}
+"""
+
+
+def device_index() -> int:
+    """0 without the device. A device that was made again has another index."""
+    with suppress(OSError):
+        return socket.if_nametoindex(DEVICE)
+    return 0
+
+
+def userspace_program() -> str | None:
+    """wireguard-go, which some releases of Debian call wireguard."""
+    return which("wireguard-go") or which("wireguard")
+
+
+class WireGuard:
+    """Of the host at `address`, whose link has `link_mtu`. Keys pass through the private `file`.
+
+    Both methods compare with the kernel, change only what differs, and raise classes of lucos.errors.
+    """
+
+    def __init__(self, address: str, port: int, link_mtu: int, file: Path) -> None:
+        self._address, self._port, self._link_mtu, self._file = address, port, link_mtu, file
+        self._family = "-6" if ":" in address else "-4"
+        self._mtu = link_mtu - WIREGUARD_BYTES
+
+    async def guard(self, plan: Plan) -> None:
+        """Let no VXLAN pass in plain text to or from the plan's hosts. This needs no WireGuard."""
+        addresses = self._reachable(plan.encrypted)
+        have = await self._routes(_VXLAN_ROUTES)
+        lines = [f"route flush table {_VXLAN_ROUTES} {to}" for to in sorted(have.keys() - set(addresses))]
+        lines += [
+            f"route replace unreachable {to} metric 2 table {_VXLAN_ROUTES} {_KEPT}"
+            for to in addresses
+            if 2 not in have.get(to, ())
+        ]
+        await self._ip([*lines, *await self._rule_changes(_rules(plan))])
+        await _must("nft", "-f", "-", given=_NO_RULES + self._table(addresses))
+
+    async def connect(self, plan: Plan, private_key: bytes) -> None:
+        """Have the device with the plan's peers, and lead VXLAN into it. Without a plan, remove it."""
+        if plan == Plan():
+            await self._ip([f"link del {DEVICE}"] if device_index() else [])
+            return
+        await _make_device()
+        await self._configure(plan.peers, private_key)
+        Path(f"/proc/sys/net/ipv4/conf/{DEVICE}/rp_filter").write_text("2")
+        if self._family == "-6":
+            Path(f"/proc/sys/net/ipv6/conf/{DEVICE}/disable_ipv6").write_text("0")
+        device_mtu = self._link_mtu if self._family == "-6" else self._mtu
+        await _must("ip", "link", "set", DEVICE, "mtu", str(device_mtu), "up")
+        await _must("ip", "address", "replace", _OWN_ADDRESS, "dev", DEVICE, "scope", "host")
+        way = f"dev {DEVICE} src {self._address} {_KEPT}"
+        await self._ip(
+            [
+                f"route replace default {way} table {_TUNNEL_ROUTES}",
+                *(
+                    f"route replace {to} {way} metric 1 mtu {self._link_mtu} table {_VXLAN_ROUTES}"
+                    for to in self._reachable(plan.encrypted)
+                ),
+            ]
+        )
+
+    def _reachable(self, addresses: Sequence[str]) -> list[str]:
+        """Those of this host's family, as the kernel spells them. VXLAN reaches no others."""
+        same = (address for address in addresses if (":" in address) == (":" in self._address))
+        return [str(ip_network(address).network_address) for address in same]
+
+    def _table(self, addresses: Sequence[str]) -> str:
+        kind, ip = ("ipv6_addr", "ip6") if self._family == "-6" else ("ipv4_addr", "ip")
+        values = {"table": TABLE, "device": DEVICE, "port": VXLAN_PORT, "mtu": self._mtu, "mark": _LONG_MARK}
+        return _RULES.format(kind=kind, ip=ip, addresses=", ".join(addresses), **values) if addresses else ""
+
+    async def _routes(self, table: int) -> dict[str, set[int]]:
+        """The metrics of a table's routes, by destination."""
+        said, _ = await run("ip", "-j", self._family, "route", "show", "table", str(table))
+        found: dict[str, set[int]] = {}
+        with suppress(ValueError):  # ip fails halfway for a table that does not exist yet
+            for route in json.loads(said):
+                found.setdefault(route["dst"], set()).add(route.get("metric", 0))
+        return found
+
+    async def _rule_changes(self, want: dict[int, str]) -> list[str]:
+        rules = await read("ip", self._family, "rule", "show")
+        have = {r["priority"] for r in rules if r.get("table") in (str(_VXLAN_ROUTES), str(_TUNNEL_ROUTES))}
+        lines = [f"rule del priority {priority}" for priority in have - want.keys()]
+        return lines + [f"rule add priority {p} {rule} {_KEPT}" for p, rule in want.items() if p not in have]
+
+    async def _ip(self, lines: Sequence[str]) -> None:
+        if lines:
+            await _must("ip", self._family, "-batch", "-", given="".join(f"{line}\n" for line in lines))
+
+    async def _configure(self, peers: Sequence[Peer], private_key: bytes) -> None:
+        """Set only what differs: wireguard-go loses packets when it is told its port again."""
+        own, *rows = (line.split("\t") for line in (await _must("wg", "show", DEVICE, "dump")).splitlines())
+        have = {row[0]: row for row in rows}
+        want = {_text(peer.public_key): peer for peer in peers}
+        text = "".join(_section(peer) for key, peer in want.items() if not _is_set(peer, have.get(key)))
+        if (own[0], own[2]) != (_text(private_key), str(self._port)):
+            text = f"[Interface]\nPrivateKey={_text(private_key)}\nListenPort={self._port}\n{text}"
+        if gone := [word for key in have.keys() - want.keys() for word in ("peer", key, "remove")]:
+            await _must("wg", "set", DEVICE, *gone)
+        if text:
+            write_durably(self._file, text.encode())
+            try:
+                await _must("wg", "addconf", DEVICE, str(self._file))
+            finally:
+                self._file.unlink()
+
+
+def _rules(plan: Plan) -> dict[int, str]:
+    """The routing rules, by priority."""
+    if plan == Plan():
+        return {}
+    return {
+        7409: f"fwmark {_LONG_MARK} lookup {_TUNNEL_ROUTES}",
+        7410: f"iif lo ipproto {socket.IPPROTO_UDP:d} dport {VXLAN_PORT} lookup {_VXLAN_ROUTES}",
+    }
+
+
+def _text(key: bytes) -> str:
+    return b64encode(key).decode()
+
+
+def _ranges(peer: Peer) -> Iterator[str]:
+    return (str(ip_network(address)) for address in peer.addresses)
+
+
+def _is_set(peer: Peer, row: Sequence[str] | None) -> bool:
+    """Whether a line of `wg show dump` has the peer's key and addresses. WireGuard follows its endpoint."""
+    return row is not None and (row[1], {*row[3].split(",")}) == (_text(peer.preshared_key), {*_ranges(peer)})
+
+
+def _section(peer: Peer) -> str:
+    return (
+        f"[Peer]\nPublicKey={_text(peer.public_key)}\nPresharedKey={_text(peer.preshared_key)}\n"
+        f"AllowedIPs={','.join(_ranges(peer))}\nEndpoint={at_port(*peer.endpoint)}\n"
+    )
+
+
+async def _make_device() -> None:
+    """The kernel's WireGuard, else wireguard-go, which outlives the agent and ends with its device."""
+    if not which("wg"):
+        raise EnvironmentMissing("the program wg is absent", hint=INSTALL)
+    if device_index() or not (await run("ip", "link", "add", DEVICE, "type", "wireguard"))[1]:
+        return
+    program = userspace_program()
+    if program is None:
+        raise EnvironmentMissing("the kernel has no WireGuard, and wireguard-go is absent", hint=INSTALL)
+    said, complaints = await run("env", "-u", "LOG_LEVEL", "setsid", "--wait", program, DEVICE)
+    if not device_index():
+        why = (said or complaints).strip().rpartition("\n")[2]
+        raise OperationFailed(f"wireguard-go made no device: {why}", hint="modprobe tun")
+
+
+async def _must(program: str, *arguments: str, given: str = "") -> str:
+    said, complaints = await run(program, *arguments, given=given)
+    if complaints:
+        why = complaints.strip().partition("\n")[0]
+        raise OperationFailed(f"{program} {arguments[0]}: {why}", hint="systemctl restart luc-agent")
+    return said
+
+
+def remove_all() -> None:
+    """Remove the device, the routes and the rules, whichever of them exist."""
+    lines = "".join(f"route flush table {table}\n" for table in (_VXLAN_ROUTES, _TUNNEL_ROUTES))
+    lines += "".join(f"rule flush table {table} {_KEPT}\n" for table in (_VXLAN_ROUTES, _TUNNEL_ROUTES))
+    lines += f"link del {DEVICE}\n"
+    commands = {"ip -4 -force -batch -": lines, "ip -6 -force -batch -": lines, "nft -f -": _NO_RULES}
+    for command, given in commands.items():
+        with suppress(FileNotFoundError):
+            subprocess.run(command.split(), input=given, text=True, capture_output=True, check=False)

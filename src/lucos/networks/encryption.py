@@ -1,0 +1,172 @@
+"""Decides which hosts encrypt the traffic of VMs between them, and with which keys.
+
+A host makes its WireGuard key pair once per boot, and a secret each day. Two hosts exchange `Offer`s: each
+has the public key and a share, which follows from the secret. Both shares together are the pair's preshared
+key. WireGuard needs that for its next handshake and keeps the running session, so a renewal loses no packet.
+"""
+
+from __future__ import annotations
+
+import hmac
+from collections.abc import Collection, Iterable, Mapping
+from hashlib import sha256
+from typing import Annotated, Literal, NamedTuple
+
+import msgspec
+
+from lucos.model.host_port import is_address
+from lucos.overlay.members import Member
+
+ENCRYPT_TAG = "wg"
+"""The membership tag with a host's `Encrypt`. Hosts of earlier releases have none, and cannot encrypt."""
+RENEW_S = 24 * 3600.0
+FORGET_S = 24 * 3600.0
+KEY_BYTES = 32
+
+Encrypt = Literal["between-sites", "always", "never"]
+_Key = Annotated[bytes, msgspec.Meta(min_length=KEY_BYTES, max_length=KEY_BYTES)]
+
+
+class Endpoint(msgspec.Struct, frozen=True):
+    """A host as far as encryption goes. Its agent has the TCP `port`, and WireGuard the same one of UDP."""
+
+    node: str
+    address: str
+    port: Annotated[int, msgspec.Meta(ge=0, le=65535)]
+    site: str = ""
+    encrypt: str = ""
+
+
+def endpoint_of(member: Member) -> Endpoint:
+    encrypt = member.tags.get(ENCRYPT_TAG, "")
+    return Endpoint(member.node, member.address, member.transport_port, member.site, encrypt)
+
+
+def encrypts(a: Endpoint, b: Endpoint) -> bool:
+    """Whether two hosts encrypt: both can, and one of them wants to."""
+    if not (a.encrypt and b.encrypt) or a.node == b.node:
+        return False
+    return any(e.encrypt == "always" or (e.encrypt != "never" and a.site != b.site) for e in (a, b))
+
+
+class Offer(msgspec.Struct, frozen=True):
+    """What a host tells one other host. `generation` counts its secrets."""
+
+    host: Endpoint
+    public_key: _Key
+    share: _Key
+    generation: int
+
+
+class Agreement(msgspec.Struct, frozen=True):
+    """The last exchange with a host. `removed_s` is that host's last removal that was known then."""
+
+    theirs: Offer
+    ours: Offer
+    removed_s: float = 0.0
+
+
+class Peer(NamedTuple):
+    """A peer of the WireGuard device."""
+
+    public_key: bytes
+    preshared_key: bytes
+    addresses: tuple[str, ...]
+    endpoint: tuple[str, int]
+
+
+class Plan(NamedTuple):
+    """VXLAN to and from the `encrypted` addresses goes through WireGuard, or nowhere without a peer."""
+
+    encrypted: tuple[str, ...] = ()
+    peers: tuple[Peer, ...] = ()
+
+
+class Keys(msgspec.Struct):
+    """All that a host knows for encryption. It lasts until the host's next boot, as its device does."""
+
+    me: Endpoint
+    private_key: bytes
+    public_key: bytes
+    secret: bytes
+    renewed_s: float
+    generation: int = 0
+    hosts: dict[str, Endpoint] = {}
+    agreements: dict[str, Agreement] = {}
+    unseen_s: dict[str, float] = {}
+
+    def renew(self, secret: bytes, now_s: float) -> None:
+        """Take a new secret. Each pair keeps its key until both hosts have exchanged offers again."""
+        self.secret, self.renewed_s = secret, now_s
+        self.generation += 1
+
+    def offer(self, node: str) -> Offer:
+        share = hmac.digest(self.secret, node.encode(), "sha256")
+        return Offer(self.me, self.public_key, share, self.generation)
+
+    def agree(self, ours: Offer, theirs: Offer, removed_s: float = 0.0) -> None:
+        """Record an exchange, unless a later one has overtaken it."""
+        node = theirs.host.node
+        old = self.agreements.get(node)
+        same_boot = old and old.theirs.public_key == theirs.public_key
+        if old and same_boot:
+            theirs = max(theirs, old.theirs, key=lambda offer: offer.generation)
+            ours = max(ours, old.ours, key=lambda offer: offer.generation)
+        self.agreements[node] = Agreement(theirs, ours, removed_s)
+        self._enter(theirs.host)
+
+    def learn(self, members: Iterable[Member], in_use: Collection[str], now_s: float) -> None:
+        """Follow membership. A host that it has lost stays known while frames may go to its address."""
+        seen = set()
+        for member in members:
+            host, known = endpoint_of(member), self.hosts.get(member.node)
+            seen.add(host.node)
+            if host == known or host.node == self.me.node or not is_address(host.address):
+                continue
+            # Only the host itself ends encryption, by an offer: all hosts share the key of membership.
+            pinned = known and host.node in self.agreements and encrypts(self.me, known)
+            if pinned and not encrypts(self.me, host):
+                continue
+            if member.present or all(other.address != host.address for other in self.hosts.values()):
+                self._enter(host)
+        unseen = (
+            node for node, host in self.hosts.items() if node not in seen and host.address not in in_use
+        )
+        self.unseen_s = {node: self.unseen_s.get(node, now_s) for node in unseen}
+        for node in [node for node, since_s in self.unseen_s.items() if now_s > since_s + FORGET_S]:
+            self._forget(node)
+
+    def revoke(self, removals_s: Mapping[str, float]) -> None:
+        """Drop the keys of the hosts that were removed from the LUC since their exchange."""
+        for node, removed_s in removals_s.items():
+            if node in self.agreements and self.agreements[node].removed_s != removed_s:
+                del self.agreements[node]
+
+    def due(self, members: Iterable[Member]) -> list[Endpoint]:
+        """The hosts with which to exchange offers now."""
+        hosts = (endpoint_of(member) for member in members if member.present and member.node in self.hosts)
+        return [host for host in hosts if encrypts(self.me, self.hosts[host.node]) and not self.agreed(host)]
+
+    def agreed(self, host: Endpoint) -> bool:
+        last = self.agreements.get(host.node)
+        return last is not None and last.theirs.host == host and last.ours == self.offer(host.node)
+
+    def plan(self) -> Plan:
+        hosts = [host for _, host in sorted(self.hosts.items()) if encrypts(self.me, host)]
+        peers = (self._peer(self.agreements[host.node]) for host in hosts if host.node in self.agreements)
+        return Plan(tuple(host.address for host in hosts), tuple(peers))
+
+    def _peer(self, agreement: Agreement) -> Peer:
+        theirs, host = agreement.theirs, agreement.theirs.host
+        key = sha256(b"".join(sorted((theirs.share, agreement.ours.share)))).digest()
+        return Peer(theirs.public_key, key, (host.address,), (host.address, host.port))
+
+    def _enter(self, host: Endpoint) -> None:
+        for other in [*self.hosts.values()]:
+            if other.address == host.address and other.node != host.node:
+                self._forget(other.node)
+        self.hosts[host.node] = host
+
+    def _forget(self, node: str) -> None:
+        for table in (self.hosts, self.agreements, self.unseen_s):
+            table.pop(node, None)

@@ -1,0 +1,111 @@
+"""Which hosts encrypt, and how two of them come to the same keys."""
+
+from __future__ import annotations
+
+import pytest
+from msgspec.structs import replace
+
+from lucos.agent.doctor.checks.encryption import judge_encryption
+from lucos.api.answers import Status
+from lucos.errors import EnvironmentMissing
+from lucos.networks.encryption import ENCRYPT_TAG, FORGET_S, Keys, encrypts, endpoint_of
+from lucos.networks.underlay import guest_mtu
+from lucos.overlay import Member
+
+
+def host(number: int, site: str, encrypt: str = "between-sites") -> Member:
+    tags = {ENCRYPT_TAG: encrypt} if encrypt else {}
+    return Member(f"h{number}", f"192.0.2.{number}", 7410, 7411, site, tags=tags)
+
+
+H1, H2, H3, OLD = host(1, "paris"), host(2, "lyon"), host(3, "paris"), host(4, "lyon", "")
+ALL = [H1, H2, H3, OLD]
+
+
+def keys_of(member: Member, members: list[Member] = ALL) -> Keys:
+    key = member.node.encode().ljust(32)
+    keys = Keys(endpoint_of(member), key, key, key, 0.0)
+    keys.learn(members, (), 0.0)
+    return keys
+
+
+def exchange(a: Keys, b: Keys) -> None:
+    asked, answered = a.offer(b.me.node), b.offer(a.me.node)
+    b.agree(answered, asked)
+    a.agree(asked, answered)
+
+
+def preshared(keys: Keys) -> bytes:
+    (peer,) = keys.plan().peers
+    return peer.preshared_key
+
+
+@pytest.mark.parametrize(
+    ("a", "b", "expected"),
+    [
+        (H1, H2, True),
+        (H1, H3, False),
+        (H1, OLD, False),
+        (H1, host(3, "paris", "always"), True),
+        (H1, host(2, "lyon", "never"), True),
+        (host(1, "paris", "never"), host(2, "lyon", "never"), False),
+    ],
+)
+def test_two_hosts_encrypt_if_both_can_and_one_wants_to(a: Member, b: Member, expected: bool) -> None:
+    assert encrypts(endpoint_of(a), endpoint_of(b)) == encrypts(endpoint_of(b), endpoint_of(a)) == expected
+    assert guest_mtu([a, b]) == (1370 if expected else 1450)
+
+
+def test_a_host_without_keys_gets_no_plain_text() -> None:
+    keys = keys_of(H1)
+    assert (keys.plan().encrypted, keys.plan().peers) == ((H2.address,), ())
+    assert keys.due(ALL) == [endpoint_of(H2)]
+
+
+def test_a_pair_keeps_its_key_until_both_have_the_new_one() -> None:
+    a, b = keys_of(H1), keys_of(H2)
+    exchange(a, b)
+    first, late = preshared(a), a.offer("h2")
+    assert not a.due(ALL)
+    a.renew(bytes(32), 1.0)
+    assert preshared(a) == preshared(b) == first
+    assert a.due(ALL)
+    exchange(a, b)
+    b.agree(b.offer("h1"), late)
+    assert preshared(a) == preshared(b) != first
+
+
+def test_only_the_host_itself_ends_encryption() -> None:
+    never = host(1, "paris", "never")
+    a, b = keys_of(never), keys_of(H2)
+    exchange(a, b)
+    for claimed in (replace(H2, tags={}), replace(H2, site="paris"), host(2, "lyon", "never")):
+        a.learn([claimed], (), 1.0)
+        assert a.plan().encrypted == (H2.address,)
+    exchange(a, keys_of(host(2, "lyon", "never")))
+    assert a.plan().encrypted == ()
+
+
+def test_a_removed_host_loses_its_keys_and_is_forgotten_when_no_frames_go_there() -> None:
+    a = keys_of(H1)
+    exchange(a, keys_of(H2))
+    a.revoke({"h2": 5.0})
+    for now_s in (0.0, 2 * FORGET_S):
+        a.learn([H1], [H2.address], now_s)
+    assert (a.plan().encrypted, a.plan().peers) == ((H2.address,), ())
+    for now_s in (2 * FORGET_S, 4 * FORGET_S):
+        a.learn([H1], [], now_s)
+    assert not a.hosts
+
+
+def test_the_doctor_names_each_plain_link_and_what_keeps_vms_apart() -> None:
+    a = keys_of(H1)
+    assert judge_encryption(a, ALL, None)[0].text == "VMs do not reach h2: no keys are exchanged yet"
+    exchange(a, keys_of(H2))
+    assert [(found.status, found.text) for found in judge_encryption(a, ALL, None)] == [
+        (Status.OK, "the traffic of VMs is encrypted to h2"),
+        (Status.WARNING, "the traffic of VMs is plain to h4: an earlier release cannot encrypt"),
+        (Status.OK, "the traffic of VMs is plain within the site, to h3"),
+    ]
+    broken = judge_encryption(a, ALL, EnvironmentMissing("the program wg is absent", hint="apt"))[0]
+    assert (broken.status, broken.fix) == (Status.ERROR, "apt")
