@@ -5,6 +5,8 @@ that take minutes too.
 
 `--history-seed N` replays one history of commands. `--histories N` says how many there are, and
 `--history-first N` which is the first. `--store-histories N` says how many run on the real store.
+
+`--rules-seeds N` says how many lives there are under the administrator's rules, `--rules-seed N` replays one.
 """
 
 from __future__ import annotations
@@ -17,6 +19,8 @@ from lucos.simulator.explore.cases import LONG, QUICK
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--law-seed", type=int, default=None, help="replay this seed alone")
     parser.addoption("--law-seeds", type=int, default=200, help="how many seeds to run")
+    parser.addoption("--rules-seed", type=int, default=None, help="replay this life under rules alone")
+    parser.addoption("--rules-seeds", type=int, default=3, help="how many lives under rules to run")
     parser.addoption("--explore-path", default=None, help="replay this path alone")
     parser.addoption("--explore-long", action="store_true", help="explore the long cases too")
     parser.addoption("--history-seed", type=int, default=None, help="replay this history alone")
@@ -30,6 +34,9 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     if "law_seed" in metafunc.fixturenames:
         only, count = config.getoption("--law-seed"), config.getoption("--law-seeds")
         metafunc.parametrize("law_seed", [only] if only is not None else range(count))
+    if "rules_seed" in metafunc.fixturenames:
+        only, count = config.getoption("--rules-seed"), config.getoption("--rules-seeds")
+        metafunc.parametrize("rules_seed", [only] if only is not None else range(count))
     for name, option in (("history_seed", "--histories"), ("store_history_seed", "--store-histories")):
         if name in metafunc.fixturenames:
             only, first = config.getoption("--history-seed"), config.getoption("--history-first")

@@ -20,17 +20,25 @@ class SimulatedAgent(agent.SimulatedAgent):
     """The agent of `h1` in a simulated LUC, whose time passes only while somebody asks, or by `pass_time`."""
 
     def __init__(
-        self, socket: Path, scheduler: SchedulerSettings, nodes: int = 2, beside: SimulatedAgent | None = None
+        self,
+        socket: Path,
+        scheduler: SchedulerSettings,
+        nodes: int = 2,
+        beside: SimulatedAgent | None = None,
+        luc: SimulatedLuc | None = None,
     ) -> None:
-        """`beside` another, this is the agent of `h2` in that one's LUC. Close it first."""
+        """`beside` another, this is the agent of `h2` in that one's LUC. Close it first.
+
+        With `luc`, it is the agent of that one's first host.
+        """
         self._thread: threading.Thread | None = None
         if beside:
             super().__init__(beside.luc, "h2")
             self._client, self._loop = beside._client, beside._loop
         else:
-            luc = SimulatedLuc.small(1, nodes, scheduler=scheduler)
+            luc = luc or SimulatedLuc.small(1, nodes, scheduler=scheduler)
             luc.settle()
-            super().__init__(luc, "h1")
+            super().__init__(luc, luc.names[0])
             self._client, self._loop = Client(self.luc), asyncio.new_event_loop()
             self._thread = threading.Thread(target=self._loop.run_forever)
             self._thread.start()

@@ -64,6 +64,7 @@ from lucos.agent.queries.migration_progress import AskProgress, progress_of
 from lucos.agent.queries.trackers import LOOKUP_S, all_hosts, member_of
 from lucos.agent.storage.replica_handover import stay_if_undrained
 from lucos.agent.storage.standby_images import keep_holding
+from lucos.environments.luc_rules.keeper import RulesKeeper
 from lucos.environments.messages import ENVIRONMENTS
 from lucos.environments.near.tracker import NearTracker
 from lucos.environments.publishing.publisher import Publisher
@@ -88,7 +89,7 @@ from lucos.overlay import MEMBERSHIP, Leave, Lookup, Member, Membership, Members
 from lucos.overlay.messages import SetTags
 from lucos.resources.host.actor import Host
 from lucos.resources.host.settings import HostSettings
-from lucos.resources.messages import HOST, KEEPER, SCHEDULER, StepAside, SteppedAside, VolumesChanged
+from lucos.resources.messages import HOST, KEEPER, RULES, SCHEDULER, StepAside, SteppedAside, VolumesChanged
 from lucos.resources.records import TIMEOUT_S
 from lucos.resources.schedulers.strategies import make_scheduler
 from lucos.volumes.keeper import VOLUMES_TAG, VolumeKeeper
@@ -252,6 +253,7 @@ class Agent:
         runtime.spawn(NETWORKS, Networks)
         runtime.spawn(PORTS, lambda world: Publisher(world, self.config.lease))
         runtime.spawn(KEEPER, lambda world: VolumeKeeper(world, self._all_keep_volumes))
+        runtime.spawn(RULES, lambda world: RulesKeeper(world, me.site))
         runtime.spawn(HOST, lambda world: Host(world, self._host_settings()))
         runtime.spawn(SCHEDULER, lambda world: make_scheduler(world, self.config.scheduler))
         runtime.spawn(ENVIRONMENTS, lambda world: Environments(world, self.config.volumes))
@@ -397,6 +399,7 @@ class Agent:
             monitor=config.monitor,
             lease=config.lease,
             volumes=True,
+            rules=True,
         )
 
     def _make_membership(self, world: World) -> Membership:

@@ -64,6 +64,7 @@ SECTIONS: dict[str, dict[str, str]] = {
     },
     "Hosts": {
         "node": "hosts.node",
+        "rules": "hosts.rules",
         "doctor": "hosts.doctor",
         "init": "hosts.setup",
         "invite": "hosts.setup",

@@ -47,7 +47,11 @@ def client_for(file: VeFile | None, socket: str) -> Client:
         if file:
             from lucos.environments.vefile.reader import parse_ve
 
-            parse_ve(file.text, file=file.name, reading=reading_of(file, []))
+            try:
+                parse_ve(file.text, file=file.name, reading=reading_of(file, []))
+            except InputError as error:
+                if "undefined variable" not in error.message:  # the rules of the LUC may define it
+                    raise
         raise
 
 

@@ -20,6 +20,7 @@ from lucos.errors import (
 )
 from lucos.model import Instance, Platform, VirtualEnvironment, VmSpec, VmState
 from lucos.model.names import spelled
+from lucos.model.rules.script import uses_names
 from lucos.model.tags import has_tags
 from lucos.model.vm.near import site_in
 from lucos.resources.ownership import HOSTS, read_note
@@ -181,6 +182,8 @@ def check_move(survey: Surveyed, vm: str, node: str) -> None:
     here, there = survey.snapshots[host_of(survey, vm)], survey.snapshots[node].node
     spec = next(instance.spec for instance in here.instances if instance.spec.id == vm)
     own = here.node.platform
+    if there is not here.node and (why := there.refusal(spec.ve)):
+        raise Refused(f"{vm} cannot move: {why}", hint="luc rules show lists the rules")
     if why := there.platform.lacks(spec.cpu_model, spec.machine, own.processor, spec.lan_names, own.vendor):
         hint = f"a VM keeps its processor, machine and LAN until it is stopped: luc stop {vm}"
         raise Refused(f"{vm} cannot move to {node}, which lacks {why}", hint=hint)
@@ -204,7 +207,7 @@ def check_placeable(survey: Surveyed, ve: VirtualEnvironment) -> None:
             raise AlreadyExists(f"a VM called {vm.id} runs on {where[vm.id]} already", hint=hint)
     nodes = {name: snap.node for name, snap in survey.snapshots.items()}
     for rule in ve.constraints:
-        for node in rule.nodes:
+        for node in () if uses_names(rule) else rule.nodes:  # a set of the LUC has hosts that are down
             if node not in nodes and node not in survey.silent:
                 raise unknown(f"node (in {rule})", node, nodes)
     check_sites(survey, ve.vms)

@@ -131,7 +131,8 @@ def few_hosts(survey: Surveyed, ve: VirtualEnvironment) -> Surveyed:
         needed = name in named or any(i.spec.id in own or i.spec.ve == ve.name for i in here)
         free = snapshot.node.capacity - snapshot.reserved - holding(here)
         room = min(free.cpu_pct / BOOTING.cpu_pct, free.memory_mib / largest_mib) - coming[name]
-        return not needed, bool(snapshot.violation or snapshot.node.draining), -room, name
+        shut = snapshot.violation or snapshot.node.draining or snapshot.node.refusal(ve.name)
+        return not needed, bool(shut), -room, name
 
     ranked = sorted(map(rank, survey.snapshots))
     kept = [name for other, _, _, name in ranked if not other]

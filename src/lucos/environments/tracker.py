@@ -14,6 +14,9 @@ from msgspec.structs import replace
 from lucos.actors import Actor, Message, Reminder, Timer, UnderWay, World, perform
 from lucos.environments.addresses.job_networks import AddressVjobs, address_vjobs
 from lucos.environments.context import Luc
+from lucos.environments.luc_rules.change import apply_rules, plan_rules
+from lucos.environments.luc_rules.followers import follow
+from lucos.environments.luc_rules.messages import ApplyRules, FollowRules, PlanRules, RulesPlanned
 from lucos.environments.messages import (
     AdoptVm,
     ApplyVe,
@@ -72,18 +75,21 @@ Conversation = Callable[[Luc, Any], Coroutine[Any, Any, Any]]
 # The handler of each request. Its result, or the `LucError` that it raises, becomes the answer.
 _CONVERSATIONS: dict[type[Message], Conversation] = {
     AdoptVm: adopt,
+    ApplyRules: apply_rules,
     ApplyVe: apply,
     ChangeCd: change_cd,
     CheckpointVe: make_checkpoint,
     DeployFleet: deploy,
     EmptyHost: empty_host,
     Evacuate: evacuate,
+    FollowRules: follow,
     ForgetHost: forget_host,
     ListLosses: list_losses,
     ManageAside: manage_aside,
     ManageDisk: manage_disk,
     ManageVms: manage,
     MoveVm: move,
+    PlanRules: plan_rules,
     PlanVe: plan,
     ReleaseVm: release,
     RemoveCheckpoint: remove_checkpoint,
@@ -96,6 +102,7 @@ _CONVERSATIONS: dict[type[Message], Conversation] = {
     UndoVe: undo_command,
     WakeVms: wake,
 }
+_ANSWERS: dict[type[Message], Callable[..., Message]] = {PlanVe: Planned, PlanRules: RulesPlanned}
 UNDER_WAY_S = 10.0
 
 
@@ -150,7 +157,7 @@ class Environments(Actor):
         self.world.send(sender, await self._luc.surveyor.part(request))
 
     async def _answer(self, luc: Luc, request: Any, sender: str) -> None:
-        answer = Planned if isinstance(request, PlanVe) else Managed
+        answer = _ANSWERS.get(type(request), Managed)
         at_work = _StillAtWork(sender, request.call_id)
         self._at_work[at_work] = self.world.after(UNDER_WAY_S, at_work)
         try:

@@ -10,6 +10,7 @@ import msgspec
 
 from lucos.model.lifecycle import Restart, RestartFrom, VeState, VmState
 from lucos.model.platform import Platform
+from lucos.model.rules.terms import NO_TERMS, Terms
 from lucos.model.safe_strings import Address, MacAddress, Uuid, VmId
 from lucos.model.ve.allow_rules import Allow
 from lucos.model.ve.network import Interface, LanLink, Network, Publish
@@ -173,6 +174,7 @@ class Node(msgspec.Struct, frozen=True):
 
     One that is not `online` is in standby: it runs nothing until it is woken.
     `drive_mib`: how much more its drive takes of disks, if it has said so.
+    `terms`: what the rules of the LUC ask of it. A host of an earlier release names none, and keeps none.
     """
 
     name: str
@@ -182,6 +184,33 @@ class Node(msgspec.Struct, frozen=True):
     online: bool = True
     platform: Platform = Platform()
     drive_mib: int | msgspec.UnsetType = msgspec.UNSET
+    terms: Terms | msgspec.UnsetType = msgspec.UNSET
+
+    @property
+    def kept_terms(self) -> Terms:
+        return self.terms or NO_TERMS
+
+    def refusal(self, ve: str) -> str:
+        """Why the rules of the LUC let no VM of this VE come here; "" if they do."""
+        if not self.terms:
+            return ""
+        if bar := self.terms.bar(ve):
+            return f"the rules of the LUC keep {ve} off {self.name}: {bar}"
+        return self.terms.closed and f"{self.name} {self.terms.closed}"
+
+    @property
+    def unreserved(self) -> Resources:
+        """Its capacity without the limits of its terms."""
+        return self.capacity + Resources(self.kept_terms.reserved_pct, self.kept_terms.reserved_mib)
+
+    def under(self, terms: Terms, offered: Resources) -> Node:
+        """The node with these terms, and with what they leave of `offered` as its capacity."""
+        left = Resources(
+            terms.left_of("cpu_pct", offered.cpu_pct), terms.left_of("memory_mib", offered.memory_mib)
+        )
+        kept = offered - left
+        terms = msgspec.structs.replace(terms, reserved_pct=kept.cpu_pct, reserved_mib=kept.memory_mib)
+        return msgspec.structs.replace(self, capacity=left, terms=terms)
 
     @property
     def drive_room_mib(self) -> float:

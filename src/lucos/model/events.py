@@ -141,6 +141,8 @@ class EventKind(StrEnum):
     NODE_STANDBY = "node.standby"
     NODE_AWAKE = "node.awake"
     NODE_OVERBOOKED = "node.overbooked"
+    RULES_CHANGED = "rules.changed"
+    RULES_UNFINISHED = "rules.unfinished"
     MEMBER_JOINED = "member.joined"
     MEMBER_SUSPECTED = "member.suspected"
     MEMBER_REFUTED = "member.refuted"

@@ -8,11 +8,14 @@ from __future__ import annotations
 
 from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from lucos.model import HOST_CPU, Configuration, Constraint, Instance, Resources
+from lucos.model import Node as Host
 from lucos.model.lifecycle import HOLDING
 from lucos.model.migration_cost import MOVE_MIBPS, SETUP_S, MoveCost, favours_replica, move_cost
+from lucos.model.rules.terms import EARLIER_RELEASE, Bar
 from lucos.model.signature import Role
 from lucos.placement.cluster import Cluster, Node, Quantities, Vm
 from lucos.placement.constraints import KINDS, meaning_of
@@ -58,6 +61,8 @@ LACKS = " lacks "
 """In the label of a rule that keeps VMs off a node which cannot show them their machine or LAN."""
 NO_DRIVE = " lacks room on its drive"
 """Likewise, after the name of a node that cannot take their disks."""
+BY_RULES = "the LUC's rules, "
+"""Begins the label of a rule that stands for the administrator's."""
 
 
 def problem_of(
@@ -71,6 +76,7 @@ def problem_of(
     objective: tuple[Objective, ...] = (Objective.MIGRATIONS,),
     partly: bool = False,
     overload: bool = False,
+    evicted: Iterable[str] = (),
 ) -> Problem:
     """Bring `configuration`, which may be a part of the cluster, to satisfy `constraints`.
 
@@ -78,6 +84,7 @@ def problem_of(
     memory. Those `ended` are shut down. VMs in `fixed` stay, and so do VMs bound to others that are not known
     here. `headroom` is the fraction of a receiving node's CPU that stays free. Draining nodes are emptied; if
     only `partly`, as many leave as can. With `overload`, nodes take more CPU load than they have capacity.
+    No VM enters a node whose terms bar it. The `evicted` VMs leave such a node; with `partly`, if they can.
     """
     known = configuration.instances
     stays = dict.fromkeys(fixed)
@@ -105,6 +112,12 @@ def problem_of(
     owned = Owned(_cluster(configuration, floors) if floors else now.cluster, now)
     rules = dict.fromkeys(plain for rule in wanted for plain in owned.plain(rule))
     rules |= dict.fromkeys(_unfit(configuration))
+    rules |= dict.fromkeys(barred(configuration.nodes, known.values()))
+    for vm in evicted:
+        here = configuration.nodes[known[vm].node or ""]
+        if bar := here.kept_terms.bar(known[vm].spec.ve):
+            label = BY_RULES + bar.place
+            rules[Constraint("ban", (vm,), (here.name,), False, weight=int(partly), label=label)] = None
     for vm, instance in known.items():
         if instance.node is None:
             rules[Constraint("running", (vm,), continuous=False, label=UNNAMED)] = None
@@ -225,6 +238,29 @@ def _unfit(configuration: Configuration) -> Iterator[Constraint]:
             vms = tuple(i.spec.id for i in similar if i.node != name) if why else ()
             if vms:
                 yield Constraint("ban", vms, (name,), label=f"{name}{LACKS}{why}")
+
+
+def barred(nodes: Mapping[str, Host], instances: Iterable[Instance]) -> Iterator[Constraint]:
+    """The terms of `nodes` as bans. They let a VM stay where it is."""
+    if not any(node.kept_terms.revision or node.kept_terms.closed for node in nodes.values()):
+        return
+    binding = any(node.kept_terms.binding for node in nodes.values())
+    hosts: dict[Bar, list[str]] = {}
+    for name, node in nodes.items():
+        if closed := EARLIER_RELEASE if binding and node.terms is UNSET else node.kept_terms.closed:
+            hosts.setdefault(Bar("", f"a host that {closed}", but=True), []).append(name)
+        for bar in node.kept_terms.bars:
+            hosts.setdefault(bar, []).append(name)
+    vms = [*instances]
+    for bar, names in hosts.items():
+        inside, by_home = {*names}, dict[str | None, list[str]]()
+        for vm in vms:
+            if bar.concerns(vm.spec.ve):
+                by_home.setdefault(vm.node if vm.node in inside else None, []).append(vm.spec.id)
+        label = BY_RULES + bar.place if bar.rule else bar.place
+        for home, ids in by_home.items():
+            if others := tuple(name for name in names if name != home):
+                yield Constraint("ban", tuple(ids), others, label=label)
 
 
 def together(problem: Problem, vjobs: Mapping[str, str]) -> Problem:

@@ -119,6 +119,7 @@ class Expressions:
             return self.scope.value(name)
         except KeyError:
             known = [*self.scope.builtin, *(n for n, v in self.scope.variables.items() if v is not None)]
+            known += self.scope.given
             why = self.scope.hidden.get(name) or f"undefined variable {name}{suggestion(name, known)}"
             self.report(place, why)
             return None
@@ -226,6 +227,7 @@ class Expressions:
             # No node has a longer name: made here, thousands are made at once.
             self.budget.spend(len(parts))
             texts = [f"{word}{part}{suffix}" for part in parts]
+            texts = [*map(self.scope.host, texts)] if self.scope.given else texts
             return Group({text: Name(text, *place, True) for text in texts})
         names = (self.scope.name(f"{word}{part}{suffix}", *place) for part in parts)
         return group_of(names, self.budget)

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
+from typing import Any
 
 import msgspec
 
 from lucos.errors import InputError
 from lucos.model import Constraint
+from lucos.model.rules.script import WITH_NAMES
 from lucos.model.signature import Signature
 from lucos.plasma.compiler import Compiled, Compiler, Declared, Export, Language, Template
 from lucos.plasma.errors import PlasmaErrors, Problem, Source
@@ -52,19 +54,29 @@ def compile_script(
     file: str = "",
     first_line: int = 1,
     first_column: int = 1,
+    names: Mapping[str, Any] | None = None,
 ) -> list[Constraint]:
     """The constraints of a VE's script, in order, with full VM ids (`ve.vm`) and node names.
 
     `vms` are the short names of the VE's own VMs, also known as `$me` and `$ALL_VMS`; `nodes` and
     `resources` those there are, None when they are not known and any name may be one. Raises `PlasmaErrors`
     with all problems, at places counted from `first_line` and `first_column` of `file`, and `InputError`
-    with what `contradictions` says of constraints that cannot hold together.
+    with what `contradictions` says of constraints that cannot hold together. `names` are the variables of
+    the LUC's rules; if the script uses one, the labels of its constraints say so.
     """
     session = _Session(Language(signatures, resources), (), nodes, load)
-    scope = Scope(ve, own=vms, known_nodes=nodes, where=f" in VE {ve}")
+    scope = Scope(ve, own=vms, known_nodes=nodes, where=f" in VE {ve}", given=names)
     made = session.compiled(Source(text, file, first_line, first_column), parse(text), scope)
     session.end()
-    return _agreeing(made.constraints, contradictions)
+    rules = _agreeing(made.constraints, contradictions)
+    if not scope.used:
+        return rules
+    for rule in rules:
+        for node in rule.nodes:
+            if node.lower() not in scope.given_hosts:
+                hint = f"luc rules show lists the hosts{suggestion(node, scope.given_hosts)}"
+                raise InputError(f"{rule.label or rule}: no host is called {node}", hint=hint)
+    return [msgspec.structs.replace(rule, label=rule.label + WITH_NAMES) for rule in rules]
 
 
 def compile_module(

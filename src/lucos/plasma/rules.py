@@ -15,7 +15,7 @@ from lucos.plain import listed
 from lucos.plasma.errors import Source
 from lucos.plasma.expressions import Expressions, spacing_hint
 from lucos.plasma.syntax import Node
-from lucos.plasma.values import Atom, Group, Name, Text, Value, as_group, described
+from lucos.plasma.values import Atom, Group, Name, Text, Value, VmsOf, as_group, described
 from lucos.texts import suggestion
 
 WEIGHT_MAX = 10**9
@@ -215,6 +215,8 @@ class Rules:
 
     def _node(self, kind: str, atom: Atom) -> tuple[str, str]:
         text = _text(atom)
+        if isinstance(atom, VmsOf):
+            return text, f"{kind} takes nodes here, but {{name}} means VMs: no line above assigns it"
         marked = isinstance(atom, Name) and atom.is_node
         if (
             not marked

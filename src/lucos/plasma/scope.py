@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from typing import Any
 
-from lucos.plasma.values import Group, Name, Value
+from lucos.plasma.values import Group, Name, Value, WorkLimit, group_of
 
 
 class Scope:
@@ -12,6 +13,7 @@ class Scope:
 
     `vms` are the own VMs by short name; `known_vms` VMs that may be named as they are; `known_nodes` the
     nodes there are, None when any name may be one. `hidden` says of variables why they cannot be used.
+    `given` are the names of the LUC's rules, as in `LucRules.names`. The script has `used` these of them.
     """
 
     def __init__(
@@ -22,7 +24,11 @@ class Scope:
         known_vms: Collection[str] = (),
         known_nodes: Collection[str] | None = None,
         where: str = "",
+        given: Mapping[str, Any] | None = None,
     ) -> None:
+        self.given = given or {}
+        self.given_hosts = {host.lower(): host for host in hosts_in([*self.given.values()])}
+        self.used: dict[str, Value] = {}
         self.space = space
         self.where = where
         self.vms: dict[str, str] = {}
@@ -54,7 +60,7 @@ class Scope:
     def value(self, variable: str) -> Value | None:
         """What a variable holds (None: its assignment is at fault); raises KeyError when there is none."""
         if variable not in self.builtin:
-            return self.variables[variable]
+            return self.variables[variable] if variable in self.variables else self.given_value(variable)
         if variable not in self._everyone:
             names: Iterable[str] = {
                 "$me": [*self.vms],
@@ -65,13 +71,39 @@ class Scope:
             self._everyone[variable] = Group({name: Name(name, is_node=is_node) for name in names})
         return self._everyone[variable]
 
+    def given_value(self, variable: str) -> Value:
+        """Raises KeyError."""
+        name = variable.lower() if "." in variable else variable
+        if name not in self.used:
+            self.used[name] = _value_of(self.given[name])
+        return self.used[name]
+
+    def host(self, text: str) -> str:
+        """A host of the given sets, in any letter case, gets the name that it has there."""
+        return self.given_hosts.get(text.lower(), text)
+
     def name(self, text: str, start: int, end: int, is_node: bool = False) -> Name:
         """A name as written; an own VM, in any letter case or by its full name, gets its short one."""
         if not is_node and text not in self.vm_ids and not (self.known_nodes and self.is_node(text)):
             short = text.lower().removeprefix(f"{self.space.lower()}.")
             text = self._any_case.get(text.lower()) or self._any_case.get(short, text)
-        return Name(text, start, end, is_node)
+        return Name(text if text in self.vm_ids and not is_node else self.host(text), start, end, is_node)
 
     def is_node(self, text: str) -> bool:
         """Whether a node of this name is known, or none are known and any may be."""
         return self.known_nodes is None or text in self.known_nodes or text in self.declared_nodes
+
+
+def hosts_in(value: Any) -> Iterator[str]:
+    """The hosts in the value of a given name."""
+    if isinstance(value, str):
+        yield value
+    elif isinstance(value, list):
+        for each in value:
+            yield from hosts_in(each)
+
+
+def _value_of(plain: Any) -> Value:
+    if isinstance(plain, list):
+        return group_of(map(_value_of, plain), WorkLimit())
+    return Name(plain, is_node=True) if isinstance(plain, str) else plain

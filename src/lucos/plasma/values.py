@@ -48,6 +48,10 @@ class Name(msgspec.Struct, frozen=True, gc=False):
     is_node: bool = False
 
 
+class VmsOf(Name, frozen=True, gc=False):
+    """All VMs that a VE has, now or later: `$shop` in the script of the LUC."""
+
+
 class Text(msgspec.Struct, frozen=True, gc=False):
     text: str
 
@@ -127,7 +131,13 @@ def truth(value: Value) -> bool:
 
 
 def cardinality(value: Value) -> int:
-    return len(as_group(value).items)
+    return len(_countable(as_group(value)).items)
+
+
+def _countable(group: Group) -> Group:
+    if isinstance(first := next(group.atoms(), None), VmsOf):
+        raise OperatorError(f"{first.text} means VMs that come and go: they cannot be counted or split")
+    return group
 
 
 def negated(value: Value) -> Number:
@@ -143,7 +153,7 @@ def combined(symbol: str, left: Value, right: Value, budget: WorkLimit) -> Value
     if isinstance(left, int | float) and isinstance(right, int | float):
         return _calculated(symbol, left, right)
     if symbol in ("/", "%") and isinstance(right, int | float):
-        return _parts(symbol, as_group(left), right, budget)
+        return _parts(symbol, _countable(as_group(left)), right, budget)
     if isinstance(left, int | float) or isinstance(right, int | float) or symbol not in _OF_SETS:
         raise OperatorError(f"{symbol} between {described(left)} and {described(right)}")
     return _OF_SETS[symbol](as_group(left), as_group(right), budget)

@@ -7,17 +7,19 @@ from enum import StrEnum
 import msgspec
 from msgspec import UNSET, UnsetType
 
-from lucos.actors import Message
+from lucos.actors import Message, Reminder
 from lucos.actors.attribution import By
 from lucos.actors.keeping import Attachment
 from lucos.actors.ports import Performed
 from lucos.errors import ErrorKind, cause_of
 from lucos.model import AnyAction, Boot, Instance, Node, Resources, Resume, VmSpec
+from lucos.model.rules.terms import Terms
 
 HOST = "host"
 SCHEDULER = "scheduler"
 KEEPER = "volumes"
 ENVIRONMENTS = "environments"
+RULES = "rules"
 
 
 # --- the host actor: everything that touches this node's VMs goes through it -----------------------
@@ -99,6 +101,7 @@ class Reserved(Message, frozen=True):
     post_copy: bool = False
     prolongs: bool = False  # the host knows `Prolong`
     tracks: bool = False  # the host keeps the records of volumes
+    keeps_rules: bool | UnsetType = UNSET  # the host keeps the rules of the LUC
 
 
 class Prolong(Message, frozen=True):
@@ -271,6 +274,30 @@ class DriveMeasured(Message, frozen=True):
     room_mib: int | None = None
     replica_mib: dict[str, dict[str, int]] = {}
     at_risk: dict[str, str] = {}
+
+
+# --- between the host actor and the keeper of the LUC's rules -----------------------------------------
+
+
+class ReadRules(Message, frozen=True):
+    """Look whether the rules of the LUC have changed; answered by `RulesRead`, after any `NewTerms`."""
+
+    call_id: int
+
+
+class RulesRead(Message, frozen=True):
+    """`error`: the registry did not answer, so the host keeps the terms that it had."""
+
+    call_id: int
+    error: str = ""
+
+
+class TellTerms(Reminder, frozen=True):
+    """The host actor has started; answered by `NewTerms` as soon as the keeper knows any."""
+
+
+class NewTerms(Reminder, frozen=True):
+    terms: Terms
 
 
 # --- from the host actor to the scheduler of its node ----------------------------------------------

@@ -84,7 +84,8 @@ def repair_problem(
     )
     most_pct = max(rooms, default=0.0) * (1 - headroom)
     anchored = {vm: i.node or "" for vm, i in instances.items() if i.anchored and i.node != emptied}
-    if anchored and _urgent(Configuration(nodes, instances), known):
+    evicted = [vm for name in sorted(snapshots) for vm in unwanted(snapshots[name]) if name != emptied]
+    if anchored and (evicted or _urgent(Configuration(nodes, instances), known)):
         for name in dict.fromkeys(anchored.values()):
             room = _keeping(
                 snapshots[name], nodes[name].capacity, anchors.load_pct(snapshots[name].instances)
@@ -102,7 +103,16 @@ def repair_problem(
             demand = Resources(most_pct, instance.demand.memory_mib)
             instances[vm] = msgspec.structs.replace(instance, demand=demand)
     configuration = Configuration(nodes, instances)
-    return problem_of(configuration, known, headroom=headroom, resumed=resumed, partly=partly)
+    return problem_of(
+        configuration, known, headroom=headroom, resumed=resumed, partly=partly, evicted=evicted
+    )
+
+
+def unwanted(snapshot: Snapshot) -> list[str]:
+    """The VMs that the rules of the LUC bar from the node that they hold."""
+    terms = snapshot.node.kept_terms
+    vms = snapshot.instances if terms.bars else ()
+    return [vm.spec.id for vm in vms if vm.state in HOLDING and terms.bar(vm.spec.ve)]
 
 
 def _urgent(configuration: Configuration, rules: Collection[Constraint]) -> bool:
@@ -172,7 +182,9 @@ def deferred(snapshot: Snapshot) -> bool:
 
 
 def breaks_rule(snapshot: Snapshot) -> bool:
-    """Whether the node's VMs break a rule among themselves."""
+    """Whether the node's VMs break a rule among themselves, or one of the LUC."""
+    if unwanted(snapshot):
+        return True
     instances = {vm.spec.id: vm for vm in snapshot.instances}
     moment = moment_of(Configuration({snapshot.node.name: snapshot.node}, instances))
     return any(

@@ -7,11 +7,13 @@ import msgspec
 from lucos.actors import Actor, Message, World, address
 from lucos.actors.links import Segment
 from lucos.actors.policy import POLICY
-from lucos.actors.ports import HYPERVISOR, LINKS, REGISTRY, SOLVER
+from lucos.actors.ports import HYPERVISOR, LINKS, REGISTRY, SOLVER, Record
 from lucos.actors.simulated import Link, Network, SimulatedNode, Simulation
 from lucos.actors.simulated.policy import SimulatedPolicies, SimulatedPolicy
 from lucos.actors.simulated.registry import SimulatedRegistry, SimulatedRegistryStore
 from lucos.actors.simulated.solver import SimulatedSolver, SolverCost
+from lucos.environments.luc_rules.keeper import RulesKeeper
+from lucos.environments.luc_rules.record import KEY
 from lucos.environments.messages import ENVIRONMENTS
 from lucos.environments.near.tracker import NearTracker
 from lucos.environments.publishing.publisher import Publisher
@@ -21,6 +23,7 @@ from lucos.hypervisors.simulated.adapter import SimulatedFleet, SimulatedHypervi
 from lucos.hypervisors.simulated.host import FleetSettings
 from lucos.hypervisors.simulated.links import SimulatedLinks
 from lucos.model import Boot, Constraint, Migrate, Resources, VmSpec
+from lucos.model.rules.script import LucRules
 from lucos.networks.messages import NETWORKS, PORTS
 from lucos.networks.tracker import Networks
 from lucos.networks.traffic import NEAR
@@ -29,7 +32,16 @@ from lucos.overlay.detection_time import draw_detection_s
 from lucos.overlay.ring import Ring
 from lucos.resources.host.actor import Host
 from lucos.resources.host.settings import HostSettings
-from lucos.resources.messages import HOST, KEEPER, SCHEDULER, Execute, SetDraining, StepAside, SteppedAside
+from lucos.resources.messages import (
+    HOST,
+    KEEPER,
+    RULES,
+    SCHEDULER,
+    Execute,
+    SetDraining,
+    StepAside,
+    SteppedAside,
+)
 from lucos.resources.schedulers.dvms import Dvms
 from lucos.resources.schedulers.strategies import SchedulerSettings, make_scheduler
 from lucos.simulator.coordinates import coordinates_of
@@ -74,6 +86,8 @@ class SimulatedLuc:
         )
         self.fleet = SimulatedFleet(self.simulation, fleet)
         self.registry = SimulatedRegistryStore()
+        if platform.rules and platform.rules.revision:
+            self.registry.records[KEY] = Record(KEY, msgspec.json.encode(platform.rules), 1)
         self.fleet.store.cut_off = self.registry.cut_off
         self.names = [plan.name for plan in platform.hosts]
         self.scheduler = scheduler or SchedulerSettings()
@@ -129,6 +143,7 @@ class SimulatedLuc:
         overlay: str = "full",
         membership: MembershipSettings | None = None,
         disks_stay: bool = False,
+        rules: LucRules | None = None,
     ) -> SimulatedLuc:
         """`nodes` hosts `h1`.. spread over `sites` in turn, each with `capacity`.
 
@@ -139,7 +154,7 @@ class SimulatedLuc:
             HostPlan(f"h{i + 1}", f"s{i % sites + 1}", room, link_mibps=100.0) for i in range(nodes)
         )
         names = tuple(SitePlan(f"s{i + 1}") for i in range(sites))
-        platform = Platform(names, hosts)
+        platform = Platform(names, hosts, rules=rules)
         fleet = FleetSettings(disks_stay=disks_stay)
         return cls(
             seed,
@@ -175,6 +190,7 @@ class SimulatedLuc:
             site=plan.site,
             migration_address=plan.name,
             volumes=self._environments,
+            rules=self.platform.rules is not None,
         )
         node.spawn(HYPERVISOR, lambda world: SimulatedHypervisor(world, self.fleet))
         node.spawn(REGISTRY, lambda world: SimulatedRegistry(world, self.registry))
@@ -184,6 +200,8 @@ class SimulatedLuc:
         node.spawn(MEMBERSHIP, self._overlay)
         if self._environments:
             node.spawn(KEEPER, VolumeKeeper)
+        if host.rules:
+            node.spawn(RULES, lambda world: RulesKeeper(world, plan.site))
         node.spawn(HOST, lambda world: Host(world, host))
         node.spawn(SCHEDULER, lambda world: make_scheduler(world, self.scheduler))
         if self._environments:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from lucos.model import Constraint, Resources
+from lucos.model.rules.script import LucRules
 
 
 class SitePlan(msgspec.Struct, frozen=True):
@@ -56,6 +57,7 @@ class Platform(msgspec.Struct, frozen=True):
     """`rtt_ms` are round trips between sites, by pair of names in either order; `between_rtt_ms` the others.
 
     `jitter` is the fraction of a one-way delay that is added at random, `loss` that of datagrams lost.
+    With `rules`, hosts keep the rules of the LUC; those of a revision above 0 are in force from the start.
     """
 
     sites: tuple[SitePlan, ...]
@@ -65,3 +67,4 @@ class Platform(msgspec.Struct, frozen=True):
     between_rtt_ms: float = 20.0
     jitter: float = 0.1
     loss: float = 0.0
+    rules: LucRules | None = None

@@ -22,6 +22,7 @@ from lucos.resources.schedulers.strategies import SchedulerSettings
 from lucos.simulator.cloudsim.settings import CloudSimSettings
 from lucos.simulator.inputs.fields import AtLeastOne, Count, NotNegative, Percent, Positive, Share, Table
 from lucos.simulator.inputs.platform_table import PlatformTable, Site, host_plans, site_plans, sites_of
+from lucos.simulator.inputs.rules_table import RulesTable, rules_of, under_rules
 from lucos.simulator.inputs.vms_table import Guest, Placer, Size, VmsTable, sizes_of
 from lucos.simulator.platform import HostPlan, Platform, VmPlan
 from lucos.simulator.traces.columns import Trace
@@ -36,6 +37,7 @@ TABLES: dict[str, tuple[str, ...]] = {
         "load",
         "arrivals",
         "owners",
+        "rules",
         "faults",
         "scheduler",
         "overlay",
@@ -182,6 +184,7 @@ class Scenario(Table, frozen=True):
     output: OutputTable = OutputTable()
     cloudsim: CloudSimSettings = CloudSimSettings()
     vjobs: VjobsSettings = VjobsSettings()
+    rules: RulesTable = RulesTable()
 
     @property
     def strategy(self) -> str:
@@ -216,6 +219,8 @@ def settings_of(scenario: Scenario) -> dict[str, Any]:
     """The tables that concern a scenario as plain values, as summaries and effective scenarios have them."""
     plain: dict[str, Any] = msgspec.to_builtins(scenario)
     concerned = TABLES[scenario.kind]
+    if scenario.rules == RulesTable():
+        del plain["rules"]
     return {key: value for key, value in plain.items() if key in concerned or not isinstance(value, dict)}
 
 
@@ -232,6 +237,7 @@ def platform_of(scenario: Scenario, seed: int) -> Platform:
         table.between_rtt_ms,
         table.jitter,
         table.loss,
+        rules_of(scenario.rules, hosts),
     )
 
 
@@ -288,5 +294,6 @@ def first_hosts(
 ) -> Iterator[int | None]:
     """The number of the host on which each VM begins; None for one that fits on none."""
     smallest_mib = min((size.memory_mib for size in sizes), default=1)
+    hosts = under_rules(hosts, rules_of(scenario.rules, hosts), "sim")
     placer = Placer(scenario.vms, hosts, Random(f"{seed}/placement"), smallest_mib)
     return map(placer.place, sizes)

@@ -84,6 +84,12 @@ async def submit(context: Context, request: requests.Submit) -> list[VjobRow]:
         arrays.add(vjob.array)
         rules = dict.fromkeys(rule for vm in vjob.vms for rule in vm.constraints)
         check_placeable(survey, VirtualEnvironment(vjob.name, vjob.vms, tuple(rules)))
+        bars = [bar for node in nodes if (bar := node.kept_terms.bar(vjob.name))]
+        if bars and never_fits(vjob, nodes):
+            text = (
+                f"{vjob.array or vjob.name} does not fit on the hosts that the rules of the LUC leave to it"
+            )
+            raise Refused(f"{text}: {bars[0]}", hint="luc rules show lists them")
         if never_fits(vjob, nodes):
             memory_mib = sum(vm.memory_mib for vm in vjob.vms)
             raise Refused(

@@ -15,6 +15,7 @@ from lucos.api.requests.images import *
 from lucos.api.requests.jobs import *
 from lucos.api.requests.nodes import *
 from lucos.api.requests.operations import *
+from lucos.api.requests.rules import *
 from lucos.api.requests.ves import *
 from lucos.api.requests.vms import *
 from lucos.api.requests.volumes import *

@@ -12,6 +12,7 @@ from lucos.environments.messages import Surveyed
 from lucos.environments.name_lookup import check_seen, check_sites, find_ve, instances_of
 from lucos.errors import Refused
 from lucos.model import Constraint, Reliability, VirtualEnvironment, VmSpec
+from lucos.model.rules.script import WITH_NAMES, uses_names
 from lucos.model.vm.durability import REPLICATED
 from lucos.model.vm.fields import VM_FIELDS, Changes
 from lucos.model.vm.limits import MEMORY_STEP_MIB
@@ -230,4 +231,4 @@ def _same_machine(old: VmSpec, new: VmSpec, emulated: bool) -> None:
 
 
 def _unlabelled(rule: Constraint) -> Constraint:
-    return replace(rule, label="")
+    return replace(rule, label=WITH_NAMES if uses_names(rule) else "")

@@ -24,6 +24,7 @@ class ReadOptions(msgspec.Struct):
     `texts` has those that were read, by their names in the VE file. They are not read again.
     `files` lists the files whose contents the VMs get, `notes` the warnings about rules, and `inputs` a batch
     job's input paths. `tables` replaces the parsed text when an experiment has filled in its parameters.
+    `names` are the variables of the LUC's rules.
     """
 
     read: Callable[[Path], str] = read_file
@@ -33,11 +34,12 @@ class ReadOptions(msgspec.Struct):
     tables: dict[str, Any] | None = None
     inputs: list[str] = []
     texts: dict[str, str] = {}
+    names: dict[str, Any] = {}
 
 
-def reading_of(file: VeFile, notes: list[str]) -> ReadOptions:
+def reading_of(file: VeFile, notes: list[str], names: dict[str, Any] | None = None) -> ReadOptions:
     """For a file that a client sent. Nothing is read from this machine."""
-    return ReadOptions(_not_sent, file.rules_for_all, notes=notes, texts=dict(file.files))
+    return ReadOptions(_not_sent, file.rules_for_all, notes=notes, texts=dict(file.files), names=names or {})
 
 
 def _not_sent(path: Path) -> str:

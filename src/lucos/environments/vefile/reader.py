@@ -10,7 +10,7 @@ from collections.abc import Collection, Sequence
 from enum import StrEnum
 from itertools import islice
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any
 
 import msgspec
 from msgspec.structs import replace
@@ -251,7 +251,9 @@ def _described(
     vms = _vm_names(content.vm, places)
     content.vm = [replace(group, near=_near(content, n, places)) for n, group in enumerate(content.vm)]
     ids = {f"{content.ve.name}.{vm}": number for vm, number in vms.items()}
-    constraints = _rules(content, list(vms), file, places) if content.constraints.plasma else []
+    constraints = (
+        _rules(content, list(vms), file, places, reading.names) if content.constraints.plasma else []
+    )
     binding: dict[str, tuple[Constraint, ...]] = {}
     if constraints:
         from lucos.environments.own_rules import by_vm, own_rules
@@ -403,7 +405,16 @@ def _few(vms: Collection[str]) -> str:
     return ", ".join(vm.partition(".")[2] for vm in islice(vms, 8)) + (", ..." if len(vms) > 8 else "")
 
 
-def _rules(content: _File, vms: list[str], file: str, places: Places) -> list[Constraint]:
+def rules_in(text: str, file: str, vms: list[str], names: dict[str, Any]) -> list[Constraint]:
+    """The rules in the text of a VE file, for these VMs. `names` are the variables of the LUC's rules."""
+    content, places = _decode(text, file)
+    order = {vm: number for number, vm in enumerate(_vm_names(content.vm, places))}
+    return _rules(content, sorted(vms, key=lambda vm: order.get(vm, len(order))), file, places, names)
+
+
+def _rules(
+    content: _File, vms: list[str], file: str, places: Places, names: dict[str, Any]
+) -> list[Constraint]:
     """The constraints of the VE; raises `InputError` when they contradict each other."""
     # Imported here, so that a VE without rules does not load the solver's modules.
     from lucos.placement.cluster import Cluster, Node, Vm
@@ -428,6 +439,7 @@ def _rules(content: _File, vms: list[str], file: str, places: Places) -> list[Co
         file=file,
         first_line=line,
         first_column=column,
+        names=names,
     )
     return [
         replace(

@@ -114,7 +114,7 @@ async def _propose(luc: Luc, request: PlanVe, survey: Surveyed, near: Mapping[st
         solution.values[-len(problem.objective) :],
         solution.bounds[-len(problem.objective) :],
         overloads=overloads(problem, solution.plan, CPU),
-        disk_mib=_copied(survey, solution.plan),
+        disk_mib=copied_mib(survey, solution.plan),
     )
     if change is None:
         return proposal
@@ -130,7 +130,7 @@ async def _propose(luc: Luc, request: PlanVe, survey: Surveyed, near: Mapping[st
     )
 
 
-def _copied(survey: Surveyed, plan: Plan) -> dict[str, int]:
+def copied_mib(survey: Surveyed, plan: Plan) -> dict[str, int]:
     vms = {i.spec.id: i for snapshot in survey.snapshots.values() for i in snapshot.instances}
     moves = (step.action for step in plan.actions if isinstance(step.action, Migrate))
     return {m.vm: mib for m in moves if m.vm in vms and (mib := move_cost(vms[m.vm], m.destination).disk_mib)}
@@ -191,7 +191,7 @@ async def apply(luc: Luc, request: ApplyVe) -> tuple[Outcome, ...]:
             await overwrite(luc.calls, goal)
         own = {vm.id: LEFT for vm in known.vms if not vm.fresh} if known else {}
         if known or change.before:
-            long = {vm for vm, mib in _copied(survey, request.plan).items() if mib >= LARGE_MIB}
+            long = {vm for vm, mib in copied_mib(survey, request.plan).items() if mib >= LARGE_MIB}
             if long:
                 leased = {vm.id for vm in ve.vms if vm.leased} & locations(survey).keys()
                 perform(_yield_to_restarts(luc, ve.name, leased, long))

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from lucos.actors.conversation import together
 from lucos.environments.addresses.ve_networks import check_range
 from lucos.environments.context import Luc
+from lucos.environments.luc_rules.followers import renewed
 from lucos.environments.machine_state import cold, with_boards
 from lucos.environments.messages import RestoreVe
 from lucos.environments.name_lookup import check_still, find_ve, locations, ve_of, without
@@ -52,7 +53,7 @@ async def restore(luc: Luc, request: RestoreVe) -> tuple[Outcome, ...]:
         same = {vm for vm, version in versions.items() if version == checkpoint.disks[vm]}
         woken = {vm.id for vm in ve.vms if checkpoint.memory and can_resume(checkpoint, vm)} & same
         ve = replace(ve, vms=tuple(vm if vm.id in woken else cold(vm) for vm in ve.vms))
-        ve = with_boards(survey, ve, ve.life)
+        ve = await renewed(luc, with_boards(survey, ve, ve.life))
         await check_range(luc, survey, ve)
         posed = await luc.placer.start(without(survey, ending), replace(ve, vms=ve.on))
         plan = solution_of(*posed, f"{name} cannot be placed").plan

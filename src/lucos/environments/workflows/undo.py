@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from lucos.environments.addresses.ve_networks import check_range
 from lucos.environments.context import Luc
+from lucos.environments.luc_rules.followers import renewed
 from lucos.environments.machine_state import cold
 from lucos.environments.messages import Surveyed, SwitchVe, UndoVe
 from lucos.environments.name_lookup import check_still, find_ve, ve_of
@@ -44,6 +45,7 @@ async def undo_command(luc: Luc, request: UndoVe) -> tuple[Outcome, ...]:
         disks = await read_disks(luc)
         ve, back = _as_it_was(undo, now, disks)
         await _check(luc, survey, undo, now, disks, volumes)
+        ve = await renewed(luc, ve)
         await check_range(luc, survey, ve)
         await fetch(luc, volumes)
         if now and undo.command is Why.RESTORE:

@@ -45,6 +45,8 @@ def narrowed(rule: Constraint, vms: Container[str], nodes: Iterable[str]) -> Nar
         return Narrowed(None)
     # Those that count VMs on nodes miss none of them that are on other nodes.
     seen = msgspec.structs.replace(kept, vms=rule.vms) if kind.total else kept
+    # Known VMs are on known nodes, so the other nodes that they may use cannot break the rule.
+    seen = msgspec.structs.replace(seen, nodes=rule.nodes, groups=rule.groups) if kind.confines else seen
     blind = not kind.local and seen != rule
     if (rule.nodes or rule.groups) and not (kept.nodes or kept.groups):
         if not kind.confines:

@@ -47,6 +47,7 @@ from lucos.model import (
 )
 from lucos.model.events import EventKind
 from lucos.model.migration_cost import migration_limit_s, move_cost
+from lucos.model.rules.terms import EARLIER_RELEASE
 from lucos.networks.vm_setup import connect
 from lucos.plain import amount
 from lucos.resources.cpu_models import Platforms
@@ -58,6 +59,7 @@ from lucos.resources.host.inventory import Inventory
 from lucos.resources.host.orders import Order, Orders
 from lucos.resources.host.settings import HostSettings
 from lucos.resources.host.snapshots import AskRoom, Snapshots
+from lucos.resources.host.terms import GraceOver, HostTerms
 from lucos.resources.host.volumes import Volumes
 from lucos.resources.leases import Beat, Leases
 from lucos.resources.load.violations import Monitor
@@ -72,6 +74,7 @@ from lucos.resources.messages import (
     Executed,
     Granted,
     InFlight,
+    NewTerms,
     Prolong,
     Purpose,
     RemindMe,
@@ -136,8 +139,9 @@ class Host(Actor):
         # A guest that reboots, or is saved, may be silent for long.
         busy = ChainMap(self._flights, self._flights.orders)
         self._heartbeats = Heartbeats(world, self._calls, self._inventory, busy)
+        self._terms = HostTerms(world, self._calls, self._inventory, kept=settings.rules)
         self._admission = Admission(
-            world, self._calls, self._inventory, self._flights, self._leases, self._volumes
+            world, self._calls, self._inventory, self._flights, self._leases, self._volumes, self._terms
         )
         self._snapshots = Snapshots(
             self._inventory, self._flights, self._monitor, self._leases, self._heartbeats, settings.volumes
@@ -180,6 +184,10 @@ class Host(Actor):
             case DriveMeasured():
                 self._inventory.drive.measured(message, self._inventory.coming_mib())
                 self._risks.tell(message, self._inventory)
+            case NewTerms() | GraceOver():
+                self._terms.take(message)
+                if self._settings.notices:
+                    self._ticks.after()
             case CheckClaim(vm=vm):
                 self._leases.check(vm)
             case Pulse(vm=vm):
@@ -366,9 +374,15 @@ class Host(Actor):
             else:
                 self._leases.begin(vm, claimed)
 
+        def confirmed(why: str) -> None:
+            if why:
+                claimed(why)
+            else:
+                connect(self._calls, spec, connected)
+
         if isinstance(order.action, Resume):
             self._inventory.loading[vm] = spec
-        connect(self._calls, spec, connected)
+        self._admission.confirm(order, confirmed)
 
     def _migrate(self, order: Execute, action: Migrate, sender: str) -> None:
         sample = self._inventory.get(action.vm)
@@ -378,7 +392,9 @@ class Host(Actor):
         self._flights[action.vm] = msgspec.structs.replace(self._flights[action.vm], long=cost.large)
 
         def reserved(answer: Reserved | None) -> None:
-            if answer and answer.ok and not answer.tracks:
+            if answer and answer.ok and not answer.keeps_rules and self._inventory.node.kept_terms.binding:
+                begin(answer, f"{action.destination} {EARLIER_RELEASE}: upgrade it")
+            elif answer and answer.ok and not answer.tracks:
                 self._volumes.prepare(Purpose.UNTRACK, sample.spec, lambda done: begin(answer, done.error))
             else:
                 begin(answer, answer.error if answer else f"{action.destination} does not answer")
@@ -577,6 +593,7 @@ class Host(Actor):
                     settings.post_copy,
                     prolongs=True,
                     tracks=self._volumes.kept,
+                    keeps_rules=settings.rules or msgspec.UNSET,
                 ),
             )
 

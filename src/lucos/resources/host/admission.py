@@ -11,12 +11,13 @@ from msgspec import UNSET
 
 from lucos.actors import Calls, World
 from lucos.errors import ErrorKind
-from lucos.model import BootNode, Migrate, Resources, Resume, ShutdownNode, Suspend
+from lucos.model import BootNode, Migrate, Resources, Resume, ShutdownNode, Suspend, VmSpec
 from lucos.model.events import EventKind
 from lucos.model.overload import overload_of
 from lucos.networks.vm_setup import connect
 from lucos.resources.host.actions_in_flight import Flights
 from lucos.resources.host.inventory import Inventory, Reservation
+from lucos.resources.host.terms import HostTerms
 from lucos.resources.host.volumes import Volumes
 from lucos.resources.leases import Leases
 from lucos.resources.load.demand import expected_cpu_pct
@@ -36,6 +37,7 @@ class Admission:
         flights: Flights,
         leases: Leases,
         volumes: Volumes,
+        terms: HostTerms,
     ) -> None:
         self._world = world
         self._calls = calls
@@ -43,6 +45,7 @@ class Admission:
         self._flights = flights
         self._leases = leases
         self._volumes = volumes
+        self._terms = terms
         self.granted = ""
 
     def objection(self, order: Execute) -> str:
@@ -63,8 +66,7 @@ class Admission:
                 return f"{vm} cannot begin without its description"
             if order.spec.adopted and self._inventory.others.runs(order.spec.adopted.name):
                 return ""
-            expected = Resources(expected_cpu_pct(order.spec.workload), order.spec.memory_mib)
-            return self._inventory.no_room(order.spec, expected, self._world.now_s(), overbook=order.overbook)
+            return self._no_room(order.spec, order.overbook)
         if sample is None or sample.incoming:
             return f"{vm} is not on {self._world.node}"
         if isinstance(order.action, Migrate) and order.action.destination == self._world.node:
@@ -76,12 +78,24 @@ class Admission:
         if isinstance(order.action, Resume) and order.returns:
             if sample.spec.adopted and self._inventory.others.runs(sample.spec.adopted.name):
                 return ""
-            return self._inventory.no_memory(sample.spec)
+            return self._inventory.no_memory(sample.spec, returns=True)
         if isinstance(order.action, Resume):
             now_s = self._world.now_s()
             demand = self._inventory.instance(sample, now_s).demand
             return self._inventory.no_room(sample.spec, demand, now_s, overbook=order.overbook)
         return ""
+
+    def _no_room(self, spec: VmSpec, overbook: bool) -> str:
+        expected = Resources(expected_cpu_pct(spec.workload), spec.memory_mib)
+        return self._inventory.no_room(spec, expected, self._world.now_s(), overbook=overbook)
+
+    def confirm(self, order: Execute, then: Callable[[str], None]) -> None:
+        """Check an admitted action again if the rules of the LUC have changed. Calls `then` as `reserve`."""
+        spec = order.spec
+        if not order.brings or spec is None or spec.adopted:
+            then("")
+        else:
+            self._terms.confirm(lambda: self._no_room(spec, order.overbook), then)
 
     def tell_overload(self, vm: str) -> None:
         """Emit `node.overbooked` if CPU is short here now that `vm` has been admitted."""
@@ -107,14 +121,17 @@ class Admission:
         """Reserve room for an incoming VM. Calls `then` with the reason for a refusal, or with ""."""
         vm, inventory = request.spec.id, self._inventory
         disk_mib = 0 if request.disk_mib is UNSET else request.disk_mib
+
+        def no_room() -> str:
+            now_s = self._world.now_s()
+            return inventory.no_room(request.spec, request.demand, now_s, overbook=request.overbook)
+
         if self._outside(request.partition):
             error = f"{self._world.node} has left partition {request.partition}"
         elif vm in inventory.reservations or inventory.get(vm) is not None:
             error = f"{vm} is already on its way to or on {self._world.node}"
         else:
-            now_s = self._world.now_s()
-            error = inventory.no_room(request.spec, request.demand, now_s, overbook=request.overbook)
-            error = error or inventory.no_drive(vm, disk_mib)
+            error = no_room() or inventory.no_drive(vm, disk_mib)
         if error:
             then(error)
             return
@@ -143,4 +160,10 @@ class Admission:
             else:
                 self._leases.expect(vm, request.source, claimed)
 
-        connect(self._calls, request.spec, connected)
+        def confirmed(why: str) -> None:
+            if why:
+                claimed(why)
+            else:
+                connect(self._calls, request.spec, connected)
+
+        self._terms.confirm(no_room, confirmed)

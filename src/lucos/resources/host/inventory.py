@@ -13,6 +13,7 @@ import msgspec
 from lucos.actors.ports import Sampled, VmSample
 from lucos.model import Configuration, Constraint, Instance, Node, Resources, VmSpec, VmState
 from lucos.model.migration_cost import MoveCost, move_cost
+from lucos.model.rules.terms import Terms
 from lucos.placement.live import CPU, judged, moment_of, overbooked
 from lucos.placement.preparation.overload import forbids_overload
 from lucos.placement.verification.instants import broken, speaks_of
@@ -52,6 +53,7 @@ class Inventory:
         # The forecast demand of the local VMs, as a multiple of their current demand.
         self.outlook = 1.0
         self.overloaded_s = 0.0  # infinite if memory is short: that cannot wait
+        self.evicts = False  # a VM here that the terms bar is a violation
         self.reservations: dict[str, Reservation] = {}
         self.loading: dict[str, VmSpec] = {}  # VMs that resume: they look suspended until their memory is in
         self._samples: dict[str, VmSample] = {}
@@ -125,6 +127,8 @@ class Inventory:
     def ruled(self) -> bool:
         """Whether any rule binds the VMs here or on their way in."""
         coming = self.reservations
+        if self.evicts and self._unwanted():
+            return True
         return self.traits.ruled or bool(coming and any(r.spec.constraints for r in coming.values()))
 
     def reserved(self) -> Resources:
@@ -152,11 +156,20 @@ class Inventory:
         return overbooked(self.node.capacity, self.node.name, _rules(self._promised(0.0)))
 
     def broken_rule(self, now_s: float) -> str:
-        """The first rule that the VMs here break among themselves, "" when none."""
+        """The first rule that the VMs here break among themselves, or of the LUC; "" when none."""
+        if self.evicts and (why := self._unwanted()):
+            return why
         here = {s.spec.id: self.instance(s, now_s) for s in self.here()}
         configuration = Configuration({self.node.name: self.node}, here)
         moment = moment_of(configuration)
         return next((why for rule in judged(_rules(configuration)) if (why := broken(rule, moment))), "")
+
+    def _unwanted(self) -> str:
+        terms = self.node.kept_terms
+        for sample in self._samples.values():
+            if not sample.incoming and sample.state in _HOLDING and (bar := terms.bar(sample.spec.ve)):
+                return f"{bar}: {sample.spec.id} is on {self.node.name}"
+        return ""
 
     def _promised(self, now_s: float) -> Configuration:
         """This node with the VMs that are here and those on their way in."""
@@ -198,9 +211,14 @@ class Inventory:
         }
 
     def _resize(self) -> None:
-        """Set the capacity to what unmanaged VMs leave."""
-        if (capacity := self.others.left) != self.node.capacity:
+        """Set the capacity to what unmanaged VMs and the reserves of the LUC's rules leave."""
+        if self.node.kept_terms.limits:
+            self.keep(self.node.kept_terms)
+        elif (capacity := self.others.left) != self.node.capacity:
             self.node = msgspec.structs.replace(self.node, capacity=capacity)
+
+    def keep(self, terms: Terms) -> None:
+        self.node = self.node.under(terms, self.others.left)
 
     def _update_part(self, reading: Sampled) -> None:
         """Apply the changes that the port reported by itself. They are never stale."""
@@ -309,11 +327,14 @@ class Inventory:
 
     # --- admission ------------------------------------------------------------------------------------
 
-    def no_memory(self, spec: VmSpec) -> str:
-        """Why memory is too short to resume or grow a local VM; "" if there is enough."""
+    def no_memory(self, spec: VmSpec, *, returns: bool = False) -> str:
+        """Why memory is too short to resume or grow a local VM; "" if there is enough.
+
+        One that `returns` with its host may use the reserve, as it can move only once it runs.
+        """
         others = (sample.spec for sample in self.here() if sample.spec.id != spec.id)
         held_mib = sum(other.memory_mib for other in others) + self.reserved().memory_mib
-        free_mib = self.node.capacity.memory_mib - held_mib
+        free_mib = (self.node.unreserved if returns else self.node.capacity).memory_mib - held_mib
         if spec.memory_mib <= free_mib:
             return ""
         left = f"{self.node.name} has {max(free_mib, 0.0):.0f} MiB left"
@@ -334,6 +355,9 @@ class Inventory:
             return f"{node.name} is draining"
         if not node.online:
             return f"{node.name} is in standby"
+        # A VM that is suspended here can go on nowhere else. It leaves once it runs.
+        if spec.id not in self._samples and (refusal := node.refusal(spec.ve)):
+            return refusal
         if lacking := node.platform.lacks(
             spec.cpu_model, spec.machine, lans=spec.lan_names, vendor=spec.vendor
         ):
@@ -354,6 +378,8 @@ class Inventory:
             because = (
                 f", and {firm[0]} forbids an overload" if firm and load.cpu_pct > capacity.cpu_pct else ""
             )
+            if limits := node.kept_terms.limits:
+                because += f"; the rules of the LUC have {' and '.join(map(str, limits))}"
             return (
                 f"{node.name} has no room: {wanted_pct:.0f} of {capacity.cpu_pct:.0f} % CPU and "
                 f"{load.memory_mib:.0f} of {capacity.memory_mib:.0f} MiB with {spec.id}{because}"

@@ -14,7 +14,7 @@ class HostSettings(msgspec.Struct, frozen=True):
 
     With `notices`, the hypervisor port reports changes by itself, and the host does not poll. The port may
     be silent about an action for `action_timeout_s`, and about a host that wakes for `wake_timeout_s`.
-    With `volumes`, the node has a keeper of volumes.
+    With `volumes`, the node has a keeper of volumes, and with `rules` one of the LUC's rules.
     """
 
     capacity: Resources
@@ -33,3 +33,4 @@ class HostSettings(msgspec.Struct, frozen=True):
     room: Resources | None = None
     platform: Platform = Platform()
     volumes: bool = False
+    rules: bool = False

@@ -49,7 +49,10 @@ class Snapshots:
     def room(self, call_id: int, now_s: float) -> Room:
         inventory = self._inventory
         capacity = inventory.capacity() if inventory.ruled else inventory.node.capacity
-        return Room(call_id, capacity.cpu_pct, inventory.load(now_s).cpu_pct)
+        load_pct = inventory.load(now_s).cpu_pct
+        if inventory.node.kept_terms.takes_none:
+            return Room(call_id, min(capacity.cpu_pct, load_pct), load_pct)
+        return Room(call_id, capacity.cpu_pct, load_pct)
 
     def take(self, call_id: int, now_s: float, granted: str) -> Snapshot:
         inventory, flights, parked = self._inventory, self._flights, self._monitor.parked

@@ -22,6 +22,7 @@ from lucos.resources.repair_problem import (
     overloaded,
     repair_problem,
     tell_unresolved,
+    unwanted,
 )
 from lucos.resources.schedulers.control_loop import Controlled, LoopSettings
 
@@ -81,6 +82,7 @@ class Threshold(Controlled):
 def _needs_solver(snapshot: Snapshot) -> bool:
     broken = bool(snapshot.violation) and not overloaded(snapshot)
     broken = broken or (deferred(snapshot) and breaks_rule(snapshot))
+    broken = broken or bool(snapshot.violation and unwanted(snapshot))
     return broken or snapshot.node.draining or any(view.parked for view in snapshot.vms)
 
 
@@ -92,6 +94,7 @@ class _Moves:
     ) -> None:
         self._settings = settings
         self._lasted_s = lasted_s
+        self._nodes = {name: s.node for name, s in snapshots.items()}
         self._capacity = {name: s.node.capacity for name, s in snapshots.items()}
         self._held = {name: holding(s.instances) + s.reserved for name, s in snapshots.items()}
         self._cpu_pct = {name: held.cpu_pct for name, held in self._held.items()}
@@ -153,6 +156,8 @@ class _Moves:
         """Of the hosts that stay within the threshold, that of its replica, or else the fullest; or ""."""
         fitting = []
         for host in hosts:
+            if self._nodes[host].refusal(vm.spec.ve):
+                continue
             room, after = self._capacity[host], self._held[host] + vm.demand
             if after.fits(Resources(room.cpu_pct * self._settings.upper, room.memory_mib)):
                 if move_cost(vm, host).drive_mib <= self._drive_mib[host]:

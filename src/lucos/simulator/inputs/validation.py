@@ -5,9 +5,11 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator
 
+from lucos.errors import InputError
 from lucos.model.signature import Role
 from lucos.placement.constraints import SIGNATURES
 from lucos.simulator.inputs.platform_table import host_plans
+from lucos.simulator.inputs.rules_table import rules_of
 from lucos.simulator.inputs.vms_table import sizes_of
 from lucos.simulator.scenario import Scenario, first_hosts
 from lucos.texts import suggestion
@@ -20,6 +22,11 @@ def problems(scenario: Scenario) -> Iterator[tuple[str, str, str]]:
     wrong = list(_platform_problems(scenario))
     yield from wrong
     if wrong:
+        return
+    try:
+        rules_of(scenario.rules, [*host_plans(scenario.platform)])
+    except InputError as error:
+        yield "rules.plasma" if scenario.rules.plasma else "rules.tags", error.message, error.hint
         return
     hosts = scenario.host_sites
     yield from _vm_problems(scenario, len(hosts))

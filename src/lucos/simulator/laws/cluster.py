@@ -14,6 +14,7 @@ from lucos.model import Event
 from lucos.model.events import EventKind
 from lucos.resources.schedulers.dvms.messages import Isp
 from lucos.simulator.cluster import SimulatedLuc
+from lucos.simulator.laws.rules import RulesLaw
 
 GRANT_S_MAX = 600.0
 BROKEN_MAX = 20
@@ -45,6 +46,7 @@ class Laws:
     4. Each VM runs exactly once, but those whose host crashed.
     5. `check_relieved`: no node is in violation.
     8. A data disk is attached to one VM at most.
+    11. `RulesLaw`, where hosts keep rules of the LUC.
 
     Laws 1 and 3 speak of grants and so of nodes whose scheduler is DVMS. In `light` mode nothing is raised:
     `broken` holds the first `BROKEN_MAX` findings.
@@ -69,6 +71,7 @@ class Laws:
             EventKind.PARTITION_SOLVED: self._plan_found,
         }
         self._simulation.listeners.append(self._hear)
+        self.rules = RulesLaw(luc, self.fail) if luc.platform.rules is not None else None
         if mode == "every-event":
             self._simulation.after_each.append(self._after_event)
 

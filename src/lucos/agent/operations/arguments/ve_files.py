@@ -6,14 +6,17 @@ import asyncio
 import re
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
-from typing import TypeVar
+from typing import Any, TypeVar
 
 import msgspec
 from msgspec.structs import replace
 
 from lucos.agent.operations.context import Context, Permission
+from lucos.agent.queries.trackers import documents_of
 from lucos.api import requests
 from lucos.api.protocol import REQUEST_BYTES_MAX
+from lucos.environments.luc_rules.followers import names_of
+from lucos.environments.luc_rules.record import KEY
 from lucos.environments.own_rules import own_rules
 from lucos.environments.validation import checked_ve, checked_vjob
 from lucos.environments.vefile.options import ReadOptions, reading_of
@@ -21,6 +24,7 @@ from lucos.environments.vefile.reader import parse_fleet, parse_ve, parse_vjobs
 from lucos.environments.vefile.writer import Rows, Table, toml_of
 from lucos.errors import InputError, Refused
 from lucos.model import Constraint, VirtualEnvironment, Vjob, VmSpec
+from lucos.model.rules.script import LucRules
 from lucos.model.ve.fleet import Fleet, Rollout
 from lucos.model.vefile import VeFile
 
@@ -33,10 +37,11 @@ async def ve_from(
     context: Context, record: VirtualEnvironment | None, file: VeFile | None, *, warn: bool = True
 ) -> VirtualEnvironment:
     """The VE of a request, which has one of the two."""
+    names = await _names_for(context, [file] if file else [])
 
     def read(notes: list[str]) -> VirtualEnvironment:
         if file and not record:
-            reading = reading_of(file, notes if warn else [])
+            reading = reading_of(file, notes if warn else [], names)
             return _allowed(context, parse_ve(file.text, file=file.name, reading=reading))
         if record and not file:
             return _allowed(context, checked_ve(record))
@@ -50,20 +55,23 @@ async def fleet_from(context: Context, record: Fleet | None, file: VeFile | None
     if record or not file:
         ve = await ve_from(context, record.ve if record else None, file)
         return Fleet(ve, record.rollout if record else Rollout())
+    names = await _names_for(context, [file])
 
     def read(notes: list[str]) -> Fleet:
-        fleet = parse_fleet(file.text, file=file.name, reading=reading_of(file, notes), count=count)
+        fleet = parse_fleet(file.text, file=file.name, reading=reading_of(file, notes, names), count=count)
         return replace(fleet, ve=_allowed(context, fleet.ve))
 
     return await _off_loop(context, read)
 
 
 async def vjobs_from(context: Context, request: requests.Submit) -> list[Vjob]:
+    names = await _names_for(context, (job.file for job in request.files))
+
     def read(notes: list[str]) -> list[Vjob]:
         vjobs = [*map(checked_vjob, request.vjobs)]
         room_bytes = REQUEST_BYTES_MAX
         for job in request.files:
-            more = _vjobs_of(job, reading_of(job.file, notes))
+            more = _vjobs_of(job, reading_of(job.file, notes, names))
             room_bytes = _room_after("the batch jobs", (vm for each in more for vm in each.vms), room_bytes)
             vjobs += more
         for vjob in vjobs:
@@ -71,6 +79,13 @@ async def vjobs_from(context: Context, request: requests.Submit) -> list[Vjob]:
         return [replace(vjob, user=vjob.user or context.caller.name) for vjob in vjobs]
 
     return await _off_loop(context, read)
+
+
+async def _names_for(context: Context, files: Iterable[VeFile]) -> dict[str, Any]:
+    """The variables of the LUC's rules, if one of the files may use them."""
+    if not any("$" in file.text and "plasma" in file.text for file in files):
+        return {}
+    return next(map(names_of, await documents_of(context.agent, KEY, LucRules)), {})
 
 
 def _vjobs_of(job: requests.JobFile, reading: ReadOptions) -> list[Vjob]:

@@ -9,6 +9,7 @@ import typer
 from lucos.api import requests
 from lucos.api.answers import DrainReport
 from lucos.api.client import Client
+from lucos.cli.commands.hosts.rules import DryRun, change_rules
 from lucos.cli.commands.vms.lifecycle import act
 from lucos.cli.options import (
     AddedTags,
@@ -28,6 +29,7 @@ from lucos.cli.options import (
 from lucos.cli.output.columns import NODE_COLUMNS, VE_COLUMNS, disks_copied
 from lucos.cli.output.render import say, show, show_rows, warn
 from lucos.errors import OperationFailed
+from lucos.model.rules.script import RulesChange
 from lucos.plain import one_line
 
 app = typer.Typer()
@@ -66,6 +68,21 @@ def ve_tag(
     """Add or remove tags of a VE. With --tag, commands such as luc ps and luc stop select by them."""
     outcome = act(requests.TagVe(name, tags_of(tags), tags_of(remove)), f"tagging {name}", False, socket)
     show(outcome, output, lambda: [f"{outcome.vm} {outcome.note}"])
+
+
+@node.command("tag", epilog=examples("luc node tag h2 gpu rack=r1", "luc node tag h2 --remove gpu"))
+def node_tag(
+    name: Node,
+    tags: AddedTags = None,
+    remove: RemovedTags = None,
+    yes: Yes = False,
+    dry_run: DryRun = False,
+    output: Output = Format.TABLE,
+    socket: Socket = "",
+) -> None:
+    """Add or remove tags of a host, after a plan. In rules, $tag.gpu is the hosts with the tag gpu."""
+    change = RulesChange(host=name.lower(), add=tags_of(tags), remove=tags_of(remove))
+    change_rules(change, yes, dry_run, False, output, socket)
 
 
 @node.command(epilog=examples("luc node drain h2", "luc node drain h2 --timeout 120 --watch"))

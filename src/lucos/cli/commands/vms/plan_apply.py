@@ -110,7 +110,7 @@ def _show(proposal: Proposal, output: Format, svg: Path | None) -> None:
             raise OperationFailed(f"cannot write {svg}: {error.strerror}") from None
 
 
-_STEP_COLUMNS = (
+STEP_COLUMNS = (
     Column("START", lambda s: seconds(s.start_s) if s.start_s else "0 s", right=True),
     Column("ACTION", lambda s: kind_of(s.action), keep=True),
     Column("VM", lambda s: s.action.vm, keep=True),
@@ -151,7 +151,7 @@ def _lines(proposal: Proposal) -> list[str]:
     return [
         *lines,
         "",
-        *rows_for_people(steps, _STEP_COLUMNS),
+        *rows_for_people(steps, STEP_COLUMNS),
         "",
         gantt.text_of(proposal.plan, width=width_of(sys.stdout), colour=colours_on(sys.stdout)).rstrip(),
         "",

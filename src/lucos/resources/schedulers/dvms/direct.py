@@ -10,7 +10,7 @@ from lucos.model.migration_cost import move_cost
 from lucos.placement.constraints import meaning_of
 from lucos.resources.host.snapshots import Room
 from lucos.resources.messages import Snapshot
-from lucos.resources.repair_problem import RepairPolicy, breaks_rule, deferred, overloaded, room_of
+from lucos.resources.repair_problem import RepairPolicy, breaks_rule, deferred, overloaded, room_of, unwanted
 
 _RUNNING = VmState.RUNNING
 _HOLDING = (_RUNNING, VmState.PAUSED)
@@ -62,7 +62,7 @@ class _Host:
         # A violation other than an overload may be a broken rule.
         broken = ruled and snapshot.violation and not overloaded(snapshot)
         broken = broken or (ruled and deferred(snapshot) and breaks_rule(snapshot))
-        self.plain &= self.free_mib >= 0.0 and not broken
+        self.plain &= self.free_mib >= 0.0 and not broken and not unwanted(snapshot)
 
     def take(self, vm: Instance) -> None:
         self.load_pct += vm.demand.cpu_pct
@@ -83,7 +83,7 @@ class _Host:
 
     def suits(self, vm: Instance, source: _Host) -> bool:
         spec, there = vm.spec, source.node.platform
-        if vm.tethered and self.node.name != vm.replica:
+        if (vm.tethered and self.node.name != vm.replica) or self.node.refusal(spec.ve):
             return False
         fits = vm.demand.memory_mib <= self.free_mib and self.drive_needed_mib(vm) <= self.drive_mib
         fits = fits and all(

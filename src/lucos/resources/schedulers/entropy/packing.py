@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from lucos.model import Instance, Migrate, Plan, PlannedAction, VmState
 from lucos.model.migration_cost import move_cost
+from lucos.model.rules.terms import word_of
 from lucos.resources.messages import Snapshot
 from lucos.resources.schedulers.consolidation import ConsolidationSettings, Consolidator, HostRoom, VmLoad
 
@@ -11,7 +12,7 @@ _REASONS = {"relief": "{} is forecast to lack room", "emptying": "{} is under-us
 
 
 class Packing:
-    """Keeps forecasts between loops. Skips nodes that drain, or have VMs with rules."""
+    """Keeps forecasts between loops. Skips nodes that drain, have VMs with rules, or take only some VEs."""
 
     def __init__(self, settings: ConsolidationSettings, watts: tuple[float, ...]) -> None:
         self._consolidator = Consolidator(settings)
@@ -20,6 +21,11 @@ class Packing:
     def plan(self, now_s: float, snapshots: dict[str, Snapshot]) -> Plan:
         """The moves to make now; none most of the time."""
         free = {name: snapshot for name, snapshot in snapshots.items() if _is_free(snapshot)}
+        bars = {bar for snapshot in snapshots.values() for bar in snapshot.node.kept_terms.bars}
+        if named := {ve for bar in bars for ve in bar.ves}:
+            free = {
+                n: s for n, s in free.items() if all(word_of(i.spec.ve) not in named for i in s.instances)
+            }
         hosts = []
         for name, snapshot in free.items():
             room = snapshot.node.capacity
@@ -50,6 +56,8 @@ def _load(vm: Instance, host: str) -> VmLoad:
 
 
 def _is_free(snapshot: Snapshot) -> bool:
-    return not snapshot.node.draining and all(
+    terms = snapshot.node.kept_terms
+    closed = snapshot.node.draining or terms.closed or any(bar.but for bar in terms.bars)
+    return not closed and all(
         i.state is VmState.RUNNING and not i.spec.constraints for i in snapshot.instances
     )

@@ -9,6 +9,7 @@ import msgspec
 from msgspec.structs import replace
 
 from lucos.model import Constraint, Instance, Node, Resources, VeState, Vjob, VmState
+from lucos.placement.live import barred
 from lucos.resources.messages import Snapshot
 from lucos.resources.repair_problem import holding
 from lucos.resources.schedulers.queue.packing import Need, Packing, within
@@ -23,6 +24,7 @@ class VjobView(msgspec.Struct, frozen=True):
     """The observed state of a vjob: its existing VMs, the VMs still to boot, and its updated `record`.
 
     `held` says why the leader cannot act on the vjob now. The vjob has `ended` when all its VMs have.
+    `bans` keep its VMs off the hosts that the rules of the LUC forbid to them.
     """
 
     record: VjobRecord
@@ -30,6 +32,7 @@ class VjobView(msgspec.Struct, frozen=True):
     unbegun: tuple[str, ...]
     held: str = ""
     ended: bool = False
+    bans: tuple[Constraint, ...] = ()
 
     @property
     def asleep(self) -> list[str]:
@@ -67,6 +70,7 @@ class Survey:
         self._strays = strays
         # A host takes no VMs until its strays are gone: the new ones may have their names.
         self.nodes |= {n: replace(node, draining=True) for n, node in self.nodes.items() if n in strays}
+        self._ruled = self.nodes if any(node.kept_terms.revision for node in self.nodes.values()) else {}
         views = [(name, view) for name in self.nodes for view in snapshots[name].vms]
         self.views = {
             v.instance.spec.id: v for node, v in views if v.instance.spec.id not in strays.get(node, ())
@@ -139,7 +143,8 @@ class Survey:
             begun=tuple(vm for vm in names if vm in begun),
             in_doubt=tuple(vm for vm in names if vm in gone and (vm in doubt or vm in record.in_doubt)),
         )
-        return VjobView(seen, present, unbegun, held, ended=not (present or unbegun or held))
+        bans = _bans(record.vjob, self._ruled, present)
+        return VjobView(seen, present, unbegun, held, not (present or unbegun or held), bans)
 
 
 class Assumptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -171,7 +176,7 @@ def candidate(
         record.rank,
         within(_needs(job, working_s, assumptions), room),
         within(_declared(job), room),
-        rules_of(vjob),
+        (*rules_of(vjob), *job.bans),
         record.state,
         vjob.priority,
         since_s,
@@ -187,10 +192,16 @@ def rules_of(vjob: Vjob) -> tuple[Constraint, ...]:
     return tuple(dict.fromkeys(rule for spec in vjob.vms for rule in spec.constraints))
 
 
+def _bans(vjob: Vjob, nodes: Mapping[str, Node], present: Mapping[str, Instance]) -> tuple[Constraint, ...]:
+    vms = (present.get(spec.id) or Instance(spec, None, VmState.READY, Resources()) for spec in vjob.vms)
+    return tuple(barred(nodes, vms))
+
+
 def never_fits(vjob: Vjob, nodes: Iterable[Node]) -> bool:
-    """Whether the vjob, as declared, does not even fit on these nodes when they are empty."""
+    """Whether the vjob, as declared, does not even fit on the nodes that it may use when they are empty."""
     needs = [Need(spec.id, vjob.cpu_pct, spec.memory_mib) for spec in vjob.vms]
-    return Packing({node.name: node.capacity for node in nodes}).put(needs, rules_of(vjob)) is None
+    room = {node.name: node.capacity for node in nodes if not node.kept_terms.bar(vjob.name)}
+    return Packing(room).put(needs, rules_of(vjob)) is None
 
 
 def _needs(job: VjobView, since_s: float, assumptions: Assumptions) -> Iterable[Need]:

@@ -1,4 +1,4 @@
-"""Snooze's own relocation: greedy. It ignores rules, so only the hosts' admission enforces them. Pure.
+"""Snooze's own relocation: greedy. Only the hosts' admission enforces the rules of VEs. Pure.
 
 Source: Feller, Rilling, Morin, CCGrid 2012.
 """
@@ -10,7 +10,7 @@ from collections.abc import Iterable, Mapping
 from lucos.model import Instance, Migrate, Plan, PlannedAction, Resources, VmState
 from lucos.model.migration_cost import move_cost
 from lucos.resources.messages import Snapshot
-from lucos.resources.repair_problem import deferred
+from lucos.resources.repair_problem import deferred, unwanted
 from lucos.resources.schedulers.snooze.messages import Charge, charge_of
 
 
@@ -41,6 +41,8 @@ class _Loads:
         The host of its replica comes first.
         """
         for node in sorted(destinations, key=lambda node: node != vm.replica):
+            if self._snapshots[node].node.refusal(vm.spec.ve):
+                continue
             capacity = self._snapshots[node].node.capacity
             after = self.of[node] + vm.demand
             room = Resources(self._mid_share * capacity.cpu_pct, self._mid_share * capacity.memory_mib)
@@ -64,8 +66,15 @@ def relieve(snapshots: Mapping[str, Snapshot], mid_share: float, max_share: floa
     loads = _Loads(snapshots, mid_share)
     over = [n for n in sorted(snapshots) if snapshots[n].node.draining or loads.share(n) > max_share]
     others = [n for n in sorted(snapshots) if n not in over and snapshots[n].node.online]
+    leaving: set[str] = set()
+    for node in sorted(snapshots):
+        barred = unwanted(snapshots[node])
+        for vm in _movable(snapshots[node]) if barred else ():
+            why = f"the rules of the LUC bar it from {node}"
+            if vm.spec.id in barred and loads.move(vm, node, sorted(others, key=loads.share), why):
+                leaving.add(vm.spec.id)
     for node in over:
-        vms = _movable(snapshots[node])
+        vms = [vm for vm in _movable(snapshots[node]) if vm.spec.id not in leaving]
         if snapshots[node].node.draining:
             chosen, reason = vms, f"{node} is draining"
         else:

@@ -1,0 +1,93 @@
+"""Operations on the administrator's rules for the whole LUC."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from contextlib import suppress
+from functools import partial
+
+from msgspec import UNSET
+from msgspec.structs import replace
+
+from lucos.agent.operations.context import Context, Permission
+from lucos.agent.operations.table import operation
+from lucos.agent.operations.trackers import placed
+from lucos.agent.queries.trackers import documents_of, explained, survey_of
+from lucos.api import requests
+from lucos.api.answers import Outcome
+from lucos.environments.context import ACTION_TIMEOUT_S
+from lucos.environments.luc_rules.change import not_there
+from lucos.environments.luc_rules.conflicts import Standing
+from lucos.environments.luc_rules.followers import names_of, rebound
+from lucos.environments.luc_rules.messages import ApplyRules, PlanRules, RulesPlanned
+from lucos.environments.luc_rules.record import KEY, compiled
+from lucos.environments.messages import ENVIRONMENTS, Surveyed
+from lucos.errors import InputError
+from lucos.model.rules.script import LucRules, RulesChange, RulesProposal, RulesReport
+from lucos.model.rules.terms import EARLIER_RELEASE
+from lucos.texts import cleaned
+
+
+@operation(requests.ShowRules, needs=Permission.LOOK)
+async def show_rules(context: Context, _: requests.ShowRules) -> RulesReport:
+    found = await documents_of(context.agent, KEY, LucRules)
+    if not found:
+        return RulesReport(0)
+    return await asyncio.to_thread(_report, found[0], await survey_of(context.agent))
+
+
+def _report(rules: LucRules, survey: Surveyed) -> RulesReport:
+    notes = (*not_there(*compiled(rules), survey), *_behind(rules, survey))
+    against = Standing(survey, rules).against
+    said = tuple(map(str, rules.rules))
+    return RulesReport(
+        rules.revision, rules.file, rules.by, rules.text, said, names_of(rules), against, notes
+    )
+
+
+def _behind(rules: LucRules, survey: Surveyed) -> Iterator[str]:
+    yield from (f"no answer from {host}" for host in survey.silent)
+    for name, snapshot in sorted(survey.snapshots.items()):
+        if (terms := snapshot.node.terms) is UNSET:
+            if rules.rules:
+                yield f"{name} {EARLIER_RELEASE}: upgrade it"
+        elif terms.closed:
+            yield f"{name} {terms.closed}, and takes no VM; luc events says why"
+        elif terms.revision != rules.revision:
+            yield f"{name} has read only the revision {terms.revision}"
+    names = names_of(rules)
+    for ve in survey.ves:
+        with suppress(InputError):
+            if rebound(ve, names) is ve:
+                continue
+        yield f"the rules of {ve.name} have earlier values of these names: luc rules apply renews them"
+
+
+@operation(requests.PlanRules, needs=Permission.LOOK)
+async def plan_rules(context: Context, request: requests.PlanRules) -> RulesProposal:
+    question = partial(PlanRules, change=await _read(request.change), removed=await _removed(context))
+    answer = await context.agent.runtime.ask(ENVIRONMENTS, question, ACTION_TIMEOUT_S)
+    assert isinstance(answer, RulesPlanned)
+    if answer.proposal is None:
+        raise await explained(context.agent, answer.kind, answer.error, answer.hint)
+    return answer.proposal
+
+
+@operation(requests.ApplyRules, needs=Permission.GOVERN)
+async def apply_rules(context: Context, request: requests.ApplyRules) -> list[Outcome]:
+    change, removed = await _read(request.change), await _removed(context)
+    about = {"rules", *(step.action.vm for step in request.plan.actions)}
+    return await placed(
+        context, lambda c: ApplyRules(c, change, request.revision, request.plan, removed), about
+    )
+
+
+async def _read(change: RulesChange) -> RulesChange:
+    await asyncio.to_thread(compiled, LucRules())  # to load the parser would stall the loop
+    return change if change.text is None else replace(change, text=cleaned(change.text))
+
+
+async def _removed(context: Context) -> tuple[str, ...]:
+    roster = context.agent.roster
+    return tuple(sorted((await roster.removals()).keys() - (await roster.addresses()).keys()))

@@ -1,0 +1,266 @@
+"""`luc rules apply` and `luc node tag`: plans a change of the LUC's rules, and carries it out.
+
+The rules bind from the instant at which their record is written. VMs that are against them then move.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Iterator
+from typing import NamedTuple
+
+from msgspec import UNSET
+from msgspec.structs import replace
+
+from lucos.actors import address
+from lucos.environments.context import Luc
+from lucos.environments.luc_rules.conflicts import Standing, hosts_under, never_holds
+from lucos.environments.luc_rules.followers import names_of, rebound, settle
+from lucos.environments.luc_rules.messages import ApplyRules, PlanRules
+from lucos.environments.luc_rules.record import KEY, compiled, read_rules
+from lucos.environments.messages import Surveyed
+from lucos.environments.name_lookup import locations, unknown
+from lucos.environments.placement import Posed, ask_solver, solution_of
+from lucos.environments.workflows.change import CHANGED, copied_mib
+from lucos.errors import InputError, LucError, OperationFailed, Refused, Unreachable
+from lucos.model import Outcome, Plan, VirtualEnvironment, VmState
+from lucos.model.events import EventKind
+from lucos.model.rules.script import HostFacts, LucRules, RulesChange, RulesProposal, written
+from lucos.model.rules.terms import EARLIER_RELEASE, word_of
+from lucos.model.tags import changed_tags
+from lucos.placement.live import CPU
+from lucos.placement.preparation.overload import overloads
+from lucos.placement.verification.checker import check
+from lucos.plain import counted, listed
+from lucos.resources.messages import RULES, ReadRules
+from lucos.resources.plan_execution import beyond_hosts
+from lucos.resources.records import TIMEOUT_S, amended
+from lucos.resources.repair_problem import NO_ANSWER, why_not
+
+# For so many VEs the solver says why each cannot keep the rules.
+EXPLAINED_MAX = 10
+PLANS_MAX = 5
+LOOK_S = 2.0
+_WAY_OUT = "change the script, or these VEs (luc apply, luc stop, luc rm); nothing has changed"
+_IN_FORCE = "the rules are in force; luc rules show names what is against them, luc rules apply goes on"
+
+
+class _Draft(NamedTuple):
+    """The rules `before` and `after` a change, and the VEs whose own rules it changes."""
+
+    survey: Surveyed
+    before: LucRules
+    after: LucRules
+    followers: list[VirtualEnvironment]
+    notes: tuple[str, ...]
+
+    @property
+    def differs(self) -> bool:
+        return (self.before.text, self.before.hosts) != (self.after.text, self.after.hosts)
+
+
+async def plan_rules(luc: Luc, request: PlanRules) -> RulesProposal:
+    draft = await _draft(luc, request.change, request.removed)
+    standing = Standing(draft.survey, draft.after, draft.followers)
+    posed = await _solved(luc, draft.survey, standing) if standing.against else None
+    plan = _plan_of(posed) if posed else Plan()
+    old, new = (
+        {(rule.hosts, str(rule).rpartition(" (")[0]): str(rule) for rule in rules.rules}
+        for rules in (draft.before, draft.after)
+    )
+    return RulesProposal(
+        draft.before.revision,
+        bool(draft.differs or plan.actions or draft.followers or not draft.before.settled),
+        plan,
+        tuple(new[key] for key in new if key not in old),
+        tuple(old[key] for key in old if key not in new),
+        tuple(_changed_names(draft.before, draft.after)),
+        tuple(ve.name for ve in draft.followers),
+        draft.notes,
+        overloads(posed.problem, plan, CPU) if posed else (),
+        copied_mib(draft.survey, plan),
+    )
+
+
+def _changed_names(before: LucRules, after: LucRules) -> Iterator[str]:
+    old, new = names_of(before), names_of(after)
+    for name, value in new.items():
+        if old.get(name) != value:
+            yield f"{name} = {written(value)}"
+    yield from (f"{name} is dropped" for name in old if name not in new)
+
+
+async def _draft(luc: Luc, change: RulesChange, removed: Collection[str]) -> _Draft:
+    """Raises `Refused` with the VEs that could keep the changed rules on no hosts."""
+    before, survey = await read_rules(luc.calls), await luc.survey()
+    if survey.silent:
+        text = f"no answer from {listed(survey.silent, 5)}, whose VMs may be against the rules"
+        raise Unreachable(text, hint="try again in a moment; luc node ls shows the hosts")
+    after = replace(before, hosts=_hosts(before, survey, change, removed), joining=(), settled=False)
+    if change.text is not None:
+        after = replace(after, text=change.text, file=change.file, by=luc.user)
+    after, ves, hosts = compiled(replace(after, revision=before.revision + 1))
+    earlier = sorted(name for name, host in survey.snapshots.items() if host.node.terms is UNSET)
+    if earlier and after.rules:
+        text = f"{listed(earlier, 5)}: a host that {EARLIER_RELEASE}"
+        raise Refused(
+            text, hint="upgrade these hosts first, or take them out: luc node drain, then luc leave"
+        )
+    names, terms = names_of(after), hosts_under(after)
+    followers, against = [], {}
+    for ve in survey.ves:
+        await luc.calls.pause(0.0)
+        try:
+            changed = rebound(ve, names)
+        except InputError as error:
+            against[ve.name] = error.message.partition("\n")[0]
+            continue
+        if changed is not ve:
+            followers.append(changed)
+        if why := next(never_holds(changed, terms), ""):
+            against[ve.name] = why
+    if against:
+        raise _refusal(against)
+    return _Draft(survey, before, after, followers, tuple(not_there(after, ves, hosts, survey)))
+
+
+def _hosts(
+    before: LucRules, survey: Surveyed, change: RulesChange, removed: Collection[str]
+) -> dict[str, HostFacts]:
+    """Hosts that are down stay. New ones come last, so that parts such as `$ALL_NODES % 40` stay, too."""
+    hosts = {
+        name: facts for name, facts in before.hosts.items() if name in survey.snapshots or name not in removed
+    }
+    for name in sorted(survey.snapshots, key=lambda name: re.sub(r"\d+", lambda n: n[0].zfill(12), name)):
+        hosts[name] = replace(hosts.get(name, HostFacts()), site=survey.snapshots[name].node.site)
+    if change.host or change.add or change.remove:
+        if (facts := hosts.get(change.host)) is None:
+            raise unknown("host", change.host, hosts)
+        hosts[change.host] = replace(facts, tags=changed_tags(facts.tags, change.add, change.remove))
+    return hosts
+
+
+def not_there(
+    rules: LucRules, ves: Collection[str], hosts: Collection[str], survey: Surveyed
+) -> Iterator[str]:
+    """Notes on the `ves` and `hosts` that a script names and the LUC lacks: each may be a typing error."""
+    if absent := [host for host in hosts if host not in rules.hosts]:
+        yield f"the LUC has no host called {listed(absent)} yet"
+    running = (vm.spec.ve for host in survey.snapshots.values() for vm in host.instances)
+    known = {*map(word_of, (*(ve.name for ve in survey.ves), *running))}
+    for ve in ves:
+        if ve not in known:
+            yield f"no line assigns ${ve}, so it means the VMs of a VE called {ve}; there is none yet"
+
+
+def _refusal(against: dict[str, str]) -> Refused:
+    lines = [f"  {ve}: {why}" for ve, why in against.items()][:EXPLAINED_MAX]
+    return Refused("\n".join([f"these rules cannot hold for {listed(against, 50)}", *lines]), hint=_WAY_OUT)
+
+
+async def _solve(luc: Luc, survey: Surveyed, standing: Standing, ves: Collection[str]) -> Posed:
+    return await ask_solver(
+        luc.calls,
+        survey,
+        lambda _: standing.problem(ves),
+        None,
+        overload=lambda _: standing.problem(ves, overload=True),
+    )
+
+
+async def _solved(luc: Luc, survey: Surveyed, standing: Standing) -> Posed:
+    """A plan after which no VM is against the rules. Raises `Refused` with the VEs that have none."""
+    ves = standing.ves
+    posed = await _solve(luc, survey, standing, ves)
+    why = why_not(posed.answer)
+    if not why or why.startswith(NO_ANSWER):
+        return posed
+    alone = {}
+    for ve in ves if 1 < len(ves) <= EXPLAINED_MAX else ():
+        if own := why_not((await _solve(luc, survey, standing, [ve])).answer):
+            alone[ve] = own
+    if alone or len(ves) == 1:
+        raise _refusal(alone or {ves[0]: why})
+    raise Refused(f"these rules cannot hold for {listed(ves, 50)} together: {why}", hint=_WAY_OUT)
+
+
+def _plan_of(posed: Posed) -> Plan:
+    plan = solution_of(*posed, "no plan keeps these rules").plan
+    if beyond := beyond_hosts(plan):
+        hint = "make room with luc migrate or luc stop, then try again"
+        raise Refused(f"hosts cannot carry out the plan, in which {beyond}", hint=hint)
+    return plan
+
+
+async def apply_rules(luc: Luc, request: ApplyRules) -> tuple[Outcome, ...]:
+    draft = await _draft(luc, request.change, request.removed)
+    standing = Standing(draft.survey, draft.after, draft.followers)
+    if standing.against or request.plan.actions:
+        if faults := check(standing.problem(standing.ves, overload=True), request.plan):
+            raise Refused(f"{CHANGED}: {faults[0]}", hint="plan again")
+        if beyond := beyond_hosts(request.plan):
+            raise Refused(f"hosts cannot carry out this plan, in which {beyond}", hint="plan again")
+
+    def changed(now: LucRules | None) -> LucRules:
+        revision = now.revision if now else 0
+        if not revision == request.revision == draft.before.revision:
+            text = f"the rules have the revision {revision}, not {request.revision}"
+            raise Refused(f"{CHANGED}: {text}", hint="luc rules show says what they are now")
+        return draft.after
+
+    await amended(luc.calls, KEY, LucRules, changed)
+    change = request.change
+    what = f"tags of {change.host}" if change.text is None else change.file or "a script"
+    text = f"revision {draft.after.revision} ({what}), with {counted(len(draft.after.rules), 'rule')}"
+    luc.world.emit(EventKind.RULES_CHANGED, "rules", text, revision=draft.after.revision)
+    # A host that misses this reads the rules before it takes a VM.
+    hosts = (name for name, host in draft.survey.snapshots.items() if host.node.terms is not UNSET)
+    await luc.calls.replies({name: (address(name, RULES), ReadRules) for name in hosts}, TIMEOUT_S)
+    try:
+        await settle(luc)
+        return await _move(luc, request.plan)
+    except LucError as error:
+        luc.world.emit(EventKind.RULES_UNFINISHED, "rules", error.message)
+        raise OperationFailed(error.message, hint=_IN_FORCE) from None
+
+
+async def _move(luc: Luc, plan: Plan) -> tuple[Outcome, ...]:
+    """Carry out the plan. Schedulers and owners act meanwhile, so what is left gets further plans."""
+    moved: dict[str, None] = {}
+    errors: dict[str, str] = {}
+    for left in reversed(range(PLANS_MAX)):
+        answers = await luc.carry_out(plan, {})
+        for step in plan.actions:
+            moved[vm := step.action.vm] = None
+            if (answer := answers.get(step.number)) and not answer.ok:
+                errors[vm] = answer.error
+        survey, standing = await _after_moves(luc)
+        if not (standing.against and left):
+            break
+        posed = await _solve(luc, survey, standing, standing.ves)
+        if why := why_not(posed.answer):
+            errors = dict.fromkeys(standing.against, why) | errors
+            break
+        plan = _plan_of(posed)
+    where = locations(survey)
+    done = [Outcome(vm, True, VmState.RUNNING, where[vm]) for vm in moved if vm in where]
+    stuck = {
+        vm: Outcome(vm, False, "", where[vm], "; ".join(filter(None, (why, errors.get(vm), _IN_FORCE))))
+        for vm, why in standing.against.items()
+    }
+    return (*(outcome for outcome in done if outcome.vm not in stuck), *stuck.values())
+
+
+async def _after_moves(luc: Luc) -> tuple[Surveyed, Standing]:
+    """How the LUC stands once no VM that is against the rules is on its way, and none to a barred host."""
+    while True:
+        rules, survey = await read_rules(luc.calls), await luc.survey()
+        standing = Standing(survey, rules)
+        moving = (view for host in survey.snapshots.values() for view in host.vms if view.migrating_to)
+        if not any(
+            view.instance.spec.id in standing.against
+            or rules.terms_of(view.migrating_to, "").bar(view.instance.spec.ve)
+            for view in moving
+        ):
+            return survey, standing
+        await luc.calls.pause(LOOK_S)

@@ -1,0 +1,130 @@
+"""A VE whose script uses names of the LUC's follows them: its rules are compiled again when they change."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+from msgspec.structs import replace
+
+from lucos.actors.ports import SetSpec
+from lucos.environments.context import Luc, check_answers
+from lucos.environments.luc_rules.messages import FollowRules
+from lucos.environments.luc_rules.record import KEY, compiled, read_rules
+from lucos.environments.name_lookup import find_ve, instances_of, locations
+from lucos.environments.own_rules import own_rules
+from lucos.environments.placement import with_rules
+from lucos.environments.records import ves
+from lucos.environments.vefile.reader import rules_in
+from lucos.environments.workflows.change import TELLING_TIMEOUT_S
+from lucos.errors import InputError, LucError, Refused, Unreachable
+from lucos.model import Outcome, VirtualEnvironment
+from lucos.model.events import EventKind
+from lucos.model.rules.script import HostFacts, LucRules, uses_names
+from lucos.resources.records import amended, records, value_of
+
+
+def names_of(rules: LucRules) -> dict[str, Any]:
+    """The variables that the scripts of VEs may use."""
+    return rules.host_sets() | rules.names if rules.revision else {}
+
+
+def follows(ve: VirtualEnvironment) -> bool:
+    return bool(ve.source) and any(map(uses_names, ve.constraints))
+
+
+def rebound(ve: VirtualEnvironment, names: dict[str, Any]) -> VirtualEnvironment:
+    """The VE with the rules that its script has with these names. Raises `InputError`."""
+    if not follows(ve):
+        return ve
+    ids = [vm.id for vm in ve.vms if vm.id not in ve.leaving]
+    ids = [*dict.fromkeys([*ids, *(vm for rule in ve.constraints for vm in rule.members)])]
+    file = next(filter(uses_names, ve.constraints)).label.rpartition(":")[0]
+    rules = rules_in(ve.source, file, [vm.partition(".")[2] for vm in ids], names)
+    if all(own_rules([rule], rule.vms or ids, []) == [rule] for rule in ve.constraints):  # not for all VEs
+        rules = own_rules(rules, ids, [])
+    return ve if tuple(rules) == ve.constraints else with_rules(replace(ve, constraints=tuple(rules)))
+
+
+async def renewed(luc: Luc, ve: VirtualEnvironment) -> VirtualEnvironment:
+    """A VE of an earlier time, with today's names. If one is gone, it keeps its rules."""
+    with suppress(InputError):
+        return rebound(ve, names_of(await read_rules(luc.calls))) if follows(ve) else ve
+    return ve
+
+
+async def follow(luc: Luc, request: FollowRules) -> tuple[Outcome, ...]:
+    """Enter this host in the sets if it is new there, and finish the change that is on record."""
+    here = luc.world.node
+
+    def with_me(rules: LucRules | None) -> LucRules | None:
+        if rules is None or rules.knows(here, request.site):
+            return rules
+        facts = replace(rules.hosts.get(here, HostFacts()), site=request.site)
+        joining = tuple(dict.fromkeys((*rules.joining, here)))
+        more = replace(rules, hosts={**rules.hosts, here: facts}, joining=joining, settled=False)
+        try:
+            return compiled(replace(more, revision=rules.revision + 1))[0]
+        except InputError as error:
+            text = f"{here} takes no VM until luc rules apply has mended this: {error.message}"
+            raise Refused(text) from None
+
+    if not (await read_rules(luc.calls)).knows(here, request.site):
+        await amended(luc.calls, KEY, LucRules, with_me)
+    await settle(luc)
+    return ()
+
+
+async def settle(luc: Luc) -> None:
+    """Have all VEs follow the rules on record. Raises the first failure, after it has tried all."""
+    rules = await read_rules(luc.calls)
+    names, failures = names_of(rules), list[LucError]()
+    for record in await records(luc.calls, ves.PREFIX):
+        ve = value_of(record, VirtualEnvironment)
+        if not follows(ve):
+            continue
+        await luc.calls.pause(0.0)
+        try:
+            if rebound(ve, names) is not ve:
+                with suppress(ves.Gone):
+                    await _rebind(luc, ve.name)
+        except InputError as error:  # to try again would not help
+            luc.world.emit(EventKind.RULES_UNFINISHED, ve.name, f"it keeps its rules: {error.message}")
+        except LucError as error:
+            failures.append(Refused(f"{ve.name} does not follow the LUC's names yet: {error.message}"))
+    if failures:
+        raise failures[0]
+
+    def settled(now: LucRules | None) -> LucRules | None:
+        return replace(now, settled=True, joining=()) if now and now.revision == rules.revision else now
+
+    if not rules.settled:
+        await amended(luc.calls, KEY, LucRules, settled)
+
+
+async def _rebind(luc: Luc, name: str) -> None:
+    """The VMs first: as long as the record is the old one, somebody tries again."""
+    async with luc.lock(name):
+        names = names_of(await read_rules(luc.calls))
+        survey = await luc.survey(name)
+        if (before := find_ve(survey, name)) is None:
+            return
+        ve, running, where = rebound(before, names), instances_of(survey, name), locations(survey)
+        _check_seen(
+            [vm.id for vm in ve.on if vm.id not in running and (survey.silent or vm.id in survey.away)]
+        )
+        orders = {
+            vm.id: partial(SetSpec, spec=replace(running[vm.id].spec, constraints=vm.constraints))
+            for vm in ve.vms
+            if vm.id in running and running[vm.id].spec.constraints != vm.constraints
+        }
+        answers = await luc.ask_hosts(orders, where, TELLING_TIMEOUT_S)
+        check_answers(answers, where, "{vm} was not given its rules: {why}", "")
+        await ves.amend(luc.calls, name, partial(rebound, names=names))
+
+
+def _check_seen(unseen: Sequence[str]) -> None:
+    if unseen:
+        raise Unreachable(f"the host of {unseen[0]} does not answer")

@@ -1,0 +1,122 @@
+"""Learns the LUC's rules from the registry, and gives the host actor its terms.
+
+It saves them, so an agent that restarts while the registry is away keeps them.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from math import inf
+
+import msgspec
+
+from lucos.actors import Actor, Calls, Message, Reminder, World, perform
+from lucos.actors.ports import REGISTRY, RegistryGet
+from lucos.environments.context import ACTION_TIMEOUT_S
+from lucos.environments.luc_rules.messages import FollowRules
+from lucos.environments.luc_rules.record import KEY
+from lucos.errors import RegistryFailed
+from lucos.model.events import EventKind
+from lucos.model.rules.script import LucRules
+from lucos.model.rules.terms import NO_TERMS, Terms
+from lucos.resources.host.terms import READ_S
+from lucos.resources.messages import ENVIRONMENTS, HOST, NewTerms, ReadRules, RulesRead, TellTerms
+from lucos.resources.records import TIMEOUT_S, failure, record_of, value_of
+
+LOOK_S = 20.0
+# A change that is not finished after so long may have lost its host. Hosts then try at different times.
+TAKE_OVER_S = (60.0, 300.0)
+
+
+class _Look(Reminder, frozen=True):
+    pass
+
+
+class RulesKeeper(Actor):
+    def __init__(self, world: World, site: str) -> None:
+        super().__init__(world)
+        self._site = site
+        self._calls = Calls(world)
+        saved = world.load()
+        self._terms = msgspec.json.decode(saved, type=Terms) if saved else None
+        self._version: int | None = None  # of the record that was read last; 0 for none
+        self._taken = 0  # the number of that reading
+        self._follow_s = inf
+        self._following = False
+        self._told = ""
+        world.after(0.0, _Look())
+
+    def receive(self, message: Message, sender: str) -> None:
+        if self._calls.settle(message):
+            return
+        match message:
+            case TellTerms() if self._terms is not None:
+                self.world.send(HOST, NewTerms(self._terms))
+            case ReadRules(call_id=call_id):
+                perform(self._answer(call_id, sender))
+            case _Look():
+                self.world.after(LOOK_S, message)
+                perform(self._look())
+            case _:
+                pass
+
+    async def _answer(self, call_id: int, sender: str) -> None:
+        self.world.send(sender, RulesRead(call_id, await self._read(READ_S)))
+        await self._follow()
+
+    async def _look(self) -> None:
+        await self._read(TIMEOUT_S)
+        await self._follow()
+
+    async def _read(self, timeout_s: float) -> str:
+        """Returns why the registry could not be read."""
+        if self._version is not None:
+            question = partial(RegistryGet, prefix=KEY, keys_only=True)
+            reply = await self._calls.reply(REGISTRY, question, timeout_s)
+            if why := failure(reply):
+                self._version = None  # `luc recover` counts versions anew
+                return why
+            if self._version == (record.version if (record := record_of(reply, KEY)) else 0):
+                return ""
+        number = self._calls.number()
+        reply = await self._calls.reply(REGISTRY, partial(RegistryGet, prefix=KEY), timeout_s)
+        if why := failure(reply):
+            return why
+        record = record_of(reply, KEY)
+        try:
+            rules = value_of(record, LucRules) if record else None
+        except RegistryFailed as error:
+            return error.message
+        if number > self._taken:
+            self._taken, self._version = number, record.version if record else 0
+            self._take(rules)
+        return ""
+
+    def _take(self, rules: LucRules | None) -> None:
+        terms = rules.terms_of(self.world.node, self._site) if rules else NO_TERMS
+        if terms.closed:
+            self._follow_s = self.world.now_s()
+        elif rules and not rules.settled:
+            self._follow_s = self.world.now_s() + self.world.random.uniform(*TAKE_OVER_S)
+        else:
+            self._follow_s = inf
+        if terms != self._terms:
+            self._terms = terms
+            self.world.save(msgspec.json.encode(terms))
+            self.world.send(HOST, NewTerms(terms))
+
+    async def _follow(self) -> None:
+        if self._following or self.world.now_s() < self._follow_s:
+            return
+        self._following = True
+        answer = await self._calls.reply(
+            ENVIRONMENTS, partial(FollowRules, site=self._site), ACTION_TIMEOUT_S
+        )
+        self._following = False
+        if self._terms and not self._terms.closed:
+            self._follow_s = self.world.now_s() + self.world.random.uniform(*TAKE_OVER_S)
+        why = answer.error if answer else ""
+        if why and why != self._told:
+            self.world.emit(EventKind.RULES_UNFINISHED, self.world.node, why)
+        self._told = why
+        await self._read(TIMEOUT_S)

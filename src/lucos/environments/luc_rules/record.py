@@ -1,0 +1,33 @@
+"""The registry's one record of the LUC's rules."""
+
+from __future__ import annotations
+
+import msgspec
+
+from lucos.actors import Calls
+from lucos.errors import InputError
+from lucos.model.rules.script import LucRules
+from lucos.placement.constraints import SIGNATURES
+from lucos.resources import records
+
+KEY = "rules/luc"
+# Below what etcd takes in one request.
+BYTES_MAX = 1024 * 1024
+
+
+async def read_rules(calls: Calls) -> LucRules:
+    """The rules in force; their revision is 0 if there never were any."""
+    record = await records.find_record(calls, KEY)
+    return records.value_of(record, LucRules) if record else LucRules()
+
+
+def compiled(rules: LucRules) -> tuple[LucRules, tuple[str, ...], tuple[str, ...]]:
+    """As `compile_luc_script`."""
+    # Imported here, so that an agent without rules does not load the parser.
+    from lucos.plasma.luc_script import compile_luc_script
+
+    script = compile_luc_script(rules, SIGNATURES)
+    if len(msgspec.json.encode(script.rules)) > BYTES_MAX:
+        words = f"its sets and rules have more than {BYTES_MAX >> 20} MiB"
+        raise InputError(words, file=rules.file, hint="write fewer of them")
+    return script

@@ -1,0 +1,1 @@
+"""The administrator's rules for the whole LUC: the script, and what it asks of each host."""

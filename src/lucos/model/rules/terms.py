@@ -1,0 +1,79 @@
+"""What the rules of the LUC ask of one host. A host keeps its terms alone, and reports them to schedulers."""
+
+from __future__ import annotations
+
+import re
+from functools import lru_cache
+
+import msgspec
+
+
+@lru_cache(maxsize=4096)
+def word_of(name: str) -> str:
+    """A VE, site or tag as it is written in a variable: `eu_west` for EU-West."""
+    return re.sub(r"\W", "_", name.lower())
+
+
+class Bar(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A `rule` keeps the VMs of these `ves` off a host, or of all `but` them. `place` is `FILE:LINE`."""
+
+    rule: str
+    place: str
+    ves: tuple[str, ...] = ()
+    but: bool = False
+
+    def concerns(self, ve: str) -> bool:
+        return (word_of(ve) in self.ves) != self.but
+
+    def __str__(self) -> str:
+        return f"{self.rule} ({self.place})"
+
+
+class Limit(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A `rule` keeps the share `free` of a host's `resource` free, or lets VMs take `most` of it."""
+
+    rule: str
+    place: str
+    resource: str
+    free: float = 0.0
+    most: float | None = None
+
+    def left_of(self, offered: float) -> float:
+        return offered * (1.0 - self.free) if self.most is None else min(offered, self.most)
+
+    def __str__(self) -> str:
+        return f"{self.rule} ({self.place})"
+
+
+class Terms(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The terms by that `revision` of the rules; 0 if there are none. `binding`: some host has a rule.
+
+    `closed` says why the host takes no new VM at all.
+    `reserved_pct` and `reserved_mib` are what the `limits` have taken off the host's capacity.
+    """
+
+    revision: int = 0
+    binding: bool = False
+    bars: tuple[Bar, ...] = ()
+    limits: tuple[Limit, ...] = ()
+    closed: str = ""
+    reserved_pct: float = 0.0
+    reserved_mib: float = 0.0
+
+    def bar(self, ve: str) -> Bar | None:
+        """The first rule that keeps the VMs of this VE off the host."""
+        return next((bar for bar in self.bars if bar.concerns(ve)), None)
+
+    def left_of(self, resource: str, offered: float) -> float:
+        """What VMs may take of a resource. The strictest limit counts."""
+        return min(
+            (each.left_of(offered) for each in self.limits if each.resource == resource), default=offered
+        )
+
+    @property
+    def takes_none(self) -> bool:
+        return bool(self.closed) or any(bar.but and not bar.ves for bar in self.bars)
+
+
+NO_TERMS = Terms()
+EARLIER_RELEASE = "runs an earlier release, which does not keep the rules of the LUC"

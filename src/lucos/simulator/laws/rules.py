@@ -1,0 +1,76 @@
+"""The law of the administrator's rules: the registry's record against what the hypervisors have.
+
+It reads the rules itself, and asks no host for its terms.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+
+import msgspec
+
+from lucos.environments.luc_rules.record import KEY
+from lucos.model import Event, VmState
+from lucos.model.events import EventKind
+from lucos.model.rules.script import LucRules
+from lucos.model.rules.terms import word_of
+from lucos.simulator.cluster import SimulatedLuc
+
+ADMITTED_S = 30.0
+"""A host that admitted a VM just before a change may need so long to begin, if it stalls."""
+_ENTRIES = (EventKind.VM_BOOT, EventKind.MIGRATION_START)
+
+
+class RulesLaw:
+    """11. No VM boots on, or sets out for, a host from which the rules bar it, or whose memory they reserve.
+
+    `check_kept`: once faults have stopped, no VM is left on such a host.
+    """
+
+    def __init__(self, luc: SimulatedLuc, fail: Callable[[int, str], None]) -> None:
+        self._luc = luc
+        self._fail = fail
+        self._memory_mib = {host.name: host.capacity.memory_mib for host in luc.platform.hosts}
+        self._now = luc.platform.rules or LucRules()
+        self._earlier: list[tuple[float, LucRules]] = []  # each with its end
+        self.entries = 0
+        luc.registry.on_write.append(self._written)
+        luc.simulation.listeners.append(self._hear)
+
+    def _written(self, key: str) -> None:
+        if key == KEY:
+            now_s = self._luc.simulation.now_s
+            self._earlier = [
+                *(old for old in self._earlier if old[0] > now_s - ADMITTED_S),
+                (now_s, self._now),
+            ]
+            self._now = msgspec.json.decode(self._luc.registry.records[KEY].value, type=LucRules)
+
+    def _hear(self, event: Event) -> None:
+        if event.kind not in _ENTRIES:
+            return
+        self.entries += 1
+        vm, host = event.subject, str(event.data.get("destination", event.node))
+        recent = (rules for end_s, rules in self._earlier if end_s > event.time_s - ADMITTED_S)
+        whys = [next(self._against(rules, vm, host), "") for rules in (self._now, *recent)]
+        if all(whys):
+            self._fail(11, f"{vm} enters {host}: {whys[0]}")
+
+    def _against(self, rules: LucRules, vm: str, host: str) -> Iterator[str]:
+        for rule in rules.rules:
+            if (host in rule.hosts) == rule.outside:
+                continue
+            if rule.bar and (word_of(vm.partition(".")[0]) in rule.bar.ves) != rule.bar.but:
+                yield str(rule)
+            if rule.limit and rule.limit.resource == "memory_mib":
+                there = self._luc.fleet.host(host).domains.values()
+                vms = {d.spec.id: d.spec.memory_mib for d in there if d.state is not VmState.SLEEPING}
+                vms[vm] = max((life.spec.memory_mib for life in self._luc.fleet.lives(vm)), default=0)
+                if (used_mib := sum(vms.values())) > rule.limit.left_of(self._memory_mib[host]) + 1e-3:
+                    yield f"{rule}, and its VMs take {used_mib} MiB"
+
+    def check_kept(self) -> None:
+        for vm, hosts in self._luc.fleet.running().items():
+            for host in hosts:
+                if why := next(self._against(self._now, vm, host), ""):
+                    self._fail(11, f"{vm} is still on {host}: {why}")
