@@ -303,6 +303,8 @@ class Compiler:
         signature = signatures.get(kind)
         if signature is None:
             hint = suggestion(kind, signatures) or f"; constraints are {', '.join(signatures)}"
+            if kind == "near":
+                hint = '; it is a key of a [[vm]], such as near = "users"'
             self.report(kind, f"unknown constraint {kind}{hint}")
             return
         self._rules.mode(tree, signature, prefixes)

@@ -43,6 +43,7 @@ class Vm(msgspec.Struct, frozen=True):
     `disk_mib`: how much of its disks a move copies.
     `move_s`: how long such a move takes, by estimate.
     `replica`: the host to which a move copies no disk; empty if there is none.
+    `near`: its rule `near`, or empty. That rule moves it between sites, so leave it at its site.
     """
 
     name: str
@@ -54,6 +55,7 @@ class Vm(msgspec.Struct, frozen=True):
     disk_mib: int = 0
     move_s: float = 0.0
     replica: str = ""
+    near: str = ""
 
 
 class Job(msgspec.Struct, frozen=True):

@@ -13,7 +13,7 @@ from lucos.model import Configuration, Constraint, Instance, Node, Resources, Vm
 from lucos.model.events import EventKind
 from lucos.model.lifecycle import HOLDING
 from lucos.placement.live import NO_DRIVE, judged, moment_of, overbooked, problem_of
-from lucos.placement.problem import Problem
+from lucos.placement.problem import UNNAMED, Problem
 from lucos.placement.verification.instants import broken
 from lucos.resources.load import anchors
 from lucos.resources.load.demand import RELIEF
@@ -103,6 +103,7 @@ def repair_problem(
             demand = Resources(most_pct, instance.demand.memory_mib)
             instances[vm] = msgspec.structs.replace(instance, demand=demand)
     configuration = Configuration(nodes, instances)
+    known.update(dict.fromkeys(_at_their_sites(configuration)))
     return problem_of(
         configuration, known, headroom=headroom, resumed=resumed, partly=partly, evicted=evicted
     )
@@ -113,6 +114,17 @@ def unwanted(snapshot: Snapshot) -> list[str]:
     terms = snapshot.node.kept_terms
     vms = snapshot.instances if terms.bars else ()
     return [vm.spec.id for vm in vms if vm.state in HOLDING and terms.bar(vm.spec.ve)]
+
+
+def _at_their_sites(configuration: Configuration) -> Iterable[Constraint]:
+    """The wish that VMs with the rule `near` stay at the sites where they are."""
+    nodes = configuration.nodes
+    for vm, instance in configuration.instances.items():
+        if instance.spec.near_to and instance.node:
+            site = nodes[instance.node].site
+            hosts = tuple(name for name, node in nodes.items() if node.site == site and not node.draining)
+            if 0 < len(hosts) < len(nodes):
+                yield Constraint("fence", (vm,), hosts, continuous=False, weight=1, label=UNNAMED)
 
 
 def _urgent(configuration: Configuration, rules: Collection[Constraint]) -> bool:

@@ -61,6 +61,7 @@ class SimulatedLuc:
     `overlay` is full (every ping is simulated; ready once `settle` has returned) or oracle (answered from the
     platform; ready at once). With `notices` monitors are told of changes by the hypervisor instead of looking
     each period, which costs nothing while nothing changes; what they see is the same.
+    Without `forwarding` hosts do not join the networks of published ports, whose cost is hosts squared.
     """
 
     def __init__(
@@ -77,6 +78,7 @@ class SimulatedLuc:
         solver: SolverCost | None = None,
         network: Network | None = None,
         environments: bool = True,
+        forwarding: bool = True,
         keep_events: bool = True,
         count_bytes: bool = False,
     ) -> None:
@@ -96,7 +98,7 @@ class SimulatedLuc:
         self._membership = membership or MembershipSettings()
         self.volumes = volumes or VolumeSettings()
         self._solver = solver or SolverCost()
-        self._environments = environments
+        self._environments, self._forwarding = environments, forwarding
         self.segments: dict[str, tuple[Segment, ...]] = {}
         self.addresses: dict[str, dict[str, float]] = {}  # published ones: hosts, until when
         self._hosts = {plan.name: plan for plan in platform.hosts}
@@ -211,7 +213,8 @@ class SimulatedLuc:
             node.spawn(RECONCILER, Reconciler)
             node.spawn(LINKS, lambda world: SimulatedLinks(world, self.segments, self.addresses))
             node.spawn(NETWORKS, Networks)
-            node.spawn(PORTS, lambda world: Publisher(world, host.lease))
+            if self._forwarding:
+                node.spawn(PORTS, lambda world: Publisher(world, host.lease))
 
     def _overlay(self, world: World) -> Membership | OracleMembership:
         if self.oracle is not None:

@@ -30,6 +30,7 @@ from lucos.simulator.workload.clients import Clients
 from lucos.simulator.workload.faults import FaultPlan
 from lucos.simulator.workload.injectors import Driver, stream_of
 from lucos.simulator.workload.owners import hire
+from lucos.simulator.workload.users import invite
 from lucos.tomlfile import to_toml
 from lucos.usage import peak_rss_mb, use_huge_pages
 
@@ -86,7 +87,8 @@ class LucRun:
             membership=scenario.overlay.membership,
             fleet=scenario.hypervisor,
             solver=scenario.solver,
-            environments=bool(scenario.owners.ves),
+            environments=bool(scenario.users.ves or scenario.owners.ves),
+            forwarding=not scenario.users.ves,
             keep_events=False,
             count_bytes=True,
         )
@@ -95,6 +97,7 @@ class LucRun:
         self.begin_s = luc.simulation.now_s
         self.laws = Laws(luc, laws)
         self.owners = hire(luc, scenario, seed) if scenario.owners.ves else None
+        self.users = invite(luc, scenario.users, seed) if scenario.users.ves else None
         self.ve_laws = VeLaws(luc, self.owners, self.laws.fail) if self.owners else None
         for vm in luc.platform.vms:
             self.laws.expect(vm.id)
@@ -144,7 +147,7 @@ class LucRun:
         working = [solver for solver in solvers if isinstance(solver, SimulatedSolver)]
         return {
             "hosts": len(self.luc.names),
-            "vms": self.scenario.vm_count,
+            "vms": self.scenario.vm_count + self.scenario.users.ves * self.scenario.users.vms,
             **measured,
             "solver": {
                 "calls": sum(solver.calls for solver in working),
@@ -155,6 +158,7 @@ class LucRun:
             "load_notes": self.load_notes,
             "clients": dict(sorted(self.clients.counts.items())),
             "owners": self._asked(),
+            **({"users": self.users.summary()} if self.users else {}),
             "faults": dict(sorted(self.faults.counts.items())),
             "actors_failed": [f"{node}/{name}: {error!r}" for node, name, error in failures[:20]],
         }

@@ -23,6 +23,7 @@ from lucos.simulator.cloudsim.settings import CloudSimSettings
 from lucos.simulator.inputs.fields import AtLeastOne, Count, NotNegative, Percent, Positive, Share, Table
 from lucos.simulator.inputs.platform_table import PlatformTable, Site, host_plans, site_plans, sites_of
 from lucos.simulator.inputs.rules_table import RulesTable, rules_of, under_rules
+from lucos.simulator.inputs.users_table import UsersTable
 from lucos.simulator.inputs.vms_table import Guest, Placer, Size, VmsTable, sizes_of
 from lucos.simulator.platform import HostPlan, Platform, VmPlan
 from lucos.simulator.traces.columns import Trace
@@ -37,6 +38,7 @@ TABLES: dict[str, tuple[str, ...]] = {
         "load",
         "arrivals",
         "owners",
+        "users",
         "rules",
         "faults",
         "scheduler",
@@ -184,6 +186,7 @@ class Scenario(Table, frozen=True):
     output: OutputTable = OutputTable()
     cloudsim: CloudSimSettings = CloudSimSettings()
     vjobs: VjobsSettings = VjobsSettings()
+    users: UsersTable = UsersTable()
     rules: RulesTable = RulesTable()
 
     @property

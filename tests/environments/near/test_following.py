@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import msgspec
 import pytest
 from ve_stories import Story
 
@@ -12,9 +13,12 @@ from lucos.environments.vefile.reader import parse_ve
 from lucos.errors import InputError, LucError
 from lucos.model import Resources, VirtualEnvironment
 from lucos.model.events import EventKind
+from lucos.model.rules.script import LucRules, RulesChange
 from lucos.model.ve.nearness import Nearness
 from lucos.networks.traffic import NEAR, REPORT_S, Flow, TrafficReport
 from lucos.resources.host.settings import HostSettings
+from lucos.resources.load.violations import MonitorSettings
+from lucos.resources.schedulers.strategies import SchedulerSettings
 from lucos.simulator import SimulatedLuc
 from lucos.simulator.agent import SimulatedAgent
 from support.asking import Client
@@ -33,11 +37,24 @@ def shop(near: str = "users", vm: str = "", rules: str = "", name: str = "shop")
 class Sites(Story):
     """Three sites, 20 ms apart."""
 
-    def __init__(self, **settings: Any) -> None:
+    def __init__(
+        self,
+        scheduler: SchedulerSettings | None = None,
+        monitor: MonitorSettings | None = None,
+        rules: LucRules | None = None,
+    ) -> None:
         room = Resources(200.0, 1024.0)
-        settings["host"] = HostSettings(room, notices=True)
+        host = HostSettings(room, notices=True, monitor=monitor or MonitorSettings())
         self.luc = SimulatedLuc.small(
-            1, 6, sites=3, capacity=room, overlay="oracle", disks_stay=True, **settings
+            1,
+            6,
+            sites=3,
+            capacity=room,
+            overlay="oracle",
+            disks_stay=True,
+            host=host,
+            scheduler=scheduler,
+            rules=rules,
         )
         self.client = Client(self.luc)
 
@@ -164,6 +181,16 @@ def test_a_rule_that_no_single_host_can_judge_wins_too(sites: Sites) -> None:
     assert "among" in sites.state()
 
 
+def test_the_rules_of_the_luc_win() -> None:
+    sites = Sites(rules=LucRules())
+    sites.start(shop(), on="h1")
+    change = RulesChange("ban($ALL_VMS, {@h2, @h5});")
+    proposal = sites.ask(requests.PlanRules(change))
+    sites.ask(requests.ApplyRules(change, proposal.revision, proposal.plan))
+    sites.use(90.0, h2=100)
+    assert sites.state().startswith("cannot move to s2: the rules of the LUC keep shop off h2")
+
+
 def test_a_full_site_gets_the_vm_once_it_has_room(sites: Sites) -> None:
     sites.start(shop(), on="h1")
     for host in ("h2", "h5"):
@@ -235,3 +262,38 @@ def test_a_wrong_rule_is_refused_at_its_line(near: str, why: str) -> None:
 def test_users_need_a_published_port() -> None:
     with pytest.raises(InputError, match="publishes no port"):
         parse_ve('[ve]\nname = "a"\nimage = "mini"\n[[vm]]\nname = "b"\nnear = " Users"\n')
+
+
+SAVING = {
+    "dvms": {"consolidate": True},
+    "entropy": {"consolidate": True, "period_s": 10.0, "consolidation": {"low_s": 20.0, "cooldown_s": 0.0}},
+    "snooze": {"managers": 1, "min_share": 0.5},
+    "threshold": {"lower": 0.5, "period_s": 10.0},
+}
+
+
+@pytest.mark.parametrize("strategy", [*SAVING, "queue", "none"])
+def test_no_scheduler_takes_the_vm_from_its_users_to_save_power_or_to_end_an_overload(strategy: str) -> None:
+    settings = {"strategy": strategy} | ({strategy: SAVING[strategy]} if strategy in SAVING else {})
+    sites = Sites(
+        msgspec.convert(settings, SchedulerSettings), MonitorSettings(underload=0.5, underload_s=10.0)
+    )
+    sites.luc.boot("other.big", "h1", 60.0, 512)
+    sites.start(shop(), on="h1")
+    sites.use(150.0, h2=100)
+    home = sites.where("shop.web")
+    for vm in ("other.a", "other.b"):
+        sites.luc.boot(vm, home, 10.0, 300)
+    sites.use(5.0, h2=100)
+    for vm in ("other.a", "other.b", "shop.web"):
+        sites.luc.fleet.set_demand(vm, 75.0)
+    sites.use(60.0, h2=100)
+    moves = (
+        e
+        for e in sites.luc.simulation.events
+        if e.kind == EventKind.MIGRATION_END and e.subject == "shop.web"
+    )
+    went = "".join(sites.luc.fleet.host(str(move.data["destination"])).site for move in moves)
+    assert sites.site() == "s2"
+    assert set(went.partition("s2")[2]) <= set("s2")
+    sites.check()

@@ -278,13 +278,11 @@ class Follower:
         if len({place.site, *self._sites.names}) == 1 and site_in(spec.near_to) in ("", place.site):
             return "stays: all hosts are of one site"
         if not (ranked := vm.account.ranked()):
-            if vm.waits is None and range_in(spec.near_to):
+            if range_in(spec.near_to) and not self._measured_s.get(spec.near_to):
                 return "stays: no host has carried a connection with that address"
-            return (
-                "stays: no users"
-                if spec.near_to == USERS and not self._entries
-                else "stays: no site is nearer"
-            )
+            if spec.near_to == USERS and not self._entries:
+                return "stays: no users"
+            return "stays: no site is nearer" if vm.waits else "the sites are about to be compared"
         site, lead = ranked[0], vm.account.leads[ranked[0]]
         if retry := vm.refusals.get(site):
             return f"cannot move to {_site(site)}: {retry.why}"

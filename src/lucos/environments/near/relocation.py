@@ -46,6 +46,8 @@ async def _plan(luc: Luc, survey: Surveyed, ve: VirtualEnvironment, vm: str, sit
         raise Refused(f"no host reports {listed(missing, 3)}")
     instance = instances[vm]
     there = [s for _, s in sorted(survey.snapshots.items()) if s.node.site.lower() == site]
+    if there and all(s.node.refusal(ve.name) for s in there):
+        raise _NoRoom(there[0].node.refusal(ve.name))
     takers = [s for s in there if _spare_pct(s, instance) >= 0 and s.node.name != where[vm]]
     if not takers:
         raise _NoRoom("no host there has room for it" if there else "no host there answers")
@@ -74,6 +76,12 @@ class Busy(Refused):
 def _spare_pct(host: Snapshot, vm: Instance) -> float:
     """The CPU that the host would have left beyond its headroom; negative if it cannot take the VM."""
     free = host.node.capacity - host.reserved - holding(host.instances) - vm.demand
-    if free.memory_mib < 0 or host.violation or host.node.draining or not host.node.online:
+    if (
+        host.node.refusal(vm.spec.ve)
+        or free.memory_mib < 0
+        or host.violation
+        or host.node.draining
+        or not host.node.online
+    ):
         return -1.0
     return free.cpu_pct - POLICY.packing * host.node.capacity.cpu_pct

@@ -49,6 +49,7 @@ def vm_of(vm: Instance) -> policies.Vm:
         vm.disk_mib,
         move_cost(vm).duration_s,
         vm.replica,
+        vm.spec.near_to,
     )
 
 

@@ -86,6 +86,11 @@ def _needs_solver(snapshot: Snapshot) -> bool:
     return broken or snapshot.node.draining or any(view.parked for view in snapshot.vms)
 
 
+def _cheapest(vm: Instance) -> tuple[bool, float, str]:
+    """VMs with the rule `near` leave last."""
+    return bool(vm.spec.near_to), move_cost(vm, vm.replica).copied_mib, vm.spec.id
+
+
 class _Moves:
     """The moves of one round. Room that a move frees is not reused, so all can start at once."""
 
@@ -117,7 +122,7 @@ class _Moves:
     def relieve(self) -> None:
         """Move VMs off hosts above the upper threshold, those with the least to copy first."""
         for host in sorted(self._capacity, key=self.share, reverse=True):
-            for vm in sorted(self._vms[host], key=lambda i: (move_cost(i, i.replica).copied_mib, i.spec.id)):
+            for vm in sorted(self._vms[host], key=_cheapest):
                 if self.share(host) <= self._settings.upper:
                     break
                 if to := self._best(vm, self._worth(vm, host, self._capacity.keys() - {host})):
@@ -128,6 +133,8 @@ class _Moves:
         used = {host for host, vms in self._vms.items() if vms}
         for host in sorted(used & self._whole, key=lambda host: (self.share(host), host)):
             others = used - {host}
+            if any(vm.spec.near_to for vm in self._vms[host]):
+                continue
             if host in self._touched or self.share(host) >= self._settings.lower:
                 continue
             before = len(self._actions), dict(self._held), dict(self._cpu_pct), set(self._touched)

@@ -10,6 +10,7 @@ from lucos.model.signature import Role
 from lucos.placement.constraints import SIGNATURES
 from lucos.simulator.inputs.platform_table import host_plans
 from lucos.simulator.inputs.rules_table import rules_of
+from lucos.simulator.inputs.users_table import users_problems
 from lucos.simulator.inputs.vms_table import sizes_of
 from lucos.simulator.scenario import Scenario, first_hosts
 from lucos.texts import suggestion
@@ -32,6 +33,8 @@ def problems(scenario: Scenario) -> Iterator[tuple[str, str, str]]:
     yield from _vm_problems(scenario, len(hosts))
     if scenario.owners.ves:
         yield from _owner_problems(scenario)
+    largest_mib = max(host.capacity.memory_mib for host in host_plans(scenario.platform))
+    yield from users_problems(scenario.users, len({*hosts.values()}), largest_mib)
     yield from _fault_problems(scenario, [*hosts, *(site.name for site in scenario.sites)])
 
 

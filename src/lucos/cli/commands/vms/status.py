@@ -116,6 +116,7 @@ def _info_lines(found: Info) -> list[str]:
         pairs |= {key.replace("_", " "): _setting(value) for key, value in chosen}
         pairs |= {"cpu model": found.spec.cpu_model, "machine": found.spec.machine}
         pairs["uuid"] = found.spec.uuid
+        pairs["near"] = found.spec.near_to and f"{found.spec.near_to}; luc near {found.spec.ve} says more"
         pairs["shutdown"] = f"may take {found.spec.shutdown_timeout_s:g} s (shutdown_timeout_s)"
         pairs |= {f"cd drive {drive}": cd or "empty" for drive, cd in enumerate(found.spec.cdroms, 1)}
         if link := found.spec.interface:

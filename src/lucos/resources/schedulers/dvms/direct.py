@@ -138,14 +138,15 @@ def _relieve(source: _Host, goals: list[_Host], *, partly: bool) -> list[tuple[I
     moves: list[tuple[Instance, _Host]] = []
     lacked_pct = source.load_pct - source.room_pct
 
-    def cost(move: tuple[Instance, _Host]) -> tuple[float, float, float]:
-        """The remaining overload, what is copied, and the imbalance of both hosts after the move."""
+    def cost(move: tuple[Instance, _Host]) -> tuple[bool, float, float, float]:
+        """Whether it leaves its users, the overload left, what is copied, and the hosts' imbalance."""
         vm, goal = move
         demand = vm.demand
         left_pct = source.load_pct - demand.cpu_pct
         uneven = (left_pct / source.room_pct) ** 2 + ((goal.load_pct + demand.cpu_pct) / goal.room_pct) ** 2
         copied_mib = move_cost(vm, goal.node.name).copied_mib if vm.disk_mib else demand.memory_mib
-        return max(left_pct - source.room_pct, _ROUNDING_PCT), copied_mib, uneven
+        strays = bool(vm.spec.near_to) and goal.node.site != source.node.site
+        return strays, max(left_pct - source.room_pct, _ROUNDING_PCT), copied_mib, uneven
 
     while source.load_pct > source.room_pct + _ROUNDING_PCT:
         rooms = [(goal, free) for goal in goals if (free := goal.free_pct) > 0.0]

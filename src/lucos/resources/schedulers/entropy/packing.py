@@ -59,5 +59,5 @@ def _is_free(snapshot: Snapshot) -> bool:
     terms = snapshot.node.kept_terms
     closed = snapshot.node.draining or terms.closed or any(bar.but for bar in terms.bars)
     return not closed and all(
-        i.state is VmState.RUNNING and not i.spec.constraints for i in snapshot.instances
+        i.state is VmState.RUNNING and not (i.spec.constraints or i.spec.near_to) for i in snapshot.instances
     )

@@ -162,7 +162,7 @@ class Manager:
         if charge_of(used[emptied]).share >= self._settings.min_share:
             return None
         lasted_s = max(self._world.now_s() - self.nodes[emptied].low_s, 0.0) if emptied in self.nodes else 0.0
-        if any(move_cost(vm).worth_after_s > lasted_s for vm in used[emptied].instances):
+        if any(vm.spec.near_to or move_cost(vm).worth_after_s > lasted_s for vm in used[emptied].instances):
             return None
         if self._settings.engine == "greedy":
             return evacuate(used, emptied, self._settings.mid_share)

@@ -60,7 +60,7 @@ def relieve(snapshots: Mapping[str, Snapshot], mid_share: float, max_share: floa
     """Bring nodes above `max_share` of any resource down to `mid_share`, and empty draining ones.
 
     An overloaded node loses the smallest VM that suffices, or else several of its smallest.
-    VMs with large disks come last, and anchored ones stay.
+    VMs with large disks or the rule `near` come last, and anchored ones stay.
     The least loaded destination is tried first. A VM that fits nowhere stays.
     """
     loads = _Loads(snapshots, mid_share)
@@ -79,7 +79,7 @@ def relieve(snapshots: Mapping[str, Snapshot], mid_share: float, max_share: floa
             chosen, reason = vms, f"{node} is draining"
         else:
             vms = [] if deferred(snapshots[node]) else [vm for vm in vms if not vm.stays]
-            vms.sort(key=lambda vm: move_cost(vm).worth_after_s)
+            vms.sort(key=lambda vm: (bool(vm.spec.near_to), move_cost(vm).worth_after_s))
             chosen, reason = _sufficient(vms, loads.above(node, mid_share)), f"{node} is overloaded"
         for vm in chosen:
             allowed = (other for other in others if other == vm.replica or not vm.tethered)
