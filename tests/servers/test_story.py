@@ -123,13 +123,16 @@ END
 
 def test_a_local_user_reads_nothing_of_vms(servers: Servers) -> None:
     """Neither in folders, also by guessing names, nor in what libvirt shows to everybody."""
+    shown = ""
     for machine in servers.machines.values():
         asked, disks, files, said = machine.sh(_AS_NOBODY).split("\n", 3)
         assert "Permission denied" in asked
         assert "Permission denied" in disks
         assert int(files) > 30
-        assert said.startswith("<domain"), said[:1000]
-        assert "hunter2" not in said
+        assert said.startswith("<domain") or not said, said[:1000]  # a server may have no VM
+        shown += said
+    assert "<name>shop." in shown
+    assert "hunter2" not in shown
 
 
 def test_a_drained_server_is_empty(servers: Servers) -> None:
