@@ -23,7 +23,7 @@ from lucos.resources.host.terms import READ_S
 from lucos.resources.messages import ENVIRONMENTS, HOST, NewTerms, ReadRules, RulesRead, TellTerms
 from lucos.resources.records import TIMEOUT_S, failure, record_of, value_of
 
-LOOK_S = 20.0
+FIRST_LOOK_S, LOOK_S = 2.0, 20.0
 # A change that is not finished after so long may have lost its host. Hosts then try at different times.
 TAKE_OVER_S = (60.0, 300.0)
 
@@ -55,7 +55,7 @@ class RulesKeeper(Actor):
             case ReadRules(call_id=call_id):
                 perform(self._answer(call_id, sender))
             case _Look():
-                self.world.after(LOOK_S, message)
+                self.world.after(FIRST_LOOK_S if self._terms is None else LOOK_S, message)
                 perform(self._look())
             case _:
                 pass
