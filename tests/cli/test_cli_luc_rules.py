@@ -6,7 +6,6 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
-import msgspec
 import pytest
 
 from house import documents
@@ -41,7 +40,6 @@ class Office:
         )
         platform = Platform((SitePlan("Paris"), SitePlan("Lyon")), plans, rules=LucRules())
         self.luc = SimulatedLuc(1, platform, scheduler=SchedulerSettings(strategy=strategy), overlay="oracle")
-        self.luc.settle = lambda: None  # type: ignore[method-assign, misc, assignment]
         self.agent = SimulatedAgent(self._folder / "agent.sock", self.luc.scheduler, luc=self.luc)
         if later:
             self.luc.crash_host(later)
@@ -222,6 +220,23 @@ def test_the_scheduler_empties_a_host_that_was_cut_off_when_it_was_banned(
     assert office.hosts_of("shop") == {"h2"}
 
 
+def test_a_policy_cannot_send_vms_where_the_rules_forbid(office: Office) -> None:
+    wish = "return Decision(places={vm.name: 'h3' for vm in state.vms})"
+    Path("mine.py").write_text(
+        f"from lucos.policies import Decision\nclass Policy:\n    def decide(self, state):\n        {wish}"
+    )
+    luc = office.open(["h1", "h2", "h3"], "mine.py:Policy")
+    try:
+        office.apply("ban($shop, h3);")
+        luc.boot("shop.vm1", "h1", 10.0)
+        luc.boot("blog.vm1", "h1", 10.0)
+        office.wait(120.0)
+    finally:
+        luc.policies.close()
+    assert luc.fleet.running() == {"shop.vm1": ["h1"], "blog.vm1": ["h3"]}
+    assert not any(event.kind == "migration.failed" for event in luc.simulation.events)
+
+
 def test_reserved_memory_is_emptied_and_stays_free(office: Office) -> None:
     luc = office.open(["h1", "h2"])
     office.run("shop", 3, memory_mib=1000)
@@ -281,8 +296,7 @@ def test_a_host_of_an_earlier_release_is_named_and_gets_no_vm(office: Office) ->
     luc = office.open(["h1", "h2", "h3"])
     office.apply("ban($ALL_VMS, h1);")
     node = luc.simulation.nodes["h3"]
-    earlier = HostSettings(luc.capacity, "Lyon", "h3", volumes=True)
-    node.spawn(HOST, lambda world: Host(world, msgspec.structs.replace(earlier, rules=False)))
+    node.spawn(HOST, lambda world: Host(world, HostSettings(luc.capacity, "Lyon", "h3", volumes=True)))
     office.wait(5.0)
     assert "h3 runs an earlier release" in office.says("rules", "show")
     office.run("shop", 3)

@@ -36,8 +36,9 @@ class SimulatedAgent(agent.SimulatedAgent):
             super().__init__(beside.luc, "h2")
             self._client, self._loop = beside._client, beside._loop
         else:
-            luc = luc or SimulatedLuc.small(1, nodes, scheduler=scheduler)
-            luc.settle()
+            if luc is None:
+                luc = SimulatedLuc.small(1, nodes, scheduler=scheduler)
+                luc.settle()
             super().__init__(luc, luc.names[0])
             self._client, self._loop = Client(self.luc), asyncio.new_event_loop()
             self._thread = threading.Thread(target=self._loop.run_forever)
