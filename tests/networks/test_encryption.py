@@ -54,6 +54,7 @@ def preshared(keys: Keys) -> bytes:
 def test_two_hosts_encrypt_if_both_can_and_one_wants_to(a: Member, b: Member, expected: bool) -> None:
     assert encrypts(endpoint_of(a), endpoint_of(b)) == encrypts(endpoint_of(b), endpoint_of(a)) == expected
     assert guest_mtu([a, b]) == (1370 if expected else 1450)
+    assert guest_mtu([a, b, host(5, "", "")]) == 1450
 
 
 def test_a_host_without_keys_gets_no_plain_text() -> None:

@@ -36,6 +36,7 @@ from lucos.agent.cluster.join.protocol import JOINING_OFFSET
 from lucos.agent.cluster.join.revocation import Exclusion
 from lucos.agent.cluster.join.roster import Roster
 from lucos.agent.cluster.join.server import JoinServer
+from lucos.agent.cluster.key_exchange import KeyExchange
 from lucos.agent.cluster.pki import read_keyring
 from lucos.agent.config import AgentConfig
 from lucos.agent.disks import (
@@ -81,6 +82,7 @@ from lucos.images.jobfiles import JobFiles
 from lucos.model import Detail, Event
 from lucos.model.events import EventKind
 from lucos.model.host_port import at_port
+from lucos.networks.encryption import ENCRYPT_TAG
 from lucos.networks.messages import NETWORKS, PORTS
 from lucos.networks.tracker import Networks
 from lucos.networks.traffic import NEAR
@@ -136,6 +138,7 @@ class Agent:
         self.failure: BaseException | None = None
         self.refusal: LucError | None = None
         self._membership: Membership | None = None
+        self._networks: Networks | None = None
         self._following: asyncio.Task[None] | None = None
         self._holding: asyncio.Task[None] | None = None
         state_dir = Path(config.agent.state_dir)
@@ -161,6 +164,7 @@ class Agent:
             objection=self.exclusion.objection,
             on_objection=self.exclusion.told,
             find=self._find,
+            on_exchange=lambda node, offer: self._encryption.answer(node, offer),
         )
         self._datagrams = SealedDatagrams(
             self.node,
@@ -201,10 +205,14 @@ class Agent:
         )
         self.hypervisor.disks.locate = self._locate
         complain = partial(self._note, EventKind.NETWORK_FAILED)
+        self._encryption: KeyExchange = KeyExchange(
+            config, self.transport.exchange, self._partners, self.exclusion.voided, complain
+        )
         self._links = LinuxLinks(
             lambda to, message: self.runtime.deliver(to, message, LINKS),
             _host_ports(config),
             Queues(config.network.link_mbps, complain),
+            self._encryption.cover,
         )
         self._lans = Lans(config.network.lans, complain)
         self.keeper = Keeper(self, self._note)
@@ -222,7 +230,7 @@ class Agent:
             JobFiles(partial(open_images, config), Path(security.ca)),
             lambda to, message: self.runtime.deliver(to, message, JOBS),
         )
-        self.doctor = Doctor(self)
+        self.doctor = Doctor(self, self._encryption)
         self.journal = Journal(self)
         self._api = Api(self, Path(config.agent.socket))
 
@@ -250,7 +258,8 @@ class Agent:
         self.keeper.start()
         await self.exclusion.start()
         runtime.spawn(MEMBERSHIP, self._make_membership)
-        runtime.spawn(NETWORKS, Networks)
+        self._encryption.start()
+        runtime.spawn(NETWORKS, self._make_networks)
         runtime.spawn(PORTS, lambda world: Publisher(world, self.config.lease))
         runtime.spawn(KEEPER, lambda world: VolumeKeeper(world, self._all_keep_volumes))
         runtime.spawn(RULES, lambda world: RulesKeeper(world, me.site))
@@ -329,6 +338,7 @@ class Agent:
             except TimeoutError:
                 log.warning("the farewell took too long")
         await self.keeper.close()
+        await self._encryption.close()
         self.runtime.close()
         self._datagrams.close()
         await self.transport.close()
@@ -408,12 +418,23 @@ class Agent:
         tags = {VOLUMES_TAG: "1"} | ({} if mtu == MTU_USUAL else {MTU_TAG: str(mtu)})
         if self.config.registry.managed and (etcd := installed_release()):
             tags[ETCD_TAG] = etcd
+        if encrypt := self._encryption.keys.me.encrypt:
+            tags[ENCRYPT_TAG] = encrypt
         if storage := self.config.images.address:
             tags[STORAGE_TAG] = storage
         member = Member(self.node, me.listen, me.transport_port, me.membership_port, me.site, tags=tags)
         seeds = tuple(seed.replace("[", "").replace("]", "") for seed in me.seeds)
         self._membership = Membership(world, MembershipSettings(), member, seeds)
         return self._membership
+
+    def _make_networks(self, world: World) -> Networks:
+        self._networks = Networks(world)
+        return self._networks
+
+    def _partners(self) -> list[Member]:
+        """The hosts that the frames of VMs may go to: those in the view, and those that share a network."""
+        met = self._networks.partners() if self._networks else ()
+        return [*{member.node: member for member in (*met, *self.members())}.values()]
 
     def _member(self, node: str) -> Member | None:
         return self._membership.resolve(node) if self._membership else None

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from itertools import combinations
+from itertools import combinations, starmap
 
 from lucos.networks.encryption import ENCRYPT_TAG, encrypts, endpoint_of
 from lucos.overlay.members import Member
@@ -25,5 +25,7 @@ def guest_mtu(members: Iterable[Member]) -> int:
         int(host.tags.get(MTU_TAG, MTU_USUAL)) - (_HEADERS_IPV6 if ":" in host.address else _HEADERS_IPV4)
         for host in hosts
     )
-    able = [endpoint_of(host) for host in hosts if ENCRYPT_TAG in host.tags]
-    return plain_bytes - WIREGUARD_BYTES * any(encrypts(a, b) for a, b in combinations(able, 2))
+    if any(ENCRYPT_TAG not in host.tags for host in hosts):
+        return plain_bytes  # `luc apply` on an earlier release would set it back, and cut the VMs off
+    pairs = combinations(map(endpoint_of, hosts), 2)
+    return plain_bytes - WIREGUARD_BYTES * any(starmap(encrypts, pairs))
