@@ -5,6 +5,7 @@ from __future__ import annotations
 from ipaddress import IPv4Network
 
 import msgspec
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from ve_stories import Story, environment
@@ -83,6 +84,14 @@ def test_vms_keep_their_addresses_when_others_come_and_go(story: Story) -> None:
         vm: before[vm].addresses for vm in ("shop.b", "shop.c")
     }
     assert after["shop.d"].addresses == ("10.1.0.5/24", "fd01::5/64")
+
+
+def test_a_ve_keeps_its_mtu_when_it_changes(story: Story, monkeypatch: pytest.MonkeyPatch) -> None:
+    with monkeypatch.context() as at_its_start:
+        at_its_start.setattr("lucos.environments.addresses.ve_networks.guest_mtu", lambda _: 1370)
+        assert not story.run(networked("shop", "a")).error
+    assert not change(story, networked("shop", "a", "b"))
+    assert [link.mtu for link in links(story, "shop").values()] == [1370, 1370]
 
 
 def test_a_ve_keeps_the_secret_by_which_its_vms_are_known(story: Story) -> None:

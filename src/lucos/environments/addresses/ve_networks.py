@@ -142,7 +142,7 @@ def keep_addresses(survey: Surveyed, ve: VirtualEnvironment) -> VirtualEnvironme
         raise Refused(f"{ve.name} exists, and its network cannot change", hint=hint)
     if had is None or wanted is None:
         return ve
-    network = replace(wanted, number=had.number)
+    network = replace(wanted, number=had.number, mtu=had.mtu)
     held = {vm.id: vm.interface for vm in known.vms if vm.interface}
     return with_addresses(replace(ve, network=network), held)
 
