@@ -10,16 +10,18 @@ import os
 import subprocess
 import sys
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 from statistics import median
 from tempfile import TemporaryDirectory
 
 sys.path.append(str(Path(__file__).parents[1] / "tests/hostnet"))
 
-from namespaces import ip, machine, python
+from namespaces import ip, machine, python, reaches
 from sites import Host
 
 from lucos.hostnet.wireguard import userspace_program
+from lucos.lab.processes import PATIENCE_S, wait_until
 
 TURNS, TURN_S = 21, 1.0
 MTU, OLD_MTU = 1370, 1450
@@ -89,7 +91,8 @@ def measure(stack: ExitStack) -> None:
         "LUC OS": (ours(stack, folder, 3, MTU), "10.1.0.5"),
         f"LUC OS, guests with an MTU of {OLD_MTU}": (ours(stack, folder, 5, OLD_MTU), "10.1.0.7"),
     }
-    for (_, guest), _ in ways.values():
+    for name, ((sender, guest), to) in ways.items():
+        wait_until(partial(reaches, sender, to), PATIENCE_S, f"a handshake, {name}")
         sink = stack.enter_context(python(guest, _SINK))
         stack.callback(sink.kill)
         assert sink.stdout
