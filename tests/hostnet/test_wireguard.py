@@ -9,7 +9,11 @@ from namespaces import ip, python, reaches, run_apart
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="makes network namespaces")
-def test_a_capture_between_sites_shows_nothing_of_guests_whatever_happens_to_their_hosts() -> None:
+@pytest.mark.parametrize("family", ["IPv4", "IPv6"])
+def test_a_capture_between_sites_shows_nothing_of_guests_whatever_happens_to_their_hosts(
+    family: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("HOSTS_FAMILY", family)
     run_apart(__file__)
 
 
@@ -44,7 +48,6 @@ DEAF = "nft 'table ip deaf { chain in { type filter hook input priority 0; icmp 
 if __name__ == "__main__":
     import socket
     import subprocess
-    import sys
     from collections.abc import Callable
     from contextlib import ExitStack, suppress
     from pathlib import Path
@@ -55,7 +58,7 @@ if __name__ == "__main__":
     from lucos.lab.processes import PATIENCE_S, wait_until
 
     _SO_RCVBUFFORCE, _ALL_PROTOCOLS = 33, 3
-    IPV6 = "ipv6" in sys.argv
+    IPV6 = os.environ["HOSTS_FAMILY"] == "IPv6"
     MTU = 1430 if IPV6 else 1450
 
     def listen(stack: ExitStack, port: str) -> Callable[[], bytes]:
