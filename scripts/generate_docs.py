@@ -23,6 +23,7 @@ from lucos.api import answers, diskstream, protocol
 from lucos.api.requests import REQUESTS, JobFile, VeFile
 from lucos.cli.main import app, sections
 from lucos.deprecated import MOVED
+from lucos.hypervisors.command import protocol as program
 from lucos.model import VE_LIFE, VM_LIFE, Event, mermaid
 from lucos.model.lifecycle import VOLUME_LIFE
 from lucos.model.ve.vjob import Exit
@@ -77,6 +78,15 @@ def fields_table(struct: type[msgspec.Struct]) -> str:
     for field in msgspec.structs.fields(struct):
         kind = f"`{kinds[field.name]}`".replace(" | msgspec.UnsetType", "").replace("|", r"\|")
         rows.append([f"`{field.encode_name}`", kind, shown(default_of(field)), meanings.get(field.name, "")])
+    return table(rows)
+
+
+def meanings_table(struct: type[msgspec.Struct]) -> str:
+    """As `fields_table`, for readers who write JSON and no Python."""
+    meanings, rows = told(struct)[1], [["field", "meaning", "default"]]
+    for field in msgspec.structs.fields(struct):
+        default = "" if field.required else f"`{msgspec.json.encode(default_of(field)).decode()}`"
+        rows.append([f"`{field.name}`", meanings[field.name], default])
     return table(rows)
 
 
@@ -205,6 +215,9 @@ def blocks() -> dict[str, str]:
         "api": f"{module_text(protocol)}\n{operations()}",
         "api-structs": api_structs(),
         "policy-types": "\n".join(map(section, (State, Host, Vm, Job, Decision))),
+        "program-describe": meanings_table(program.Described),
+        "program-board": meanings_table(program.Board),
+        "program-started": meanings_table(program.Started),
         "membership-settings": f"{told(MembershipSettings)[0]}\n\n{fields_table(MembershipSettings)}",
     }
 

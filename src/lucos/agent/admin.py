@@ -28,6 +28,8 @@ class HostOptions(TypedDict):
     migration_address: str
     storage_address: str
     lans: tuple[str, ...]
+    driver: str
+    program: str
 
 
 def run_agent(config: Path) -> None:

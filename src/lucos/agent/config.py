@@ -10,7 +10,7 @@ from urllib.parse import urlsplit
 import msgspec
 
 from lucos.errors import InputError
-from lucos.hypervisors.settings import DISKS_PORT
+from lucos.hypervisors.settings import DISKS_PORT, LIBVIRT_DRIVER
 from lucos.model.ready import ready
 from lucos.model.safe_strings import LanName
 from lucos.networks.encryption import Encrypt
@@ -95,6 +95,8 @@ class Host(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class HypervisorConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """[hypervisor]: how VMs run and move.
 
+    `driver`: `libvirt`, `command`, or the name of an installed one: see [Hypervisors](hypervisors.md).
+    `program`: the absolute path of the program that the driver `command` runs.
     `uri`: libvirt's address.
     `migration_address`: the address at which VMs come in; empty: `listen`.
     `accel`: `auto` (KVM if it works), `kvm` or `tcg` (emulation).
@@ -110,6 +112,8 @@ class HypervisorConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     bandwidth_mibps: float = 0.0
     migration_timeout_s: float = 0.0
     post_copy: bool = False
+    driver: str = LIBVIRT_DRIVER
+    program: str = ""
 
 
 class RegistryConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -184,6 +188,12 @@ def load_config(path: Path) -> AgentConfig:
     config = document.convert(AgentConfig)
     if config.hypervisor.accel not in ("auto", "kvm", "tcg"):
         raise document.error("hypervisor.accel", "hypervisor.accel: must be auto, kvm or tcg")
+    if config.hypervisor.program and config.hypervisor.driver == LIBVIRT_DRIVER:
+        raise document.error(
+            "hypervisor.program", "hypervisor.program: libvirt runs none", 'add driver = "command"'
+        )
+    if config.hypervisor.post_copy and config.hypervisor.driver == "command":
+        raise document.error("hypervisor.post_copy", "hypervisor.post_copy: the driver command has none")
     for endpoint in config.registry.etcd:
         if not _is_endpoint(endpoint):
             said = f"registry.etcd: {endpoint!r} is not like https://h1:2379"

@@ -43,9 +43,7 @@ from lucos.agent.disks import (
     LEAVES_TAG,
     STORAGE_TAG,
     DiskService,
-    disks_dir,
-    disks_socket,
-    guard_file,
+    hypervisor_settings,
     open_images,
     storage_address,
 )
@@ -76,8 +74,7 @@ from lucos.hostnet.firewall.host_rules import HOST_PORTS
 from lucos.hostnet.lans import Lans
 from lucos.hostnet.links import LinuxLinks, link_mtu
 from lucos.hostnet.qos import Queues
-from lucos.hypervisors import HypervisorSettings
-from lucos.hypervisors.adapters import open_hypervisor
+from lucos.hypervisors.adapters import check_platform, open_hypervisor
 from lucos.images.jobfiles import JobFiles
 from lucos.model import Detail, Event
 from lucos.model.events import EventKind
@@ -189,18 +186,7 @@ class Agent:
             self.runtime.loop.time,
         )
         self.hypervisor = open_hypervisor(
-            HypervisorSettings(
-                uri=config.hypervisor.uri,
-                accel=config.hypervisor.accel,
-                disks_dir=disks_dir(config),
-                disks_socket=disks_socket(config),
-                disks_port=config.images.port,
-                console_dir=state_dir / "console",
-                guard=guard_file(config),
-                node=self.node,
-                bandwidth_mibps=config.hypervisor.bandwidth_mibps,
-                migration_timeout_s=config.hypervisor.migration_timeout_s,
-            ),
+            hypervisor_settings(config),
             lambda to, message: self.runtime.deliver(to, message, HYPERVISOR),
         )
         self.hypervisor.disks.locate = self._locate
@@ -241,6 +227,7 @@ class Agent:
         await self._lans.start()
         await asyncio.to_thread(self.disk_service.start)
         await self.hypervisor.start()
+        check_platform(self.config.hypervisor.driver, self.hypervisor.platform)
         await self.transport.start(me.listen, me.transport_port, self.runtime.arrive)
         await self._datagrams.start(me.listen, me.membership_port, self.runtime.arrive)
         runtime = self.runtime

@@ -20,7 +20,7 @@ from lucos.actors.private import private_folder
 from lucos.agent.config import AgentConfig, load_config
 from lucos.agent.file_permissions import keep_private
 from lucos.errors import LucError, OperationFailed, Unreachable
-from lucos.hypervisors.settings import libvirtd_sockets
+from lucos.hypervisors.settings import HypervisorSettings
 from lucos.images.library import Library
 from lucos.images.peers import Peer
 from lucos.images.service import control, protocol
@@ -62,6 +62,24 @@ def disks_socket(config: AgentConfig) -> Path:
 def guard_file(config: AgentConfig) -> Path:
     """The file that lists for the watchdog which VMs may run. It must not survive a reboot."""
     return Path(config.agent.socket).with_name("guard")
+
+
+def hypervisor_settings(config: AgentConfig) -> HypervisorSettings:
+    hypervisor = config.hypervisor
+    return HypervisorSettings(
+        uri=hypervisor.uri,
+        accel=hypervisor.accel,
+        disks_dir=disks_dir(config),
+        disks_socket=disks_socket(config),
+        disks_port=config.images.port,
+        console_dir=Path(config.agent.state_dir) / "console",
+        guard=guard_file(config),
+        node=config.agent.node,
+        bandwidth_mibps=hypervisor.bandwidth_mibps,
+        migration_timeout_s=hypervisor.migration_timeout_s,
+        driver=hypervisor.driver,
+        program=hypervisor.program,
+    )
 
 
 def certificates(config: AgentConfig) -> Certificates:
@@ -108,7 +126,7 @@ def service_settings(config: AgentConfig) -> ServiceSettings:
         listen=config.agent.listen,
         migration=config.hypervisor.migration_address,
         storage=config.images.address,
-        libvirt=libvirtd_sockets(config.hypervisor.uri),
+        libvirt=hypervisor_settings(config).migration_sockets,
         port=config.images.port,
         stores=config.images.stores or (str(store),),
         replicas=config.images.replicas,

@@ -13,11 +13,11 @@ from collections.abc import Callable
 from pathlib import Path
 
 from lucos.agent.config import AgentConfig, load_config
-from lucos.agent.disks import guard_file
+from lucos.agent.disks import hypervisor_settings
 from lucos.api import requests
 from lucos.api.client import Client
 from lucos.errors import LucError
-from lucos.hypervisors.watchdog import Watchdog
+from lucos.hypervisors.watchdog import RecordsWatchdog, Watchdog
 from lucos.model import Event
 from lucos.model.events import PROGRESS_KINDS
 from lucos.plain import one_line
@@ -69,7 +69,9 @@ def main(what: str, path: str) -> None:
         if what == "guests":
             evacuate(config)
         else:
-            Watchdog(guard_file(config)).end_frozen()
+            settings = hypervisor_settings(config)
+            Watchdog(settings.guard).end_frozen()
+            RecordsWatchdog(settings.guard, settings.records).end_frozen()
     except LucError as error:
         print(f"luc: {error.message}", flush=True)
 

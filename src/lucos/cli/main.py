@@ -72,6 +72,7 @@ SECTIONS: dict[str, dict[str, str]] = {
         "leave": "hosts.setup",
         "recover": "hosts.recover",
         "agent": "hosts.setup",
+        "driver": "hosts.driver",
     },
     "VMs from elsewhere": {
         "import": "vms.import_vm",

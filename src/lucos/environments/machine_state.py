@@ -65,8 +65,9 @@ def with_machine_of(saved: VmSpec, vm: VmSpec) -> VmSpec:
 
 
 def cold(vm: VmSpec) -> VmSpec:
-    """`vm` as it boots: on any vendor's processor, and with any model unless its file names one."""
-    return replace(vm, cpu_model="" if "cpu_model" in vm.unset else vm.cpu_model, vendor="", unset=())
+    """`vm` as it boots: on any hypervisor and processor, with any model unless its file names one."""
+    cpu_model = "" if "cpu_model" in vm.unset else vm.cpu_model
+    return replace(vm, cpu_model=cpu_model, machine="", vendor="", unset=())
 
 
 async def record_boards(calls: Calls, here: Iterable[VmSpec]) -> None:

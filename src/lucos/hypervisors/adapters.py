@@ -1,21 +1,33 @@
-"""The interface that the agent needs from a hypervisor, and the choice of its adapter."""
+"""What the agent needs of a hypervisor and its driver, and how drivers are found by name."""
 
 from __future__ import annotations
 
+import os
 import socket
-from typing import Protocol
+from collections.abc import Callable, Mapping
+from importlib import import_module
+from importlib.metadata import entry_points
+from typing import Protocol, cast
 
 from lucos.actors import Message
-from lucos.hypervisors.common.adapter import Deliver
+from lucos.actors.durable import write_durably
+from lucos.api.findings import Check
+from lucos.errors import EnvironmentMissing, InputError, Refused
 from lucos.hypervisors.disk_client import Disks
-from lucos.hypervisors.libvirt.adapter import LibvirtHypervisor
-from lucos.hypervisors.settings import HypervisorSettings
+from lucos.hypervisors.settings import LIBVIRT_DRIVER, HypervisorSettings
 from lucos.hypervisors.timeouts import MigrationProgress
 from lucos.model.platform import Platform
 
+GROUP = "lucos.hypervisors"
+"""The group of entry points by which installed packages offer drivers."""
+BUILT_IN = (LIBVIRT_DRIVER, "command")
+_FUNCTIONS = ("open_hypervisor", "checks", "require", "running")
+
+Deliver = Callable[[str, Message], None]
+
 
 class Hypervisor(Protocol):
-    """`receive` answers the messages of the port. `LibvirtHypervisor` describes each method."""
+    """`receive` answers the messages of the port. `common.adapter.Adapter` describes each method."""
 
     platform: Platform
     disks: Disks
@@ -30,5 +42,79 @@ class Hypervisor(Protocol):
     async def unsaved(self, vm: str, data: str = "") -> tuple[int, float, str]: ...
 
 
+class Driver(Protocol):
+    """A module, or any other object, with these functions. All but the first work without an agent."""
+
+    def open_hypervisor(self, settings: HypervisorSettings, deliver: Deliver) -> Hypervisor:
+        """`deliver(to, message)` takes answers and events, in the thread of the agent's loop."""
+
+    def checks(self, settings: HypervisorSettings) -> Mapping[str, Check]:
+        """The checks of `luc doctor`, by name. The one called `start` runs only on a member of a LUC."""
+
+    def require(self, settings: HypervisorSettings) -> None:
+        """Raise `EnvironmentMissing` if `luc init` and `luc join` must not go on."""
+
+    def running(self, settings: HypervisorSettings) -> dict[str, str]:
+        """The LUC's VMs that run here, each with the command that ends it."""
+
+
+def chosen_driver(driver: str, program: str) -> tuple[str, str]:
+    """The driver and the absolute path of its program, from the options of a command."""
+    driver = driver or ("command" if program else LIBVIRT_DRIVER)
+    if program and driver == LIBVIRT_DRIVER:
+        raise InputError("the driver libvirt runs no program", hint="leave --driver out")
+    if driver == "command" and not program:
+        raise InputError("the driver command needs --program", hint="luc driver example FILE writes one")
+    return driver, program and os.path.abspath(program)
+
+
+def find_driver(name: str) -> Driver:
+    """Raises `InputError` for an unknown name, and `EnvironmentMissing` for a package that is broken."""
+    if name in BUILT_IN:
+        return cast(Driver, import_module(f"lucos.hypervisors.{name}.driver"))
+    offered = entry_points(group=GROUP)
+    found = sorted(offered.select(name=name), key=lambda each: each.value)
+    if not found:
+        names = ", ".join(dict.fromkeys((*BUILT_IN, *sorted(offered.names))))
+        raise InputError(f"there is no hypervisor driver {name!r}", hint=f"there are: {names}")
+    about = f"the hypervisor driver {name} ({', '.join(each.value for each in found)})"
+    if len(found) > 1:
+        raise EnvironmentMissing(f"{about} is in several packages", hint="uninstall all but one")
+    try:
+        driver = found[0].load()
+    except Exception as error:
+        said = f"{about} cannot be loaded: {type(error).__name__}: {error}"
+        raise EnvironmentMissing(said, hint="install its package again") from error
+    if absent := [each for each in _FUNCTIONS if not callable(getattr(driver, each, None))]:
+        raise EnvironmentMissing(
+            f"{about} lacks {', '.join(absent)}", hint="docs/hypervisors.md describes them"
+        )
+    return cast(Driver, driver)
+
+
 def open_hypervisor(settings: HypervisorSettings, deliver: Deliver) -> Hypervisor:
-    return LibvirtHypervisor(settings, deliver)
+    driver = find_driver(settings.driver)
+    _take_over(settings)
+    return driver.open_hypervisor(settings, deliver)
+
+
+def check_platform(driver: str, platform: Platform) -> None:
+    """Raise `EnvironmentMissing` if schedulers would take a started hypervisor for libvirt."""
+    if driver != LIBVIRT_DRIVER and not (platform.driver and platform.machine):
+        said = f"the hypervisor driver {driver} leaves platform.driver or platform.machine empty"
+        raise EnvironmentMissing(said, hint="docs/hypervisors.md describes them")
+
+
+def _take_over(settings: HypervisorSettings) -> None:
+    """A driver does not see the VMs of another. They would count as lost, and start a second time."""
+    file = settings.state_dir / "driver"
+    former = file.read_text() if file.exists() else LIBVIRT_DRIVER
+    if former == settings.driver:
+        return
+    if any(settings.ledger_dir.glob("*")) or any(settings.saved_dir.glob("*.sav*")):
+        raise Refused(
+            f"{settings.node} has VMs of the driver {former}, which {settings.driver} cannot take over",
+            hint=f'write driver = "{former}" under [hypervisor] again, and stop or move its VMs first',
+        )
+    file.parent.mkdir(parents=True, exist_ok=True)
+    write_durably(file, settings.driver.encode())

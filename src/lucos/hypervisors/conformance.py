@@ -1,9 +1,10 @@
-"""What every hypervisor promises, as scenarios against a driver; each world's tests run them on its own."""
+"""What every hypervisor promises, as scenarios. `luc driver test` runs them on real guests."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Any, Protocol
 from uuid import uuid4
 
@@ -173,6 +174,18 @@ class Client:
         assert not listed.error
         return {disk.disk: disk for disk in listed.disks}
 
+    async def clear(self) -> None:
+        """End all VMs, delete all disks, and forget the changes."""
+        for host, changes in self.driver.changes.items():
+            for vm, sample in (await self.sample(host)).items():
+                await self.done(Kill(vm, host), host)
+                if sample.state is not VmState.SLEEPING:
+                    await self.driver.until(partial(_has_stopped, vm, changes), f"end of {vm}")
+            for disk in await self.disks(host):
+                await self.ask(CloseDisk, disk, host=host)
+                await self.ask(DropDisk, disk, host=host)
+            changes.clear()
+
     async def image(self, name: str) -> StoredImage:
         found: StoredImage = (await self.ask(LookUpImages, (name,))).images[name]
         return found
@@ -185,6 +198,10 @@ class Client:
 
         await self.driver.until(lambda: len(names()) >= len(changes), f"{changes} on {host}, not {names()}")
         assert names() == changes, names()
+
+
+def _has_stopped(vm: str, changes: list[DomainChanged]) -> bool:
+    return any((each.vm, each.change) == (vm, "stopped") for each in changes)
 
 
 async def a_whole_life(driver: HypervisorDriver) -> None:

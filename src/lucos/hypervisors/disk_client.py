@@ -293,6 +293,19 @@ class Disks:
         """Take over a disk whose VM has arrived on this host."""
         self._ask(protocol.Take(disk))
 
+    def acquire(self, disk: str) -> None:
+        """Like `take`, but it raises if the former host has withdrawn the disk."""
+        self.take(disk)
+        self.unsaved([disk])
+
+    def withdraw(self, disk: str, address: str) -> None:
+        """Return when the host at `address` has the disk, or cannot take it any more."""
+        self._ask(protocol.Keep(disk=disk, address=f"{address}:{self._port}"))
+
+    def has_left(self, disk: str) -> bool:
+        """Whether another host has taken the disk over. It is deleted here once that host has all of it."""
+        return all(found.left for found in self.local({})[0] if found.disk == disk)
+
     def follow(self, disk: str, change: str, spec: VmSpec) -> None:
         """Tell the service that a VM has arrived or ended. `disk` is its domain's UUID, or "" if none."""
         for name, whose in names_of(disk, spec).items():

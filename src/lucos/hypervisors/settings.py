@@ -1,4 +1,4 @@
-"""The settings of the libvirt adapter."""
+"""The settings of a host's hypervisor."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from urllib.parse import parse_qs, urlsplit
 import msgspec
 
 DISKS_PORT = 7412
+LIBVIRT_DRIVER = "libvirt"
 _LIBVIRTD_SOCKETS = "/run/libvirt/virtqemud-sock", "/run/libvirt/libvirt-sock"
 
 
@@ -39,7 +40,8 @@ class HypervisorSettings(msgspec.Struct, frozen=True):
     serial output; its parent keeps suspended VMs and the result of the KVM test. `bandwidth_mibps` caps
     migrations without a cap of their own (0: no cap), and `migration_timeout_s` bounds each (0: see `Pace`).
     `root` is libvirtd's root directory as this process sees it (`/proc/PID/root` for another mount
-    namespace). `guard` is the file that tells the watchdog which leased VMs may run.
+    namespace). `guard` is the file that tells the watchdog which leased VMs may run. `driver` names the
+    driver, and `program` is for it to run.
     """
 
     uri: str
@@ -53,6 +55,8 @@ class HypervisorSettings(msgspec.Struct, frozen=True):
     migration_timeout_s: float = 0.0
     root: Path = Path("/")
     guard: Path = Path("/run/luc/guard")
+    driver: str = LIBVIRT_DRIVER
+    program: str = ""
 
     @property
     def state_dir(self) -> Path:
@@ -73,6 +77,21 @@ class HypervisorSettings(msgspec.Struct, frozen=True):
     def boot_file(self) -> Path:
         """A file that does not survive a reboot."""
         return self.guard.with_name("boot")
+
+    @property
+    def records(self) -> Path:
+        """Where the driver `command` keeps the records of its processes. It does not survive a reboot."""
+        return self.guard.with_name("vms")
+
+    @property
+    def arrivals_socket(self) -> Path:
+        """Where a driver other than libvirt hears from the host that a VM leaves."""
+        return self.guard.with_name("arrivals.sock")
+
+    @property
+    def migration_sockets(self) -> tuple[Path, ...]:
+        """Where the disk service's tunnel may find this host's end of a migration."""
+        return libvirtd_sockets(self.uri) if self.driver == LIBVIRT_DRIVER else (self.arrivals_socket,)
 
     def seen_from_here(self, path: str) -> Path:
         """Translate a path of libvirtd into a path of this process."""

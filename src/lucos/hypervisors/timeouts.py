@@ -20,6 +20,11 @@ STANDSTILL_S = 300.0
 """Any other action has stalled when nothing has moved for this long. Guests wait as long for their disks."""
 
 
+def blind_s(memory_mib: float) -> float:
+    """A step that nothing counts also gets the time that the slowest disk needs for the guest's memory."""
+    return STANDSTILL_S + memory_mib / SLOWEST_MIBPS
+
+
 def report_pause_s(elapsed_s: float) -> float:
     """The time until the next report on an action. It stays far below every timeout of callers."""
     return min(max(elapsed_s / 20, 1.0), 5.0)
@@ -39,13 +44,10 @@ class Step(msgspec.Struct, frozen=True):
 
 
 class Headway:
-    """Follows the steps of one action on a VM that has `memory_mib`.
-
-    A step that nothing counts gets the time that the slowest disk needs for that memory.
-    """
+    """Follows the steps of one action on a VM that has `memory_mib`."""
 
     def __init__(self, now_s: float, memory_mib: float) -> None:
-        self._blind_s = STANDSTILL_S + memory_mib / SLOWEST_MIBPS
+        self._blind_s = blind_s(memory_mib)
         self._last = self._first = Step("")
         self._moved_s = self._first_s = now_s
 

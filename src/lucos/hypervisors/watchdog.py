@@ -1,14 +1,15 @@
 """The watchdog of a host: freezes its leased VMs when the host's lease may be over, whatever the agent does.
 
-It runs as a separate program, `python watchdog.py GUARD LOCK`, and needs only Python, libvirt's record of its
-QEMU processes, and signals. The agent writes to the file GUARD which VMs may run, and until when (seconds
-since boot, including system suspend). The watchdog holds LOCK while it runs. It never touches VMs without a
-lease.
+It runs as a separate program, `python watchdog.py GUARD LOCK [RECORDS]`, and needs only Python, signals, and
+the records of the guests' processes: libvirt's, or those of the driver `command` in the folder RECORDS. The
+agent writes to the file GUARD which VMs may run, and until when (seconds since boot, including system
+suspend). The watchdog holds LOCK while it runs. It never touches VMs without a lease.
 """
 
 from __future__ import annotations
 
 import fcntl
+import json
 import os
 import re
 import signal
@@ -34,6 +35,16 @@ def is_frozen(pid: int, proc: Path = Path("/proc")) -> bool:
         return (proc / str(pid) / "stat").read_text().rpartition(") ")[2].startswith("T")
     except OSError:
         return False
+
+
+def birth_of(pid: int) -> str:
+    """When a process began, which tells it from later ones with its number; "" if it has ended."""
+    try:
+        fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b") ")[2].decode().split()
+    except OSError:
+        return ""
+    # The first thread is a zombie while the others still end.
+    return "" if fields[0] == "Z" and fields[17] == "1" else fields[19]
 
 
 def read(guard: Path) -> tuple[float, list[str]]:
@@ -91,8 +102,27 @@ class Watchdog:
                 continue  # the VM is starting or ending right now
 
 
+class RecordsWatchdog(Watchdog):
+    """For the driver `command`, which keeps NAME.json in `records`."""
+
+    def __init__(self, guard: Path, records: Path) -> None:
+        super().__init__(guard)
+        self._records = records
+
+    def _vms(self) -> Iterator[tuple[str, int]]:
+        for file in self._records.glob("*.json"):
+            try:
+                record = json.loads(file.read_bytes())
+            except (OSError, ValueError):
+                continue  # the VM is ending right now
+            if record["spec"]["leased"] and record["started"]:
+                pid = record["started"]["pid"]
+                if birth_of(pid) == record["birth"]:
+                    yield file.stem, pid
+
+
 def main() -> None:
-    guard, lock = map(Path, sys.argv[1:])
+    guard, lock, *records = map(Path, sys.argv[1:])
     held = os.open(lock, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
         fcntl.flock(held, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -100,7 +130,7 @@ def main() -> None:
         return  # another watchdog runs
     with suppress(PermissionError):
         os.setpriority(os.PRIO_PROCESS, 0, -20)
-    watchdog = Watchdog(guard)
+    watchdog = RecordsWatchdog(guard, records[0]) if records else Watchdog(guard)
     while True:
         watchdog.look()
         time.sleep(POLL_S)

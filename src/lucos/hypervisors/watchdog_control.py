@@ -14,14 +14,15 @@ from lucos.actors.ports import Curb, Guard
 from lucos.hypervisors import watchdog
 
 
-def watchdog_command(guard: Path) -> list[str]:
-    """The command of the watchdog that reads `guard`."""
-    return [sys.executable, "-I", "-S", watchdog.__file__, str(guard), str(_lock(guard))]
+def watchdog_command(guard: Path, records: Path | None = None) -> list[str]:
+    """The command of the watchdog that reads `guard`, for the VMs in `records` or else those of libvirt."""
+    paths = (guard, _lock(guard, records), records)
+    return [sys.executable, "-I", "-S", watchdog.__file__, *(str(path) for path in paths if path)]
 
 
-def allow(guard: Path, until_s: float, vms: Iterable[str]) -> None:
+def allow(guard: Path, until_s: float, vms: Iterable[str], records: Path | None = None) -> None:
     """Let these leased VMs run until `until_s` (monotonic clock). Start the watchdog if none runs."""
-    _ensure(guard)
+    _ensure(guard, records)
     _write(guard, until_s + _offset_s(), vms)
 
 
@@ -31,10 +32,10 @@ def curb(guard: Path, until_s: float) -> None:
     _write(guard, min(allowed_s, until_s + _offset_s()), vms)
 
 
-def heed(guard: Path, word: Guard | Curb) -> None:
+def heed(guard: Path, word: Guard | Curb, records: Path | None = None) -> None:
     """Apply a `Guard` or `Curb` message to the guard file."""
     if isinstance(word, Guard):
-        allow(guard, word.until_s, word.vms)
+        allow(guard, word.until_s, word.vms, records)
     else:
         curb(guard, word.until_s)
 
@@ -51,14 +52,15 @@ def _write(guard: Path, until_s: float, vms: Iterable[str]) -> None:
     draft.rename(guard)
 
 
-def _lock(guard: Path) -> Path:
-    return guard.with_suffix(".lock")
+def _lock(guard: Path, records: Path | None) -> Path:
+    """A watchdog outlives a change of the driver, so each kind has its own lock."""
+    return (records or guard).with_suffix(".lock")
 
 
-def _ensure(guard: Path) -> None:
+def _ensure(guard: Path, records: Path | None) -> None:
     """Start the watchdog unless one runs; it outlives the agent."""
     guard.parent.mkdir(parents=True, exist_ok=True)
-    lock = os.open(_lock(guard), os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+    lock = os.open(_lock(guard, records), os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
@@ -66,5 +68,5 @@ def _ensure(guard: Path) -> None:
     finally:
         os.close(lock)
     quiet = subprocess.DEVNULL
-    command = ["setsid", "--fork", *watchdog_command(guard)]
+    command = ["setsid", "--fork", *watchdog_command(guard, records)]
     subprocess.run(command, stdin=quiet, stdout=quiet, stderr=quiet, check=True)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shlex
 import shutil
 import signal
 import socket
@@ -23,9 +24,10 @@ from lucos.agent.config import (
     load_config,
 )
 from lucos.agent.config import Host as Capacity
-from lucos.agent.disks import guard_file, service_command
+from lucos.agent.disks import hypervisor_settings, service_command
 from lucos.errors import LucError, OperationFailed
 from lucos.hostnet.wireguard import DEVICE, userspace_program
+from lucos.hypervisors.settings import LIBVIRT_DRIVER
 from lucos.hypervisors.watchdog_control import watchdog_command
 from lucos.images.jobfiles import JobFiles
 from lucos.images.library import Library
@@ -45,6 +47,13 @@ STOP_TIMEOUT_S = 90.0  # as systemd's
 
 _ASK_HEALTH = r"""
 exec 3<>"/dev/tcp/$0/$1" && printf 'GET /health HTTP/1.0\r\n\r\n' >&3 && grep -q '"true"' <&3
+"""
+
+_PROGRAM = "/etc/luc/hypervisor"
+# Guests belong to the host's capacity, and outlive its agent.
+_JOIN_GUESTS = """#!/bin/sh
+[ "$1" != start ] || echo $$ >/var/lib/luc/guests-cgroup/cgroup.procs
+exec {program} "$@"
 """
 
 _SCRIPT = Path(__file__).with_name("host.sh")
@@ -119,6 +128,8 @@ def create_host(record: LabRecord, host: Host) -> None:
         cgroups.create(host.lab, host.name + part)
     registry = data_dir(host.lab) / "registry"
     shell = ["sh", str(_SCRIPT), host.name, *map(str, (host.root_dir, host.run_dir, STORE, registry))]
+    if record.program:
+        shell.append(str(guests_group(host)))
     start(cgroups.tree(host.lab) / host.name, ["unshare", "--mount", "--uts", "--net", *shell])
     connect_host(host)
 
@@ -153,7 +164,7 @@ def libvirtd_pid(host: Host) -> int | None:
 def start_libvirtd(record: LabRecord, host: Host) -> None:
     """Start libvirtd if it does not run, and wait until it has answered a client."""
     group = guests_group(host)
-    if libvirtd_pid(host) is None:
+    if record.driver == LIBVIRT_DRIVER and libvirtd_pid(host) is None:
         _copy_capabilities(CAPABILITIES, host.root_dir / _LEARNT)
         command = ["libvirtd", "-f", "/etc/libvirt/libvirtd.conf", "-p", "/run/libvirtd.pid"]
         start(group, inside(host, *command), log=host.libvirtd_log)
@@ -236,8 +247,9 @@ def start_agent(record: LabRecord, host: Host) -> None:
     if record.sites > 1:
         _make_wireguard_device(host)
     if not cgroups.pids(watchdog_group(host)):
-        guard = guard_file(load_config(host.root_dir / "etc/luc/agent.toml"))
-        start(watchdog_group(host), inside(host, *watchdog_command(guard)), log=Path(os.devnull))
+        settings = hypervisor_settings(load_config(host.root_dir / "etc/luc/agent.toml"))
+        watchdog = watchdog_command(settings.guard, settings.records if record.driver == "command" else None)
+        start(watchdog_group(host), inside(host, *watchdog), log=Path(os.devnull))
     command = inside(host, *record.luc, "agent", "--config", "/etc/luc/agent.toml")
     start(agent_group(host), command, log=host.agent_log)
     what = f"the agent of {host.name}"
@@ -323,13 +335,18 @@ def _write_agent_files(record: LabRecord, host: Host) -> None:
             seeds=tuple(f"{other.address}:{MEMBERSHIP_PORT}" for other in others),
         ),
         host=Capacity(cpus=record.cpus, memory_mib=record.memory_mib),
-        hypervisor=HypervisorConfig(migration_address=host.address),
+        hypervisor=HypervisorConfig(
+            driver=record.driver, program=record.program and _PROGRAM, migration_address=host.address
+        ),
         registry=RegistryConfig("/var/lib/luc/registry/registry.db", _etcd_urls(record, host)),
         scheduler=record.scheduler,
         network=NetworkConfig({"lab": "eth1"}),
     )
     luc, pki = host.root_dir / "etc/luc", data_dir(host.lab) / "pki"
     (luc / "agent.toml").write_text(dump_config(config))
+    if record.program:
+        (luc / Path(_PROGRAM).name).write_text(_JOIN_GUESTS.format(program=shlex.quote(record.program)))
+        (luc / Path(_PROGRAM).name).chmod(0o700)
     certificate, key = issue_certificate(pki, host.name, [host.address])
     for source, name in (
         (certificate, "host.pem"),

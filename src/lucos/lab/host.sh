@@ -1,7 +1,8 @@
 # Sets up the new mount, UTS and network namespaces that it runs in as a lab host, then holds them open.
-# Arguments: the host's name, the folder of its own files, what it sees as /run, the image store and registry it shares.
+# Arguments: the host's name, the folder of its own files, what it sees as /run, the image store and registry it shares,
+# and for a hypervisor's program the cgroup of its guests.
 set -eu
-name=$1 own=$2 run=$3 store=$4 registry=$5
+name=$1 own=$2 run=$3 store=$4 registry=$5 guests=${6-}
 
 echo "$name" >/proc/sys/kernel/hostname
 for place in etc/hosts etc/libvirt etc/luc var/cache/libvirt var/lib/libvirt var/log/libvirt; do
@@ -10,6 +11,10 @@ done
 mount --bind "$store" "$own/var/lib/luc/store"
 mount --bind "$registry" "$own/var/lib/luc/registry"
 mount --rbind "$own/var/lib/luc" /var/lib/luc
+if [ -n "$guests" ]; then
+    mkdir /var/lib/luc/guests-cgroup
+    mount --bind "$guests" /var/lib/luc/guests-cgroup
+fi
 
 # A fresh /sys shows this host's links, and no cgroups: libvirtd must leave guests in the cgroup it is in.
 umount --recursive --lazy /sys

@@ -11,13 +11,17 @@ from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import msgspec
 
+from lucos.agent.cluster.join.setup import SetupOptions
 from lucos.agent.cluster.pki import create_authority, create_keyring
 from lucos.api import requests
 from lucos.api.client import Client
 from lucos.errors import AlreadyExists, LucError, OperationFailed, UnknownObject
+from lucos.hypervisors.adapters import chosen_driver, find_driver
+from lucos.hypervisors.settings import LIBVIRT_DRIVER
 from lucos.lab import cgroups, host, network
 from lucos.lab.processes import PATIENCE_S
 from lucos.lab.record import (
@@ -106,6 +110,8 @@ def lab_up(
     scheduler: SchedulerSettings | None = None,
     agents: bool = True,
     luc: list[str] | None = None,
+    driver: str = "",
+    program: str = "",
     say: Say = _quiet,
 ) -> LabState:
     """Make `nodes` hosts on `sites` sites `rtt_ms` apart, each with `cpus` cores for its guests.
@@ -117,8 +123,15 @@ def lab_up(
     command = tuple(luc or [sys.executable, "-m", "lucos.cli"])
     plan = LabRecord(name, nodes, sites, rtt_ms, cpus, memory_mib, agents, command)
     record = msgspec.structs.replace(plan, registry=registry, scheduler=scheduler or SchedulerSettings())
+    driver, program = chosen_driver(driver, program)
+    record = msgspec.structs.replace(record, driver=driver, program=program)
     check_record(record)
     check_machine(sites=sites, registry=registry)
+    if driver != LIBVIRT_DRIVER:  # a lab starts its own libvirtds
+        with TemporaryDirectory() as state_dir:
+            find_driver(driver).require(
+                SetupOptions(state_dir=state_dir, driver=driver, program=program).hypervisor_settings
+            )
     with exclusive(name):
         if _exists(name):
             raise AlreadyExists(f"lab {name} exists", hint=f"luc lab down {name} removes it")
@@ -169,7 +182,8 @@ def _build(record: LabRecord, say: Say) -> None:
         host.start_libvirtd(record, first)
         host.keep_capabilities(first)
         each(host.start_libvirtd, rest)
-        say("libvirtd answers on every host")
+        if record.driver == LIBVIRT_DRIVER:
+            say("libvirtd answers on every host")
         for member in record.etcd_hosts:
             host.wait_for_etcd(member)
         if record.agents:

@@ -17,6 +17,7 @@ from pathlib import Path
 import msgspec
 
 from lucos.errors import InputError, OperationFailed, Refused, UnknownObject
+from lucos.hypervisors.settings import LIBVIRT_DRIVER
 from lucos.lab.processes import wait_until
 from lucos.model.ready import ready
 from lucos.resources.schedulers.strategies import SchedulerSettings
@@ -119,6 +120,8 @@ class LabRecord(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     cuts: tuple[Cut, ...] = ()
     registry: str = "sqlite"
     scheduler: SchedulerSettings = SchedulerSettings()
+    driver: str = LIBVIRT_DRIVER
+    program: str = ""
 
     @property
     def hosts(self) -> tuple[Host, ...]:

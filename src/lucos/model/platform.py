@@ -17,7 +17,7 @@ _RANKED = (
     *("IvyBridge-IBRS", "SandyBridge-IBRS", "Westmere-IBRS", "Nehalem-IBRS", "Westmere", "Nehalem"),
 )
 # libvirt names a host's processor by a model of its own vendor. The models of Intel have no common beginning.
-_VENDORS = {"AMD": ("EPYC", "Opteron", "athlon", "phenom"), "Hygon": ("Dhyana",)}
+_VENDORS = {"AMD": ("EPYC", "Opteron", "athlon", "phenom", "AMD"), "Hygon": ("Dhyana", "Hygon")}
 
 
 class Platform(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -25,6 +25,8 @@ class Platform(msgspec.Struct, frozen=True, omit_defaults=True):
 
     `processor` identifies the physical CPU; `accel` is kvm or tcg. An empty `machine` means that the platform
     is unknown: such a host accepts every CPU model and machine type.
+
+    `driver` names a hypervisor other than libvirt. It is part of the machine type of its VMs, `DRIVER:TYPE`.
     """
 
     cpu_models: tuple[str, ...] = ()
@@ -32,6 +34,7 @@ class Platform(msgspec.Struct, frozen=True, omit_defaults=True):
     machine: str = ""
     accel: str = ""
     lans: tuple[str, ...] = ()
+    driver: str = ""
 
     @property
     def vendor(self) -> str:
@@ -51,6 +54,8 @@ class Platform(msgspec.Struct, frozen=True, omit_defaults=True):
                 return f"the LAN {lan}"
         if not self.machine:
             return ""
+        if machine and (driver := split_machine(machine)[0]) != self.driver:
+            return f"the hypervisor {driver or 'libvirt'}"
         if vendor and self.vendor not in ("", vendor):
             return f"a processor from {vendor}"
         if cpu_model == HOST_CPU and processor not in ("", self.processor):
@@ -65,13 +70,23 @@ class Platform(msgspec.Struct, frozen=True, omit_defaults=True):
 def shared(here: Platform, others: Iterable[Platform]) -> tuple[str, str]:
     """The best CPU model and the newest machine type that this host shares with the others.
 
-    Guests of one kind of acceleration cannot move to hosts of the other. Nor do they move to another
+    Guests cannot move to hosts with another driver or kind of acceleration. Nor do they move to another
     vendor, so only the hosts of this one's count for the model.
     """
-    platforms = [here, *(other for other in others if other.accel == here.accel)]
+    platforms = [
+        here,
+        *(other for other in others if (other.driver, other.accel) == (here.driver, here.accel)),
+    ]
     models = set.intersection(*(set(each.cpu_models) for each in platforms if each.vendor == here.vendor))
     best = next((model for model in _RANKED if model in models), "")
-    return best, min((platform.machine for platform in platforms), key=_version)
+    machine = min((platform.machine for platform in platforms), key=_version)
+    return best, f"{here.driver}:{machine}" if here.driver else machine
+
+
+def split_machine(machine: str) -> tuple[str, str]:
+    """The driver in a VM's machine type, "" for libvirt, and the type as that driver knows it."""
+    driver, _, plain = machine.rpartition(":")
+    return driver, plain
 
 
 def _vendor(processor: str) -> str:

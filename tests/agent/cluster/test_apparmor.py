@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from lucos.agent.cluster.join.apparmor import let_guests_in
+from lucos.hypervisors.libvirt.apparmor import let_guests_in
 
 INCLUDE = "  include if exists <abstractions/libvirt-qemu.d>\n"
 

@@ -18,12 +18,14 @@ from lucos.agent.cluster.join.revocation import Removed
 from lucos.agent.cluster.pki import create_authority, create_keyring, issue_certificate
 from lucos.agent.config import AgentConfig, HypervisorConfig, Identity, RegistryConfig, Security, dump_config
 from lucos.agent.doctor import examine_host, host
-from lucos.agent.doctor.checks import machine, services, software
+from lucos.agent.doctor.checks import machine, services
 from lucos.agent.doctor.checks.certificates import Papers, judge_certificates
 from lucos.agent.doctor.findings import ok, run_checks
 from lucos.api.answers import Finding, Status
 from lucos.api.errors import write_ending
+from lucos.hypervisors.common.kvm_checks import check_kvm, judge_kvm
 from lucos.hypervisors.common.kvm_probe import Verdict
+from lucos.hypervisors.libvirt import driver
 
 
 @pytest.fixture
@@ -148,7 +150,7 @@ def test_our_own_programs_and_the_kernel_may_have_our_ports() -> None:
     ],
 )
 def test_an_old_qemu_is_refused(said: str, codename: str, status: Status, fix: str) -> None:
-    (found,) = software.judge_qemu(said, codename, "")
+    (found,) = driver.judge_qemu(said, codename, "")
     assert found.status is status
     assert fix in found.fix
 
@@ -161,7 +163,7 @@ def test_an_old_qemu_is_refused(said: str, codename: str, status: Status, fix: s
     ],
 )
 def test_newer_packages_come_from_the_mirror_in_use(sources: str) -> None:
-    assert "'deb http://mirror.example/debian bookworm-backports main'" in software.backports(sources)
+    assert "'deb http://mirror.example/debian bookworm-backports main'" in driver.backports(sources)
 
 
 @pytest.mark.parametrize(
@@ -176,7 +178,7 @@ def test_newer_packages_come_from_the_mirror_in_use(sources: str) -> None:
     ],
 )
 def test_why_guests_are_emulated(reason: str, device: bool, flags: set[str], text: str, fix: str) -> None:
-    (found,) = software.judge_kvm(Verdict("tcg", reason), device, flags)
+    (found,) = judge_kvm(Verdict("tcg", reason), device, flags)
     assert found.status is Status.WARNING
     assert text in found.text
     assert fix in found.fix
@@ -239,5 +241,5 @@ def test_kvm_is_tested_also_if_the_configuration_demands_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("lucos.hypervisors.common.kvm_probe.KVM_DEVICE", tmp_path / "kvm")
-    (demanded,), (emulated,) = (software.check_kvm(accel, tmp_path) for accel in ("kvm", "tcg"))
+    (demanded,), (emulated,) = (check_kvm(accel, tmp_path) for accel in ("kvm", "tcg"))
     assert (demanded.status, emulated.status) == (Status.ERROR, Status.OK)

@@ -6,10 +6,13 @@ from types import SimpleNamespace
 
 import pytest
 
+from lucos.actors.ports import Perform
 from lucos.errors import Refused
 from lucos.hypervisors.libvirt.domains import Domains
 from lucos.images.service.migration.tunnel import Way
+from lucos.model import Migrate
 
+MOVE = Migrate("ve.vm", "h1", "h2")
 WAY = Way("/run/luc/leaving/1", "/run/libvirt/luc/1.tunnelmigrate.dest.ve.vm")
 
 
@@ -45,11 +48,11 @@ def domains_of(qemu_version: int) -> Domains:
 
 def test_old_qemu_is_refused_with_the_reason() -> None:
     with pytest.raises(Refused, match=r"ve\.vm runs on QEMU 7, which can corrupt the memory") as caught:
-        domains_of(7_002_000).migrate("ve.vm", WAY, 0.0, force=False)
+        domains_of(7_002_000).migrate("ve.vm", WAY, 0.0, Perform(1, MOVE))
     assert "QEMU 8 or later" in caught.value.hint
 
 
 def test_old_qemu_migrates_when_forced_and_new_qemu_always() -> None:
     for version, force in ((7_002_000, True), (8_000_000, False), (10_000_002, False)):
         with pytest.raises(Migrated):
-            domains_of(version).migrate("ve.vm", WAY, 0.0, force=force)
+            domains_of(version).migrate("ve.vm", WAY, 0.0, Perform(1, MOVE, force=force))

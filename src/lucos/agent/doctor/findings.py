@@ -3,29 +3,17 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Mapping
 from queue import Empty, SimpleQueue
 from threading import Thread
 
 import msgspec
 
-from lucos.api.answers import Finding, Status
+from lucos.api.answers import Finding
+from lucos.api.findings import Check, error, ok, warning
 from lucos.errors import LucError
 
-
-def ok(text: str) -> Finding:
-    return Finding("", "", Status.OK, text)
-
-
-def warning(text: str, fix: str) -> Finding:
-    return Finding("", "", Status.WARNING, text, fix)
-
-
-def error(text: str, fix: str) -> Finding:
-    return Finding("", "", Status.ERROR, text, fix)
-
-
-Check = Callable[[], Iterable[Finding]]
+__all__ = ["Check", "error", "ok", "run_checks", "warning"]
 
 
 def run_checks(node: str, checks: Mapping[str, Check], timeout_s: float) -> list[Finding]:

@@ -10,19 +10,21 @@ from pathlib import Path
 from lucos.agent.config import (
     REGISTRY_PEER_PORT,
     REGISTRY_PORT,
-    STATE_DIR,
     AgentConfig,
     HypervisorConfig,
+    Identity,
     load_config,
 )
-from lucos.agent.doctor.checks import certificates, dry_runs, machine, services, software
+from lucos.agent.disks import hypervisor_settings
+from lucos.agent.doctor.checks import certificates, dry_runs, machine, services
 from lucos.agent.doctor.checks.firewalls import check_forwarding
 from lucos.agent.doctor.checks.lans import check_lans
 from lucos.agent.doctor.checks.policy import check_policy
 from lucos.agent.doctor.findings import Check, error, run_checks, warning
 from lucos.api.answers import Finding
-from lucos.errors import InputError
+from lucos.errors import InputError, LucError
 from lucos.hostnet.firewall.host_rules import VXLAN_PORT
+from lucos.hypervisors.adapters import find_driver
 
 # AppArmor compiles a profile for the trial VM, which takes seconds on a busy host.
 TIMEOUT_S = 30.0
@@ -44,7 +46,9 @@ def examine_host(file: Path) -> list[Finding]:
             found = warning(f"there is no {file}: this host is in no LUC", fix)
     else:
         return examine_with(config, file, {"agent": partial(services.check_agent, config, file)})
-    checks = {"configuration": lambda: [found], **_machine_checks(HypervisorConfig(), STATE_DIR)}
+    usual = AgentConfig(Identity("", ""), hypervisor=HypervisorConfig())
+    checks = {"configuration": lambda: [found], **_machine_checks(usual)}
+    checks.pop("start", None)
     return run_checks(platform.node(), checks, TIMEOUT_S)
 
 
@@ -60,23 +64,27 @@ def examine_with(
         "disk service": partial(services.check_disk_service, config),
         "registry": partial(services.check_registry, config),
         "ports": partial(machine.check_ports, needed_ports(config)),
-        **_machine_checks(config.hypervisor, me.state_dir),
-        "start": partial(dry_runs.check_domain, config.hypervisor.uri),
+        **_machine_checks(config),
         **({"lans": partial(check_lans, config.network.lans)} if config.network.lans else {}),
         **({"policy": partial(check_policy, config.scheduler)} if config.scheduler.own_policy else {}),
     }
     return run_checks(me.node, checks, TIMEOUT_S)
 
 
-def _machine_checks(hypervisor: HypervisorConfig, state_dir: str) -> dict[str, Check]:
+def _driver_checks(config: AgentConfig) -> Mapping[str, Check]:
+    try:
+        return find_driver(config.hypervisor.driver).checks(hypervisor_settings(config))
+    except LucError as failure:
+        found = error(failure.message, failure.hint)
+        return {"hypervisor": lambda: [found]}
+
+
+def _machine_checks(config: AgentConfig) -> dict[str, Check]:
     return {
         "root": machine.check_root,
-        "libvirt": partial(software.check_libvirt, hypervisor.uri),
-        "qemu": software.check_qemu,
-        "firmware": software.check_firmware,
-        "kvm": partial(software.check_kvm, hypervisor.accel, Path(state_dir)),
+        **_driver_checks(config),
         "memory": machine.check_memory,
-        "disk": partial(machine.check_disk, Path(state_dir)),
+        "disk": partial(machine.check_disk, Path(config.agent.state_dir)),
         "clock": machine.check_clock,
         "nftables": dry_runs.check_rules,
         "devices": dry_runs.check_devices,

@@ -16,11 +16,13 @@ from lucos.agent.doctor.checks.policy import policy_of
 from lucos.agent.doctor.messages import About
 from lucos.errors import LucError
 from lucos.hypervisors.libvirt.connection import libvirt
+from lucos.hypervisors.settings import LIBVIRT_DRIVER
 
 
 def about_this_host(config: AgentConfig) -> About:
     text = Path("/proc/cpuinfo").read_text()
-    board = _board(config.hypervisor.uri)  # before the clock is read
+    # Before the clock is read. Only libvirt refuses to move VMs between boards with one UUID.
+    board = _board(config.hypervisor.uri) if config.hypervisor.driver == LIBVIRT_DRIVER else ""
     return About(
         lucos.__version__,
         time.time(),

@@ -14,6 +14,7 @@ from collections.abc import Callable, Coroutine
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
+from pathlib import Path
 from typing import Any, Generic, NamedTuple, TypeVar
 
 from lucos.actors import Message, UnderWay
@@ -60,6 +61,7 @@ from lucos.errors import (
     Refused,
     Unreachable,
 )
+from lucos.hypervisors.adapters import Deliver
 from lucos.hypervisors.cloud_init import seed_files
 from lucos.hypervisors.common import kvm_probe
 from lucos.hypervisors.common.checkpoints import Checkpoints
@@ -96,7 +98,6 @@ from lucos.model.vm.workload import parse_workload
 _TASKS_MAX = 256
 _ACTION_THREADS = 8
 
-Deliver = Callable[[str, Message], None]
 T = TypeVar("T")
 M = TypeVar("M", bound=Machines)
 
@@ -145,6 +146,7 @@ class Adapter(ABC, Generic[M]):
         self._verdict = kvm_probe.Verdict("undecided", "not connected")
         self.platform = Platform()
         self._machines: M | None = None
+        self._records: Path | None = None  # for the watchdog; None: libvirt's
         self._closing = False
 
     # --- What a driver adds -------------------------------------------------------------------------
@@ -172,7 +174,7 @@ class Adapter(ABC, Generic[M]):
     async def screen(self, vm: str) -> socket.socket:
         """A connection to the VM's VNC server."""
 
-    async def _check(self, _request: Perform) -> None:
+    async def _check(self, _request: Perform | Checkpoint) -> None:
         """Raise `Refused` for an action that this driver cannot do. Nothing has changed yet."""
         return
 
@@ -249,7 +251,7 @@ class Adapter(ABC, Generic[M]):
             case Ping():
                 self._spawn(self._ping(message, sender))
             case Guard(call_id=call_id) | Curb(call_id=call_id):
-                heed(self._config.guard, message)
+                heed(self._config.guard, message, self._records)
                 if call_id:
                     self._deliver(sender, Performed(call_id, True))
             case Perform():
@@ -290,10 +292,20 @@ class Adapter(ABC, Generic[M]):
             case _:
                 pass
 
-    def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         task = self._loop.create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
+        return task
+
+    def _from_threads(self, call: Callable[..., object]) -> Callable[..., None]:
+        """`call` for other threads: it runs in the loop, unless the adapter is closing."""
+
+        def forward(*arguments: Any) -> None:
+            if not self._closing:
+                self._loop.call_soon_threadsafe(call, *arguments)
+
+        return forward
 
     def _answer(
         self,
@@ -423,6 +435,8 @@ class Adapter(ABC, Generic[M]):
                 raise
 
     async def _checkpoint(self, request: Hold | Checkpoint | Forget) -> _Done:
+        if isinstance(request, Checkpoint):
+            await self._check(request)
         kept = await self._checkpoints.take(request)
         return _Done(version=kept.version, images=kept.images, note=kept.note)
 

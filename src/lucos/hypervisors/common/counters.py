@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 
 # What QEMU calls these threads ("CPU 0/KVM", "CPU 0/TCG") with debug-threads=on.
@@ -31,6 +32,16 @@ def run_delay_s(pid: int, proc: Path = Path("/proc")) -> float:
     except FileNotFoundError:
         pass
     return total_s
+
+
+def usage(pid: int) -> tuple[float, float]:
+    """The seconds of CPU that a process has used, and its MiB in memory; 0 when it is gone."""
+    try:
+        fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b") ")[2].split()
+    except OSError:
+        return 0.0, 0.0
+    ticks, pages = int(fields[11]) + int(fields[12]), int(fields[21])
+    return ticks / os.sysconf("SC_CLK_TCK"), pages * os.sysconf("SC_PAGE_SIZE") / 2**20
 
 
 def kernel_mib(field: str) -> int:

@@ -131,9 +131,7 @@ class Machines(ABC):
         """How many bytes `restore` has read, and of how many; None if that is not known."""
 
     @abstractmethod
-    def migrate(
-        self, vm: str, way: Way, bandwidth_mibps: float, force: bool, post_copy: bool = False
-    ) -> None:
+    def migrate(self, vm: str, way: Way, bandwidth_mibps: float, request: Perform) -> None:
         """Migrate a VM live over the sockets of `way`. Block until the end, or until `abort`."""
 
     @abstractmethod

@@ -69,9 +69,7 @@ class Migrations:
         pace = Pace(_now_s(), min(request.timeout_s, self._config.migration_timeout_s or request.timeout_s))
         downtime = self._downtimes[vm] = asyncio.get_running_loop().create_future()
         copying = asyncio.ensure_future(
-            self._call(
-                vm, lambda d: d.migrate(vm, way, cap_mibps, request.force, request.post_copy), self._movers
-            )
+            self._call(vm, lambda d: d.migrate(vm, way, cap_mibps, request), self._movers)
         )
         try:
             await self._attend(vm, copying, pace, post_copy=request.post_copy)

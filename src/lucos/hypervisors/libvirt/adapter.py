@@ -6,7 +6,7 @@ import asyncio
 import socket
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, TypeVar
+from typing import TypeVar
 
 from lucos.actors.ports import (
     DomainChanged,
@@ -16,8 +16,9 @@ from lucos.errors import (
     LucError,
     Unreachable,
 )
+from lucos.hypervisors.adapters import Deliver
 from lucos.hypervisors.common import kvm_probe
-from lucos.hypervisors.common.adapter import Adapter, Deliver
+from lucos.hypervisors.common.adapter import Adapter
 from lucos.hypervisors.common.guest.channels import open_console
 from lucos.hypervisors.common.machines import Reading
 from lucos.hypervisors.libvirt.clones import clone
@@ -81,19 +82,12 @@ class LibvirtHypervisor(Adapter[Domains]):
         }
 
     def _connect(self) -> QemuUser:
-        def from_event_thread(call: Callable[..., None]) -> Callable[..., None]:
-            def forward(*arguments: Any) -> None:
-                if not self._closing:
-                    self._loop.call_soon_threadsafe(call, *arguments)
-
-            return forward
-
         connection = Connection(
             self._config.uri,
-            from_event_thread(self._on_lifecycle),
-            from_event_thread(self._on_job),
-            from_event_thread(lambda vm, uuid: self._spawn(self._changed(vm, uuid, "rebooted", ""))),
-            from_event_thread(self._on_lost),
+            self._from_threads(self._on_lifecycle),
+            self._from_threads(self._on_job),
+            self._from_threads(lambda vm, uuid: self._spawn(self._changed(vm, uuid, "rebooted", ""))),
+            self._from_threads(self._on_lost),
         )
         try:
             socket = self._config.seen_from_here(str(self._config.disks_socket))

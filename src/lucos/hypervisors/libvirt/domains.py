@@ -16,7 +16,7 @@ from urllib.parse import quote
 
 import msgspec
 
-from lucos.actors.ports import VmSample
+from lucos.actors.ports import Perform, VmSample
 from lucos.errors import AlreadyExists, ErrorKind, InputError, Refused, UnknownObject
 from lucos.hypervisors.common.counters import kernel_mib
 from lucos.hypervisors.common.ledger import Left
@@ -243,16 +243,14 @@ class Domains(Machines):
 
     # --- Migration ----------------------------------------------------------------------------------
 
-    def migrate(
-        self, vm: str, way: Way, bandwidth_mibps: float, force: bool, post_copy: bool = False
-    ) -> None:
+    def migrate(self, vm: str, way: Way, bandwidth_mibps: float, request: Perform) -> None:
         """Migrate a VM live over the sockets of `way`. Block until the end, or until `abort`.
 
         QEMU throttles a guest that writes too much. With `post_copy`, it may switch before all is copied.
         """
         domain = self.find(vm)
         qemu = self._qemu_version // 1_000_000
-        if qemu < 8 and not force:
+        if qemu < 8 and not request.force:
             raise Refused(
                 f"{vm} runs on QEMU {qemu}, which can corrupt the memory of a guest that migrates live",
                 hint="upgrade to QEMU 8 or later, or force the migration",
@@ -262,7 +260,7 @@ class Domains(Machines):
         if bandwidth_mibps:
             parameters[lv.VIR_MIGRATE_PARAM_BANDWIDTH] = max(1, round(bandwidth_mibps))
         flags = lv.VIR_MIGRATE_LIVE | lv.VIR_MIGRATE_PEER2PEER | lv.VIR_MIGRATE_AUTO_CONVERGE
-        if post_copy:
+        if request.post_copy:
             flags |= lv.VIR_MIGRATE_POSTCOPY
         with self._apart() as apart:
             leaving = apart.lookupByUUIDString(domain.UUIDString())

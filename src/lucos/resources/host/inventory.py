@@ -358,6 +358,8 @@ class Inventory:
         # A VM that is suspended here can go on nowhere else. It leaves once it runs.
         if spec.id not in self._samples and (refusal := node.refusal(spec.ve)):
             return refusal
+        if spec.adopted and node.platform.driver:  # it has no machine type that would say so
+            return f"{node.name} lacks the hypervisor libvirt of {spec.id}"
         if lacking := node.platform.lacks(
             spec.cpu_model, spec.machine, lans=spec.lan_names, vendor=spec.vendor
         ):

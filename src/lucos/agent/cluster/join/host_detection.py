@@ -10,11 +10,10 @@ import socket
 from collections.abc import Iterable, Sequence
 from typing import Any
 
-from lucos.agent.doctor.checks.software import PACKAGES, check_libvirt
-from lucos.api.answers import Status
 from lucos.errors import EnvironmentMissing, InputError
 from lucos.hostnet.lan_bridges import ip
-from lucos.hypervisors.common.kvm_probe import QEMU
+from lucos.hypervisors.adapters import find_driver
+from lucos.hypervisors.settings import HypervisorSettings
 
 # Virtual interfaces, whose addresses no other host can reach.
 _INNER = re.compile(r"lo$|virbr|docker|br-|veth|vnet|luc(?!l-)|lxc|podman|cni|tap|tun")
@@ -109,12 +108,8 @@ def check_root(command: str) -> None:
         raise EnvironmentMissing(f"not root: {command} sets up the whole host", hint=f"sudo {command}")
 
 
-def check_programs(uri: str) -> None:
-    """Raise `EnvironmentMissing` without QEMU or etcd, or when libvirt cannot be used."""
-    if shutil.which(QEMU) is None:
-        raise EnvironmentMissing("QEMU is not installed", hint=f"apt install {PACKAGES}")
+def check_programs(hypervisor: HypervisorSettings) -> None:
+    """Raise `EnvironmentMissing` without etcd, or without what the hypervisor's driver needs."""
+    find_driver(hypervisor.driver).require(hypervisor)
     if shutil.which("etcd") is None:
         raise EnvironmentMissing("etcd is not installed", hint="apt install etcd-server")
-    for finding in check_libvirt(uri):
-        if finding.status is Status.ERROR:
-            raise EnvironmentMissing(f"libvirt {finding.text}", hint=finding.fix)

@@ -12,7 +12,8 @@ from lucos.agent.cluster.join import host_detection, setup, systemd
 from lucos.agent.cluster.join.client import read_place
 from lucos.agent.cluster.join.setup import SetupOptions
 from lucos.agent.cluster.join.token import read_token
-from lucos.agent.config import AgentConfig, HypervisorConfig
+from lucos.agent.config import AgentConfig
+from lucos.agent.disks import hypervisor_settings
 from lucos.api.errors import read_ending
 from lucos.errors import Refused
 
@@ -24,10 +25,11 @@ def begin(directory: Path, options: SetupOptions, say: Say) -> AgentConfig:
     host_detection.check_root("luc init")
     config = setup.member_config(directory)
     if config is None:
-        host_detection.check_programs(HypervisorConfig().uri)
+        host_detection.check_programs(options.hypervisor_settings)
         config = setup.found(directory, setup.complete(options, say))
         say(f"{config.agent.node} is the first host of a new LUC, at {config.agent.listen}")
     else:
+        setup.refuse_other_driver(config, options)
         say(f"this host is a member already: {config.agent.node} at {config.agent.listen}")
         share(directory, say)
     _start(config)
@@ -44,7 +46,7 @@ def share(directory: Path, say: Say) -> None:
     config = setup.member_config(directory)
     if config is None or config.registry.managed or config.registry.etcd:
         return
-    host_detection.check_programs(config.hypervisor.uri)
+    host_detection.check_programs(hypervisor_settings(config))
     say("the registry of this host was a file; it becomes one that other hosts can use")
     if systemd.systemd_runs():
         systemd.install()
@@ -60,12 +62,13 @@ def join(directory: Path, options: SetupOptions, address: str, token: str, say: 
     host_detection.check_root("luc join")
     config = setup.member_config(directory)
     if config is None:
-        host_detection.check_programs(HypervisorConfig().uri)
+        host_detection.check_programs(options.hypervisor_settings)
         config = setup.enter(directory, options, place, read)
         say(f"{config.agent.node} is a member now, at {config.agent.listen}")
     else:
         setup.refuse_other(config, read)
         _refuse_removed(config)
+        setup.refuse_other_driver(config, options)
         say(f"this host is a member already: {config.agent.node} at {config.agent.listen}")
     _start(config)
     return config

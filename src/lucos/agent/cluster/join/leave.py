@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import shutil
 from collections.abc import Callable, Container
-from contextlib import closing, suppress
 from pathlib import Path
 
 from lucos.agent.cluster import etcd
@@ -12,7 +11,7 @@ from lucos.agent.cluster.join import config_files, host_detection, setup, system
 from lucos.agent.cluster.join.former_luc import kept_disks, note_former
 from lucos.agent.cluster.key_exchange import keys_file
 from lucos.agent.config import AgentConfig
-from lucos.agent.disks import GUESTS, IMAGES, SHARED_IMAGES
+from lucos.agent.disks import GUESTS, IMAGES, SHARED_IMAGES, hypervisor_settings
 from lucos.agent.leaving import progress_printer
 from lucos.api import requests
 from lucos.api.client import Client
@@ -20,8 +19,7 @@ from lucos.api.errors import clear_ending, read_ending
 from lucos.errors import Refused, Unreachable
 from lucos.hostnet import wireguard
 from lucos.hostnet.etc_hosts import write_names
-from lucos.hypervisors.libvirt.connection import libvirt
-from lucos.hypervisors.libvirt.xml.domain import METADATA_URI
+from lucos.hypervisors.adapters import find_driver
 from lucos.images.service.replication.roles import JOURNALS, REPLICAS
 from lucos.images.service.store.upkeep import GIVEN, WHOLE
 from lucos.plain import counted
@@ -88,23 +86,15 @@ def _depart(config: AgentConfig, force: bool, say: Callable[[str], None]) -> Non
                     hint=f"systemctl start luc-agent, then retry; if its LUC is gone: luc leave --force, "
                     f"and luc node remove {me.node} on a host that is left",
                 ) from None
-    if vms := _own_vms(config.hypervisor.uri):
+    if vms := _own_vms(config):
         raise Refused(
             f"{me.node} still runs {', '.join(vms)}, which its LUC has given up",
-            hint=f"stop them, then repeat luc leave: {'; '.join(f'virsh destroy {vm}' for vm in vms[:3])}",
+            hint=f"stop them, then repeat luc leave: {'; '.join([*vms.values()][:3])}",
         )
 
 
-def _own_vms(uri: str) -> list[str]:
-    """The LUC's VMs that run here, according to libvirt."""
-    module = libvirt()
-    names = []
-    with closing(module.open(uri)) as connection:
-        for domain in connection.listAllDomains(module.VIR_CONNECT_LIST_DOMAINS_ACTIVE):
-            with suppress(module.libvirtError):  # not a VM of the LUC
-                domain.metadata(module.VIR_DOMAIN_METADATA_ELEMENT, METADATA_URI)
-                names.append(str(domain.name()))
-    return names
+def _own_vms(config: AgentConfig) -> dict[str, str]:
+    return find_driver(config.hypervisor.driver).running(hypervisor_settings(config))
 
 
 def _clear(state_dir: Path, images: bool, kept: Container[str]) -> None:

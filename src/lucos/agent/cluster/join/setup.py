@@ -32,8 +32,10 @@ from lucos.agent.config import (
     dump_config,
     load_config,
 )
-from lucos.agent.disks import IMAGES, SHARED_IMAGES
+from lucos.agent.disks import IMAGES, SHARED_IMAGES, hypervisor_settings
 from lucos.errors import AlreadyExists, InputError, Refused
+from lucos.hypervisors.adapters import chosen_driver, find_driver
+from lucos.hypervisors.settings import HypervisorSettings
 from lucos.images.stores.addresses import SHARED
 from lucos.images.stores.packs import link_packs
 from lucos.model.host_port import at_port
@@ -51,12 +53,24 @@ class SetupOptions(msgspec.Struct, frozen=True):
     storage_address: str = ""
     state_dir: str = STATE_DIR
     lans: tuple[str, ...] = ()
+    driver: str = ""
+    program: str = ""
 
     @property
     def addresses(self) -> tuple[str, ...]:
         """All of this host's addresses, the agent's first."""
         known = (self.listen, self.migration_address, self.storage_address)
         return tuple(dict.fromkeys(address for address in known if address))
+
+    @property
+    def hypervisor(self) -> HypervisorConfig:
+        driver, program = chosen_driver(self.driver, self.program)
+        return HypervisorConfig(migration_address=self.migration_address, driver=driver, program=program)
+
+    @property
+    def hypervisor_settings(self) -> HypervisorSettings:
+        me = Identity(node=self.node, listen=self.listen, state_dir=self.state_dir)
+        return hypervisor_settings(AgentConfig(me, hypervisor=self.hypervisor))
 
 
 def member_config(directory: Path) -> AgentConfig | None:
@@ -68,6 +82,7 @@ def member_config(directory: Path) -> AgentConfig | None:
 def complete(options: SetupOptions, say: Say = lambda _: None) -> SetupOptions:
     """Fill in the host's name and address, unless the user chose them."""
     host_detection.check_interfaces(read_lans(options.lans).lans.values())
+    find_driver(options.hypervisor.driver)
     node = (options.node or host_detection.find_name()).lower()
     pki.check_name(node)
     listen = options.listen
@@ -113,7 +128,7 @@ def write_files(directory: Path, options: SetupOptions, seeds: tuple[str, ...]) 
         config = AgentConfig(
             agent=Identity(node=options.node, listen=options.listen, site=options.site, seeds=seeds),
             security=Security(*map(str, files)),
-            hypervisor=HypervisorConfig(migration_address=options.migration_address),
+            hypervisor=options.hypervisor,
             images=Images(address=options.storage_address),
             network=read_lans(options.lans),
         )
@@ -215,6 +230,16 @@ def refuse_other(config: AgentConfig, token: Token) -> None:
         )
 
 
+def refuse_other_driver(config: AgentConfig, options: SetupOptions) -> None:
+    """Raise `Refused` when a member is asked for another hypervisor than it has."""
+    has, wanted = config.hypervisor, options.hypervisor
+    if (options.driver or options.program) and (has.driver, has.program) != (wanted.driver, wanted.program):
+        raise Refused(
+            f"this host is a member with the driver {has.driver} {has.program}".strip(),
+            hint="luc node drain and luc leave take it out; then it can join with another",
+        )
+
+
 def refuse_copies(directory: Path, token: Token) -> None:
     """Raise `Refused` rather than overwrite another authority that was copied here by hand."""
     path = directory / "ca.pem"
@@ -267,7 +292,7 @@ def _config(directory: Path, options: SetupOptions, membership: Membership | Non
     return AgentConfig(
         agent=me,
         security=Security(*(str(directory / name) for name in ("ca.pem", "host.pem", "host.key", "keyring"))),
-        hypervisor=HypervisorConfig(migration_address=options.migration_address),
+        hypervisor=options.hypervisor,
         registry=membership.registry if membership else RegistryConfig(managed=True),
         images=Images(
             stores=stores,

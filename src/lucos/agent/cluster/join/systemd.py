@@ -9,11 +9,11 @@ import time
 from importlib.resources import files
 from pathlib import Path
 
-from lucos.agent.cluster.join.apparmor import let_guests_in
 from lucos.api import requests
 from lucos.api.client import Client
 from lucos.api.errors import read_ending
 from lucos.errors import EnvironmentMissing, OperationFailed, Unreachable
+from lucos.hypervisors.libvirt.apparmor import let_guests_in
 
 AGENT = "luc-agent.service"
 _DROP_IN = "luc-guests.conf"

@@ -1,4 +1,4 @@
-"""Tries what the start of a VM needs: the rules of nftables, the network devices, and a domain of libvirt.
+"""Tries what the start of a VM needs: the rules of nftables, and the network devices.
 
 Rules and devices are made in a network namespace that ends with the trial, so the host keeps its own.
 """
@@ -9,16 +9,12 @@ import os
 import shlex
 import shutil
 import subprocess
-from contextlib import closing
-from uuid import uuid4
 
 from lucos.actors.links import Arrange, LanGuest, Neighbour, Passing, Rate, Segment
-from lucos.agent.cluster.join.apparmor import guests_may_enter
 from lucos.agent.doctor.findings import error, ok, warning
 from lucos.api.answers import Finding
 from lucos.hostnet.firewall.host_rules import HOST_PORTS, Closed
 from lucos.hostnet.links import batches, commands, entries_of, tables_of
-from lucos.hypervisors.libvirt.connection import libvirt
 from lucos.model import mac_of
 
 # It has every kind of rule and device. Its addresses are those for examples: RFC 5737 and RFC 3849.
@@ -50,14 +46,6 @@ SAMPLE = Arrange(
 # A kernel whose package was replaced cannot load modules until the host has booted the new one.
 _NEW_KERNEL = "reboot, if the kernel was upgraded; else apt install linux-image-amd64 nftables iproute2"
 
-# libvirt keeps a log for each name, so all trials have one name.
-_NAME = "luc-doctor"
-_DOMAIN = """<domain type='qemu'>
-  <name>{name}</name><uuid>{uuid}</uuid><memory unit='MiB'>16</memory>
-  <os><type arch='x86_64'>hvm</type></os>
-  <devices><controller type='usb' model='none'/><memballoon model='none'/></devices>
-</domain>"""
-
 
 def check_rules() -> list[Finding]:
     tables = "".join(tables_of(SAMPLE, (), HOST_PORTS, Closed(("eth0", "br0"), ("br0",))))
@@ -84,26 +72,3 @@ def _apart(program: str, command: str, given: str, package: str, what: str) -> l
     if said.startswith("unshare:"):
         return [warning(f"{what} cannot be tried: {said}", "sysctl user.max_net_namespaces")]
     return [error(f"{package} refuses {what}, so VMs with a network cannot start: {said}", _NEW_KERNEL)]
-
-
-def check_domain(uri: str) -> list[Finding]:
-    """Have libvirt start an empty machine, paused. That needs virtlogd, control groups and AppArmor."""
-    if not guests_may_enter():
-        fix = "apt install --reinstall the package of LUC OS; without the package: luc init"
-        return [error("AppArmor's profile for guests does not let them open their disks", fix)]
-    module = libvirt()
-    try:
-        connection = module.open(uri)
-    except module.libvirtError:
-        return []  # another check says so
-    xml = _DOMAIN.format(name=_NAME, uuid=uuid4())
-    with closing(connection):
-        try:
-            flags = module.VIR_DOMAIN_START_PAUSED | module.VIR_DOMAIN_START_AUTODESTROY
-            connection.createXML(xml, flags).destroy()
-        except module.libvirtError as failure:
-            if "already" in str(failure) and _NAME in str(failure):
-                return [ok("another luc doctor tries it now")]
-            said = " ".join(str(failure).split())
-            return [error(f"libvirt cannot start a VM: {said}", "journalctl -u libvirtd -u virtlogd")]
-    return [ok("libvirt starts a VM")]

@@ -12,6 +12,7 @@ from lucos.agent import admin
 from lucos.api import requests
 from lucos.api.answers import Invitation
 from lucos.api.client import Client
+from lucos.cli.commands.hosts.driver import Driver, Program
 from lucos.cli.options import CONFIG, DIRECTORY, Format, Output, Socket, Yes, confirm, examples
 from lucos.cli.output.render import say, show
 from lucos.errors import LucError, Refused
@@ -54,6 +55,8 @@ def init(
     migration_address: MigrationAddress = "",
     storage_address: StorageAddress = "",
     lan: Lan = None,
+    driver: Driver = "",
+    program: Program = "",
     seed: Annotated[
         list[str] | None,
         typer.Option(help="ADDRESS:PORT of a member, for a host that has copies of ca.* and keyring."),
@@ -67,7 +70,7 @@ def init(
     On a host that is a member already it changes nothing and prints that line again. Without systemd, or with
     --seed or --directory, it only writes keys and configuration.
     """
-    options = _options(node, listen, site, migration_address, storage_address, lan)
+    options = _options(node, listen, site, migration_address, storage_address, lan, driver, program)
     if seed or directory or not admin.has_systemd():
         target = admin.write_files(directory or DIRECTORY, options, seed or (), print)
         print(f"wrote {target}; start the agent with: luc agent --config {target}")
@@ -92,9 +95,11 @@ def join(
     migration_address: MigrationAddress = "",
     storage_address: StorageAddress = "",
     lan: Lan = None,
+    driver: Driver = "",
+    program: Program = "",
 ) -> None:
     """Make this host a member of a LUC: luc init or luc invite on another host prints the line to type."""
-    options = _options(node, listen, site, migration_address, storage_address, lan)
+    options = _options(node, listen, site, migration_address, storage_address, lan, driver, program)
     admin.join(DIRECTORY, options, address, token, print)
     _check()
 
@@ -135,7 +140,14 @@ def leave(
 
 
 def _options(
-    node: str, listen: str, site: str, migration: str, storage: str, lans: list[str] | None
+    node: str,
+    listen: str,
+    site: str,
+    migration: str,
+    storage: str,
+    lans: list[str] | None,
+    driver: str,
+    program: str,
 ) -> admin.HostOptions:
     return admin.HostOptions(
         node=node,
@@ -144,6 +156,8 @@ def _options(
         migration_address=migration,
         storage_address=storage,
         lans=tuple(lans or ()),
+        driver=driver,
+        program=program,
     )
 
 

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from lucos.cli.commands.hosts.driver import Driver, Program
 from lucos.cli.options import Format, Output, examples, group
 from lucos.cli.output.columns import mib, state_style
 from lucos.cli.output.render import Column, rows_for_people, say, show, show_rows
@@ -83,6 +84,8 @@ def up(
     table: Annotated[
         str, typer.Option(help="The CSV file of a policy of your own.", show_default=False)
     ] = "",
+    driver: Driver = "",
+    program: Program = "",
     name: Name = "lab",
     output: Output = Format.TABLE,
 ) -> None:
@@ -98,6 +101,8 @@ def up(
         memory_mib=memory_mib,
         registry=registry.value,
         scheduler=_scheduler(scheduler, queue_policy, table),
+        driver=driver,
+        program=program,
         say=say,
     )
     lab_together(state)

@@ -1,0 +1,60 @@
+"""Commands for those who bring their own hypervisor: driver example, driver test."""
+
+from __future__ import annotations
+
+from importlib.resources import files
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from lucos.cli.options import examples
+from lucos.errors import AlreadyExists, InputError, OperationFailed
+from lucos.plain import counted, one_line
+
+app = typer.Typer()
+driver_app = typer.Typer(help="Write and test a driver for another hypervisor.", no_args_is_help=True)
+app.add_typer(driver_app, name="driver")
+
+Driver = Annotated[
+    str,
+    typer.Option(
+        help="The hypervisor's driver: libvirt, command, or an installed one.", show_default="libvirt"
+    ),
+]
+Program = Annotated[str, typer.Option(help="The program that runs the guests. It implies --driver command.")]
+
+
+@driver_app.command(epilog=examples("luc driver example my-qemu"))
+def example(file: Annotated[Path, typer.Argument(help="The file to make.")]) -> None:
+    """Write a program for the driver command: it runs guests with plain QEMU."""
+    text = (files("lucos.hypervisors.command") / "plain_qemu.py").read_text()
+    try:
+        file.touch(0o755, exist_ok=False)
+        file.write_text(text)
+    except FileExistsError:
+        raise AlreadyExists(f"{file} exists", hint="choose another name") from None
+    except OSError as error:
+        raise InputError(f"cannot write {file}: {error.strerror}") from None
+    print(f"wrote {file}; try it with: luc driver test --program {file}")
+
+
+@driver_app.command(
+    "test", epilog=examples("luc driver test --program ./my-qemu", "luc driver test a_vm_moves --driver mine")
+)
+def run_suite(
+    scenarios: Annotated[list[str] | None, typer.Argument(help="Only these scenarios.")] = None,
+    driver: Driver = "",
+    program: Program = "",
+) -> None:
+    """Run the conformance suite on a driver, with real guests on two hosts in a lab of its own."""
+    from lucos.lab.conformance import conform
+
+    def tell(scenario: str, failure: str) -> None:
+        print(f"FAILED {scenario}: {one_line(failure)}" if failure else f"ok {scenario}", flush=True)
+
+    failures = conform(driver, program, scenarios or (), tell)
+    if failed := [name for name, failure in failures.items() if failure]:
+        hint = f"give {failed[0]} as an argument to run it alone"
+        raise OperationFailed(f"{len(failed)} of {counted(len(failures), 'scenario')} failed", hint=hint)
+    print(f"{counted(len(failures), 'scenario')} passed")

@@ -1,0 +1,198 @@
+"""The Hypervisor port over a program: docs/hypervisors.md has the contract."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import pwd
+import re
+import shutil
+import socket
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from hashlib import blake2b
+from pathlib import Path
+
+from lucos.actors.ports import LAST, LEFT, Checkpoint, Perform
+from lucos.errors import EnvironmentMissing, LucError, Refused, Unreachable
+from lucos.hypervisors.adapters import Deliver
+from lucos.hypervisors.command.boards import check_buildable
+from lucos.hypervisors.command.guests import SocketGuests
+from lucos.hypervisors.command.handover import Arrivals
+from lucos.hypervisors.command.machines import Processes
+from lucos.hypervisors.command.process import Process
+from lucos.hypervisors.command.program import Program
+from lucos.hypervisors.command.protocol import VERSION, Described, Started
+from lucos.hypervisors.common import kvm_probe
+from lucos.hypervisors.common.adapter import Adapter
+from lucos.hypervisors.common.guest.channels import open_console
+from lucos.hypervisors.settings import HypervisorSettings
+from lucos.images.service.qemu_user import QemuUser, admit
+from lucos.model import Boot, Migrate, Platform, Resume, Suspend, VmSpec, VmState
+
+_SETTLE_S = 1.0
+_MAKERS = {"AuthenticAMD": "AMD", "HygonGenuine": "Hygon"}
+
+log = logging.getLogger(__name__)
+
+
+async def choose_accel(settings: HypervisorSettings) -> kvm_probe.Verdict:
+    """Only QEMU can try whether KVM works. Without it, the device has to do."""
+    if settings.accel == "auto" and kvm_probe.KVM_DEVICE.exists() and not shutil.which(kvm_probe.QEMU):
+        return kvm_probe.Verdict("kvm", f"{kvm_probe.KVM_DEVICE} exists")
+    return await kvm_probe.decide(settings.accel, settings.state_dir / "accel.json", QemuUser(0, 0))
+
+
+def user_of(described: Described) -> QemuUser:
+    try:
+        entry = pwd.getpwnam(described.user)
+    except KeyError:
+        said = f"the hypervisor {described.name} runs guests as {described.user}, who is no user here"
+        raise EnvironmentMissing(said, hint=f"useradd --system {described.user}") from None
+    return QemuUser(entry.pw_uid, entry.pw_gid)
+
+
+class CommandHypervisor(Adapter[Processes]):
+    """One host's program. `deliver(to, message)` is called in the loop's thread."""
+
+    def __init__(self, config: HypervisorSettings, deliver: Deliver) -> None:
+        super().__init__(config, deliver)
+        self._records = config.records
+        self._described = Described(VERSION, "unknown")
+        self._arrivals: Arrivals | None = None
+        self._reports: dict[str, asyncio.Task[None]] = {}  # the latest of each VM
+
+    async def _open(self) -> None:
+        config, program = self._config, Program(self._config.program)
+        self._verdict = await choose_accel(config)
+        accel = self._verdict.accel
+        found = self._described = await self._in(self._quick, partial(program.describe, accel))
+        self.platform = Platform(found.cpu_models, _processor(), found.machine_type, accel, driver=found.name)
+        user = user_of(found)
+        admit(config.disks_dir, config.disks_socket, user)
+        tell, moved = self._from_threads(self._changed), self._from_threads(self._migrations.completed)
+        find = partial(Processes, config, program, found, accel, user, self.disks, tell, moved)
+        machines = self._machines = await self._in(self._quick, find)
+        self._arrivals = Arrivals(config.arrivals_socket, machines.admit, machines.take)
+        self._spawn(self._keep_settling(machines))
+
+    async def _release(self) -> None:
+        if self._arrivals:
+            self._arrivals.close()
+        if self._machines:
+            self._machines.release()
+
+    def describe(self) -> dict[str, str]:
+        return {
+            "kind": "command",
+            "accel": self._verdict.accel,
+            "accel_reason": self._verdict.reason,
+            "program": self._config.program,
+            "hypervisor": f"{self._described.name} {self._described.version}".strip(),
+        }
+
+    def _reach_guests(self) -> SocketGuests:
+        self._guests = SocketGuests(self._call)
+        return self._guests
+
+    # --- What the program cannot do -----------------------------------------------------------------
+
+    async def _check(self, request: Perform | Checkpoint) -> None:
+        assert self._machines is not None
+        require = partial(self._machines.require, "memory")
+        match request:
+            case Checkpoint(vm=vm, memory=True):
+                require(f"save the memory of {vm}", "take the checkpoint without memory")
+            case Perform(action=Suspend(vm=vm)):
+                require(f"suspend {vm}", f"luc stop {vm}")
+            case Perform(action=Migrate(vm=vm)):
+                require(f"move {vm} while it runs", f"luc stop {vm}; luc start {vm}")
+                if request.post_copy:
+                    raise Refused(
+                        "the driver command has no post-copy", hint="take post_copy out of agent.toml"
+                    )
+            case Perform(action=Resume(vm=vm)) if request.image:
+                require(f"load the memory of {vm}", "")
+            case Perform(action=Boot(), spec=VmSpec() as spec):
+                about = await self._in(self._actions, partial(self._about, spec, request.image))
+                check_buildable(spec, spec.hardware.settled(about), self._described)
+            case _:
+                pass
+
+    def _about(self, spec: VmSpec, image: str) -> dict[str, str]:
+        """What its image says of a VM's hardware. The boot itself reports an image that cannot be had."""
+        for name in filter(None, (spec.id, spec.image) if image in (LEFT, LAST) else (image or spec.image,)):
+            with suppress(LucError):
+                return self.disks.describe(name)
+        return {}
+
+    # --- Guests -------------------------------------------------------------------------------------
+
+    async def console(self, vm: str) -> int:
+        return open_console(await self._device(vm, "serial line", lambda started: started.console), vm)
+
+    async def screen(self, vm: str) -> socket.socket:
+        place = await self._device(vm, "VNC screen", lambda started: started.screen)
+        line = socket.socket(socket.AF_UNIX)
+        line.setblocking(False)
+        try:
+            line.connect(str(place))
+        except OSError as error:
+            line.close()
+            raise Unreachable(f"the screen of {vm} cannot be opened: {error}") from None
+        return line
+
+    async def _device(self, vm: str, what: str, pick: Callable[[Started], str]) -> Path:
+        if await self._call(vm, lambda d: d.state(vm), self._quick) is VmState.SLEEPING:
+            raise Refused(f"{vm} is suspended", hint="resume its VE with luc resume")
+        started = await self._call(vm, lambda d: d.find(vm).record.started, self._quick)
+        if started is None or not pick(started):
+            raise Refused(f"the hypervisor {self._described.name} gives {vm} no {what}")
+        return Path(pick(started))
+
+    # --- Events -------------------------------------------------------------------------------------
+
+    def _changed(self, disk: str, spec: VmSpec, change: str, why: str) -> None:
+        vm, machines = spec.id, self._machines
+        if change in ("stopped", "crashed", "left", "suspended"):
+            self._guests.forget(vm)
+        if machines is None or self._conceals(vm, change):
+            return
+        earlier = self._reports.get(vm)
+
+        async def report() -> None:
+            try:
+                if earlier:
+                    await asyncio.wait({earlier})
+                await self._report(machines, disk, spec, change, why)
+            finally:
+                if self._reports.get(vm) is asyncio.current_task():
+                    del self._reports[vm]
+
+        self._reports[vm] = self._spawn(report())
+
+    async def _keep_settling(self, machines: Processes) -> None:
+        """Each VM by itself, as one may wait for a host that is down."""
+        under_way: set[Process] = set()
+
+        async def settle(process: Process) -> None:
+            try:
+                await self._power.in_thread(partial(machines.settle, process))
+            except LucError as error:
+                log.debug("%s has yet to be settled: %s", process.vm, error)
+            finally:
+                under_way.discard(process)
+
+        while True:
+            for process in {*machines.unsettled()} - under_way:
+                under_way.add(process)
+                self._spawn(settle(process))
+            await asyncio.sleep(_SETTLE_S)
+
+
+def _processor() -> str:
+    """The maker, and a mark that is the same on hosts whose guests see the same `host` model."""
+    facts = dict(re.findall(r"^(vendor_id|flags)\s*: (.*)$", Path("/proc/cpuinfo").read_text(), re.MULTILINE))
+    mark = blake2b(facts.get("flags", "").encode(), digest_size=4).hexdigest()
+    return f"{_MAKERS.get(facts.get('vendor_id', ''), 'Intel')} {mark}"

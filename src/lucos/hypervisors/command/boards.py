@@ -1,0 +1,68 @@
+"""Turns a VM's spec into the board that the program builds, and says what the program cannot build."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from lucos.errors import Refused
+from lucos.hostnet.links import bridge_of
+from lucos.hostnet.taps import lan_bridge, lan_tap, ve_tap
+from lucos.hypervisors.command.protocol import Board, Card, Described, Disk
+from lucos.hypervisors.common.guest.identity import words_of
+from lucos.hypervisors.common.spec_changes import hypervisors_limits
+from lucos.images.service.disks.cloud_init_seeds import SEED
+from lucos.model import Hardware, VmSpec
+from lucos.model.platform import split_machine
+
+# The disk service keeps UEFI variables and TPMs only where libvirt has them.
+_NVRAM = ("firmware", "tpm")
+
+
+def check_buildable(spec: VmSpec, hardware: Hardware, program: Described) -> None:
+    """Raise `Refused` for a VM that the program cannot run. `hardware` is settled."""
+    if lacking := [*_lacking(spec, hardware, program)]:
+        hint = "change its VE file, or run it on a host with libvirt"
+        raise Refused(
+            f"{spec.id} needs {', '.join(lacking)}, which the hypervisor {program.name} lacks", hint=hint
+        )
+
+
+def _lacking(spec: VmSpec, hardware: Hardware, program: Described) -> Iterator[str]:
+    usual = Hardware().settled().chosen()
+    for name, value in hardware.chosen().items():
+        if value != usual[name] and (name in _NVRAM or value not in program.hardware.get(name, ())):
+            yield f"{name} = {str(value).lower()}"
+    if spec.cdroms:
+        yield "a CD drive"
+    if spec.cpu_max > spec.cpu:
+        yield "cpu_max"
+    if spec.memory_max_mib > spec.memory_mib:
+        yield "memory_max_mib"
+    yield from (f"the limit {name}" for name in hypervisors_limits(spec.limits))
+
+
+def board_of(spec: VmSpec, disk: str, program: Described) -> Board:
+    hardware = spec.hardware.settled().chosen()
+    return Board(
+        spec.cpu,
+        spec.memory_mib,
+        spec.cpu_model,
+        split_machine(spec.machine)[1] or program.machine_type,
+        {name: value for name, value in hardware.items() if name not in _NVRAM},
+        spec.uuid or disk,
+        " ".join(words_of(spec)),
+        disks_of(spec, disk),
+        tuple(_cards(spec)),
+    )
+
+
+def disks_of(spec: VmSpec, disk: str) -> tuple[Disk, ...]:
+    seed = (Disk(disk + SEED, read_only=True),) if spec.cloud_init else ()
+    return (Disk(disk), *seed, *(Disk(data.life, data.name) for data in spec.disks))
+
+
+def _cards(spec: VmSpec) -> Iterator[Card]:
+    if link := spec.interface:
+        yield Card(link.card_mac, ve_tap(link.mac), bridge_of(link.network), link.mtu)
+    for lan in spec.links:
+        yield Card(lan.mac, lan_tap(lan.mac), lan_bridge(lan.lan)) if lan.lan else Card(lan.mac)

@@ -1,0 +1,131 @@
+"""Files of saved memory: a line of JSON about the VM, then the bytes that the program has sent."""
+
+from __future__ import annotations
+
+import os
+import socket
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from pathlib import Path
+from typing import IO
+
+import msgspec
+from msgspec.structs import replace
+
+from lucos.actors.durable import rename_durably
+from lucos.errors import OperationFailed, Refused
+from lucos.hypervisors.command.boards import disks_of
+from lucos.hypervisors.command.process import Phase, Process, Record
+from lucos.images.service.qemu_user import QemuUser, reserve
+from lucos.jsonlines import LINE_BYTES_MAX
+from lucos.model import VmSpec
+from lucos.model.ready import ready
+
+DRAFT = ".draft"
+_SPARE_BYTES = 8192  # for other names of disks
+_PIECE_BYTES = 4 * 1024 * 1024
+
+
+@ready
+class Head(msgspec.Struct, frozen=True):
+    """A VM apart from its process. `hypervisor` is the name of the program that its memory comes from."""
+
+    hypervisor: str
+    record: Record
+
+    @classmethod
+    def of(cls, hypervisor: str, record: Record) -> Head:
+        return cls(hypervisor, Record(record.disk, record.spec, record.board, unthawed=record.unthawed))
+
+    def fresh(self, hypervisor: str, phase: Phase = Phase.STARTING) -> Record:
+        """The record for a new process. Raises `Refused` if another hypervisor has written the memory."""
+        if hypervisor != self.hypervisor:
+            raise Refused(f"the memory of {self.record.spec.id} is of {self.hypervisor}, not of {hypervisor}")
+        return replace(Head.of(hypervisor, self.record).record, phase=phase)
+
+
+def head_of(path: Path) -> Head:
+    with path.open("rb") as file:
+        try:
+            return msgspec.json.decode(file.readline(LINE_BYTES_MAX), type=Head)
+        except (msgspec.MsgspecError, UnicodeError):
+            raise Refused(f"another hypervisor has saved the memory in {path}") from None
+
+
+def renew(path: Path, disk: str, spec: VmSpec) -> None:
+    """See `Machines._renew`."""
+    head, lives = head_of(path), {data.name: data.life for data in spec.disks}
+    was = head.record
+    if lives.keys() != {data.name for data in was.spec.disks}:
+        raise Refused(f"{spec.id} had other data disks when its memory was saved", hint=f"luc stop {spec.ve}")
+    spec = replace(was.spec, disks=tuple(replace(data, life=lives[data.name]) for data in was.spec.disks))
+    record = replace(was, disk=disk, spec=spec, board=replace(was.board, disks=disks_of(spec, disk)))
+    with path.open("r+b") as file:
+        room_bytes = len(file.readline()) - 1
+        if len(line := msgspec.json.encode(replace(head, record=record))) > room_bytes:
+            raise Refused(f"{path} has no room for a description of {len(line)} bytes")
+        file.seek(0)
+        file.write(line.ljust(room_bytes))
+
+
+def write(process: Process, head: Head, path: Path, user: QemuUser) -> None:
+    """Have the program send the memory to `path`, which appears whole or not at all."""
+    place, draft = process.folder / "luc-out", path.with_name(path.name + DRAFT)
+    try:
+        draft.touch(0o600)
+        with draft.open("wb") as file, socket.socket(socket.AF_UNIX) as door, ThreadPoolExecutor(1) as thread:
+            file.write(msgspec.json.encode(head) + b" " * _SPARE_BYTES + b"\n")
+            door.bind(str(place))
+            reserve(place, user)
+            door.listen()
+            keeping = thread.submit(_keep, door, file, process)
+            try:
+                process.send(str(place), 0.0)
+            except BaseException:
+                process.aborted.set()
+                raise
+            finally:
+                door.shutdown(socket.SHUT_RDWR)
+                # A full drive is the better reason why the program failed.
+                size_bytes = keeping.result()
+            if not size_bytes or process.aborted.is_set():
+                raise OperationFailed(f"the memory of {process.vm} has not all come")
+            file.flush()
+            os.fdatasync(file.fileno())
+        rename_durably(draft, path)
+    except OSError as error:
+        hint = f"df -h {path.parent}"
+        raise OperationFailed(f"the memory of {process.vm} cannot be saved: {error}", hint=hint) from None
+    finally:
+        place.unlink(missing_ok=True)
+        draft.unlink(missing_ok=True)
+
+
+def _keep(door: socket.socket, file: IO[bytes], process: Process) -> int:
+    try:
+        line = door.accept()[0]
+    except OSError:
+        return 0
+    with line:
+        line.settimeout(1.0)
+        piece, size_bytes = memoryview(bytearray(_PIECE_BYTES)), 0
+        while not process.aborted.is_set():
+            with suppress(TimeoutError):
+                if not (count := line.recv_into(piece)):
+                    break
+                size_bytes += file.write(piece[:count])
+        return size_bytes
+
+
+def feed(path: Path, place: Path, tell: Callable[[int, int], None]) -> None:
+    """Send the saved memory to the socket at `place`. `tell` gets the bytes that are sent, and all."""
+    with path.open("rb") as file, socket.socket(socket.AF_UNIX) as line:
+        offset, size_bytes = len(file.readline()), path.stat().st_size
+        try:
+            line.connect(str(place))
+            while count := os.sendfile(line.fileno(), file.fileno(), offset, _PIECE_BYTES):
+                tell(offset := offset + count, size_bytes)
+        except OSError as error:
+            hint = "the agent's log may say why"
+            raise OperationFailed(f"the hypervisor did not take the memory: {error}", hint=hint) from None
