@@ -31,7 +31,9 @@ def hosts():
 
 
 def events(kind):
-    return [event for event in json.loads(sh("luc events -o json")) if event["kind"] == kind]
+    return [
+        event for event in map(json.loads, sh("luc events -o json").splitlines()) if event["kind"] == kind
+    ]
 
 
 def save_furnaces():
@@ -102,7 +104,7 @@ def test_policies_that_misbehave_do_no_harm(lab_name):
     lab_together(lab_up(lab_name, nodes=2, scheduler=settings))
     until(lambda: {event["node"] for event in told("cannot read")} == {"h1", "h2"})
     sh("luc run stove.luc")
-    sh("luc exec stove.w1 -- sh -c 'echo warm > /disk/kept'")
+    until(lambda: "warm" in sh("luc exec stove.w1 -- sh -c 'echo warm | tee /disk/kept' || true").split())
     before = hosts()
     for line, words in {
         "return 1 / 0": "ZeroDivisionError",

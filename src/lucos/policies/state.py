@@ -43,7 +43,7 @@ class Vm(msgspec.Struct, frozen=True):
     `disk_mib`: how much of its disks a move copies.
     `move_s`: how long such a move takes, by estimate.
     `replica`: the host to which a move copies no disk; empty if there is none.
-    `near`: its rule `near`, or empty. That rule moves it between sites, so leave it at its site.
+    `near`: its rule `near`, or empty. That rule chooses its site, and the policy only its host there.
     """
 
     name: str
@@ -129,7 +129,8 @@ class State(msgspec.Struct, frozen=True):
     `hosts`: the hosts, by name. Those that are silent, in standby or busy with another plan are left out.
     `vms`: their VMs. For the queue, the VMs of `jobs`: what other VMs take is subtracted from the hosts.
     `jobs`: for the queue, the jobs in the order of submission; otherwise none.
-    `rules`: the placement rules of these VMs. They hold whatever the policy answers.
+    `rules`: the rules of these VMs, and the bans of the whole LUC. They hold whatever the policy answers.
+    `state.hosts_for(vm)` gives the hosts that do not drain, and that no `ban` or `fence` denies to a VM.
     `time_s`: Unix time. A simulation begins at 0, which is midnight UTC.
     `table`: `table.rows(site=str, cores=float)` gives these columns of each row of the policy's table.
     """
@@ -140,6 +141,14 @@ class State(msgspec.Struct, frozen=True):
     rules: tuple[Constraint, ...] = ()
     time_s: float = 0.0
     table: Table = Table()
+
+    def hosts_for(self, vm: Vm) -> list[Host]:
+        hosts = [host for host in self.hosts if not host.draining]
+        for rule in self.rules:
+            if rule.kind in ("ban", "fence") and not rule.weight and vm.name in rule.vms:
+                named = set(rule.nodes)
+                hosts = [host for host in hosts if (host.name in named) == (rule.kind == "fence")]
+        return hosts
 
 
 class Decision(msgspec.Struct, frozen=True):

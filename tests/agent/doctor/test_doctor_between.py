@@ -116,3 +116,8 @@ def test_between_sites_the_port_of_wireguard_is_named_and_its_header_counts() ->
     assert blocked.text.startswith("h1 does not reach 7410/udp (nothing comes through WireGuard")
     short = judged(wireguard_port=7410, packet_bytes=1420, there=Sight({}, True, 1320))["mtu"]
     assert "more than 1400 bytes are lost, though the MTU is 1500" in short.text
+
+
+def test_a_policy_that_only_some_hosts_have() -> None:
+    found = judged(mine=About("1.0", 0.0, "AuthenticAMD", "AMD EPYC", "r1", policy="mine.py:P in version 1"))
+    assert found["policies"].text == "hosts differ: mine.py:P in version 1 on h1; no policy on h2"

@@ -3,21 +3,24 @@
 from __future__ import annotations
 
 import json
+from contextlib import closing
 from itertools import pairwise
 from pathlib import Path
 
 import pytest
 from central_stories import Story
+from msgspec import UNSET
 from msgspec.structs import replace
 from queue_stories import QUICK, QueueLuc
 
 from lucos.actors import address
 from lucos.errors import InputError, OperationFailed
-from lucos.model import Constraint
+from lucos.model import Boot, Constraint, VmSpec
 from lucos.policies.settings import OwnPolicySettings
-from lucos.resources.messages import HOST, SetDraining
+from lucos.resources.messages import HOST, Execute, SetDraining
 from lucos.resources.schedulers.entropy import EntropySettings
 from lucos.resources.schedulers.strategies import SchedulerSettings
+from lucos.simulator import SimulatedLuc
 from lucos.simulator.inputs.scenario_files import load_runs
 from lucos.simulator.run import run_one
 from lucos.volumes.keeper import QUIET_S
@@ -66,6 +69,24 @@ def test_rules_and_drains_win_and_the_rest_follows(story: Story) -> None:
     story.pass_time(100.0)
     assert "h3" not in hosts(story).values()
     story.check()
+
+
+def test_a_policy_sees_which_hosts_a_vm_may_use(story: Story) -> None:
+    story.luc.boot("ve.banned", "h1", 10.0, constraints=(Constraint("ban", ("ve.banned",), ("h3",)),))
+    write("return Decision(places={vm.name: state.hosts_for(vm)[-1].name for vm in state.vms})")
+    story.boot({"h1": 1})
+    assert hosts(story) == {"banned": "h2", "h1a": "h3"}
+
+
+def test_a_vm_that_follows_its_users_is_not_sent_to_another_site() -> None:
+    send_all("h2")
+    luc = SimulatedLuc.small(1, 2, sites=2, scheduler=SchedulerSettings(NAME), overlay="oracle")
+    for vm, near in (("ve.near", "site:s1"), ("ve.other", UNSET)):
+        order = Execute(0, Boot(vm, "h1"), "asked to run", VmSpec(vm, "ve", "mini", near=near))
+        luc.simulation.transmit("h1", "test", address("h1", HOST), order)
+    with closing(luc.policies):
+        luc.simulation.run(100.0)
+    assert luc.fleet.running() == {"ve.near": ["h1"], "ve.other": ["h2"]}
 
 
 def test_a_policy_overloads_no_host_and_makes_no_vm_swing(story: Story) -> None:

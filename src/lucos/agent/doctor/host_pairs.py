@@ -10,6 +10,7 @@ import msgspec
 from lucos.agent.cluster.etcd.member_plan import seats_wanted
 from lucos.agent.cluster.etcd.releases import UPGRADE, registry_release, too_old
 from lucos.agent.config import REGISTRY_PEER_PORT, REGISTRY_PORT
+from lucos.agent.doctor.checks.policy import judge_policies
 from lucos.agent.doctor.messages import About, Sight
 from lucos.api.answers import Finding, Status
 from lucos.hostnet.firewall.host_rules import VXLAN_PORT
@@ -61,6 +62,7 @@ def judge_visits(me: CheckedHost, mine: About, visits: Sequence[Visit]) -> list[
         *_processors(me, everybody),
         *_registries(me, everybody),
         *_boards(everybody),
+        *judge_policies(me.name, {name: about.policy for name, about in everybody.items()}),
     ]
 
 

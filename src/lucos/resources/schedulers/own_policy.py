@@ -85,6 +85,7 @@ class Adviser:
         self._name = name
         self._settings = settings
         self._fallback = fallback
+        self._sites: dict[str, str] = {}
         self._told = ("", "")  # version and error
         self._away_s: dict[str, float] = {}  # VM -> since when it is not at its place
         self._offered_s: dict[str, float] = {}  # VM -> when the solver last got its place
@@ -93,6 +94,7 @@ class Adviser:
 
     async def ask(self, state: policies.State) -> Verdict | None:
         """None if the fallback must act. Events tell each change between the two."""
+        self._sites = {host.name: host.site for host in state.hosts}
         timeout_s = self._settings.timeout_s + GRACE_S + _MARGIN_S
         answer: PolicyAnswered | None = await self._calls.reply(
             POLICY, partial(AskPolicy, state=state), timeout_s
@@ -123,18 +125,27 @@ class Adviser:
         self._offered_s = {name: at_s for name, at_s in self._offered_s.items() if name in away}
         self._unmet = {name: why for name, why in self._unmet.items() if name in away}
         self._rests_s = {name: until_s for name, until_s in self._rests_s.items() if until_s > now_s}
-        moves, large = 0, []
+        moves, large, near = 0, [], []
         # In turns, so that places which cannot be had hold up no others.
         for name in sorted(away, key=lambda name: self._offered_s.get(name, -inf)):
             vm = vms[name]
-            hosts = _worth(vm, away[name], now_s - self._away_s[name])
+            if not (hosts := self._allowed(vm, away[name])):
+                near.append(name)
+                continue
+            hosts = _worth(vm, hosts, now_s - self._away_s[name])
             if not hosts or name in self._rests_s:
                 wishes.kept.setdefault((vm.node or "",), []).append(name)
                 large += [name] * (not hosts)
             elif (moves := moves + 1) <= self._settings.moves_max:
                 wishes.due[name], self._offered_s[name] = hosts, now_s
         self._tell_unmet(large, "disks", lambda name: _why_waits(vms[name]))
+        self._tell_unmet(near, "near", lambda _: "its rule near chooses its site")
         return wishes
+
+    def _allowed(self, vm: Instance, hosts: Hosts) -> Hosts:
+        """The rule `near` would bring a VM back from another site, again and again."""
+        site = self._sites.get(vm.node or "")
+        return tuple(host for host in hosts if self._sites[host] == site) if vm.spec.near_to else hosts
 
     def accepts(self, wishes: Wishes, vms: Mapping[str, Instance], plan: Plan, why: str) -> bool:
         """Whether to carry out the plan that the solver found with the wishes; `why` it found none."""

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable
 from enum import StrEnum
+from functools import partial
 
 import msgspec
 
@@ -171,7 +172,8 @@ class Round:
             self._decided()
 
     async def _proposed(self, propose: Propose) -> None:
-        plan = await propose(self._awake, lambda problem: Reply(lambda then: self._ask(problem, then)))
+        # Little work: wishes that cannot all be met would use up any budget, while violations wait.
+        plan = await propose(self._awake, lambda problem: Reply(partial(self._ask, problem, SOLVE_S_MIN)))
         if self._over:
             return
         if plan.actions:
@@ -194,12 +196,11 @@ class Round:
     # --- plan and execute -------------------------------------------------------------------------------
 
     def _solve(self, problem: Problem) -> None:
-        self._ask(problem, self._solved)
+        self._ask(problem, len(self._snapshots) / self._settings.nodes_per_solve_s, self._solved)
 
-    def _ask(self, problem: Problem, then: Callable[[Solved | None], None]) -> None:
-        settings = self._settings
-        most_s = max(settings.solve_s_max, SOLVE_S_MIN)
-        work = min(most_s, max(len(self._snapshots) / settings.nodes_per_solve_s, SOLVE_S_MIN))
+    def _ask(self, problem: Problem, work: float, then: Callable[[Solved | None], None]) -> None:
+        most_s = max(self._settings.solve_s_max, SOLVE_S_MIN)
+        work = min(most_s, max(work, SOLVE_S_MIN))
         limit_s = solve_deadline_s(self._awake, most_s)
         self._calls.ask(
             SOLVER,

@@ -6,6 +6,7 @@ from msgspec.structs import replace
 
 from lucos.actors import World
 from lucos.model import Plan
+from lucos.placement.live import barred
 from lucos.placement.problem import Problem
 from lucos.policies import State
 from lucos.policies.settings import OwnPolicySettings
@@ -30,10 +31,11 @@ class Guided(Controlled):
 
     async def _follow(self, snapshots: dict[str, Snapshot], solve: Solving) -> Plan:
         vms = {vm.spec.id: vm for snapshot in snapshots.values() for vm in snapshot.instances}
+        rules = dict.fromkeys(rule for vm in vms.values() for rule in vm.spec.constraints)
         state = State(
             tuple(host_of(s.node, s.node.capacity - s.reserved) for s in snapshots.values()),
             tuple(vm_of(vms[name]) for name in sorted(vms)),
-            rules=tuple(dict.fromkeys(rule for vm in vms.values() for rule in vm.spec.constraints)),
+            rules=(*rules, *barred({name: s.node for name, s in snapshots.items()}, vms.values())),
         )
         if (verdict := await self._adviser.ask(state)) is None:
             return Plan()
