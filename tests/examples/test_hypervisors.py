@@ -1,6 +1,5 @@
 """docs/hypervisors.md: plain QEMU without libvirt, in a lab and under the conformance suite."""
 
-import json
 import os
 import re
 import signal
@@ -32,6 +31,11 @@ def until(what, condition):
     wait_until(condition, PATIENCE_S, what, poll_s=0.2)
 
 
+def in_guest(line, vm="shop.web"):
+    until("an answer", lambda: sh(f"luc exec {vm} true >/dev/null 2>&1; echo $?") == "0\n")
+    return sh(f"luc exec {vm} '{line}'")
+
+
 def test_a_guest_lives_on_plain_qemu(lab_name):
     *prepare, up, run, ps, migrate, stop, down = typed("luc lab up")
     save("hypervisors.md", "toml ve", "shop", "shop.luc")
@@ -49,10 +53,6 @@ def test_a_guest_lives_on_plain_qemu(lab_name):
         seen = len(ticks())
         until("more ticks", lambda: len(ticks()) > seen + 2)
         return len({boot for _, boot in ticks()})
-
-    def in_guest(line):
-        until("an answer", lambda: sh("luc exec shop.web true >/dev/null 2>&1; echo $?") == "0\n")
-        return sh(f"luc exec shop.web '{line}'")
 
     for line in (*prepare, f"{up} --name {lab_name}", run):
         sh(line)
@@ -88,9 +88,48 @@ def test_a_guest_lives_on_plain_qemu(lab_name):
 
     sh(stop)
     assert not guests()
-    assert "stopped" in json.dumps(json.loads(sh("luc ps shop -o json")))
+    assert "stopped" in sh("luc ps shop --all")
     sh("luc rm shop --yes")
     sh(f"{down} {lab_name}")
+
+
+PAIR = """
+[ve]
+name = "pair"
+image = "mini"
+
+[[vm]]
+name = "web"
+
+[[vm]]
+name = "db"
+
+[[disk]]
+name = "orders"
+vm = "db"
+size_gib = 1
+"""
+
+
+def test_network_data_disk_and_memory_go_with_a_guest(lab_name):
+    *prepare, up = typed("luc lab up")[:3]
+    Path("pair.luc").write_text(PAIR)
+    Path("uefi.luc").write_text(
+        '[ve]\nname = "uefi"\nimage = "mini"\n[[vm]]\nname = "a"\nfirmware = "uefi"\n'
+    )
+    for line in (*prepare, f"{up} --name {lab_name}", "luc run pair.luc"):
+        sh(line)
+    try:
+        in_guest("echo order >/dev/vdb; sync; echo awake >/memory", "pair.db")
+        for line in ("luc migrate pair.db", "luc suspend pair", "luc resume pair"):
+            sh(line)
+        assert in_guest("head -n 1 /dev/vdb; cat /memory", "pair.db") == "order\nawake\n"
+        in_guest("ping -c 1 -w 60 db", "pair.web")
+        sh("luc screen pair.db -o screen.png")
+        assert "cannot attach or detach" in " ".join(sh("luc disk detach orders", status=5).split())
+        assert "plain-qemu lacks" in " ".join(sh("luc run uefi.luc || true").split())
+    finally:
+        sh("luc rm pair --yes || true")
 
 
 def test_the_example_passes_the_suite():

@@ -99,13 +99,21 @@ class Process:
         return is_frozen(self.pid)
 
     def note(self, **fields: Any) -> None:
+        """Change the record. Raises if it is no longer ours to write, so that the step does not begin."""
         with self._news:
             self.record = replace(self.record, **fields)
-            if not (self._ending or self._released):
+            self._check_ours()
+            try:
                 draft = self.file.with_suffix(".draft")
                 draft.touch(0o600)
                 draft.write_bytes(msgspec.json.encode(self.record))
                 draft.rename(self.file)
+            except OSError as error:
+                raise OperationFailed(f"the record of {self.vm} cannot be written: {error}") from None
+
+    def _check_ours(self) -> None:
+        if self._ending or self._released:
+            raise OperationFailed(f"{self.vm} has ended" if self._ending else "the agent stops")
 
     def call(
         self,
@@ -118,8 +126,8 @@ class Process:
         """Without `limit_s`, the program has the time that the guest's size may need."""
 
         def look() -> None:
-            if operation != "clean" and (self._ending or self._released):
-                raise OperationFailed(f"{self.vm} has ended" if self._ending else "the agent stops")
+            if operation != "clean":
+                self._check_ours()
             attend()
 
         limit_s = limit_s or blind_s(self.record.board.memory_mib)
@@ -145,9 +153,11 @@ class Process:
             raise OperationFailed(
                 f"{self._program.path} start named {started.pid}, which is no guest's process"
             )
-        self.note(started=started, birth=birth)
-        if self._ending:
+        try:
+            self.note(started=started, birth=birth)
+        except LucError:
             self._kill()
+            raise
         self.watch()
         self.wait_for("watching")
 

@@ -18,7 +18,7 @@ from hosts import wait_for
 from msgspec.structs import replace
 
 from lucos.actors.ports import Checkpoint, Perform, Performed, Reboot, SetSpec
-from lucos.errors import LucError, Refused, UnknownObject, Unreachable
+from lucos.errors import LucError, OperationFailed, Refused, UnknownObject, Unreachable
 from lucos.hypervisors.command import driver
 from lucos.hypervisors.command.adapter import CommandHypervisor
 from lucos.hypervisors.command.handover import Arrivals
@@ -122,7 +122,7 @@ def test_the_watchdog_freezes_a_vm_without_a_lease_and_no_stranger_with_its_numb
     assert not birth_of(process.pid)
 
 
-def move_into_silence(host: Host, machines: Processes) -> None:
+def move(host: Host, machines: Processes) -> None:
     """The destination hangs up when it is told to run the VM, and its disk service cannot be reached."""
 
     def destination() -> None:
@@ -138,13 +138,13 @@ def move_into_silence(host: Host, machines: Processes) -> None:
         door.bind(way := str(host.folder / "way"))
         door.listen()
         thread.submit(destination)
-        with pytest.raises(Unreachable):
-            machines.migrate(VM, Way(way, "memory"), 0.0, MOVE)
+        machines.migrate(VM, Way(way, "memory"), 0.0, MOVE)
 
 
 @pytest.mark.parametrize("taken", [True, False])
 def test_when_the_last_answer_of_a_move_is_lost_the_disk_decides(host: Host, taken: bool) -> None:
-    move_into_silence(host, host.booted())
+    with pytest.raises(Unreachable):
+        move(host, host.booted())
     machines = host.agent()
     (process,) = machines.unsettled()
     with pytest.raises(Unreachable):
@@ -182,6 +182,16 @@ def test_a_vm_that_comes_runs_only_when_it_is_told_to_and_has_its_disk(
         assert (host.change(), host.change(), host.calls()) == ("incoming", change, calls)
     with pytest.raises(Refused, match="is of other, not of sleeper"):
         machines.admit(replace(head, hypervisor="other"), Path("m"))
+
+
+def test_an_agent_that_stops_hands_no_vm_over(host: Host) -> None:
+    """Its successor would read that the VM has stayed, and let it run."""
+    machines = host.booted()
+    process = machines.find(VM)
+    process.send = lambda *_: machines.release() or 0.0
+    with pytest.raises(OperationFailed, match="the agent stops"):
+        move(host, machines)
+    assert host.agent().find(VM).record.phase is Phase.SENDING
 
 
 def test_the_next_agent_ends_a_vm_that_was_coming_in(host: Host) -> None:
