@@ -5,10 +5,14 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
-from contextlib import ExitStack
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from ctypes import CDLL
 from pathlib import Path
 
 from lucos.lab.processes import wait_until
+
+_TESTS = Path(__file__).parents[1]
 
 
 def run_apart(program: str, *more: str) -> None:
@@ -18,7 +22,7 @@ def run_apart(program: str, *more: str) -> None:
     """
     run = subprocess.run(
         ["unshare", "--net", "--pid", "--kill-child", "--mount-proc", *more, sys.executable, program],
-        env={**os.environ, "PYTHONPATH": str(Path(__file__).parents[2] / "src")},
+        env={**os.environ, "PYTHONPATH": os.pathsep.join(map(str, (_TESTS.parent / "src", _TESTS)))},
         capture_output=True,
         text=True,
         check=False,
@@ -51,6 +55,17 @@ def python(pid: int, program: str, *arguments: str) -> subprocess.Popen[str]:
     """A program on a machine; talk to it by its standard input and output, and end it."""
     command = [*_inside(pid), sys.executable, "-c", program, *arguments]
     return subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+
+
+@contextmanager
+def within(pid: int) -> Iterator[None]:
+    """Be on another machine."""
+    with open("/proc/self/ns/net") as here, open(f"/proc/{pid}/ns/net") as there:
+        assert CDLL(None).setns(there.fileno(), 0) == 0
+        try:
+            yield
+        finally:
+            CDLL(None).setns(here.fileno(), 0)
 
 
 def _inside(pid: int) -> list[str]:

@@ -6,7 +6,7 @@ import os
 import subprocess
 
 import pytest
-from namespaces import ip, machine, python, reaches, run_apart
+from namespaces import ip, machine, python, reaches, run_apart, within
 
 from lucos.actors.links import Arrange, Arranged, FindPlace, HaveAddress, Neighbour, Passing, Place, Segment
 from lucos.hostnet.firewall.host_rules import rules_for
@@ -58,9 +58,7 @@ def said(caller: subprocess.Popen[str], word: str = "") -> str:
 
 if __name__ == "__main__":
     import asyncio
-    from collections.abc import Iterator
-    from contextlib import ExitStack, contextmanager
-    from ctypes import CDLL
+    from contextlib import ExitStack
 
     from lucos.actors import Message
     from lucos.hostnet.links import LinuxLinks
@@ -69,16 +67,6 @@ if __name__ == "__main__":
     _OWN = "10.0.0.50"
     _PORTS = (Passing(443, ("10.1.0.2:8443",)), Passing(80, ("10.1.0.2:8443",), _OWN))
     _HOSTS = ("10.0.0.1", "10.0.0.2")
-
-    @contextmanager
-    def within(pid: int) -> Iterator[None]:
-        """Be on another machine."""
-        with open("/proc/self/ns/net") as here, open(f"/proc/{pid}/ns/net") as there:
-            assert CDLL(None).setns(there.fileno(), 0) == 0
-            try:
-                yield
-            finally:
-                CDLL(None).setns(here.fileno(), 0)
 
     hosts: dict[int, tuple[LinuxLinks, asyncio.Queue[Message]]] = {}
 

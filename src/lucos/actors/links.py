@@ -5,6 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from lucos.actors.message import Message
+from lucos.model.ve.network import TCP, Protocol
 
 
 class Neighbour(msgspec.Struct, frozen=True):
@@ -22,7 +23,7 @@ class Segment(msgspec.Struct, frozen=True):
     `host` is the host's own address in the network. `guests` maps the MAC addresses of local VMs to the
     address and name that DHCP gives them. `allow` maps them to access rules (`allow_rules`), from which the
     MAC addresses in `hosts` are exempt. `own` has all addresses of the VMs that are on this host or about to
-    arrive.
+    arrive. `host6` is the host's own IPv6 address, if it takes IPv6 connections for VMs.
     """
 
     network: int
@@ -34,6 +35,7 @@ class Segment(msgspec.Struct, frozen=True):
     allow: dict[str, tuple[str, ...]] = {}
     hosts: tuple[str, ...] = ()
     own: dict[str, tuple[str, ...]] = {}
+    host6: str = ""
 
 
 class LanGuest(msgspec.Struct, frozen=True):
@@ -57,10 +59,11 @@ class Rate(msgspec.Struct, frozen=True):
 
 
 class Passing(msgspec.Struct, frozen=True):
-    """Forwards TCP connections to `port` of this host to the VMs in `to` (`ADDRESS:PORT`), round robin.
+    """Forwards connections to `port` of this host to the VMs in `to` (`ADDRESS:PORT`), round robin.
 
     With an `address`, only connections to it are forwarded, while this host holds it. With `callers`, only
     these ranges and the hosts may connect. Local VMs may connect if they are in one of the `networks`.
+    If the VMs are given as `[ADDRESS]:PORT`, it is for IPv6. UDP flows also stay with the VMs in `farther`.
     """
 
     port: int
@@ -68,6 +71,12 @@ class Passing(msgspec.Struct, frozen=True):
     address: str = ""
     callers: tuple[str, ...] | None = None
     networks: tuple[int, ...] = ()
+    protocol: Protocol = TCP
+    farther: tuple[str, ...] = ()
+
+    @property
+    def ipv6(self) -> bool:
+        return self.to[0].startswith("[")
 
 
 class Arrange(Message, frozen=True):
@@ -120,10 +129,11 @@ class Leases(Message, frozen=True):
 
 
 class FindListeners(Message, frozen=True):
-    """Which programs of this host take connections to these TCP ports? Answered by `Listeners`."""
+    """Which programs of this host listen at these ports? Answered by `Listeners`."""
 
     call_id: int
     ports: tuple[int, ...]
+    protocol: Protocol = TCP
 
 
 class Listeners(Message, frozen=True):
@@ -140,13 +150,17 @@ class KnowNames(Message, frozen=True):
 
 
 class Check(Message, frozen=True):
-    """Does a VM accept connections, and answer an HTTP GET of `path` if given? Answered by `Checked`."""
+    """Does a VM accept connections, and answer an HTTP GET of `path` if given? Answered by `Checked`.
+
+    For UDP: does it answer a ping, and not refuse an empty packet to the port?
+    """
 
     call_id: int
     network: int
     address: str
     port: int
     path: str = ""
+    protocol: Protocol = TCP
 
 
 class Checked(Message, frozen=True):

@@ -14,6 +14,7 @@ from lucos.errors import InputError
 from lucos.model import Constraint, DataDisk, Network, Restart, VirtualEnvironment, Vjob, VmSpec
 from lucos.model.names import VeName, VmName, host_name
 from lucos.model.tags import checked_tags
+from lucos.model.ve.network import TCP, UDP, of_protocol
 from lucos.model.vm.data_disk import DISKS_MAX, DiskGib
 from lucos.model.vm.durability import Durability
 from lucos.model.vm.fields import Cpu, MemoryMib, ShutdownTimeoutS
@@ -42,10 +43,10 @@ def checked_ve(ve: VirtualEnvironment) -> VirtualEnvironment:
     known = {*ve.constraints}
     rules = (*ve.constraints, *{rule: None for vm in vms for rule in vm.constraints if rule not in known})
     _check_rules(ve.name, rules, ids)
-    for entry in ve.publish:
+    for entry in ve.published:
         _check_own(ve.name, f"the published port {entry.port}", entry.vms, ids)
     for vm in vms:
-        if vm.near == USERS and not ve.publish:
+        if vm.near == USERS and not ve.published:
             raise InputError(f"{vm.id} has no users to be near, as {ve.name} publishes no port")
     binding, restarts = by_vm(rules, ids), ve.reliability.restart is not Restart.NEVER
     return VirtualEnvironment(
@@ -55,7 +56,8 @@ def checked_ve(ve: VirtualEnvironment) -> VirtualEnvironment:
         source=ve.source,
         reliability=ve.reliability,
         network=_checked_network(ve.name, ve.network, ids),
-        publish=ve.publish,
+        publish=of_protocol(ve.published, TCP),
+        publish_udp=of_protocol(ve.published, UDP),
         tags=ve.tags and checked_tags(ve.tags),
     )
 

@@ -42,6 +42,7 @@ from lucos.hostnet.dhcp import DhcpServer
 from lucos.hostnet.etc_hosts import write_names
 from lucos.hostnet.firewall import allow_rules, mss_clamp
 from lucos.hostnet.firewall.antispoofing import leases, tap_rules
+from lucos.hostnet.firewall.forwarding import IPV6, Forwarding, switch_on
 from lucos.hostnet.firewall.host_rules import (
     HOST_PORTS,
     NOTHING,
@@ -51,14 +52,17 @@ from lucos.hostnet.firewall.host_rules import (
     rules_for,
 )
 from lucos.hostnet.firewall.table_watch import TableWatch
+from lucos.hostnet.firewall.udp_flows import UdpFlows
 from lucos.hostnet.floating_ips import answer_place
 from lucos.hostnet.programs import read, run
 from lucos.hostnet.qos import Queues, rate_rules
+from lucos.hostnet.taps import link_local
 from lucos.hostnet.traffic.meter import TrafficMeter
 from lucos.hostnet.update_batches import Newcomers
-from lucos.hostnet.vm_connections import answers, listeners
+from lucos.hostnet.vm_connections import answers, listeners, takes_udp
 from lucos.model import mac_at, mac_of
 from lucos.model.host_port import is_address
+from lucos.model.ve.network import UDP
 from lucos.networks.traffic import NEAR
 from lucos.networks.underlay import MTU_USUAL
 
@@ -67,11 +71,11 @@ log = logging.getLogger("lucos.links")
 GATEWAY = 1
 _OURS = re.compile(r"luc(vx|p)?-\d+h?\Z")
 _EVERYBODY = "00:00:00:00:00:00"
-_FORWARDING = Path("/proc/sys/net/ipv4/ip_forward")
 _TRIES = 3
 _DEVICES = ("bridge", "vxlan", "host")
 # Prefer the host device: from the gateway address a host reaches only its own VMs.
-_METRICS = {"host": 1000, "gateway": 2000}
+# A LAN with the same IPv6 range keeps it: routes from advertisements have 1024.
+_METRICS = {"host": 1000, "gateway": 2000, "host6": 2000}
 _BATCHES = {"links": "ip", "forwarding": "bridge", "neighbours": "ip"}
 
 # Actual or desired kernel state: ("vxlan", device) -> address and MTU, ("mac", device, MAC, host), etc.
@@ -132,6 +136,10 @@ def entries_of(address: str, segments: Iterable[Segment]) -> Entries:
             device = host_device(segment.network)
             found["host", device] = f"{mac_at(segment.network, segment.host)} {segment.mtu}"
             found["address", device, segment.host] = str(_METRICS["host"])
+            if segment.host6 and IPV6.exists():
+                # The kernel needs a link-local address to probe its neighbours.
+                for own in (segment.host6, f"{link_local(mac_at(segment.network, segment.host))}/64"):
+                    found["address", device, own] = str(_METRICS["host6"])
         for neighbour in segment.neighbours:
             if not is_address(neighbour.host):
                 continue
@@ -203,6 +211,8 @@ def _with(key: Entry, value: str) -> Iterator[tuple[str, str]]:
             yield "links", f"link add {device} address {mac} mtu {mtu} type veth peer name {port}"
             yield "links", f"link set {port} master {device.rstrip('h')} up addrgenmode none"
             yield "links", f"link set {device} up addrgenmode none"
+        case "address", device, address if ":" in address:  # after `_set_up` has switched IPv6 on
+            yield "neighbours", f"address replace {address} dev {device} metric {value} nodad"
         case "address", device, address:
             yield "links", f"address replace {address} dev {device} metric {value}"
         case "ip", device, ip:
@@ -233,7 +243,8 @@ class LinuxLinks:
         self._cover = cover
         self._deliver = deliver
         self._ports = tuple(ports)
-        self._closed: Closed | None = None
+        self._forwarding = Forwarding(_OURS)
+        self._udp_flows = UdpFlows()
         self._have: Entries | None = None
         self._rules: tuple[str, ...] = ()
         self._newcomers = Newcomers(self._arrange_now)
@@ -294,24 +305,26 @@ class LinuxLinks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
         await self._meter.close()
+        await self._udp_flows.close()
 
     async def _answer(self, request: Arrange, sender: str) -> None:
         segments = request.segments
         try:
             async with self._turn:
-                forward = bool(request.passing or any(segment.gateway for segment in segments))
-                closed = await self._close(forward)
+                ipv4 = bool(request.passing or any(segment.gateway for segment in segments))
+                ipv6 = IPV6.exists() and any(port.ipv6 for port in request.passing)
+                closed = await self._forwarding.closed(ipv4=ipv4, ipv6=ipv6)
                 await self._protect(tables_of(request, self._hosts, self._ports, closed))
                 if self._queues:
                     await self._queues.arrange(request.rates)
-                if forward:
-                    _FORWARDING.write_text("1")
+                switch_on(ipv4=ipv4, ipv6=ipv6)
                 if self._cover:
                     await self._cover(request.hosts)
                 await self._arrange(entries_of(request.address, segments))
                 bridges = {segment.network: bridge_of(segment.network) for segment in segments}
                 self._dhcp.serve(bridges, segments)
                 self._dhcp6.serve(bridges, segments)
+                self._udp_flows.follow(request)
                 await self._meter.follow(request.ves)
         except LucError as error:
             said = error.message
@@ -324,7 +337,8 @@ class LinuxLinks:
             log.warning("new VMs of other hosts are not entered: %s", said)
 
     async def _check(self, request: Check, sender: str) -> None:
-        ok = await answers(host_device(request.network), request.address, request.port, request.path)
+        place = host_device(request.network), request.address, request.port
+        ok = await (takes_udp(*place) if request.protocol == UDP else answers(*place, request.path))
         self._deliver(sender, Checked(request.call_id, ok))
 
     async def _find_neighbours(self, request: FindNeighbours, sender: str) -> None:
@@ -341,7 +355,9 @@ class LinuxLinks:
         """Report which programs listen at the ports. If `ss` fails, report none."""
         programs: dict[int, str] = {}
         with suppress(LucError):
-            programs = listeners((await run("ss", "-H", "-ltnp"))[0], request.ports)
+            programs = listeners((await run("ss", "-H", "-lnp", f"--{request.protocol}"))[0], request.ports)
+        if request.protocol == UDP:  # VXLAN and WireGuard listen only once they are needed
+            programs |= {port: "LUC OS" for port in (*self._ports, VXLAN_PORT) if port in request.ports}
         self._deliver(sender, Listeners(request.call_id, programs))
 
     async def _know_names(self, names: dict[str, str]) -> None:
@@ -353,19 +369,6 @@ class LinuxLinks:
 
     async def _place(self, request: FindPlace | HaveAddress, sender: str) -> None:
         self._deliver(sender, await answer_place(request))
-
-    async def _close(self, forward: bool) -> Closed:
-        """The devices that must not forward for others while this host forwards for guests.
-
-        A host that forwarded before keeps doing so. A new agent reads from nftables what the last one closed.
-        """
-        if not int(_FORWARDING.read_text()):
-            self._closed = await _passing_nothing_on() if forward else NOTHING
-        elif self._closed is None:
-            told = (await run("nft", "list", "set", "inet", "luc", "closed"))[0] if which("nft") else ""
-            devices = tuple(re.findall(r'"([^"]+)"', told))
-            self._closed = Closed(devices, tuple(name for name in await _bridges() if name in devices))
-        return self._closed or NOTHING
 
     async def _protect(self, rules: tuple[str, ...]) -> None:
         """Load the tables that changed. A host that never had a network does not need nftables."""
@@ -458,14 +461,3 @@ async def _observe() -> Entries:
         if _OURS.match(entry["dev"]):
             found["ip", entry["dev"], entry["dst"]] = entry["lladdr"]
     return found
-
-
-async def _passing_nothing_on() -> Closed:
-    """All devices of the host, except ours, loopback, and ports of another device."""
-    links = [link["ifname"] for link in await read("ip", "link", "show") if "master" not in link]
-    devices = tuple(name for name in links if name != "lo" and not _OURS.match(name))
-    return Closed(devices, tuple(name for name in await _bridges() if name in devices))
-
-
-async def _bridges() -> list[str]:
-    return [link["ifname"] for link in await read("ip", "link", "show", "type", "bridge")]

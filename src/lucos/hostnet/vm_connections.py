@@ -5,10 +5,15 @@ from __future__ import annotations
 import asyncio
 import re
 import socket
+import struct
 from collections.abc import Collection
+from contextlib import suppress
+
+from lucos.hostnet.checksum import checksum
 
 CONNECT_S = 1.0
 _LINE_BYTES_MAX = 4096
+_ECHO_REQUEST, _ECHO_REPLY = 8, 0
 
 
 async def connect(
@@ -49,8 +54,42 @@ async def answers(device: str, address: str, port: int, path: str = "") -> bool:
         writer.close()
 
 
+async def takes_udp(device: str, address: str, port: int) -> bool:
+    """Whether the VM answers an empty packet to the port, or else a ping without having refused that packet.
+
+    Many servers say nothing to a packet that they do not understand, and so does a guest that hangs.
+    """
+    loop = asyncio.get_running_loop()
+    try:
+        with (
+            socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as udp,
+            socket.socket(socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_ICMP) as icmp,
+        ):
+            for wire in (udp, icmp):
+                wire.setblocking(False)
+                wire.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, device.encode())
+                wire.connect((address, port))
+            udp.send(b"")
+            mark = struct.pack("!HH", udp.getsockname()[1], port)
+            head = bytes([_ECHO_REQUEST, 0])
+            icmp.send(head + checksum(head + bytes(2) + mark) + mark)
+            pinged = False
+            with suppress(TimeoutError):
+                async with asyncio.timeout(CONNECT_S):
+                    while not pinged:
+                        reply = (await loop.sock_recv(icmp, _LINE_BYTES_MAX))[-8:]
+                        pinged = reply[0] == _ECHO_REPLY and reply[4:] == mark
+            try:
+                udp.recv(1)
+            except BlockingIOError:
+                return pinged
+            return True
+    except OSError:
+        return False
+
+
 def listeners(said: str, ports: Collection[int]) -> dict[int, str]:
-    """Parse the output of `ss -ltnp` into port -> program. Skip listeners on loopback."""
+    """Parse the output of `ss -ltnp` or `ss -lunp` into port -> program. Skip listeners on loopback."""
     found: dict[int, str] = {}
     for line in said.splitlines():
         place = line.split()[3] if line.count(" ") > 3 else ""

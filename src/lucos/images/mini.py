@@ -28,7 +28,7 @@ TOOLS = {"mformat": "mtools", "mcopy": "mtools", "syslinux": "syslinux", "tcc": 
 """What else it takes, and the Debian package that has it."""
 _GUEST = Path(__file__).with_name("guest")
 GUEST_SCRIPTS = (_GUEST / "init.sh", _GUEST / "peers.sh")
-_PROGRAMS = ("agent", "blocks", "reseed")
+_PROGRAMS = ("agent", "blocks", "echo", "reseed")
 READY = "lucos-guest up"
 """What its serial console says once it is up."""
 

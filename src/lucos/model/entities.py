@@ -289,6 +289,7 @@ class VirtualEnvironment(msgspec.Struct, frozen=True):
     `stopping`, `deleting`, `leaving`: VMs that `luc stop`, `luc rm` and `luc apply` have yet to end.
     `owner`: the user who started it first; "" if an earlier release wrote the record.
     `tags`: None if its file names none. Such a file leaves the tags of a VE as they are.
+    `publish`, `publish_udp`: its TCP and UDP ports. They are apart, as b20ff81 would take all for TCP ports.
     """
 
     name: str
@@ -309,6 +310,11 @@ class VirtualEnvironment(msgspec.Struct, frozen=True):
     deleting: tuple[str, ...] = ()
     owner: str = ""
     tags: tuple[str, ...] | None = None
+    publish_udp: tuple[Publish, ...] = ()
+
+    @property
+    def published(self) -> tuple[Publish, ...]:
+        return (*self.publish, *self.publish_udp)
 
     @property
     def ending(self) -> tuple[str, ...]:

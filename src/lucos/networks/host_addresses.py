@@ -7,7 +7,7 @@ from its beginning. VMs have priority: if a VM has the address, the host uses it
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
-from ipaddress import IPv4Interface, IPv4Network
+from ipaddress import IPv4Interface, IPv4Network, IPv6Network
 
 import msgspec
 
@@ -15,8 +15,9 @@ from lucos.actors import Calls, Message, World, node_of
 from lucos.actors.links import Passing
 from lucos.model import Interface, mac_at
 from lucos.networks.messages import PORTS, Enter, Entered, Exit, NeedNumber, TakePorts
-from lucos.networks.published_ports import CheckDue, Checks, passing_to
+from lucos.networks.published_ports import CheckDue, Checks, Targets
 from lucos.networks.vm_locations import VmLocations
+from lucos.overlay.members import Member
 
 
 class _Kept(msgspec.Struct, array_like=True):
@@ -44,6 +45,7 @@ class HostAddresses:
         self._visitors: dict[int, list[Interface]] = {}
         self._entering: list[tuple[Enter, str]] = []
         self._checks = Checks(world, calls, changed)
+        self._targets = Targets(world.node, whereabouts)
         self._here: Collection[str] = ()
 
     def receive(self, message: Message, sender: str) -> None:
@@ -70,14 +72,20 @@ class HostAddresses:
         """Recompute the host's own links. `here` are the MAC addresses of the local VMs."""
         self._here = here
         before, self.links = self.links, {}
+        ranges6 = {e.network: IPv6Network(e.subnet6) for _, _, e in self._ports.entrances if e.subnet6}
         for network, (subnet, mtu) in sorted(self._ranges().items()):
-            old = before[network].addresses if network in before else ()
+            old = before[network].addresses[:1] if network in before else ()
             addresses = (*old, *self._addresses(subnet))
             if address := next((a for a in addresses if self._is_free(network, mac_at(network, a))), ""):
                 mac = mac_at(network, address)
-                self.links[network] = Interface(network, mac, (address,), "", mtu, of_host=True)
+                own = [address]
+                if subnet6 := ranges6.get(network):
+                    number = int(IPv4Interface(address).ip) - int(subnet.network_address)
+                    own.append(f"{subnet6[number]}/{subnet6.prefixlen}")
+                self.links[network] = Interface(network, mac, tuple(own), "", mtu, of_host=True)
             elif not self._is_full(subnet):
                 self._world.send(PORTS, NeedNumber(self._ports.numbers))
+        self._targets.keep(self.links)
         self._checks.follow([entrance for _, _, entrance in self._ports.entrances], here)
         if before != self.links or save:
             self._world.save(msgspec.msgpack.encode(_Kept(self._ports, self.links)))
@@ -124,7 +132,7 @@ class HostAddresses:
         return self._checks.silent(network)
 
     def passing(
-        self, network: int, present: Collection[str], leaving: Mapping[str, int]
+        self, network: int, present: Mapping[str, Member], leaving: Mapping[str, int]
     ) -> tuple[Passing, ...]:
         """The forwarding of the published ports of the VEs in this network.
 
@@ -132,4 +140,4 @@ class HostAddresses:
         """
         if network not in self.links:
             return ()
-        return passing_to(self._ports, network, self._whereabouts, present, leaving)
+        return self._targets.passing(self._ports, network, present, leaving)

@@ -9,6 +9,7 @@ import msgspec
 from lucos.actors import Message
 from lucos.actors.links import LanGuest
 from lucos.model import Interface, VmSpec
+from lucos.model.ve.network import TCP, Protocol
 from lucos.overlay.members import Member
 
 NETWORKS = "networks"
@@ -41,7 +42,7 @@ class Prepared(Message, frozen=True):
 class Attached(Message, frozen=True):
     """All VMs of `network` that are on the sender's host now, and that host itself if it talks to them.
 
-    `silent` lists the VMs that fail their check, each as `MAC PORT`.
+    `silent` lists the VMs that fail their check, each as `MAC PORT` or `MAC PORT/udp`.
     """
 
     network: int
@@ -85,10 +86,11 @@ class Compare(Message, frozen=True):
 
 
 class Entrance(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The target of a published port: TCP port `at` of those VMs of `ve` that pass the check.
+    """The target of a published port: port `at` of those VMs of `ve` that pass the check.
 
     `vms` are their numbers in `network`, which has the IPv4 range `subnet`. `check` is the path of an HTTP
-    check, or "" to check only that they accept connections.
+    check, `tcp` to check a UDP port by TCP, or "" for the usual check of the protocol. `subnet6` is the
+    network's IPv6 range if the port takes IPv6.
     """
 
     ve: str
@@ -100,6 +102,9 @@ class Entrance(msgspec.Struct, frozen=True, omit_defaults=True):
     check: str = ""
     callers: tuple[str, ...] | None = None
     """Ranges, and VEs as `ve:NAME`, that may connect; None for all."""
+    protocol: Protocol = TCP
+    subnet6: str = ""
+    nearest: bool = True
 
 
 class TakePorts(Message, frozen=True):
@@ -112,12 +117,14 @@ class TakePorts(Message, frozen=True):
     ports: dict[int, Entrance]
     at: dict[str, Entrance] = {}
     """The ports that are published at one address only, by `ADDRESS:PORT`."""
+    udp: dict[str, Entrance] = {}
+    """The UDP ports, by `ADDRESS:PORT` or `:PORT`. The others are TCP ports."""
 
     @property
     def entrances(self) -> Iterator[tuple[str, int, Entrance]]:
         """Each entrance with its address ("": any address of the host) and port."""
         yield from (("", port, entrance) for port, entrance in sorted(self.ports.items()))
-        for place, entrance in sorted(self.at.items()):
+        for place, entrance in (*sorted(self.at.items()), *sorted(self.udp.items())):
             address, _, port = place.rpartition(":")
             yield address, int(port), entrance
 

@@ -2,57 +2,110 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Container, Iterable, Mapping
 from functools import partial
-from ipaddress import IPv4Network
+from ipaddress import IPv4Network, ip_network
 
 from lucos.actors import Calls, Reminder, World
 from lucos.actors.links import Check, Checked, Passing
 from lucos.actors.ports import LINKS
 from lucos.model import mac_of
+from lucos.model.ve.network import TCP, UDP, port_name
 from lucos.networks.messages import Entrance, TakePorts
 from lucos.networks.vm_locations import VmLocations
+from lucos.overlay.members import Member
+from lucos.overlay.vivaldi import distance_s
 
 CHECK_S, CHECK_TIMEOUT_S = 2.0, 1.5
 # A guest that is busy or migrating may miss one check.
 MISSES_MAX = 2
+# Round trips that differ by less than the larger of these count as equal.
+MARGIN_S, MARGIN_PART = 0.005, 0.25
 
 
 class CheckDue(Reminder, frozen=True):
     pass
 
 
-def passing_to(
-    ports: TakePorts,
-    network: int,
-    whereabouts: VmLocations,
-    present: Collection[str],
-    leaving: Mapping[str, int],
-) -> tuple[Passing, ...]:
-    """The forwarding of the published ports in `network`: to healthy VMs on hosts that are `present`.
+class Targets:
+    """Chooses the VMs that get the new connections of each published port."""
 
-    If no VM is healthy, use all that run, as the checks may be at fault. VMs that may connect do so through
-    their own host. `leaving` maps the VEs with an uplink on this host to their networks.
-    """
-    found = []
-    for address, port, entrance in ports.entrances:
-        if entrance.network != network:
-            continue
-        subnet = IPv4Network(entrance.subnet)
-        good: list[str] = []
-        others: list[str] = []
-        for number in entrance.vms:
-            mac = mac_of(network, number)
-            for node in whereabouts.hosts(network, mac)[-1:]:
-                silent = f"{mac} {entrance.at}" in whereabouts.silent(node, network)
-                (others if silent or node not in present else good).append(f"{subnet[number]}:{entrance.at}")
-        if good or others:
+    def __init__(self, node: str, whereabouts: VmLocations) -> None:
+        self._node = node
+        self._whereabouts = whereabouts
+        self._nearest: dict[int, dict[Entrance, set[str]]] = {}  # the hosts last chosen, by network
+
+    def passing(
+        self, ports: TakePorts, network: int, present: Mapping[str, Member], leaving: Mapping[str, int]
+    ) -> tuple[Passing, ...]:
+        """The forwarding of the ports in `network`: to the nearest healthy VMs on hosts that are `present`.
+
+        VMs that may connect do so through their own host. `leaving` maps the VEs with an uplink on this host
+        to their networks.
+        """
+        found: list[Passing] = []
+        before, chosen = self._nearest.get(network, {}), {}
+        for address, port, entrance in ports.entrances:
+            if entrance.network != network or not (usable := self._usable(entrance, present)):
+                continue
+            hosts = {*usable.values()}
+            if entrance.nearest and hosts <= present.keys() and self._node in present:
+                others = [present[node] for node in hosts]
+                hosts = chosen[entrance] = nearest(present[self._node], others, before.get(entrance, ()))
+            near = [number for number, node in usable.items() if node in hosts]
+            far = [number for number in usable if number not in near and entrance.protocol == UDP]
             who = entrance.callers
             ranges = who and tuple(caller for caller in who if not caller.startswith("ve:"))
             ves = (caller.removeprefix("ve:") for caller in who or () if caller.startswith("ve:"))
             networks = tuple(leaving[ve] for ve in ves if ve in leaving)
-            found.append(Passing(port, tuple(good or others), address, ranges, networks))
-    return tuple(found)
+            # Rules name no IPv6 callers, so a port with rules is closed to all of them.
+            for subnet in filter(None, (entrance.subnet, entrance.subnet6 if who is None else "")):
+                to, farther = _places(subnet, near, entrance.at), _places(subnet, far, entrance.at)
+                found.append(Passing(port, to, address, ranges, networks, entrance.protocol, farther))
+        self._nearest[network] = chosen
+        return tuple(found)
+
+    def keep(self, networks: Collection[int]) -> None:
+        self._nearest = {network: chosen for network, chosen in self._nearest.items() if network in networks}
+
+    def _usable(self, entrance: Entrance, present: Collection[str]) -> dict[int, str]:
+        """The host of each healthy VM, by number. If there is none, of all: the checks may be at fault."""
+        good: dict[int, str] = {}
+        others: dict[int, str] = {}
+        for number in entrance.vms:
+            mac = mac_of(entrance.network, number)
+            for node in self._whereabouts.hosts(entrance.network, mac)[-1:]:
+                silent = _vm_port(mac, entrance) in self._whereabouts.silent(node, entrance.network)
+                (others if silent or node not in present else good)[number] = node
+        return good or others
+
+
+def nearest(me: Member, hosts: Collection[Member], before: Container[str] = ()) -> set[str]:
+    """The hosts of this host's site, or else those that are about as near as the nearest.
+
+    Estimates waver. So the hosts that were chosen `before` have twice the margin.
+    """
+    if own_site := {host.node for host in hosts if me.site and host.site == me.site}:
+        return own_site
+    rtts_s = {
+        host.node: 0.0 if host.node == me.node else distance_s(me.coordinate, host.coordinate)
+        for host in hosts
+        if me.coordinate and host.coordinate
+    }
+    least_s = min(rtts_s.values(), default=0.0)
+    margin_s = max(MARGIN_S, MARGIN_PART * least_s)
+    far = {node for node, rtt_s in rtts_s.items() if rtt_s > least_s + margin_s * (1 + (node in before))}
+    return {host.node for host in hosts} - far
+
+
+def _places(subnet: str, numbers: Iterable[int], port: int) -> tuple[str, ...]:
+    addresses = ip_network(subnet)
+    return tuple(f"[{addresses[n]}]:{port}" if ":" in subnet else f"{addresses[n]}:{port}" for n in numbers)
+
+
+def _vm_port(mac: str, entrance: Entrance) -> str:
+    """A VM's port as `Attached.silent` names it."""
+    return f"{mac} {port_name(entrance.at, entrance.protocol)}"
 
 
 class Checks:
@@ -72,12 +125,13 @@ class Checks:
     def follow(self, ports: Iterable[Entrance], here: Collection[str]) -> None:
         """Check VMs whose MAC addresses are `here`."""
         self._wanted = {
-            (entrance.network, f"{mac} {entrance.at}"): partial(
+            (entrance.network, _vm_port(mac, entrance)): partial(
                 Check,
                 network=entrance.network,
                 address=str(IPv4Network(entrance.subnet)[number]),
                 port=entrance.at,
-                path=entrance.check,
+                path="" if entrance.check == TCP else entrance.check,
+                protocol=TCP if entrance.check else entrance.protocol,
             )
             for entrance in ports
             if len(entrance.vms) > 1

@@ -89,6 +89,7 @@ class Networks(Actor):
         self._calls = Calls(world)
         self._me: Member | None = None
         self._view: dict[str, str] = {}  # host -> address, for present hosts in the view
+        self._members: tuple[Member, ...] = ()  # the view
         self._met: dict[str, str] = {}  # host -> address, for hosts that share a network with this one
         self._whole = True
         self._hosts: dict[str, str] = {}  # host -> address, for both of the above
@@ -298,7 +299,11 @@ class Networks(Actor):
         was_cut_off = len(self._view) == 1
         self._view = {member.node: member.address for member in message.members if member.present}
         self._me = next((m for m in message.members if m.node == self.world.node and m.present), None)
+        self._members = message.members
         self._hosts_changed()
+        if self._host_addresses.links and not message.changed:  # other VMs may be the nearest now
+            self._passing.clear()
+            self._arrange()
         if was_whole or was_cut_off:
             self._visit(self._joined, news=True)
 
@@ -402,13 +407,12 @@ class Networks(Actor):
         some = {network: next(iter(links.values())) for network, links in present.items()}
         for network, link in sorted((self._host_addresses.links | some).items()):
             mine = self._host_addresses.links.get(network)
-            host = mine.addresses[0] if mine else ""
+            host, host6, *_ = (*(mine.addresses if mine else ()), "", "")
             links = present.get(network, {}).values()
             allow = {link.card_mac: link.allow for link in links if link.allow is not None}
             own = {link.card_mac: link.addresses for link in links}
-            yield Segment(
-                network, link.mtu, link.gateway, (), host, self._guests.get(network, {}), allow, (), own
-            )
+            guests = self._guests.get(network, {})
+            yield Segment(network, link.mtu, link.gateway, (), host, guests, allow, (), own, host6)
 
     def _neighbours_in(self, network: int) -> tuple[Neighbour, ...]:
         if network not in self._neighbours:
@@ -430,9 +434,10 @@ class Networks(Actor):
 
     def _passes(self) -> tuple[Passing, ...]:
         leaving = self._uplinks()
-        for network in self._host_addresses.links:
-            if network not in self._passing:
-                self._passing[network] = self._host_addresses.passing(network, self._hosts, leaving)
+        if unknown := self._host_addresses.links.keys() - self._passing.keys():
+            present = {m.node: m for m in (*self.partners(), *self._members) if m.node in self._hosts}
+            for network in sorted(unknown):
+                self._passing[network] = self._host_addresses.passing(network, present, leaving)
         return tuple(passing for network in sorted(self._passing) for passing in self._passing[network])
 
     def _arrange(self) -> None:

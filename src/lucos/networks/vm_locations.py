@@ -7,7 +7,7 @@ from operator import attrgetter
 
 from lucos.model import Interface
 
-_more = attrgetter("of_host", "own_mac")
+_more = attrgetter("of_host", "own_mac", "addresses")
 
 
 class VmLocations:

@@ -10,6 +10,7 @@ from lucos.api.answers import NodeRow, VeRow, VmRow
 from lucos.environments.messages import Surveyed
 from lucos.environments.name_lookup import locations
 from lucos.model import Detail, VeState, VirtualEnvironment, VmSpec, VmState
+from lucos.model.ve.network import port_name
 from lucos.overlay import Member
 from lucos.resources.messages import VmView
 from lucos.resources.repair_problem import holding
@@ -121,9 +122,10 @@ def node_rows(survey: Surveyed, members: Iterable[Member]) -> list[NodeRow]:
 def ways_to(ve: VirtualEnvironment, host: str, vm: str = "") -> dict[str, Detail]:
     """The addresses and commands by which users reach a VE or one `vm`. `host` is this host's address."""
     at = f"[{host}]" if ":" in host else host
-    mine = [entry for entry in ve.publish if not vm or vm in entry.vms]
+    mine = [entry for entry in ve.published if not vm or vm in entry.vms]
     ports = [
-        f"{entry.address or at}:{entry.port} {entry.way}{'' if entry.address else ', the same at every host'}"
+        f"{entry.address or at}:{port_name(entry.port, entry.protocol)} {entry.way}"
+        + ("" if entry.address else ", the same at every host")
         for entry in mine
     ]
     told = [spec.id for spec in ve.vms if spec.cloud_init and spec.interface and vm in ("", spec.id)]

@@ -38,7 +38,10 @@ class Run(Request[VeRow], frozen=True):
 
 
 class Launch(Request[VeRow], frozen=True):
-    """Start a VE with one VM. `publish`: each is `PORT` or `PORT:PORT`. The VE gets the `tags`."""
+    """Start a VE with one VM. `publish`: each is `PORT` or `PORT:PORT`, and for UDP ends in `/udp`.
+
+    With `ipv6` these ports also take IPv6. The VE gets the `tags`.
+    """
 
     image: str
     name: str
@@ -51,6 +54,7 @@ class Launch(Request[VeRow], frozen=True):
     ssh_keys: tuple[str, ...] = ()
     tags: Tags = ()
     timeout_s: float | None = None
+    ipv6: bool = False
 
 
 class Deploy(Request[list[Outcome]], frozen=True):

@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import re
 from collections.abc import Container, Iterable, Mapping
-from ipaddress import IPv4Address, IPv4Network, IPv6Network
+from contextlib import suppress
+from ipaddress import IPv4Address, IPv4Network, IPv6Network, ip_network
 from itertools import product
 
 from msgspec.structs import replace
@@ -34,6 +35,8 @@ LAN_PREFIX = 16
 ROWS_MAX = 64
 _LAST = "network/last"
 _POOL = IPv4Network("10.64.0.0/10")
+_UNIQUE_LOCAL = IPv6Network("fc00::/7")
+IpNetwork = IPv4Network | IPv6Network
 
 
 class NoAddress(InputError):
@@ -114,7 +117,7 @@ def _rows(addresses: Mapping[str, IPv4Address]) -> tuple[Row, ...]:
 
 
 def _interface(network: Network, subnet: IPv4Network, number: int) -> Interface:
-    ranges: list[IPv4Network | IPv6Network] = [subnet]
+    ranges: list[IpNetwork] = [subnet]
     ranges += [IPv6Network(network.subnet6)] if network.subnet6 else []
     return Interface(
         network.number,
@@ -137,9 +140,12 @@ def keep_addresses(survey: Surveyed, ve: VirtualEnvironment) -> VirtualEnvironme
     had = known.network
     if had and wanted and not wanted.subnet:
         wanted = replace(wanted, subnet=had.subnet)
+    if had and wanted and not wanted.subnet6 and (_takes_ipv6(ve) or had.subnet6 == _range6(had.number)):
+        wanted = replace(wanted, subnet6=had.subnet6 or _range6(had.number))
     if _range(had) != _range(wanted):
         hint = f"luc rm {ve.name} --keep-disks keeps its disks as images; luc run then starts a new VE"
-        raise Refused(f"{ve.name} exists, and its network cannot change", hint=hint)
+        what = " without IPv6" if had and not had.subnet6 and _takes_ipv6(ve) else ""
+        raise Refused(f"{ve.name} exists{what}, and its network cannot change", hint=hint)
     if had is None or wanted is None:
         return ve
     network = replace(wanted, number=had.number, mtu=had.mtu)
@@ -169,7 +175,8 @@ async def give_addresses(luc: Luc, survey: Surveyed, ve: VirtualEnvironment) -> 
     subnet = wanted.subnet or _free_range(
         number, _prefix_for(luc, ve), _ranges_in_use(luc, others, LAN_PREFIX)
     )
-    network = replace(wanted, number=number, subnet=subnet, mtu=guest_mtu(luc.members))
+    subnet6 = wanted.subnet6 or (_range6(number) if _takes_ipv6(ve) else "")
+    network = replace(wanted, number=number, subnet=subnet, subnet6=subnet6, mtu=guest_mtu(luc.members))
     return with_addresses(replace(ve, network=network), {})
 
 
@@ -185,7 +192,27 @@ async def check_range(luc: Luc, survey: Surveyed, ve: VirtualEnvironment) -> Non
 
 def _is_known(ve: VirtualEnvironment) -> bool:
     """Whether hosts forward traffic for the VE: it has an uplink or published ports."""
-    return ve.network is not None and (ve.network.uplink or bool(ve.publish))
+    return ve.network is not None and (ve.network.uplink or bool(ve.published))
+
+
+def _takes_ipv6(ve: VirtualEnvironment) -> bool:
+    return any(entry.ipv6 for entry in ve.published)
+
+
+def _range6(network: int) -> str:
+    """The IPv6 range of a network that needs one and names none. 6c:7563 spells luc."""
+    return str(IPv6Network((0xFD6C_7563 << 96 | network << 64, 64)))
+
+
+def check_subnet6(luc: Luc, ve: VirtualEnvironment) -> None:
+    """Raise `Refused` if hosts cannot route the VE's IPv6 range without losing the way to somebody else."""
+    subnet6 = IPv6Network(ve.network.subnet6 if ve.network and ve.network.subnet6 else "::/0")
+    if not subnet6.subnet_of(_UNIQUE_LOCAL) or subnet6.prefixlen < 48:
+        hint = "leave network.subnet6 out, or give a /48 or less of fc00::/7, such as fd01::/64"
+        raise Refused(f"{ve.name} cannot publish a port by IPv6 with the range {subnet6}", hint=hint)
+    for member in luc.members:
+        with suppress(ValueError):
+            check_apart([subnet6], {member.node: ip_network(member.address)})
 
 
 def _ranges_in_use(luc: Luc, ves: Iterable[VirtualEnvironment], prefix: int = 32) -> dict[str, IPv4Network]:
@@ -217,10 +244,10 @@ def _check_network(network: Network | None) -> None:
         raise InputError(f"network: {error}", hint="subnets are like 10.1.0.0/24 and fd01::/64") from None
 
 
-def check_apart(subnets: Iterable[IPv4Network], others: Mapping[str, IPv4Network]) -> None:
+def check_apart(subnets: Iterable[IpNetwork], others: Mapping[str, IpNetwork]) -> None:
     """Raise `Refused` on overlap: a forwarding host has an address in each range and must tell them apart."""
     for subnet, (name, other) in product(subnets, others.items()):
-        if subnet.overlaps(other):
+        if subnet.version == other.version and subnet.overlaps(other):
             hint = "choose another subnet, or none; only networks without uplink and ports may overlap"
             raise Refused(f"the range {subnet} overlaps {other}, which {name} has", hint=hint)
 
@@ -231,9 +258,9 @@ def _range(network: Network | None) -> tuple[str, str, bool] | None:
 
 def _prefix_for(luc: Luc, ve: VirtualEnvironment) -> int:
     """Choose the subnet's size. Published ports need an address for each host, even outside the view."""
-    if len(ve.vms) + (len(luc.members) if ve.publish else 0) > 200:
+    if len(ve.vms) + (len(luc.members) if ve.published else 0) > 200:
         return 32 - NUMBER_BITS
-    return 18 if ve.publish and not luc.surveyor.whole else 24
+    return 18 if ve.published and not luc.surveyor.whole else 24
 
 
 def _free_range(number: int, prefix: int, used: Mapping[str, IPv4Network]) -> str:

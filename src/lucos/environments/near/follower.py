@@ -138,7 +138,7 @@ class Follower:
     def _served(self) -> dict[int, set[str]]:
         """The VMs behind each published port."""
         served: dict[int, set[str]] = {}
-        for entry in self._ve.publish:
+        for entry in self._ve.published:
             served.setdefault(entry.port, set()).update(entry.vms)
         return served
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from functools import partial
-from ipaddress import IPv4Address, IPv4Network
+from ipaddress import IPv4Address, ip_network
 from itertools import count
 from typing import TypeVar
 
@@ -12,7 +12,7 @@ import msgspec
 
 from lucos.actors import Calls, address
 from lucos.actors.links import FindListeners, FindPlace, Listeners, Place
-from lucos.environments.addresses.ve_networks import check_apart, number_of
+from lucos.environments.addresses.ve_networks import check_apart, check_subnet6, number_of
 from lucos.environments.context import Luc
 from lucos.environments.messages import LookAgain
 from lucos.environments.publishing.floating_ips import ADDRESSES, PLACE_S
@@ -21,7 +21,7 @@ from lucos.errors import LucError, Refused
 from lucos.model import Publish, Row, VirtualEnvironment
 from lucos.model.names import host_name
 from lucos.model.ve.allow_rules import callers
-from lucos.model.ve.network import TCP
+from lucos.model.ve.network import TCP, UDP, Protocol, port_name
 from lucos.networks.messages import PORTS, Entrance
 from lucos.resources.records import amended, find_record, put, value_of
 
@@ -40,16 +40,28 @@ class Published(msgspec.Struct, frozen=True):
     """`ports` is by port. `at` is by `ADDRESS:PORT`, for ports that are published at one address only.
 
     `vms` has the names and addresses of the publishing VEs' VMs, by VE.
+    `udp` is by `ADDRESS:PORT` or `:PORT`. It is apart, as hosts of b20ff81 would take it for TCP.
     """
 
     ports: dict[int, Entrance] = {}
     at: dict[str, Entrance] = {}
     vms: dict[str, tuple[Row, ...]] = {}
+    udp: dict[str, Entrance] = {}
 
     def of(self, ve: str) -> Published:
         """What that VE publishes."""
         vms = {ve: self.vms[ve]} if ve in self.vms else {}
-        return Published(_of(self.ports, ve), _of(self.at, ve), vms)
+        return Published(_of(self.ports, ve), _of(self.at, ve), vms, _of(self.udp, ve))
+
+    @property
+    def entrances(self) -> tuple[Entrance, ...]:
+        return (*self.ports.values(), *self.at.values(), *self.udp.values())
+
+    def everywhere(self, protocol: Protocol) -> dict[int, Entrance]:
+        """The ports that are published at all addresses of the hosts."""
+        if protocol == TCP:
+            return self.ports
+        return {int(place[1:]): entrance for place, entrance in self.udp.items() if place.startswith(":")}
 
     @property
     def names(self) -> dict[str, str]:
@@ -65,8 +77,10 @@ class Published(msgspec.Struct, frozen=True):
         return found
 
     @property
-    def addresses(self) -> set[str]:
-        return {place.rpartition(":")[0] for place in self.at}
+    def addresses(self) -> dict[str, str]:
+        """The addresses that ports have of their own, each with a VE that publishes there."""
+        places = (*self.udp.items(), *self.at.items())
+        return {place.rpartition(":")[0]: e.ve for place, e in places if not place.startswith(":")}
 
 
 K = TypeVar("K")
@@ -101,19 +115,23 @@ async def publish(luc: Luc, ve: VirtualEnvironment) -> None:
 
     Raises `Refused` if another VE or a host's program has a port, or another machine has an address.
     """
+    if any(entry.ipv6 for entry in ve.published):
+        check_subnet6(luc, ve)
     wanted = Published(
         {entry.port: _entrance(ve, entry) for entry in ve.publish if not entry.address},
         {f"{entry.address}:{entry.port}": _entrance(ve, entry) for entry in ve.publish if entry.address},
-        {ve.name: rows} if ve.publish and (rows := _rows(ve)) else {},
+        {ve.name: rows} if ve.published and (rows := _rows(ve)) else {},
+        {f"{entry.address}:{entry.port}": _entrance(ve, entry) for entry in ve.publish_udp},
     )
     calls = luc.calls
     had = await _published(calls)
     if wanted == had.of(ve.name):
         return
     nodes = [member.node for member in luc.members]
-    if new := tuple(port for port in wanted.ports if port not in had.ports):
-        await _check_programs(calls, new, nodes)
-    new_addresses = wanted.addresses - had.addresses
+    for protocol in (TCP, UDP):
+        if new := wanted.everywhere(protocol).keys() - had.everywhere(protocol).keys():
+            await _check_programs(calls, tuple(sorted(new)), protocol, nodes)
+    new_addresses = wanted.addresses.keys() - had.addresses.keys()
     for place in sorted(new_addresses):
         await _check_address(calls, place, nodes)
         await put(calls, ADDRESSES + place, b"")
@@ -160,7 +178,7 @@ async def _published(calls: Calls) -> Published:
 
 
 async def _claim(calls: Calls, ve: str, wanted: Published) -> None:
-    ranges = {IPv4Network(entrance.subnet) for entrance in (*wanted.ports.values(), *wanted.at.values())}
+    ranges = {ip_network(subnet) for _, subnet in _ranges(wanted.entrances)}
     had: set[str] = set()
 
     def claimed(before: Published | None) -> Published | None:
@@ -168,43 +186,56 @@ async def _claim(calls: Calls, ve: str, wanted: Published) -> None:
         had.update(known.addresses)
         ports = {port: e for port, e in known.ports.items() if e.ve != ve}
         at = {place: e for place, e in known.at.items() if e.ve != ve}
-        for other, subnet in sorted({(e.ve, e.subnet) for e in (*ports.values(), *at.values())}):
-            check_apart(ranges, {other: IPv4Network(subnet)})
+        udp = {place: e for place, e in known.udp.items() if e.ve != ve}
+        others = Published(ports, at, udp=udp).entrances
+        for other, subnet in _ranges(others):
+            check_apart(ranges, {other: ip_network(subnet)})
         for port in sorted(wanted.ports.keys() & ports.keys()):
             raise _Taken(str(port), ports[port].ve)
-        for place in sorted(wanted.at.keys() & at.keys()):
-            raise _Taken("{2} of {0}".format(*place.partition(":")), at[place].ve)
+        for mine, theirs in ((wanted.at, at), (wanted.udp, udp)):
+            for place in sorted(mine.keys() & theirs.keys()):
+                where, _, number = place.rpartition(":")
+                raise _Taken(port_name(int(number), mine[place].protocol, where), theirs[place].ve)
         vms = {name: rows for name, rows in known.vms.items() if name != ve}
-        after = Published(ports | wanted.ports, at | wanted.at, vms | wanted.vms)
+        after = Published(ports | wanted.ports, at | wanted.at, vms | wanted.vms, udp | wanted.udp)
         if wanted != Published():
-            _check_room(after, len(ports) + len(at))
+            _check_room(after, len(others))
         return after
 
     after = await amended(calls, PUBLISHED, Published, claimed)
-    await _free(calls, had - (after or Published()).addresses)
+    await _free(calls, had - (after or Published()).addresses.keys())
+
+
+def _ranges(entrances: Iterable[Entrance]) -> list[tuple[str, str]]:
+    """The ranges that hosts route for these ports, each after its VE."""
+    return sorted({(e.ve, subnet) for e in entrances for subnet in (e.subnet, e.subnet6) if subnet})
 
 
 async def _free(calls: Calls, addresses: set[str]) -> None:
     """Delete the records of those addresses that no VE publishes at. Their holders lose the lease."""
-    used = (await _published(calls)).addresses if addresses else set()
-    for place in sorted(addresses - used):
+    used = (await _published(calls)).addresses if addresses else {}
+    for place in sorted(addresses - used.keys()):
         await amended(calls, ADDRESSES + place, bytes, lambda _record: None)
 
 
 def _check_room(after: Published, others: int) -> None:
-    if len(after.ports) + len(after.at) > PORTS_MAX:
+    if len(after.entrances) > PORTS_MAX:
         raise Refused(f"VEs of this LUC publish {others} ports; the limit is {PORTS_MAX}")
     if len(after.addresses) > ADDRESSES_MAX:
         raise Refused(f"VEs of this LUC can publish ports at {ADDRESSES_MAX} addresses at most")
 
 
-async def _check_programs(calls: Calls, ports: tuple[int, ...], nodes: Iterable[str]) -> None:
+async def _check_programs(
+    calls: Calls, ports: tuple[int, ...], protocol: Protocol, nodes: Iterable[str]
+) -> None:
     """Raise `Refused` if a program on a host listens at one of the ports. Silent hosts are skipped."""
-    questions = {node: (address(node, PORTS), partial(FindListeners, ports=ports)) for node in nodes}
+    find = partial(FindListeners, ports=ports, protocol=protocol)
+    questions = {node: (address(node, PORTS), find) for node in nodes}
     answers: dict[str, Listeners | None] = await calls.replies(questions, PROGRAMS_S)
     for node, answer in answers.items():
         for port, program in sorted(answer.programs.items()) if answer else ():
-            raise Refused(f"port {port} is taken by {program} on {node}", hint="choose another port")
+            why = f"port {port_name(port, protocol)} is taken by {program} on {node}"
+            raise Refused(why, hint="choose another port")
 
 
 async def _check_address(calls: Calls, place: str, nodes: Iterable[str]) -> None:
@@ -232,6 +263,16 @@ def _entrance(ve: VirtualEnvironment, entry: Publish) -> Entrance:
     assert network is not None
     links = {vm.id: vm.interface for vm in ve.vms if vm.interface}
     numbers = tuple(number_of(links[vm]) for vm in entry.vms if vm in links)
-    path = entry.check.removeprefix("http:") if entry.check.startswith("http:") else ""
-    allowed = callers(network.allowed(entry.vms[0]), TCP, entry.at)
-    return Entrance(ve.name, network.number, network.subnet, network.mtu, numbers, entry.at, path, allowed)
+    return Entrance(
+        ve.name,
+        network.number,
+        network.subnet,
+        network.mtu,
+        numbers,
+        entry.at,
+        "" if entry.check == entry.protocol else entry.check.removeprefix("http:"),
+        callers(network.allowed(entry.vms[0]), entry.protocol, entry.at),
+        entry.protocol,
+        network.subnet6 if entry.ipv6 else "",
+        entry.nearest,
+    )

@@ -6,6 +6,7 @@ A port at which a program of this host listens stays with that program.
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from contextlib import suppress
 from functools import partial
 
@@ -26,6 +27,7 @@ from lucos.environments.publishing.ports import (
 )
 from lucos.errors import LucError
 from lucos.model.events import EventKind
+from lucos.model.ve.network import TCP, UDP, Protocol, port_name
 from lucos.networks.messages import NETWORKS, NeedNumber, TakePorts
 from lucos.resources.leases import LeaseSettings
 from lucos.resources.records import amended, failure, read_each, read_keys, record_of, value_of
@@ -46,7 +48,7 @@ class Publisher(Actor):
         self._version = 0
         self._looking = self._again = self._counting = False
         self._timer: Timer | None = None
-        self._said: dict[int, str] = {}  # port -> local program that occupies it
+        self._said: dict[Protocol, dict[int, str]] = {}  # port -> local program that occupies it
         self._names: dict[str, str] = {}  # VM name -> address
         perform(self._look())
 
@@ -93,19 +95,27 @@ class Publisher(Actor):
             return False
         published = record_of(replies[PUBLISHED], PUBLISHED)
         record = value_of(published, Published) if published else Published()
-        ports, at = record.ports, record.at
         counted = record_of(replies[NUMBERS], NUMBERS)
         numbers = value_of(counted, Numbers).hosts.get(self.world.node, ()) if counted else ()
-        programs = await self._programs(tuple(ports)) if ports else {}
-        for port, program in programs.items() - self._said.items():
-            text = f"port {port} stays with {program}; {ports[port].ve} publishes it on other hosts only"
-            self.world.emit(EventKind.PORT_TAKEN, self.world.node, text)
-        self._said = programs
-        free = {port: entrance for port, entrance in ports.items() if port not in programs}
-        self.world.send(NETWORKS, TakePorts(numbers, free, at))
+        tcp, udp = await self._left_to_programs(record, TCP), await self._left_to_programs(record, UDP)
+        free = {port: entrance for port, entrance in record.ports.items() if port not in tcp}
+        taken = {f":{port}" for port in udp}
+        free_udp = {place: entrance for place, entrance in record.udp.items() if place not in taken}
+        self.world.send(NETWORKS, TakePorts(numbers, free, record.at, free_udp))
         self._names = record.names
-        self._holding.want({place.rpartition(":")[0]: entrance.ve for place, entrance in at.items()})
+        self._holding.want(record.addresses)
         return True
+
+    async def _left_to_programs(self, record: Published, protocol: Protocol) -> Collection[int]:
+        """The published ports at which a program of this host listens. An event tells each once."""
+        ports = record.everywhere(protocol)
+        programs = await self._programs(tuple(ports), protocol) if ports else {}
+        for port, program in programs.items() - self._said.get(protocol, {}).items():
+            name = port_name(port, protocol)
+            text = f"port {name} stays with {program}; {ports[port].ve} publishes it on other hosts only"
+            self.world.emit(EventKind.PORT_TAKEN, self.world.node, text)
+        self._said[protocol] = programs
+        return programs
 
     async def _count(self, numbers: tuple[int, ...]) -> None:
         """Allocate one more number to this host, which now has `numbers`."""
@@ -124,13 +134,14 @@ class Publisher(Actor):
         if not done:  # random delay: other hosts may be writing too
             self.world.after(RETRY_S * self.world.random.random(), NeedNumber(numbers))
 
-    async def _programs(self, ports: tuple[int, ...]) -> dict[int, str]:
-        listeners = partial(FindListeners, ports=ports)
+    async def _programs(self, ports: tuple[int, ...], protocol: Protocol) -> dict[int, str]:
+        listeners = partial(FindListeners, ports=ports, protocol=protocol)
         found: Listeners | None = await self._calls.reply(LINKS, listeners, PROGRAMS_S)
         return found.programs if found else {}
 
     async def _answer(self, request: FindListeners, sender: str) -> None:
-        self.world.send(sender, Listeners(request.call_id, await self._programs(request.ports)))
+        programs = await self._programs(request.ports, request.protocol)
+        self.world.send(sender, Listeners(request.call_id, programs))
 
     async def _answer_place(self, request: FindPlace, sender: str) -> None:
         find = partial(FindPlace, address=request.address, ask=request.ask)

@@ -106,8 +106,8 @@ def _settings(
     ]
     if ve.tags is not None and ve.tags != (record.tags or ()):
         changed.append(f"tags: {_said(record.tags or ())} -> {_said(ve.tags)}")
-    changed += [f"unpublished: {entry}" for entry in record.publish if entry not in ve.publish]
-    changed += [f"published: {entry}" for entry in ve.publish if entry not in record.publish]
+    changed += [f"unpublished: {entry}" for entry in record.published if entry not in ve.published]
+    changed += [f"published: {entry}" for entry in ve.published if entry not in record.published]
     if record.network and ve.network:
         was_allowed, allowed = record.network.allow, ve.network.allow
         for vm in sorted(was_allowed.keys() | allowed.keys()):

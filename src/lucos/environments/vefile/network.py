@@ -13,7 +13,7 @@ from lucos.environments.addresses.ve_networks import NUMBER_BITS, NoAddress, num
 from lucos.errors import InputError
 from lucos.model import Network, Publish, VmSpec
 from lucos.model.ve.allow_rules import Allow, callers, rule_of
-from lucos.model.ve.network import TCP, TcpPort
+from lucos.model.ve.network import TCP, UDP, Protocol, TcpPort, port_name
 from lucos.tomlfile import Places
 
 T = TypeVar("T")
@@ -23,8 +23,8 @@ PORT_MAX = 65535
 Check = Annotated[
     str,
     msgspec.Meta(
-        pattern=r"^(tcp|http:/[!-~]{0,200})\Z",
-        description="tcp, or http: and a path",
+        pattern=r"^(tcp|udp|http:/[!-~]{0,200})\Z",
+        description="tcp, udp, or http: and a path",
         examples=["http:/up"],
     ),
 ]
@@ -122,8 +122,11 @@ def _rules(allow: Sequence[str], place: tuple[str, int, str], places: Places) ->
 class PublishTable(msgspec.Struct, forbid_unknown_fields=True):
     port: TcpPort
     to: str
-    check: Check = TCP
+    check: Check | None = None
     address: str = ""
+    protocol: Protocol = TCP
+    ipv6: bool = False
+    nearest: bool = True
 
 
 def read_publish(
@@ -134,7 +137,7 @@ def read_publish(
     places: Places,
 ) -> tuple[Publish, ...]:
     """Read [[publish]]. `vms` is as in `read_network`; `groups` has the name of each [[vm]]."""
-    found: dict[tuple[str, int], Publish] = {}
+    found: dict[str, Publish] = {}
     for index, table in enumerate(tables):
         name, colon, port = table.to.partition(":")
         if colon and not (port.isdecimal() and 0 < int(port) <= PORT_MAX):
@@ -148,14 +151,33 @@ def read_publish(
             why = f"{len(mine)} VMs are too many: {SHARING_MAX} can share a port"
             raise places.error(why, "publish", index, "to")
         address = _own_address(table.address, index, places) if table.address else ""
-        if (address, table.port) in found:
-            raise places.error(f"port {table.port} is published twice", "publish", index, "port")
+        key = port_name(table.port, table.protocol, address)
+        if key in found:
+            raise places.error(f"port {key} is published twice", "publish", index, "port")
         at = int(port) if colon else table.port
-        if network and callers(network.allowed(mine[0]), TCP, at) == ():
-            hint = f'add "tcp/{at}" to its allow'
-            raise places.error(f"nobody may reach port {at} of {name}", "publish", index, "to", hint=hint)
-        found[address, table.port] = Publish(table.port, mine, at, table.check, address)
+        check = table.check or table.protocol
+        entry = Publish(table.port, mine, at, check, address, table.protocol, table.ipv6, table.nearest)
+        _check_port(entry, name, network.allowed(mine[0]) if network else None, index, places)
+        found[key] = entry
     return tuple(found.values())
+
+
+def _check_port(entry: Publish, name: str, allow: Sequence[str] | None, index: int, places: Places) -> None:
+    allowed = callers(allow, entry.protocol, entry.at)
+    target = f"port {port_name(entry.at, entry.protocol)} of {name}"
+    hint = f'add "{entry.protocol}/{entry.at}" to its allow'
+    if allowed == ():
+        raise places.error(f"nobody may reach {target}", "publish", index, "to", hint=hint)
+    if entry.ipv6 and allowed is not None:
+        why = f"nobody may reach {target} by IPv6: its rules name IPv4 callers only"
+        raise places.error(why, "publish", index, "ipv6", hint=f"leave ipv6 out, or {hint} for everybody")
+    if entry.ipv6 and entry.address:
+        why = f"a port at {entry.address} takes IPv4 only"
+        hint = "publish it once more, with ipv6 and without address"
+        raise places.error(why, "publish", index, "ipv6", hint=hint)
+    if entry.check == UDP and entry.protocol != UDP:
+        hint = 'add protocol = "udp", or leave check out'
+        raise places.error("a TCP port cannot be checked by udp", "publish", index, "check", hint=hint)
 
 
 def _own_address(text: str, index: int, places: Places) -> str:

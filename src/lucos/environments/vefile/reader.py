@@ -46,6 +46,7 @@ from lucos.model.safe_strings import LanName, Uuid
 from lucos.model.tags import Tags, checked_tags
 from lucos.model.ve.allow_rules import Allow
 from lucos.model.ve.fleet import Fleet, Rollout
+from lucos.model.ve.network import TCP, UDP, of_protocol
 from lucos.model.vefile import VeFile
 from lucos.model.vm.data_disk import DISKS_MAX, DiskGib, DiskName
 from lucos.model.vm.durability import HOST, OTHER_SITE, REPLICATED, Durability, Replica
@@ -305,14 +306,17 @@ def _described(
         **{k: v for k, v in msgspec.structs.asdict(content.reliability).items() if v is not None}
     )
     network = with_rules(read_network(table, ids, addresses, places), table, ids, allow, places)
+    ruled = tuple(with_lan_rules(vm, network, ids[vm.id], allow, places) for vm in specs)
+    ports = read_publish(content.publish, ids, [group.name for group in content.vm], network, places)
     return VirtualEnvironment(
         content.ve.name,
-        tuple(with_lan_rules(vm, network, ids[vm.id], allow, places) for vm in specs),
+        ruled,
         tuple(constraints),
         source=text,
         reliability=reliability,
         network=network and replace(network, macs=cards.macs),
-        publish=read_publish(content.publish, ids, [group.name for group in content.vm], network, places),
+        publish=of_protocol(ports, TCP),
+        publish_udp=of_protocol(ports, UDP),
         tags=content.ve.tags and checked_tags(content.ve.tags),
     )
 

@@ -134,7 +134,7 @@ async def take_off_record(luc: Luc, ve: VirtualEnvironment, vms: Collection[str]
     with suppress(Gone):
         await amend(luc.calls, ve.name, without, f"{ve.name}: done on its hosts, but ", AGAIN)
     left = [vm for vm in ve.vms if vm.id not in vms]
-    if ve.publish and not left:
+    if ve.published and not left:
         await unpublish(luc, ve.name)
     if has_disks(ve):
         await let_go(luc, ve.name, left)

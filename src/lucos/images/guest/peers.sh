@@ -42,6 +42,7 @@ END
     fi
 fi
 nc -ll -p 7 -e /bin/cat 2>/dev/null & # says everything back
+luc-echo &
 
 heard() { # one more answer; how many there were and the longest time without any
     clock

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from ipaddress import IPv4Interface
-from typing import Annotated
+from typing import Annotated, Final, Literal
 
 import msgspec
 
@@ -29,7 +30,14 @@ def lan_mac(number: int) -> str:
 
 
 TcpPort = Annotated[int, msgspec.Meta(ge=1, le=65535)]
-TCP = "tcp"
+Protocol = Literal["tcp", "udp"]
+TCP: Final = "tcp"
+UDP: Final = "udp"
+
+
+def port_name(port: int, protocol: str, address: str = "") -> str:
+    """`443`, `53/udp`, `443 of 192.0.2.50`."""
+    return f"{port}{'' if protocol == TCP else '/' + protocol}{' of ' * bool(address)}{address}"
 
 
 class Row(msgspec.Struct, frozen=True, array_like=True):
@@ -83,10 +91,10 @@ class LanLink(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Publish(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Every host forwards connections on its TCP `port` to port `at` of one of `vms`.
+    """Every host forwards connections on its `port` to port `at` of one of `vms`, the `nearest` if so.
 
-    `check` is the health check: `tcp`, or `http:` and a path. With an `address`, the port is open only on
-    that address, which one host holds at a time.
+    `check` is the health check: `tcp`, `udp`, or `http:` and a path. With an `address`, the port is open only
+    on that address, which one host holds at a time. With `ipv6` it is open on the hosts' IPv6 addresses, too.
     """
 
     port: TcpPort
@@ -94,16 +102,24 @@ class Publish(msgspec.Struct, frozen=True, omit_defaults=True):
     at: TcpPort
     check: str = TCP
     address: str = ""
+    protocol: Protocol = TCP
+    ipv6: bool = False
+    nearest: bool = True
 
     def __str__(self) -> str:
-        return f"port {self.port}{' of ' * bool(self.address)}{self.address} {self.way}"
+        return f"port {port_name(self.port, self.protocol, self.address)} {self.way}"
 
     @property
     def way(self) -> str:
         """`leads to port 8443 of web1, web2`."""
         shown = listed((vm.partition(".")[2] for vm in self.vms), 3)
-        check = "" if self.check == TCP else f", checked by {self.check}"
-        return f"leads to port {self.at} of {shown}{check}"
+        turns = "" if self.nearest else " in turn"
+        check = "" if self.check == self.protocol else f", checked by {self.check}"
+        return f"leads to port {self.at} of {shown}{turns}{check}{', also by IPv6' * self.ipv6}"
+
+
+def of_protocol(entries: Iterable[Publish], protocol: Protocol) -> tuple[Publish, ...]:
+    return tuple(entry for entry in entries if entry.protocol == protocol)
 
 
 class Network(msgspec.Struct, frozen=True, omit_defaults=True):

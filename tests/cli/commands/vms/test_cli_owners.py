@@ -198,10 +198,19 @@ def test_one_line_starts_a_vm_and_stands_for_a_file(host: SimulatedAgent, luc: L
         ("--memory 2", "write 512m or 2g"),
         ("--publish http", "'http' is not a port"),
         ("--publish 443:99999", "--publish: '443:99999' is not a port"),
+        ("--publish 53/sctp", "write 443, 443:8443 or 53/udp"),
+        ("--ipv6", "add --publish 443"),
         ("--disk 99999g", "error: vm.disk_gib: "),
     ):
         ran = luc("launch", "mini", "other", *typed.split())
         assert (ran.code, said in ran.err) == (2, True), ran.err
+
+
+def test_one_line_publishes_udp_and_ipv6(host: SimulatedAgent, luc: Luc) -> None:
+    done(luc, "launch mini dns --publish 53/tcp --publish 53:5353/UDP --ipv6")
+    ports = [(entry.protocol, entry.at, entry.ipv6) for entry in record(host, "dns").published]
+    assert ports == [("tcp", 53, True), ("udp", 5353, True)]
+    assert ":53/udp leads to port 5353 of dns, also by IPv6" in luc("info", "dns").out
 
 
 def test_load_reaches_all_vms_of_a_ve_or_a_host(host: SimulatedAgent, luc: Luc, file: Path) -> None:

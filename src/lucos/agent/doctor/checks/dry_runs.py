@@ -39,6 +39,7 @@ SAMPLE = Arrange(
     passing=(
         Passing(80, ("198.51.100.2:80", "198.51.100.3:80"), networks=(1,)),
         Passing(443, ("198.51.100.2:443",), "192.0.2.9", ("203.0.113.0/24",)),
+        Passing(53, ("[2001:db8::2]:53", "[2001:db8::3]:53"), protocol="udp"),
     ),
     lan_guests=(LanGuest(_CARD, "203.0.113.2", _ALLOW),),
     rates=(Rate(100, _GUEST, (_CARD,), shares=100),),
@@ -48,7 +49,7 @@ _NEW_KERNEL = "reboot, if the kernel was upgraded; else apt install linux-image-
 
 
 def check_rules() -> list[Finding]:
-    tables = "".join(tables_of(SAMPLE, (), HOST_PORTS, Closed(("eth0", "br0"), ("br0",))))
+    tables = "".join(tables_of(SAMPLE, (), HOST_PORTS, Closed(("eth0", "br0"), ("br0",), ("eth0",))))
     return _apart("nft", "nft -f -", tables, "nftables", "the rules for guests")
 
 

@@ -26,7 +26,11 @@ from lucos.errors import InputError, Refused
 from lucos.model import Constraint, VirtualEnvironment, Vjob, VmSpec
 from lucos.model.rules.script import LucRules
 from lucos.model.ve.fleet import Fleet, Rollout
+from lucos.model.ve.network import TCP, UDP, port_name
 from lucos.model.vefile import VeFile
+from lucos.overlay.members import Status
+from lucos.plain import listed
+from lucos.volumes.keeper import VOLUMES_TAG
 
 T = TypeVar("T")
 # A large file takes seconds. In the loop it would stall membership, and in the loop's own threads, disks.
@@ -106,9 +110,11 @@ async def launched(context: Context, request: requests.Launch) -> VirtualEnviron
         raise InputError(f"{str(name)[:40]!r} is not a public key", hint="take that line out of ~/.ssh")
 
     try:
-        return await _off_loop(context, lambda _: parse_ve(text, reading=ReadOptions(no_key)))
+        ve = await _off_loop(context, lambda _: parse_ve(text, reading=ReadOptions(no_key)))
     except InputError as error:  # there is no file in which to look for a line
         raise InputError(re.sub(r"^\d+:\d+: ", "", error.message), hint=error.hint) from None
+    _check_releases(context, ve)
+    return ve
 
 
 def _file_of(request: requests.Launch) -> str:
@@ -119,16 +125,23 @@ def _file_of(request: requests.Launch) -> str:
     tables: list[Table] = [("[ve]", ve), ("[[vm]]", vm)]
     if request.publish or not request.lan:
         tables.append(("[network]", {"uplink": True}))
-    for ports in request.publish:
-        port, _, at = ports.partition(":")
-        if not (_is_port(port) and (_is_port(at) or ":" not in ports)):
-            raise InputError(f"--publish: {ports!r} is not a port", hint="write 443, or 443:8443")
-        tables.append(("[[publish]]", {"port": int(port), "to": f"{name}:{at or port}"}))
+    if request.ipv6 and not request.publish:
+        raise InputError("--ipv6 is for published ports, and there is none", hint="add --publish 443")
+    tables += [("[[publish]]", _published(text, name, request.ipv6)) for text in request.publish]
     if request.restart:
         tables.append(("[reliability]", {"restart": request.restart}))
     if request.ssh_keys:
         tables.append(("[cloud-init]", {"ssh_keys": list(request.ssh_keys)}))
     return toml_of(tables)
+
+
+def _published(text: str, vm: str, ipv6: bool) -> Rows:
+    ports, slash, protocol = text.lower().partition("/")
+    port, colon, at = ports.partition(":")
+    if not _is_port(port) or (colon and not _is_port(at)) or (slash and protocol not in (TCP, UDP)):
+        raise InputError(f"--publish: {text!r} is not a port", hint="write 443, 443:8443 or 53/udp")
+    rows: Rows = {"port": int(port), "to": f"{vm}:{at or port}"}
+    return rows | {"protocol": UDP if protocol == UDP else None, "ipv6": ipv6 or None}
 
 
 def _is_port(text: str) -> bool:
@@ -147,7 +160,19 @@ async def _off_loop(context: Context, read: Callable[[list[str]], T]) -> T:
 def _allowed(context: Context, ve: VirtualEnvironment) -> VirtualEnvironment:
     _room_after(ve.name, ve.vms)
     _check_reach(context, ve.constraints, ve.vms)
+    _check_releases(context, ve)
     return ve
+
+
+def _check_releases(context: Context, ve: VirtualEnvironment) -> None:
+    """Hosts of b20ff81 take no UDP or IPv6 port, and drop these ports from each record that they write."""
+    if entry := next((entry for entry in ve.published if entry.ipv6 or entry.protocol == UDP), None):
+        members = [member for member in context.agent.members() if member.status is not Status.LEFT]
+        older = sorted(member.node for member in members if VOLUMES_TAG not in member.tags)
+        if 0 < len(older) < len(members):
+            port = port_name(entry.port, entry.protocol) + " by IPv6" * entry.ipv6
+            why = f"{ve.name} cannot publish port {port}: LUC OS on {listed(older, 3)} is too old for that"
+            raise Refused(why, hint=f"upgrade {listed(older, 3)} first")
 
 
 def _room_after(what: str, vms: Iterable[VmSpec], room_bytes: int = REQUEST_BYTES_MAX) -> int:

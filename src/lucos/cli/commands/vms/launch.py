@@ -24,6 +24,7 @@ _KEYS = ("id_ed25519.pub", "id_ecdsa.pub", "id_rsa.pub", "authorized_keys")
     cls=RestartCommand,
     epilog=examples(
         "luc launch debian web --cpu 2 --memory 2g --disk 20g --publish 443:8443",
+        "luc launch debian dns --publish 53 --publish 53/udp --ipv6",
         "luc launch debian files --lan office --restart",
         "luc launch mini try --tag test",
     ),
@@ -36,8 +37,9 @@ def launch(
     disk: Annotated[str, typer.Option(help="Such as 20g. Default: the size of the image.")] = "",
     publish: Annotated[
         list[str] | None,
-        typer.Option(help="PORT or PORT:PORT: forward a port of all hosts to the VM. May be repeated."),
+        typer.Option(help="PORT[:PORT][/udp]: forward a port of all hosts to the VM. May be repeated."),
     ] = None,
+    ipv6: Annotated[bool, typer.Option("--ipv6", help="The published ports also take IPv6.")] = False,
     lan: Annotated[str, typer.Option(help="Put it on this LAN of the hosts.")] = "",
     restart: Restarts = None,
     tag: NewTags = None,
@@ -58,6 +60,7 @@ def launch(
         memory_mib=mib_of(memory, "--memory") if memory else None,
         disk_gib=-(-mib_of(disk, "--disk") // 1024) if disk else 0,
         publish=tuple(publish or ()),
+        ipv6=ipv6,
         lan=lan,
         restart=restart,
         ssh_keys=tuple(keys),

@@ -5,8 +5,8 @@ from __future__ import annotations
 import os
 
 import pytest
-from namespaces import ip, machine, python, run_apart
 
+from hostnet.namespaces import ip, machine, python, run_apart
 from lucos.hostnet.traffic.meter import Count, flows_of
 from lucos.networks.traffic import FLOWS_MAX, NEAR, Flow, TrafficReport
 
