@@ -15,13 +15,12 @@ from pathlib import Path
 from statistics import median
 from tempfile import TemporaryDirectory
 
-sys.path.append(str(Path(__file__).parents[1] / "tests/hostnet"))
+sys.path.append(str(Path(__file__).parents[1] / "tests"))
 
-from namespaces import ip, machine, python, reaches
-from sites import Host
-
+from hostnet.namespaces import ip, machine, python, reaches
 from lucos.hostnet.wireguard import userspace_program
 from lucos.lab.processes import PATIENCE_S, wait_until
+from support.sites import Host
 
 TURNS, TURN_S = 21, 1.0
 MTU, OLD_MTU = 1370, 1450

@@ -50,3 +50,27 @@ def test_vms_on_two_sites_talk_through_wireguard(lab_name):
     wait_until(
         lambda: "h1 does not reach 7410/udp" in sh("luc doctor || true"), PATIENCE_S, "the doctor's word"
     )
+
+
+def test_a_vm_keeps_its_connection_when_it_moves_behind_nat_and_back(lab_name):
+    save("sites.md", "toml ve", 'name = "chat"', "chat.luc")
+    sh(f"luc lab up --nodes 4 --sites 2 --nat --registry etcd --name {lab_name}")
+    on("h3", "! busybox ping -c1 -W1 10.77.1.2")
+    sh("luc run chat.luc")
+    goes_on()
+    sh("luc exec chat.ben 'echo order >> /disk/orders; sync /disk/orders'")
+    for host in ("h2", "h3", "h4", "h2"):
+        sh(f"luc migrate chat.ben {host}")
+        goes_on()
+    assert "order" in sh("luc exec chat.ben 'cat /disk/orders'")
+
+    said = on("h3", "luc doctor || true")
+    assert "h1 relays for h3, h4, behind NAT" in said
+    assert "every port is open both ways: h1, h2, h4" in said
+    assert "via 192.168.77.4" in on("h3", "ip route get 198.18.2.4"), "within the site, not through the relay"
+
+    sh("luc lab kill h1")
+    sh("luc lab revive h1")
+    wait_until(
+        lambda: on("h3", "luc node ls || true").count("alive") == 4, PATIENCE_S, "the relay's new keys"
+    )

@@ -48,14 +48,15 @@ DEAF = "nft 'table ip deaf { chain in { type filter hook input priority 0; icmp 
 if __name__ == "__main__":
     import socket
     import subprocess
+    import sys
     from collections.abc import Callable
     from contextlib import ExitStack, suppress
     from pathlib import Path
     from tempfile import TemporaryDirectory
 
-    from sites import Host
-
+    sys.path.append(str(Path(__file__).parents[1]))
     from lucos.lab.processes import PATIENCE_S, wait_until
+    from support.sites import Host
 
     _SO_RCVBUFFORCE, _ALL_PROTOCOLS = 33, 3
     IPV6 = os.environ["HOSTS_FAMILY"] == "IPv6"

@@ -8,7 +8,15 @@ from msgspec.structs import replace
 from lucos.agent.doctor.checks.encryption import judge_encryption
 from lucos.api.answers import Status
 from lucos.errors import EnvironmentMissing
-from lucos.networks.encryption import ENCRYPT_TAG, FORGET_S, Keys, encrypts, endpoint_of
+from lucos.networks.encryption import (
+    ENCRYPT_TAG,
+    FORGET_S,
+    INSIDE_TAG,
+    RELAY_TAG,
+    Keys,
+    encrypts,
+    endpoint_of,
+)
 from lucos.networks.underlay import guest_mtu
 from lucos.overlay import Member
 
@@ -110,3 +118,28 @@ def test_the_doctor_names_each_plain_link_and_what_keeps_vms_apart() -> None:
     ]
     broken = judge_encryption(a, ALL, EnvironmentMissing("the program wg is absent", hint="apt"))[0]
     assert (broken.status, broken.fix) == (Status.ERROR, "apt")
+
+
+def behind(number: int, site: str, relay: str) -> Member:
+    tags = {**H1.tags, RELAY_TAG: relay, INSIDE_TAG: f"192.168.1.{number}/24"}
+    return Member(f"h{number}", f"198.18.0.{number}", 7410, 7411, site, tags=tags)
+
+
+def test_hosts_behind_nat_are_reached_through_their_relay_or_on_their_own_subnet() -> None:
+    home, beside, office = behind(5, "home", "h1"), behind(6, "home", "h1"), behind(7, "office", "h1")
+    members = [H1, H3, home, beside, office]
+    relay, other, inside = (keys_of(member, members) for member in (H1, H3, home))
+    assert [[host.node for host in keys.due(members)] for keys in (relay, other, inside)] == [
+        ["h3"],
+        ["h1"],
+        [],
+    ]
+    exchange(other, relay)
+    exchange(inside, relay)
+    assert other.plan().peers[0].addresses == (H1.address, home.address, beside.address, office.address)
+    assert [peer.endpoint for peer in relay.plan().peers] == [(H3.address, 7410), None]
+    assert (relay.plan().forwards, other.plan().forwards) == (True, False)
+    assert inside.plan().beside == ((beside.address, "192.168.1.6"),), (
+        "the office has the same range, elsewhere"
+    )
+    assert inside.plan().encrypted == (H1.address, H3.address, office.address)

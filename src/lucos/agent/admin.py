@@ -98,10 +98,12 @@ def init(directory: Path, options: HostOptions, say: Say) -> str:
     return init_and_join.begin(directory, setup.SetupOptions(**options), say).agent.socket
 
 
-def join(directory: Path, options: HostOptions, address: str, token: str, say: Say) -> None:
+def join(
+    directory: Path, options: HostOptions, address: str, token: str, say: Say, *, nat: bool = False
+) -> None:
     from lucos.agent.cluster.join import init_and_join, setup
 
-    init_and_join.join(directory, setup.SetupOptions(**options), address, token, say)
+    init_and_join.join(directory, setup.SetupOptions(**options, nat=nat), address, token, say)
 
 
 def share(directory: Path, say: Say) -> None:

@@ -11,6 +11,7 @@ import msgspec
 
 from lucos.errors import InputError
 from lucos.hypervisors.settings import DISKS_PORT, LIBVIRT_DRIVER
+from lucos.model.host_port import is_address
 from lucos.model.ready import ready
 from lucos.model.safe_strings import LanName
 from lucos.networks.encryption import Encrypt
@@ -150,6 +151,19 @@ class Images(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     address: str = ""
 
 
+class Relay(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """[network.relay]: the host through which one behind NAT reaches the LUC; `luc join --nat` sets it.
+
+    `node`: the relay's name.
+    `address`: the IPv4 address at which this host reaches it.
+    `port`: its `transport_port`.
+    """
+
+    node: str
+    address: str
+    port: int = TRANSPORT_PORT
+
+
 class NetworkConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """[network]: what VMs can be connected to.
 
@@ -158,11 +172,13 @@ class NetworkConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     `link_mbps`: the interfaces that VMs share by `network_shares`, each with the Mbit/s that it can send.
     `encrypt`: to which hosts the traffic of VMs goes through WireGuard: `between-sites`, `always` or `never`.
     Two hosts encrypt if one of them wants to.
+    `relay`: for a host behind NAT: `node`, `address` (IPv4) and `port` of the host that relays for it.
     """
 
     lans: dict[LanName, Device] = {}
     link_mbps: dict[Device, Annotated[int, msgspec.Meta(ge=1, le=400_000)]] = {}
     encrypt: Encrypt = "between-sites"
+    relay: Relay | None = None
 
 
 @ready
@@ -194,6 +210,9 @@ def load_config(path: Path) -> AgentConfig:
         )
     if config.hypervisor.post_copy and config.hypervisor.driver == "command":
         raise document.error("hypervisor.post_copy", "hypervisor.post_copy: the driver command has none")
+    if (relay := config.network.relay) and (not is_address(relay.address) or ":" in relay.address):
+        said = f"network.relay.address: {relay.address!r} is not an IPv4 address"
+        raise document.error("network.relay.address", said)
     for endpoint in config.registry.etcd:
         if not _is_endpoint(endpoint):
             said = f"registry.etcd: {endpoint!r} is not like https://h1:2379"

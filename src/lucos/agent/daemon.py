@@ -72,14 +72,13 @@ from lucos.environments.tracker import Environments
 from lucos.errors import EnvironmentMissing, LucError, UnknownObject, Unreachable
 from lucos.hostnet.firewall.host_rules import HOST_PORTS
 from lucos.hostnet.lans import Lans
-from lucos.hostnet.links import LinuxLinks, link_mtu
+from lucos.hostnet.links import LinuxLinks
 from lucos.hostnet.qos import Queues
 from lucos.hypervisors.adapters import check_platform, open_hypervisor
 from lucos.images.jobfiles import JobFiles
 from lucos.model import Detail, Event
 from lucos.model.events import EventKind
 from lucos.model.host_port import at_port
-from lucos.networks.encryption import ENCRYPT_TAG
 from lucos.networks.messages import NETWORKS, PORTS
 from lucos.networks.tracker import Networks
 from lucos.networks.traffic import NEAR
@@ -225,6 +224,7 @@ class Agent:
         me = self.config.agent
         # First of all, as the host's own address may move to a bridge.
         await self._lans.start()
+        await self._encryption.reach_relay()
         await asyncio.to_thread(self.disk_service.start)
         await self.hypervisor.start()
         check_platform(self.config.hypervisor.driver, self.hypervisor.platform)
@@ -242,10 +242,10 @@ class Agent:
         runtime.register_port(AGENT, self._describe)
         runtime.register_port(DOCTOR, self.doctor.receive)
         runtime.register_port(JOURNAL, self.journal.receive)
+        self._encryption.start()
         self.keeper.start()
         await self.exclusion.start()
         runtime.spawn(MEMBERSHIP, self._make_membership)
-        self._encryption.start()
         runtime.spawn(NETWORKS, self._make_networks)
         runtime.spawn(PORTS, lambda world: Publisher(world, self.config.lease))
         runtime.spawn(KEEPER, lambda world: VolumeKeeper(world, self._all_keep_volumes))
@@ -401,12 +401,11 @@ class Agent:
 
     def _make_membership(self, world: World) -> Membership:
         me = self.config.agent
-        mtu = link_mtu(me.listen)
+        mtu = self._encryption.link_mtu()
         tags = {VOLUMES_TAG: "1"} | ({} if mtu == MTU_USUAL else {MTU_TAG: str(mtu)})
         if self.config.registry.managed and (etcd := installed_release()):
             tags[ETCD_TAG] = etcd
-        if encrypt := self._encryption.keys.me.encrypt:
-            tags[ENCRYPT_TAG] = encrypt
+        tags |= self._encryption.keys.me.tags
         if storage := self.config.images.address:
             tags[STORAGE_TAG] = storage
         member = Member(self.node, me.listen, me.transport_port, me.membership_port, me.site, tags=tags)

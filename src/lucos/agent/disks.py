@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import os
 import subprocess
@@ -309,6 +310,11 @@ def main(config: AgentConfig) -> None:
     folder = disks_dir(config)
     keep_private(config)
     private_folder(folder)
+    if config.network.relay:
+        from lucos.agent.cluster.key_exchange import keys_file, open_tunnel
+
+        if not keys_file(config).exists():  # from then on the tunnel is the agent's
+            asyncio.run(open_tunnel(config))
     while control.answers(folder):
         announce()
         with suppress(LucError):

@@ -7,6 +7,9 @@ that refuses, for when the device is gone. nftables drops what would still pass 
 Guests whose MTU is too large for the tunnel must not notice it, as they may ignore ICMP. So VXLAN sees a
 route with the MTU of the link. nftables then marks long packets, which reroutes them to be fragmented before
 they are encrypted. Linux does not fragment VXLAN over IPv6: there it fragments the encrypted packets.
+
+A host behind NAT sends into the device what comes from its address, and its connections to the ports of other
+hosts. Only those to its relay's agent stay outside, as they bring the keys.
 """
 
 from __future__ import annotations
@@ -23,7 +26,8 @@ from shutil import which
 
 from lucos.actors.durable import write_durably
 from lucos.errors import EnvironmentMissing, OperationFailed
-from lucos.hostnet.firewall.host_rules import VXLAN_PORT
+from lucos.hostnet.firewall.host_rules import HOST_PORTS, VXLAN_PORT
+from lucos.hostnet.lan_bridges import ip
 from lucos.hostnet.programs import read, run
 from lucos.model.host_port import at_port
 from lucos.networks.encryption import Peer, Plan
@@ -32,7 +36,8 @@ from lucos.networks.underlay import WIREGUARD_BYTES
 DEVICE = "lucwg"
 TABLE = "luc_wg"
 INSTALL = "apt install wireguard-tools wireguard-go"
-_VXLAN_ROUTES, _TUNNEL_ROUTES = 7410, 7411
+_VXLAN_ROUTES, _TUNNEL_ROUTES, _NAT_ROUTES = _TABLES = 7410, 7411, 7412
+_PRIORITIES = range(7409, 7416)
 _LONG_MARK = 0x4C5543
 # Any reverse path filter drops all that comes in at a device without an address.
 _OWN_ADDRESS = "169.254.74.10/32"
@@ -91,7 +96,7 @@ class WireGuard:
             for to in addresses
             if 2 not in have.get(to, ())
         ]
-        await self._ip([*lines, *await self._rule_changes(_rules(plan))])
+        await self._ip([*lines, *await self._rule_changes(self._rules(plan))])
         await _must("nft", "-f", "-", given=_NO_RULES + self._table(addresses))
 
     async def connect(self, plan: Plan, private_key: bytes) -> None:
@@ -102,6 +107,7 @@ class WireGuard:
         await _make_device()
         await self._configure(plan.peers, private_key)
         Path(f"/proc/sys/net/ipv4/conf/{DEVICE}/rp_filter").write_text("2")
+        Path(f"/proc/sys/net/ipv4/conf/{DEVICE}/forwarding").write_text(str(int(plan.forwards)))
         if self._family == "-6":
             Path(f"/proc/sys/net/ipv6/conf/{DEVICE}/disable_ipv6").write_text("0")
         device_mtu = self._link_mtu if self._family == "-6" else self._mtu
@@ -118,15 +124,43 @@ class WireGuard:
             ]
         )
 
+        await self._route_behind_nat(plan, way)
+
+    async def _route_behind_nat(self, plan: Plan, into_tunnel: str) -> None:
+        want = dict.fromkeys(self._reachable(plan.relayed), into_tunnel)
+        for address, inside in plan.beside:
+            (route,) = await read("ip", "route", "get", inside)
+            want[address] = f"via {inside} dev {route['dev']} src {self._address} {_KEPT}"
+        gone = (await self._routes(_NAT_ROUTES)).keys() - want.keys()
+        lines = [f"route del {to} table {_NAT_ROUTES}" for to in gone]
+        await self._ip(lines + [f"route replace {to} {way} table {_NAT_ROUTES}" for to, way in want.items()])
+
+    def _rules(self, plan: Plan) -> dict[int, str]:
+        """The routing rules, by priority."""
+        tcp, udp = (f"iif lo ipproto {number:d} dport" for number in (socket.IPPROTO_TCP, socket.IPPROTO_UDP))
+        rules = {
+            7409: f"fwmark {_LONG_MARK} lookup {_TUNNEL_ROUTES}",
+            7410: f"{udp} {VXLAN_PORT} lookup {_VXLAN_ROUTES}",
+            7411: f"lookup {_NAT_ROUTES}",
+            7412: f"iif {DEVICE} lookup {_TUNNEL_ROUTES}",
+        }
+        if plan.relay:
+            rules[7413] = f"iif lo from {self._address} lookup {_TUNNEL_ROUTES}"
+            rules[7414] = f"to {plan.relay[0]} {tcp} {plan.relay[1]} lookup main"
+            rules[7415] = f"{tcp} {self._port}-{self._port + len(HOST_PORTS) - 1} lookup {_TUNNEL_ROUTES}"
+        return rules if plan != Plan() else {}
+
     def _reachable(self, addresses: Sequence[str]) -> list[str]:
         """Those of this host's family, as the kernel spells them. VXLAN reaches no others."""
         same = (address for address in addresses if (":" in address) == (":" in self._address))
         return [str(ip_network(address).network_address) for address in same]
 
     def _table(self, addresses: Sequence[str]) -> str:
-        kind, ip = ("ipv6_addr", "ip6") if self._family == "-6" else ("ipv4_addr", "ip")
+        kind, header = ("ipv6_addr", "ip6") if self._family == "-6" else ("ipv4_addr", "ip")
         values = {"table": TABLE, "device": DEVICE, "port": VXLAN_PORT, "mtu": self._mtu, "mark": _LONG_MARK}
-        return _RULES.format(kind=kind, ip=ip, addresses=", ".join(addresses), **values) if addresses else ""
+        return (
+            _RULES.format(kind=kind, ip=header, addresses=", ".join(addresses), **values) if addresses else ""
+        )
 
     async def _routes(self, table: int) -> dict[str, set[int]]:
         """The metrics of a table's routes, by destination."""
@@ -138,9 +172,14 @@ class WireGuard:
         return found
 
     async def _rule_changes(self, want: dict[int, str]) -> list[str]:
-        rules = await read("ip", self._family, "rule", "show")
-        have = {r["priority"] for r in rules if r.get("table") in (str(_VXLAN_ROUTES), str(_TUNNEL_ROUTES))}
-        lines = [f"rule del priority {priority}" for priority in have - want.keys()]
+        rules = await read("ip", "-d", self._family, "rule", "show")
+        ours = [
+            rule for rule in rules if rule["priority"] in _PRIORITIES and rule.get("protocol") == "kernel"
+        ]
+        # The address of the relay may have changed since the last agent.
+        same = {r["priority"] for r in ours if r.get("dst", "") in ("", *want.get(r["priority"], "").split())}
+        have = same & want.keys()
+        lines = [f"rule del priority {r['priority']} {_KEPT}" for r in ours if r["priority"] not in have]
         return lines + [f"rule add priority {p} {rule} {_KEPT}" for p, rule in want.items() if p not in have]
 
     async def _ip(self, lines: Sequence[str]) -> None:
@@ -165,16 +204,6 @@ class WireGuard:
                 self._file.unlink()
 
 
-def _rules(plan: Plan) -> dict[int, str]:
-    """The routing rules, by priority."""
-    if plan == Plan():
-        return {}
-    return {
-        7409: f"fwmark {_LONG_MARK} lookup {_TUNNEL_ROUTES}",
-        7410: f"iif lo ipproto {socket.IPPROTO_UDP:d} dport {VXLAN_PORT} lookup {_VXLAN_ROUTES}",
-    }
-
-
 def _text(key: bytes) -> str:
     return b64encode(key).decode()
 
@@ -184,15 +213,17 @@ def _ranges(peer: Peer) -> Iterator[str]:
 
 
 def _is_set(peer: Peer, row: Sequence[str] | None) -> bool:
-    """Whether a line of `wg show dump` has the peer's key and addresses. WireGuard follows its endpoint."""
-    return row is not None and (row[1], {*row[3].split(",")}) == (_text(peer.preshared_key), {*_ranges(peer)})
+    """Whether a line of `wg show dump` is the peer. WireGuard follows one that calls from elsewhere."""
+    if row is None or (peer.keepalive_s and peer.endpoint and row[2] != at_port(*peer.endpoint)):
+        return False
+    return (row[1], {*row[3].split(",")}) == (_text(peer.preshared_key), {*_ranges(peer)})
 
 
 def _section(peer: Peer) -> str:
     return (
         f"[Peer]\nPublicKey={_text(peer.public_key)}\nPresharedKey={_text(peer.preshared_key)}\n"
-        f"AllowedIPs={','.join(_ranges(peer))}\nEndpoint={at_port(*peer.endpoint)}\n"
-    )
+        f"AllowedIPs={','.join(_ranges(peer))}\nPersistentKeepalive={peer.keepalive_s}\n"
+    ) + (f"Endpoint={at_port(*peer.endpoint)}\n" if peer.endpoint else "")
 
 
 async def _make_device() -> None:
@@ -218,11 +249,27 @@ async def _must(program: str, *arguments: str, given: str = "") -> str:
     return said
 
 
-def remove_all() -> None:
-    """Remove the device, the routes and the rules, whichever of them exist."""
-    lines = "".join(f"route flush table {table}\n" for table in (_VXLAN_ROUTES, _TUNNEL_ROUTES))
-    lines += "".join(f"rule flush table {table} {_KEPT}\n" for table in (_VXLAN_ROUTES, _TUNNEL_ROUTES))
-    lines += f"link del {DEVICE}\n"
+def hold_address(address: str) -> None:
+    """Give a host behind NAT its address. It is not the device's, so that it outlives that."""
+    subprocess.run(["ip", "address", "replace", address, "dev", "lo"], check=False)
+
+
+def inside_address(relay: str) -> str:
+    """The address, with its prefix length, from which this host reaches its relay; "" without a route."""
+    with suppress(OSError, ValueError), socket.socket(type=socket.SOCK_DGRAM) as probe:
+        probe.connect((relay, 1))  # this sends nothing
+        own = probe.getsockname()[0]
+        for link in ip("address", "show", "to", own):
+            for entry in filter(None, link.get("addr_info", ())):
+                return f"{own}/{entry['prefixlen']}"
+    return ""
+
+
+def remove_all(held: str = "") -> None:
+    """Remove the device, the routes, the rules and the `held` address, whichever of them exist."""
+    lines = "".join(f"route flush table {table}\n" for table in _TABLES)
+    lines += "".join(f"rule del priority {priority} {_KEPT}\n" for priority in _PRIORITIES)
+    lines += f"link del {DEVICE}\n" + (f"address del {held}/32 dev lo\n" if held else "")
     commands = {"ip -4 -force -batch -": lines, "ip -6 -force -batch -": lines, "nft -f -": _NO_RULES}
     for command, given in commands.items():
         with suppress(FileNotFoundError):

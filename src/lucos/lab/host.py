@@ -20,6 +20,7 @@ from lucos.agent.config import (
     Identity,
     NetworkConfig,
     RegistryConfig,
+    Relay,
     dump_config,
     load_config,
 )
@@ -326,7 +327,7 @@ def _make_run_dir(host: Host) -> None:
 
 
 def _write_agent_files(record: LabRecord, host: Host) -> None:
-    others = [other for other in record.hosts if other != host]
+    first, others = record.hosts[0], [other for other in record.hosts if other != host]
     config = AgentConfig(
         agent=Identity(
             node=host.name,
@@ -340,7 +341,9 @@ def _write_agent_files(record: LabRecord, host: Host) -> None:
         ),
         registry=RegistryConfig("/var/lib/luc/registry/registry.db", _etcd_urls(record, host)),
         scheduler=record.scheduler,
-        network=NetworkConfig({"lab": "eth1"}),
+        network=NetworkConfig(relay=Relay(first.name, first.address))
+        if host.nat
+        else NetworkConfig({"lab": "eth1"}),
     )
     luc, pki = host.root_dir / "etc/luc", data_dir(host.lab) / "pki"
     (luc / "agent.toml").write_text(dump_config(config))

@@ -108,6 +108,7 @@ def lab_up(
     memory_mib: int = 1024,
     registry: str = "sqlite",
     scheduler: SchedulerSettings | None = None,
+    nat: bool = False,
     agents: bool = True,
     luc: list[str] | None = None,
     driver: str = "",
@@ -116,13 +117,16 @@ def lab_up(
 ) -> LabState:
     """Make `nodes` hosts on `sites` sites `rtt_ms` apart, each with `cpus` cores for its guests.
 
+    With `nat` the last site is behind NAT, and h1 is its relay.
     With `registry="etcd"` the first hosts each run an etcd member; otherwise all share an SQLite file. `luc`
     is the command that starts the CLI, with an absolute path; agents run it. When anything fails, what was
     made is removed. Raises `InputError`, `EnvironmentMissing`, `AlreadyExists`, `OperationFailed`.
     """
     command = tuple(luc or [sys.executable, "-m", "lucos.cli"])
     plan = LabRecord(name, nodes, sites, rtt_ms, cpus, memory_mib, agents, command)
-    record = msgspec.structs.replace(plan, registry=registry, scheduler=scheduler or SchedulerSettings())
+    record = msgspec.structs.replace(
+        plan, nat=nat, registry=registry, scheduler=scheduler or SchedulerSettings()
+    )
     driver, program = chosen_driver(driver, program)
     record = msgspec.structs.replace(record, driver=driver, program=program)
     check_record(record)

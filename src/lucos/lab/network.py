@@ -6,7 +6,7 @@ import sys
 from collections.abc import Iterable
 from pathlib import Path
 
-from lucos.errors import OperationFailed
+from lucos.errors import OperationFailed, Refused
 from lucos.lab import cgroups
 from lucos.lab.processes import run, start
 from lucos.lab.record import Cut, Host, LabRecord, data_dir
@@ -16,6 +16,19 @@ if [ -e /proc/sys/net/ipv6/conf/all/disable_ipv6 ]; then
     echo 1 >/proc/sys/net/ipv6/conf/all/disable_ipv6
 fi
 exec sleep infinity >/dev/null 2>&1
+"""
+_ROUTER = "192.168.77.254"
+_NAT = """table ip router {{
+  chain forward {{
+    type filter hook forward priority filter; policy drop
+    ct state established,related accept
+    iifname "in0" ip daddr {relay} accept
+  }}
+  chain leaving {{
+    type nat hook postrouting priority srcnat
+    oifname "out0" masquerade random
+  }}
+}}
 """
 
 
@@ -53,6 +66,23 @@ def create_switch(record: LabRecord) -> None:
         start(cgroups.create(record.name, "wan"), _inside(pid, *wan))
         ports = "".join(f"link set wan{site} master s{site} up\n" for site in sites)
         run(_inside(pid, "ip", "-batch", "-"), ports)
+    if record.nat:
+        _create_router(record, pid)
+
+
+def _create_router(record: LabRecord, switch_pid: int) -> None:
+    """Put the last site behind a router with NAT, which lets it reach only the first host."""
+    start(cgroups.create(record.name, "nat"), ["unshare", "--net", "sh", "-c", _SWITCH])
+    pid, site = holder_pid(record.name, "nat"), record.sites
+    ports = "link add inside type bridge forward_delay 0 mcast_snooping 0\nlink set inside up\n"
+    for side, bridge in (("out", f"s{site}"), ("in", "inside")):
+        ports += f"link add nat-{side} type veth peer name {side}0 netns {pid}\n"
+        ports += f"link set nat-{side} master {bridge} up\n"
+    run(_inside(switch_pid, "ip", "-batch", "-"), ports)
+    addresses = f"addr add 10.77.{site}.254/16 dev out0\naddr add {_ROUTER}/24 dev in0\n"
+    run(_inside(pid, "ip", "-batch", "-"), f"{addresses}link set out0 up\nlink set in0 up\n")
+    run(_inside(pid, "nft", "-f", "-"), _NAT.format(relay=record.hosts[0].address))
+    run(_inside(pid, "sh", "-c", "echo 1 >/proc/sys/net/ipv4/ip_forward"))
 
 
 def connect_host(host: Host) -> None:
@@ -60,15 +90,18 @@ def connect_host(host: Host) -> None:
 
     A second link, `eth1`, is for VMs: the LAN `lab`, on which the hosts are, too.
     """
-    pid = holder_pid(host.lab, host.name)
+    pid, bridge = holder_pid(host.lab, host.name), "inside" if host.nat else host.site
     port = (
         f"link add {host.name} type veth peer name eth0 address {host.mac} netns {pid}\n"
-        f"link set {host.name} master {host.site} up\n"
+        f"link set {host.name} master {bridge} up\n"
         f"link add {host.name}-lan type veth peer name eth1 netns {pid}\n"
-        f"link set {host.name}-lan master {host.site} up\n"
+        f"link set {host.name}-lan master {bridge} up\n"
     )
     run(_inside(holder_pid(host.lab, "switch"), "ip", "-batch", "-"), port)
     address = f"addr add {host.address}/16 brd + dev eth0\nlink set eth0 up\n"
+    if host.nat:
+        address = f"addr add 192.168.77.{host.number}/24 dev eth0\nlink set eth0 up\n"
+        address += f"route add default via {_ROUTER}\naddr add {host.address} dev lo\n"
     run(_inside(pid, "ip", "-batch", "-"), address)
 
 
@@ -94,6 +127,10 @@ def plan_cut(
     others = [record.host(name) for name in peers]
     if from_site:
         others += record.hosts_at(from_site)
+    if any(host.nat for host in (*map(record.host, named), *(others or record.hosts))):
+        raise Refused(
+            "a lab cannot cut the links of hosts behind NAT", hint="luc lab kill cuts a host's power"
+        )
     return Cut(named, tuple(host.name for host in others or record.hosts), oneway)
 
 

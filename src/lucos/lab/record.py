@@ -40,6 +40,7 @@ class Host(msgspec.Struct, frozen=True):
     lab: str
     number: int
     site_number: int
+    nat: bool = False
 
     @property
     def name(self) -> str:
@@ -51,7 +52,7 @@ class Host(msgspec.Struct, frozen=True):
 
     @property
     def address(self) -> str:
-        return f"10.77.{self.site_number}.{self.number}"
+        return f"{'198.18' if self.nat else '10.77'}.{self.site_number}.{self.number}"
 
     @property
     def mac(self) -> str:
@@ -120,14 +121,16 @@ class LabRecord(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     cuts: tuple[Cut, ...] = ()
     registry: str = "sqlite"
     scheduler: SchedulerSettings = SchedulerSettings()
+    nat: bool = False
     driver: str = LIBVIRT_DRIVER
     program: str = ""
 
     @property
     def hosts(self) -> tuple[Host, ...]:
         """Neighbours in number share a site, and sites differ by at most one host."""
+        sites = (number * self.sites // self.nodes + 1 for number in range(self.nodes))
         return tuple(
-            Host(self.name, number + 1, number * self.sites // self.nodes + 1) for number in range(self.nodes)
+            Host(self.name, n, site, self.nat and site == self.sites) for n, site in enumerate(sites, 1)
         )
 
     @property
@@ -135,7 +138,8 @@ class LabRecord(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         """The hosts with an etcd member: three, of which one may fail, or one, as two are no safer."""
         if self.registry != "etcd":
             return ()
-        return self.hosts[: 3 if self.nodes >= 3 else 1]
+        able = tuple(host for host in self.hosts if not host.nat)
+        return able[: 3 if len(able) >= 3 else 1]
 
     @property
     def consoles(self) -> dict[str, Path]:
@@ -170,6 +174,8 @@ def check_record(record: LabRecord) -> None:
             raise InputError(f"{what} is {value:g}: a lab takes {least:g} to {most:g}")
     if record.registry not in REGISTRIES:
         raise InputError(f"registry is {record.registry!r}: a lab has {' or '.join(REGISTRIES)}")
+    if record.nat and record.sites == 1:
+        raise InputError("nat puts the last site behind NAT, and there is one site", hint="add --sites 2")
     if record.rtt_ms and record.sites == 1:
         raise InputError(
             "rtt_ms is the round trip between sites, and there is one site", hint="add --sites 2"

@@ -3,6 +3,9 @@
 A host makes its WireGuard key pair once per boot, and a secret each day. Two hosts exchange `Offer`s: each
 has the public key and a share, which follows from the secret. Both shares together are the pair's preshared
 key. WireGuard needs that for its next handshake and keeps the running session, so a renewal loses no packet.
+
+A host behind NAT has an address that exists only in the tunnel, and one peer: its relay, which forwards all
+that it sends and receives. Other hosts route that address to the relay.
 """
 
 from __future__ import annotations
@@ -10,6 +13,7 @@ from __future__ import annotations
 import hmac
 from collections.abc import Collection, Iterable, Mapping
 from hashlib import sha256
+from ipaddress import ip_interface
 from typing import Annotated, Literal, NamedTuple
 
 import msgspec
@@ -19,6 +23,9 @@ from lucos.overlay.members import Member
 
 ENCRYPT_TAG = "wg"
 """The membership tag with a host's `Encrypt`. Hosts of earlier releases have none, and cannot encrypt."""
+RELAY_TAG, INSIDE_TAG = "relay", "inside"
+"""The tags of a host behind NAT: the name of its relay, and its address there with the prefix length."""
+KEEPALIVE_S = 15
 RENEW_S = 24 * 3600.0
 FORGET_S = 24 * 3600.0
 KEY_BYTES = 32
@@ -35,27 +42,50 @@ class Endpoint(msgspec.Struct, frozen=True):
     port: Annotated[int, msgspec.Meta(ge=0, le=65535)]
     site: str = ""
     encrypt: str = ""
+    relay: str = ""
+    inside: str = ""
+
+    @property
+    def tags(self) -> dict[str, str]:
+        tags = {ENCRYPT_TAG: self.encrypt, RELAY_TAG: self.relay, INSIDE_TAG: self.inside}
+        return {name: value for name, value in tags.items() if value}
 
 
 def endpoint_of(member: Member) -> Endpoint:
-    encrypt = member.tags.get(ENCRYPT_TAG, "")
-    return Endpoint(member.node, member.address, member.transport_port, member.site, encrypt)
+    tags = (member.tags.get(name, "") for name in (ENCRYPT_TAG, RELAY_TAG, INSIDE_TAG))
+    return Endpoint(member.node, member.address, member.transport_port, member.site, *tags)
 
 
 def encrypts(a: Endpoint, b: Endpoint) -> bool:
-    """Whether two hosts encrypt: both can, and one of them wants to."""
+    """Whether two hosts encrypt: both can, and one of them wants to or needs its relay."""
     if not (a.encrypt and b.encrypt) or a.node == b.node:
         return False
+    if a.relay or b.relay:
+        return not side_by_side(a, b)
     return any(e.encrypt == "always" or (e.encrypt != "never" and a.site != b.site) for e in (a, b))
 
 
+def side_by_side(a: Endpoint, b: Endpoint) -> bool:
+    """Whether two hosts behind NAT reach each other on their own subnet, without the relay."""
+    if not a.relay or (a.relay, a.site) != (b.relay, b.site) or "always" in (a.encrypt, b.encrypt):
+        return False
+    try:
+        return a.inside != b.inside and ip_interface(a.inside).network == ip_interface(b.inside).network
+    except ValueError:
+        return False
+
+
 class Offer(msgspec.Struct, frozen=True):
-    """What a host tells one other host. `generation` counts its secrets."""
+    """What a host tells one other host. `generation` counts its secrets.
+
+    `addresses` are those for migrations and images, which hosts behind NAT reach through the tunnel too.
+    """
 
     host: Endpoint
     public_key: _Key
     share: _Key
     generation: int
+    addresses: tuple[str, ...] = ()
 
 
 class Agreement(msgspec.Struct, frozen=True):
@@ -67,19 +97,28 @@ class Agreement(msgspec.Struct, frozen=True):
 
 
 class Peer(NamedTuple):
-    """A peer of the WireGuard device."""
+    """A peer of the WireGuard device. One behind NAT has no `endpoint`, and calls first."""
 
     public_key: bytes
     preshared_key: bytes
     addresses: tuple[str, ...]
-    endpoint: tuple[str, int]
+    endpoint: tuple[str, int] | None
+    keepalive_s: int = 0
 
 
 class Plan(NamedTuple):
-    """VXLAN to and from the `encrypted` addresses goes through WireGuard, or nowhere without a peer."""
+    """VXLAN to and from the `encrypted` addresses goes through WireGuard, or nowhere without a peer.
+
+    All traffic to the `relayed` addresses goes through it. `beside` has the addresses that are reached at
+    another one, on this host's own subnet. A host behind NAT has the address and port of its `relay`.
+    """
 
     encrypted: tuple[str, ...] = ()
     peers: tuple[Peer, ...] = ()
+    relayed: tuple[str, ...] = ()
+    beside: tuple[tuple[str, str], ...] = ()
+    relay: tuple[str, int] | None = None
+    forwards: bool = False
 
 
 class Keys(msgspec.Struct):
@@ -94,6 +133,8 @@ class Keys(msgspec.Struct):
     hosts: dict[str, Endpoint] = {}
     agreements: dict[str, Agreement] = {}
     unseen_s: dict[str, float] = {}
+    addresses: tuple[str, ...] = ()
+    relay: tuple[str, int] | None = None
 
     def renew(self, secret: bytes, now_s: float) -> None:
         """Take a new secret. Each pair keeps its key until both hosts have exchanged offers again."""
@@ -102,7 +143,7 @@ class Keys(msgspec.Struct):
 
     def offer(self, node: str) -> Offer:
         share = hmac.digest(self.secret, node.encode(), "sha256")
-        return Offer(self.me, self.public_key, share, self.generation)
+        return Offer(self.me, self.public_key, share, self.generation, self.addresses)
 
     def agree(self, ours: Offer, theirs: Offer, removed_s: float = 0.0) -> None:
         """Record an exchange, unless a later one has overtaken it."""
@@ -143,23 +184,49 @@ class Keys(msgspec.Struct):
                 del self.agreements[node]
 
     def due(self, members: Iterable[Member]) -> list[Endpoint]:
-        """The hosts with which to exchange offers now."""
-        hosts = (endpoint_of(member) for member in members if member.present and member.node in self.hosts)
-        return [host for host in hosts if encrypts(self.me, self.hosts[host.node]) and not self.agreed(host)]
+        """The hosts with which to exchange offers now. A host behind NAT only asks its relay."""
+        partners = () if self.me.relay else self._partners()
+        hosts = (endpoint_of(member) for member in members if member.present and member.node in partners)
+        return [host for host in hosts if not host.relay and not self.agreed(host)]
 
     def agreed(self, host: Endpoint) -> bool:
         last = self.agreements.get(host.node)
         return last is not None and last.theirs.host == host and last.ours == self.offer(host.node)
 
-    def plan(self) -> Plan:
-        hosts = [host for _, host in sorted(self.hosts.items()) if encrypts(self.me, host)]
-        peers = (self._peer(self.agreements[host.node]) for host in hosts if host.node in self.agreements)
-        return Plan(tuple(host.address for host in hosts), tuple(peers))
+    def next_hop(self, host: Endpoint) -> str:
+        """The peer that gets what this host encrypts for `host`."""
+        return self.me.relay or (host.node if host.relay in ("", self.me.node) else host.relay)
 
-    def _peer(self, agreement: Agreement) -> Peer:
+    def plan(self) -> Plan:
+        me, hosts = self.me, [host for _, host in sorted(self.hosts.items())]
+        relayed = [host for host in hosts if host.relay and not me.relay]
+        return Plan(
+            tuple(host.address for host in hosts if encrypts(me, host)),
+            tuple(self._peer(node, relayed) for node in sorted(self._partners() & self.agreements.keys())),
+            tuple(host.address for host in relayed),
+            tuple((h.address, str(ip_interface(h.inside).ip)) for h in hosts if side_by_side(me, h)),
+            self.relay,
+            any(host.relay == me.node for host in relayed),
+        )
+
+    def _partners(self) -> set[str]:
+        """The hosts that this one needs as peers. A relay needs all that are not behind another."""
+        me, hosts = self.me, self.hosts.values()
+        if me.relay:
+            return {me.relay}
+        relays = {host.relay for host in hosts}
+        direct = (host for host in hosts if host.encrypt and host.relay in ("", me.node))
+        return {host.node for host in direct if encrypts(me, host) or relays & {me.node, host.node}}
+
+    def _peer(self, node: str, relayed: Iterable[Endpoint]) -> Peer:
+        agreement = self.agreements[node]
         theirs, host = agreement.theirs, agreement.theirs.host
         key = sha256(b"".join(sorted((theirs.share, agreement.ours.share)))).digest()
-        return Peer(theirs.public_key, key, (host.address,), (host.address, host.port))
+        if self.me.relay:
+            return Peer(theirs.public_key, key, ("0.0.0.0/0",), self.relay, KEEPALIVE_S)
+        behind = (other.address for other in relayed if other.relay == node)
+        addresses = (host.address, *filter(is_address, theirs.addresses), *behind)
+        return Peer(theirs.public_key, key, addresses, None if host.relay else (host.address, host.port))
 
     def _enter(self, host: Endpoint) -> None:
         for other in [*self.hosts.values()]:

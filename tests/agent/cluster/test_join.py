@@ -31,13 +31,14 @@ from lucos.agent.cluster.join.server import JoinServer
 from lucos.agent.cluster.join.setup import SetupOptions
 from lucos.agent.cluster.join.token import LENGTH, Token, fingerprint, read_token
 from lucos.agent.cluster.pki import create_authority, read_keyring, sign_request
-from lucos.agent.config import AgentConfig, load_config
+from lucos.agent.config import AgentConfig, Relay, load_config
 from lucos.agent.disks import GUESTS
 from lucos.environments.name_lookup import left_behind
 from lucos.errors import AlreadyExists, InputError, LucError, Refused, Unreachable
 from lucos.images.mirrors.base import FILE as MIRROR_STATE
 from lucos.images.stores import FileStore
 from lucos.images.stores.packs import begin_packs
+from lucos.networks.encryption import ENCRYPT_TAG
 from lucos.overlay import Member
 
 H1 = "127.0.0.1"
@@ -132,6 +133,30 @@ def test_a_host_joins_with_what_was_printed(tmp_path: Path) -> None:
     assert read_keyring(tmp_path / "h2/keyring") == read_keyring(tmp_path / "h1/keyring")
     assert not (tmp_path / "h2/ca.key").exists(), "the authority's key stays where the registry is"
     assert (tmp_path / "h2/host.key").stat().st_mode & 0o777 == 0o600
+
+
+def test_a_host_behind_nat_joins_with_an_address_in_the_tunnel(tmp_path: Path) -> None:
+    async def story() -> None:
+        async with inviting(tmp_path) as h1:
+            token = read_token(await h1.join_server.invite())
+
+            async def enter(site: str = "home", listen: str = "") -> AgentConfig:
+                options = SetupOptions("h2", listen, site, state_dir=str(tmp_path / "state"), nat=True)
+                return await asyncio.to_thread(setup.enter, tmp_path / "h2", options, h1.place, token)
+
+            with pytest.raises(InputError, match="needs a site"):
+                await enter(site="")
+            with pytest.raises(InputError, match="inside the tunnel"):
+                await enter(listen="192.168.1.5")
+            with pytest.raises(Refused, match="earlier release cannot reach one behind NAT: h1"):
+                await enter()
+            h1.members[0] = msgspec.structs.replace(h1.members[0], tags={ENCRYPT_TAG: "between-sites"})
+            config = await enter()
+            assert config == load_config(tmp_path / "h2/agent.toml")
+            assert config.network.relay == Relay("h1", H1, h1.place.port)
+            assert config.agent.listen.startswith(("198.18.", "198.19."))
+
+    asyncio.run(story())
 
 
 def test_a_host_that_left_by_force_brings_its_chunks_and_none_of_its_names(tmp_path: Path) -> None:

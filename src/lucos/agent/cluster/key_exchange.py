@@ -15,19 +15,23 @@ import msgspec
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
 from lucos.actors.durable import write_durably
+from lucos.actors.real import GrpcTransport, Secrets
 from lucos.agent.config import AgentConfig
 from lucos.errors import LucError, Refused
 from lucos.hostnet.firewall.table_watch import TableWatch
 from lucos.hostnet.links import link_mtu
-from lucos.hostnet.wireguard import TABLE, WireGuard, device_index
+from lucos.hostnet.wireguard import TABLE, WireGuard, device_index, hold_address, inside_address
 from lucos.model.host_port import at_port, is_address
 from lucos.networks.encryption import KEY_BYTES, RENEW_S, Endpoint, Keys, Offer, Plan
+from lucos.networks.underlay import MTU_USUAL
 from lucos.overlay import Member
 
 LOOK_S = 0.5
 RETRY_S = 3.0
 # Other programs may delete routes, and no event says so.
 REPAIR_S = 60.0
+# A relay that has booted has new keys, and cannot call the hosts behind it.
+ASK_RELAY_S = 5.0
 EXCHANGES_MAX = 16
 
 log = logging.getLogger("lucos.encryption")
@@ -44,7 +48,11 @@ def own_endpoint(config: AgentConfig) -> Endpoint:
     me = config.agent
     # Agents on loopback share one machine, and its routes.
     able = is_address(me.listen) and not ip_address(me.listen).is_loopback
-    return Endpoint(me.node, me.listen, me.transport_port, me.site, config.network.encrypt if able else "")
+    encrypt, relay = config.network.encrypt if able else "", config.network.relay
+    inside = inside_address(relay.address) if relay else ""
+    return Endpoint(
+        me.node, me.listen, me.transport_port, me.site, encrypt, relay.node if relay else "", inside
+    )
 
 
 class KeyExchange:
@@ -65,6 +73,9 @@ class KeyExchange:
         self._exchange, self._members, self._removals, self._complain = exchange, members, removals, complain
         self._file = keys_file(config)
         self.keys = _load(self._file, own_endpoint(config))
+        more = {config.hypervisor.migration_address, config.images.address} - {"", config.agent.listen}
+        self.keys.addresses = tuple(sorted(more))
+        self.keys.relay = (relay.address, relay.port) if (relay := config.network.relay) else None
         self.trouble: LucError | None = None
         self._saved = b""
         self._in_use: frozenset[str] = frozenset()
@@ -77,6 +88,13 @@ class KeyExchange:
         self._few = asyncio.Semaphore(EXCHANGES_MAX)
         self._asking: dict[str, asyncio.Task[None]] = {}
         self._following: asyncio.Task[None] | None = None
+
+    def link_mtu(self) -> int:
+        """Of the link by which this host reaches the others."""
+        me = self.keys.me
+        if me.relay:
+            return link_mtu(me.inside.partition("/")[0]) if me.inside else MTU_USUAL
+        return link_mtu(me.address)
 
     def start(self) -> None:
         if self.keys.me.encrypt:
@@ -104,7 +122,15 @@ class KeyExchange:
         await self._agree(node, ours, question)
         return msgspec.json.encode(ours)
 
-    async def _ask(self, host: Endpoint) -> None:
+    async def reach_relay(self) -> None:
+        """On a host behind NAT, take its address, and try once to open the tunnel if it never was open."""
+        if self.keys.relay:
+            hold_address(self.keys.me.address)
+            await self._arrange()
+            if not self.keys.agreements:
+                await self._exchange_with(Endpoint(self.keys.me.relay, *self.keys.relay))
+
+    async def _exchange_with(self, host: Endpoint) -> None:
         try:
             async with self._few:
                 ours, where = self.keys.offer(host.node), at_port(host.address, host.port)
@@ -112,8 +138,11 @@ class KeyExchange:
                 await self._agree(host.node, ours, answer)
         except LucError as error:
             log.info("no keys exchanged with %s: %s", host.node, error.message)
+
+    async def _ask(self, host: Endpoint) -> None:
         try:
-            await asyncio.sleep(0 if self.keys.agreed(host) else RETRY_S)
+            await self._exchange_with(host)
+            await asyncio.sleep(ASK_RELAY_S if self.keys.relay else 0 if self.keys.agreed(host) else RETRY_S)
         finally:
             del self._asking[host.node]
 
@@ -136,7 +165,8 @@ class KeyExchange:
             if now_s > repaired_s + REPAIR_S and self._guarded != Plan():
                 self._guarded, self._connected, repaired_s = None, None, now_s
             await self._arrange()
-            for host in self.keys.due(self._members()):
+            relay = [Endpoint(self.keys.me.relay, *self.keys.relay)] if self.keys.relay else []
+            for host in (*relay, *self.keys.due(self._members())):
                 if host.node not in self._asking:
                     self._asking[host.node] = asyncio.create_task(self._ask(host))
             await asyncio.sleep(RETRY_S if self.trouble else LOOK_S)
@@ -189,8 +219,20 @@ class KeyExchange:
     def _wireguard(self) -> WireGuard:
         me = self.keys.me
         file = self._file.with_suffix(".conf")
-        self._device = self._device or WireGuard(me.address, me.port, link_mtu(me.address), file)
+        self._device = self._device or WireGuard(me.address, me.port, self.link_mtu(), file)
         return self._device
+
+
+async def open_tunnel(config: AgentConfig) -> None:
+    """For the disk service of a host behind NAT: it starts before the agent, and needs the registry."""
+    security = config.security
+    secrets = Secrets(
+        *(Path(file).read_bytes() for file in (security.ca, security.certificate, security.key))
+    )
+    transport = GrpcTransport(config.agent.node, secrets, lambda _: None, log)
+    with_relay = KeyExchange(config, transport.exchange, list, dict, log.error)
+    await with_relay.reach_relay()
+    await with_relay.close()
 
 
 def _load(file: Path, me: Endpoint) -> Keys:

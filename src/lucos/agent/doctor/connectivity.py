@@ -187,7 +187,8 @@ class Doctor:
         lengths = (*(length - self._tunnel_bytes(member) for length in LENGTHS), self._packet_bytes(member))
         ports = self._ports(member)
         trying = asyncio.gather(*(_try(member.address, port) for port in ports))
-        with Ear(member.address) as ear, Voice(member.address, lengths) as voice:
+        own = self._agent.config.agent.listen if self._agent.config.network.relay else ""
+        with Ear(member.address, own) as ear, Voice(member.address, lengths) as voice:
             while not meanwhile.done():
                 voice.speak()
                 self._agent.runtime.deliver(address(member.node, DOCTOR), Knock(), DOCTOR)

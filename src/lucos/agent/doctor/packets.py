@@ -27,10 +27,13 @@ def _family(address: str) -> socket.AddressFamily:
 
 
 class Ear:
-    """Receives packets from `address`, in a `with`. `longest_bytes` is -1 without permission to listen."""
+    """Receives packets from `address`, in a `with`. `longest_bytes` is -1 without permission to listen.
 
-    def __init__(self, address: str) -> None:
-        self._address = address
+    `own` is the address that they come to, if the route to `address` does not tell.
+    """
+
+    def __init__(self, address: str, own: str = "") -> None:
+        self._address, self._own = address, own
         self._family = _family(address)
         self._socket: socket.socket | None = None
         self.longest_bytes = -1
@@ -39,6 +42,8 @@ class Ear:
         with suppress(OSError):
             self._socket = socket.socket(self._family, socket.SOCK_RAW, socket.IPPROTO_UDP)
             self._socket.setblocking(False)
+            if self._own:
+                self._socket.bind((self._own, 0))
             self._socket.connect((self._address, 0))
             asyncio.get_running_loop().add_reader(self._socket, self._hear, self._socket)
             self.longest_bytes = 0

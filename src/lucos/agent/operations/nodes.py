@@ -54,6 +54,7 @@ from lucos.model.actions import BY
 from lucos.model.events import EventKind
 from lucos.model.host_port import at_port
 from lucos.model.migration_cost import move_cost
+from lucos.networks.encryption import RELAY_TAG
 from lucos.networks.messages import NETWORKS, PORTS, TakePorts
 from lucos.overlay.messages import MEMBERSHIP, Remove, Removed
 from lucos.plain import counted
@@ -115,6 +116,12 @@ async def depart(context: Context, request: requests.Depart) -> None:
     me = context.agent.node
     others = [node for node in context.agent.present() if node != me]
     images = context.agent.disk_service
+    behind = [m.node for m in context.agent.members() if m.present and m.tags.get(RELAY_TAG) == me]
+    if behind and not request.force:
+        raise Refused(
+            f"{me} is the relay of {', '.join(behind)}, which would lose the LUC",
+            hint="name another under [network.relay] in their agent.toml, and restart their agents",
+        )
     if (
         others
         and context.agent.config.images.offer

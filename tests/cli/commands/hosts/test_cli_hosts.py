@@ -77,7 +77,7 @@ STATE = LabState(
 )
 
 
-DEFAULTS = {"driver": "", "program": "", "cpus": 0.5, "memory_mib": 1024, "registry": "sqlite"}
+DEFAULTS = {"driver": "", "program": "", "cpus": 0.5, "memory_mib": 1024, "registry": "sqlite", "nat": False}
 
 
 @pytest.fixture

@@ -20,6 +20,7 @@ from lucos.agent.cluster.etcd.survey import MemberState, survey
 from lucos.agent.context import AgentContext
 from lucos.errors import Unreachable
 from lucos.model.events import EventKind
+from lucos.networks.encryption import RELAY_TAG
 
 # A member that does not answer within it counts as lost for now.
 STATUS_TIMEOUT_S = 2.0
@@ -52,6 +53,8 @@ class Care:
         now_s = time.monotonic()
         old = too_old(releases_of(self._agent.members()), [s.host for s in states if s.member.name])
         able = {host for host in hosts if host not in old and self._unable_until_s.get(host, 0.0) < now_s}
+        # With a member behind NAT, the loss of its relay could take two members at once.
+        able -= {member.node for member in self._agent.members() if RELAY_TAG in member.tags}
         sites = {member.node: member.site for member in self._agent.members()}
         step = next_step(able, [state.seat for state in states], gone, sites)
         if step is None or step.do is Do.START:

@@ -12,6 +12,7 @@ from collections.abc import Collection, Iterable, Mapping
 
 from lucos.agent.cluster.etcd.member_plan import seats_wanted
 from lucos.errors import Refused
+from lucos.networks.encryption import RELAY_TAG
 from lucos.overlay import Member
 
 ETCD_TAG = "etcd"
@@ -35,8 +36,11 @@ def numbers(version: str) -> tuple[int, ...]:
 
 
 def releases_of(members: Iterable[Member]) -> dict[str, str]:
-    """By host. It is "" for agents of earlier releases, which announce none."""
-    return {member.node: member.tags.get(ETCD_TAG, "") for member in members}
+    """By host. It is "" for agents of earlier releases, which announce none.
+
+    Hosts behind NAT are left out: they never keep the registry.
+    """
+    return {member.node: member.tags.get(ETCD_TAG, "") for member in members if RELAY_TAG not in member.tags}
 
 
 def registry_release(releases: Mapping[str, str], keepers: Collection[str]) -> str:

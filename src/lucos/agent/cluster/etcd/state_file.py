@@ -68,5 +68,6 @@ def endpoints_of(config: AgentConfig) -> list[str]:
 
 
 def nearest_first(config: AgentConfig, members: dict[str, str]) -> list[str]:
-    """The members' URLs, with this host's own first."""
-    return [members[host] for host in sorted(members, key=lambda host: (host != config.agent.node, host))]
+    """The members' URLs, with this host's own first, or its relay's."""
+    nearest = config.network.relay.node if config.network.relay else config.agent.node
+    return [members[host] for host in sorted(members, key=lambda host: (host != nearest, host))]

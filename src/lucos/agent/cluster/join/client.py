@@ -96,6 +96,8 @@ def join(
     key: EllipticCurvePrivateKey,
     node: str,
     addresses: tuple[str, ...],
+    *,
+    nat: bool = False,
 ) -> Membership:
     """Ask to join as `node`, reachable at `addresses`. Raises the inviting agent's errors."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
@@ -104,7 +106,7 @@ def join(
     context.check_hostname = False
     context.load_verify_locations(cadata=greeting.ca)
     request = request_certificate(node, key).decode()
-    application = msgspec.json.encode(Application(node, addresses, request, installed_release()))
+    application = msgspec.json.encode(Application(node, addresses, request, installed_release(), nat))
     with _connected(place, context) as connection:
         _read(connection, Greeting)
         server = connection.getpeercert(binary_form=True)

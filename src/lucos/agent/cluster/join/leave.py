@@ -50,7 +50,7 @@ def leave(directory: Path, say: Callable[[str], None], *, force: bool, images: b
     etcd.end(config)
     write_names({})
     if keys_file(config).exists():
-        wireguard.remove_all()
+        wireguard.remove_all(config.agent.listen if config.network.relay else "")
         keys_file(config).unlink()
     state_dir = Path(config.agent.state_dir)
     kept = len(kept_disks(state_dir))

@@ -27,6 +27,7 @@ class Greeting(msgspec.Struct, frozen=True):
     """`time_s` is the inviting host's Unix time, `version` its version of LUC OS.
 
     `former` is the fingerprint of the LUC from which this one began again.
+    `relays`: it takes hosts behind NAT.
     """
 
     node: str
@@ -34,6 +35,7 @@ class Greeting(msgspec.Struct, frozen=True):
     time_s: float
     version: str
     former: bytes = b""
+    relays: bool = False
 
 
 @ready
@@ -44,6 +46,7 @@ class Application(msgspec.Struct, frozen=True):
     addresses: tuple[str, ...]
     request: str
     etcd: str = ""
+    nat: bool = False
 
 
 @ready

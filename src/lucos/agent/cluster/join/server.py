@@ -41,7 +41,8 @@ from lucos.errors import AlreadyExists, InputError, LucError, Refused
 from lucos.jsonlines import encode_line
 from lucos.model.events import EventKind
 from lucos.model.host_port import at_port
-from lucos.overlay import Member
+from lucos.networks.encryption import ENCRYPT_TAG
+from lucos.overlay import Member, MembershipSettings
 
 VALID_S = 3600.0
 CONNECTIONS_MAX = 32
@@ -164,7 +165,7 @@ class JoinServer:
     async def _talk(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         node, ca = self._config.agent.node, Path(self._config.security.ca).read_text()
         former = former_luc(Path(self._config.agent.state_dir))
-        writer.write(encode_line(Greeting(node, ca, time.time(), lucos.__version__, former)))
+        writer.write(encode_line(Greeting(node, ca, time.time(), lucos.__version__, former, True)))
         await writer.drain()
         line = await reader.readline()
         if not line:
@@ -188,7 +189,10 @@ class JoinServer:
         _check_addresses(application)
         self._check_members(application)
         staying = releases_of(member for member in self._members() if member.status != "left")
-        refuse_too_old(node, application.etcd, staying, _keepers(self._config))
+        if application.nat:
+            self._check_relaying()
+        else:
+            refuse_too_old(node, application.etcd, staying, _keepers(self._config))
         await self._roster.claim(node, named(public, application.addresses[0]))
         removal = (await self._roster.removals()).get(node)
         after_s = removal.time_s if removal else 0.0
@@ -240,6 +244,19 @@ class JoinServer:
                     f"{member.node} is a member and has the address {member.address}, too",
                     hint="--listen ADDRESS gives this host another one",
                 )
+
+    def _check_relaying(self) -> None:
+        """Refuse a host behind NAT that some member could not reach."""
+        members, me = [m for m in self._members() if m.status != "left"], self._config.agent
+        if ":" in me.listen:
+            raise Refused(f"{me.node} cannot relay: its LUC has IPv6 addresses", hint="join without --nat")
+        if old := sorted(member.node for member in members if ENCRYPT_TAG not in member.tags):
+            raise Refused(
+                f"hosts of an earlier release cannot reach one behind NAT: {', '.join(old)}",
+                hint="install the newest package there, then type luc join again",
+            )
+        if len(members) >= (most := MembershipSettings().view_max):
+            raise Refused(f"a LUC with hosts behind NAT has at most {most} hosts", hint="join without --nat")
 
     def _membership(self, certificate: bytes) -> Membership:
         config = self._config

@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import os
+import socket
+import zlib
 from collections.abc import Callable
 from contextlib import suppress
+from ipaddress import IPv4Network, ip_address
 from itertools import count
 from pathlib import Path
 
@@ -18,7 +21,7 @@ from lucos.agent.cluster import etcd, pki
 from lucos.agent.cluster.join import client, host_detection
 from lucos.agent.cluster.join.config_files import CONFIG, Draft, finish, unwritable
 from lucos.agent.cluster.join.former_luc import FORMER, check_heir
-from lucos.agent.cluster.join.protocol import Membership
+from lucos.agent.cluster.join.protocol import Greeting, Membership
 from lucos.agent.cluster.join.token import Token, fingerprint
 from lucos.agent.config import (
     STATE_DIR,
@@ -28,6 +31,7 @@ from lucos.agent.config import (
     Images,
     NetworkConfig,
     RegistryConfig,
+    Relay,
     Security,
     dump_config,
     load_config,
@@ -38,7 +42,10 @@ from lucos.hypervisors.adapters import chosen_driver, find_driver
 from lucos.hypervisors.settings import HypervisorSettings
 from lucos.images.stores.addresses import SHARED
 from lucos.images.stores.packs import link_packs
-from lucos.model.host_port import at_port
+from lucos.model.host_port import at_port, is_address
+
+# Reserved for benchmarks (RFC 2544), so that no real network has it.
+TUNNEL_RANGE = IPv4Network("198.18.0.0/15")
 
 Say = Callable[[str], None]
 
@@ -53,6 +60,7 @@ class SetupOptions(msgspec.Struct, frozen=True):
     storage_address: str = ""
     state_dir: str = STATE_DIR
     lans: tuple[str, ...] = ()
+    nat: bool = False
     driver: str = ""
     program: str = ""
 
@@ -192,7 +200,12 @@ def _set_images_aside(state_dir: Path) -> None:
 def enter(directory: Path, options: SetupOptions, place: client.Place, token: Token) -> AgentConfig:
     """Make this host a member of the LUC that the token names."""
     greeting, source = client.meet(place, token)
-    if not options.listen:
+    relay = _relay(options, place, greeting) if options.nat else None
+    if relay and not options.listen:
+        options = msgspec.structs.replace(
+            options, listen=tunnel_address(options.node or host_detection.find_name())
+        )
+    elif not options.listen:
         # Assume that the address that reached one member works for all.
         options = msgspec.structs.replace(options, listen=source)
     options = complete(options)
@@ -202,11 +215,11 @@ def enter(directory: Path, options: SetupOptions, place: client.Place, token: To
     draft = Draft(directory)
     # An earlier try may have got a certificate for this key, and with it the name.
     key = _own_key(draft)
-    membership = client.join(place, token, greeting, key, options.node, options.addresses)
+    membership = client.join(place, token, greeting, key, options.node, options.addresses, nat=options.nat)
     if not heir:
         (state_dir / FORMER).unlink(missing_ok=True)
     _set_images_aside(state_dir)
-    config = _config(directory, options, membership)
+    config = _config(directory, options, membership, relay)
     draft.write("ca.pem", membership.ca.encode())
     draft.write("keyring", membership.keyring.encode())
     draft.write("host.pem", membership.certificate.encode())
@@ -214,6 +227,38 @@ def enter(directory: Path, options: SetupOptions, place: client.Place, token: To
         etcd.use(config, membership.members)
     draft.commit(dump_config(config))
     return config
+
+
+def _relay(options: SetupOptions, place: client.Place, greeting: Greeting) -> Relay:
+    """The inviting host, as the relay of a host behind NAT."""
+    if not greeting.relays:
+        raise Refused(
+            f"{greeting.node} runs an earlier release, which cannot relay",
+            hint="install the newest package there",
+        )
+    if not options.site:
+        raise InputError(
+            "--nat: a host behind NAT needs a site", hint="add --site NAME, the same for all there"
+        )
+    if options.migration_address or options.storage_address:
+        raise InputError(
+            "--nat: a host behind NAT has one address",
+            hint="leave out --migration-address and --storage-address",
+        )
+    if options.listen and not (is_address(options.listen) and ip_address(options.listen) in TUNNEL_RANGE):
+        raise InputError(
+            f"--nat: --listen {options.listen} is the host's address inside the tunnel",
+            hint=f"leave it out, or choose one in {TUNNEL_RANGE}",
+        )
+    try:
+        return Relay(greeting.node, socket.gethostbyname(place.host), place.port)
+    except OSError:
+        raise InputError(f"--nat: {place.host} has no IPv4 address", hint="type that of the relay") from None
+
+
+def tunnel_address(node: str) -> str:
+    """It follows from the name, so a second try gets the same. The LUC refuses one that another host has."""
+    return str(TUNNEL_RANGE[1 + zlib.crc32(node.lower().encode()) % (TUNNEL_RANGE.num_addresses - 2)])
 
 
 def authority_of(config: AgentConfig) -> bytes:
@@ -280,7 +325,9 @@ def link_certificate(folder: Path, certificate: Path, key: Path) -> None:
             (folder / name).symlink_to(file.absolute())
 
 
-def _config(directory: Path, options: SetupOptions, membership: Membership | None = None) -> AgentConfig:
+def _config(
+    directory: Path, options: SetupOptions, membership: Membership | None = None, relay: Relay | None = None
+) -> AgentConfig:
     me = Identity(
         node=options.node,
         listen=options.listen,
@@ -300,5 +347,5 @@ def _config(directory: Path, options: SetupOptions, membership: Membership | Non
             offer=stores == (SHARED,),
             address=options.storage_address,
         ),
-        network=read_lans(options.lans),
+        network=msgspec.structs.replace(read_lans(options.lans), relay=relay),
     )

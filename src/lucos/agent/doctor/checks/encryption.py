@@ -32,11 +32,21 @@ def _judged(
     if trouble:
         text = f"VMs may not reach {_names(encrypted)}, as WireGuard fails: {trouble.message}"
         yield Status.ERROR, text, trouble.hint
-    elif waiting := encrypted - keys.agreements.keys():
+    elif keys.relay and not (hosts and me.relay in keys.agreements):
+        address, port = keys.relay
+        what = f"{port}/udp" if me.relay in keys.agreements else f"{port}/tcp"
+        text = f"this host is behind NAT, and does not reach its relay {me.relay} at {address}, port {what}"
+        yield Status.ERROR, text, f"on {me.relay}: start its agent, and open {port}/tcp and {port}/udp"
+    elif waiting := {
+        h.node for h in hosts if h.node in encrypted and keys.next_hop(h) not in keys.agreements
+    }:
         text = f"VMs do not reach {_names(waiting)}: no keys are exchanged yet"
         yield Status.ERROR, text, "journalctl -u luc-agent | grep keys"
     elif encrypted:
         yield Status.OK, f"the traffic of VMs is encrypted to {_names(encrypted)}", ""
+    for relay in sorted({host.relay for host in (me, *hosts)} - {""}):
+        behind = _names(host.node for host in (me, *hosts) if host.relay == relay)
+        yield Status.OK, f"{relay} relays for {behind}, behind NAT", ""
     if old:
         text = f"the traffic of VMs is plain to {_names(old)}: an earlier release cannot encrypt"
         yield Status.WARNING, text, "install the newest package there"

@@ -97,10 +97,13 @@ def join(
     lan: Lan = None,
     driver: Driver = "",
     program: Program = "",
+    nat: Annotated[
+        bool, typer.Option("--nat", help="This host is behind NAT: the host at ADDRESS relays for it.")
+    ] = False,
 ) -> None:
     """Make this host a member of a LUC: luc init or luc invite on another host prints the line to type."""
     options = _options(node, listen, site, migration_address, storage_address, lan, driver, program)
-    admin.join(DIRECTORY, options, address, token, print)
+    admin.join(DIRECTORY, options, address, token, print, nat=nat)
     _check()
 
 

@@ -86,6 +86,9 @@ def up(
     ] = "",
     driver: Driver = "",
     program: Program = "",
+    nat: Annotated[
+        bool, typer.Option("--nat", help="Put the last site behind NAT, with h1 as its relay.")
+    ] = False,
     name: Name = "lab",
     output: Output = Format.TABLE,
 ) -> None:
@@ -100,6 +103,7 @@ def up(
         cpus=cpus,
         memory_mib=memory_mib,
         registry=registry.value,
+        nat=nat,
         scheduler=_scheduler(scheduler, queue_policy, table),
         driver=driver,
         program=program,

@@ -12,8 +12,8 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 
 import msgspec
-from namespaces import ip, machine
 
+from hostnet.namespaces import ip, machine
 from lucos.actors import Message
 from lucos.actors.links import Arrange, Arranged, Neighbour, Segment
 from lucos.actors.real import GrpcTransport, Secrets
