@@ -17,6 +17,7 @@ from statistics import median
 from lucos.actors import Message
 from lucos.actors.links import Arrange, Arranged, Passing, Segment
 from lucos.hostnet.links import LinuxLinks
+from lucos.hostnet.programs import run
 from lucos.lab.processes import wait_until
 
 TURNS, TURN_S = 21, 1.0
@@ -77,6 +78,9 @@ async def measure(stack: ExitStack) -> None:
     port = Passing(PUBLISHED, ("10.1.0.2:5001",))
     links.receive(Arrange(1, HOST, (segment,), (HOST,), (port,), ves={segment.network: "shop"}), "here")
     assert await answers.get() == Arranged(1)
+    while "luc_traffic" not in (await run("nft", "list", "tables"))[0]:  # the counting is part of the cost
+        await asyncio.sleep(0.05)
+    await links.close()
     guest = machine(stack, ("vm", "eth0", "10.1.0.2/24"), ("plain", "eth1", "10.2.0.2/24"))
     ip("link add bridge type bridge\nlink set bridge up\naddress add 10.2.0.1/24 dev bridge")
     ip("link set plain master bridge mtu 1450\nlink set vm master luc-1 mtu 1450")
