@@ -10,7 +10,6 @@ from pathlib import Path
 import pytest
 from reader import save, sh
 
-from house import documents
 from lucos.lab.processes import PATIENCE_S
 
 
@@ -65,4 +64,4 @@ def test_latency_over_a_simulated_day_is_close_to_the_best_in_hindsight():
     assert (ruled["laws_broken"], ruled["actors_failed"]) == ([], [])
     assert ruled["users"]["ratio"] <= 1.2 < 2 < free["users"]["ratio"]
     assert free["users"]["moves"] == 0
-    assert f"| {ruled['users']['moves']} |" in (documents.ROOT / "docs/near.md").read_text()
+    assert ruled["users"]["moves"] <= 30

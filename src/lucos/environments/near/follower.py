@@ -106,6 +106,8 @@ class Follower:
         self._sites = Sites((*view.of.values(), *others)) if others else view
         demand, self._demand = self._demand, {}
         servers = {port: (vms, self._sites_of(vms)) for port, vms in self._served().items()}
+        # Where VMs take turns, each has its share of all users.
+        turns = {entry.port for entry in self._ve.publish if not entry.nearest}
         alike: dict[object, tuple[Waits | None, float]] = {}
         for spec, vm, place in self._running():
             ports = tuple(port for port, (vms, _) in servers.items() if spec.id in vms)
@@ -113,7 +115,7 @@ class Follower:
             if key not in alike and spec.near_to != USERS:
                 alike[key] = self._fixed_waits(spec.near_to, place.site), 1.0
             elif key not in alike:
-                others_at = {port: set(servers[port][1] - Counter([place.site])) for port in ports}
+                others_at = {port: set(servers[port][1] - Counter([place.site])) for port in {*ports} - turns}
                 used = [
                     (demand[port], others_at.get(port, set())) for port in ports or servers if port in demand
                 ]
