@@ -104,8 +104,10 @@ name = "web"
 [[vm]]
 name = "db"
 
+[network]
+
 [[disk]]
-name = "orders"
+name = "{disk}"
 vm = "db"
 size_gib = 1
 """
@@ -113,7 +115,8 @@ size_gib = 1
 
 def test_network_data_disk_and_memory_go_with_a_guest(lab_name):
     *prepare, up = typed("luc lab up")[:3]
-    Path("pair.luc").write_text(PAIR)
+    disk = f"orders{os.getpid()}"  # labs share the store, where data disks stay
+    Path("pair.luc").write_text(PAIR.format(disk=disk))
     Path("uefi.luc").write_text(
         '[ve]\nname = "uefi"\nimage = "mini"\n[[vm]]\nname = "a"\nfirmware = "uefi"\n'
     )
@@ -126,10 +129,10 @@ def test_network_data_disk_and_memory_go_with_a_guest(lab_name):
         assert in_guest("head -n 1 /dev/vdb; cat /memory", "pair.db") == "order\nawake\n"
         in_guest("ping -c 1 -w 60 db", "pair.web")
         sh("luc screen pair.db -o screen.png")
-        assert "cannot attach or detach" in " ".join(sh("luc disk detach orders", status=5).split())
+        assert "cannot attach or detach" in " ".join(sh(f"luc disk detach {disk}", status=5).split())
         assert "plain-qemu lacks" in " ".join(sh("luc run uefi.luc || true").split())
     finally:
-        sh("luc rm pair --yes || true")
+        sh(f"luc rm pair --yes; luc disk rm {disk} --yes; true")
 
 
 def test_the_example_passes_the_suite():
