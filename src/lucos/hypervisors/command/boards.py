@@ -23,7 +23,7 @@ def check_buildable(spec: VmSpec, hardware: Hardware, program: Described) -> Non
     if lacking := [*_lacking(spec, hardware, program)]:
         hint = "change its VE file, or run it on a host with libvirt"
         raise Refused(
-            f"{spec.id} needs {', '.join(lacking)}, which the hypervisor {program.name} lacks", hint=hint
+            f"{spec.id}: it needs {', '.join(lacking)}, which the hypervisor {program.name} lacks", hint=hint
         )
 
 
