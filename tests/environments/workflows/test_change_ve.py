@@ -334,6 +334,7 @@ def test_every_field_of_a_ve_changes_live_or_needs_a_restart(story: Story) -> No
         "constraints": (Constraint("root", ("shop.a",)),),
         "reliability": Reliability(checkpoints_kept=9),
         "publish": (Publish(8080, ("shop.a",), 80),),
+        "publish_udp": (Publish(53, ("shop.a",), 53, "udp", protocol="udp"),),
         "tags": ("prod",),
     }
     restart = {"network": Network(uplink=True)}
