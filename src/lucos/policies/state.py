@@ -22,6 +22,7 @@ class Host(msgspec.Struct, frozen=True):
     `cpu_pct`: the CPU that the VMs of this state may use there, in percent of a core; 0 while it drains.
     `memory_mib`: the same for memory.
     `draining`: it is being emptied, and takes no VM.
+    `tags`: those that `luc node tag` gave it.
     """
 
     name: str
@@ -29,6 +30,7 @@ class Host(msgspec.Struct, frozen=True):
     cpu_pct: float = 0.0
     memory_mib: float = 0.0
     draining: bool = False
+    tags: tuple[str, ...] = ()
 
 
 class Vm(msgspec.Struct, frozen=True):

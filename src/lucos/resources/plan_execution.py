@@ -75,7 +75,7 @@ class Execution:
         self.outcomes: dict[int, Executed | None] = {}
         self._failures: dict[str, str] = {}
         self._busy: dict[str, int] = {}
-        self._ended = False
+        self._ended = self._halted = False
 
     @property
     def nodes(self) -> set[str]:
@@ -88,13 +88,17 @@ class Execution:
 
     def start(self) -> None:
         """Start all that can start; ends the execution when nothing can."""
-        if not self._failures:
+        if not (self._failures or self._halted):
             for step in self._plan.ready(self._done, set(self._started)):
                 if self._has_slot(step):
                     self._launch(step)
         if not self.in_flight and not self._ended:
             self._ended = True
             self._finished(self._failures)
+
+    def halt(self) -> None:
+        """Start no more actions. `finished` is called when those in flight have ended."""
+        self._halted = True
 
     def abandon(self) -> None:
         """Start no more actions and never call `finished`. Actions in flight continue."""

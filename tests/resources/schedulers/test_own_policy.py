@@ -118,6 +118,35 @@ def test_large_disks_move_for_a_wish_that_has_lasted_as_long(story: Story) -> No
     assert story.events("migration.start")
 
 
+def test_an_overload_is_repaired_while_large_disks_move_for_the_policy() -> None:
+    write("return Decision()")
+    entropy, own = EntropySettings(period_s=16.0), OwnPolicySettings(rest_s=0.0)
+    story = Story(SchedulerSettings(NAME, entropy=entropy, policy=own), 4)
+    story.luc.fleet.disks._settings = replace(story.luc.fleet.settings, disk_copy_mibps=100.0)
+    with closing(story.luc.policies):
+        story.boot({"h1": 3, "h3": 3})
+        for vm in ("ve.h1a", "ve.h1b", "ve.h1c"):
+            story.luc.fleet.lives(vm)[0].disk.written += 8_000
+        story.pass_time(QUIET_S + 1.0)
+        write("return Decision(places={vm.name: 'h2' for vm in state.vms if 'h1' in vm.name})")
+        assert story.simulation.run(story.simulation.now_s + 300.0, stop=lambda: story.obedience.moves > 0)
+        story.load("h3", 90, 90, 90)
+        story.pass_time(60.0)
+        assert [event.subject[:5] for event in story.events("migration.end")] == ["ve.h3"]
+        story.pass_time(400.0)
+    assert [hosts(story)[vm] for vm in ("h1a", "h1b", "h1c")] == ["h2"] * 3
+    assert not story.events("policy.failed")
+    story.check()
+
+
+def test_a_policy_sees_the_tags_of_hosts() -> None:
+    write("assert [host.tags for host in state.hosts] == [(), ('gpu',)]\n        return Decision()")
+    scenario = Path("day.toml")
+    scenario.write_text('name = "day"\nduration_s = 60\nplatform.hosts = 2\nrules.tags.gpu = ["h2"]\n')
+    (run,) = load_runs(scenario, [f"strategy={NAME}"])
+    run_one(run.scenario, 1)
+
+
 def test_entropy_repairs_while_the_policy_fails_or_its_file_is_gone(story: Story) -> None:
     story.boot({"h1": 3})
     write("return 1 / 0")

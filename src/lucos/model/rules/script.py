@@ -70,6 +70,7 @@ class LucRules(msgspec.Struct, frozen=True, omit_defaults=True):
             tuple(rule.bar for rule in mine if rule.bar),
             tuple(rule.limit for rule in mine if rule.limit),
             "" if self.knows(host, site) and host not in self.joining else JOINING,
+            tags=self.hosts.get(host, HostFacts()).tags,
         )
 
     def host_sets(self) -> dict[str, list[str]]:

@@ -50,6 +50,7 @@ class Terms(msgspec.Struct, frozen=True, omit_defaults=True):
 
     `closed` says why the host takes no new VM at all.
     `reserved_pct` and `reserved_mib` are what the `limits` have taken off the host's capacity.
+    `tags` are the host's, for policies.
     """
 
     revision: int = 0
@@ -59,6 +60,7 @@ class Terms(msgspec.Struct, frozen=True, omit_defaults=True):
     closed: str = ""
     reserved_pct: float = 0.0
     reserved_mib: float = 0.0
+    tags: tuple[str, ...] = ()
 
     def bar(self, ve: str) -> Bar | None:
         """The first rule that keeps the VMs of this VE off the host."""

@@ -3,6 +3,7 @@
 Every `period_s` the controller takes a snapshot of all nodes registered with it, decides whether anything is
 wrong, plans, and carries the plan out; no loop begins before the one before it has ended. Hosts take orders
 of the highest epoch they know only, so of two controllers at most one can act on a node.
+A proposal's moves may take hours, so loops go on beside them. Those loops only repair.
 Source: Hermenier, Lorca, Menaud, Muller, Lawall, VEE 2009; period and time limits as in VMPlaceS.
 """
 
@@ -45,6 +46,12 @@ class _Loop(Reminder, frozen=True):
     claim: Claim
 
 
+class _Lasts(Reminder, frozen=True):
+    """Timer: the loop of this `number` has lasted another period, unless it is over."""
+
+    number: int
+
+
 class Controlled(Actor):
     """A scheduler with one controller. Subclasses implement `decide`."""
 
@@ -54,6 +61,7 @@ class Controlled(Actor):
         self._calls = Calls(world)
         self._allegiance = Allegiance(world)
         self._round: Round | None = None
+        self._aside: Round | None = None  # an earlier one, which still carries out a proposal
         self._began_s = 0.0
         self._loops = 0
         self._missed: dict[str, int] = {}
@@ -71,10 +79,17 @@ class Controlled(Actor):
                 self._allegiance.in_flight(counts)
             case Violation(since_s=since_s):
                 self._still_there(since_s)
-            case MembersChanged() if self._round is not None:
-                self._round.nodes_died({c.node for c in message.changed if c.after in ("dead", "left")})
+            case MembersChanged():
+                for each in filter(None, (self._aside, self._round)):
+                    each.nodes_died({c.node for c in message.changed if c.after in ("dead", "left")})
             case _Loop(claim=claim) if claim == self.election.claim and self._round is None:
                 self._begin()
+            case _Lasts(number=number) if number == self._loops and self._round is not None:
+                if self._round.follows_proposal:
+                    self._aside, self._round = self._round, None
+                    self._begin()
+                else:
+                    self.world.after(max(self._settings.period_s, 1.0), message)
 
     @property
     def partition(self) -> str:
@@ -85,9 +100,9 @@ class Controlled(Actor):
         return filter(None, (self._settings.controller,))
 
     def _changed(self) -> None:
-        if self._round is not None:
-            self._round.stop()
-            self._round = None
+        for each in filter(None, (self._aside, self._round)):
+            each.stop()
+        self._aside = self._round = None
         claim = self.election.claim
         if claim is None:
             return
@@ -110,6 +125,10 @@ class Controlled(Actor):
         self._began_s = self.world.now_s()
         rarely = self._loops % RARELY == 0
         nodes = [n for n in self.election.registered if rarely or self._missed.get(n, 0) < SILENT_MAX]
+        # A proposal for some of the hosts would contradict the one that is under way.
+        number, propose = self._loops, None if self._aside else self._propose
+        if propose:
+            self.world.after(self._settings.period_s, _Lasts(number))
         self._round = Round(
             self.world,
             self._calls,
@@ -117,15 +136,19 @@ class Controlled(Actor):
             str(self.election.claim),
             nodes,
             self.decide,
-            lambda result: self._ended(nodes, result),
-            self._propose,
+            lambda result: self._ended(number, nodes, result),
+            propose,
+            self._aside,
         )
 
     def decide(self, snapshots: dict[str, Snapshot]) -> Problem | Plan | None:
         """See `rounds.Decide`."""
         raise NotImplementedError
 
-    def _ended(self, asked: list[str], result: Result) -> None:
+    def _ended(self, number: int, asked: list[str], result: Result) -> None:
+        if number != self._loops:
+            self._aside = None
+            return
         self._round = None
         for node in asked:
             self._missed[node] = self._missed.get(node, 0) + 1 if node in result.silent else 0

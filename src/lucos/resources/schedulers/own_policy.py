@@ -35,7 +35,7 @@ Hosts = tuple[str, ...]
 
 def host_of(node: Node, room: Resources) -> policies.Host:
     free = (0.0, 0.0) if node.draining else (max(room.cpu_pct, 0.0), max(room.memory_mib, 0.0))
-    return policies.Host(node.name, node.site, *free, node.draining)
+    return policies.Host(node.name, node.site, *free, node.draining, node.kept_terms.tags)
 
 
 def vm_of(vm: Instance) -> policies.Vm:

@@ -81,7 +81,10 @@ class _Late(Reminder, frozen=True):
 
 
 class Round:
-    """Starts at once, and calls `ended(result)` at its end. Its owner forwards messages to `receive`."""
+    """Starts at once, and calls `ended(result)` at its end. Its owner forwards messages to `receive`.
+
+    `beside` is an earlier round that still carries out a proposal. It gives way if this one has a plan.
+    """
 
     def __init__(
         self,
@@ -93,8 +96,11 @@ class Round:
         decide: Decide,
         ended: Callable[[Result], None],
         propose: Propose | None = None,
+        beside: Round | None = None,
     ) -> None:
         self._propose = propose
+        self._beside = beside
+        self.follows_proposal = False
         self._world = world
         self._calls = calls
         self._settings = settings
@@ -177,6 +183,7 @@ class Round:
         if self._over:
             return
         if plan.actions:
+            self.follows_proposal = True
             self._carry_out(plan)
         else:
             self._decided()
@@ -236,6 +243,8 @@ class Round:
         if not plan.actions:
             self._without_plan("")
             return
+        if self._beside and self._beside._execution:
+            self._beside._execution.halt()
         violations = [name for name, snapshot in self._snapshots.items() if snapshot.violation]
         self._world.emit(
             EventKind.ROUND_PLANNED,
