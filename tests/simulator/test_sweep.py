@@ -72,6 +72,18 @@ def test_other_settings_are_done_again(runs: list[Run], write: Write, tmp_path: 
     assert Sweep(others, out, changed=ignore).count(RunState.DONE) == 0
 
 
+def test_runs_of_a_release_with_fewer_settings_stay_done(runs: list[Run], tmp_path: Path) -> None:
+    folder = tmp_path / runs[0].folder
+    summary = json.loads(msgspec.json.encode(run_one(runs[0].scenario, 1, folder)))
+    settings = summary["settings"]
+    del settings["users"], settings["scheduler"]["policy"], settings["hypervisor"]["save_mibps"]  # b20ff81
+    (folder / SUMMARY).write_text(json.dumps(summary))
+    assert Sweep(runs, tmp_path, changed=ignore).count(RunState.DONE) == 1
+    settings["of_a_later_release"] = 1
+    (folder / SUMMARY).write_text(json.dumps(summary))
+    assert Sweep(runs, tmp_path, changed=ignore).count(RunState.DONE) == 0
+
+
 def test_a_run_that_fails_is_told_and_the_others_go_on(write: Write, tmp_path: Path) -> None:
     for name in ("good.csv", "bad.csv"):
         (tmp_path / name).write_text("time_s,vm,cpu_pct\n1,sim.vm1,50\n")

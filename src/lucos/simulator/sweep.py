@@ -25,6 +25,7 @@ from lucos.errors import EnvironmentMissing, InputError, LucError, OperationFail
 from lucos.simulator.inputs.scenario_files import Run
 from lucos.simulator.reports.digest import INDEX as INDEX
 from lucos.simulator.run import SUMMARY, LawsMode, Progress, run_one, write_atomically
+from lucos.simulator.scenario import Scenario, settings_of
 
 FAILURE = "failure.json"
 DASK_TIMEOUT_S = 10.0
@@ -224,7 +225,18 @@ def _is_done(path: Path, run: Swept) -> bool:
     except (OSError, ValueError):
         return False
     settings = json.loads(msgspec.json.encode(run.settings))
-    return bool(summary.get("settings") == settings and summary.get("seed") == run.seed)
+    found = summary.get("settings")
+    if found != settings and isinstance(run, Run):
+        found = _with_defaults(found)
+    return bool(found == settings and summary.get("seed") == run.seed)
+
+
+def _with_defaults(settings: object) -> object:
+    """A summary of an earlier release lacks the settings that have come since."""
+    try:
+        return json.loads(msgspec.json.encode(settings_of(msgspec.convert(settings, Scenario))))
+    except (msgspec.ValidationError, InputError):
+        return None
 
 
 def _reason(error: Exception) -> str:
