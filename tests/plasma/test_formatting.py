@@ -40,7 +40,7 @@ for $x in {$a, $b} { for $y in $x%3 {  ~10 >>spread( $y ); ~ban($x , $y); reloca
 fence({a-name-of-some-length-1,a-name-of-some-length-2,a-name-of-some-length-3,a-name-of-some-length-4}, h[1..2,"x",(#$s-1)..$k]-foo);
 export $a,$T[1..3] to *,a.*; spread(a // one
  ,b); for $x in $y {}
-// the end"""
+// the end"""  # noqa: E501
 
 PRETTY = """\
 // The tiers
