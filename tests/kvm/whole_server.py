@@ -37,6 +37,10 @@ Gateway={network}.254
 """
 
 
+class EmulatorFailed(Exception):
+    """QEMU has ended by its own assertion, which a nested guest meets now and then in UEFI firmware."""
+
+
 class Server:
     def __init__(self, rack: Rack, number: int) -> None:
         self.rack, self.number, self.name = rack, number, f"h{number}"
@@ -72,7 +76,7 @@ class Server:
         }
         words = [word for option, value in options.items() for word in (f"-{option}", str(value))]
         command = self.rack.outside(*_SLOW_CLOCK, "qemu-system-x86_64", *words, "-device", "virtio-rng-pci")
-        with self._files.with_suffix(".log").open("ab") as log:
+        with self._files.with_suffix(".log").open("wb") as log:
             self._qemu = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
         self._log_in(self._qemu)
         Thread(target=_hang_up, args=(self._qemu, self._login), daemon=True).start()
@@ -102,10 +106,16 @@ class Server:
         try:
             said = run(*self._ssh(), f"set -e; {script}", timeout=PATIENCE_S, stdin=subprocess.DEVNULL)
         finally:
-            assert self._qemu
-            assert self._qemu.poll() is None, self._files.with_suffix(".log").read_text()
+            self._check_emulator()
         print(f"{self.name}# {script}   [{time.monotonic() - began_s:.0f} s]\n{said}", end="", flush=True)
         return said.strip()
+
+    def _check_emulator(self) -> None:
+        assert self._qemu
+        ended, log = self._qemu.poll() is not None, self._files.with_suffix(".log").read_text()
+        if ended and "tcg_handle_interrupt: assertion failed: (bql_locked())" in log:
+            raise EmulatorFailed(log)
+        assert not ended, log
 
     def forward(self, near: Path, far: Path) -> None:
         """Have a socket of this machine lead to one of the server, until its power is cut."""
