@@ -179,6 +179,25 @@ def test_a_host_that_joins_is_in_the_sets_before_it_takes_a_vm(office: Office) -
     office.says("migrate", "wiki.vm1", "h4")
 
 
+def test_a_ve_on_a_host_that_is_shut_down_keeps_no_other_ve_off_a_new_host(office: Office) -> None:
+    luc = office.open(["h1", "h2", "h3", "h4"], later="h4")
+    office.apply("$far = $site.lyon;")
+    office.run("blog", 2, "ban($me, $far); fence(vm1, h1); fence(vm2, h2);")
+    office.run("wiki", 1, "fence($me, $far);")
+    luc.stop_agent("h2")
+    office.wait(10.0)
+    luc.repair_host("h4")
+    office.wait(10.0)
+    office.says("migrate", "wiki.vm1", "h4")
+    office.run("shop", 1, "fence($me, h4);")
+    assert "h4 is not yet part of the sets" in office.says("migrate", "blog.vm1", "h4", code=5)
+    assert "takes no VM of blog" in office.says("rules", "show")
+    luc.start_agent("h2")
+    office.wait(60.0)
+    assert "warning" not in office.says("rules", "show")
+    assert "ban({blog.vm1, blog.vm2}, {h3, h4})" in office.says("migrate", "blog.vm1", "h4", code=6)
+
+
 def test_another_host_finishes_a_change_whose_host_has_failed(office: Office) -> None:
     luc = office.open(["h1", "h2", "h3"])
     office.apply("$fast = {h2};")

@@ -196,7 +196,7 @@ class Node(msgspec.Struct, frozen=True):
             return ""
         if bar := self.terms.bar(ve):
             return f"the rules of the LUC keep {ve} off {self.name}: {bar}"
-        return self.terms.closed and f"{self.name} {self.terms.closed}"
+        return self.terms.closed_for(ve) and f"{self.name} {self.terms.closed}"
 
     @property
     def unreserved(self) -> Resources:

@@ -248,7 +248,8 @@ def barred(nodes: Mapping[str, Host], instances: Iterable[Instance]) -> Iterator
     hosts: dict[Bar, list[str]] = {}
     for name, node in nodes.items():
         if closed := EARLIER_RELEASE if binding and node.terms is UNSET else node.kept_terms.closed:
-            hosts.setdefault(Bar("", f"a host that {closed}", but=True), []).append(name)
+            only = node.kept_terms.closed_to
+            hosts.setdefault(Bar("", f"a host that {closed}", only, but=not only), []).append(name)
         for bar in node.kept_terms.bars:
             hosts.setdefault(bar, []).append(name)
     vms = [*instances]

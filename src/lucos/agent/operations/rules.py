@@ -53,7 +53,8 @@ def _behind(rules: LucRules, survey: Surveyed) -> Iterator[str]:
             if rules.rules:
                 yield f"{name} {EARLIER_RELEASE}: upgrade it"
         elif terms.closed:
-            yield f"{name} {terms.closed}, and takes no VM; luc events says why"
+            whose = f" of {', '.join(terms.closed_to)}" if terms.closed_to else ""
+            yield f"{name} {terms.closed}, and takes no VM{whose}; luc events says why"
         elif terms.revision != rules.revision:
             yield f"{name} has read only the revision {terms.revision}"
     names = names_of(rules)

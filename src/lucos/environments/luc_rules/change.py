@@ -96,7 +96,9 @@ async def _draft(luc: Luc, change: RulesChange, removed: Collection[str]) -> _Dr
     if survey.silent:
         text = f"no answer from {listed(survey.silent, 5)}, whose VMs may be against the rules"
         raise Unreachable(text, hint="try again in a moment; luc node ls shows the hosts")
-    after = replace(before, hosts=_hosts(before, survey, change, removed), joining=(), settled=False)
+    after = replace(
+        before, hosts=_hosts(before, survey, change, removed), joining=(), behind=(), settled=False
+    )
     if change.text is not None:
         after = replace(after, text=change.text, file=change.file, by=luc.user)
     after, ves, hosts = compiled(replace(after, revision=before.revision + 1))

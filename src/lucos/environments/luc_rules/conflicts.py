@@ -70,7 +70,8 @@ class Standing:
             room = Resources(
                 max(room.cpu_pct, load_pct(snapshot.instances) + 0.1), max(room.memory_mib, used_mib)
             )
-            terms = replace(node.kept_terms, closed="is draining") if node.draining else node.terms
+            drained = replace(node.kept_terms, closed="is draining", closed_to=())
+            terms = drained if node.draining else node.terms
             nodes[name] = replace(node, capacity=room, draining=False, terms=terms)
         mine = {vm for vm in self.against if self._instances[vm].spec.ve in ves}
         rules = (

@@ -23,6 +23,7 @@ from lucos.errors import InputError, LucError, Refused, Unreachable
 from lucos.model import Outcome, VirtualEnvironment
 from lucos.model.events import EventKind
 from lucos.model.rules.script import HostFacts, LucRules, uses_names
+from lucos.model.rules.terms import word_of
 from lucos.resources.records import amended, records, value_of
 
 
@@ -64,7 +65,7 @@ async def follow(luc: Luc, request: FollowRules) -> tuple[Outcome, ...]:
             return rules
         facts = replace(rules.hosts.get(here, HostFacts()), site=request.site)
         joining = tuple(dict.fromkeys((*rules.joining, here)))
-        more = replace(rules, hosts={**rules.hosts, here: facts}, joining=joining, settled=False)
+        more = replace(rules, hosts={**rules.hosts, here: facts}, joining=joining, behind=(), settled=False)
         try:
             return compiled(replace(more, revision=rules.revision + 1))[0]
         except InputError as error:
@@ -80,7 +81,7 @@ async def follow(luc: Luc, request: FollowRules) -> tuple[Outcome, ...]:
 async def settle(luc: Luc) -> None:
     """Have all VEs follow the rules on record. Raises the first failure, after it has tried all."""
     rules = await read_rules(luc.calls)
-    names, failures = names_of(rules), list[LucError]()
+    names, failures = names_of(rules), dict[str, LucError]()
     for record in await records(luc.calls, ves.PREFIX):
         ve = value_of(record, VirtualEnvironment)
         if not follows(ve):
@@ -93,15 +94,18 @@ async def settle(luc: Luc) -> None:
         except InputError as error:  # to try again would not help
             luc.world.emit(EventKind.RULES_UNFINISHED, ve.name, f"it keeps its rules: {error.message}")
         except LucError as error:
-            failures.append(Refused(f"{ve.name} does not follow the LUC's names yet: {error.message}"))
-    if failures:
-        raise failures[0]
+            failures[ve.name] = Refused(f"{ve.name} does not follow the LUC's names yet: {error.message}")
+    behind = tuple(map(word_of, failures)) if rules.joining else ()
 
     def settled(now: LucRules | None) -> LucRules | None:
-        return replace(now, settled=True, joining=()) if now and now.revision == rules.revision else now
+        if now is None or now.settled or now.revision != rules.revision:
+            return now
+        return replace(now, settled=not failures, joining=now.joining if failures else (), behind=behind)
 
-    if not rules.settled:
+    if not rules.settled and (not failures or behind != rules.behind):
         await amended(luc.calls, KEY, LucRules, settled)
+    if failures:
+        raise next(iter(failures.values()))
 
 
 async def _rebind(luc: Luc, name: str) -> None:

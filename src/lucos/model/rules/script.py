@@ -46,7 +46,8 @@ class LucRules(msgspec.Struct, frozen=True, omit_defaults=True):
 
     `names`: its variables that VEs may use. Each is a number, a host, or a list of such values.
     `revision`: grows with each change. `by`: the user who applied the script.
-    `settled`: the rules of all VEs follow these names. Until then the `joining` hosts take no VM.
+    `settled`: the rules of all VEs follow these names. Until then the `joining` hosts take no VM;
+    once it is known which VEs are `behind`, only none of those.
     """
 
     text: str = ""
@@ -58,6 +59,7 @@ class LucRules(msgspec.Struct, frozen=True, omit_defaults=True):
     by: str = ""
     settled: bool = True
     joining: tuple[str, ...] = ()
+    behind: tuple[str, ...] = ()
 
     def knows(self, host: str, site: str) -> bool:
         return host in self.hosts and self.hosts[host].site == site
@@ -70,6 +72,7 @@ class LucRules(msgspec.Struct, frozen=True, omit_defaults=True):
             tuple(rule.bar for rule in mine if rule.bar),
             tuple(rule.limit for rule in mine if rule.limit),
             "" if self.knows(host, site) and host not in self.joining else JOINING,
+            closed_to=self.behind if self.knows(host, site) and host in self.joining else (),
             tags=self.hosts.get(host, HostFacts()).tags,
         )
 

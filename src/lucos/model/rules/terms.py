@@ -48,7 +48,7 @@ class Limit(msgspec.Struct, frozen=True, omit_defaults=True):
 class Terms(msgspec.Struct, frozen=True, omit_defaults=True):
     """The terms by that `revision` of the rules; 0 if there are none. `binding`: some host has a rule.
 
-    `closed` says why the host takes no new VM at all.
+    `closed` says why the host takes no new VM: of the VEs in `closed_to`, or without these of any VE.
     `reserved_pct` and `reserved_mib` are what the `limits` have taken off the host's capacity.
     `tags` are the host's, for policies.
     """
@@ -60,11 +60,16 @@ class Terms(msgspec.Struct, frozen=True, omit_defaults=True):
     closed: str = ""
     reserved_pct: float = 0.0
     reserved_mib: float = 0.0
+    closed_to: tuple[str, ...] = ()
     tags: tuple[str, ...] = ()
 
     def bar(self, ve: str) -> Bar | None:
         """The first rule that keeps the VMs of this VE off the host."""
         return next((bar for bar in self.bars if bar.concerns(ve)), None)
+
+    def closed_for(self, ve: str) -> str:
+        """Why the host takes no new VM of this VE, apart from its bars."""
+        return self.closed if not self.closed_to or word_of(ve) in self.closed_to else ""
 
     def left_of(self, resource: str, offered: float) -> float:
         """What VMs may take of a resource. The strictest limit counts."""
@@ -74,7 +79,7 @@ class Terms(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @property
     def takes_none(self) -> bool:
-        return bool(self.closed) or any(bar.but and not bar.ves for bar in self.bars)
+        return bool(self.closed and not self.closed_to) or any(bar.but and not bar.ves for bar in self.bars)
 
 
 NO_TERMS = Terms()
