@@ -17,7 +17,7 @@ from lucos.networks.encryption import (
     encrypts,
     endpoint_of,
 )
-from lucos.networks.underlay import guest_mtu
+from lucos.networks.underlay import MTU_TAG, guest_mtu
 from lucos.overlay import Member
 
 
@@ -63,6 +63,11 @@ def test_two_hosts_encrypt_if_both_can_and_one_wants_to(a: Member, b: Member, ex
     assert encrypts(endpoint_of(a), endpoint_of(b)) == encrypts(endpoint_of(b), endpoint_of(a)) == expected
     assert guest_mtu([a, b]) == (1370 if expected else 1450)
     assert guest_mtu([a, b, host(5, "", "")]) == 1450
+
+
+@pytest.mark.parametrize(("link_bytes", "guest_bytes"), [(1420, 1290), (1400, 1280), (1280, 1150)])
+def test_encryption_does_not_take_ipv6_from_guests(link_bytes: int, guest_bytes: int) -> None:
+    assert guest_mtu([H1, replace(H2, tags={**H2.tags, MTU_TAG: str(link_bytes)})]) == guest_bytes
 
 
 def test_a_host_without_keys_gets_no_plain_text() -> None:

@@ -11,6 +11,7 @@ from lucos.overlay.members import Member
 MTU_TAG = "mtu"
 """The membership tag in which a host announces the MTU of its link, if it is not the usual one."""
 MTU_USUAL = 1500
+MTU_IPV6_MIN = 1280
 
 # VXLAN's overhead: the inner Ethernet header, and the VXLAN, UDP and IP headers around it.
 _HEADERS_IPV4, _HEADERS_IPV6 = 50, 70
@@ -28,4 +29,6 @@ def guest_mtu(members: Iterable[Member]) -> int:
     if any(ENCRYPT_TAG not in host.tags for host in hosts):
         return plain_bytes  # `luc apply` on an earlier release would set it back, and cut the VMs off
     pairs = combinations(map(endpoint_of, hosts), 2)
-    return plain_bytes - WIREGUARD_BYTES * any(starmap(encrypts, pairs))
+    fitting_bytes = plain_bytes - WIREGUARD_BYTES * any(starmap(encrypts, pairs))
+    # Hosts rather split some packets than have guests lose IPv6.
+    return max(fitting_bytes, MTU_IPV6_MIN) if plain_bytes >= MTU_IPV6_MIN else fitting_bytes

@@ -72,6 +72,13 @@ def test_only_a_port_that_asks_for_ipv6_takes_it() -> None:
     assert story.run(everything).error == "b cannot publish a port by IPv6 with the range 2000::/3"
 
 
+def test_ipv6_is_refused_where_linux_would_take_no_such_address(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("lucos.environments.addresses.ve_networks.guest_mtu", lambda _members: 1230)
+    story = Ports()
+    assert "its MTU is 1230, and IPv6 needs 1280" in story.run(dns(IPV6)).error
+    assert not story.run(dns("")).error
+
+
 def test_a_new_ve_gets_an_ipv6_range_and_keeps_it() -> None:
     story = Ports()
     assert not story.run(dns(IPV6)).error

@@ -23,7 +23,7 @@ from lucos.errors import InputError, Refused
 from lucos.model import Interface, Network, Row, VirtualEnvironment, mac_of
 from lucos.model.names import host_name
 from lucos.model.ve.allow_rules import within
-from lucos.networks.underlay import guest_mtu
+from lucos.networks.underlay import MTU_IPV6_MIN, guest_mtu
 from lucos.resources.records import amended, records, value_of
 
 # A VM's number is the last two bytes of its MAC address.
@@ -210,6 +210,10 @@ def check_subnet6(luc: Luc, ve: VirtualEnvironment) -> None:
     if not subnet6.subnet_of(_UNIQUE_LOCAL) or subnet6.prefixlen < 48:
         hint = "leave network.subnet6 out, or give a /48 or less of fc00::/7, such as fd01::/64"
         raise Refused(f"{ve.name} cannot publish a port by IPv6 with the range {subnet6}", hint=hint)
+    if ve.network and ve.network.mtu < MTU_IPV6_MIN:
+        why = f"its MTU is {ve.network.mtu}, and IPv6 needs {MTU_IPV6_MIN}"
+        hint = "leave ipv6 out, or give the links between the hosts a larger MTU"
+        raise Refused(f"{ve.name} cannot publish a port by IPv6: {why}", hint=hint)
     for member in luc.members:
         with suppress(ValueError):
             check_apart([subnet6], {member.node: ip_network(member.address)})
