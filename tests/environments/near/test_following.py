@@ -203,6 +203,15 @@ def test_a_full_site_gets_the_vm_once_it_has_room(sites: Sites) -> None:
     assert sites.site() == "s2"
 
 
+def test_vms_that_take_turns_at_a_udp_port_all_follow_the_users(sites: Sites) -> None:
+    ve = shop(vm="count = 2")
+    (port,) = ve.publish
+    turns = (msgspec.structs.replace(port, nearest=False, protocol="udp", check="udp"),)
+    sites.start(msgspec.structs.replace(ve, publish=(), publish_udp=turns), on="h1")
+    sites.use(200.0, h2=90)
+    assert (sites.site("shop.web1"), sites.site("shop.web2")) == ("s2", "s2")
+
+
 def test_a_vm_starts_at_its_site_and_returns_there(sites: Sites) -> None:
     sites.start(shop("site:S3"))
     assert (sites.site(), sites.told()) == ("s3", [])

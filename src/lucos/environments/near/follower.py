@@ -107,7 +107,7 @@ class Follower:
         demand, self._demand = self._demand, {}
         servers = {port: (vms, self._sites_of(vms)) for port, vms in self._served().items()}
         # Where VMs take turns, each has its share of all users.
-        turns = {entry.port for entry in self._ve.publish if not entry.nearest}
+        turns = {entry.port for entry in self._ve.published if not entry.nearest}
         alike: dict[object, tuple[Waits | None, float]] = {}
         for spec, vm, place in self._running():
             ports = tuple(port for port, (vms, _) in servers.items() if spec.id in vms)
