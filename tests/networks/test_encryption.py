@@ -5,6 +5,9 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
+from lucos.agent.cluster.join.setup import SetupOptions, _config
+from lucos.agent.cluster.key_exchange import own_endpoint
+from lucos.agent.config import dump_config, load_config
 from lucos.agent.doctor.checks.encryption import judge_encryption
 from lucos.api.answers import Status
 from lucos.errors import EnvironmentMissing
@@ -123,6 +126,22 @@ def test_the_doctor_names_each_plain_link_and_what_keeps_vms_apart() -> None:
     ]
     broken = judge_encryption(a, ALL, EnvironmentMissing("the program wg is absent", hint="apt"))[0]
     assert (broken.status, broken.fix) == (Status.ERROR, "apt")
+
+
+def test_an_upgrade_cuts_no_vm_off_behind_a_firewall_and_a_new_host_encrypts(tmp_path) -> None:
+    def endpoint(text):
+        (tmp_path / "agent.toml").write_text(text)
+        return own_endpoint(load_config(tmp_path / "agent.toml"))
+
+    earlier = '[agent]\nnode = "h{0}"\nlisten = "192.0.2.{0}"\nsite = "s{0}"\n'
+    h1, h2 = endpoint(earlier.format(1)), endpoint(earlier.format(2))
+    new = endpoint(dump_config(_config(tmp_path, SetupOptions("h3", "192.0.2.3", site="s3"))))
+    assert (encrypts(h1, h2), encrypts(h1, new)) == (False, True)
+
+    members = [host(1, "s1", h1.encrypt), host(2, "s2", h2.encrypt)]
+    (found,) = judge_encryption(keys_of(members[0], members), members, None, configured=False)
+    assert found.status is Status.WARNING
+    assert found.fix.startswith('open 7410/udp between the sites, set encrypt = "between-sites"')
 
 
 def behind(number: int, site: str, relay: str) -> Member:

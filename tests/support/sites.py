@@ -19,7 +19,7 @@ from lucos.actors.links import Arrange, Arranged, Neighbour, Segment
 from lucos.actors.real import GrpcTransport, Secrets
 from lucos.agent.cluster import pki
 from lucos.agent.cluster.key_exchange import KeyExchange
-from lucos.agent.config import AgentConfig, Identity
+from lucos.agent.config import AgentConfig, Identity, NetworkConfig
 from lucos.hostnet.links import LinuxLinks
 from lucos.lab.processes import PATIENCE_S, wait_until
 from lucos.model import mac_of
@@ -129,7 +129,8 @@ class Host:
 async def _agent(folder: Path, me: Member, orders: Connection) -> None:
     members: list[Member] = []
     answers: asyncio.Queue[Message] = asyncio.Queue()
-    config = AgentConfig(Identity(me.node, me.address, me.site, socket="/run/agent.sock"))
+    identity = Identity(me.node, me.address, me.site, socket="/run/agent.sock")
+    config = AgentConfig(identity, network=NetworkConfig(encrypt="between-sites"))
     secrets = Secrets(
         *((folder / name).read_bytes() for name in ("ca.pem", f"{me.node}.pem", f"{me.node}.key"))
     )

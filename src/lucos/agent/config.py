@@ -171,13 +171,13 @@ class NetworkConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     `br0`, or a VLAN such as `eth1.20`.
     `link_mbps`: the interfaces that VMs share by `network_shares`, each with the Mbit/s that it can send.
     `encrypt`: to which hosts the traffic of VMs goes through WireGuard: `between-sites`, `always` or `never`.
-    Two hosts encrypt if one of them wants to.
+    Two hosts encrypt if one of them wants to. `luc init` and `luc join` write `between-sites`.
     `relay`: for a host behind NAT: `node`, `address` (IPv4) and `port` of the host that relays for it.
     """
 
     lans: dict[LanName, Device] = {}
     link_mbps: dict[Device, Annotated[int, msgspec.Meta(ge=1, le=400_000)]] = {}
-    encrypt: Encrypt = "between-sites"
+    encrypt: Encrypt | None = None
     relay: Relay | None = None
 
 

@@ -341,9 +341,9 @@ def _write_agent_files(record: LabRecord, host: Host) -> None:
         ),
         registry=RegistryConfig("/var/lib/luc/registry/registry.db", _etcd_urls(record, host)),
         scheduler=record.scheduler,
-        network=NetworkConfig(relay=Relay(first.name, first.address))
+        network=NetworkConfig(encrypt="between-sites", relay=Relay(first.name, first.address))
         if host.nat
-        else NetworkConfig({"lab": "eth1"}),
+        else NetworkConfig({"lab": "eth1"}, encrypt="between-sites"),
     )
     luc, pki = host.root_dir / "etc/luc", data_dir(host.lab) / "pki"
     (luc / "agent.toml").write_text(dump_config(config))

@@ -48,7 +48,8 @@ def own_endpoint(config: AgentConfig) -> Endpoint:
     me = config.agent
     # Agents on loopback share one machine, and its routes.
     able = is_address(me.listen) and not ip_address(me.listen).is_loopback
-    encrypt, relay = config.network.encrypt if able else "", config.network.relay
+    # An earlier release has set up a host without the setting. Its firewall may drop WireGuard.
+    encrypt, relay = (config.network.encrypt or "never") if able else "", config.network.relay
     inside = inside_address(relay.address) if relay else ""
     return Endpoint(
         me.node, me.listen, me.transport_port, me.site, encrypt, relay.node if relay else "", inside

@@ -123,7 +123,8 @@ class Doctor:
             self._vms(),
         )
         if encryption := self._encryption:
-            here += judge_encryption(encryption.keys, self._agent.members(), encryption.trouble)
+            members, configured = self._agent.members(), config.network.encrypt is not None
+            here += judge_encryption(encryption.keys, members, encryption.trouble, configured=configured)
         return here + vms + judge_visits(CheckedHost(config.agent.node, config.agent.listen), about, visits)
 
     async def _vms(self) -> list[Finding]:

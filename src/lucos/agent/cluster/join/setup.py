@@ -103,6 +103,10 @@ def complete(options: SetupOptions, say: Say = lambda _: None) -> SetupOptions:
     return msgspec.structs.replace(options, node=node, listen=listen)
 
 
+def _network(options: SetupOptions, relay: Relay | None = None) -> NetworkConfig:
+    return msgspec.structs.replace(read_lans(options.lans), encrypt="between-sites", relay=relay)
+
+
 def read_lans(texts: tuple[str, ...]) -> NetworkConfig:
     """Parse options of the form `NAME=INTERFACE`. Raises `InputError`."""
     for text in texts:
@@ -138,7 +142,7 @@ def write_files(directory: Path, options: SetupOptions, seeds: tuple[str, ...]) 
             security=Security(*map(str, files)),
             hypervisor=options.hypervisor,
             images=Images(address=options.storage_address),
-            network=read_lans(options.lans),
+            network=_network(options),
         )
         write_durably(target, dump_config(config).encode())
     except OSError as error:
@@ -347,5 +351,5 @@ def _config(
             offer=stores == (SHARED,),
             address=options.storage_address,
         ),
-        network=msgspec.structs.replace(read_lans(options.lans), relay=relay),
+        network=_network(options, relay),
     )

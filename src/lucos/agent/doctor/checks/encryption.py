@@ -12,14 +12,17 @@ from lucos.overlay import Member
 _NAMED_MAX = 8
 
 
-def judge_encryption(keys: Keys, members: Iterable[Member], trouble: LucError | None) -> list[Finding]:
+def judge_encryption(
+    keys: Keys, members: Iterable[Member], trouble: LucError | None, *, configured: bool = True
+) -> list[Finding]:
+    """`configured`: the host's configuration has the setting `encrypt`."""
     me = keys.me
-    found = _judged(keys, members, trouble) if me.encrypt else ()
+    found = _judged(keys, members, trouble, configured) if me.encrypt else ()
     return [Finding(me.node, "encryption", status, text, fix) for status, text, fix in found]
 
 
 def _judged(
-    keys: Keys, members: Iterable[Member], trouble: LucError | None
+    keys: Keys, members: Iterable[Member], trouble: LucError | None, configured: bool
 ) -> Iterator[tuple[Status, str, str]]:
     me = keys.me
     hosts = [keys.hosts.get(m.node) or endpoint_of(m) for m in members if m.present and m.node != me.node]
@@ -50,8 +53,12 @@ def _judged(
     if old:
         text = f"the traffic of VMs is plain to {_names(old)}: an earlier release cannot encrypt"
         yield Status.WARNING, text, "install the newest package there"
-    if chosen:
-        yield Status.OK, f'the traffic of VMs is plain to {_names(chosen)}: both say encrypt = "never"', ""
+    if chosen and configured:
+        yield Status.OK, f"the traffic of VMs is plain to {_names(chosen)}: neither host wants to encrypt", ""
+    elif chosen:
+        text = f"the traffic of VMs is plain to {_names(chosen)}: this host's configuration lacks `encrypt`"
+        setting = 'set encrypt = "between-sites" under [network] in /etc/luc/agent.toml'
+        yield Status.WARNING, text, f"open {me.port}/udp between the sites, {setting}, and restart luc-agent"
     if near := {host.node for host in plain} - old - chosen:
         yield Status.OK, f"the traffic of VMs is plain within the site, to {_names(near)}", ""
 
