@@ -199,6 +199,8 @@ class Document:
 
     def _wrong(self, message: str, shape: type) -> InputError:
         """msgspec's `Expected X, got Y - at $.vms.per_host` in our words, at the field's line."""
+        if " - at `key` in `$" in message:
+            return self._wrong_key(message.rpartition("$")[2], shape)
         what, _, where = message.replace("`", "").partition(" - at $")
         steps = tuple(re.findall(r"[\w-]+", where))
         path, key = ".".join(steps), ".".join(step for step in steps if not step.isdigit())
@@ -221,6 +223,16 @@ class Document:
         quantity = value if isinstance(value, str) else None  # a hint must not repeat a wrong number
         hint = f"[[{key}]] begins each" if tables else unit_hint(key.rpartition(".")[2], quantity)
         return self.error(path, f"{key}: must be {rule}{shown}", hint)
+
+    def _wrong_key(self, where: str, shape: type) -> InputError:
+        """For a table whose keys the user chooses. msgspec does not say which one it refuses."""
+        steps = tuple(re.findall(r"[\w-]+", where))
+        path, kind = ".".join(steps), getattr(field_info(shape, steps), "key_type", None)
+        pattern = getattr(getattr(kind, "type", kind), "pattern", None)
+        wrong = [repr(key) for key in self._value(steps) if pattern and not re.search(pattern, key)]
+        rule = _said(kind).get("description")
+        words = f"{path}: {wrong[0] if wrong else 'one of its names'} is not allowed"
+        return self.error(path, words, f"use {rule}" if rule else "")
 
 
 def _titled(path: str) -> str:

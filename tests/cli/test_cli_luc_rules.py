@@ -138,9 +138,18 @@ def test_a_rule_that_cannot_hold_names_the_ves_against_it(office: Office) -> Non
     said = office.apply("fence($ALL_VMS, $site.lyon);", code=5)
     assert "cannot hold for idle, wide\n" in said
     assert "infra.plasma:1" in said
+    assert "luc stop" not in said
     office.run("large", 2, memory_mib=3000)
     assert "cannot hold for large\n" in office.apply("fence($large + $small, h4);", code=5)
     assert "no rules" in office.says("rules", "show")
+
+
+def test_an_empty_script_gives_the_sites_their_names(office: Office) -> None:
+    office.open(["h1", "h2", "h3"])
+    assert "also of an empty file" in office.run("shop", 1, "fence($me, $site.paris);", code=2)
+    office.apply("")
+    office.run("shop", 1, "fence($me, $site.paris);")
+    assert office.hosts_of("shop") == {"h1"}
 
 
 def test_ves_follow_the_names_that_they_use(office: Office) -> None:

@@ -41,6 +41,8 @@ def test_the_hosts_that_a_script_leaves_to_a_ve(script: str, ve: str, hosts: str
         ("$R1 = {h1};\nban($ALL_VMS, $R2);", "infra.plasma:2:15: ban takes nodes here, but $r2 means VMs"),
         ("$R = {h1} + $R2;", "$R mixes hosts and VMs"),
         ("ban($ALL_VMS, $site.uss);", "undefined variable $site.uss; did you mean $site.us?"),
+        ("ban($ALL_VMS, $site.antarctica);", "no host is at that site: luc node ls"),
+        ("ban($ALL_VMS, $tag.quarantine);", "no host has that tag: luc node tag"),
         ("ban(shop, h1);", "$shop stands for the VMs of the VE shop"),
         ("{$a, $b} = $ALL_VMS / 2;", "cannot be counted or split"),
         ("spread($shop);", "infra.plasma:1: spread is no rule for the whole LUC"),

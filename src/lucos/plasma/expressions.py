@@ -120,7 +120,8 @@ class Expressions:
         except KeyError:
             known = [*self.scope.builtin, *(n for n, v in self.scope.variables.items() if v is not None)]
             known += self.scope.given
-            why = self.scope.hidden.get(name) or f"undefined variable {name}{suggestion(name, known)}"
+            more = suggestion(name, known) or self.scope.why_not_given(name)
+            why = self.scope.hidden.get(name) or f"undefined variable {name}{more}"
             self.report(place, why)
             return None
 

@@ -78,6 +78,17 @@ class Scope:
             self.used[name] = _value_of(self.given[name])
         return self.used[name]
 
+    def why_not_given(self, variable: str) -> str:
+        """Ends the message about an undefined variable, if it is meant to be a site or a tag."""
+        kind, _, word = variable.lower().partition(".")
+        if kind == "$tag" and word:
+            return "; no host has that tag: luc node tag HOST TAG gives one"
+        if kind == "$site" and word and self.given:
+            return "; no host is at that site: luc node ls shows the sites"
+        if kind == "$site" and word:
+            return "; sites get their names with the first luc rules apply, also of an empty file"
+        return ""
+
     def host(self, text: str) -> str:
         """A host of the given sets, in any letter case, gets the name that it has there."""
         return self.given_hosts.get(text.lower(), text)

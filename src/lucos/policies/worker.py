@@ -24,7 +24,7 @@ from lucos.errors import InputError, LucError
 from lucos.policies.confinement import confine, limit
 from lucos.policies.protocol import LENGTH_BYTES, Answer, Question, Start, frame, own_line
 from lucos.policies.source import Source
-from lucos.policies.state import Decision, State
+from lucos.policies.state import Decision, Host, Job, State, Vm
 from lucos.texts import suggestion
 
 # Given back when memory runs out, to tell where it did.
@@ -110,6 +110,8 @@ def _names(given: object, what: str) -> tuple[str, ...]:
         raise InputError(f"{what} must be a list of names, not {reprlib.repr(given)}")
     names = tuple(given)
     for name in names:
+        if isinstance(name, Host | Job | Vm):
+            raise InputError(f"{what} must have names, not a {type(name).__name__}: take its .name")
         if not isinstance(name, str):
             raise InputError(f"{what} must have names, not {reprlib.repr(name)}")
     return tuple(name.encode(errors="replace").decode() for name in names)

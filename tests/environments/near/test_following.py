@@ -115,6 +115,13 @@ def test_a_vm_follows_its_users_and_says_why(sites: Sites) -> None:
     assert seen == [("h2", 90.0, 4.0, 0), ("h3", 10.0, 4.0, 20)]
 
 
+def test_it_does_not_call_its_site_the_nearest_when_far_users_pause(sites: Sites) -> None:
+    sites.start(shop(), on="h1")
+    sites.use(15.0, h2=90)
+    sites.pass_time(25.0)
+    assert sites.state() == "stays: its users are quiet"
+
+
 def test_neither_a_burst_nor_a_narrow_majority_nor_a_download_moves_it(sites: Sites) -> None:
     sites.start(shop(), on="h1")
     sites.use(15.0, h1=5, h2=10_000)

@@ -78,6 +78,12 @@ def test_a_policy_sees_which_hosts_a_vm_may_use(story: Story) -> None:
     assert hosts(story) == {"banned": "h2", "h1a": "h3"}
 
 
+def test_a_policy_that_gives_hosts_for_names_is_told_so(story: Story) -> None:
+    write("return Decision(places={vm.name: state.hosts_for(vm) for vm in state.vms})")
+    story.boot({"h1": 1})
+    assert "must have names, not a Host: take its .name" in story.events("policy.failed")[0].text
+
+
 def test_a_vm_that_follows_its_users_is_not_sent_to_another_site() -> None:
     send_all("h2")
     luc = SimulatedLuc.small(1, 2, sites=2, scheduler=SchedulerSettings(NAME), overlay="oracle")

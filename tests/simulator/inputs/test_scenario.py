@@ -66,6 +66,7 @@ def test_what_is_wrong_is_told_with_line_field_and_hint(
         ("[owners]\nves = 3\n[arrivals]\ninterval_s = 9\n", "come and go with the VEs of owners"),
         ('[owners]\nves = 3\n[[vms.rules]]\nrule = "spread"\n', "owners choose the rules"),
         ("[cloudsim]\nhosts = 3\n", "[cloudsim] does not concern a scenario of kind luc"),
+        ('[rules]\ntags = { ssd = [], GPU = ["h1"] }\n', "rules.tags: 'GPU' is not allowed"),
         ("[sweep]\nhosts = 3\n", "hosts: must be a list of values"),
         ("[sweep]\nhosts = [3, 0]\n", "hosts = 0: the platform has no hosts"),
         ('[sweep]\nseeds = "few"\n', "seeds: must be how many"),

@@ -24,3 +24,7 @@ class ApplyRules(Request[list[Outcome]], frozen=True):
     change: RulesChange
     revision: int
     plan: actions.Plan
+
+    @property
+    def subject(self) -> str:
+        return self.change.host or self.change.file

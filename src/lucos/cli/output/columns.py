@@ -221,7 +221,7 @@ OUTCOME_COLUMNS = (
 
 def _operation_note(row: OperationRow) -> str:
     if row.error:
-        return row.error.message
+        return row.error.message.partition("\n")[0]
     return row.note or (f"{row.progress.subject} {row.progress.text}" if row.progress else "")
 
 

@@ -122,7 +122,7 @@ async def _draft(luc: Luc, change: RulesChange, removed: Collection[str]) -> _Dr
         if why := next(never_holds(changed, terms), ""):
             against[ve.name] = why
     if against:
-        raise _refusal(against)
+        raise _refusal(against, _WAY_OUT.replace("luc stop, ", ""))  # these bind stopped VEs, too
     return _Draft(survey, before, after, followers, tuple(not_there(after, ves, hosts, survey)))
 
 
@@ -155,9 +155,9 @@ def not_there(
             yield f"no line assigns ${ve}, so it means the VMs of a VE called {ve}; there is none yet"
 
 
-def _refusal(against: dict[str, str]) -> Refused:
+def _refusal(against: dict[str, str], hint: str = _WAY_OUT) -> Refused:
     lines = [f"  {ve}: {why}" for ve, why in against.items()][:EXPLAINED_MAX]
-    return Refused("\n".join([f"these rules cannot hold for {listed(against, 50)}", *lines]), hint=_WAY_OUT)
+    return Refused("\n".join([f"these rules cannot hold for {listed(against, 50)}", *lines]), hint=hint)
 
 
 async def _solve(luc: Luc, survey: Surveyed, standing: Standing, ves: Collection[str]) -> Posed:

@@ -10,7 +10,7 @@ import msgspec
 from lucos.environments.context import Luc, outcome_of
 from lucos.environments.near.distances import Sites, round_trips_s
 from lucos.environments.near.messages import PortUse, UsersSeen
-from lucos.environments.near.policy import Account, Demand, Waits, users_waits
+from lucos.environments.near.policy import MARGIN, Account, Demand, Waits, users_waits
 from lucos.environments.near.relocation import Busy, plan_move
 from lucos.errors import LucError
 from lucos.model import Instance, VeState, VirtualEnvironment, VmSpec, VmState
@@ -284,6 +284,8 @@ class Follower:
                 return "stays: no host has carried a connection with that address"
             if spec.near_to == USERS and not self._entries:
                 return "stays: no users"
+            if spec.near_to == USERS and vm.waits and _better_elsewhere(vm.waits):
+                return "stays: its users are quiet"
             return "stays: no site is nearer" if vm.waits else "the sites are about to be compared"
         site, lead = ranked[0], vm.account.leads[ranked[0]]
         if retry := vm.refusals.get(site):
@@ -321,6 +323,10 @@ class Follower:
         onward_ms = min((1000 * self._sites.rtt_s(site, there) for there in servers), default=None)
         rate = use.trips / seen.span_s if seen.span_s else 0.0
         return Sighting(seen.entry.node, site, f"port {use.port}", rate, 1000 * use.rtt_s or None, onward_ms)
+
+
+def _better_elsewhere(waits: Waits) -> bool:
+    return any(there_s < (1 - MARGIN) * waits.now_s for there_s in waits.at_s.values())
 
 
 def _site(name: str) -> str:

@@ -23,6 +23,8 @@ from lucos.api import Client, answers, requests
 from lucos.api.requests.base import Command
 from lucos.environments.messages import ENVIRONMENTS, Survey
 from lucos.errors import InputError, OperationFailed, Unreachable
+from lucos.model import Plan
+from lucos.model.rules.script import RulesChange
 from lucos.resources.schedulers.strategies import SchedulerSettings
 from support.simulated_agent import SimulatedAgent
 
@@ -252,6 +254,16 @@ def test_a_failure_is_kept_and_reads_leave_no_record(h1: Host, luc: Luc) -> None
     assert luc("operation", "show", rows[1].id[:4]).code == 2
     assert "--limit cannot be -1" in luc("operation", "ls", "--limit", "-1").err
     assert len(luc("operation", "ls", "--limit", "1").out.splitlines()) == 2
+
+
+def test_the_list_has_one_line_of_an_error_and_names_the_rules(h1: Host, luc: Luc, tmp_path: Path) -> None:
+    file = tmp_path / "blog.luc"
+    file.write_text(SHOP.replace("shop", "blog") + '[constraints]\nplasma = "fence($me, $site.paris);"\n')
+    assert "sites get their names with the first luc rules apply" in luc("run", file).err
+    line = luc("operation", "ls").out.splitlines()[-1]
+    assert "undefined variable $site.paris" in line
+    assert "^" not in line
+    assert requests.ApplyRules(RulesChange(host="h2", add=("gpu",)), 0, Plan()).subject == "h2"
 
 
 def test_old_records_go_but_not_of_keys_or_of_what_runs(h1: Host, monkeypatch: pytest.MonkeyPatch) -> None:
