@@ -204,3 +204,4 @@ def test_systemd_unit_starts_the_agent() -> None:
     start = unit["Service"]["ExecStart"].split()
     assert start[1:] == ["agent", "--config", "/etc/luc/agent.toml"]
     assert unit["Service"]["KillMode"] == "process", "stopping the agent must not stop guests"
+    assert unit["Service"]["OOMPolicy"] == "continue", "a killed policy or guest must not stop the agent"

@@ -60,6 +60,12 @@ def test_a_driver_that_cannot_be_had_is_named() -> None:
         find_driver("half")
 
 
+def test_init_refuses_a_program_that_the_agents_unit_would_not_see() -> None:
+    with pytest.raises(InputError, match="cannot see /var/tmp/my-qemu") as refusal:
+        check_programs(SetupOptions(program="/var/tmp/my-qemu").hypervisor_settings)
+    assert refusal.value.hint.startswith("install /var/tmp/my-qemu /usr/local/sbin/")
+
+
 def test_a_host_changes_its_driver_only_without_vms(tmp_path: Path) -> None:
     mine = SetupOptions("h1", state_dir=str(tmp_path), driver="mine").hypervisor_settings
     ledger = Ledger(mine.ledger_dir, tmp_path / "boot")

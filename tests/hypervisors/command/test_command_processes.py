@@ -233,3 +233,24 @@ def test_what_the_program_cannot_do_is_refused_before_anything_changes(host: Hos
     asyncio.run(story())
     assert set(host.calls()) <= {"describe", "resume"}
     assert host.agent().spec_of(VM).workload == "idle"
+
+
+def test_the_log_of_a_talkative_guest_stays_short(host: Host) -> None:
+    host.booted().release()
+    (host.folder / "console").mkdir()
+    log, older = host.folder / "console" / f"{VM}.log", host.folder / "console" / f"{VM}.log.0"
+
+    async def story() -> None:
+        hypervisor = CommandHypervisor(host.settings, lambda *_: None)
+        await hypervisor.start()
+        try:
+            await asyncio.to_thread(wait_for, lambda: not log.stat().st_size, PATIENCE_S, "an empty log")
+        finally:
+            await hypervisor.close()
+
+    with log.open("ab", buffering=0) as guest:
+        guest.write(b"." * 5 * 2**20 + b"last")
+        asyncio.run(story())
+        guest.write(b"next")
+    assert (older.stat().st_size, older.read_bytes()[-4:], log.read_bytes()) == (2 * 2**20, b"last", b"next")
+    host.agent()  # which ends the VM

@@ -32,6 +32,7 @@ from lucos.images.service.qemu_user import QemuUser, open_way
 from lucos.model import AnyAction, Kill, VmSpec, VmState
 
 _PROGRESS_S = 4.0
+_LOG_BYTES_MAX = 2 * 1024 * 1024
 _ARRIVING = (Phase.INCOMING, Phase.TAKING)
 _ENDS = ("", "stopped", "crashed", "left", "suspended", "migration-failed")
 _IN_DOUBT = "it waits until the host that it moved to says whether it has taken over"
@@ -211,6 +212,20 @@ class Processes(Machines):
                 process.settle()
             self._retries.discard(process)
 
+    def shorten_logs(self) -> None:
+        """Move the end of each long log to VM.log.0. The process keeps its file open, and appends."""
+        for path in map(self._log, [*self._processes]):
+            with suppress(OSError), path.open("r+b") as file:
+                if file.seek(0, os.SEEK_END) > _LOG_BYTES_MAX:
+                    file.seek(-_LOG_BYTES_MAX, os.SEEK_END)
+                    tail, older = file.read(_LOG_BYTES_MAX), path.with_suffix(".log.0")
+                    file.truncate(0)
+                    older.touch(0o600)
+                    older.write_bytes(tail)
+
+    def _log(self, vm: str) -> Path:
+        return self._settings.console_dir / f"{vm}.log"
+
     # --- Actions ------------------------------------------------------------------------------------
 
     def _start(self, record: Record, memory_from: Path | str = "") -> Process:
@@ -225,7 +240,7 @@ class Processes(Machines):
             process.start(
                 accel=self._accel,
                 nbd_socket=str(self._settings.disks_socket),
-                console_log=str(self._settings.console_dir / f"{process.vm}.log"),
+                console_log=str(self._log(process.vm)),
                 memory_from=str(memory_from),
             )
         return process

@@ -15,6 +15,8 @@ from lucos.hostnet.lan_bridges import ip
 from lucos.hypervisors.adapters import find_driver
 from lucos.hypervisors.settings import HypervisorSettings
 
+# By ProtectHome and PrivateTmp of luc-agent.service.
+_HIDDEN = ("/root/", "/home/", "/run/user/", "/tmp/", "/var/tmp/")
 # Virtual interfaces, whose addresses no other host can reach.
 _INNER = re.compile(r"lo$|virbr|docker|br-|veth|vnet|luc(?!l-)|lxc|podman|cni|tap|tun")
 
@@ -110,6 +112,9 @@ def check_root(command: str) -> None:
 
 def check_programs(hypervisor: HypervisorSettings) -> None:
     """Raise `EnvironmentMissing` without etcd, or without what the hypervisor's driver needs."""
+    if (program := hypervisor.program) and os.path.realpath(program).startswith(_HIDDEN):
+        said = f"the agent cannot see {program}: its unit hides home folders and temporary ones"
+        raise InputError(said, hint=f"install {program} /usr/local/sbin/, and give that path")
     find_driver(hypervisor.driver).require(hypervisor)
     if shutil.which("etcd") is None:
         raise EnvironmentMissing("etcd is not installed", hint="apt install etcd-server")
