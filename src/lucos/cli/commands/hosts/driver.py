@@ -8,12 +8,12 @@ from typing import Annotated
 
 import typer
 
-from lucos.cli.options import examples
+from lucos.cli.options import examples, group
 from lucos.errors import AlreadyExists, InputError, OperationFailed
 from lucos.plain import counted, one_line
 
 app = typer.Typer()
-driver_app = typer.Typer(help="Write and test a driver for another hypervisor.", no_args_is_help=True)
+driver_app = group("Write and test a driver for another hypervisor.", "luc driver example my-qemu")
 app.add_typer(driver_app, name="driver")
 
 Driver = Annotated[

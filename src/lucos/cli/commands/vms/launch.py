@@ -37,7 +37,7 @@ def launch(
     disk: Annotated[str, typer.Option(help="Such as 20g. Default: the size of the image.")] = "",
     publish: Annotated[
         list[str] | None,
-        typer.Option(help="PORT[:PORT][/udp]: forward a port of all hosts to the VM. May be repeated."),
+        typer.Option(help="Forward a port of all hosts to the VM: 443, 80:8080 or 53/udp. May be repeated."),
     ] = None,
     ipv6: Annotated[bool, typer.Option("--ipv6", help="The published ports also take IPv6.")] = False,
     lan: Annotated[str, typer.Option(help="Put it on this LAN of the hosts.")] = "",
