@@ -26,5 +26,7 @@ def close_to_others(path: str | Path, *, passable: bool = False) -> None:
         known = os.lstat(path)
         mode = stat.S_IMODE(known.st_mode)
         too_much = mode & _OTHERS & ~(_PASSING if passable else 0)
-        if too_much and known.st_uid == os.geteuid() and not stat.S_ISLNK(known.st_mode):
+        # A setting may name /dev/null, which all users need.
+        shared = stat.S_IFMT(known.st_mode) in (stat.S_IFLNK, stat.S_IFCHR, stat.S_IFBLK)
+        if too_much and known.st_uid == os.geteuid() and not shared:
             os.chmod(path, mode & ~too_much)
