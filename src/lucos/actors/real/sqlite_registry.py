@@ -29,7 +29,10 @@ _SCHEMA = """CREATE TABLE IF NOT EXISTS records (
     holder TEXT NOT NULL, lease_until_s REAL NOT NULL, epoch INTEGER NOT NULL
 ) WITHOUT ROWID;
 CREATE TABLE IF NOT EXISTS boot (id TEXT NOT NULL)"""
-_SELECT = "SELECT key, value, version, iif(lease_until_s > :now_s, holder, ''), epoch FROM records"
+_RECORD = "key, value, version, iif(lease_until_s > :now_s, holder, ''), epoch"
+_SELECT = f"SELECT {_RECORD} FROM records"
+_LIST = f"""SELECT {_RECORD}, lease_until_s FROM records
+    WHERE key >= :prefix AND substr(key, 1, length(:prefix)) = :prefix ORDER BY key"""
 _WRITE = """INSERT INTO records (key, value, version, holder, epoch, lease_until_s) VALUES (?, ?, ?, ?, ?, 0)
     ON CONFLICT (key) DO UPDATE SET
     value = excluded.value, version = excluded.version, holder = excluded.holder, epoch = excluded.epoch"""
@@ -77,9 +80,13 @@ class SqliteRecords:
             self._connection = None
 
     def _list(self, prefix: str) -> tuple[Record, ...]:
-        query = f"{_SELECT} WHERE key >= :prefix AND substr(key, 1, length(:prefix)) = :prefix ORDER BY key"
-        rows = self._open().execute(query, {"now_s": since_boot_s(), "prefix": prefix})
-        return tuple(Record(*row) for row in rows)
+        connection, now_s = self._open(), since_boot_s()
+        rows = connection.execute(_LIST, {"now_s": now_s, "prefix": prefix}).fetchall()
+        # A renewal may have come in time and not be committed yet. The writers' lock waits for it.
+        if any(now_s - BUSY_TIMEOUT_S < until_s <= now_s for *_, until_s in rows if until_s):
+            with _transaction(connection):
+                rows = connection.execute(_LIST, {"now_s": since_boot_s(), "prefix": prefix}).fetchall()
+        return tuple(Record(*row[:-1]) for row in rows)
 
     def _open(self) -> sqlite3.Connection:
         if self._inode is not None and os.stat(self._path).st_ino != self._inode:
