@@ -133,6 +133,7 @@ if __name__ == "__main__":
         container = machine(stack, "ct0", "172.17.0.2/24", "route add default via 172.17.0.1")
         ip("address add 172.17.0.1/24 dev ct0\n")
         assert reaches(container, STRANGER)
+        await links.close()
         links = LinuxLinks(lambda _, message: answers.put_nowait(message))
         await arrange(links, answers, HERE, MEMBER)
         no_router(neighbour, inner)
@@ -141,6 +142,7 @@ if __name__ == "__main__":
         assert reaches(container, STRANGER)
 
         # A host that was a router before remains one.
+        await links.close()
         subprocess.run(["nft", "flush", "ruleset"], check=True)
         links = LinuxLinks(lambda _, message: answers.put_nowait(message))
         await arrange(links, answers, HERE, MEMBER)
