@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import signal
 import time
+from functools import partial
 
 import pytest
 from live_luc import LiveLuc, figure
@@ -112,11 +113,17 @@ def test_a_host_cut_off_is_given_up_and_taken_back(luc: LiveLuc) -> None:
         luc.assert_one_life(vm)
 
 
+def _reads_records(luc: LiveLuc, host: str) -> bool:
+    return luc.luc("disk", "ls", host=host).returncode == 0
+
+
 def test_ves_are_changed_without_any_one_member_of_etcd(luc: LiveLuc) -> None:
     took_s = []
     for name in luc.hosts:
         kill_etcd(luc.name, name)
         try:
+            # On a busy machine the election of a leader outlasts a command's patience.
+            wait_until(partial(_reads_records, luc, name), PATIENCE_S, "a leader of etcd", poll_s=0.2)
             for command in ("pause", "resume"):
                 began_s = time.monotonic()
                 ran = luc.luc(command, "live", host=name)
