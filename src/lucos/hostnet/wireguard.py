@@ -187,7 +187,7 @@ class WireGuard:
             await _must("ip", self._family, "-batch", "-", given="".join(f"{line}\n" for line in lines))
 
     async def _configure(self, peers: Sequence[Peer], private_key: bytes) -> None:
-        """Set only what differs: wireguard-go loses packets when it is told its port again."""
+        """Set only what differs: wireguard-go loses packets when its port is set again."""
         own, *rows = (line.split("\t") for line in (await _must("wg", "show", DEVICE, "dump")).splitlines())
         have = {row[0]: row for row in rows}
         want = {_text(peer.public_key): peer for peer in peers}

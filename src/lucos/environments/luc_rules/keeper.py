@@ -74,7 +74,7 @@ class RulesKeeper(Actor):
             question = partial(RegistryGet, prefix=KEY, keys_only=True)
             reply = await self._calls.reply(REGISTRY, question, timeout_s)
             if why := failure(reply):
-                self._version = None  # `luc recover` counts versions anew
+                self._version = None  # `luc recover` starts the count of versions again
                 return why
             if self._version == (record.version if (record := record_of(reply, KEY)) else 0):
                 return ""
