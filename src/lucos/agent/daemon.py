@@ -86,6 +86,7 @@ from lucos.networks.underlay import MTU_TAG, MTU_USUAL
 from lucos.overlay import MEMBERSHIP, Leave, Lookup, Member, Membership, MembershipSettings
 from lucos.overlay.messages import SetTags
 from lucos.resources.host.actor import Host
+from lucos.resources.host.boots import at_once_for
 from lucos.resources.host.settings import HostSettings
 from lucos.resources.messages import HOST, KEEPER, RULES, SCHEDULER, StepAside, SteppedAside, VolumesChanged
 from lucos.resources.records import TIMEOUT_S
@@ -254,7 +255,7 @@ class Agent:
         runtime.spawn(SCHEDULER, lambda world: make_scheduler(world, self.config.scheduler))
         runtime.spawn(ENVIRONMENTS, lambda world: Environments(world, self.config.volumes))
         runtime.spawn(NEAR, NearTracker)
-        runtime.spawn(RECONCILER, Reconciler)
+        runtime.spawn(RECONCILER, partial(Reconciler, in_turn=True))
         self._following = asyncio.create_task(self._keep_following())
         if any(url.startswith("luc://") for url in self.config.images.stores):
             self._holding = asyncio.create_task(keep_holding(self, self.disk_service))
@@ -397,6 +398,7 @@ class Agent:
             lease=config.lease,
             volumes=True,
             rules=True,
+            boots_at_once=at_once_for(most.cpu_pct),
         )
 
     def _make_membership(self, world: World) -> Membership:

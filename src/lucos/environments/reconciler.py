@@ -96,7 +96,9 @@ class HostLost(Message, frozen=True):
 
 
 class Reconciler(Actor):
-    def __init__(self, world: World) -> None:
+    """With `in_turn`, it wakes the VMs of its host a few at a time: the host has `boots_at_once`."""
+
+    def __init__(self, world: World, *, in_turn: bool = False) -> None:
         super().__init__(world)
         self._calls = Calls(world)
         self._ring = Ring([world.node])
@@ -116,7 +118,7 @@ class Reconciler(Actor):
         self._read_due_s = 0.0  # the next read, unless the watch reports a change
         self._claimants: set[str] = set()
         self._holders: set[str] | None = None
-        perform(resume_own_vms(self._calls))
+        perform(resume_own_vms(world, self._calls, in_turn=in_turn))
         self._due_s = inf
         self._timer: Timer | None = None
         self._look_in(LOOK_S)
@@ -404,7 +406,9 @@ class Reconciler(Actor):
             self._look_in(LOOK_S)
             waits = (o for o in answer.outcomes if o.state in (WAITING, UNCONFIRMED)) if answer else ()
             why = answer.error if answer else f"{node} did not answer"
-            if not (why := why or next((f"{o.vm}: {o.error}" for o in waits), "")):
+            if not (
+                why := why or next((f"{o.vm}: {o.error}".removeprefix(f"{ve.name}: ") for o in waits), "")
+            ):
                 self._said.pop(ve.name, None)
             elif self._said.get(ve.name) != why:
                 self._said[ve.name] = why

@@ -290,6 +290,7 @@ class VirtualEnvironment(msgspec.Struct, frozen=True):
     `owner`: the user who started it first; "" if an earlier release wrote the record.
     `tags`: None if its file names none. Such a file leaves the tags of a VE as they are.
     `publish`, `publish_udp`: its TCP and UDP ports. They are apart, as b20ff81 would take all for TCP ports.
+    `after`: the VEs that come back before it after a power cut.
     """
 
     name: str
@@ -311,6 +312,7 @@ class VirtualEnvironment(msgspec.Struct, frozen=True):
     owner: str = ""
     tags: tuple[str, ...] | None = None
     publish_udp: tuple[Publish, ...] = ()
+    after: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
 
     @property
     def published(self) -> tuple[Publish, ...]:

@@ -106,6 +106,8 @@ def _settings(
     ]
     if ve.tags is not None and ve.tags != (record.tags or ()):
         changed.append(f"tags: {_said(record.tags or ())} -> {_said(ve.tags)}")
+    if ve.after != record.after:
+        changed.append(f"after: {_said(record.after)} -> {_said(ve.after)}")
     changed += [f"unpublished: {entry}" for entry in record.published if entry not in ve.published]
     changed += [f"published: {entry}" for entry in ve.published if entry not in record.published]
     if record.network and ve.network:

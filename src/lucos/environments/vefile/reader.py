@@ -76,6 +76,10 @@ Cd = Annotated[
         examples=["debian-iso"],
     ),
 ]
+After = Annotated[
+    list[VeName],
+    msgspec.Meta(max_length=64, description="a list of up to 64 names of VEs", examples=[["db"]]),
+]
 Count = Annotated[int, msgspec.Meta(ge=1, le=VMS_MAX)]
 CpuModel = Annotated[
     str,
@@ -101,6 +105,7 @@ class _Ve(Hardware, frozen=True, forbid_unknown_fields=True):
     durability: Durability | None = None
     replica: Replica | None = None
     tags: Tags | None = None
+    after: After = []
 
 
 class _Limits(Limits, frozen=True, forbid_unknown_fields=True):
@@ -215,6 +220,8 @@ def parse_vjob(text: str, *, file: str = "", name: str = "", reading: ReadOption
         raise places.error("VMs of jobs have no data disks", "disk")
     if content.ve.tags:
         raise places.error("batch jobs have no tags", "ve", 0, "tags", hint="take this line out")
+    if content.ve.after:
+        raise places.error("batch jobs have no after", "ve", 0, "after", hint="take this line out")
     ve = _described(content, places, text, file, reading or ReadOptions())
     for number, group in enumerate(content.vm):
         if group.lan or group.card:
@@ -318,6 +325,7 @@ def _described(
         publish=of_protocol(ports, TCP),
         publish_udp=of_protocol(ports, UDP),
         tags=content.ve.tags and checked_tags(content.ve.tags),
+        after=tuple(content.ve.after) or msgspec.UNSET,
     )
 
 
