@@ -25,6 +25,7 @@ from lucos.cli.main import app, sections
 from lucos.deprecated import MOVED
 from lucos.hypervisors.command import protocol as program
 from lucos.model import VE_LIFE, VM_LIFE, Event, mermaid
+from lucos.model.conditions import Condition
 from lucos.model.lifecycle import VOLUME_LIFE
 from lucos.model.ve.vjob import Exit
 from lucos.overlay import MembershipSettings
@@ -129,6 +130,7 @@ def api_structs() -> str:
     structs = (
         answers.VmRow,
         answers.NodeRow,
+        Condition,
         answers.VeRow,
         answers.VjobRow,
         Exit,

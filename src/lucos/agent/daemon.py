@@ -49,6 +49,7 @@ from lucos.agent.disks import (
 )
 from lucos.agent.doctor.connectivity import Doctor
 from lucos.agent.doctor.messages import DOCTOR
+from lucos.agent.doctor.probes import keep_probing
 from lucos.agent.event_log import COPIED, EVENTS, FOLLOW_LEASE_S, EventLog
 from lucos.agent.file_permissions import keep_private
 from lucos.agent.guests.batch_jobs import STEP_S, Jobs
@@ -88,6 +89,7 @@ from lucos.overlay.messages import SetTags
 from lucos.resources.host.actor import Host
 from lucos.resources.host.boots import at_once_for
 from lucos.resources.host.settings import HostSettings
+from lucos.resources.host.symptoms import Probed
 from lucos.resources.messages import HOST, KEEPER, RULES, SCHEDULER, StepAside, SteppedAside, VolumesChanged
 from lucos.resources.records import TIMEOUT_S
 from lucos.resources.schedulers.strategies import make_scheduler
@@ -138,6 +140,7 @@ class Agent:
         self._networks: Networks | None = None
         self._following: asyncio.Task[None] | None = None
         self._holding: asyncio.Task[None] | None = None
+        self._probing: asyncio.Task[None] | None = None
         state_dir = Path(config.agent.state_dir)
         keep_private(config)
         self.disk_service = DiskService(config)
@@ -177,6 +180,7 @@ class Agent:
             datagrams=self._datagrams,
             on_event=self._on_event,
             on_fatal=self._on_fatal,
+            spare_dir=Path(f"{config.agent.socket}.state"),
             log=log,
         )
         self.events = EventLog(
@@ -257,6 +261,7 @@ class Agent:
         runtime.spawn(NEAR, NearTracker)
         runtime.spawn(RECONCILER, partial(Reconciler, in_turn=True))
         self._following = asyncio.create_task(self._keep_following())
+        self._probing = asyncio.create_task(keep_probing(self.config, dict, self._probed))
         if any(url.startswith("luc://") for url in self.config.images.stores):
             self._holding = asyncio.create_task(keep_holding(self, self.disk_service))
         await self._api.start()
@@ -288,6 +293,11 @@ class Agent:
                 await asyncio.to_thread(self.disk_service.void, voided)
                 await self.keeper.revoke(self.exclusion.serials())
 
+    def _probed(self, probed: Probed) -> None:
+        self.runtime.deliver(HOST, probed, AGENT)
+        if not probed.unwritable:
+            self.runtime.store.catch_up()
+
     def _locate(self, node: str) -> str:
         """See `Disks.locate`. For threads."""
         found = asyncio.run_coroutine_threadsafe(member_of(self, node), self.runtime.loop)
@@ -313,7 +323,7 @@ class Agent:
         self.jobs.close()
         self.join_server.close()
         self.exclusion.close()
-        for task in filter(None, (self._following, self._holding)):
+        for task in filter(None, (self._following, self._probing, self._holding)):
             task.cancel()
         if self.failure is None:
             # A refused host does not own its VMs, so it takes no long lease.
@@ -396,6 +406,7 @@ class Agent:
             post_copy=config.hypervisor.post_copy,
             monitor=config.monitor,
             lease=config.lease,
+            evicts=config.scheduler.strategy != "none",
             volumes=True,
             rules=True,
             boots_at_once=at_once_for(most.cpu_pct),

@@ -11,6 +11,7 @@ from lucos.jsonlines import Failure
 from lucos.model import Constraint, Detail, Event, VmSpec
 from lucos.model import Outcome as Outcome
 from lucos.model import VjobRow as VjobRow
+from lucos.model.conditions import Condition
 from lucos.model.events import EventKind
 from lucos.model.ready import ready
 from lucos.model.ve.proposal import Proposal as Proposal
@@ -66,6 +67,7 @@ class NodeRow(msgspec.Struct, frozen=True, tag="node"):
     `partition`: the partition that the host belongs to.
     `cpu_others_pct`: used by VMs that are not of the LUC.
     `memory_others_mib`: the same, and huge pages.
+    `conditions`: what is wrong with the host itself, such as a drive that is nearly full.
     """
 
     name: str
@@ -82,6 +84,7 @@ class NodeRow(msgspec.Struct, frozen=True, tag="node"):
     partition: str = ""
     cpu_others_pct: float = 0.0
     memory_others_mib: float = 0.0
+    conditions: tuple[Condition, ...] = ()
 
 
 @ready

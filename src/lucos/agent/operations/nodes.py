@@ -51,6 +51,7 @@ from lucos.environments.name_lookup import (
 from lucos.errors import LucError, Refused, Unreachable
 from lucos.model import Event, VmState
 from lucos.model.actions import BY
+from lucos.model.conditions import ConditionKind
 from lucos.model.events import EventKind
 from lucos.model.host_port import at_port
 from lucos.model.migration_cost import move_cost
@@ -214,6 +215,8 @@ async def _snapshot_of(context: Context, node: str) -> Snapshot:
 @operation(requests.Drain, needs=Permission.GOVERN, interruptible=True)
 async def drain(context: Context, request: requests.Drain) -> DrainReport:
     before = await _snapshot_of(context, request.node)
+    if any(each.kind == ConditionKind.READ_ONLY and each.closes for each in before.node.conditions or ()):
+        await context.warn(request.node, f"{request.node} cannot write, so a reboot will end this drain")
     draining = asyncio.create_task(_drain(context, request, before))
     try:
         if not await until_abort(context, draining):

@@ -118,6 +118,7 @@ def node_rows(survey: Surveyed, members: Iterable[Member]) -> list[NodeRow]:
                 partition=snapshot.partition,
                 cpu_others_pct=round(snapshot.others.cpu_pct, 1),
                 memory_others_mib=snapshot.others.memory_mib,
+                conditions=snapshot.node.conditions or (),
             )
         rows.append(row)
     return rows

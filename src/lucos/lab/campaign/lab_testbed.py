@@ -20,6 +20,7 @@ from lucos.lab.host import STORE, agent_group, agent_pid, guests_group, inside
 from lucos.lab.processes import run
 from lucos.lab.record import Host, read_record, write_record
 from lucos.simulator.campaign import Kind
+from lucos.simulator.campaign.faults import ANYWHERE
 
 HOSTS, SITES, RTT_MS, CPUS = 4, 2, 10.0, 1.0
 
@@ -27,7 +28,7 @@ HOSTS, SITES, RTT_MS, CPUS = 4, 2, 10.0, 1.0
 class LabGround:
     """Makes the lab `name`; `lucos.lab.lab_down` removes it."""
 
-    kinds = tuple(Kind)
+    kinds = ANYWHERE
     link = "eth0"
 
     def __init__(self, name: str, say: Callable[[str], None]) -> None:

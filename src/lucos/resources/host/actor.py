@@ -54,12 +54,14 @@ from lucos.resources.cpu_models import Platforms
 from lucos.resources.host.actions_in_flight import Flight, Flights
 from lucos.resources.host.admission import Admission
 from lucos.resources.host.boots import Boots
+from lucos.resources.host.conditions import Conditions
 from lucos.resources.host.guest_heartbeat import Heartbeats, Pulse
 from lucos.resources.host.incidents import Risks, tell_change
 from lucos.resources.host.inventory import Inventory
 from lucos.resources.host.orders import Order, Orders
 from lucos.resources.host.settings import HostSettings
 from lucos.resources.host.snapshots import AskRoom, Snapshots
+from lucos.resources.host.symptoms import Probed
 from lucos.resources.host.terms import GraceOver, HostTerms
 from lucos.resources.host.volumes import Volumes
 from lucos.resources.leases import Beat, Leases
@@ -157,6 +159,7 @@ class Host(Actor):
             settings.volumes,
         )
         self._risks = Risks(world)
+        self._conditions = Conditions(world, moves=settings.evicts)
         self._asked = Sample(0)
         self._reading = False
         world.send(HYPERVISOR, Subscribe())
@@ -194,6 +197,8 @@ class Host(Actor):
             case DriveMeasured():
                 self._inventory.drive.measured(message, self._inventory.coming_mib())
                 self._risks.tell(message, self._inventory)
+            case Probed():
+                self._inventory.conditions = self._conditions.take(message)
             case NewTerms() | GraceOver():
                 self._terms.take(message)
                 if self._settings.notices:
