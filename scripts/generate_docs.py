@@ -19,7 +19,7 @@ from typer.main import get_command
 from lucos import errors
 from lucos.agent import config
 from lucos.agent.operations import TABLE
-from lucos.api import answers, diskstream, protocol
+from lucos.api import answers, diskstream, protocol, releases
 from lucos.api.requests import REQUESTS, JobFile, VeFile
 from lucos.cli.main import app, sections
 from lucos.deprecated import MOVED
@@ -138,6 +138,7 @@ def api_structs() -> str:
         answers.Info,
         answers.Outcome,
         answers.DrainReport,
+        releases.HostRelease,
         answers.Proposal,
         answers.ImageList,
         answers.ImageRow,

@@ -1,4 +1,4 @@
-"""What root does on a host without asking its agent: run it, set it up, repair it, leave the LUC.
+"""What root does on a host without asking its agent: run it, set it up, upgrade or repair it, leave the LUC.
 
 This is all that the command line may import of `lucos.agent`; the rest goes through `lucos.api`.
 Each function imports what it needs, so `luc` starts quickly, and `luc --help` works where there is no Linux.
@@ -137,6 +137,20 @@ def recover_registry(config: Path, confirm: Callable[[], None]) -> None:
     finally:
         if managed:
             systemd.start(Path(settings.agent.socket))
+
+
+def upgrade(
+    file: Path, socket: str, say: Say, reboot: bool, ignore: tuple[str, ...], timeout_s: float | None
+) -> str:
+    """Take all hosts to a package. This process leads, as it must outlast its own host's agent."""
+    from lucos.agent.upgrade.lead import leading
+    from lucos.agent.upgrade.package import read_package
+    from lucos.agent.upgrade.rollout import Rollout
+    from lucos.api.client import Client
+
+    package, client = read_package(file), Client(socket)
+    with leading(client.path):
+        return Rollout(client, package, say, reboot, ignore, timeout_s).run()
 
 
 def examine(config: Path) -> list[Finding]:

@@ -64,6 +64,8 @@ from lucos.agent.queries.migration_progress import AskProgress, progress_of
 from lucos.agent.queries.trackers import LOOKUP_S, all_hosts, member_of
 from lucos.agent.storage.replica_handover import stay_if_undrained
 from lucos.agent.storage.standby_images import keep_holding
+from lucos.agent.upgrade.installer import Installer
+from lucos.agent.upgrade.messages import INSTALLER
 from lucos.environments.luc_rules.keeper import RulesKeeper
 from lucos.environments.messages import ENVIRONMENTS
 from lucos.environments.near.tracker import NearTracker
@@ -222,6 +224,7 @@ class Agent:
         )
         self.doctor = Doctor(self, self._encryption)
         self.journal = Journal(self)
+        self._installer = Installer(self)
         self._api = Api(self, Path(config.agent.socket))
 
     async def start(self) -> None:
@@ -246,6 +249,7 @@ class Agent:
         runtime.register_port(JOBS, self.jobs.receive)
         runtime.register_port(AGENT, self._describe)
         runtime.register_port(DOCTOR, self.doctor.receive)
+        runtime.register_port(INSTALLER, self._installer.receive)
         runtime.register_port(JOURNAL, self.journal.receive)
         self._encryption.start()
         self.keeper.start()
@@ -268,6 +272,7 @@ class Agent:
         self._note(EventKind.AGENT_STARTED, f"luc {lucos.__version__}")
         self._policy.start(partial(self._note, EventKind.POLICY_FAILED))
         self.join_server.start()
+        self._installer.start()
 
     async def _keep_following(self) -> None:
         """Renew event subscriptions, and pass changes of membership on to the agent's parts."""
@@ -321,6 +326,7 @@ class Agent:
         """Leave the membership and stop. The guests keep running."""
         await self._api.close()
         self.jobs.close()
+        self._installer.close()
         self.join_server.close()
         self.exclusion.close()
         for task in filter(None, (self._following, self._probing, self._holding)):

@@ -8,11 +8,13 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
+from pathlib import Path
 
 from lucos.actors import Message
 from lucos.actors.ports import REGISTRY, Record, RegistryGet, RegistryReply
 from lucos.agent.context import AgentContext
 from lucos.errors import Refused, Unreachable
+from lucos.images.blobs.maintenance.hold import hold
 from lucos.model import VirtualEnvironment
 from lucos.model.ve.network import UDP, port_name
 from lucos.plain import listed
@@ -25,10 +27,10 @@ UPGRADED = "upgraded/"
 
 async def older_hosts(agent: AgentContext) -> list[str]:
     """Also those that are off, as they may come back. Raises `Unreachable`."""
+    if not _is_real(agent):
+        return []
     members = {member.node: member for member in agent.members()}
     upgraded = {name for name, member in members.items() if VOLUMES_TAG in member.tags}
-    if agent.node not in upgraded:  # simulated hosts have no tags
-        return []
     older = {name for name, member in members.items() if member.present} - upgraded
     if unseen := (await agent.roster.addresses()).keys() - upgraded - older:
         older |= unseen - (await _records(agent)).keys()
@@ -56,6 +58,19 @@ def lost_on_older_hosts(ve: VirtualEnvironment) -> str:
         'replica = "other-site"': any(vm.other_site for vm in ve.vms),
     }
     return next((f"{ve.name} cannot have {field}" for field, value in asked.items() if value), "")
+
+
+async def hold_collections(agent: AgentContext) -> list[str]:
+    """Let this host collect the store only when there are no older hosts. Returns those."""
+    older = await older_hosts(agent)
+    if _is_real(agent):
+        hold(Path(agent.config.agent.state_dir), listed(older, 3))
+    return older
+
+
+def _is_real(agent: AgentContext) -> bool:
+    """Simulated hosts have no tags."""
+    return any(member.node == agent.node and VOLUMES_TAG in member.tags for member in agent.members())
 
 
 async def note_upgraded(agent: AgentContext) -> None:

@@ -9,6 +9,7 @@ from lucos.agent.operations import jobs as jobs
 from lucos.agent.operations import nodes as nodes
 from lucos.agent.operations import records as records
 from lucos.agent.operations import rules as rules
+from lucos.agent.operations import upgrades as upgrades
 from lucos.agent.operations import ves as ves
 from lucos.agent.operations import vms as vms
 from lucos.agent.operations import volumes as volumes

@@ -16,6 +16,7 @@ from lucos.api.requests.jobs import *
 from lucos.api.requests.nodes import *
 from lucos.api.requests.operations import *
 from lucos.api.requests.rules import *
+from lucos.api.requests.upgrades import *
 from lucos.api.requests.ves import *
 from lucos.api.requests.vms import *
 from lucos.api.requests.volumes import *
