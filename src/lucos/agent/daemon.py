@@ -10,6 +10,7 @@ import time
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
+from urllib.parse import urlsplit
 
 import msgspec
 
@@ -38,6 +39,8 @@ from lucos.agent.cluster.join.roster import Roster
 from lucos.agent.cluster.join.server import JoinServer
 from lucos.agent.cluster.key_exchange import KeyExchange
 from lucos.agent.cluster.pki import read_keyring
+from lucos.agent.cluster.renewal.key_files import KeyFiles
+from lucos.agent.cluster.renewal.renewer import Renewer
 from lucos.agent.config import AgentConfig
 from lucos.agent.disks import (
     LEAVES_TAG,
@@ -72,7 +75,7 @@ from lucos.environments.near.tracker import NearTracker
 from lucos.environments.publishing.publisher import Publisher
 from lucos.environments.reconciler import RECONCILER, Reconciler
 from lucos.environments.tracker import Environments
-from lucos.errors import EnvironmentMissing, LucError, UnknownObject, Unreachable
+from lucos.errors import LucError, UnknownObject, Unreachable
 from lucos.hostnet.firewall.host_rules import HOST_PORTS
 from lucos.hostnet.lans import Lans
 from lucos.hostnet.links import LinuxLinks
@@ -81,7 +84,7 @@ from lucos.hypervisors.adapters import check_platform, open_hypervisor
 from lucos.images.jobfiles import JobFiles
 from lucos.model import Detail, Event
 from lucos.model.events import EventKind
-from lucos.model.host_port import at_port
+from lucos.model.host_port import at_port, is_address
 from lucos.networks.messages import NETWORKS, PORTS
 from lucos.networks.tracker import Networks
 from lucos.networks.traffic import NEAR
@@ -106,15 +109,6 @@ ASIDE_TIMEOUT_S = 6.0
 MEET_S = 600.0
 # For so long after a host has come or gone, the keeper looks often whether disks are at risk.
 RISK_S = 30.0
-
-
-def _read(path: str, what: str) -> bytes:
-    try:
-        return Path(path).read_bytes()
-    except OSError as error:
-        raise EnvironmentMissing(
-            f"cannot read {what} {path}: {error.strerror}", hint="luc init makes certificates and keys"
-        ) from None
 
 
 def _host_ports(config: AgentConfig) -> set[int]:
@@ -147,15 +141,17 @@ class Agent:
         keep_private(config)
         self.disk_service = DiskService(config)
         security = config.security
-        secrets = Secrets(
-            _read(security.ca, "the authority's certificate"),
-            _read(security.certificate, "this host's certificate"),
-            _read(security.key, "this host's key"),
-        )
+        secrets = KeyFiles(security).secrets()
         self.roster = Roster(lambda question: self.runtime.ask(REGISTRY, question, TIMEOUT_S))
         self.join_server = JoinServer(config, self.roster, self.members, self._note)
         self.exclusion = Exclusion(
-            self.node, config.agent.listen, secrets.certificate, self.roster, self.refuse, self._note
+            self.node,
+            config.agent.listen,
+            secrets.certificate,
+            self.roster,
+            self.refuse,
+            self._note,
+            self._inquire,
         )
         self.transport = GrpcTransport(
             self.node,
@@ -175,6 +171,7 @@ class Agent:
             log,
             state_dir / "datagrams",
         )
+        self._datagrams.on_plain = self._hear_plain
         self.runtime = RealRuntime(
             self.node,
             state_dir=state_dir,
@@ -208,6 +205,7 @@ class Agent:
         )
         self._lans = Lans(config.network.lans, complain)
         self.keeper = Keeper(self, self._note)
+        self.renewer = Renewer(self, self.keeper, self._use_keys, self.disk_service.reloads, self._note)
         self._registry = open_registry(
             config, self.keeper.endpoints, lambda to, message: self.runtime.deliver(to, message, REGISTRY)
         )
@@ -272,6 +270,7 @@ class Agent:
         self._note(EventKind.AGENT_STARTED, f"luc {lucos.__version__}")
         self._policy.start(partial(self._note, EventKind.POLICY_FAILED))
         self.join_server.start()
+        self.renewer.start()
         self._installer.start()
 
     async def _keep_following(self) -> None:
@@ -303,6 +302,22 @@ class Agent:
         if not probed.unwritable:
             self.runtime.store.catch_up()
 
+    def _use_keys(self, secrets: Secrets, keyring: list[bytes]) -> None:
+        self.transport.renew(secrets)
+        self._datagrams.renew(keyring)
+        self.join_server.load_certificate()
+
+    def _inquire(self, question: bytes) -> None:
+        """See `Exclusion`. It goes to the hosts that keep the registry, and to the seeds."""
+        me = self.config.agent
+        for url in (*self.keeper.endpoints, *(f"//{seed}" for seed in me.seeds)):
+            if is_address(host := urlsplit(url).hostname or ""):
+                self._datagrams.send_plain(question, (host, me.membership_port))
+
+    def _hear_plain(self, datagram: bytes, source: tuple[str, int]) -> None:
+        if answer := self.exclusion.hear(datagram, source[0], self.config.security.ca):
+            self._datagrams.send_plain(answer, source)
+
     def _locate(self, node: str) -> str:
         """See `Disks.locate`. For threads."""
         found = asyncio.run_coroutine_threadsafe(member_of(self, node), self.runtime.loop)
@@ -329,6 +344,7 @@ class Agent:
         self._installer.close()
         self.join_server.close()
         self.exclusion.close()
+        await self.renewer.close()
         for task in filter(None, (self._following, self._probing, self._holding)):
             task.cancel()
         if self.failure is None:

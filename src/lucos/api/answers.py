@@ -212,6 +212,34 @@ class Invitation(msgspec.Struct, frozen=True):
     valid_s: float
 
 
+class Holdup(msgspec.Struct, frozen=True):
+    """A host that holds a change of keys up: `why`, and the `fix`."""
+
+    node: str
+    why: str
+    fix: str
+
+
+@ready
+class KeyState(msgspec.Struct, frozen=True):
+    """How the keys stand. Times are Unix times.
+
+    `certificate_until_s`: the end of the asked host's certificate.
+    `authority_until_s`: the end of the authority.
+    `membership_since_s`: when the key of membership last began to change; 0 if unknown.
+    `changing`: the step of the change that is under way; empty for none.
+    `waiting`: how many hosts have not done that step.
+    `holdups`: those of the first 20 that cannot.
+    """
+
+    certificate_until_s: float
+    authority_until_s: float
+    membership_since_s: float = 0.0
+    changing: str = ""
+    waiting: int = 0
+    holdups: tuple[Holdup, ...] = ()
+
+
 @ready
 class DrainReport(msgspec.Struct, frozen=True):
     """What became of the VMs of a drained host.

@@ -66,6 +66,7 @@ SECTIONS: dict[str, dict[str, str]] = {
         "node": "hosts.node",
         "rules": "hosts.rules",
         "doctor": "hosts.doctor",
+        "keys": "hosts.keys",
         "upgrade": "hosts.upgrade",
         "init": "hosts.setup",
         "invite": "hosts.setup",

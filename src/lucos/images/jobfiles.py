@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import re
 import time
 from collections.abc import Callable, Container, Iterator
 from contextlib import closing, contextmanager, suppress
@@ -21,6 +22,12 @@ COLLECT_BYTES = 64 * 2**20
 REUSE_S = 30.0
 
 
+def luc_mark(authorities: bytes) -> str:
+    """What tells a LUC from others, given its ca.pem. After a change of authority, a comment there has it."""
+    noted = re.search(rb"^# luc ([0-9a-f]{8}),", authorities, re.MULTILINE)
+    return noted[1].decode() if noted else hashlib.sha256(authorities).hexdigest()[:8]
+
+
 class JobFiles:
     """A file is called `KEY` or `KEY.MORE`. Calls block.
 
@@ -29,7 +36,7 @@ class JobFiles:
 
     def __init__(self, images: Callable[[], Library], authority: Path) -> None:
         self._images = images
-        self._prefix = f"job+{hashlib.sha256(authority.read_bytes()).hexdigest()[:8]}+"
+        self._prefix = f"job+{luc_mark(authority.read_bytes())}+"
         self._deleted_bytes = 0
         self._lock = RLock()
         self._open: Library | None = None

@@ -15,6 +15,7 @@ from lucos.actors.message import node_of
 from lucos.agent.cluster.etcd import known
 from lucos.agent.cluster.etcd.releases import releases_of
 from lucos.agent.cluster.key_exchange import KeyExchange
+from lucos.agent.cluster.renewal.status import examine_keys
 from lucos.agent.config import REGISTRY_PEER_PORT, REGISTRY_PORT
 from lucos.agent.context import AgentContext
 from lucos.agent.doctor.checks.conditions import judge_conditions
@@ -78,6 +79,7 @@ class Doctor:
         me = self._agent.node
         general = judge_stopped(await self._stopped()) + self._keepers(members.values())
         general += await examine_volumes(self._agent)
+        general += await examine_keys(self._agent)
         if not everyone:
             return [*await self._examine([name for name in sorted(members) if name != me]), *general]
         hosts, unknown = await all_hosts(self._agent)

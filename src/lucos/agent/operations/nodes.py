@@ -35,6 +35,7 @@ from lucos.api.answers import (
     DrainReport,
     Finding,
     Invitation,
+    KeyState,
     NodeRow,
     Outcome,
 )
@@ -99,6 +100,16 @@ async def invite(context: Context, _: requests.Invite) -> Invitation:
     if me.transport_port != TRANSPORT_PORT:
         place = at_port(place, me.transport_port)
     return Invitation(me.node, place, token, VALID_S)
+
+
+@operation(requests.Keys, needs=Permission.LOOK)
+async def keys(context: Context, _: requests.Keys) -> KeyState:
+    return await context.agent.renewer.state()
+
+
+@operation(requests.RenewKeys, needs=Permission.GOVERN)
+async def renew_keys(context: Context, request: requests.RenewKeys) -> None:
+    await context.agent.renewer.ask(authority=request.authority)
 
 
 @operation(requests.Leave, needs=Permission.GOVERN, recorded=False)
@@ -187,7 +198,11 @@ async def remove(context: Context, request: requests.Remove) -> None:
             raise Refused(answer.error, hint=f"for a live host: luc node drain {node}, then luc leave on it")
     await context.agent.keeper.remove(node)
     await managed(context, partial(ForgetHost, node=node), {node})
-    await context.agent.roster.remove(node, context.agent.node, time.time())
+    now_s = time.time()
+    await context.agent.roster.remove(
+        node, context.agent.node, now_s, context.agent.renewer.notice(node, now_s)
+    )
+    context.agent.renewer.hurry()  # the record of the removal calls for new keys
     text, by = "was removed from the LUC", context.caller.name
     context.agent.events.record(
         Event(time.time(), context.agent.node, EventKind.NODE_REMOVED, node, text, {BY: by})

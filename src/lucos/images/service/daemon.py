@@ -236,6 +236,9 @@ def serve(settings: ServiceSettings, ended: Event) -> None:
             peers.know(others, site)
             disks.replication.secondaries.leaves = leaves
 
+        def reloads() -> None:
+            """`Certificates.context` does."""
+
         def void(until: dict[str, float]) -> None:
             voided.replace(until)
             for server in servers:
@@ -295,6 +298,7 @@ def serve(settings: ServiceSettings, ended: Event) -> None:
             operation(protocol.Hold)(upkeep.hold),
             operation(protocol.Know)(know),
             operation(protocol.Void)(void),
+            operation(protocol.Reloads)(reloads),
             operation(protocol.ReachRegistry)(reach_registry),
             operation(protocol.ForgetHost)(forget_host),
             operation(protocol.StoreSites)(store_sites),

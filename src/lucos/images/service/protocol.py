@@ -457,6 +457,11 @@ class Void(Request[None]):
     until: dict[str, float]
 
 
+@request("reloads")
+class Reloads(Request[None]):
+    """Does nothing. A service that knows it uses renewed certificates and authorities without a restart."""
+
+
 @request("reach_registry")
 class ReachRegistry(Request[None]):
     """The registry's current endpoints."""
