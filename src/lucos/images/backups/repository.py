@@ -114,7 +114,7 @@ class Repository:
     ) -> None:
         """Write a disk to a file or a device, as `export_disk` does."""
         with closing(Sequential(self.pages, self.disk(backup, disk))) as stream:
-            export_disk(stream, path, format, force=force, progress=progress or quiet)
+            export_disk(stream, path, format, force=force, cached=False, progress=progress or quiet)
 
     def write(
         self,

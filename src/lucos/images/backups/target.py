@@ -210,14 +210,13 @@ class Objects:
             if isinstance(cause := error.__cause__, OSError) and cause.errno in (errno.ENOSPC, errno.EDQUOT):
                 raise self._full() from error
             self.check_there()
-            why = error.message.removeprefix(f"store {self._store.name}: ")
-            raise StoreAway(f"the target {self.address} failed: {why}", hint=_hint(why)) from error
+            raise _failed(self.address, self._store, error) from error
 
 
 def exists(address: str, credentials: Mapping[str, str]) -> bool:
     if folder := _folder(address):
         return _has_config(folder)
-    with closing(_open(address, credentials)) as store:
+    with _opened(address, credentials) as store:
         return bool(store.has([CONFIG]))
 
 
@@ -228,7 +227,7 @@ def create(target: Target) -> None:
         raise taken
     if folder := _folder(target.address):
         _check_new(folder)
-    with closing(_open(target.address, target.credentials)) as store:
+    with _opened(target.address, target.credentials) as store:
         if folder:  # `create` needs hard links, which exFAT and some file servers lack
             store.put([(CONFIG, config)])
         elif not store.create(CONFIG, config):
@@ -285,7 +284,23 @@ def _absent(address: str) -> UnknownObject:
     return UnknownObject(f"there are no backups in {address}: {CONFIG} is missing", hint=hint)
 
 
-def _hint(why: str) -> str:
-    if re.search(r"AccessDenied|privileges|Permission denied|Read-only", why):
-        return "backups need the rights to list, read and create; a prune also to replace and delete"
-    return ""
+@contextmanager
+def _opened(address: str, credentials: Mapping[str, str]) -> Iterator[ChunkStore]:
+    with closing(_open(address, credentials)) as store:
+        try:
+            yield store
+        except StoreFailed as error:
+            raise _failed(address, store, error) from error
+
+
+def _failed(address: str, store: ChunkStore, error: StoreFailed) -> StoreAway:
+    why = error.message.removeprefix(f"store {store.name}: ").partition(": <?xml")[0]
+    hint = "backups need the rights to list, read and create; a prune also to replace and delete"
+    if re.search("AccessDenied|403 Forbidden|401 Unauthorized", why):
+        return StoreAway(f"the target {address} refuses these credentials, or this use of them", hint=hint)
+    if "error sending request" in why:
+        return StoreAway(
+            f"the target {address} does not answer", hint="check its server, its address and its certificate"
+        )
+    denied = re.search("Permission denied|Read-only", why)
+    return StoreAway(f"the target {address} failed: {why}", hint=hint if denied else "")

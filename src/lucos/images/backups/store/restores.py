@@ -121,9 +121,7 @@ class _Pending:
         tried: dict[str, LucError | None] = {}
         for fresh in (False, True) if time.monotonic() < self._known_s + KNOWN_S else (True,):
             if fresh:
-                with suppress(StoreFailed):  # those that are known still serve
-                    self._known = {each.graft: each for each in restores_in(self._blobs)}
-                self._known_s = time.monotonic()
+                self._refresh()
             for graft, restore in sorted(self._known.items(), key=lambda each: each[0] != self._last):
                 if graft not in tried:
                     tried[graft] = None
@@ -137,6 +135,16 @@ class _Pending:
             kind = StoreFailed if isinstance(failure, Damaged) else StoreAway
             raise kind(f"it has yet to come from a backup: {failure.message}", hint=failure.hint)
         return None
+
+    def _refresh(self) -> None:
+        """While the home of the records is away, those that are known still serve."""
+        found: dict[str, Restore] = {}
+        try:
+            with self._blobs.records.surely():
+                found = {each.graft: each for each in restores_in(self._blobs)}
+        except StoreFailed:
+            found = self._known | found
+        self._known, self._known_s = found, time.monotonic()
 
     def _pages(self, restore: Restore) -> Pages:
         name = msgspec.json.encode(restore.target)
