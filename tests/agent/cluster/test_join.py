@@ -18,7 +18,7 @@ import pytest
 from cryptography import x509
 
 from lucos.actors import Message
-from lucos.actors.ports import RegistryGet, RegistryPut
+from lucos.actors.ports import RegistryGet, RegistryPut, RegistryReply
 from lucos.actors.real import SqliteRegistry
 from lucos.agent.cluster.etcd import KnownRegistry, known, use
 from lucos.agent.cluster.join import client, setup
@@ -26,7 +26,7 @@ from lucos.agent.cluster.join import server as server_module
 from lucos.agent.cluster.join.client import Place, read_place
 from lucos.agent.cluster.join.former_luc import former_luc, note_former
 from lucos.agent.cluster.join.revocation import Exclusion, Removed
-from lucos.agent.cluster.join.roster import Roster
+from lucos.agent.cluster.join.roster import Named, Removal, Roster
 from lucos.agent.cluster.join.server import JoinServer
 from lucos.agent.cluster.join.setup import SetupOptions
 from lucos.agent.cluster.join.token import LENGTH, Token, fingerprint, read_token
@@ -391,6 +391,37 @@ def test_vms_of_a_stopped_host_that_is_removed_wait_for_it_no_more(tmp_path: Pat
         return left_behind(await ask(lambda call: RegistryGet(call, "host/")), {"h2"})
 
     asyncio.run(story())
+
+
+@pytest.mark.parametrize("applied", [False, True])
+def test_a_removal_is_whole_whichever_request_the_registry_drops(tmp_path: Path, applied: bool) -> None:
+    async def removal(path: Path, dropped: int) -> bool:
+        """Whether the removal took so many requests that one was dropped."""
+        registry, ask = registry_port(path)
+        await Roster(ask).hold("h2", Named("key", H2, ("1f",)))
+        await ask(partial(RegistryPut, key="host/h2", value=b'{"shop.web":"running"}', expected_version=0))
+        numbers = itertools.count()
+
+        async def dropping(question):
+            if next(numbers) != dropped:
+                return await ask(question)
+            if applied:
+                await ask(question)
+            return RegistryReply(0, False, error="etcd: Remote end closed connection without response")
+
+        try:
+            await Roster(dropping).remove("h2", "h2", 7.0)
+            assert await Roster(ask).removals() == {"h2": Removal(7.0, "h2", serials=("1f",))}
+            assert not await Roster(ask).knows("h2")
+            assert left_behind(await ask(lambda call: RegistryGet(call, "host/")), {"h2"}) == {}
+        finally:
+            await registry.close()
+        return next(numbers) > dropped
+
+    dropped = 0
+    while asyncio.run(removal(tmp_path / f"{dropped}.db", dropped)):
+        dropped += 1
+    assert dropped > 5
 
 
 def test_a_member_without_the_authority_cannot_let_anybody_in(tmp_path: Path) -> None:

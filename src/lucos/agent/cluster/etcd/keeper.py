@@ -18,7 +18,7 @@ import msgspec
 from lucos.actors import Message, address
 from lucos.actors.ports import REGISTRY, Record, RegistryGet, RegistryLease, RegistryPut, RegistryReply
 from lucos.actors.real.etcd.client import EtcdFailed
-from lucos.actors.real.etcd.cluster import EtcdCluster
+from lucos.actors.real.etcd.cluster import EtcdCluster, EtcdMember
 from lucos.actors.records import Request
 from lucos.agent.cluster.etcd import identity, member
 from lucos.agent.cluster.etcd.connection import place_of
@@ -45,6 +45,7 @@ ASKED_MAX = 3
 TRIES_MAX = 5
 ASK_TIMEOUT_S = 5.0
 REMOVE_TIMEOUT_S = 60.0
+SETTLE_S = 10.0
 
 log = logging.getLogger("lucos.registry")
 
@@ -104,13 +105,17 @@ class Keeper:
             return
         await self._mark(node, gone=True)
         deadline_s = time.monotonic() + REMOVE_TIMEOUT_S
-        while node in await self._keepers():
+        while any(one.name == node for one in await self._members()):
             if time.monotonic() > deadline_s:
                 await self._mark(node, gone=False)
                 raise Refused(
                     f"{node} keeps the registry, and the other hosts cannot go on without it now",
                     hint="luc doctor shows which of them do not answer",
                 )
+            await asyncio.sleep(HURRY_S)
+        # An even number of voters loses one more. Let that pass, so that it breaks no command after this one.
+        deadline_s = time.monotonic() + SETTLE_S
+        while sum(not one.learns for one in await self._members()) % 2 == 0 and time.monotonic() < deadline_s:
             await asyncio.sleep(HURRY_S)
 
     async def revoke(self, serials: Collection[str]) -> None:
@@ -122,12 +127,11 @@ class Keeper:
             async with self._changing:
                 await self._attempt(asyncio.to_thread(member.revoke, self._config, serials))
 
-    async def _keepers(self) -> set[str]:
+    async def _members(self) -> tuple[EtcdMember, ...]:
         try:
-            members = await asyncio.to_thread(self._cluster.members)
+            return await asyncio.to_thread(self._cluster.members)
         except EtcdFailed as error:
             raise Unreachable(f"the registry does not answer: {error}", hint="luc doctor says why") from None
-        return {one.name for one in members}
 
     async def _mark(self, node: str, *, gone: bool) -> None:
         """Record whether `node` has left for good."""

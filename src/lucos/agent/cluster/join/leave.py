@@ -83,8 +83,8 @@ def _depart(config: AgentConfig, force: bool, say: Callable[[str], None]) -> Non
             if not force:
                 raise Unreachable(
                     error.message,
-                    hint=f"systemctl start luc-agent, then retry; if its LUC is gone: luc leave --force, "
-                    f"and luc node remove {me.node} on a host that is left",
+                    hint="luc doctor says what is wrong, then repeat luc leave; if its LUC is gone: "
+                    f"luc leave --force, and luc node remove {me.node} on a host that is left",
                 ) from None
     if vms := _own_vms(config):
         raise Refused(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from hashlib import sha256
 
 import msgspec
@@ -114,18 +115,14 @@ class Roster:
         Also deletes its platform and its note of VMs: new VMs need not be compatible with it, and its VMs
         stop waiting for it.
         """
-        name = await self._record(NAMES + node)
-        serials = value_of(name, Named).serials if name else ()
-        for _ in range(_TRIES):
-            before = await self._record(REMOVED + node)
-            earlier = value_of(before, Removal).serials if before else ()
-            removal = Removal(now_s, by, serials=_joined(earlier, serials))
-            if await self._put(REMOVED + node, removal, before):
-                break
-        else:
-            raise Refused(
-                f"{node} is being removed by others, too", hint="luc node ls shows whether it is gone"
-            )
+        # The loss of a host changes etcd's members, and one that goes drops the requests that it has.
+        for _ in range(_TRIES - 1):
+            with suppress(Unreachable):
+                return await self._remove(node, by, now_s)
+        return await self._remove(node, by, now_s)
+
+    async def _remove(self, node: str, by: str, now_s: float) -> bool:
+        """Each step may be repeated. The removal comes late: it ends the access of a host that leaves."""
         if shows := await self._record(PLATFORMS + node):
             await self._put(shows.key, None, shows)
         if numbers := await self._record(NUMBERS):
@@ -133,8 +130,15 @@ class Roster:
             await self._put(NUMBERS, Numbers(others), numbers)
         if note := await self._record(HOSTS + node):
             await self._put(note.key, b"", note)
-        record = await self._record(NAMES + node)
-        return record is not None and await self._put(record.key, None, record)
+        name = await self._record(NAMES + node)
+        serials = value_of(name, Named).serials if name else ()
+        for _ in range(_TRIES):
+            before = await self._record(REMOVED + node)
+            earlier = value_of(before, Removal).serials if before else ()
+            removal = Removal(now_s, by, serials=_joined(earlier, serials))
+            if await self._put(REMOVED + node, removal, before):
+                return name is not None and await self._put(name.key, None, name)
+        raise Refused(f"{node} is being removed by others, too", hint="luc node ls shows whether it is gone")
 
     async def knows(self, node: str) -> bool:
         return await self._record(NAMES + node) is not None
