@@ -79,7 +79,9 @@ class Tables:
         self.inode = _inode(path)
         self._folder = os.path.dirname(path)
         uri = f"file:{quote(os.fsencode(path))}?{options}"
-        self.db = sqlite3.connect(uri, WRITER_S, isolation_level=None, check_same_thread=False, uri=True)
+        self.db = sqlite3.connect(
+            uri, timeout=WRITER_S, isolation_level=None, check_same_thread=False, uri=True
+        )
 
     def close(self) -> None:
         self.db.close()
