@@ -52,8 +52,9 @@ class Servers:
         }
         self.disks = {node: Disks(each.folder, self.port) for node, each in self.settings.items()}
         self.start_store()
-        self.start_hosts()
         self.wait(lambda: control.answers(self.settings["h1"].folder), "h1 answering")
+        self.start_hosts()
+        self.back("h2", "h3")
 
     def start_hosts(self) -> None:
         self.ended = Event()
