@@ -9,9 +9,11 @@ from typing import Any
 import pytest
 
 from house import documents
+from lucos.environments.luc_rules import followers
 from lucos.environments.luc_rules.messages import ApplyRules
 from lucos.environments.luc_rules.record import KEY
 from lucos.environments.messages import ENVIRONMENTS
+from lucos.errors import Refused
 from lucos.model import Plan, Resources
 from lucos.model.rules.script import LucRules, RulesChange
 from lucos.resources.host.actor import Host
@@ -144,12 +146,64 @@ def test_a_rule_that_cannot_hold_names_the_ves_against_it(office: Office) -> Non
     assert "no rules" in office.says("rules", "show")
 
 
-def test_an_empty_script_gives_the_sites_their_names(office: Office) -> None:
+def test_sites_have_their_names_without_a_script(office: Office) -> None:
+    luc = office.open(["h1", "h2", "h3", "h4"], later="h4")
+    assert "did you mean $site.lyon" in office.run("typo", 1, "fence($me, $site.lion);", code=2)
+    office.says("plan", office.file("shop", 1, "fence($me, $site.lyon);"))
+    assert KEY not in luc.registry.records
+    office.says("run", "shop.luc")
+    assert office.hosts_of("shop") == {"h3"}
+    luc.repair_host("h4")
+    office.wait(10.0)
+    office.says("migrate", "shop.vm1", "h4")
+
+
+def test_a_change_for_a_ve_on_a_host_that_is_shut_down_changes_nothing(office: Office) -> None:
+    luc = office.open(["h1", "h2", "h3"], "none")
+    office.apply("$fast = {h2};")
+    office.run("shop", 1, "fence($me, $fast);")
+    luc.stop_agent("h2")
+    office.wait(10.0)
+    before = luc.registry.records[KEY]
+    assert "shop.vm1, but LUC OS is stopped on h2" in office.apply("$fast = {h3};", code=4)
+    assert luc.registry.records[KEY] == before
+    office.apply("$fast = {h2}; $slow = {h1};")
+    luc.start_agent("h2")
+    office.wait(10.0)
+    office.apply("$fast = {h3};")
+    assert office.hosts_of("shop") == {"h3"}
+
+
+def test_a_vm_whose_host_was_held_for_dead_gets_the_rules_that_it_missed(office: Office) -> None:
+    luc = office.open(["h1", "h2", "h3"])
+    office.apply("$fast = {h2};")
+    office.says(
+        "run", office.file("shop", 1, "fence($me, $fast);", more='[reliability]\nrestart = "never"\n')
+    )
+    luc.cut(["h2"])
+    office.wait(20.0)
+    office.apply("$fast = {h3};")
+    luc.heal()
+    office.wait(120.0)
+    assert office.hosts_of("shop") == {"h3"}
+
+
+def test_a_ve_that_cannot_follow_yet_keeps_no_other_from_moving_and_follows_later(
+    office: Office, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def busy(*_: object) -> None:
+        raise Refused("it is busy")
+
     office.open(["h1", "h2", "h3"])
-    assert "also of an empty file" in office.run("shop", 1, "fence($me, $site.paris);", code=2)
-    office.apply("")
-    office.run("shop", 1, "fence($me, $site.paris);")
-    assert office.hosts_of("shop") == {"h1"}
+    office.apply("$fast = {h2}; fence($blog, h1);")
+    office.run("shop", 1, "fence($me, $fast);")
+    office.run("blog", 1)
+    with monkeypatch.context() as patch:
+        patch.setattr(followers, "_rebind", busy)
+        assert "try again by themselves" in office.apply("$fast = {h3}; fence($blog, h3);", code=6)
+    assert (office.hosts_of("blog"), office.hosts_of("shop")) == ({"h3"}, {"h2"})
+    office.wait(400.0)
+    assert office.hosts_of("shop") == {"h3"}
 
 
 def test_ves_follow_the_names_that_they_use(office: Office) -> None:

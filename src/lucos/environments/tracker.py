@@ -15,8 +15,8 @@ from lucos.actors import Actor, Message, Reminder, Timer, UnderWay, World, perfo
 from lucos.environments.addresses.job_networks import AddressVjobs, address_vjobs
 from lucos.environments.context import Luc
 from lucos.environments.luc_rules.change import apply_rules, plan_rules
-from lucos.environments.luc_rules.followers import follow
-from lucos.environments.luc_rules.messages import ApplyRules, FollowRules, PlanRules, RulesPlanned
+from lucos.environments.luc_rules.followers import catch_up, follow
+from lucos.environments.luc_rules.messages import ApplyRules, CatchUp, FollowRules, PlanRules, RulesPlanned
 from lucos.environments.messages import (
     AdoptVm,
     ApplyVe,
@@ -79,6 +79,7 @@ _CONVERSATIONS: dict[type[Message], Conversation] = {
     ApplyVe: apply,
     ChangeCd: change_cd,
     CheckpointVe: make_checkpoint,
+    CatchUp: catch_up,
     DeployFleet: deploy,
     EmptyHost: empty_host,
     Evacuate: evacuate,

@@ -86,7 +86,7 @@ class Scope:
         if kind == "$site" and word and self.given:
             return "; no host is at that site: luc node ls shows the sites"
         if kind == "$site" and word:
-            return "; sites get their names with the first luc rules apply, also of an empty file"
+            return "; only a running LUC knows its sites"
         return ""
 
     def host(self, text: str) -> str:

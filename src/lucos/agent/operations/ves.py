@@ -107,7 +107,9 @@ async def deploy(context: Context, request: requests.Deploy) -> list[Outcome]:
 
 @operation(requests.Plan, needs=Permission.LOOK)
 async def plan(context: Context, request: requests.Plan) -> Proposal:
-    ve = await ve_from(context, request.ve, request.file) if request.ve or request.file else None
+    ve = (
+        await ve_from(context, request.ve, request.file, dry_run=True) if request.ve or request.file else None
+    )
     question = partial(PlanVe, ve=ve and await checked(context, ve))
     answer = await context.agent.runtime.ask(ENVIRONMENTS, question, SURVEY_TIMEOUT_S + SOLVE_TIMEOUT_S)
     assert isinstance(answer, Planned)

@@ -123,7 +123,22 @@ async def _draft(luc: Luc, change: RulesChange, removed: Collection[str]) -> _Dr
             against[ve.name] = why
     if against:
         raise _refusal(against, _WAY_OUT.replace("luc stop, ", ""))  # these bind stopped VEs, too
+    _check_present(survey, followers)
     return _Draft(survey, before, after, followers, tuple(not_there(after, ves, hosts, survey)))
+
+
+def _check_present(survey: Surveyed, followers: Collection[VirtualEnvironment]) -> None:
+    """A VM keeps its rules on its host, so one whose host is shut down can get no new ones."""
+    away = {vm.id: survey.away[vm.id][0] for ve in followers for vm in ve.on if vm.id in survey.away}
+    if away:
+        hosts = listed(sorted({*away.values()}), 5)
+        text = f"this changes the rules of {listed(away, 5)}, but LUC OS is stopped on {hosts}"
+        raise Unreachable(text, hint=f"start {hosts} and try again; nothing has changed")
+
+
+def first_rules(survey: Surveyed) -> LucRules:
+    """What an empty script gives a LUC that never had rules: the names of its sites."""
+    return LucRules(hosts=_hosts(LucRules(), survey, RulesChange(), ()), revision=1)
 
 
 def _hosts(
@@ -218,12 +233,19 @@ async def apply_rules(luc: Luc, request: ApplyRules) -> tuple[Outcome, ...]:
     # A host that misses this reads the rules before it takes a VM.
     hosts = (name for name, host in draft.survey.snapshots.items() if host.node.terms is not UNSET)
     await luc.calls.replies({name: (address(name, RULES), ReadRules) for name in hosts}, TIMEOUT_S)
+    failures = []
     try:
         await settle(luc)
-        return await _move(luc, request.plan)
+    except LucError as error:  # that is no reason for the VMs of other VEs to stay
+        failures.append(f"{error.message}; hosts try again by themselves")
+    try:
+        outcomes = await _move(luc, request.plan)
     except LucError as error:
-        luc.world.emit(EventKind.RULES_UNFINISHED, "rules", error.message)
-        raise OperationFailed(error.message, hint=_IN_FORCE) from None
+        failures.append(error.message)
+    if failures:
+        luc.world.emit(EventKind.RULES_UNFINISHED, "rules", "; ".join(failures))
+        raise OperationFailed("; ".join(failures), hint=_IN_FORCE)
+    return outcomes
 
 
 async def _move(luc: Luc, plan: Plan) -> tuple[Outcome, ...]:

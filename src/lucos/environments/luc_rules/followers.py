@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from lucos.actors.ports import SetSpec
 from lucos.environments.context import Luc, check_answers
-from lucos.environments.luc_rules.messages import FollowRules
+from lucos.environments.luc_rules.messages import CatchUp, FollowRules
 from lucos.environments.luc_rules.record import KEY, compiled, read_rules
 from lucos.environments.name_lookup import find_ve, instances_of, locations
 from lucos.environments.own_rules import own_rules
@@ -24,7 +24,7 @@ from lucos.model import Outcome, VirtualEnvironment
 from lucos.model.events import EventKind
 from lucos.model.rules.script import HostFacts, LucRules, uses_names
 from lucos.model.rules.terms import word_of
-from lucos.resources.records import amended, records, value_of
+from lucos.resources.records import amended, find_record, records, value_of
 
 
 def names_of(rules: LucRules) -> dict[str, Any]:
@@ -78,6 +78,32 @@ async def follow(luc: Luc, request: FollowRules) -> tuple[Outcome, ...]:
     return ()
 
 
+async def catch_up(luc: Luc, _request: CatchUp) -> tuple[Outcome, ...]:
+    """`settle` passes over the VMs of a host that is held for dead, and these may run on."""
+    here = luc.world.node
+    if (snapshot := (await luc.surveyor.some_hosts([here])).get(here)) is None:
+        raise Unreachable(f"{here} does not say which VMs it has")
+    specs = (vm.spec for vm in snapshot.instances if any(map(uses_names, vm.spec.constraints)))
+    mine = {spec.id: spec for spec in specs}
+    failures = []
+    for name in sorted({spec.ve for spec in mine.values()}):
+        try:
+            record = await find_record(luc.calls, ves.PREFIX + name)
+            vms = value_of(record, VirtualEnvironment).vms if record else ()
+            if any(mine.get(vm.id, vm).constraints != vm.constraints for vm in vms):
+                with suppress(ves.Gone, InputError):
+                    await _rebind(luc, name)
+        except LucError as error:
+            failures.append(_not_yet(name, error))
+    if failures:
+        raise failures[0]
+    return ()
+
+
+def _not_yet(ve: str, error: LucError) -> Refused:
+    return Refused(f"{ve} does not follow the LUC's names yet: {error.message}")
+
+
 async def settle(luc: Luc) -> None:
     """Have all VEs follow the rules on record. Raises the first failure, after it has tried all."""
     rules = await read_rules(luc.calls)
@@ -94,7 +120,7 @@ async def settle(luc: Luc) -> None:
         except InputError as error:  # to try again would not help
             luc.world.emit(EventKind.RULES_UNFINISHED, ve.name, f"it keeps its rules: {error.message}")
         except LucError as error:
-            failures[ve.name] = Refused(f"{ve.name} does not follow the LUC's names yet: {error.message}")
+            failures[ve.name] = _not_yet(ve.name, error)
     behind = tuple(map(word_of, failures)) if rules.joining else ()
 
     def settled(now: LucRules | None) -> LucRules | None:

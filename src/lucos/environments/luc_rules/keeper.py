@@ -13,7 +13,7 @@ import msgspec
 from lucos.actors import Actor, Calls, Message, Reminder, World, perform
 from lucos.actors.ports import REGISTRY, RegistryGet
 from lucos.environments.context import ACTION_TIMEOUT_S
-from lucos.environments.luc_rules.messages import FollowRules
+from lucos.environments.luc_rules.messages import CatchUp, FollowRules
 from lucos.environments.luc_rules.record import KEY
 from lucos.errors import RegistryFailed
 from lucos.model.events import EventKind
@@ -44,6 +44,8 @@ class RulesKeeper(Actor):
         self._follow_s = inf
         self._following = False
         self._told = ""
+        self._settled = 0  # the latest revision that all VEs follow
+        self._caught_up = 0  # the one by which this host's VMs were checked
         world.after(0.0, _Look())
 
     def receive(self, message: Message, sender: str) -> None:
@@ -65,8 +67,16 @@ class RulesKeeper(Actor):
         await self._follow()
 
     async def _look(self) -> None:
+        settled = self._settled  # of an earlier reading: an agent that starts must first find its VMs
         await self._read(TIMEOUT_S)
         await self._follow()
+        if settled != self._caught_up and not self._following:
+            self._following = True
+            answer = await self._calls.reply(ENVIRONMENTS, CatchUp, ACTION_TIMEOUT_S)
+            self._following = False
+            if answer and not answer.error:
+                self._caught_up = settled
+            self._tell(answer.error if answer else "")
 
     async def _read(self, timeout_s: float) -> str:
         """Returns why the registry could not be read."""
@@ -94,6 +104,8 @@ class RulesKeeper(Actor):
 
     def _take(self, rules: LucRules | None) -> None:
         terms = rules.terms_of(self.world.node, self._site) if rules else NO_TERMS
+        if rules and rules.settled:
+            self._settled = rules.revision
         if terms.closed:
             self._follow_s = self.world.now_s()
         elif rules and not rules.settled:
@@ -115,8 +127,10 @@ class RulesKeeper(Actor):
         self._following = False
         if self._terms and not self._terms.closed:
             self._follow_s = self.world.now_s() + self.world.random.uniform(*TAKE_OVER_S)
-        why = answer.error if answer else ""
+        self._tell(answer.error if answer else "")
+        await self._read(TIMEOUT_S)
+
+    def _tell(self, why: str) -> None:
         if why and why != self._told:
             self.world.emit(EventKind.RULES_UNFINISHED, self.world.node, why)
         self._told = why
-        await self._read(TIMEOUT_S)

@@ -39,3 +39,9 @@ class FollowRules(Reminder, frozen=True):
 
     call_id: int
     site: str
+
+
+class CatchUp(Reminder, frozen=True):
+    """Give this host's VMs the rules that their VEs got while it was away; answered by `Managed`."""
+
+    call_id: int

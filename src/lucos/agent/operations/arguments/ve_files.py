@@ -6,23 +6,26 @@ import asyncio
 import re
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from typing import Any, TypeVar
 
 import msgspec
 from msgspec.structs import replace
 
+from lucos.actors.ports import REGISTRY, RegistryPut, RegistryReply
 from lucos.agent.operations.context import Context, Permission
-from lucos.agent.queries.trackers import documents_of
+from lucos.agent.queries.trackers import documents_of, explained, survey_of
 from lucos.api import requests
 from lucos.api.protocol import REQUEST_BYTES_MAX
-from lucos.environments.luc_rules.followers import names_of
+from lucos.environments.luc_rules.change import first_rules
+from lucos.environments.luc_rules.followers import follows, names_of, rebound
 from lucos.environments.luc_rules.record import KEY
 from lucos.environments.own_rules import own_rules
 from lucos.environments.validation import checked_ve, checked_vjob
 from lucos.environments.vefile.options import ReadOptions, reading_of
 from lucos.environments.vefile.reader import parse_fleet, parse_ve, parse_vjobs
 from lucos.environments.vefile.writer import Rows, Table, toml_of
-from lucos.errors import InputError, Refused
+from lucos.errors import ErrorKind, InputError, Refused
 from lucos.model import Constraint, VirtualEnvironment, Vjob, VmSpec
 from lucos.model.rules.script import LucRules
 from lucos.model.ve.fleet import Fleet, Rollout
@@ -30,18 +33,25 @@ from lucos.model.ve.network import TCP, UDP, port_name
 from lucos.model.vefile import VeFile
 from lucos.overlay.members import Status
 from lucos.plain import listed
+from lucos.resources.records import TIMEOUT_S
 from lucos.volumes.keeper import VOLUMES_TAG
 
 T = TypeVar("T")
 # A large file takes seconds. In the loop it would stall membership, and in the loop's own threads, disks.
 _PARSER = ThreadPoolExecutor(1, "ve-files")
+_HOST_SETS = re.compile(r"\$(site\.|ALL_NODES)", re.IGNORECASE)
 
 
 async def ve_from(
-    context: Context, record: VirtualEnvironment | None, file: VeFile | None, *, warn: bool = True
+    context: Context,
+    record: VirtualEnvironment | None,
+    file: VeFile | None,
+    *,
+    warn: bool = True,
+    dry_run: bool = False,
 ) -> VirtualEnvironment:
     """The VE of a request, which has one of the two."""
-    names = await _names_for(context, [file] if file else [])
+    names, first = await _names_for(context, [file] if file else [])
 
     def read(notes: list[str]) -> VirtualEnvironment:
         if file and not record:
@@ -51,7 +61,10 @@ async def ve_from(
             return _allowed(context, checked_ve(record))
         raise InputError("the request must describe its VMs exactly once", hint="send a VE file as `file`")
 
-    return await _off_loop(context, read)
+    ve = await _off_loop(context, read)
+    if first and not dry_run:
+        await _record(context, first, ve)
+    return ve
 
 
 async def fleet_from(context: Context, record: Fleet | None, file: VeFile | None, count: int) -> Fleet:
@@ -59,17 +72,20 @@ async def fleet_from(context: Context, record: Fleet | None, file: VeFile | None
     if record or not file:
         ve = await ve_from(context, record.ve if record else None, file)
         return Fleet(ve, record.rollout if record else Rollout())
-    names = await _names_for(context, [file])
+    names, first = await _names_for(context, [file])
 
     def read(notes: list[str]) -> Fleet:
         fleet = parse_fleet(file.text, file=file.name, reading=reading_of(file, notes, names), count=count)
         return replace(fleet, ve=_allowed(context, fleet.ve))
 
-    return await _off_loop(context, read)
+    fleet = await _off_loop(context, read)
+    if first:
+        await _record(context, first, fleet.ve)
+    return fleet
 
 
 async def vjobs_from(context: Context, request: requests.Submit) -> list[Vjob]:
-    names = await _names_for(context, (job.file for job in request.files))
+    names, _ = await _names_for(context, (job.file for job in request.files))
 
     def read(notes: list[str]) -> list[Vjob]:
         vjobs = [*map(checked_vjob, request.vjobs)]
@@ -85,11 +101,30 @@ async def vjobs_from(context: Context, request: requests.Submit) -> list[Vjob]:
     return await _off_loop(context, read)
 
 
-async def _names_for(context: Context, files: Iterable[VeFile]) -> dict[str, Any]:
-    """The variables of the LUC's rules, if one of the files may use them."""
-    if not any("$" in file.text and "plasma" in file.text for file in files):
-        return {}
-    return next(map(names_of, await documents_of(context.agent, KEY, LucRules)), {})
+async def _names_for(context: Context, files: Iterable[VeFile]) -> tuple[dict[str, Any], LucRules | None]:
+    """The variables of the LUC's rules, if a file may use them; and those rules if not on record."""
+    texts = [file.text for file in files if "$" in file.text and "plasma" in file.text]
+    if texts and (found := await documents_of(context.agent, KEY, LucRules)):
+        return names_of(found[0]), None
+    if not any(map(_HOST_SETS.search, texts)):
+        return {}, None
+    first = first_rules(await survey_of(context.agent))
+    return names_of(first), first
+
+
+async def _record(context: Context, first: LucRules, ve: VirtualEnvironment) -> None:
+    """Hosts that join enter the sets on record, and only so does the VE learn of them."""
+    if not follows(ve):
+        return
+    put = partial(RegistryPut, key=KEY, value=msgspec.json.encode(first), expected_version=0)
+    reply = await context.agent.runtime.ask(REGISTRY, put, TIMEOUT_S)
+    assert isinstance(reply, RegistryReply)
+    if not reply.ok:
+        found = await documents_of(context.agent, KEY, LucRules)
+        if not found:
+            raise await explained(context.agent, ErrorKind.REGISTRY_FAILED, reply.error)
+        if rebound(ve, names_of(found[0])) is not ve:
+            raise Refused(f"the rules of the LUC changed while {ve.name} was read", hint="try again")
 
 
 def _vjobs_of(job: requests.JobFile, reading: ReadOptions) -> list[Vjob]:
