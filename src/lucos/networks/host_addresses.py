@@ -47,6 +47,7 @@ class HostAddresses:
         self._checks = Checks(world, calls, changed)
         self._targets = Targets(world.node, whereabouts)
         self._here: Collection[str] = ()
+        self._has_all = False  # a link in each network that it needs
 
     def receive(self, message: Message, sender: str) -> None:
         mine = node_of(sender) == self._world.node
@@ -73,7 +74,8 @@ class HostAddresses:
         self._here = here
         before, self.links = self.links, {}
         ranges6 = {e.network: IPv6Network(e.subnet6) for _, _, e in self._ports.entrances if e.subnet6}
-        for network, (subnet, mtu) in sorted(self._ranges().items()):
+        ranges = self._ranges()
+        for network, (subnet, mtu) in sorted(ranges.items()):
             old = before[network].addresses[:1] if network in before else ()
             addresses = (*old, *self._addresses(subnet))
             if address := next((a for a in addresses if self._is_free(network, mac_at(network, a))), ""):
@@ -85,11 +87,17 @@ class HostAddresses:
                 self.links[network] = Interface(network, mac, tuple(own), "", mtu, of_host=True)
             elif not self._is_full(subnet):
                 self._world.send(PORTS, NeedNumber(self._ports.numbers))
+        self._has_all = len(self.links) == len(ranges)
         self._targets.keep(self.links)
         self._checks.follow([entrance for _, _, entrance in self._ports.entrances], here)
         if before != self.links or save:
             self._world.save(msgspec.msgpack.encode(_Kept(self._ports, self.links)))
             self._changed({network for network, _ in before.items() ^ self.links.items()})
+
+    def may_change(self, network: int) -> bool:
+        """Whether `look` is due after another host's report. Each host reports on each published network."""
+        link = self.links.get(network)
+        return not self._has_all or (link is not None and not self._is_free(network, link.mac))
 
     def _ranges(self) -> dict[int, tuple[IPv4Network, int]]:
         """The networks that this host needs: IPv4 range and MTU."""

@@ -152,7 +152,8 @@ class Networks(Actor):
                 if network in self._joined and node_of(sender) in self._hosts:
                     self._said(node_of(sender), network, interfaces, silent)
                     self._disputes.heard(node_of(sender), network)
-                    self._look_around()
+                    if self._host_addresses.may_change(network):
+                        self._look_around()
                     self._arrange()
             case Compare(known=known, silent=silent_ones):
                 for network, macs in known.items():

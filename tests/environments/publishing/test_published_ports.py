@@ -15,6 +15,7 @@ from lucos.actors.links import Arrange, Check, Checked, FindListeners, KnowNames
 from lucos.environments.publishing.publisher import LOOK_S
 from lucos.hypervisors.simulated.links import SimulatedLinks
 from lucos.model import DataDisk, Network, Publish, VirtualEnvironment
+from lucos.networks.host_addresses import HostAddresses
 
 WEB = Publish(443, ("shop.web1", "shop.web2"), 8443)
 
@@ -64,6 +65,16 @@ def test_many_hosts_take_a_port_within_seconds() -> None:
     story.until(lambda: len(story.taken) == 16 and all(story.taken.values()), 5.0)
     links = [segment.host for node in story.luc.names for segment in story.luc.segments[node]]
     assert len(set(links)) == 16
+
+
+def test_the_reports_of_other_hosts_do_not_have_a_host_choose_all_its_addresses_anew(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    story, look, looks = Ports(16), HostAddresses.look, []
+    monkeypatch.setattr(HostAddresses, "look", lambda *args, **more: looks.append(look(*args, **more)))
+    assert not story.run(shop(WEB)).error
+    story.pass_time(5.0)
+    assert len(looks) < 16 * 5, "each of 16 hosts hears 15 others"
 
 
 def test_a_port_has_one_owner(story: Ports) -> None:
