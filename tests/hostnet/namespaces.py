@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
+import socket
 import subprocess
 import sys
-from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from ctypes import CDLL
 from pathlib import Path
 
-from lucos.lab.processes import wait_until
+from lucos.lab.processes import PATIENCE_S, wait_until
 
 _TESTS = Path(__file__).parents[1]
+# Netlink protocols, each with the group that tells of changes.
+_TABLES, ADDRESSES = (12, 1 << 6), (socket.NETLINK_ROUTE, 0x10)
 
 
 def run_apart(program: str, *more: str) -> None:
@@ -66,6 +70,27 @@ def within(pid: int) -> Iterator[None]:
             yield
         finally:
             CDLL(None).setns(here.fileno(), 0)
+
+
+async def until_changed(news: tuple[int, int], holds: Callable[[], Awaitable[bool]]) -> None:
+    """Wait until something `holds`. It looks again whenever the kernel has such `news`."""
+    with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, news[0]) as kernel:
+        kernel.bind((0, news[1]))
+        kernel.setblocking(False)
+        async with asyncio.timeout(PATIENCE_S):
+            while not await holds():
+                with suppress(OSError):  # more news than its buffer holds
+                    await asyncio.get_running_loop().sock_recv(kernel, 1)
+                    while kernel.recv(1):
+                        pass
+
+
+def has_table(name: str) -> bool:
+    return f"table inet {name}\n" in subprocess.check_output(["nft", "list", "tables"], text=True)
+
+
+async def until_table(name: str) -> None:
+    await until_changed(_TABLES, lambda: asyncio.to_thread(has_table, name))
 
 
 def _inside(pid: int) -> list[str]:

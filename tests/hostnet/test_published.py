@@ -6,7 +6,7 @@ import os
 import subprocess
 
 import pytest
-from namespaces import ip, machine, python, reaches, run_apart, within
+from namespaces import ADDRESSES, ip, machine, python, reaches, run_apart, until_changed, until_table, within
 
 from lucos.actors.links import Arrange, Arranged, FindPlace, HaveAddress, Neighbour, Passing, Place, Segment
 from lucos.hostnet.firewall.host_rules import rules_for
@@ -129,15 +129,16 @@ if __name__ == "__main__":
         await check_own_address(stack, h2, client)
 
         subprocess.run(["nft", "flush", "ruleset"], check=True)
-        async with asyncio.timeout(5):
-            while subprocess.run(["nft", "list", "table", "inet", "luc"], capture_output=True).returncode:
-                await asyncio.sleep(0.02)
+        await until_table("luc")
         with call(client, _HOSTS[0]) as late:
             assert said(late) == "10.1.0.254", "the rules are back"
 
         await arrange(1, vm_here=False, passing=())
         refused = call(client, _HOSTS[0])
         assert refused.wait(600) != 0, "the port is free again"
+
+    async def expired() -> bool:
+        return not (await ask(2, FindPlace(1, _OWN))).ours
 
     async def check_own_address(stack: ExitStack, h2: int, client: int) -> None:
         """One host has it at a time, and clients notice at once that it is another one."""
@@ -151,9 +152,7 @@ if __name__ == "__main__":
         assert "answers for it" in (await ask(1, HaveAddress(1, _OWN, 60.0))).taken
         with within(h2):
             assert (await ask(2, HaveAddress(1, _OWN, 1.9))).ours
-            async with asyncio.timeout(5):  # its agent is silent from now on
-                while (await ask(2, FindPlace(1, _OWN))).ours:
-                    await asyncio.sleep(0.02)
+            await until_changed(ADDRESSES, expired)  # its agent is silent from now on
         assert (await ask(1, HaveAddress(1, _OWN, 60.0))).ours
         with call(client, _OWN, 80) as caller:
             assert said(caller) == "10.1.0.254"

@@ -96,6 +96,23 @@ def test_an_entry_point_is_a_policy(tmp_path, monkeypatch) -> None:
 
 
 @pytest.mark.lab  # it needs root
+def test_on_a_host_a_packages_policy_runs_confined_and_finds_its_other_modules(tmp_path, monkeypatch) -> None:
+    install_package(tmp_path)
+    body = "import os\nfrom heating import table\nprint(os.getuid())\nreturn Decision(places=table.PLACES)"
+    (tmp_path / "heating/own.py").write_text(HEAD + indent(body, " " * 8))
+    (tmp_path / "heating/table.py").write_text("PLACES = {'shop.db': 'nice'}")
+    for path in (tmp_path, *tmp_path.rglob("*")):
+        path.chmod(0o755)
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
+    said = []
+    with closing(PolicyRunner("heating:furnaces", OwnPolicySettings(), said.append, live=True)) as runner:
+        verdict = runner.ask(STATE, 0.0)
+    assert (verdict.error, verdict.version, verdict.places) == ("", "1.0", {"shop.db": ("h2", "h3")})
+    assert said[0].strip() == "65534"
+
+
+@pytest.mark.lab  # it needs root
 def test_on_a_host_it_reaches_no_file_no_socket_and_starts_nothing(policy, tmp_path) -> None:
     disk = tmp_path / "disk"
     disk.write_text("data")

@@ -68,10 +68,12 @@ if __name__ == "__main__":
     udp_flows.GRACE_S = meter.REPORT_S = 0.2
     answers: asyncio.Queue[Message] = asyncio.Queue()
     counted: set[tuple[int, str]] = set()
+    reported = asyncio.Event()
 
     def deliver(_: str, message: Message) -> None:
         if isinstance(message, TrafficReport):
             counted.update((flow.port, flow.peer) for flow in message.flows)
+            reported.set()
         else:
             answers.put_nowait(message)
 
@@ -128,7 +130,7 @@ if __name__ == "__main__":
                         answer = (await asyncio.get_running_loop().sock_recv(caller, 99)).decode()
                     if answer.startswith(by):
                         return answer
-                await asyncio.sleep(0.02)
+                await asyncio.sleep(0.02)  # no event says when another VM will answer
 
     def setting(name: str) -> str:
         return Path("/proc/sys/net/ipv6/conf", name).read_text().strip()
@@ -175,7 +177,10 @@ if __name__ == "__main__":
             assert turns == {"one", "two"}
         async with asyncio.timeout(PATIENCE_S):
             while not {(53, "10.0.0.9"), (53, "2001:db8::9")} <= counted:
-                await said(early), await said(callers[1]), await asyncio.sleep(0.02)
+                reported.clear()
+                await said(early), await said(callers[1])
+                with suppress(TimeoutError):  # packets are not counted while the sets are emptied
+                    await asyncio.wait_for(reported.wait(), 3 * meter.REPORT_S)
         await first.close()
 
     async def check_host(stack: ExitStack, links: LinuxLinks, client: int) -> None:

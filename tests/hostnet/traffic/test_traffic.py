@@ -6,7 +6,7 @@ import os
 
 import pytest
 
-from hostnet.namespaces import ip, machine, python, run_apart
+from hostnet.namespaces import has_table, ip, machine, python, run_apart, until_table
 from lucos.hostnet.traffic.meter import Count, flows_of
 from lucos.networks.traffic import FLOWS_MAX, NEAR, Flow, TrafficReport
 
@@ -57,7 +57,7 @@ if __name__ == "__main__":
     import subprocess
     import sys
     from collections.abc import Callable
-    from contextlib import ExitStack
+    from contextlib import ExitStack, suppress
 
     from lucos.actors import Message
     from lucos.actors.links import Arrange, Arranged, Passing, Segment
@@ -78,13 +78,12 @@ if __name__ == "__main__":
             while True:
                 print(calls, file=caller.stdin, flush=True)
                 assert await asyncio.to_thread(caller.stdout.readline)
-                await asyncio.sleep(meter.REPORT_S)
-                while not heard[NEAR].empty():
-                    report = heard[NEAR].get_nowait()
-                    assert isinstance(report, TrafficReport)
-                    seen.extend(report.flows)
-                    for flow in filter(wanted, report.flows):
-                        return flow
+                with suppress(TimeoutError):
+                    while report := await asyncio.wait_for(heard[NEAR].get(), 3 * meter.REPORT_S):
+                        assert isinstance(report, TrafficReport)
+                        seen.extend(report.flows)
+                        for flow in filter(wanted, report.flows):
+                            return flow
 
     def begun(stack: ExitStack, pid: int, *program: str) -> subprocess.Popen[str]:
         process = stack.enter_context(python(pid, *program))
@@ -111,7 +110,7 @@ if __name__ == "__main__":
         guest = machine(stack, "vm", "10.1.0.2/24", "route add default via 10.1.0.1")
         ip("link set vm master luc-7\n")
         begun(stack, guest, SERVE)
-        await counting()
+        await until_table("luc_traffic")
 
         ip("address add 10.9.9.9/32 dev eth0\n", close)
         with python(close, KNOCK) as knock:
@@ -134,19 +133,11 @@ if __name__ == "__main__":
         assert {flow.peer for flow in seen} == {_FAR, _CLOSE, ""}, seen
 
         subprocess.run(["nft", "flush", "ruleset"], check=True)
-        await counting()
+        await until_table("luc_traffic")
         links.receive(Arrange(2, "10.0.0.1", ()), "networks")
         assert await heard["networks"].get() == Arranged(2)
-        assert not has_table()
+        assert not has_table("luc_traffic")
         await links.close()
-
-    def has_table() -> bool:
-        return "luc_traffic" in subprocess.check_output(["nft", "list", "tables"], text=True)
-
-    async def counting() -> None:
-        async with asyncio.timeout(PATIENCE_S):
-            while not has_table():
-                await asyncio.sleep(0.02)
 
     with ExitStack() as everything:
         asyncio.run(main(everything))
