@@ -2,10 +2,17 @@
 
 import os
 import stat
+from contextlib import closing
 
 import pytest
 
+from lucos.actors.ports import RegistryGet
 from lucos.actors.private import close_to_others
+from lucos.actors.real.sqlite_registry import SqliteRecords
+from lucos.agent.disks import member_names
+from lucos.errors import Unreachable
+from lucos.simulator import SimulatedLuc
+from lucos.simulator.agent import SimulatedAgent
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="makes a device")
@@ -17,3 +24,16 @@ def test_a_device_that_a_setting_names_stays_open_to_all(tmp_path):
         path.chmod(0o666)
         close_to_others(path)
     assert [stat.S_IMODE(path.stat().st_mode) for path in (null, file)] == [0o666, 0o600]
+
+
+def test_a_folder_that_is_named_as_the_registry_stays_as_it_is(tmp_path):
+    tmp_path.chmod(0o755)
+    with closing(SqliteRecords(tmp_path)) as registry:
+        assert registry.answer(RegistryGet(1, ""), 0.0).error
+    assert stat.S_IMODE(tmp_path.stat().st_mode) == 0o755
+
+
+def test_a_simulated_agent_opens_no_registry_of_this_machine(monkeypatch):
+    monkeypatch.setattr(SqliteRecords, "__init__", lambda *_: pytest.fail("it opens a file"))
+    with pytest.raises(Unreachable, match="no registry"):
+        member_names(SimulatedAgent(SimulatedLuc.small(1, 1), "h1").config)

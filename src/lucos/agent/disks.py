@@ -105,6 +105,8 @@ def member_names(config: AgentConfig) -> set[str]:
     from lucos.actors.ports import RegistryGet
     from lucos.agent.cluster.join.roster import NAMES
 
+    if not any(_registry(config)):
+        raise Unreachable("no registry says which hosts the LUC has: registry.path is empty")
     with closing(service_settings(config).connect(_registry(config))) as connection:
         reply = connection.answer(RegistryGet(0, NAMES), time.monotonic() + ANSWER_S)
     names = {record.key.removeprefix(NAMES) for record in reply.records}

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import selectors
 from collections.abc import Callable, Coroutine
 from functools import partial
@@ -78,7 +77,8 @@ class SimulatedAgent:
     def __init__(self, luc: SimulatedLuc, node: str) -> None:
         self.luc, self.node, self.runtime = luc, node, self
         cpus = next(host.capacity.cpu_pct for host in luc.platform.hosts if host.name == node) / 100
-        me, registry = Identity(node, "192.0.2.1"), RegistryConfig(os.devnull)
+        # Its registry is in memory, so no path may lead to a file of this machine.
+        me, registry = Identity(node, "192.0.2.1"), RegistryConfig(path="")
         self.config = AgentConfig(me, host=Host(cpus), registry=registry, scheduler=luc.scheduler)
         self.roster = Roster(partial(self.ask, REGISTRY, timeout_s=TIMEOUT_S))
         # Simulated hosts keep no part of the registry or of the store, and have no certificates.

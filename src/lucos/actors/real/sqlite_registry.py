@@ -115,8 +115,9 @@ class SqliteRecords:
             # Open only a new file: closing an existing one would drop this process's locks on it.
             with suppress(OSError):
                 os.close(os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600))
-        for end in ("", "-wal", "-shm"):
-            close_to_others(f"{self._path}{end}")
+        if self._path.is_file():  # a wrong setting may name a folder or a device that others need
+            for end in ("", "-wal", "-shm"):
+                close_to_others(f"{self._path}{end}")
 
 
 def _use_write_ahead_log(connection: sqlite3.Connection) -> None:
