@@ -113,7 +113,7 @@ def agent_config() -> str:
                     inner.append((placed[key], value))
                 default = f"[its table](#{placed[key].replace('.', '')})"
             else:
-                default = shown(value)
+                default = shown(msgspec.UNSET if value is None else value)  # TOML has no null
             rows.append([f"`{field.name}`", default, meanings[field.name]])
         title = text.removeprefix(f"[{name}]: ")
         parts.append(f"### [{name}]\n\n{title[0].upper()}{title[1:]}\n\n{table(rows)}")

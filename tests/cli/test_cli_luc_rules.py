@@ -238,7 +238,9 @@ def test_a_host_that_joins_is_in_the_sets_before_it_takes_a_vm(office: Office) -
     office.wait(10.0)
     assert "$site.lyon = {h3, h4}" in office.says("rules", "show")
     assert "keep shop off h4" in office.says("migrate", "shop.vm1", "h4", code=5)
-    assert "ban({blog.vm1}, {h3, h4})" in office.says("migrate", "blog.vm1", "h4", code=6)
+    assert "blog.vm1 on h4 would break ban({blog.vm1}, {h3, h4})" in office.says(
+        "migrate", "blog.vm1", "h4", code=6
+    )
     office.says("migrate", "wiki.vm1", "h4")
 
 

@@ -7,8 +7,9 @@ import pytest
 from ve_stories import Story, environment
 
 from lucos.environments.messages import ENVIRONMENTS, CheckpointVe, DeployFleet, RestoreVe
-from lucos.model import Constraint, Platform, Resources, Restart, VirtualEnvironment, VmSpec
+from lucos.model import Constraint, Hardware, Platform, Resources, Restart, VirtualEnvironment, VmSpec
 from lucos.model.ve.fleet import Fleet, Rollout
+from lucos.model.vm.limits import Limits
 from lucos.resources.messages import HOST, Reserve, SetDraining
 
 NEW = Platform(("EPYC", "EPYC-Rome", "Westmere"), "EPYC-Rome a1", "pc-i440fx-10.0", "kvm")
@@ -177,3 +178,60 @@ def test_clones_have_a_template_for_each_vendor(vendors: Story) -> None:
     booted = [vm.id for vm in fleet.ve.vms if shown(vendors, vm.id).cpu_model]  # simulated clones name none
     assert sorted(vendors.where(vm) == "h1" for vm in booted) == [False, True]
     assert len({shown(vendors, vm.id).uuid for vm in fleet.ve.vms}) == 6
+
+
+PLAIN = Platform(NEW.cpu_models, "AMD d4", "generic-1", "kvm", driver="plain", features=("machine = q35",))
+
+
+def restore(story: Story) -> str:
+    return story.wait(story.client.tell("h2", ENVIRONMENTS, lambda c: RestoreVe(c, "shop", 1))).error
+
+
+@pytest.mark.parametrize("restored", [False, True])
+def test_a_stopped_vm_keeps_its_machine_until_the_driver_changes(story: Story, restored: bool) -> None:
+    def boot_again() -> str:
+        assert not story.manage("kill", "shop").error
+        assert not (restore(story) if restored else story.switch("start", "shop").error)
+        return shown(story, "shop.web").machine
+
+    equipped(story, OLD).started("shop", "web")
+    checkpoint(story, memory=False)
+    assert not story.switch("suspend", "shop").error
+    assert not story.switch("resume", "shop").error
+    equipped(story, NEW)
+    assert boot_again() == OLD.machine
+    equipped(story, PLAIN)
+    assert boot_again() == "plain:generic-1"
+    assert not shown(story, "shop.web").unset
+
+
+@pytest.mark.parametrize(
+    ("field", "value", "feature"),
+    [
+        ("hardware", Hardware(firmware="uefi"), "firmware = uefi"),
+        ("image_hardware", Hardware(disk_bus="sata"), "disk_bus = sata"),
+        ("limits", Limits(cpu_pct=50), "the limit cpu_pct"),
+    ],
+)
+def test_a_vm_starts_only_where_the_hypervisor_can_build_it(
+    story: Story, field: str, value: object, feature: str
+) -> None:
+    def needy(name: str) -> VirtualEnvironment:
+        ve = environment(name, "a", "b", "c")
+        return msgspec.structs.replace(
+            ve, vms=tuple(msgspec.structs.replace(vm, **{field: value}) for vm in ve.vms)
+        )
+
+    assert f"needs {feature}, and no host" in equipped(story, PLAIN).run(needy("shop")).error
+    assert not equipped(story, PLAIN, h2=NEW).run(needy("shop")).error
+    assert {story.where(f"shop.{vm}") for vm in "abc"} == {"h2"}
+    assert f"h1 lacks {feature}" in story.run(needy("more")).hint
+
+
+def test_no_move_is_tried_between_hypervisors_that_have_none(story: Story) -> None:
+    equipped(story, PLAIN).started("shop", "web")
+    home = story.where("shop.web")
+    assert "lacks live migration" in story.move("shop.web", "h1" if home != "h1" else "h2").error
+    story.client.ask(home, HOST, lambda c: SetDraining(c, True))
+    story.pass_time(120.0)
+    assert not [kind for kind in story.kinds("shop.web") if kind.startswith("migration")]

@@ -124,6 +124,10 @@ def test_generated_parts_are_fresh() -> None:
         assert f"<!-- generated: {name} -->" in everything, f"no page shows {name}"
 
 
+def test_the_configuration_shows_no_default_that_toml_lacks() -> None:
+    assert "`null`" not in (documents.ROOT / "docs/configuration.md").read_text()
+
+
 def test_a_stale_part_is_noticed() -> None:
     page = "before\n<!-- generated: x -->\nold\n<!-- end -->\nafter\n"
     assert _generator().refreshed(page, {"x": "new\n"}) == page.replace("old", "new")

@@ -12,7 +12,6 @@ from lucos.agent.cluster.join.host_detection import check_programs
 from lucos.agent.cluster.join.setup import SetupOptions, write_files
 from lucos.agent.config import load_config
 from lucos.agent.doctor.host import _driver_checks
-from lucos.environments.machine_state import cold
 from lucos.errors import EnvironmentMissing, InputError, Refused
 from lucos.hypervisors.adapters import find_driver, open_hypervisor
 from lucos.hypervisors.common.ledger import Ledger
@@ -91,5 +90,4 @@ def test_memory_stays_with_its_hypervisor_and_a_stopped_vm_does_not() -> None:
     )
     assert plain.lacks(*ours, vendor=libvirt.vendor) == ""
     assert replace(plain, machine="pc-i440fx-9.2").lacks(*ours).startswith("the machine type")
-    stopped = cold(VmSpec("shop.db", "shop", "debian", machine=ours[1]))
-    assert libvirt.lacks(stopped.cpu_model, stopped.machine) == ""
+    assert (libvirt.keeps(ours[1]), plain.keeps(ours[1])) == ("", ours[1])

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from contextlib import suppress
 from uuid import NAMESPACE_OID, UUID, uuid5
 
@@ -13,7 +13,7 @@ from lucos.environments.messages import Surveyed
 from lucos.environments.name_lookup import find_ve, instances_of, locations
 from lucos.environments.records.ves import PREFIX, Gone, amend
 from lucos.errors import RegistryFailed
-from lucos.model import VirtualEnvironment, VmSpec
+from lucos.model import Boot, Resume, VirtualEnvironment, VmSpec
 from lucos.resources.records import find_record, value_of
 
 _WAITS_S = (1.0, 4.0, 15.0, 60.0, 240.0, 0.0)
@@ -65,9 +65,26 @@ def with_machine_of(saved: VmSpec, vm: VmSpec) -> VmSpec:
 
 
 def cold(vm: VmSpec) -> VmSpec:
-    """`vm` as it boots: on any hypervisor and processor, with any model unless its file names one."""
-    cpu_model = "" if "cpu_model" in vm.unset else vm.cpu_model
-    return replace(vm, cpu_model=cpu_model, machine="", vendor="", unset=())
+    """`vm` as it boots: on any vendor's processor, and with any model unless its file names one."""
+    return replace(vm, cpu_model="" if "cpu_model" in vm.unset else vm.cpu_model, vendor="", unset=())
+
+
+def on_any_driver(ve: VirtualEnvironment, booting: Container[str]) -> VirtualEnvironment:
+    """The VE to place. The machine types of the `booting` VMs bind only on hosts with the same driver."""
+    vms = (replace(vm, unset=("machine",)) if vm.machine and vm.id in booting else vm for vm in ve.vms)
+    return replace(ve, vms=tuple(vms))
+
+
+def for_drivers(
+    survey: Surveyed, ve: VirtualEnvironment, starts: Iterable[Boot | Resume]
+) -> VirtualEnvironment:
+    """The VE without the machine types of the VMs that boot under another driver."""
+    hosts = {each.vm: survey.snapshots[each.node].node for each in starts if isinstance(each, Boot)}
+    vms = (
+        replace(vm, machine=hosts[vm.id].platform.keeps(vm.machine)) if vm.id in hosts else vm
+        for vm in ve.vms
+    )
+    return replace(ve, vms=tuple(vms))
 
 
 async def record_boards(calls: Calls, here: Iterable[VmSpec]) -> None:

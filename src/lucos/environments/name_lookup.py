@@ -22,6 +22,7 @@ from lucos.model import Instance, Platform, VirtualEnvironment, VmSpec, VmState
 from lucos.model.names import spelled
 from lucos.model.rules.script import uses_names
 from lucos.model.tags import has_tags
+from lucos.model.vm.features import lacked_feature
 from lucos.model.vm.near import site_in
 from lucos.resources.ownership import HOSTS, read_note
 
@@ -187,6 +188,9 @@ def check_move(survey: Surveyed, vm: str, node: str) -> None:
     if why := there.platform.lacks(spec.cpu_model, spec.machine, own.processor, spec.lan_names, own.vendor):
         hint = f"a VM keeps its processor, machine and LAN until it is stopped: luc stop {vm}"
         raise Refused(f"{vm} cannot move to {node}, which lacks {why}", hint=hint)
+    if there is not here.node and (why := lacked_feature(there.platform, spec, moves=True)):
+        hint = f"luc stop {vm}, then luc start {vm}, places it anew"
+        raise Refused(f"{vm} cannot move to {node}, whose hypervisor lacks {why}", hint=hint)
 
 
 def check_placeable(survey: Surveyed, ve: VirtualEnvironment) -> None:
@@ -244,3 +248,6 @@ def _check_platforms(ve: VirtualEnvironment, platforms: Sequence[Platform]) -> N
         if platforms and len(lacking) == len(platforms):
             known = ", ".join(sorted({model for each in platforms for model in each.cpu_models}))
             raise Refused(f"{vm.id} asks for {lacking[0]}, which no host has", hint=f"there are: {known}")
+        if platforms and all(lacked_feature(each, vm) for each in platforms):
+            text = f"{vm.id} needs {lacked_feature(platforms[0], vm)}, and no host's hypervisor can run it"
+            raise Refused(text, hint="change its VE file, or add a host with libvirt")

@@ -129,6 +129,7 @@ def _without_state(vm: VmSpec) -> VmSpec:
         interface=None,
         leases=(),
         vendor="",
+        image_hardware=msgspec.UNSET,
         near=checked_near(vm.near_to) if vm.near_to else msgspec.UNSET,
         unset=tuple(field for field in vm.unset if field == "memory_mib"),
         cloud_init=vm.cloud_init and replace(vm.cloud_init, host_seed=""),

@@ -112,6 +112,7 @@ class VmSpec(msgspec.Struct, frozen=True):
     `unset`: the fields that its file leaves open, so that their values here are not the user's.
     `waits_for_host`: its file does not let it restart with older data, if its host is lost.
     `other_site`: the replicas of its disks belong on another site than its host's.
+    `image_hardware`: what its image will add to `hardware` at its boot, beyond the usual. Only for placement.
     """
 
     id: VmId
@@ -148,6 +149,7 @@ class VmSpec(msgspec.Struct, frozen=True):
     waits_for_host: bool = False
     other_site: bool = False
     near: str | msgspec.UnsetType = msgspec.UNSET
+    image_hardware: Hardware | msgspec.UnsetType = msgspec.UNSET
 
     @property
     def near_to(self) -> str:

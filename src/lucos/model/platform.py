@@ -27,6 +27,7 @@ class Platform(msgspec.Struct, frozen=True, omit_defaults=True):
     is unknown: such a host accepts every CPU model and machine type.
 
     `driver` names a hypervisor other than libvirt. It is part of the machine type of its VMs, `DRIVER:TYPE`.
+    `features` are those of `lucos.model.vm.features` that its hypervisor has; None means all.
     """
 
     cpu_models: tuple[str, ...] = ()
@@ -35,11 +36,16 @@ class Platform(msgspec.Struct, frozen=True, omit_defaults=True):
     accel: str = ""
     lans: tuple[str, ...] = ()
     driver: str = ""
+    features: tuple[str, ...] | None = None
 
     @property
     def vendor(self) -> str:
         """Who made the processor that guests see, whatever their model; "" under emulation, or if unknown."""
         return _vendor(self.processor) if self.accel == "kvm" else ""
+
+    def keeps(self, machine: str) -> str:
+        """The machine type with which a guest boots here: its own, or "" if that is another driver's."""
+        return machine if split_machine(machine)[0] == self.driver else ""
 
     def lacks(
         self, cpu_model: str, machine: str, processor: str = "", lans: Iterable[str] = (), vendor: str = ""

@@ -17,6 +17,7 @@ from lucos.model.lifecycle import HOLDING
 from lucos.model.migration_cost import MOVE_MIBPS, SETUP_S, MoveCost, favours_replica, move_cost
 from lucos.model.rules.terms import EARLIER_RELEASE, Bar
 from lucos.model.signature import Role
+from lucos.model.vm.features import features_of, lacked_feature
 from lucos.placement.cluster import Cluster, Node, Quantities, Vm
 from lucos.placement.constraints import KINDS, meaning_of
 from lucos.placement.constraints.amounts import virtual
@@ -222,19 +223,25 @@ def _with_drives(problem: Problem, configuration: Configuration, needs_mib: Mapp
 
 
 def _unfit(configuration: Configuration) -> Iterator[Constraint]:
-    """VMs stay off the nodes that cannot show them the machine that they know, or lack their LAN."""
+    """VMs stay off the nodes that cannot show them the machine that they need, or lack their LAN."""
     nodes, instances = configuration.nodes, configuration.instances.values()
     if not any(node.platform.machine for node in nodes.values()) and not any(i.spec.links for i in instances):
         return
-    alike: dict[tuple[str, str, str, tuple[str, ...], str], list[Instance]] = {}
+    limited = any(node.platform.features is not None for node in nodes.values())
+    alike: dict[tuple[str, str, bool, str, tuple[str, ...], str, object], list[Instance]] = {}
     for instance in instances:
         spec, here = instance.spec, nodes.get(instance.node or "")
         own = here.platform.processor if here and spec.cpu_model == HOST_CPU else ""
         vendor = here.platform.vendor if here else spec.vendor
-        alike.setdefault((spec.cpu_model, spec.machine, own, spec.lan_names, vendor), []).append(instance)
-    for machine, similar in alike.items():
+        features = (instance.node is None, *features_of(spec)) if limited else ()
+        key = (spec.cpu_model, spec.machine, "machine" in spec.unset, own, spec.lan_names, vendor, features)
+        alike.setdefault(key, []).append(instance)
+    for (cpu_model, machine, any_driver, own, lans, vendor, _), similar in alike.items():
+        first = similar[0]
         for name, node in nodes.items():
-            why = node.platform.lacks(*machine)
+            host = node.platform
+            why = host.lacks(cpu_model, host.keeps(machine) if any_driver else machine, own, lans, vendor)
+            why = why or lacked_feature(host, first.spec, moves=first.node is not None)
             vms = tuple(i.spec.id for i in similar if i.node != name) if why else ()
             if vms:
                 yield Constraint("ban", vms, (name,), label=f"{name}{LACKS}{why}")

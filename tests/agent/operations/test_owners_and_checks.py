@@ -22,6 +22,7 @@ from lucos.environments.vefile.reader import parse_ve, parse_vjob
 from lucos.errors import InputError, Refused
 from lucos.model import Constraint, Event, Network, Publish, VeState, VirtualEnvironment, from_json
 from lucos.model.vefile import VeFile
+from lucos.model.vm.features import features_of
 from lucos.simulator import SimulatedLuc
 from lucos.simulator.agent import SimulatedAgent
 from support.asking import Client
@@ -62,6 +63,22 @@ def test_a_program_may_send_a_file_as_windows_saved_it(story: Story) -> None:
     sent = {"text": text, "files": {"first.sh": "\ufeff#!/bin/sh\r\necho hello\r\n"}}
     story.do(requests.Run(file=msgspec.convert(sent, VeFile)))
     assert story.record.vms[0].cloud_init.user_data == "#!/bin/sh\necho hello\n"
+
+
+def test_placement_learns_what_hardware_an_image_asks_for(
+    story: Story, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def about(*_: object) -> dict[str, str]:
+        return {"memory_min_mib": "1", "firmware": "uefi"}
+
+    story.do(requests.Run(file=VeFile(TEXT)))
+    monkeypatch.setattr(SimulatedAgent, "check_image", about)
+    assert not story.do(requests.Plan(file=VeFile(TEXT))).changes
+    more = VeFile(f'{MORE.text}[[vm]]\nname = "old"\nfirmware = "bios"\n')
+    proposal = story.do(requests.Plan(file=more))
+    story.do(requests.Apply(None, proposal.plan, file=more, revision=proposal.revision))
+    _, web, old = story.record.vms
+    assert ([*features_of(web)], [*features_of(old)]) == (["firmware = uefi", "machine = q35"], [])
 
 
 def test_who_starts_a_ve_owns_it_and_each_event_names_who_asked(story: Story) -> None:

@@ -173,3 +173,33 @@ def broken(now_s: float) -> float:
 def test_a_copy_that_fails_or_stalls_is_cancelled(trouble: Callable[[float], float], cause: str) -> None:
     (why, disks), _ = in_virtual_time(move_large(trouble, []))
     assert (why.endswith(cause), disks.leave.call_count, disks.keep.call_count) == (True, 0, 1)
+
+
+async def end_a_move(how: str) -> Any:
+    """Returns the error of a migration that the method `how` ends while memory is on its way."""
+    began, aborted, disks = asyncio.Event(), asyncio.Event(), MagicMock()
+    disks.elsewhere_bytes.return_value = disks.precopy.return_value = None
+
+    async def migrate(*_: object) -> None:
+        began.set()
+        await aborted.wait()
+        raise OperationFailed("the job has ended")
+
+    async def call(_vm: str, what: Callable[[Any], Any], _pool: object = None) -> Any:
+        guest = SimpleNamespace(uuid=str, spec_of=lambda _: VM, state=lambda _: "running", migrate=migrate)
+        guest.abort = lambda _: aborted.set()
+        return await done if asyncio.iscoroutine(done := what(guest)) else done
+
+    unused: Any = MagicMock(bandwidth_mibps=0, migration_timeout_s=0)
+    migrations = Migrations(unused, call, unused, unused, disks)
+    move = asyncio.create_task(migrations.run(VM.id, Perform(1, Migrate(VM.id, "h2", "h3"))))
+    await began.wait()
+    await getattr(migrations, how)(VM.id)
+    await asyncio.wait({move})
+    return move.exception()
+
+
+def test_a_cancelled_move_blames_no_host() -> None:
+    (cancelled, _), (failed, _) = in_virtual_time(end_a_move("cancel")), in_virtual_time(end_a_move("abort"))
+    assert ("aborted on request; it is still here" in cancelled.message, cancelled.hint) == (True, "")
+    assert "luc doctor" in failed.hint

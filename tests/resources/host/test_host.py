@@ -165,7 +165,7 @@ def test_the_destination_refuses_what_its_rules_forbid(story: Story) -> None:
     story.boot("b", "h2", rules=rules)
     answer = story.migrate(vm, "h1", "h2")
     assert (answer.ok, answer.kind) == (False, "Refused")
-    assert "ve.b and ve.a are both on h2" in answer.error
+    assert "ve.a on h2 would break spread({ve.a, ve.b})" in answer.error
     assert not story.order("h2", Boot("ve.c", "h2"), story.spec("c", rules=[("spread", "b", "c")])).ok
     assert story.migrate(vm, "h1", "h3").ok
 

@@ -20,7 +20,7 @@ from lucos.agent.queries.trackers import (
     explained,
     survey_of,
 )
-from lucos.agent.storage.image_checks import check_images, with_memory
+from lucos.agent.storage.image_checks import check_images, with_hardware, with_memory
 from lucos.api import requests
 from lucos.environments.addresses.job_networks import AddressVjobs, VjobsAddressed
 from lucos.environments.machine_state import with_board
@@ -114,7 +114,8 @@ async def _completed(context: Context, vjobs: Sequence[Vjob]) -> tuple[Vjob, ...
     asked = [vm for vjob in vjobs for vm in vjob.vms]
     await check_images(context.agent, asked)
     seed = secrets.randbits(64)
-    vms = (with_board(vm, seed) for vm in await with_memory(context.agent, asked))
+    sized = await with_memory(context.agent, asked)
+    vms = (with_board(vm, seed) for vm in await with_hardware(context.agent, sized))
     return tuple(
         replace(
             vjob,

@@ -27,7 +27,7 @@ from lucos.agent.queries.trackers import (
     lineages_of,
     survey_of,
 )
-from lucos.agent.storage.image_checks import check_images, warn_of_firmware, with_memory
+from lucos.agent.storage.image_checks import check_images, warn_of_firmware, with_hardware, with_memory
 from lucos.api import requests
 from lucos.api.answers import Outcome, VeRow
 from lucos.environments.durability import has_kept_disks
@@ -180,7 +180,8 @@ async def checked(context: Context, ve: VirtualEnvironment, *, warn: bool = True
         await warn_of_firmware(context.agent, ve.vms, context.emit)
         for lack in examine_replicas(context.agent, ve.vms):
             await context.warn(ve.name, f"{lack.text} ({lack.fix})")
-    return replace(ve, vms=await with_memory(context.agent, ve.vms))
+    vms = await with_memory(context.agent, ve.vms)
+    return replace(ve, vms=await with_hardware(context.agent, vms))
 
 
 @operation(requests.Near, needs=Permission.LOOK)

@@ -5,8 +5,9 @@ from __future__ import annotations
 import shlex
 import time
 from collections.abc import Iterable, Sequence
-from functools import partial
+from functools import cache, partial
 
+from msgspec import UNSET, UnsetType, convert
 from msgspec.structs import replace
 
 from lucos.agent.components import AgentComponents
@@ -15,8 +16,9 @@ from lucos.environments.context import ACTION_TIMEOUT_S
 from lucos.environments.messages import ENVIRONMENTS, Managed, StoreImages
 from lucos.errors import InputError, UnknownObject
 from lucos.images.boot_detection import CD, lacks_loader
-from lucos.model import Event, VmSpec
+from lucos.model import Event, Hardware, VmSpec
 from lucos.model.events import EventKind
+from lucos.model.vm.features import unusual
 from lucos.model.vm.fields import SMALL_MIB
 from lucos.model.vm.volume import may_be_volume
 
@@ -38,6 +40,19 @@ def _sized(vm: VmSpec, about: dict[str, str]) -> VmSpec:
     else:
         memory_mib = WINDOWS_MIB if vm.hardware.settled(about).os == "windows" else USUAL_MIB
     return replace(vm, memory_mib=min(memory_mib, vm.memory_max_mib or memory_mib))
+
+
+async def with_hardware(agent: AgentComponents, vms: Sequence[VmSpec]) -> tuple[VmSpec, ...]:
+    """Note the hardware that each VM's image asks for, as not every hypervisor has it."""
+    about = {image: await agent.check_image(image) if image else {} for image in {vm.image for vm in vms}}
+
+    @cache
+    def added(own: Hardware, image: str) -> Hardware | UnsetType:
+        asked = unusual(own.settled(about[image]).chosen())
+        more = {name: value for name, value in asked.items() if getattr(own, name) is None}
+        return convert(more, Hardware) if more else UNSET
+
+    return tuple(replace(vm, image_hardware=added(vm.hardware, vm.image)) for vm in vms)
 
 
 async def update_images(agent: AgentComponents, images: Iterable[str]) -> None:

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from lucos.actors.ports import LAST, LEFT
 from lucos.environments.context import Luc, check_answers
 from lucos.environments.durability import holder, may_go_back, out_of_reach, volumes_of
-from lucos.environments.machine_state import cold, with_board, with_machine_of
+from lucos.environments.machine_state import cold, for_drivers, on_any_driver, with_board, with_machine_of
 from lucos.environments.messages import Surveyed, SwitchVe
 from lucos.environments.name_lookup import without
 from lucos.environments.placement import Posed, solution_of, wake_problem
@@ -99,6 +99,7 @@ class Restarter:
             if spec.leased and spec.id in self.images and spec.id not in leaving:
                 await self._free(spec.id)
         starts = starts_of(plan, self._with_memory)
+        self._ve = for_drivers(self._survey, self._ve, starts)
         for start in starts:
             if leaving.get(start.vm) == start.node:
                 del leaving[start.vm], self.images[start.vm]  # it resumes on its own host
@@ -279,7 +280,7 @@ class Restarter:
     async def _place(self) -> Posed:
         asleep = [vm for vm in self._suspended if vm not in self.images]
         part = tuple(vm for vm in self.as_placed().vms if vm.id in self._here or vm.id in self.images)
-        ve = replace(self._ve, vms=part)
+        ve = on_any_driver(replace(self._ve, vms=part), self.images.keys() - self._with_memory)
         sizes_mib = {
             vm.id: self._unsaved_mib(vm) for vm in part if vm.id in self._near and vm.id in self.images
         }

@@ -15,7 +15,7 @@ from lucos.actors.conversation import together
 from lucos.environments.addresses.ve_networks import check_range
 from lucos.environments.context import Luc
 from lucos.environments.luc_rules.followers import renewed
-from lucos.environments.machine_state import cold, with_boards
+from lucos.environments.machine_state import cold, for_drivers, on_any_driver, with_boards
 from lucos.environments.messages import RestoreVe
 from lucos.environments.name_lookup import check_still, find_ve, locations, ve_of, without
 from lucos.environments.ownership import owned_as
@@ -55,8 +55,10 @@ async def restore(luc: Luc, request: RestoreVe) -> tuple[Outcome, ...]:
         ve = replace(ve, vms=tuple(vm if vm.id in woken else cold(vm) for vm in ve.vms))
         ve = await renewed(luc, with_boards(survey, ve, ve.life))
         await check_range(luc, survey, ve)
-        posed = await luc.placer.start(without(survey, ending), replace(ve, vms=ve.on))
-        plan = solution_of(*posed, f"{name} cannot be placed").plan
+        placed = on_any_driver(replace(ve, vms=ve.on), {vm.id for vm in ve.on} - woken)
+        posed = await luc.placer.start(without(survey, ending), placed)
+        starts = starts_of(solution_of(*posed, f"{name} cannot be placed").plan, woken)
+        ve = for_drivers(survey, ve, starts)
         try:
             await claim(luc, ve)
             await publish(luc, ve)
@@ -96,7 +98,7 @@ async def restore(luc: Luc, request: RestoreVe) -> tuple[Outcome, ...]:
         # A checkpoint of an earlier release lacks the VMs that were stopped, so their disks do not expire.
         await retire(luc, dropped, Why.ORPHAN, undo)
         await overwrite(luc.calls, ve, GOES_ON)
-        outcomes, _ = await bring_about(luc, ve, go_on_plan({}, starts_of(plan, woken)), versions, whole=True)
+        outcomes, _ = await bring_about(luc, ve, go_on_plan({}, starts), versions, whole=True)
         if has_disks(before):
             await let_go(luc, name, ve.vms)
     return (*outcomes, *(Outcome(vm, True, VmState.READY, image=versions.get(vm, "")) for vm in ve.off))

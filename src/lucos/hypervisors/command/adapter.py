@@ -17,7 +17,7 @@ from pathlib import Path
 from lucos.actors.ports import LAST, LEFT, Checkpoint, Perform
 from lucos.errors import EnvironmentMissing, LucError, Refused, Unreachable
 from lucos.hypervisors.adapters import Deliver
-from lucos.hypervisors.command.boards import check_buildable
+from lucos.hypervisors.command.boards import check_buildable, features_in
 from lucos.hypervisors.command.guests import SocketGuests
 from lucos.hypervisors.command.handover import Arrivals
 from lucos.hypervisors.command.machines import Processes
@@ -69,7 +69,14 @@ class CommandHypervisor(Adapter[Processes]):
         self._verdict = await choose_accel(config)
         accel = self._verdict.accel
         found = self._described = await self._in(self._quick, partial(program.describe, accel))
-        self.platform = Platform(found.cpu_models, _processor(), found.machine_type, accel, driver=found.name)
+        self.platform = Platform(
+            found.cpu_models,
+            _processor(),
+            found.machine_type,
+            accel,
+            driver=found.name,
+            features=features_in(found),
+        )
         user = user_of(found)
         admit(config.disks_dir, config.disks_socket, user)
         tell, moved = self._from_threads(self._changed), self._from_threads(self._migrations.completed)

@@ -4,15 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from msgspec.structs import replace
+
 from lucos.errors import Refused
 from lucos.hostnet.links import bridge_of
 from lucos.hostnet.taps import lan_bridge, lan_tap, ve_tap
 from lucos.hypervisors.command.protocol import Board, Card, Described, Disk
 from lucos.hypervisors.common.guest.identity import words_of
-from lucos.hypervisors.common.spec_changes import hypervisors_limits
 from lucos.images.service.disks.cloud_init_seeds import SEED
 from lucos.model import Hardware, VmSpec
 from lucos.model.platform import split_machine
+from lucos.model.vm.features import MIGRATION, features_of, hardware_feature
 
 # The disk service keeps UEFI variables and TPMs only where libvirt has them.
 _NVRAM = ("firmware", "tpm")
@@ -20,25 +22,18 @@ _NVRAM = ("firmware", "tpm")
 
 def check_buildable(spec: VmSpec, hardware: Hardware, program: Described) -> None:
     """Raise `Refused` for a VM that the program cannot run. `hardware` is settled."""
-    if lacking := [*_lacking(spec, hardware, program)]:
+    offered = features_in(program)
+    if lacking := [each for each in features_of(replace(spec, hardware=hardware)) if each not in offered]:
         hint = "change its VE file, or run it on a host with libvirt"
         raise Refused(
             f"{spec.id}: it needs {', '.join(lacking)}, which the hypervisor {program.name} lacks", hint=hint
         )
 
 
-def _lacking(spec: VmSpec, hardware: Hardware, program: Described) -> Iterator[str]:
-    usual = Hardware().settled().chosen()
-    for name, value in hardware.chosen().items():
-        if value != usual[name] and (name in _NVRAM or value not in program.hardware.get(name, ())):
-            yield f"{name} = {str(value).lower()}"
-    if spec.cdroms:
-        yield "a CD drive"
-    if spec.cpu_max > spec.cpu:
-        yield "cpu_max"
-    if spec.memory_max_mib > spec.memory_mib:
-        yield "memory_max_mib"
-    yield from (f"the limit {name}" for name in hypervisors_limits(spec.limits))
+def features_in(program: Described) -> tuple[str, ...]:
+    offered = ((name, values) for name, values in program.hardware.items() if name not in _NVRAM)
+    hardware = (hardware_feature(name, value) for name, values in offered for value in values)
+    return (*hardware, *[MIGRATION] * ("memory" in program.abilities))
 
 
 def board_of(spec: VmSpec, disk: str, program: Described) -> Board:

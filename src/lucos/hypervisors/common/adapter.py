@@ -245,7 +245,7 @@ class Adapter(ABC, Generic[M]):
             case Subscribe() if sender not in self._subscribers:
                 self._subscribers.append(sender)
             case AbortMigration(vm=vm):
-                self._spawn(self._migrations.abort(vm))
+                self._spawn(self._migrations.cancel(vm))
             case Sample(call_id=call_id):
                 self._spawn(self._sample(call_id, sender))
             case Ping():

@@ -45,6 +45,7 @@ class Migrations:
         self._movers = ThreadPoolExecutor(_MOVES_MAX, "migration")
         self._downtimes: dict[str, asyncio.Future[float]] = {}
         self._aborts: dict[str, asyncio.Future[None]] = {}
+        self._cancelled: set[str] = set()
         self.waiting: dict[str, Step] = {}
         """The VMs whose disks are copied before they leave, and how far that is."""
 
@@ -81,6 +82,7 @@ class Migrations:
             raise await self._failed(vm, address, error) from None
         finally:
             del self._downtimes[vm]
+            self._cancelled.discard(vm)
 
     async def _ask(self, call: Callable[[], T]) -> T:
         """Call the disk service. That works without libvirtd, which may restart during a copy of hours."""
@@ -143,6 +145,12 @@ class Migrations:
                 text = f"begun before the agent restarted: {why}; it is still here"
                 self._publish(DomainChanged(vm, "migration-failed", text))
 
+    async def cancel(self, vm: str) -> None:
+        """As `abort`, because somebody asked for it: no host is at fault."""
+        if vm in self._downtimes:
+            self._cancelled.add(vm)
+        await self.abort(vm)
+
     async def abort(self, vm: str) -> None:
         """End the migration of `vm` if one runs here."""
         if (abort := self._aborts.get(vm)) and not abort.done():
@@ -195,6 +203,9 @@ class Migrations:
     async def _failed(self, vm: str, address: str, error: LucError) -> LucError:
         """Publish the failure of a migration, and build an error that says where the VM is now."""
         reason, spec = error.message.removeprefix(f"{vm}: "), None
+        hint = error.hint or "luc events says more; luc doctor checks the connections between hosts"
+        if vm in self._cancelled and not isinstance(error, Refused | Unreachable):
+            reason, hint = "it was aborted on request", ""
         try:
             spec = await self._call(vm, lambda d: d.spec_of(vm), self._quick)
             where = f"it is still here, {await self._call(vm, lambda d: d.state(vm), self._quick)}"
@@ -207,7 +218,6 @@ class Migrations:
         if not isinstance(error, Refused):  # refused: it never began
             self._publish(DomainChanged(vm, "migration-failed", reason, spec))
         cls = type(error) if isinstance(error, (Refused, Unreachable)) else OperationFailed
-        hint = error.hint or "luc events says more; luc doctor checks the connections between hosts"
         return cls(f"migration of {vm} to {address}: {reason}; {where}", hint=hint)
 
 

@@ -12,17 +12,10 @@ from lucos.hypervisors.common.machines import Call
 from lucos.hypervisors.disk_client import Disks
 from lucos.model import VmSpec
 from lucos.model.vm.durability import REPLICATED
-from lucos.model.vm.limits import NO_LIMITS, Limits
+from lucos.model.vm.limits import HYPERVISORS_LIMITS, hypervisors_limits
 from lucos.model.vm.workload import parse_workload
 
 _GUEST_S = 8.0
-_HYPERVISORS_LIMITS = ("cpu_pct", "cpu_shares", "disk_iops", "disk_mibps")
-
-
-def hypervisors_limits(limits: Limits) -> dict[str, int]:
-    """The limits that only a hypervisor can keep. The host's network and its disk service keep the others."""
-    found = {name: getattr(limits, name) for name in _HYPERVISORS_LIMITS}
-    return {name: value for name, value in found.items() if value != getattr(NO_LIMITS, name)}
 
 
 class SpecChanges:
@@ -38,7 +31,7 @@ class SpecChanges:
         known, spec = await self._known_and_wanted(request)
         vm, sizes = spec.id, {disk.name: disk.size_gib for disk in known.disks}
         if hypervisors_limits(spec.limits) != hypervisors_limits(known.limits):
-            hint = f"take {', '.join(_HYPERVISORS_LIMITS)} out of limits"
+            hint = f"take {', '.join(HYPERVISORS_LIMITS)} out of limits"
             raise Refused(f"the hypervisor of {vm} cannot limit its CPU or its disks", hint=hint)
         changes = {
             "give it more CPUs or memory": spec.cpu > known.cpu or spec.memory_mib > known.memory_mib,

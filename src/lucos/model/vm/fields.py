@@ -84,4 +84,5 @@ VM_FIELDS = {
     "waits_for_host": Changes.LIVE,
     "other_site": Changes.LIVE,
     "near": Changes.LIVE,
+    "image_hardware": Changes.ELSEWHERE,
 }

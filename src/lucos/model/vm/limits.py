@@ -33,3 +33,10 @@ class Limits(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 NO_LIMITS = Limits()
+HYPERVISORS_LIMITS = ("cpu_pct", "cpu_shares", "disk_iops", "disk_mibps")
+
+
+def hypervisors_limits(limits: Limits) -> dict[str, int]:
+    """The limits that only a hypervisor can keep. The host's network and its disk service keep the others."""
+    found = {name: getattr(limits, name) for name in HYPERVISORS_LIMITS}
+    return {name: value for name, value in found.items() if value != getattr(NO_LIMITS, name)}

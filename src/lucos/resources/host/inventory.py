@@ -14,6 +14,7 @@ from lucos.actors.ports import Sampled, VmSample
 from lucos.model import Configuration, Constraint, Instance, Node, Resources, VmSpec, VmState
 from lucos.model.migration_cost import MoveCost, move_cost
 from lucos.model.rules.terms import Terms
+from lucos.model.vm.features import lacked_feature
 from lucos.placement.live import CPU, judged, moment_of, overbooked
 from lucos.placement.preparation.overload import forbids_overload
 from lucos.placement.verification.instants import broken, speaks_of
@@ -364,6 +365,8 @@ class Inventory:
             spec.cpu_model, spec.machine, lans=spec.lan_names, vendor=spec.vendor
         ):
             return f"{node.name} lacks {lacking} of {spec.id}"
+        if lacking := lacked_feature(node.platform, spec):
+            return f"{spec.id} needs {lacking}, which the hypervisor of {node.name} lacks"
         plain = not (self.ruled or spec.constraints) and self.outlook == 1.0
         if plain and (self.load(now_s) + self.reserved() + demand).fits(node.capacity):
             return ""
@@ -394,7 +397,7 @@ class Inventory:
             # Ignore a rule that is already broken and does not name the new VM.
             why = broken(rule, moment) if rule.continuous else ""
             if why and (speaks_of(rule, spec.id) or not broken(rule, before)):
-                return why
+                return f"{spec.id} on {node.name} would break {rule}"
         return ""
 
 

@@ -259,7 +259,7 @@ def test_a_failure_is_kept_and_reads_leave_no_record(h1: Host, luc: Luc) -> None
 def test_the_list_has_one_line_of_an_error_and_names_the_rules(h1: Host, luc: Luc, tmp_path: Path) -> None:
     file = tmp_path / "blog.luc"
     file.write_text(SHOP.replace("shop", "blog") + '[constraints]\nplasma = "fence($me, $site.paris);"\n')
-    assert "sites get their names with the first luc rules apply" in luc("run", file).err
+    assert "no host is at that site" in luc("run", file).err
     line = luc("operation", "ls").out.splitlines()[-1]
     assert "undefined variable $site.paris" in line
     assert "^" not in line
