@@ -28,7 +28,7 @@ from lucos.agent.queries.trackers import (
     lineages_of,
     survey_of,
 )
-from lucos.agent.storage.image_checks import check_images, warn_of_firmware, with_memory
+from lucos.agent.storage.image_checks import check_images, warn_of_firmware, with_hardware, with_memory
 from lucos.api import requests
 from lucos.api.answers import Outcome, VeRow
 from lucos.environments.durability import has_kept_disks
@@ -109,7 +109,9 @@ async def deploy(context: Context, request: requests.Deploy) -> list[Outcome]:
 
 @operation(requests.Plan, needs=Permission.LOOK)
 async def plan(context: Context, request: requests.Plan) -> Proposal:
-    ve = await ve_from(context, request.ve, request.file) if request.ve or request.file else None
+    ve = (
+        await ve_from(context, request.ve, request.file, dry_run=True) if request.ve or request.file else None
+    )
     question = partial(PlanVe, ve=ve and await checked(context, ve))
     answer = await context.agent.runtime.ask(ENVIRONMENTS, question, SURVEY_TIMEOUT_S + SOLVE_TIMEOUT_S)
     assert isinstance(answer, Planned)
@@ -196,7 +198,8 @@ async def checked(context: Context, ve: VirtualEnvironment, *, warn: bool = True
         await warn_of_firmware(context.agent, ve.vms, context.emit)
         for lack in examine_replicas(context.agent, ve.vms):
             await context.warn(ve.name, f"{lack.text} ({lack.fix})")
-    return replace(ve, vms=await with_memory(context.agent, ve.vms))
+    vms = await with_memory(context.agent, ve.vms)
+    return replace(ve, vms=await with_hardware(context.agent, vms))
 
 
 @operation(requests.Near, needs=Permission.LOOK)

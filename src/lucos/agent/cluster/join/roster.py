@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from hashlib import sha256
 
 import msgspec
@@ -141,18 +142,14 @@ class Roster:
         Also deletes its platform and its note of VMs: new VMs need not be compatible with it, and its VMs
         stop waiting for it.
         """
-        name = await self.record(NAMES + node)
-        owner = value_of(name, Named) if name else Named("", "")
-        for _ in range(_TRIES):
-            before = await self.record(REMOVED + node)
-            earlier = value_of(before, Removal).serials if before else ()
-            removal = Removal(now_s, by, 0.0, _joined(earlier, owner.serials), owner.address, notice)
-            if await self.put(REMOVED + node, removal, before):
-                break
-        else:
-            raise Refused(
-                f"{node} is being removed by others, too", hint="luc node ls shows whether it is gone"
-            )
+        # The loss of a host changes etcd's members, and one that goes drops the requests that it has.
+        for _ in range(_TRIES - 1):
+            with suppress(Unreachable):
+                return await self._remove(node, by, now_s, notice)
+        return await self._remove(node, by, now_s, notice)
+
+    async def _remove(self, node: str, by: str, now_s: float, notice: bytes) -> bool:
+        """Each step may be repeated. The removal comes late: it ends the access of a host that leaves."""
         if shows := await self.record(PLATFORMS + node):
             await self.put(shows.key, None, shows)
         if numbers := await self.record(NUMBERS):
@@ -160,8 +157,16 @@ class Roster:
             await self.put(NUMBERS, Numbers(others), numbers)
         if note := await self.record(HOSTS + node):
             await self.put(note.key, b"", note)
-        record = await self.record(NAMES + node)
-        return record is not None and await self.put(record.key, None, record)
+        name = await self.record(NAMES + node)
+        owner = value_of(name, Named) if name else Named("", "")
+        for _ in range(_TRIES):
+            before = await self.record(REMOVED + node)
+            earlier = value_of(before, Removal) if before else Removal(0.0, "")
+            serials, address = _joined(earlier.serials, owner.serials), owner.address or earlier.address
+            removal = Removal(now_s, by, 0.0, serials, address, notice)
+            if await self.put(REMOVED + node, removal, before):
+                return name is not None and await self.put(name.key, None, name)
+        raise Refused(f"{node} is being removed by others, too", hint="luc node ls shows whether it is gone")
 
     async def knows(self, node: str) -> bool:
         return await self.record(NAMES + node) is not None
