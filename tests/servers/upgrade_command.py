@@ -131,7 +131,7 @@ def test_old_hosts_are_upgraded_by_ssh_or_by_hand(luc: Servers) -> None:
             read_until(process, "h2: healthy")
             line = read_until(process, "type there: ").partition("type there: ")[2]
             assert "luc upgrade runs on h1" in luc.refused("h2", "upgrade", "luc_*.deb")
-            h3.sh(f"{line.strip()} -qqy")
+            h3.sh(f"{line.strip()} -qqy --no-install-recommends")
             read_until(process, "all hosts run luc")
             assert process.wait() == 0
     luc.luc("h1", "ve", "tag", "plain", "prod")

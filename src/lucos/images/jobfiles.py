@@ -14,6 +14,7 @@ from typing import IO
 from lucos.errors import InputError, Refused, UnknownObject
 from lucos.images.blobs import CHUNK_BYTES
 from lucos.images.blobs.maintenance.garbage_collection import collect
+from lucos.images.blobs.maintenance.hold import check_hold
 from lucos.images.library import Library
 
 # An input is stored before its job is in the queue.
@@ -89,6 +90,7 @@ class JobFiles:
                         images.catalogue.remove(name)
                         self._deleted_bytes += version.size_bytes
             if self._deleted_bytes >= COLLECT_BYTES:
-                with suppress(Refused):  # another host collects
+                with suppress(Refused):  # another host collects, or is too old
+                    check_hold(images.state_dir)
                     collect(images.blobs)
                     self._deleted_bytes = 0

@@ -63,7 +63,9 @@ def install_command(folder: Path, *options: str) -> list[str]:
         "apt-get install --yes --reinstall --no-remove --no-install-recommends "
         "-o DPkg::Lock::Timeout=600 -o Dpkg::Options::=--force-confold"
     )
-    script = f"cd {shlex.quote(str(folder))} && {apt} ./{FILE} >{LOG} 2>&1 && rm {FILE}"
+    # apt does not go on after a dpkg that was interrupted.
+    mend = "dpkg --configure --pending --force-confold"
+    script = f"cd {shlex.quote(str(folder))} || exit; exec >{LOG} 2>&1; {mend}; {apt} ./{FILE} && rm {FILE}"
     quietly = ("--setenv=DEBIAN_FRONTEND=noninteractive", "--setenv=NEEDRESTART_SUSPEND=1")
     return ["systemd-run", "--quiet", f"--unit={UNIT}", "--nice=10", *quietly, *options, "sh", "-c", script]
 
