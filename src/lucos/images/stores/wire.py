@@ -139,10 +139,17 @@ class _Reloading(ssl.SSLContext):
         self._loaded = files.texts(), files.load(purpose)
 
     def wrap_socket(self, *arguments: Any, **options: Any) -> ssl.SSLSocket:
+        return self._present().wrap_socket(*arguments, **options)
+
+    def wrap_bio(self, *arguments: Any, **options: Any) -> ssl.SSLObject:
+        """asyncio uses this."""
+        return self._present().wrap_bio(*arguments, **options)
+
+    def _present(self) -> ssl.SSLContext:
         with suppress(InputError):  # the files are changing; the next connection tries again
             if (texts := self._files.texts()) != self._loaded[0]:
                 self._loaded = texts, self._files.load(self._purpose)
-        return self._loaded[1].wrap_socket(*arguments, **options)
+        return self._loaded[1]
 
 
 class Connection:
