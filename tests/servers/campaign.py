@@ -16,7 +16,7 @@ from lucos.api.client import Client
 from lucos.errors import LucError
 from lucos.lab import processes
 from lucos.lab.campaign import run_on
-from lucos.lab.campaign.testbed import DISK_MIB, GUESTS, Mend
+from lucos.lab.campaign.testbed import DISK_MIB, DRIVE, ON_DRIVE, Mend
 from lucos.simulator.campaign import Kind
 from servers import Servers
 from support.stock_debian import newest_package, with_package
@@ -115,9 +115,10 @@ def make_servers(bed: Bed) -> Servers:
     for machine in machines:
         # Mounted from outside, so that a power cut leaves it as it is.
         machine.cut()
-        place = machine.root / GUESTS.lstrip("/")
+        place = machine.root / DRIVE.lstrip("/")
         place.mkdir(parents=True, exist_ok=True)
         run("mount", "-t", "tmpfs", "-o", f"size={DISK_MIB}m,mode=755", "luc", place)
+        run("sh", "-ec", ON_DRIVE, cwd=place.parent)
         half_way.give_registry_drive(machine)
         machine.start()
     for machine in machines:

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from machines import Machine, run
 
-from lucos.lab.campaign.testbed import GUESTS, Mend
+from lucos.lab.campaign.testbed import DRIVE, Mend
 from lucos.simulator.campaign import Kind
 
 ETCD = "var/lib/luc/etcd"
@@ -22,7 +22,7 @@ for top in /etc /var; do
     view=/run/view$top; mkdir -p $view
     mount --bind $top $view; mount --make-private $view; mount -o remount,bind,ro $view
     if [ $top = /var ]; then
-        for own in {GUESTS} /{ETCD}; do mount --bind $own /run/view$own; done
+        for own in {DRIVE} /{ETCD}; do mount --bind $own /run/view$own; done
     fi
     mount --make-rprivate $view; mount --rbind $view $top; umount -R $view
 done"""
