@@ -28,9 +28,9 @@ for top in /etc /var; do
 done"""
 
 # It ends by itself, and thawed, also if the campaign is killed.
-_STUTTER = """for _ in $(seq 300); do
+_STUTTER = """for _ in $(seq 100); do
     [ -e "$1" ] || break
-    fsfreeze --freeze "$0"; sleep 0.8; fsfreeze --unfreeze "$0"
+    fsfreeze --freeze "$0"; sleep 2.5; fsfreeze --unfreeze "$0"
 done"""
 
 _CLOCKED = "luc-agent luc-disks"

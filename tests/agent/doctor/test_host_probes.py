@@ -15,7 +15,7 @@ from lucos.actors.message import Stamp
 from lucos.actors.real.actor_store import ActorStore
 from lucos.actors.real.stamps import CLOCK_S, Heard, begin_session
 from lucos.agent.config import AgentConfig, Identity, Security
-from lucos.agent.doctor.checks.conditions import check_disk, check_writes
+from lucos.agent.doctor.checks.conditions import check_disk, check_layout, check_writes
 from lucos.agent.doctor.probes import Probe
 from lucos.agent.event_log import EventLog
 from lucos.api.answers import Status
@@ -60,6 +60,14 @@ def test_the_doctor_finds_both_without_an_agent(drive: Drive) -> None:
     drive.fail("read-only")
     (found,) = check_writes(drive.config)
     assert found.text == f"{drive.folder} takes no writes (read-only file system)"
+
+
+@pytest.mark.lab
+def test_the_doctor_names_disks_that_lie_apart_from_replicas(drive: Drive, tmp_path: Path) -> None:
+    (drive.folder / "guests").symlink_to(tmp_path)
+    assert "two file systems" in check_layout(drive.config)[0].text
+    (drive.folder / "replicas").symlink_to(tmp_path)
+    assert check_layout(drive.config) == []
 
 
 @pytest.mark.lab

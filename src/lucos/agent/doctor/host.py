@@ -85,6 +85,7 @@ def _machine_checks(config: AgentConfig) -> dict[str, Check]:
         **_driver_checks(config),
         "memory": conditions.check_memory,
         "disk": partial(conditions.check_disk, config),
+        "folders": partial(conditions.check_layout, config),
         "read-only": partial(conditions.check_writes, config),
         "clock": machine.check_clock,
         "nftables": dry_runs.check_rules,

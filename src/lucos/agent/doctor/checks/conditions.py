@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+
 from msgspec.structs import replace
 
 from lucos.agent.config import AgentConfig
+from lucos.agent.disks import disks_dir
 from lucos.agent.doctor import probes
 from lucos.agent.doctor.findings import error, ok, warning
 from lucos.api.answers import Finding
+from lucos.images.service.replication.roles import REPLICAS
 from lucos.model import Node
 from lucos.model.conditions import Condition
 from lucos.plain import amount
@@ -30,9 +34,22 @@ def check_memory() -> list[Finding]:
 
 def check_disk(config: AgentConfig) -> list[Finding]:
     drives = probes.measure_drives(config)
-    if full := symptoms.judge_drives(drives):
-        return [_finding(full)]
-    return [ok("; ".join(f"{amount(each.free_bytes)} are free in {each.folder}" for each in drives))]
+    full = symptoms.judge_drives(drives)
+    room = "; ".join(f"{amount(each.free_bytes)} are free in {each.folder}" for each in drives)
+    return [_finding(full) if full else ok(room)]
+
+
+def check_layout(config: AgentConfig) -> list[Finding]:
+    """A replica becomes a disk by a rename, which Linux does only within one file system."""
+    disks = disks_dir(config)
+    replicas = disks.with_name(REPLICAS)
+    with suppress(OSError):
+        if disks.stat().st_dev != (replicas if replicas.exists() else disks.parent).stat().st_dev:
+            text = f"{disks} and {replicas} are on two file systems: no VM can go on from a replica here"
+            return [
+                error(text, f"luc node drain {config.agent.node}; then mount that drive at {disks.parent}")
+            ]
+    return []
 
 
 def check_writes(config: AgentConfig) -> list[Finding]:
