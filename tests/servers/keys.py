@@ -12,6 +12,7 @@ from lucos.lab.processes import PATIENCE_S, wait_until
 from servers import Servers, figures
 
 VE = """\
+[ve]
 name = "shop"
 image = "mini"
 
