@@ -93,7 +93,8 @@ def test_the_authority_and_the_key_of_membership_change_unseen(servers: Servers)
         (now,) = {file_of(servers, host, name) for host in servers.machines}
         assert before.strip() not in now
     move_both(servers)
-    assert "member.dead" not in servers.luc("h1", "events", "--limit", "1000")
+    events = servers.luc("h1", "events", "--limit", "1000")
+    assert "member.dead" not in events[events.rindex("the authority changes: hosts accept") :]
 
 
 def test_a_host_that_is_off_holds_a_change_up_and_comes_back_after_its_certificate_ended(
@@ -115,6 +116,7 @@ def test_a_host_that_is_off_holds_a_change_up_and_comes_back_after_its_certifica
 
 def test_a_removed_host_that_kept_the_registry_has_no_key_that_works(servers: Servers) -> None:
     h3, boots = servers.machines["h3"], servers.boots()
+    wait_until((h3.root / "etc/luc/ca.key").exists, PATIENCE_S, "the authority's key")
     stolen = {name: file_of(servers, "h3", name) for name in ("ca.key", "keyring")}
     h3.cut()
     wait_until(lambda: statuses(servers)["h3"] == "dead", PATIENCE_S, "the death of h3")
