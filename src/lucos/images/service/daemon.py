@@ -329,10 +329,10 @@ def read_settings(text: str) -> ServiceSettings:
     return msgspec.json.decode(text, type=ServiceSettings, dec_hook=lambda _, path: Path(path))
 
 
-def begin_background(text: str) -> ServiceSettings:
+def begin_background(text: str, nice: int = 19) -> ServiceSettings:
     """Start up a process beside the service, which gives way to guests. Returns its settings."""
     _begin_log()
-    os.nice(19)
+    os.nice(nice)
     # Guests do not need it.
     Path("/proc/self/oom_score_adj").write_text("500")
     return read_settings(text)

@@ -27,6 +27,8 @@ from lucos.jsonlines import Failure, defect, encode_line
 
 INDEXES = "backup-indexes"
 """The folder, beside that of the disks, for this host's indexes of targets."""
+NICE = 5
+"""People wait for these jobs. At 19, a backup on a crowded host got nowhere in nine minutes."""
 REPORT_S = 0.2
 _KINDS = {kind.op: kind for kind in (BackUp, RestoreDisk, Follow, VerifyBackups, PruneBackups)}
 
@@ -64,7 +66,7 @@ def perform(settings: ServiceSettings, asked: Request[Any], progress: Progress) 
 
 
 def main(text: str) -> None:
-    settings = begin_background(text)
+    settings = begin_background(text, NICE)
     op, fields = msgspec.json.decode(sys.stdin.buffer.readline(), type=tuple[str, msgspec.Raw])
     Thread(target=_end_with_service, daemon=True).start()
     signal.signal(signal.SIGTERM, _cancel)
