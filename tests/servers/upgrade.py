@@ -136,7 +136,7 @@ def upgrade(luc: Servers, host: str) -> None:
 
 def check_nothing_is_lost(luc: Servers) -> None:
     assert not [*map(str, luc.observer.ledger.setbacks()), *luc.observer.ledger.damaged]
-    assert not luc.observer.ran_twice
+    assert not luc.observer.ran_twice, luc.observer.ran_twice
 
 
 def listed(luc: Servers, *words: str) -> list[dict[str, str]]:

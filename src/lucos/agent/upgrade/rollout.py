@@ -22,7 +22,7 @@ from lucos.api.releases import HostRelease
 from lucos.errors import OperationFailed, Refused, Unreachable
 from lucos.model import Event
 from lucos.model.events import EventKind
-from lucos.plain import listed
+from lucos.plain import amount, listed
 
 T = TypeVar("T")
 
@@ -116,6 +116,7 @@ class Rollout:
             raise Unreachable(f"the upgrade stops before {node}, which does not answer", hint=_AGAIN)
         self.say(f"{node}: upgrading from luc {host.version}")
         if host.installs:
+            self.say(f"  sending {amount(self.package.path.stat().st_size)}")
             with self.package.path.open("rb") as file:
                 while data := file.read(PIECE_BYTES):
                     self._call(requests.SendPackage(node, file.tell() - len(data), data))
