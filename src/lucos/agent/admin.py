@@ -14,6 +14,7 @@ from lucos.errors import LucError
 
 if TYPE_CHECKING:
     from lucos.api.answers import Finding
+    from lucos.api.backups import BackupRow, TargetAccess
     from lucos.images.operations import ImageOperations
 
 Say = Callable[[str], None]
@@ -96,6 +97,15 @@ def init(directory: Path, options: HostOptions, say: Say) -> str:
     from lucos.agent.cluster.join import init_and_join, setup
 
     return init_and_join.begin(directory, setup.SetupOptions(**options), say).agent.socket
+
+
+def put_authority(directory: Path, access: TargetAccess, backup: str) -> BackupRow:
+    """Before `init`: give this host the authority of the LUC in a backup, the newest if none is named."""
+    from lucos.agent.backups import of_luc
+    from lucos.agent.cluster.join.host_detection import check_root
+
+    check_root("luc init")
+    return of_luc.put_authority(directory, access, backup)
 
 
 def join(

@@ -29,6 +29,8 @@ from lucos.actors.real import (
 from lucos.actors.real.policy import PolicyPort
 from lucos.actors.real.tunnel import Tunnel
 from lucos.agent.api_server import Api
+from lucos.agent.backups.messages import BACKUPS
+from lucos.agent.backups.runner import BackupRunner
 from lucos.agent.capacity import capacity, machine
 from lucos.agent.cluster.etcd.connection import open_registry
 from lucos.agent.cluster.etcd.keeper import Keeper
@@ -223,6 +225,7 @@ class Agent:
         self.doctor = Doctor(self, self._encryption)
         self.journal = Journal(self)
         self._installer = Installer(self)
+        self._backups = BackupRunner(self)
         self._api = Api(self, Path(config.agent.socket))
 
     async def start(self) -> None:
@@ -248,6 +251,7 @@ class Agent:
         runtime.register_port(AGENT, self._describe)
         runtime.register_port(DOCTOR, self.doctor.receive)
         runtime.register_port(INSTALLER, self._installer.receive)
+        runtime.register_port(BACKUPS, self._backups.receive)
         runtime.register_port(JOURNAL, self.journal.receive)
         self._encryption.start()
         self.keeper.start()
@@ -261,12 +265,13 @@ class Agent:
         runtime.spawn(SCHEDULER, lambda world: make_scheduler(world, self.config.scheduler))
         runtime.spawn(ENVIRONMENTS, lambda world: Environments(world, self.config.volumes))
         runtime.spawn(NEAR, NearTracker)
-        runtime.spawn(RECONCILER, partial(Reconciler, in_turn=True))
+        runtime.spawn(RECONCILER, partial(Reconciler, in_turn=True, clock=time.time))
         self._following = asyncio.create_task(self._keep_following())
         self._probing = asyncio.create_task(keep_probing(self.config, dict, self._probed))
         if any(url.startswith("luc://") for url in self.config.images.stores):
             self._holding = asyncio.create_task(keep_holding(self, self.disk_service))
         await self._api.start()
+        self._backups.start()
         self._note(EventKind.AGENT_STARTED, f"luc {lucos.__version__}")
         self._policy.start(partial(self._note, EventKind.POLICY_FAILED))
         self.join_server.start()
@@ -339,6 +344,7 @@ class Agent:
 
     async def close(self) -> None:
         """Leave the membership and stop. The guests keep running."""
+        self._backups.close()
         await self._api.close()
         self.jobs.close()
         self._installer.close()

@@ -33,6 +33,7 @@ class VmRow(msgspec.Struct, frozen=True, tag="vm"):
     `doing`: the action under way, such as `shutdown`, `reboot` or `suspend`.
     `at_risk`: why a replicated VM is not as safe as its file asks.
     `owner`: that of its VE, as are the `tags`.
+    `backup`: why the backup of its VE is old, or has failed.
     """
 
     id: str
@@ -53,6 +54,7 @@ class VmRow(msgspec.Struct, frozen=True, tag="vm"):
     at_risk: str = ""
     owner: str = ""
     tags: tuple[str, ...] = ()
+    backup: str = ""
 
 
 @ready

@@ -61,6 +61,7 @@ SECTIONS: dict[str, dict[str, str]] = {
         "checkpoints": "vms.checkpoints",
         "restore": "vms.checkpoints",
         "undo": "vms.checkpoints",
+        "backup": "storage.backup",
     },
     "Hosts": {
         "node": "hosts.node",

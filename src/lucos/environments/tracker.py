@@ -13,6 +13,14 @@ from msgspec.structs import replace
 
 from lucos.actors import Actor, Message, Reminder, Timer, UnderWay, World, perform
 from lucos.environments.addresses.job_networks import AddressVjobs, address_vjobs
+from lucos.environments.backups.restore import (
+    CheckNewVe,
+    CreateVe,
+    DiscardVe,
+    check_new_ve,
+    create_ve,
+    discard_ve,
+)
 from lucos.environments.context import Luc
 from lucos.environments.drive_relief import DriveRelief
 from lucos.environments.luc_rules.change import apply_rules, plan_rules
@@ -80,8 +88,11 @@ _CONVERSATIONS: dict[type[Message], Conversation] = {
     ApplyRules: apply_rules,
     ApplyVe: apply,
     ChangeCd: change_cd,
+    CheckNewVe: check_new_ve,
     CheckpointVe: make_checkpoint,
     CatchUp: catch_up,
+    CreateVe: create_ve,
+    DiscardVe: discard_ve,
     DeployFleet: deploy,
     EmptyHost: empty_host,
     Evacuate: evacuate,

@@ -86,6 +86,14 @@ class EventKind(StrEnum):
     VOLUME_DELETED = "volume.deleted"
     VOLUME_TAGGED = "volume.tagged"
 
+    # Backups
+    BACKUP_MADE = "backup.made"
+    BACKUP_FAILED = "backup.failed"
+    BACKUP_RESTORED = "backup.restored"
+    BACKUP_DAMAGED = "backup.damaged"
+    BACKUP_PRUNED = "backup.pruned"
+    BACKUP_SETTINGS = "backup.settings"
+
     # Schedulers
     VIOLATION_START = "violation.start"
     VIOLATION_END = "violation.end"

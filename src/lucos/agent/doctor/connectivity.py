@@ -12,6 +12,7 @@ from typing import Any
 
 from lucos.actors import Message, address
 from lucos.actors.message import node_of
+from lucos.agent.backups.health import examine_backups
 from lucos.agent.cluster.etcd import known
 from lucos.agent.cluster.etcd.releases import releases_of
 from lucos.agent.cluster.key_exchange import KeyExchange
@@ -79,6 +80,7 @@ class Doctor:
         me = self._agent.node
         general = judge_stopped(await self._stopped()) + self._keepers(members.values())
         general += await examine_volumes(self._agent)
+        general += await examine_backups(self._agent)
         general += await examine_keys(self._agent)
         if not everyone:
             return [*await self._examine([name for name in sorted(members) if name != me]), *general]

@@ -1,5 +1,6 @@
 """The handlers of the API's operations, by topic. Importing a topic enters its handlers in the table."""
 
+from lucos.agent.operations import backups as backups
 from lucos.agent.operations import checkpoints as checkpoints
 from lucos.agent.operations import datadisks as datadisks
 from lucos.agent.operations import guests as guests
