@@ -1,12 +1,15 @@
 """docs/backups.md: its example with a real guest, and the way back when the LUC is lost."""
 
 import json
+import os
 from pathlib import Path
 
 import pytest
 from reader import save, sh
 
 PAGE = "backups.md"
+DISK = f"orders{os.getpid()}"
+"""The labs of a machine share its store, in which an earlier one may have left a disk."""
 
 
 def write(vm, text):
@@ -21,6 +24,11 @@ def on(host, line):
     return sh(f"echo '{line}' | luc lab shell {host}")
 
 
+def delete_all(ves, disks):
+    sh(f"set -e; for ve in {ves}; do luc rm $ve --yes; done")
+    sh(f"set -e; for disk in {disks}; do luc disk rm $disk --yes; done; luc disk purge --yes")
+
+
 def wait_for(vm):
     sh(f"for n in $(seq 120); do luc exec {vm} true 2>/dev/null && exit; sleep 1; done; exit 1")
 
@@ -30,6 +38,7 @@ def wait_for(vm):
 def test_a_guest_comes_back_with_its_data():
     nas = Path("nas").absolute()
     save(PAGE, "toml ve", "[backup]", "shop.luc")
+    Path("shop.luc").write_text(Path("shop.luc").read_text().replace("orders", DISK))
     sh("luc lab up --nodes 2")
     sh("luc run shop.luc")
     assert "the LUC has no target" in sh("luc ps")
@@ -47,8 +56,8 @@ def test_a_guest_comes_back_with_its_data():
     assert "exists already" in sh("luc backup restore shop", 2)
     sh("luc backup restore shop --as shop-test")
     wait_for("shop-test.db")
-    assert read("shop-test.db") == ["second", "orders", "second-orders"]
-    assert read("shop.db") == ["third", "orders", "third-orders"]
+    assert read("shop-test.db") == ["second", DISK, "second-orders"]
+    assert read("shop.db") == ["third", DISK, "third-orders"]
 
     disks = sh("luc disk ls --set-aside")
     assert "its guest answers" in sh("luc backup verify shop --boot")
@@ -64,10 +73,11 @@ def test_a_guest_comes_back_with_its_data():
     sh("luc rm shop-test --yes")
     assert "h2 cannot read nas" in on("h2", "luc backup restore shop --as far --no-network")
     wait_for("far.db")
-    assert read("far.db") == ["second", "orders", "second-orders"]
+    assert read("far.db") == ["second", DISK, "second-orders"]
 
+    delete_all("shop far", f"{DISK} {DISK}-2 {DISK}-3")
     sh("luc lab down")
-    sh(f"luc backup export orders orders.raw --target {nas} --key-file key")
+    sh(f"luc backup export {DISK} orders.raw --target {nas} --key-file key")
     with Path("orders.raw").open("rb") as disk:
         assert disk.readline() == b"second-orders\n"
     sh("luc lab up --nodes 1")
@@ -75,5 +85,6 @@ def test_a_guest_comes_back_with_its_data():
     sh(f"luc backup target add nas {nas} --key-file key")
     sh(f"luc backup restore shop --backup {first['id']}")
     wait_for("shop.db")
-    assert read("shop.db") == ["first", "orders", "first-orders"]
+    assert read("shop.db") == ["first", DISK, "first-orders"]
     sh("luc apply shop.luc --yes")
+    delete_all("shop", DISK)

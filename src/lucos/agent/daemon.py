@@ -267,7 +267,9 @@ class Agent:
         runtime.spawn(NEAR, NearTracker)
         runtime.spawn(RECONCILER, partial(Reconciler, in_turn=True, clock=time.time))
         self._following = asyncio.create_task(self._keep_following())
-        self._probing = asyncio.create_task(keep_probing(self.config, dict, self._probed))
+        self._probing = asyncio.create_task(
+            keep_probing(self.config, lambda: self._datagrams.heard.ahead_s(time.monotonic()), self._probed)
+        )
         if any(url.startswith("luc://") for url in self.config.images.stores):
             self._holding = asyncio.create_task(keep_holding(self, self.disk_service))
         await self._api.start()
