@@ -13,15 +13,16 @@ DISK = f"orders{os.getpid()}"
 
 
 def write(vm, text):
-    sh(f"luc exec {vm} 'echo {text} >/disk/note; echo {text}-orders | dd of=/dev/vdb conv=sync; sync'")
+    sh(f"luc exec {vm} 'echo {text} >/disk/note; echo {text}-orders >/dev/vdb; sync'")
 
 
 def read(vm):
-    return sh(f"luc exec {vm} 'cat /disk/note /sys/block/vdb/serial; echo; head -n1 /dev/vdb'").split()
+    line = "cat /disk/note /sys/block/vdb/serial; echo; head -n1 /dev/vdb"
+    return sh(f"luc exec {vm} '{line}'").split()
 
 
 def on(host, line):
-    return sh(f"echo '{line}' | luc lab shell {host}")
+    return sh(f"echo '{line}' | LUC_SOCKET=/run/luc-lab/$LUC_LAB/{host}/luc/agent.sock luc lab shell {host}")
 
 
 def delete_all(ves, disks):
