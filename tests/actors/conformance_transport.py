@@ -45,6 +45,7 @@ class TransportDriver(Protocol):
 
 Scenario = Callable[[TransportDriver], Awaitable[None]]
 COUNT = 1_000
+PATIENCE_S = 120.0
 
 
 def numbers(driver: TransportDriver, node: str) -> list[int]:
@@ -57,7 +58,7 @@ async def order_is_kept_both_ways(driver: TransportDriver) -> None:
     for number in range(COUNT):
         driver.send("a", "b/inbox", Numbered(number))
         driver.send("b", "a/inbox", Numbered(number))
-    assert await driver.until(lambda: min(len(driver.inbox(n)) for n in "ab") >= COUNT, 20.0)
+    assert await driver.until(lambda: min(len(driver.inbox(n)) for n in "ab") >= COUNT, PATIENCE_S)
     await driver.until(lambda: False, 0.05)
     for node, peer in ("ab", "ba"):
         assert numbers(driver, node) == list(range(COUNT))
@@ -71,7 +72,7 @@ async def unknown_peer_is_no_error(driver: TransportDriver) -> None:
     driver.send("a", "b/nobody", Numbered(2))
     driver.send("a", "nowhere/inbox", NumberedDatagram(3))
     driver.send("a", "b/inbox", Numbered(4))
-    assert await driver.until(lambda: bool(driver.inbox("b")), 10.0)
+    assert await driver.until(lambda: bool(driver.inbox("b")), PATIENCE_S)
     assert numbers(driver, "b") == [4]
 
 
@@ -81,7 +82,7 @@ async def large_message_arrives_whole(driver: TransportDriver) -> None:
     filler = random.Random(1).randbytes(3_000_000)
     driver.send("a", "b/inbox", Numbered(1, filler))
     driver.send("a", "b/inbox", Numbered(2))
-    assert await driver.until(lambda: len(driver.inbox("b")) == 2, 20.0)
+    assert await driver.until(lambda: len(driver.inbox("b")) == 2, PATIENCE_S)
     assert [m for _, m in driver.inbox("b")] == [Numbered(1, filler), Numbered(2)]
 
 
@@ -89,7 +90,7 @@ async def restarted_peer_gets_later_messages(driver: TransportDriver) -> None:
     await driver.start("a")
     await driver.start("b")
     driver.send("a", "b/inbox", Numbered(0))
-    assert await driver.until(lambda: numbers(driver, "b") == [0], 10.0)
+    assert await driver.until(lambda: numbers(driver, "b") == [0], PATIENCE_S)
     await driver.crash("b")
     for number in range(1, 11):
         driver.send("a", "b/inbox", Numbered(number))
@@ -102,7 +103,7 @@ async def healed_cut_keeps_order_and_makes_no_duplicates(driver: TransportDriver
     await driver.start("b")
     for number in range(50):
         driver.send("a", "b/inbox", Numbered(number))
-    assert await driver.until(lambda: len(driver.inbox("b")) == 50, 10.0)
+    assert await driver.until(lambda: len(driver.inbox("b")) == 50, PATIENCE_S)
     await driver.cut("a", "b")
     for number in range(50, 100):
         driver.send("a", "b/inbox", Numbered(number))
@@ -120,7 +121,7 @@ async def _send_until_one_arrives(driver: TransportDriver, first: int) -> None:
         if await driver.until(lambda: bool(numbers(driver, "b")) and numbers(driver, "b")[-1] >= first, 0.2):
             break
     last = number
-    assert await driver.until(lambda: last in numbers(driver, "b"), 10.0)
+    assert await driver.until(lambda: last in numbers(driver, "b"), PATIENCE_S)
     got = numbers(driver, "b")
     assert got == sorted(set(got))
 

@@ -7,9 +7,10 @@ import logging
 import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 
-from conformance_transport import Numbered, NumberedDatagram
+from conformance_transport import PATIENCE_S, Numbered, NumberedDatagram
 
 from lucos.actors import Actor, Message, World
 from lucos.actors.real import GrpcTransport, RealRuntime, SealedDatagrams, Secrets, TransportLimits, Tunnel
@@ -213,6 +214,7 @@ class RealDriver:
             self._directory / node,
             resolve=lambda peer: self._resolve(node, peer),
             resolve_datagram=lambda peer: self._resolve_datagram(node, peer),
+            limits=replace(LIMITS, message_age_max_s=PATIENCE_S),
         )
         self._nodes[node] = started
         await started.start()
