@@ -130,7 +130,7 @@ def test_network_data_disk_and_memory_go_with_a_guest(lab_name):
         in_guest("ping -c 1 -w 60 db", "pair.web")
         sh("luc screen pair.db -o screen.png")
         assert "cannot attach or detach" in " ".join(sh(f"luc disk detach {disk}", status=5).split())
-        assert "plain-qemu lacks" in " ".join(sh("luc run uefi.luc || true").split())
+        assert "needs firmware = uefi, and no host" in " ".join(sh("luc run uefi.luc", status=5).split())
     finally:
         sh(f"luc rm pair --yes; luc disk rm {disk} --yes; true")
 
