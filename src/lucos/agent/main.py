@@ -10,7 +10,6 @@ import signal
 import sys
 import threading
 from contextlib import suppress
-from logging.handlers import RotatingFileHandler
 
 import msgspec
 
@@ -21,7 +20,6 @@ from lucos.errors import LucError, OperationFailed
 
 # The agent's supervisor kills it 15 s after asking it to stop.
 STOPPING_S = 12.0
-LOG_BYTES_MAX = 32 << 20
 _M_ARENA_MAX = -8
 
 
@@ -42,10 +40,7 @@ class _JsonLines(logging.Formatter):
 
 def _set_up_logs(path: str) -> None:
     handler: logging.Handler
-    if path:
-        handler = RotatingFileHandler(path, maxBytes=LOG_BYTES_MAX, backupCount=1, delay=True)
-    else:
-        handler = logging.StreamHandler(sys.stderr)
+    handler = logging.FileHandler(path) if path else logging.StreamHandler(sys.stderr)
     handler.setFormatter(_JsonLines())
     logging.basicConfig(level=logging.INFO, handlers=[handler], force=True)
 

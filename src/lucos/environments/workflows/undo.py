@@ -97,8 +97,7 @@ def _as_it_was(
         free = (
             each.disk for each in mine if each.vm in ("", vm.id) or (whole and ve_of(each.vm) == was.name)
         )
-        serials = {disk.name: disk.serial for disk in vm.disks}
-        return replace(cold(vm), disks=tuple(replace(disk, serial=serials[disk.name]) for disk in free))
+        return replace(cold(vm), disks=tuple(free))
 
     whole = undo.command is Why.RESTORE
     back = tuple(

@@ -19,6 +19,7 @@ from lucos.jsonlines import LineReader, LineTooLong, defect, encode_line
 from lucos.model.ready import ready
 
 NAME = "control.sock"
+REQUEST_BYTES_MAX = 1024 * 1024
 
 log = logging.getLogger(__name__)
 
@@ -187,7 +188,7 @@ class _Handler(BaseRequestHandler):
 
     def handle(self) -> None:
         try:
-            line = LineReader(self.request).read()
+            line = LineReader(self.request, REQUEST_BYTES_MAX).read()
         except (EOFError, ConnectionError):
             return  # somebody looked whether this process is there
         except LineTooLong:

@@ -15,12 +15,11 @@ from lucos.errors import LucError
 from lucos.images.blobs.maintenance.verify import verify
 from lucos.images.library import Library
 from lucos.lab import cgroups, lab
-from lucos.lab.campaign.testbed import DISK_MIB, DRIVE, ON_DRIVE, Mend
+from lucos.lab.campaign.testbed import DISK_MIB, GUESTS, Mend
 from lucos.lab.host import STORE, agent_group, agent_pid, guests_group, inside
 from lucos.lab.processes import run
 from lucos.lab.record import Host, read_record, write_record
 from lucos.simulator.campaign import Kind
-from lucos.simulator.campaign.faults import ANYWHERE
 
 HOSTS, SITES, RTT_MS, CPUS = 4, 2, 10.0, 1.0
 
@@ -28,7 +27,7 @@ HOSTS, SITES, RTT_MS, CPUS = 4, 2, 10.0, 1.0
 class LabGround:
     """Makes the lab `name`; `lucos.lab.lab_down` removes it."""
 
-    kinds = ANYWHERE
+    kinds = tuple(Kind)
     link = "eth0"
 
     def __init__(self, name: str, say: Callable[[str], None]) -> None:
@@ -40,9 +39,8 @@ class LabGround:
         self._record = read_record(name)
         self.hosts = tuple(one.name for one in self._record.hosts)
         for one in self.hosts:
-            self.run(one, "mkdir", "-p", DRIVE)
-            self.run(one, "mount", "-t", "tmpfs", "-o", f"size={DISK_MIB}m", "luc", DRIVE)
-            self.run(one, "sh", "-ec", f"cd {DRIVE}/..; {ON_DRIVE}")
+            self.run(one, "mkdir", "-p", GUESTS)
+            self.run(one, "mount", "-t", "tmpfs", "-o", f"size={DISK_MIB}m", "luc", GUESTS)
             lab.lab_revive(name, one)
         lab.lab_together(lab.lab_state(name))
 

@@ -40,17 +40,13 @@ class Greeting(msgspec.Struct, frozen=True):
 
 @ready
 class Application(msgspec.Struct, frozen=True):
-    """The new host's name, IP addresses (the agent's first), certificate request, and its release of etcd.
-
-    With `renews` it is a member, and wants only a new certificate.
-    """
+    """The new host's name, IP addresses (the agent's first), certificate request, and its release of etcd."""
 
     node: str
     addresses: tuple[str, ...]
     request: str
     etcd: str = ""
     nat: bool = False
-    renews: bool = False
 
 
 @ready

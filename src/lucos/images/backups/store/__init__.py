@@ -1,1 +1,0 @@
-"""Backups and the image store: images go into a backup, and come back before their data does."""
