@@ -189,7 +189,7 @@ def check_move(survey: Surveyed, vm: str, node: str) -> None:
         hint = f"a VM keeps its processor, machine and LAN until it is stopped: luc stop {vm}"
         raise Refused(f"{vm} cannot move to {node}, which lacks {why}", hint=hint)
     if there is not here.node and (why := lacked_feature(there.platform, spec, moves=True)):
-        hint = f"luc stop {vm}, then luc start {vm}, places it anew"
+        hint = f"luc stop {vm}, then luc start {vm}, chooses a host that can run it"
         raise Refused(f"{vm} cannot move to {node}, whose hypervisor lacks {why}", hint=hint)
 
 
