@@ -10,7 +10,7 @@ PYTHONS=(3.11 3.13)
 EXTRAS='lz4 zstandard obstore mfusepy'
 
 python=.venv/bin/python
-version=$($python -c 'import lucos; print(lucos.__version__)')
+version=$(scripts/package-version.sh)
 target=dist/luc_${version}_amd64.deb
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
@@ -45,6 +45,7 @@ cp -a "$packages" "$opt/lib"
 
 mkdir -p "$opt/bin" "$opt/src" "$root/usr/bin"
 tar -c -C src --exclude=__pycache__ --exclude='*.egg-info' lucos | tar -x -C "$opt/src"
+sed -i "s/^__version__ = .*/__version__ = \"$version\"/" "$opt/src/lucos/__init__.py"
 ln -s /usr/bin/python3 "$opt/bin/python"
 printf 'home = /usr/bin\ninclude-system-site-packages = true\n' >"$opt/pyvenv.cfg"
 printf '#!/opt/luc/bin/python\nfrom lucos.cli import main\n\nmain()\n' >"$opt/bin/luc"
@@ -67,6 +68,7 @@ cp packaging/debian/* "$root/DEBIAN"
 sed -i "s/@VERSION@/$version/; s/@SIZE@/$(du -sk "$root" | cut -f 1)/" "$root/DEBIAN/control"
 (cd "$root" && find etc -type f 2>/dev/null | sed 's|^|/|') >"$root/DEBIAN/conffiles" || true
 mkdir -p dist
+rm -f dist/luc_*.deb
 printf 'deb: packing\n'
 dpkg-deb --root-owner-group -Zzstd -z3 --build "$root" "$target" >/dev/null
 printf 'deb: %s (%s, %d s)\n' "$target" "$(du -h "$target" | cut -f 1)" "$SECONDS"

@@ -19,13 +19,15 @@ from typer.main import get_command
 from lucos import errors
 from lucos.agent import config
 from lucos.agent.operations import TABLE
-from lucos.api import answers, diskstream, protocol
+from lucos.api import answers, backups, diskstream, protocol, releases
 from lucos.api.requests import REQUESTS, JobFile, VeFile
 from lucos.cli.main import app, sections
 from lucos.deprecated import MOVED
 from lucos.hypervisors.command import protocol as program
 from lucos.model import VE_LIFE, VM_LIFE, Event, mermaid
+from lucos.model.conditions import Condition
 from lucos.model.lifecycle import VOLUME_LIFE
+from lucos.model.ve.backup import Keep, Schedule
 from lucos.model.ve.vjob import Exit
 from lucos.overlay import MembershipSettings
 from lucos.policies import Decision, Host, Job, State, Vm
@@ -129,6 +131,7 @@ def api_structs() -> str:
     structs = (
         answers.VmRow,
         answers.NodeRow,
+        Condition,
         answers.VeRow,
         answers.VjobRow,
         Exit,
@@ -136,6 +139,7 @@ def api_structs() -> str:
         answers.Info,
         answers.Outcome,
         answers.DrainReport,
+        releases.HostRelease,
         answers.Proposal,
         answers.ImageList,
         answers.ImageRow,
@@ -147,6 +151,14 @@ def api_structs() -> str:
         answers.ImageCollection,
         answers.ImageVerification,
         answers.DamageRow,
+        backups.BackupRow,
+        backups.TargetRow,
+        backups.TargetAccess,
+        backups.ScheduleRow,
+        backups.BackupVerification,
+        backups.BackupsPruned,
+        Keep,
+        Schedule,
         VeFile,
         JobFile,
         answers.OperationRow,

@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 import msgspec
 
 from lucos import __version__
-from lucos.api.answers import DiskRow, DrainReport, GuestRan, Info, NodeRow, Outcome, VeRow, VmRow
+from lucos.api.answers import DiskRow, DrainReport, GuestRan, Info, KeyState, NodeRow, Outcome, VeRow, VmRow
 from lucos.api.protocol import read_request
 from lucos.api.requests import Request
 from lucos.errors import LucError
@@ -104,6 +104,8 @@ ANSWERS: dict[str, Any] = {
     "undrain": None,
     "leave": None,
     "remove": None,
+    "keys": KeyState(1_800_000_000.0, 1_900_000_000.0),
+    "renewkeys": None,
     "losses": [],
     "console": None,
     "connect": None,

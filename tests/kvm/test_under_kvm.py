@@ -110,8 +110,8 @@ def test_the_power_button_shuts_debian_down(h1: Server) -> None:
 def test_the_doctor_finds_nothing(h1: Server) -> None:
     found = {finding["check"]: finding for finding in json.loads(h1.sh("luc doctor -o json"))}
     assert found["kvm"]["text"] == "a test guest ran with KVM"
-    # The server has no time server.
-    assert {check for check, finding in found.items() if finding["status"] != "ok"} <= {"clock"}
+    # The server has no time server, and its drive is as fast as a busy machine emulates it.
+    assert {check for check, finding in found.items() if finding["status"] != "ok"} <= {"clock", "slow-drive"}
 
 
 def test_a_file_of_several_vms_runs_also_on_the_machine_for_windows(h1: Server) -> None:

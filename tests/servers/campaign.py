@@ -9,13 +9,14 @@ import time
 from functools import partial
 from pathlib import Path
 
+import half_way
 from machines import Bed, run
 
 from lucos.api.client import Client
 from lucos.errors import LucError
 from lucos.lab import processes
 from lucos.lab.campaign import run_on
-from lucos.lab.campaign.testbed import DISK_MIB, GUESTS, Mend
+from lucos.lab.campaign.testbed import DISK_MIB, DRIVE, ON_DRIVE, Mend
 from lucos.simulator.campaign import Kind
 from servers import Servers
 from support.stock_debian import newest_package, with_package
@@ -57,7 +58,7 @@ class ServersGround:
         self.run(host, "kill", "-KILL", str(pid))
 
     def targets(self, kind: Kind) -> list[str]:
-        if kind is Kind.REGISTRY_KILLED:
+        if kind in (Kind.REGISTRY_KILLED, Kind.SLOW_DRIVE):
             return [host for host in self.hosts if (self.state_dir(host) / "etcd.env").exists()]
         return list(self.hosts)
 
@@ -85,7 +86,7 @@ class ServersGround:
             case Kind.ONEWAY_CUT:
                 self.run(target, "nft", _SILENT)
                 return partial(self.run, target, "nft", "delete table inet campaign")
-        raise ValueError(f"{kind} is no fault of machines")
+        return half_way.FAULTS[kind](machine)
 
     def _signal(self, host: str, unit: str, signal: str) -> None:
         self.run(host, "systemctl", "kill", "--kill-whom=main", f"--signal={signal}", unit)
@@ -110,13 +111,15 @@ class ServersGround:
 
 def make_servers(bed: Bed) -> Servers:
     """A LUC of four machines, as an administrator makes it; they have little room for the disks of VMs."""
-    machines = bed.up(HOSTS, with_package(newest_package()))
+    machines = bed.up(HOSTS, with_package(newest_package(), more=("libfaketime",)))
     for machine in machines:
         # Mounted from outside, so that a power cut leaves it as it is.
         machine.cut()
-        place = machine.root / GUESTS.lstrip("/")
+        place = machine.root / DRIVE.lstrip("/")
         place.mkdir(parents=True, exist_ok=True)
         run("mount", "-t", "tmpfs", "-o", f"size={DISK_MIB}m,mode=755", "luc", place)
+        run("sh", "-ec", ON_DRIVE, cwd=place.parent)
+        half_way.give_registry_drive(machine)
         machine.start()
     for machine in machines:
         machine.wait()
@@ -129,6 +132,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--faults", type=int, default=20, help="how many")
     parser.add_argument("--seed", type=int, default=1, help="chooses their order")
+    parser.add_argument("--only", type=Kind, nargs="+", metavar="KIND", help="such as 'wrong clock'")
     parser.add_argument("--report", type=Path, help="write what happened as JSON")
     parser.add_argument("--source", type=Path, help="a checkout whose code they run instead of the package's")
     parser.add_argument("--bed", default="campaign", help="the name of the machines' bed")
@@ -141,7 +145,9 @@ def main() -> None:
         servers = make_servers(bed)
         print(f"{HOSTS} servers are one LUC after {time.monotonic() - began_s:.0f} s", flush=True)
         say = partial(print, flush=True)
-        broken = "; ".join(run_on(ServersGround(servers), asked.seed, asked.faults, asked.report, say).broken)
+        ground = ServersGround(servers)
+        ground.kinds = tuple(asked.only or ground.kinds)
+        broken = "; ".join(run_on(ground, asked.seed, asked.faults, asked.report, say).broken)
     except LucError as error:
         broken = error.message
     finally:

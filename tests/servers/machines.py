@@ -200,6 +200,9 @@ class Machine:
         tops = [top] if (top / "cgroup.controllers").exists() else [p for p in top.iterdir() if p.is_dir()]
         return [where / f"machine-{self._title}" for where in tops]
 
+    def memory_group(self) -> Path:
+        return next(group for group in self._groups() if (group / "memory.stat").exists())
+
     def _unmounted(self) -> bool:
         if os.path.ismount(self.root):
             with suppress(RuntimeError):

@@ -84,9 +84,10 @@ class Servers:
         return said
 
     def troubles(self, machine: str) -> set[str]:
-        """The checks of `luc doctor` that are not ok."""
+        """The checks of `luc doctor` that are not ok, but for warnings about the machine under the test."""
         found = json.loads(self.machines[machine].sh("luc doctor -o json || true"))
-        return {finding["check"] for finding in found if finding["status"] != "ok"}
+        shared = [(check, "warning") for check in ("disk", "memory", "slow-drive")]
+        return {f["check"] for f in found if f["status"] != "ok" and (f["check"], f["status"]) not in shared}
 
     def echoes(self, address: str, port: int) -> bool:
         """Whether a client outside gets back what it sends there."""

@@ -23,7 +23,7 @@ from servers import Servers
 from support.stock_debian import ROOT, newest_package, run, with_package
 
 RELEASE = "b20ff81"
-_VE = """
+VE = """
 [ve]
 name = "{name}"
 image = "mini"
@@ -136,7 +136,7 @@ def upgrade(luc: Servers, host: str) -> None:
 
 def check_nothing_is_lost(luc: Servers) -> None:
     assert not [*map(str, luc.observer.ledger.setbacks()), *luc.observer.ledger.damaged]
-    assert not luc.observer.ran_twice
+    assert not luc.observer.ran_twice, luc.observer.ran_twice
 
 
 def listed(luc: Servers, *words: str) -> list[dict[str, str]]:
@@ -145,7 +145,7 @@ def listed(luc: Servers, *words: str) -> list[dict[str, str]]:
 
 def test_the_previous_release_has_vms_of_all_kinds(luc: Servers) -> None:
     for name, (ve, more) in VES.items():
-        (luc.machines["h1"].root / f"root/{name}.luc").write_text(_VE.format(name=name, ve=ve, more=more))
+        (luc.machines["h1"].root / f"root/{name}.luc").write_text(VE.format(name=name, ve=ve, more=more))
         boot(luc, "h1", f"run {name}.luc", name)
     at_checkpoint.update({volume: luc.observer.ledger.flushed(volume) for volume in volumes("risky")})
     luc.luc("h1", "checkpoint", "risky")

@@ -1,4 +1,4 @@
-"""What root does on a host without asking its agent: run it, set it up, repair it, leave the LUC.
+"""What root does on a host without asking its agent: run it, set it up, upgrade or repair it, leave the LUC.
 
 This is all that the command line may import of `lucos.agent`; the rest goes through `lucos.api`.
 Each function imports what it needs, so `luc` starts quickly, and `luc --help` works where there is no Linux.
@@ -14,6 +14,7 @@ from lucos.errors import LucError
 
 if TYPE_CHECKING:
     from lucos.api.answers import Finding
+    from lucos.api.backups import BackupRow, TargetAccess
     from lucos.images.operations import ImageOperations
 
 Say = Callable[[str], None]
@@ -98,6 +99,15 @@ def init(directory: Path, options: HostOptions, say: Say) -> str:
     return init_and_join.begin(directory, setup.SetupOptions(**options), say).agent.socket
 
 
+def put_authority(directory: Path, access: TargetAccess, backup: str) -> BackupRow:
+    """Before `init`: give this host the authority of the LUC in a backup, the newest if none is named."""
+    from lucos.agent.backups import of_luc
+    from lucos.agent.cluster.join.host_detection import check_root
+
+    check_root("luc init")
+    return of_luc.put_authority(directory, access, backup)
+
+
 def join(
     directory: Path, options: HostOptions, address: str, token: str, say: Say, *, nat: bool = False
 ) -> None:
@@ -137,6 +147,20 @@ def recover_registry(config: Path, confirm: Callable[[], None]) -> None:
     finally:
         if managed:
             systemd.start(Path(settings.agent.socket))
+
+
+def upgrade(
+    file: Path, socket: str, say: Say, reboot: bool, ignore: tuple[str, ...], timeout_s: float | None
+) -> str:
+    """Take all hosts to a package. This process leads, as it must outlast its own host's agent."""
+    from lucos.agent.upgrade.lead import leading
+    from lucos.agent.upgrade.package import read_package
+    from lucos.agent.upgrade.rollout import Rollout
+    from lucos.api.client import Client
+
+    package, client = read_package(file), Client(socket)
+    with leading(client.path):
+        return Rollout(client, package, say, reboot, ignore, timeout_s).run()
 
 
 def examine(config: Path) -> list[Finding]:

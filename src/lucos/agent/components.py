@@ -11,6 +11,7 @@ if TYPE_CHECKING:
     from lucos.agent.cluster.etcd.keeper import Keeper
     from lucos.agent.cluster.join.revocation import Exclusion
     from lucos.agent.cluster.join.server import JoinServer
+    from lucos.agent.cluster.renewal.renewer import Renewer
     from lucos.agent.disks import DiskService
     from lucos.agent.doctor.connectivity import Doctor
     from lucos.agent.event_log import EventLog
@@ -29,6 +30,7 @@ class AgentComponents(AgentContext, Protocol):
     join_server: JoinServer
     exclusion: Exclusion
     keeper: Keeper
+    renewer: Renewer
     doctor: Doctor
 
     async def check_image(self, name: str) -> dict[str, str]: ...

@@ -10,6 +10,7 @@ import time
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
+from urllib.parse import urlsplit
 
 import msgspec
 
@@ -28,6 +29,8 @@ from lucos.actors.real import (
 from lucos.actors.real.policy import PolicyPort
 from lucos.actors.real.tunnel import Tunnel
 from lucos.agent.api_server import Api
+from lucos.agent.backups.messages import BACKUPS
+from lucos.agent.backups.runner import BackupRunner
 from lucos.agent.capacity import capacity, machine
 from lucos.agent.cluster.etcd.connection import open_registry
 from lucos.agent.cluster.etcd.keeper import Keeper
@@ -38,6 +41,8 @@ from lucos.agent.cluster.join.roster import Roster
 from lucos.agent.cluster.join.server import JoinServer
 from lucos.agent.cluster.key_exchange import KeyExchange
 from lucos.agent.cluster.pki import read_keyring
+from lucos.agent.cluster.renewal.key_files import KeyFiles
+from lucos.agent.cluster.renewal.renewer import Renewer
 from lucos.agent.config import AgentConfig
 from lucos.agent.disks import (
     LEAVES_TAG,
@@ -49,6 +54,7 @@ from lucos.agent.disks import (
 )
 from lucos.agent.doctor.connectivity import Doctor
 from lucos.agent.doctor.messages import DOCTOR
+from lucos.agent.doctor.probes import keep_probing
 from lucos.agent.event_log import COPIED, EVENTS, FOLLOW_LEASE_S, EventLog
 from lucos.agent.file_permissions import keep_private
 from lucos.agent.guests.batch_jobs import STEP_S, Jobs
@@ -63,13 +69,15 @@ from lucos.agent.queries.migration_progress import AskProgress, progress_of
 from lucos.agent.queries.trackers import LOOKUP_S, all_hosts, member_of
 from lucos.agent.storage.replica_handover import stay_if_undrained
 from lucos.agent.storage.standby_images import keep_holding
+from lucos.agent.upgrade.installer import Installer
+from lucos.agent.upgrade.messages import INSTALLER
 from lucos.environments.luc_rules.keeper import RulesKeeper
 from lucos.environments.messages import ENVIRONMENTS
 from lucos.environments.near.tracker import NearTracker
 from lucos.environments.publishing.publisher import Publisher
 from lucos.environments.reconciler import RECONCILER, Reconciler
 from lucos.environments.tracker import Environments
-from lucos.errors import EnvironmentMissing, LucError, UnknownObject, Unreachable
+from lucos.errors import LucError, UnknownObject, Unreachable
 from lucos.hostnet.firewall.host_rules import HOST_PORTS
 from lucos.hostnet.lans import Lans
 from lucos.hostnet.links import LinuxLinks
@@ -78,7 +86,7 @@ from lucos.hypervisors.adapters import check_platform, open_hypervisor
 from lucos.images.jobfiles import JobFiles
 from lucos.model import Detail, Event
 from lucos.model.events import EventKind
-from lucos.model.host_port import at_port
+from lucos.model.host_port import at_port, is_address
 from lucos.networks.messages import NETWORKS, PORTS
 from lucos.networks.tracker import Networks
 from lucos.networks.traffic import NEAR
@@ -86,7 +94,9 @@ from lucos.networks.underlay import MTU_TAG, MTU_USUAL
 from lucos.overlay import MEMBERSHIP, Leave, Lookup, Member, Membership, MembershipSettings
 from lucos.overlay.messages import SetTags
 from lucos.resources.host.actor import Host
+from lucos.resources.host.boots import at_once_for
 from lucos.resources.host.settings import HostSettings
+from lucos.resources.host.symptoms import Probed
 from lucos.resources.messages import HOST, KEEPER, RULES, SCHEDULER, StepAside, SteppedAside, VolumesChanged
 from lucos.resources.records import TIMEOUT_S
 from lucos.resources.schedulers.strategies import make_scheduler
@@ -101,15 +111,6 @@ ASIDE_TIMEOUT_S = 6.0
 MEET_S = 600.0
 # For so long after a host has come or gone, the keeper looks often whether disks are at risk.
 RISK_S = 30.0
-
-
-def _read(path: str, what: str) -> bytes:
-    try:
-        return Path(path).read_bytes()
-    except OSError as error:
-        raise EnvironmentMissing(
-            f"cannot read {what} {path}: {error.strerror}", hint="luc init makes certificates and keys"
-        ) from None
 
 
 def _host_ports(config: AgentConfig) -> set[int]:
@@ -137,19 +138,22 @@ class Agent:
         self._networks: Networks | None = None
         self._following: asyncio.Task[None] | None = None
         self._holding: asyncio.Task[None] | None = None
+        self._probing: asyncio.Task[None] | None = None
         state_dir = Path(config.agent.state_dir)
         keep_private(config)
         self.disk_service = DiskService(config)
         security = config.security
-        secrets = Secrets(
-            _read(security.ca, "the authority's certificate"),
-            _read(security.certificate, "this host's certificate"),
-            _read(security.key, "this host's key"),
-        )
+        secrets = KeyFiles(security).secrets()
         self.roster = Roster(lambda question: self.runtime.ask(REGISTRY, question, TIMEOUT_S))
         self.join_server = JoinServer(config, self.roster, self.members, self._note)
         self.exclusion = Exclusion(
-            self.node, config.agent.listen, secrets.certificate, self.roster, self.refuse, self._note
+            self.node,
+            config.agent.listen,
+            secrets.certificate,
+            self.roster,
+            self.refuse,
+            self._note,
+            self._inquire,
         )
         self.transport = GrpcTransport(
             self.node,
@@ -169,6 +173,7 @@ class Agent:
             log,
             state_dir / "datagrams",
         )
+        self._datagrams.on_plain = self._hear_plain
         self.runtime = RealRuntime(
             self.node,
             state_dir=state_dir,
@@ -176,6 +181,7 @@ class Agent:
             datagrams=self._datagrams,
             on_event=self._on_event,
             on_fatal=self._on_fatal,
+            spare_dir=Path(f"{config.agent.socket}.state"),
             log=log,
         )
         self.events = EventLog(
@@ -201,6 +207,7 @@ class Agent:
         )
         self._lans = Lans(config.network.lans, complain)
         self.keeper = Keeper(self, self._note)
+        self.renewer = Renewer(self, self.keeper, self._use_keys, self.disk_service.reloads, self._note)
         self._registry = open_registry(
             config, self.keeper.endpoints, lambda to, message: self.runtime.deliver(to, message, REGISTRY)
         )
@@ -217,6 +224,8 @@ class Agent:
         )
         self.doctor = Doctor(self, self._encryption)
         self.journal = Journal(self)
+        self._installer = Installer(self)
+        self._backups = BackupRunner(self)
         self._api = Api(self, Path(config.agent.socket))
 
     async def start(self) -> None:
@@ -241,6 +250,8 @@ class Agent:
         runtime.register_port(JOBS, self.jobs.receive)
         runtime.register_port(AGENT, self._describe)
         runtime.register_port(DOCTOR, self.doctor.receive)
+        runtime.register_port(INSTALLER, self._installer.receive)
+        runtime.register_port(BACKUPS, self._backups.receive)
         runtime.register_port(JOURNAL, self.journal.receive)
         self._encryption.start()
         self.keeper.start()
@@ -254,14 +265,20 @@ class Agent:
         runtime.spawn(SCHEDULER, lambda world: make_scheduler(world, self.config.scheduler))
         runtime.spawn(ENVIRONMENTS, lambda world: Environments(world, self.config.volumes))
         runtime.spawn(NEAR, NearTracker)
-        runtime.spawn(RECONCILER, Reconciler)
+        runtime.spawn(RECONCILER, partial(Reconciler, in_turn=True, clock=time.time))
         self._following = asyncio.create_task(self._keep_following())
+        self._probing = asyncio.create_task(
+            keep_probing(self.config, lambda: self._datagrams.heard.ahead_s(time.monotonic()), self._probed)
+        )
         if any(url.startswith("luc://") for url in self.config.images.stores):
             self._holding = asyncio.create_task(keep_holding(self, self.disk_service))
         await self._api.start()
+        self._backups.start()
         self._note(EventKind.AGENT_STARTED, f"luc {lucos.__version__}")
         self._policy.start(partial(self._note, EventKind.POLICY_FAILED))
         self.join_server.start()
+        self.renewer.start()
+        self._installer.start()
 
     async def _keep_following(self) -> None:
         """Renew event subscriptions, and pass changes of membership on to the agent's parts."""
@@ -287,6 +304,27 @@ class Agent:
                 await asyncio.to_thread(self.disk_service.void, voided)
                 await self.keeper.revoke(self.exclusion.serials())
 
+    def _probed(self, probed: Probed) -> None:
+        self.runtime.deliver(HOST, probed, AGENT)
+        if not probed.unwritable:
+            self.runtime.store.catch_up()
+
+    def _use_keys(self, secrets: Secrets, keyring: list[bytes]) -> None:
+        self.transport.renew(secrets)
+        self._datagrams.renew(keyring)
+        self.join_server.load_certificate()
+
+    def _inquire(self, question: bytes) -> None:
+        """See `Exclusion`. It goes to the hosts that keep the registry, and to the seeds."""
+        me = self.config.agent
+        for url in (*self.keeper.endpoints, *(f"//{seed}" for seed in me.seeds)):
+            if is_address(host := urlsplit(url).hostname or ""):
+                self._datagrams.send_plain(question, (host, me.membership_port))
+
+    def _hear_plain(self, datagram: bytes, source: tuple[str, int]) -> None:
+        if answer := self.exclusion.hear(datagram, source[0], self.config.security.ca):
+            self._datagrams.send_plain(answer, source)
+
     def _locate(self, node: str) -> str:
         """See `Disks.locate`. For threads."""
         found = asyncio.run_coroutine_threadsafe(member_of(self, node), self.runtime.loop)
@@ -308,11 +346,14 @@ class Agent:
 
     async def close(self) -> None:
         """Leave the membership and stop. The guests keep running."""
+        self._backups.close()
         await self._api.close()
         self.jobs.close()
+        self._installer.close()
         self.join_server.close()
         self.exclusion.close()
-        for task in filter(None, (self._following, self._holding)):
+        await self.renewer.close()
+        for task in filter(None, (self._following, self._probing, self._holding)):
             task.cancel()
         if self.failure is None:
             # A refused host does not own its VMs, so it takes no long lease.
@@ -395,8 +436,10 @@ class Agent:
             post_copy=config.hypervisor.post_copy,
             monitor=config.monitor,
             lease=config.lease,
+            evicts=config.scheduler.strategy != "none",
             volumes=True,
             rules=True,
+            boots_at_once=at_once_for(most.cpu_pct),
         )
 
     def _make_membership(self, world: World) -> Membership:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 
 import msgspec
@@ -61,6 +62,7 @@ class EventLog:
         self._events: deque[Event] = deque(maxlen=EVENTS_KEPT)
         self._followers: dict[str, float] = {}
         self._queues: set[asyncio.Queue[Event]] = set()
+        self._unwritten: deque[Event] = deque(maxlen=EVENTS_KEPT)
         self._load()
 
     def _load(self) -> None:
@@ -88,14 +90,18 @@ class EventLog:
             self._send(address(host, EVENTS), EventCopied(event))
 
     def _write(self, event: Event) -> None:
-        # Plain appends: the log is for people, and a full disk must not stop the agent.
-        try:
+        """Plain appends. What a full or read-only drive refuses is written with a later event."""
+        self._unwritten.append(event)
+        with suppress(OSError):
             if self._file.exists() and self._file.stat().st_size > FILE_BYTES_MAX:
                 self._file.replace(self._file.with_suffix(".1"))
-            with self._file.open("ab") as file:
-                file.write(encode_line(event))
-        except OSError:
-            pass
+            with self._file.open("ab", buffering=0) as file:
+                while self._unwritten:
+                    line, end = encode_line(self._unwritten[0]), file.tell()
+                    if file.write(line) < len(line):
+                        file.truncate(end)
+                        return
+                    self._unwritten.popleft()
 
     def _offer(self, event: Event) -> None:
         for queue in self._queues:

@@ -10,6 +10,7 @@ import signal
 import sys
 import threading
 from contextlib import suppress
+from logging.handlers import RotatingFileHandler
 
 import msgspec
 
@@ -20,6 +21,7 @@ from lucos.errors import LucError, OperationFailed
 
 # The agent's supervisor kills it 15 s after asking it to stop.
 STOPPING_S = 12.0
+LOG_BYTES_MAX = 32 << 20
 _M_ARENA_MAX = -8
 
 
@@ -40,7 +42,10 @@ class _JsonLines(logging.Formatter):
 
 def _set_up_logs(path: str) -> None:
     handler: logging.Handler
-    handler = logging.FileHandler(path) if path else logging.StreamHandler(sys.stderr)
+    if path:
+        handler = RotatingFileHandler(path, maxBytes=LOG_BYTES_MAX, backupCount=1, delay=True)
+    else:
+        handler = logging.StreamHandler(sys.stderr)
     handler.setFormatter(_JsonLines())
     logging.basicConfig(level=logging.INFO, handlers=[handler], force=True)
 

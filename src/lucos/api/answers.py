@@ -11,6 +11,7 @@ from lucos.jsonlines import Failure
 from lucos.model import Constraint, Detail, Event, VmSpec
 from lucos.model import Outcome as Outcome
 from lucos.model import VjobRow as VjobRow
+from lucos.model.conditions import Condition
 from lucos.model.events import EventKind
 from lucos.model.ready import ready
 from lucos.model.ve.proposal import Proposal as Proposal
@@ -32,6 +33,7 @@ class VmRow(msgspec.Struct, frozen=True, tag="vm"):
     `doing`: the action under way, such as `shutdown`, `reboot` or `suspend`.
     `at_risk`: why a replicated VM is not as safe as its file asks.
     `owner`: that of its VE, as are the `tags`.
+    `backup`: why the backup of its VE is old, or has failed.
     """
 
     id: str
@@ -52,6 +54,7 @@ class VmRow(msgspec.Struct, frozen=True, tag="vm"):
     at_risk: str = ""
     owner: str = ""
     tags: tuple[str, ...] = ()
+    backup: str = ""
 
 
 @ready
@@ -66,6 +69,7 @@ class NodeRow(msgspec.Struct, frozen=True, tag="node"):
     `partition`: the partition that the host belongs to.
     `cpu_others_pct`: used by VMs that are not of the LUC.
     `memory_others_mib`: the same, and huge pages.
+    `conditions`: what is wrong with the host itself, such as a drive that is nearly full.
     """
 
     name: str
@@ -82,6 +86,7 @@ class NodeRow(msgspec.Struct, frozen=True, tag="node"):
     partition: str = ""
     cpu_others_pct: float = 0.0
     memory_others_mib: float = 0.0
+    conditions: tuple[Condition, ...] = ()
 
 
 @ready
@@ -207,6 +212,34 @@ class Invitation(msgspec.Struct, frozen=True):
     address: str
     token: str
     valid_s: float
+
+
+class Holdup(msgspec.Struct, frozen=True):
+    """A host that holds a change of keys up: `why`, and the `fix`."""
+
+    node: str
+    why: str
+    fix: str
+
+
+@ready
+class KeyState(msgspec.Struct, frozen=True):
+    """How the keys stand. Times are Unix times.
+
+    `certificate_until_s`: the end of the asked host's certificate.
+    `authority_until_s`: the end of the authority.
+    `membership_since_s`: when the key of membership last began to change; 0 if unknown.
+    `changing`: the step of the change that is under way; empty for none.
+    `waiting`: how many hosts have not done that step.
+    `holdups`: those of the first 20 that cannot.
+    """
+
+    certificate_until_s: float
+    authority_until_s: float
+    membership_since_s: float = 0.0
+    changing: str = ""
+    waiting: int = 0
+    holdups: tuple[Holdup, ...] = ()
 
 
 @ready

@@ -116,12 +116,14 @@ class CheckpointVe(Message, frozen=True):
     """Checkpoint all VMs of a VE at one instant, or none; answered by `Managed`.
 
     `memory` saves their memory too. A checkpoint with a `note` stays until a user removes it.
+    With the Unix `time_s`, which hosts tell otherwise, the VE may have no VM that runs.
     """
 
     call_id: int
     ve: str
     note: str = ""
     memory: bool = False
+    time_s: float = 0.0
 
 
 class RemoveCheckpoint(Message, frozen=True):

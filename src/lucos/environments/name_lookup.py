@@ -184,7 +184,8 @@ def check_move(survey: Surveyed, vm: str, node: str) -> None:
     spec = next(instance.spec for instance in here.instances if instance.spec.id == vm)
     own = here.node.platform
     if there is not here.node and (why := there.refusal(spec.ve)):
-        raise Refused(f"{vm} cannot move: {why}", hint="luc rules show lists the rules")
+        hint = f"luc doctor on {node} says what to do" if there.closure else "luc rules show lists the rules"
+        raise Refused(f"{vm} cannot move: {why}", hint=hint)
     if why := there.platform.lacks(spec.cpu_model, spec.machine, own.processor, spec.lan_names, own.vendor):
         hint = f"a VM keeps its processor, machine and LAN until it is stopped: luc stop {vm}"
         raise Refused(f"{vm} cannot move to {node}, which lacks {why}", hint=hint)

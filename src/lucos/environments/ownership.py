@@ -26,11 +26,11 @@ def with_owner(luc: Luc, ve: VirtualEnvironment, known: VirtualEnvironment | Non
 
 
 def owned_as(now: VirtualEnvironment | None, earlier: VirtualEnvironment) -> VirtualEnvironment:
-    """An earlier record that comes back. Owner and tags do not go back in time, unless they were lost."""
+    """An earlier record that comes back. Owner, tags and `after` do not go back in time, unless lost."""
     if now is None:
         return earlier
     tags = earlier.tags if now.tags is None else now.tags
-    return replace(earlier, owner=now.owner or earlier.owner, tags=tags)
+    return replace(earlier, owner=now.owner or earlier.owner, tags=tags, after=now.after)
 
 
 def select(ves: Sequence[VirtualEnvironment], tags: Iterable[str]) -> list[VirtualEnvironment]:

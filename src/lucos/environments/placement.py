@@ -8,6 +8,7 @@ from functools import partial
 from itertools import chain
 from typing import NamedTuple
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from lucos.actors import Calls, Reply, World
@@ -252,9 +253,12 @@ def wake_problem(
 ) -> Problem:
     """Resume the suspended VMs `asleep` of `ve`, and boot its missing VMs. No other VM moves.
 
-    VMs avoid full drives, unless they are fenced `near` their disks. With `overload` that is only a wish.
+    VMs avoid full drives and hosts that a condition has closed, unless they are fenced `near` their disks.
+    With `overload` that is only a wish.
     """
     configuration, rules = _known(survey, ve, any_trouble=True, overload=overload)
+    nodes = {name: _closed_as_full(node) for name, node in configuration.nodes.items()}
+    configuration = Configuration(nodes, configuration.instances)
     instances, moment = configuration.instances, moment_of(configuration)
     # An unfinished `luc apply` leaves rules that running VMs break. They must not keep others from starting.
     running = {vm for vm, instance in instances.items() if instance.node is not None} - {*asleep}
@@ -266,6 +270,11 @@ def wake_problem(
     return problem_of(
         configuration, rules, fixed=fixed, resumed=asleep, objective=_objective(overload), overload=overload
     )
+
+
+def _closed_as_full(node: Node) -> Node:
+    """A condition keeps new VMs away. One that starts again may have no other host."""
+    return replace(node, conditions=UNSET, drive_mib=0) if node.closure else node
 
 
 def change_problem(
@@ -282,11 +291,18 @@ def change_problem(
     return problem_of(configuration, rules, ended=removed, objective=_objective(overload), overload=overload)
 
 
-def move_problem(survey: Surveyed, ve: VirtualEnvironment, vm: str, hosts: tuple[str, ...]) -> Problem:
-    """Bring `vm` to one of `hosts`, which keeps so much CPU free that no scheduler has to relieve it."""
-    configuration, rules = _known(survey, replace(ve, vms=()), any_trouble=True, overload=False)
+def move_problem(
+    survey: Surveyed, ve: VirtualEnvironment, vm: str, hosts: tuple[str, ...], *, overload: bool = False
+) -> Problem:
+    """Bring `vm` to one of `hosts`, which keeps so much CPU free that no scheduler has to relieve it.
+
+    With `overload`, its CPU may be short.
+    """
+    configuration, rules = _known(survey, replace(ve, vms=()), any_trouble=True, overload=overload)
     rules.append(Constraint("fence", (vm,), hosts, continuous=False, label="near"))
     fixed = (other for other in configuration.instances if other != vm)
+    if overload:
+        return problem_of(configuration, rules, fixed=fixed, overload=True)
     return problem_of(configuration, rules, fixed=fixed, headroom=POLICY.packing, objective=STARTING)
 
 

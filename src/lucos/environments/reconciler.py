@@ -43,11 +43,13 @@ from lucos.environments.messages import (
 )
 from lucos.environments.name_lookup import ve_of
 from lucos.environments.near.messages import FollowVes
+from lucos.environments.records import checkpoints
 from lucos.environments.records.ves import PREFIX, decode
 from lucos.environments.workflows.disks.expiry import TEND_S
 from lucos.environments.workflows.host_return import resume_own_vms
 from lucos.environments.workflows.restart import WAITING
 from lucos.environments.workflows.terminate import UNCONFIRMED
+from lucos.errors import RegistryFailed
 from lucos.model import Restart, VeState, VirtualEnvironment
 from lucos.model.events import EventKind
 from lucos.networks.traffic import NEAR
@@ -79,6 +81,8 @@ WAIT_FIRST_S = 1.0
 VM_WAIT_MAX_S, VE_WAIT_MAX_S = 300.0, 20.0
 # After this time without a new try, the backoff starts over.
 RECOVERED_S = 600.0
+# Overdue checkpoints are spread over this time.
+OVERDUE_S = 60.0
 
 
 class _Round(Reminder, frozen=True):
@@ -96,8 +100,16 @@ class HostLost(Message, frozen=True):
 
 
 class Reconciler(Actor):
-    def __init__(self, world: World) -> None:
+    """With `in_turn`, it wakes the VMs of its host a few at a time: the host has `boots_at_once`.
+
+    With a `clock` for Unix time, it counts the interval of checkpoints from the newest one on record.
+    """
+
+    def __init__(
+        self, world: World, *, in_turn: bool = False, clock: Callable[[], float] | None = None
+    ) -> None:
         super().__init__(world)
+        self._clock = clock
         self._calls = Calls(world)
         self._ring = Ring([world.node])
         self._whole = True
@@ -116,7 +128,7 @@ class Reconciler(Actor):
         self._read_due_s = 0.0  # the next read, unless the watch reports a change
         self._claimants: set[str] = set()
         self._holders: set[str] | None = None
-        perform(resume_own_vms(self._calls))
+        perform(resume_own_vms(world, self._calls, in_turn=in_turn))
         self._due_s = inf
         self._timer: Timer | None = None
         self._look_in(LOOK_S)
@@ -368,7 +380,10 @@ class Reconciler(Actor):
 
     def _checkpoint_if_due(self, ve: VirtualEnvironment, every_s: float) -> None:
         now_s = self.world.now_s()
-        # The time of the last checkpoint is unknown here, so start at a random point of the interval.
+        if self._clock and ve.name not in self._checkpoint_due_s:
+            self._checkpoint_due_s[ve.name] = now_s + every_s
+            perform(self._recall_checkpoint(ve.name, every_s, self._clock))
+        # Without a clock, the age of the last checkpoint is unknown: start at a random point of the interval.
         due_s = self._checkpoint_due_s.setdefault(ve.name, now_s + every_s * self.world.random.random())
 
         def kept() -> None:
@@ -379,6 +394,18 @@ class Reconciler(Actor):
             self._request(
                 ve, partial(CheckpointVe, ve=ve.name, memory=ve.reliability.checkpoint_memory), kept
             )
+
+    async def _recall_checkpoint(self, ve: str, every_s: float, clock: Callable[[], float]) -> None:
+        """Go on with the schedule that an earlier agent, or another host, has kept."""
+        try:
+            made = [each for each in await checkpoints.read(self._calls, ve) if not (each.void or each.note)]
+        except RegistryFailed:
+            self._checkpoint_due_s.pop(ve, None)
+        else:
+            left_s = min(made[-1].time_s + every_s - clock(), every_s) if made else 0.0
+            soon_s = min(every_s, OVERDUE_S) * self.world.random.random()
+            self._checkpoint_due_s[ve] = self.world.now_s() + (left_s if left_s > 0 else soon_s)
+        self._look_in(LOOK_S)
 
     def _request(
         self,
@@ -404,7 +431,9 @@ class Reconciler(Actor):
             self._look_in(LOOK_S)
             waits = (o for o in answer.outcomes if o.state in (WAITING, UNCONFIRMED)) if answer else ()
             why = answer.error if answer else f"{node} did not answer"
-            if not (why := why or next((f"{o.vm}: {o.error}" for o in waits), "")):
+            if not (
+                why := why or next((f"{o.vm}: {o.error}".removeprefix(f"{ve.name}: ") for o in waits), "")
+            ):
                 self._said.pop(ve.name, None)
             elif self._said.get(ve.name) != why:
                 self._said[ve.name] = why

@@ -13,7 +13,16 @@ from msgspec.structs import replace
 
 from lucos.actors import Actor, Message, Reminder, Timer, UnderWay, World, perform
 from lucos.environments.addresses.job_networks import AddressVjobs, address_vjobs
+from lucos.environments.backups.restore import (
+    CheckNewVe,
+    CreateVe,
+    DiscardVe,
+    check_new_ve,
+    create_ve,
+    discard_ve,
+)
 from lucos.environments.context import Luc
+from lucos.environments.drive_relief import DriveRelief
 from lucos.environments.luc_rules.change import apply_rules, plan_rules
 from lucos.environments.luc_rules.followers import catch_up, follow
 from lucos.environments.luc_rules.messages import ApplyRules, CatchUp, FollowRules, PlanRules, RulesPlanned
@@ -68,6 +77,7 @@ from lucos.environments.workflows.suspend_resume import switch
 from lucos.environments.workflows.undo import undo_command
 from lucos.errors import LucError
 from lucos.overlay.messages import MEMBERSHIP, MembersChanged, Watch
+from lucos.resources.host.conditions import MakeRoom
 from lucos.volumes.messages import TendVolumes
 from lucos.volumes.settings import VolumeSettings
 
@@ -78,8 +88,11 @@ _CONVERSATIONS: dict[type[Message], Conversation] = {
     ApplyRules: apply_rules,
     ApplyVe: apply,
     ChangeCd: change_cd,
+    CheckNewVe: check_new_ve,
     CheckpointVe: make_checkpoint,
     CatchUp: catch_up,
+    CreateVe: create_ve,
+    DiscardVe: discard_ve,
     DeployFleet: deploy,
     EmptyHost: empty_host,
     Evacuate: evacuate,
@@ -119,6 +132,7 @@ class Environments(Actor):
         super().__init__(world)
         self._luc = Luc(world)
         self._expiry = Expiry(self._luc, volumes or VolumeSettings())
+        self._relief = DriveRelief(self._luc)
         self._at_work: dict[_StillAtWork, Timer] = {}
         world.send(MEMBERSHIP, Watch())
 
@@ -137,6 +151,8 @@ class Environments(Actor):
                 self._luc.deploying.discard(ve)
             case TendVolumes(full=full):
                 perform(self._expiry.tend(full))
+            case MakeRoom(lack_mib=lack_mib):
+                perform(self._relief.make_room(lack_mib))
             case Survey():
                 perform(self._survey(message, sender))
             case AddressVjobs():

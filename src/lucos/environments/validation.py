@@ -59,6 +59,7 @@ def checked_ve(ve: VirtualEnvironment) -> VirtualEnvironment:
         publish=of_protocol(ve.published, TCP),
         publish_udp=of_protocol(ve.published, UDP),
         tags=ve.tags and checked_tags(ve.tags),
+        after=ve.after or msgspec.UNSET,
     )
 
 

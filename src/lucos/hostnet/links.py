@@ -17,6 +17,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
 from shutil import which
+from typing import Any
 
 from lucos.actors import Message
 from lucos.actors.links import (
@@ -94,11 +95,16 @@ def host_device(network: int) -> str:
     return f"luc-{network}h"
 
 
-def link_mtu(address: str) -> int:
-    """The MTU in bytes of the interface that has this address, or the usual MTU if none has it."""
+def links_with(address: str) -> list[dict[str, Any]]:
+    """The interfaces that have this address, as `ip -j` describes them."""
     command = ["ip", "-j", "address", "show", "to", address]
     links = json.loads(subprocess.run(command, capture_output=True, check=False).stdout or b"[]")
-    return min((link["mtu"] for link in links if link), default=MTU_USUAL)
+    return [link for link in links if link]
+
+
+def link_mtu(address: str) -> int:
+    """The MTU in bytes of the interface that has this address, or the usual MTU if none has it."""
+    return min((int(link["mtu"]) for link in links_with(address)), default=MTU_USUAL)
 
 
 def tables_of(

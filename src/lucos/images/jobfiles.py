@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import re
 import time
 from collections.abc import Callable, Container, Iterator
 from contextlib import closing, contextmanager, suppress
@@ -13,12 +14,19 @@ from typing import IO
 from lucos.errors import InputError, Refused, UnknownObject
 from lucos.images.blobs import CHUNK_BYTES
 from lucos.images.blobs.maintenance.garbage_collection import collect
+from lucos.images.blobs.maintenance.hold import check_hold
 from lucos.images.library import Library
 
 # An input is stored before its job is in the queue.
 YOUNG_S = 3600.0
 COLLECT_BYTES = 64 * 2**20
 REUSE_S = 30.0
+
+
+def luc_mark(authorities: bytes) -> str:
+    """What tells a LUC from others, given its ca.pem. After a change of authority, a comment there has it."""
+    noted = re.search(rb"^# luc ([0-9a-f]{8}),", authorities, re.MULTILINE)
+    return noted[1].decode() if noted else hashlib.sha256(authorities).hexdigest()[:8]
 
 
 class JobFiles:
@@ -29,7 +37,7 @@ class JobFiles:
 
     def __init__(self, images: Callable[[], Library], authority: Path) -> None:
         self._images = images
-        self._prefix = f"job+{hashlib.sha256(authority.read_bytes()).hexdigest()[:8]}+"
+        self._prefix = f"job+{luc_mark(authority.read_bytes())}+"
         self._deleted_bytes = 0
         self._lock = RLock()
         self._open: Library | None = None
@@ -82,6 +90,7 @@ class JobFiles:
                         images.catalogue.remove(name)
                         self._deleted_bytes += version.size_bytes
             if self._deleted_bytes >= COLLECT_BYTES:
-                with suppress(Refused):  # another host collects
+                with suppress(Refused):  # another host collects, or is too old
+                    check_hold(images.state_dir)
                     collect(images.blobs)
                     self._deleted_bytes = 0

@@ -22,6 +22,7 @@ from lucos.errors import AlreadyExists, OperationFailed, Refused, UnknownObject,
 from lucos.images.blobs import CHUNK_BYTES, Blobs, Snapshot, Version
 from lucos.images.blobs.catalogue import Catalogue, Named, Reference
 from lucos.images.blobs.maintenance.garbage_collection import Collected, collect
+from lucos.images.blobs.maintenance.hold import check_hold
 from lucos.images.boot_detection import CD, examine
 from lucos.images.formats.qemu import Progress
 from lucos.images.mirrors import Mirror
@@ -86,6 +87,7 @@ class Library:
         private_folder(state_dir)
         self.blobs = blobs or Blobs([FileStore(state_dir / "store")])
         self.catalogue = Catalogue(self.blobs)
+        self.state_dir = state_dir
         self._disks_dir = state_dir / "disks"
         self.mounts_dir = state_dir / "mounts"
         self.downloads_dir = state_dir / DOWNLOADS
@@ -302,6 +304,7 @@ class Library:
         """Give back the room of what no image needs, and of what was fetched of fixed versions and files."""
         from lucos.images.formats.download import forget_fetched  # what speaks HTTP takes some room
 
+        check_hold(self.state_dir)
         forget_fetched(self.downloads_dir)
         fetched = [self._disks_dir / disk for disk in self._disks() if "@" in disk]
         # A mount forgets these itself, unless it was killed.

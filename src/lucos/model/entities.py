@@ -8,6 +8,7 @@ from typing import Annotated
 
 import msgspec
 
+from lucos.model.conditions import NO_NEW_VMS, Condition
 from lucos.model.lifecycle import Restart, RestartFrom, VeState, VmState
 from lucos.model.platform import Platform
 from lucos.model.rules.terms import NO_TERMS, Terms
@@ -177,6 +178,7 @@ class Node(msgspec.Struct, frozen=True):
     One that is not `online` is in standby: it runs nothing until it is woken.
     `drive_mib`: how much more its drive takes of disks, if it has said so.
     `terms`: what the rules of the LUC ask of it. A host of an earlier release names none, and keeps none.
+    `conditions`: what is wrong with the host itself, if anything.
     """
 
     name: str
@@ -187,13 +189,23 @@ class Node(msgspec.Struct, frozen=True):
     platform: Platform = Platform()
     drive_mib: int | msgspec.UnsetType = msgspec.UNSET
     terms: Terms | msgspec.UnsetType = msgspec.UNSET
+    conditions: tuple[Condition, ...] | msgspec.UnsetType = msgspec.UNSET
+
+    @property
+    def closure(self) -> str:
+        """Says which condition keeps new VMs off this host; "" if none does."""
+        closing = (each.text for each in self.conditions or () if each.closes)
+        return next((f"{self.name} {NO_NEW_VMS}: {text}" for text in closing), "")
 
     @property
     def kept_terms(self) -> Terms:
         return self.terms or NO_TERMS
 
     def refusal(self, ve: str) -> str:
-        """Why the rules of the LUC let no VM of this VE come here; "" if they do."""
+        """Why a condition or the rules of the LUC let no VM of this VE come here; "" if they do."""
+        return (self.closure if self.conditions else "") or self.rules_refusal(ve)
+
+    def rules_refusal(self, ve: str) -> str:
         if not self.terms:
             return ""
         if bar := self.terms.bar(ve):
@@ -292,6 +304,7 @@ class VirtualEnvironment(msgspec.Struct, frozen=True):
     `owner`: the user who started it first; "" if an earlier release wrote the record.
     `tags`: None if its file names none. Such a file leaves the tags of a VE as they are.
     `publish`, `publish_udp`: its TCP and UDP ports. They are apart, as b20ff81 would take all for TCP ports.
+    `after`: the VEs that come back before it after a power cut.
     """
 
     name: str
@@ -313,6 +326,7 @@ class VirtualEnvironment(msgspec.Struct, frozen=True):
     owner: str = ""
     tags: tuple[str, ...] | None = None
     publish_udp: tuple[Publish, ...] = ()
+    after: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
 
     @property
     def published(self) -> tuple[Publish, ...]:

@@ -86,6 +86,14 @@ class EventKind(StrEnum):
     VOLUME_DELETED = "volume.deleted"
     VOLUME_TAGGED = "volume.tagged"
 
+    # Backups
+    BACKUP_MADE = "backup.made"
+    BACKUP_FAILED = "backup.failed"
+    BACKUP_RESTORED = "backup.restored"
+    BACKUP_DAMAGED = "backup.damaged"
+    BACKUP_PRUNED = "backup.pruned"
+    BACKUP_SETTINGS = "backup.settings"
+
     # Schedulers
     VIOLATION_START = "violation.start"
     VIOLATION_END = "violation.end"
@@ -136,11 +144,18 @@ class EventKind(StrEnum):
     NODE_JOINED = "node.joined"
     NODE_REMOVED = "node.removed"
     NODE_REFUSED = "node.refused"
+    CERTIFICATE_RENEWED = "certificate.renewed"
+    KEYS_CHANGING = "keys.changing"
+    KEYS_CHANGED = "keys.changed"
     NODE_DRAINING = "node.draining"
     NODE_UNDRAINED = "node.undrained"
     NODE_STANDBY = "node.standby"
     NODE_AWAKE = "node.awake"
     NODE_OVERBOOKED = "node.overbooked"
+    CONDITION_START = "condition.start"
+    CONDITION_CHANGED = "condition.changed"
+    CONDITION_UNRESOLVED = "condition.unresolved"
+    CONDITION_END = "condition.end"
     RULES_CHANGED = "rules.changed"
     RULES_UNFINISHED = "rules.unfinished"
     MEMBER_JOINED = "member.joined"

@@ -248,7 +248,12 @@ def _unfit(configuration: Configuration) -> Iterator[Constraint]:
 
 
 def barred(nodes: Mapping[str, Host], instances: Iterable[Instance]) -> Iterator[Constraint]:
-    """The terms of `nodes` as bans. They let a VM stay where it is."""
+    """The conditions and terms of `nodes` as bans. They let a VM stay where it is."""
+    if unfit := [node for node in nodes.values() if node.conditions and node.closure]:
+        instances = [*instances]
+        for node in unfit:
+            if others := tuple(vm.spec.id for vm in instances if vm.node != node.name):
+                yield Constraint("ban", others, (node.name,), label=node.closure)
     if not any(node.kept_terms.revision or node.kept_terms.closed for node in nodes.values()):
         return
     binding = any(node.kept_terms.binding for node in nodes.values())

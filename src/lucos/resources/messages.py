@@ -129,6 +129,23 @@ class CheckClaim(Message, frozen=True):
     vm: str
 
 
+class CheckBoots(Message, frozen=True):
+    """The sender waits for these guests, which the host reports as `booting`."""
+
+    vms: tuple[str, ...]
+
+
+class AskTurn(Message, frozen=True):
+    """Answered by `Turn` as soon as the host may start more guests."""
+
+    call_id: int
+
+
+class Turn(Message, frozen=True):
+    call_id: int
+    count: int
+
+
 class TakeSnapshot(Message, frozen=True):
     """Ask the host actor for its node's state; answered by `Snapshot`."""
 
@@ -168,7 +185,8 @@ class Snapshot(Message, frozen=True):
     `busy` counts actions in flight and reservations. `violation` says what is wrong, and `partition` names
     the ISP whose plan runs here; both may be "". `others` is the use by work outside the LUC, already
     subtracted from the node's capacity. It includes the `strangers`: the hypervisor's other VMs.
-    `starting` are the VMs that the host was told to start, and has not started yet.
+    `starting` are the VMs that the host was told to start, and has not started yet. `booting` are those that
+    it has just started, and whose guests have not answered yet.
     """
 
     call_id: int
@@ -183,6 +201,7 @@ class Snapshot(Message, frozen=True):
     strangers: tuple[Instance, ...] = ()
     starting: tuple[str, ...] = ()
     tracks: bool = False  # as in `Reserved`
+    booting: tuple[str, ...] | UnsetType = UNSET
 
     @property
     def instances(self) -> tuple[Instance, ...]:

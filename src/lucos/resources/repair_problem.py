@@ -10,6 +10,7 @@ import msgspec
 from lucos.actors import World
 from lucos.actors.ports import Solved
 from lucos.model import Configuration, Constraint, Instance, Node, Resources, VmState
+from lucos.model.conditions import NO_NEW_VMS
 from lucos.model.events import EventKind
 from lucos.model.lifecycle import HOLDING
 from lucos.placement.live import NO_DRIVE, judged, moment_of, overbooked, problem_of
@@ -301,8 +302,11 @@ NO_ANSWER = "the solver: "
 
 
 def disk_causes(rules: Iterable[Constraint]) -> list[str]:
-    """The causes of those rules that are there because of disks: nobody wrote them, so they need words."""
-    causes = dict.fromkeys(rule.label for rule in rules if NO_DRIVE in rule.label or rule.label == ANCHORED)
+    """The causes of those rules that are there because of disks or conditions, which nobody wrote."""
+    labels = (rule.label for rule in rules)
+    causes = dict.fromkeys(
+        each for each in labels if NO_DRIVE in each or NO_NEW_VMS in each or each == ANCHORED
+    )
     return [*causes][:CAUSES_MAX]
 
 

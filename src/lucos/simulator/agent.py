@@ -18,6 +18,7 @@ from lucos.agent.cluster.join.roster import Roster
 from lucos.agent.config import AgentConfig, Host, Identity, RegistryConfig
 from lucos.agent.operations import Caller, Context
 from lucos.agent.operations.journal import Journal
+from lucos.api.answers import KeyState
 from lucos.api.requests import Request
 from lucos.errors import Unreachable
 from lucos.model import Event
@@ -84,6 +85,8 @@ class SimulatedAgent:
         # Simulated hosts keep no part of the registry or of the store, and have no certificates.
         self.keeper = SimpleNamespace(leave=partial(asyncio.sleep, 0), remove=partial(asyncio.sleep, 0))
         self.exclusion = SimpleNamespace(close=lambda: None)
+        state = partial(asyncio.sleep, 0, KeyState(0.0, 0.0))
+        self.renewer = SimpleNamespace(notice=lambda *_: b"", hurry=lambda: None, state=state)
         self.disk_service = SimpleNamespace(forget_host=luc.fleet.store.forget_host)
         self._generation = luc.simulation.nodes[node].generation
         self.recorded: list[Event] = []

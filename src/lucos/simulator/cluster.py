@@ -210,7 +210,7 @@ class SimulatedLuc:
             node.spawn(ENVIRONMENTS, lambda world: Environments(world, self.volumes))
             # At its first message: each spawn changes the random streams of later ones, and so a seed's run.
             node.before[NEAR] = lambda _sender: None if node.actor(NEAR) else node.spawn(NEAR, NearTracker)
-            node.spawn(RECONCILER, Reconciler)
+            node.spawn(RECONCILER, lambda world: Reconciler(world, in_turn=host.boots_at_once > 0))
             node.spawn(LINKS, lambda world: SimulatedLinks(world, self.segments, self.addresses))
             node.spawn(NETWORKS, Networks)
             if self._forwarding:

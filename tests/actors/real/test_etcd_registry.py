@@ -97,18 +97,19 @@ async def follow_writes(driver: RealDriver) -> None:
     await asyncio.wait_for(driver.changes.get(), 30.0)
 
 
-def test_a_watch_reports_writes_and_goes_on_at_another_member(etcd: EtcdMembers) -> None:
-    async def until_silent(driver: RealDriver) -> None:
-        """A watch without a member reports every second. Leases and other records are no news."""
-        for number in range(30):
-            await driver.call(1, RegistryPut(1, f"other{number}", b"v", 0))
-            await driver.call(1, RegistryLease(1, "ve/31.a", "h1", 5.0))
-            try:
-                await asyncio.wait_for(driver.changes.get(), 1.5)
-            except TimeoutError:
-                return
-        pytest.fail("the watch keeps reporting")
+async def until_silent(driver: RealDriver) -> None:
+    """A watch without a member reports every second. Leases and other records are no news."""
+    for number in range(30):
+        await driver.call(1, RegistryPut(1, f"other{number}", b"v", 0))
+        await driver.call(1, RegistryLease(1, "ve/31.a", "h1", 5.0))
+        try:
+            await asyncio.wait_for(driver.changes.get(), 1.5)
+        except TimeoutError:
+            return
+    pytest.fail("the watch keeps reporting")
 
+
+def test_a_watch_reports_writes_and_goes_on_at_another_member(etcd: EtcdMembers) -> None:
     async def scenario(driver: RealDriver) -> None:
         await follow_writes(driver)
         etcd.kill(etcd.names[0])
@@ -208,6 +209,7 @@ def test_members_with_certificates_of_the_luc(tmp_path: Path) -> None:
         assert (await driver.call(0, RegistryPut(1, "k", b"v", 0))).ok
         assert (await Client(driver, 1).get("k")).records[0].value == b"v"
         await follow_writes(driver)
+        await until_silent(driver)
 
     async def refused(driver: RealDriver) -> None:
         assert "certificate verify failed" in (await driver.call(0, RegistryGet(1, "k"))).error

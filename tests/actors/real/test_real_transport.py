@@ -402,3 +402,27 @@ def test_a_peer_with_a_certificate_that_does_not_count_is_told_why(
         assert shown[0] == secrets_of(tmp_path / "pki", "a").certificate
 
     asyncio.run(main())
+
+
+def test_a_running_transport_takes_another_authority_and_refuses_the_old_one(tmp_path: Path) -> None:
+    async def echo(_peer: str, question: bytes) -> bytes:
+        return question
+
+    async def main() -> None:
+        log = logging.getLogger("lucos.test")
+        a = GrpcTransport("a", secrets_of(tmp_path / "old", "a"), lambda _: None, log)
+        b = GrpcTransport("b", secrets_of(tmp_path / "old", "b"), lambda _: None, log, on_exchange=echo)
+        where = f"{LOCALHOST}:{await b.start(LOCALHOST, 0, lambda *_: None)}"
+        try:
+            assert await a.exchange("b", where, b"1") == b"1"
+            old, new = secrets_of(tmp_path / "old", "a"), secrets_of(tmp_path / "new", "a")
+            b.renew(secrets_of(tmp_path / "new", "b"))
+            a.renew(new)
+            assert await a.exchange("b", where, b"2") == b"2"
+            a.renew(type(old)(new.ca, old.certificate, old.key))
+            with pytest.raises(Unreachable):
+                await a.exchange("b", where, b"3")
+        finally:
+            await b.close()
+
+    asyncio.run(main())

@@ -20,17 +20,20 @@ from cryptography import x509
 from lucos.actors import Message
 from lucos.actors.ports import RegistryGet, RegistryPut, RegistryReply
 from lucos.actors.real import SqliteRegistry
+from lucos.agent.cluster import pki
 from lucos.agent.cluster.etcd import KnownRegistry, known, use
 from lucos.agent.cluster.join import client, setup
 from lucos.agent.cluster.join import server as server_module
 from lucos.agent.cluster.join.client import Place, read_place
 from lucos.agent.cluster.join.former_luc import former_luc, note_former
+from lucos.agent.cluster.join.removal_notice import Question, make_notice
 from lucos.agent.cluster.join.revocation import Exclusion, Removed
 from lucos.agent.cluster.join.roster import Named, Removal, Roster
 from lucos.agent.cluster.join.server import JoinServer
 from lucos.agent.cluster.join.setup import SetupOptions
 from lucos.agent.cluster.join.token import LENGTH, Token, fingerprint, read_token
 from lucos.agent.cluster.pki import create_authority, read_keyring, sign_request
+from lucos.agent.cluster.renewal.key_files import KeyFiles
 from lucos.agent.config import AgentConfig, Relay, load_config
 from lucos.agent.disks import GUESTS
 from lucos.environments.name_lookup import left_behind
@@ -411,7 +414,7 @@ def test_a_removal_is_whole_whichever_request_the_registry_drops(tmp_path: Path,
 
         try:
             await Roster(dropping).remove("h2", "h2", 7.0)
-            assert await Roster(ask).removals() == {"h2": Removal(7.0, "h2", serials=("1f",))}
+            assert await Roster(ask).removals() == {"h2": Removal(7.0, "h2", serials=("1f",), address=H2)}
             assert not await Roster(ask).knows("h2")
             assert left_behind(await ask(lambda call: RegistryGet(call, "host/")), {"h2"}) == {}
         finally:
@@ -492,5 +495,85 @@ def test_an_invitation_outlives_the_agent(tmp_path: Path) -> None:
             h1.members = []
             config = await h1.enter(tmp_path / "h2", token, listen="")
             assert config.agent.listen == H1
+
+    asyncio.run(story())
+
+
+def change_authority(config: AgentConfig) -> None:
+    """As after a renewal of the authority that has ended."""
+    files = KeyFiles(config.security)
+    old = files.authorities()
+    new = pki.next_authority(old.certificates[old.used])
+    files.add_authority_key(pki.key_text(new.key))
+    files.accept_authorities(old.with_new(new.certificate), [fingerprint(new.certificate).hex()])
+    key, text = pki.create_key()
+    files.replace_pair(pki.renew_certificate(new, files.certificate(), key.public_key()), text)
+
+
+def test_a_host_with_disks_comes_back_to_a_luc_that_has_another_authority(tmp_path: Path) -> None:
+    async def story() -> None:
+        async with inviting(tmp_path) as h1:
+            state = tmp_path / "h2/state"
+            state.mkdir(parents=True)
+            note_former(state, luc := setup.authority_of(h1.config))
+            earlier = await h1.join_server.invite()
+            change_authority(h1.config)
+            h1.join_server.load_certificate()
+            with pytest.raises(Refused, match="has changed its authority since the token was made"):
+                await h1.enter(tmp_path / "h2", earlier)
+            h2 = await h1.enter(tmp_path / "h2", await h1.join_server.invite())
+            assert former_luc(state) == setup.authority_of(h2) == luc
+
+    asyncio.run(story())
+
+
+def test_a_host_that_was_off_past_the_end_of_its_certificate_gets_a_new_one(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def story() -> None:
+        async with inviting(tmp_path) as h1:
+            token = await h1.join_server.invite()
+            with monkeypatch.context() as years_ago:
+                years_ago.setattr(pki, "HOST_DAYS", -0.01)
+                h2 = await h1.enter(tmp_path / "h2", token)
+            assert setup.needs_certificate(h2)
+            again = partial(asyncio.to_thread, setup.enter_again, h2, h1.place, read_token(token))
+            await again()
+            assert not setup.needs_certificate(h2)
+            assert KeyFiles(h2.security).secrets()
+
+            await h1.roster.remove("h2", "h1", time.time())
+            with pytest.raises(Refused, match="h2 was removed from this LUC"):
+                await again()
+
+    asyncio.run(story())
+
+
+def test_a_removed_host_learns_of_it_when_the_luc_has_other_keys(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("lucos.agent.cluster.join.revocation.NOTICE_PAUSE_S", -1.0)
+
+    async def story() -> None:
+        async with inviting(tmp_path) as h1:
+            h2 = await h1.enter(tmp_path / "h2", await h1.join_server.invite())
+            stranger = setup.found(tmp_path / "other", SetupOptions("h1", H1, state_dir=str(tmp_path / "s")))
+            ours, theirs = (KeyFiles(config.security).secrets() for config in (h1.config, stranger))
+            issued_s = pki.issued_s(KeyFiles(h2.security).certificate())
+            async with watching(h1, tmp_path / "h2", "h2") as removed:
+                now_s = time.time()
+                await h1.roster.remove("h2", "h1", now_s, make_notice(ours, "h2", now_s))
+                change_authority(h1.config)
+                question = msgspec.msgpack.encode(Question("h2", issued_s))
+                async with watching(h1, tmp_path / "h1", "h1") as member:
+                    assert not member.exclusion.hear(question, "127.0.0.9", h1.config.security.ca)
+                    notice = member.exclusion.hear(question, H1, h1.config.security.ca)
+                    assert member.events == ["node.refused"]
+                false = make_notice(theirs, "h2", now_s), make_notice(ours, "h3", now_s), notice[:-1], b""
+                for datagram in (*false, make_notice(ours, "h2", issued_s - 1)):
+                    removed.exclusion.hear(datagram, H1, h2.security.ca)
+                assert not removed.refusals
+                removed.exclusion.hear(notice, H1, h2.security.ca)
+                assert [type(error) for error in removed.refusals] == [Removed]
 
     asyncio.run(story())

@@ -184,12 +184,7 @@ def test_why_guests_are_emulated(reason: str, device: bool, flags: set[str], tex
     assert fix in found.fix
 
 
-def test_room_that_runs_out() -> None:
-    assert machine.judge_disk("/d", 50_000, 0.5)[0].status is Status.OK
-    assert machine.judge_disk("/d", 2_000, 0.5)[0].status is Status.WARNING
-    assert machine.judge_disk("/d", 100, 0.5)[0].status is Status.ERROR
-    assert "files" in machine.judge_disk("/d", 50_000, 0.001)[0].text
-    assert machine.judge_memory(100, 8000)[0].status is Status.WARNING
+def test_a_clock_that_nothing_sets() -> None:
     assert machine.judge_clock(False, chrony=True)[0].fix == "systemctl enable --now chrony"
 
 

@@ -28,6 +28,10 @@ INTERNAL = {
     "store": ("image", "images/**/*.py"),
     "screen": ("screen", "api/client.py"),
     "depart": ("leave", "agent/**/*.py"),
+    **dict.fromkeys(
+        ("releases", "examinehost", "leadupgrade", "sendpackage", "installpackage", "reboothost"),
+        ("upgrade", "agent/upgrade/*.py"),
+    ),
 }
 # Forms of earlier releases. `luc` sends them only to agents of those.
 EARLIER = {"disk"}

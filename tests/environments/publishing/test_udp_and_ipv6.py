@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-from types import SimpleNamespace
-from typing import Any
-
 import msgspec
 import pytest
 from test_addressing import change
@@ -12,13 +9,11 @@ from test_published_ports import Ports
 
 from lucos.actors import Message
 from lucos.actors.links import Check, Checked, Passing
-from lucos.agent.operations.arguments.ve_files import _check_releases
+from lucos.agent.cluster.older_hosts import lost_on_older_hosts
 from lucos.environments.vefile.reader import parse_ve
-from lucos.errors import InputError, Refused
+from lucos.errors import InputError
 from lucos.hypervisors.simulated.links import SimulatedLinks
 from lucos.model import VirtualEnvironment, to_json
-from lucos.overlay.members import Member, Status
-from lucos.volumes.keeper import VOLUMES_TAG
 
 UDP, IPV6 = 'protocol = "udp"', "ipv6 = true"
 BOTH = ("10.1.0.2:53", "10.1.0.3:53")
@@ -112,12 +107,6 @@ def test_an_older_host_never_takes_a_udp_port_for_tcp() -> None:
 
 
 def test_they_wait_until_all_hosts_are_upgraded() -> None:
-    members = [
-        Member("h1", "h1", 0, 0, tags={VOLUMES_TAG: "1"}),
-        Member("h2", "h2", 0, 0, status=Status.DEAD),
-    ]
-    context: Any = SimpleNamespace(agent=SimpleNamespace(members=lambda: members))
-    _check_releases(context, dns(""))
-    for port in (UDP, IPV6):
-        with pytest.raises(Refused, match="on h2 is too old"):
-            _check_releases(context, dns(port))
+    assert not lost_on_older_hosts(dns(""))
+    assert lost_on_older_hosts(dns(UDP)) == "dns cannot publish port 53/udp"
+    assert lost_on_older_hosts(dns(IPV6)) == "dns cannot publish port 53 by IPv6"

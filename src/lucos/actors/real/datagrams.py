@@ -11,6 +11,8 @@ These use the ring key itself, which must not seal more than 2**32 packets over 
 Anyone with a key can send in any host's name, so only `Datagram`s are accepted: they report membership and
 command nothing. Stamps expose repeated and old datagrams. Agents of an older release send no stamps and
 ignore them, so a host that has not sent one lately is accepted without.
+
+A packet `3 | anything` is plain text, for hosts that share no key any more. No actor gets it.
 """
 
 from __future__ import annotations
@@ -43,6 +45,7 @@ SALTS_MAX = 4096
 """How many salts of other senders are cached with their derived keys."""
 _SHARED, _OWN = b"\x01", b"\x02"
 """The version bytes of the two packet formats."""
+_PLAIN = b"\x03"
 _KEY_ID_BYTES = 4
 _NONCE_BYTES = 12
 _NUMBER_BYTES = 8
@@ -121,7 +124,8 @@ class SealedDatagrams(asyncio.DatagramProtocol):
 
     An address `@IP:PORT/actor` reaches whoever listens there, so a node can find its first peers without
     their names. `dropped` counts unsent and refused datagrams by reason. The file `session` makes peers
-    accept this host's datagrams as new even after its clock was set back.
+    accept this host's datagrams as new even after its clock was set back. `on_plain(content, (ip, port))`
+    gets what anybody has sent by `send_plain`.
     """
 
     def __init__(
@@ -134,6 +138,7 @@ class SealedDatagrams(asyncio.DatagramProtocol):
     ) -> None:
         self.node = node
         self.statistics = PeerStatistics()
+        self.on_plain: Callable[[bytes, tuple[str, int]], None] = lambda *_: None
         self._keyring = Keyring(keys)
         self._resolve = resolve
         self._log = log
@@ -142,7 +147,7 @@ class SealedDatagrams(asyncio.DatagramProtocol):
         self._paused = False
         self._session = begin_session(session, time.time())
         self._number = 0
-        self._heard = Heard()
+        self.heard = Heard()
         self._up_to_date: set[str] = set()
         """Hosts whose release stamps datagrams and reads those sealed with a derived key."""
         self._complained: set[str] = set()
@@ -191,6 +196,13 @@ class SealedDatagrams(asyncio.DatagramProtocol):
             seal = ring.seal_own if node_of(to) in self._up_to_date else ring.seal
             self._transport.sendto(seal(payload), where)
 
+    def send_plain(self, content: bytes, where: tuple[str, int]) -> None:
+        if self._transport is not None and not self._paused:
+            self._transport.sendto(_PLAIN + content, where)
+
+    def renew(self, keys: Sequence[bytes]) -> None:
+        self._keyring = Keyring(keys)
+
     def _where(self, node: str) -> tuple[str, int] | None:
         if not node.startswith("@"):
             return self._resolve(node)
@@ -198,6 +210,10 @@ class SealedDatagrams(asyncio.DatagramProtocol):
         return (ip, int(port)) if ip and port.isdecimal() else None
 
     def datagram_received(self, data: bytes, addr: tuple[str | Any, int]) -> None:
+        if data[:1] == _PLAIN:
+            self.dropped["not ours"] += 1
+            self.on_plain(data[1:], addr[:2])
+            return
         try:
             payload = self._keyring.open(data)
             to, sender, message = decode_datagram(payload)
@@ -209,9 +225,7 @@ class SealedDatagrams(asyncio.DatagramProtocol):
             self.dropped["for another node"] += 1
         elif node_of(sender) == self.node:
             self.dropped["false name"] += 1
-        elif objection := self._heard.objection(
-            node_of(sender), message.stamp, time.monotonic(), time.time()
-        ):
+        elif objection := self.heard.objection(node_of(sender), message.stamp, time.monotonic(), time.time()):
             self._refuse(node_of(sender), objection)
         elif self._on_message is not None:
             self._learn_release(node_of(sender), message)

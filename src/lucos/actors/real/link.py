@@ -124,7 +124,7 @@ class Link:
         on_objection: Callable[[str], None] = lambda _: None,
     ) -> None:
         self.peer = peer
-        self._dialler = dialler
+        self.dialler = dialler
         self._limits = dialler.limits
         self._statistics = statistics
         self._log = log
@@ -172,7 +172,7 @@ class Link:
 
     async def _session(self) -> str:
         """Run one connection to its end. Return why it failed, or "" if it closed when idle."""
-        channel = await self._dialler.reach(self.peer)
+        channel = await self.dialler.reach(self.peer)
         if channel is None:
             self._statistics.dropped["unknown peer"] += len(self._queue)
             self._queue.clear()

@@ -130,10 +130,11 @@ class RealRuntime:
         on_fatal: Callable[[str, BaseException], None],
         log: Logger,
         seed: int | None = None,
+        spare_dir: Path | None = None,
     ) -> None:
         self.node = node
         self.loop = asyncio.get_running_loop()
-        self.store = ActorStore(state_dir / "actors")
+        self.store = ActorStore(state_dir / "actors", spare_dir)
         self.dropped: Counter[str] = Counter()
         self._transport = transport
         self._datagrams = datagrams

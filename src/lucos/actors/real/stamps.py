@@ -16,6 +16,8 @@ STRANGER_S = 24 * 3600
 UNSTAMPED_S = 5.0
 """Refuse a host's unstamped datagrams this long after its last stamp. Later it may run an older release."""
 SENDERS_MAX = 16_384
+CLOCKS_MAX, CLOCK_S = 64, 60.0
+"""The clocks of so many senders are known, each for so long."""
 
 REPEATED = "repeated"
 OLD = "old"
@@ -29,7 +31,8 @@ def begin_session(record: Path | None, time_s: float) -> int:
         return session
     with suppress(FileNotFoundError, ValueError):
         session = max(session, int(record.read_bytes()) + 1)
-    write_durably(record, b"%d" % session)
+    with suppress(OSError):  # on a full or read-only drive the clock alone must do
+        write_durably(record, b"%d" % session)
     return session
 
 
@@ -46,6 +49,17 @@ class Heard:
 
     def __init__(self) -> None:
         self._newest: dict[str, _Newest] = {}
+        self._clocks: dict[str, tuple[float, float]] = {}
+
+    def ahead_s(self, now_s: float) -> dict[str, float]:
+        """By recent sender, how far this host's clock is ahead of its clock, to a second."""
+        return {sender: by_s for sender, (by_s, at_s) in self._clocks.items() if now_s - at_s < CLOCK_S}
+
+    def _compare(self, sender: str, by_s: float, now_s: float) -> None:
+        self._clocks.pop(sender, None)
+        self._clocks[sender] = by_s, now_s
+        if len(self._clocks) > CLOCKS_MAX:
+            del self._clocks[next(iter(self._clocks))]
 
     def objection(self, sender: str, stamp: Stamp | None, now_s: float, time_s: float) -> str:
         """Why a datagram is refused, or "" for a new one, which is then recorded as seen.
@@ -57,6 +71,7 @@ class Heard:
             return UNSTAMPED if newest is not None and now_s - newest.at_s < UNSTAMPED_S else ""
         if newest is None:
             if abs(stamp.time_s - time_s) > STRANGER_S:
+                self._compare(sender, time_s - stamp.time_s, now_s)
                 return OLD
             newest = _Newest(stamp.session, stamp.number, 0, now_s)
         elif stamp.session > newest.session:
@@ -73,6 +88,7 @@ class Heard:
             seen = (newest.seen << ahead | 1) & ((1 << WINDOW) - 1) if ahead < WINDOW else 1
             number = stamp.number
         self._keep(sender, _Newest(stamp.session, number, seen, now_s))
+        self._compare(sender, time_s - stamp.time_s, now_s)
         return ""
 
     def _keep(self, sender: str, newest: _Newest) -> None:

@@ -8,8 +8,10 @@ stream that then broke is not sent again.
 from __future__ import annotations
 
 import asyncio
+import time
 from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable
+from dataclasses import replace
 from logging import Logger
 
 import grpc
@@ -32,6 +34,8 @@ from lucos.model.host_port import at_port
 SHUTDOWN_GRACE_S = 0.2
 EXCHANGE = "Exchange"
 EXCHANGE_S = 15.0
+# How often an open stream asks whether its peer still has access.
+REVIEW_S = 1.0
 
 OnMessage = Callable[[str, str, Message], None]
 OnExchange = Callable[[str, bytes], Awaitable[bytes]]
@@ -64,7 +68,7 @@ class GrpcTransport:
     ) -> None:
         self.node = node
         self.statistics: defaultdict[str, PeerStatistics] = defaultdict(PeerStatistics)
-        self._secrets = secrets
+        self._secrets = self._served = secrets
         self._limits = limits or TransportLimits()
         self._dialler = Dialler(secrets, resolve, self._limits, find)
         self._log = log
@@ -90,12 +94,13 @@ class GrpcTransport:
         options = [*common_options(self._limits), ("grpc.so_reuseport", 0), pings]
         server = grpc.aio.server(options=options)
         server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(SERVICE, methods),))
-        pair = (self._secrets.key, self._secrets.certificate)
+        credentials = grpc.dynamic_ssl_server_credentials(
+            _server_configuration(self._secrets),
+            self._renewed_configuration,  # type: ignore[arg-type]  # gRPC documents None
+            require_client_authentication=True,
+        )
         try:
-            bound = server.add_secure_port(
-                at_port(ip, port),
-                grpc.ssl_server_credentials([pair], self._secrets.ca, require_client_auth=True),
-            )
+            bound = server.add_secure_port(at_port(ip, port), credentials)
         except RuntimeError:
             raise Refused(
                 f"cannot listen on {at_port(ip, port)} for other agents",
@@ -104,6 +109,18 @@ class GrpcTransport:
         await server.start()
         self._server = server
         return bound
+
+    def renew(self, secrets: Secrets) -> None:
+        """Use these for new connections, in both directions. Open connections go on."""
+        self._secrets = secrets
+        self._dialler = replace(self._dialler, secrets=secrets)
+        for link in self._links.values():
+            link.dialler = self._dialler
+
+    def _renewed_configuration(self) -> grpc.ServerCertificateConfiguration | None:
+        """A thread of gRPC calls this before each handshake. None keeps what it has."""
+        served, self._served = self._served, (secrets := self._secrets)
+        return None if secrets == served else _server_configuration(secrets)
 
     async def close(self) -> None:
         """Close all connections; what was not sent yet is lost."""
@@ -163,8 +180,12 @@ class GrpcTransport:
         # What is left of an older stream must not come between the messages of this one.
         this_stream = self._streams[names] = object()
         await context.send_initial_metadata(())
+        reviewed_s = time.monotonic()
         try:
             async for frame in frames:
+                if time.monotonic() > reviewed_s + REVIEW_S:
+                    await self._turn_away(context)
+                    reviewed_s = time.monotonic()
                 if self._streams.get(names) is not this_stream:
                     return
                 if not self._accept(frame, names, context.peer()):
@@ -216,6 +237,10 @@ class GrpcTransport:
         """Abort the call if the peer's certificate is denied access."""
         if why := self._objection(next(iter(context.auth_context()["x509_pem_cert"]))):
             await context.abort(grpc.StatusCode.PERMISSION_DENIED, why)
+
+
+def _server_configuration(secrets: Secrets) -> grpc.ServerCertificateConfiguration:
+    return grpc.ssl_server_certificate_configuration([(secrets.key, secrets.certificate)], secrets.ca)
 
 
 async def _no_exchanges(peer: str, _: bytes) -> bytes:

@@ -1,8 +1,9 @@
 """A LUC's authority, its hosts' certificates and the membership keyring, as files.
 
 The authority is `ca.pem` and `ca.key` in one directory; a host's certificate is `NODE.pem` and `NODE.key`
-beside them and serves both ends of mutual TLS. A keyring has one base64 AES key a line: the first encrypts,
-all decrypt. Nothing here overwrites a file: that raises `AlreadyExists`.
+beside them and serves both ends of mutual TLS. While the authority changes, its two files hold several. A
+keyring has one base64 AES key a line: the first encrypts, all decrypt. Nothing here overwrites a file: that
+raises `AlreadyExists`.
 """
 
 from __future__ import annotations
@@ -27,10 +28,16 @@ from lucos.errors import AlreadyExists, InputError
 
 AUTHORITY_DAYS = 3650
 HOST_DAYS = 1825
+LOW_DAYS = 60
+"""With less time left, the renewal of a certificate has failed for long."""
 CLOCK_SKEW = datetime.timedelta(hours=1)
 KEY_BYTES = 32
 
 _NODE = re.compile(r"[a-z0-9]([a-z0-9.-]{0,61}[a-z0-9])?")
+_KEY = re.compile(rb"-----BEGIN [A-Z ]*PRIVATE KEY-----.*?-----END [A-Z ]*PRIVATE KEY-----", re.DOTALL)
+
+
+_Validity = tuple[datetime.datetime, datetime.datetime]
 
 
 class Authority(NamedTuple):
@@ -43,13 +50,22 @@ def create_authority(directory: Path) -> tuple[Path, Path]:
     certificate_path, key_path = directory / "ca.pem", directory / "ca.key"
     _refuse_existing(certificate_path, key_path)
     directory.mkdir(parents=True, exist_ok=True, mode=0o700)
+    _write_pair(certificate_path, key_path, *_authority("LUC authority", _validity(AUTHORITY_DAYS)))
+    return certificate_path, key_path
+
+
+def next_authority(old: x509.Certificate) -> Authority:
+    """A successor of the authority `old`. Its name is new, so that no TLS library mixes the two up."""
+    return _authority(f"LUC authority {os.urandom(4).hex()}", _prolonged(old, AUTHORITY_DAYS))
+
+
+def _authority(common_name: str, validity: _Validity) -> Authority:
     key = ec.generate_private_key(ec.SECP256R1())
-    name = _name("LUC authority")
-    builder = _builder(name, name, key.public_key(), AUTHORITY_DAYS)
+    name = _name(common_name)
+    builder = _builder(name, name, key.public_key(), validity)
     builder = builder.add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
     builder = builder.add_extension(_key_usage(signs_certificates=True), critical=True)
-    _write_pair(certificate_path, key_path, builder.sign(key, hashes.SHA256()), key)
-    return certificate_path, key_path
+    return Authority(builder.sign(key, hashes.SHA256()), key)
 
 
 def issue_certificate(directory: Path, node: str, addresses: Iterable[str]) -> tuple[Path, Path]:
@@ -62,14 +78,15 @@ def issue_certificate(directory: Path, node: str, addresses: Iterable[str]) -> t
     _refuse_existing(certificate_path, key_path)
     authority = read_authority(directory)
     key = ec.generate_private_key(ec.SECP256R1())
-    _write_pair(certificate_path, key_path, _certify(authority, names, node, key.public_key()), key)
+    certificate = _certify(authority, names, node, key.public_key(), _validity(HOST_DAYS))
+    _write_pair(certificate_path, key_path, certificate, key)
     return certificate_path, key_path
 
 
 def create_key() -> tuple[ec.EllipticCurvePrivateKey, bytes]:
     """A new host key, and its PEM text."""
     key = ec.generate_private_key(ec.SECP256R1())
-    return key, _pem(key)
+    return key, key_text(key)
 
 
 def request_certificate(node: str, key: ec.EllipticCurvePrivateKey) -> bytes:
@@ -103,12 +120,35 @@ def sign_request(
     Raises as `issue_certificate`.
     """
     names = _alternatives(node, addresses)
-    certificate = _certify(read_authority(directory), names, node, public, after_s + 1.0)
+    certificate = _certify(
+        read_authority(directory), names, node, public, _validity(HOST_DAYS, after_s + 1.0)
+    )
     return certificate.public_bytes(serialization.Encoding.PEM)
 
 
+def renew_certificate(
+    authority: Authority, old: x509.Certificate, public: ec.EllipticCurvePublicKey
+) -> bytes:
+    """A successor of a host's certificate, for a new key, as PEM text.
+
+    It has the same `issued_s`, so a removal that voids one of them voids both.
+    """
+    try:
+        names = old.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    except x509.ExtensionNotFound:
+        names = _alternatives(name_of(old), ())
+    certificate = _certify(authority, names, name_of(old), public, _prolonged(old, HOST_DAYS))
+    return certificate.public_bytes(serialization.Encoding.PEM)
+
+
+def name_of(certificate: x509.Certificate) -> str:
+    """The host that a certificate names."""
+    names = certificate.subject.get_attributes_for_oid(NameOID.COMMON_NAME)
+    return str(names[0].value) if names else ""
+
+
 def issued_s(certificate: x509.Certificate) -> float:
-    """When the authority made a certificate, in Unix time and whole seconds."""
+    """When the host joined with this certificate or a predecessor, in Unix time and whole seconds."""
     return (certificate.not_valid_before_utc + CLOCK_SKEW).timestamp()
 
 
@@ -132,9 +172,9 @@ def _certify(
     names: x509.SubjectAlternativeName,
     node: str,
     public: ec.EllipticCurvePublicKey,
-    from_s: float = 0.0,
+    validity: _Validity,
 ) -> x509.Certificate:
-    builder = _builder(_name(node), authority.certificate.subject, public, HOST_DAYS, from_s)
+    builder = _builder(_name(node), authority.certificate.subject, public, validity)
     builder = builder.add_extension(names, critical=False)
     builder = builder.add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
     builder = builder.add_extension(_key_usage(signs_certificates=False), critical=True)
@@ -180,19 +220,28 @@ def _name(common_name: str) -> x509.Name:
     return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, common_name)])
 
 
-def _builder(
-    subject: x509.Name, issuer: x509.Name, public: ec.EllipticCurvePublicKey, days: int, from_s: float = 0.0
-) -> x509.CertificateBuilder:
+def _validity(days: int, from_s: float = 0.0) -> _Validity:
     now = max(datetime.datetime.now(datetime.UTC), datetime.datetime.fromtimestamp(from_s, datetime.UTC))
+    # Peers whose clocks are behind must accept a certificate issued a moment ago.
+    return now - CLOCK_SKEW, now + datetime.timedelta(days=days)
+
+
+def _prolonged(old: x509.Certificate, days: int) -> _Validity:
+    """It includes all the time of `old`, so a wrong clock here locks nobody out."""
+    return old.not_valid_before_utc, max(old.not_valid_after_utc, _validity(days)[1])
+
+
+def _builder(
+    subject: x509.Name, issuer: x509.Name, public: ec.EllipticCurvePublicKey, validity: _Validity
+) -> x509.CertificateBuilder:
     return (
         x509.CertificateBuilder()
         .subject_name(subject)
         .issuer_name(issuer)
         .public_key(public)
         .serial_number(x509.random_serial_number())
-        # Peers whose clocks are behind must accept a certificate issued a moment ago.
-        .not_valid_before(now - CLOCK_SKEW)
-        .not_valid_after(now + datetime.timedelta(days=days))
+        .not_valid_before(validity[0])
+        .not_valid_after(validity[1])
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(public), critical=False)
     )
 
@@ -212,21 +261,31 @@ def _key_usage(*, signs_certificates: bool) -> x509.KeyUsage:
 
 
 def read_authority(directory: Path) -> Authority:
-    """The authority in `directory`; raises `InputError` when there is none, or none that can be used."""
+    """The authority in use in `directory`; raises `InputError` when there is none that can be used."""
     certificate_path, key_path = directory / "ca.pem", directory / "ca.key"
     try:
         certificate = x509.load_pem_x509_certificate(certificate_path.read_bytes())
-        key = serialization.load_pem_private_key(key_path.read_bytes(), password=None)
+        keys = read_keys(key_path.read_bytes())
     except FileNotFoundError as error:
         hint = "use a host that keeps the registry; for a new LUC, luc init makes the authority"
         raise InputError("this host has no certificate authority", file=error.filename, hint=hint) from None
     except ValueError as error:
         hint = "copy ca.pem and ca.key from another host that keeps the registry"
         raise InputError(f"not an authority: {error}", file=str(directory), hint=hint) from None
-    if not isinstance(key, ec.EllipticCurvePrivateKey) or key.public_key() != certificate.public_key():
+    key = next((key for key in keys if key.public_key() == certificate.public_key()), None)
+    if key is None:
         hint = "copy ca.pem and ca.key from the same host"
         raise InputError(f"not the key of {certificate_path.name}", file=str(key_path), hint=hint)
     return Authority(certificate, key)
+
+
+def read_keys(text: bytes) -> list[ec.EllipticCurvePrivateKey]:
+    """The keys in a PEM text that are of the kind which LUC OS makes. Raises `ValueError`."""
+    try:
+        keys = [serialization.load_pem_private_key(block, password=None) for block in _KEY.findall(text)]
+    except TypeError as error:  # it has a password
+        raise ValueError(error) from None
+    return [key for key in keys if isinstance(key, ec.EllipticCurvePrivateKey)]
 
 
 def _refuse_existing(*paths: Path) -> None:
@@ -238,11 +297,11 @@ def _refuse_existing(*paths: Path) -> None:
 def _write_pair(
     certificate_path: Path, key_path: Path, certificate: x509.Certificate, key: ec.EllipticCurvePrivateKey
 ) -> None:
-    _write_new(key_path, _pem(key))
+    _write_new(key_path, key_text(key))
     _write_new(certificate_path, certificate.public_bytes(serialization.Encoding.PEM))
 
 
-def _pem(key: ec.EllipticCurvePrivateKey) -> bytes:
+def key_text(key: ec.EllipticCurvePrivateKey) -> bytes:
     return key.private_bytes(
         serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
     )

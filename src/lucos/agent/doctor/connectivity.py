@@ -12,11 +12,14 @@ from typing import Any
 
 from lucos.actors import Message, address
 from lucos.actors.message import node_of
+from lucos.agent.backups.health import examine_backups
 from lucos.agent.cluster.etcd import known
 from lucos.agent.cluster.etcd.releases import releases_of
 from lucos.agent.cluster.key_exchange import KeyExchange
+from lucos.agent.cluster.renewal.status import examine_keys
 from lucos.agent.config import REGISTRY_PEER_PORT, REGISTRY_PORT
 from lucos.agent.context import AgentContext
+from lucos.agent.doctor.checks.conditions import judge_conditions
 from lucos.agent.doctor.checks.encryption import judge_encryption
 from lucos.agent.doctor.checks.services import judge_vms
 from lucos.agent.doctor.checks.volumes import examine_volumes
@@ -77,6 +80,8 @@ class Doctor:
         me = self._agent.node
         general = judge_stopped(await self._stopped()) + self._keepers(members.values())
         general += await examine_volumes(self._agent)
+        general += await examine_backups(self._agent)
+        general += await examine_keys(self._agent)
         if not everyone:
             return [*await self._examine([name for name in sorted(members) if name != me]), *general]
         hosts, unknown = await all_hosts(self._agent)
@@ -125,16 +130,18 @@ class Doctor:
         if encryption := self._encryption:
             members, configured = self._agent.members(), config.network.encrypt is not None
             here += judge_encryption(encryption.keys, members, encryption.trouble, configured=configured)
+        here = [finding for finding in here if all(finding.check != each.check for each in vms)]
         return here + vms + judge_visits(CheckedHost(config.agent.node, config.agent.listen), about, visits)
 
     async def _vms(self) -> list[Finding]:
+        """What the host actor knows. Its conditions replace the checks of their names."""
         node = self._agent.node
         try:
             snapshot = await self._agent.runtime.ask(address(node, HOST), TakeSnapshot, MEET_S)
         except LucError as error:
             return [Finding(node, "vms", Status.WARNING, f"not checked: {error.message}", "luc doctor")]
         assert isinstance(snapshot, Snapshot)
-        return judge_vms(node, snapshot.vms)
+        return [*judge_conditions(snapshot.node), *judge_vms(node, snapshot.vms)]
 
     async def _member(self, node: str) -> Member | None:
         with suppress(LucError):

@@ -16,7 +16,7 @@ from lucos.agent.config import (
     load_config,
 )
 from lucos.agent.disks import hypervisor_settings
-from lucos.agent.doctor.checks import certificates, dry_runs, machine, services
+from lucos.agent.doctor.checks import certificates, conditions, dry_runs, machine, services
 from lucos.agent.doctor.checks.firewalls import check_forwarding
 from lucos.agent.doctor.checks.lans import check_lans
 from lucos.agent.doctor.checks.policy import check_policy
@@ -83,8 +83,10 @@ def _machine_checks(config: AgentConfig) -> dict[str, Check]:
     return {
         "root": machine.check_root,
         **_driver_checks(config),
-        "memory": machine.check_memory,
-        "disk": partial(machine.check_disk, Path(config.agent.state_dir)),
+        "memory": conditions.check_memory,
+        "disk": partial(conditions.check_disk, config),
+        "folders": partial(conditions.check_layout, config),
+        "read-only": partial(conditions.check_writes, config),
         "clock": machine.check_clock,
         "nftables": dry_runs.check_rules,
         "devices": dry_runs.check_devices,

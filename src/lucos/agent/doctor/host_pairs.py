@@ -192,7 +192,7 @@ def _versions(me: CheckedHost, everybody: dict[str, About]) -> list[Finding]:
     groups = _grouped(everybody, "version")
     if len(groups) < 2:
         return [Finding(me.name, "versions", Status.OK, f"luc {_told(groups)}")]
-    fix = "install the newest package on all hosts, one after the other"
+    fix = "luc upgrade FILE.deb, on a host with the newest"
     return [Finding(me.name, "versions", Status.WARNING, f"luc {_told(groups)}", fix)]
 
 

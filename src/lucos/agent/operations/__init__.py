@@ -1,5 +1,6 @@
 """The handlers of the API's operations, by topic. Importing a topic enters its handlers in the table."""
 
+from lucos.agent.operations import backups as backups
 from lucos.agent.operations import checkpoints as checkpoints
 from lucos.agent.operations import datadisks as datadisks
 from lucos.agent.operations import guests as guests
@@ -9,6 +10,7 @@ from lucos.agent.operations import jobs as jobs
 from lucos.agent.operations import nodes as nodes
 from lucos.agent.operations import records as records
 from lucos.agent.operations import rules as rules
+from lucos.agent.operations import upgrades as upgrades
 from lucos.agent.operations import ves as ves
 from lucos.agent.operations import vms as vms
 from lucos.agent.operations import volumes as volumes

@@ -7,6 +7,7 @@ from typing import Any
 
 from msgspec.structs import asdict
 
+from lucos.agent.cluster.older_hosts import check_upgraded
 from lucos.agent.operations.context import Context, Permission
 from lucos.agent.operations.table import answer, operation
 from lucos.agent.operations.trackers import managed
@@ -30,6 +31,8 @@ _BY_VERB: dict[str, type[requests.Request[Outcome]]] = {
 
 @operation(requests.CreateDisk, needs=Permission.OPERATE)
 async def create_disk(context: Context, request: requests.CreateDisk) -> Outcome:
+    if request.tags:
+        await check_upgraded(context.agent, f"{request.disk} cannot have tags")
     if request.image:
         await store(context, requests.Store(request.image))
         await context.agent.check_image(request.image)
@@ -71,6 +74,8 @@ async def delete_disk(context: Context, request: requests.DeleteDisk) -> Outcome
 
 @operation(requests.TagDisk, needs=Permission.OPERATE)
 async def tag_disk(context: Context, request: requests.TagDisk) -> Outcome:
+    if request.add:
+        await check_upgraded(context.agent, f"{request.disk} cannot have tags")
     question = partial(TagDisk, disk=request.disk, add=request.add, remove=request.remove)
     return (await managed(context, question, {request.disk}))[0]
 

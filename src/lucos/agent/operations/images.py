@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from typing import TypeVar
 from weakref import WeakKeyDictionary
 
+from lucos.agent.cluster.older_hosts import hold_collections
 from lucos.agent.guests.streams import SocketStream
 from lucos.agent.image_worker import run_worker
 from lucos.agent.operations.context import Context, Permission
 from lucos.agent.operations.table import operation
 from lucos.api import answers, requests
+from lucos.errors import Unreachable
 
 WORKERS_MAX = 8
 """So many transfers of disks run at once, and so many other requests. Further ones wait."""
@@ -92,6 +95,8 @@ async def delete_image(context: Context, request: requests.DeleteImage) -> answe
 
 @operation(requests.CollectImages, needs=Permission.OPERATE)
 async def collect_images(context: Context, request: requests.CollectImages) -> answers.ImageCollection:
+    with suppress(Unreachable):  # what was last known holds
+        await hold_collections(context.agent)
     return await _in_worker(context, request)
 
 

@@ -35,6 +35,7 @@ from lucos.api.answers import (
     DrainReport,
     Finding,
     Invitation,
+    KeyState,
     NodeRow,
     Outcome,
 )
@@ -51,6 +52,7 @@ from lucos.environments.name_lookup import (
 from lucos.errors import LucError, Refused, Unreachable
 from lucos.model import Event, VmState
 from lucos.model.actions import BY
+from lucos.model.conditions import ConditionKind
 from lucos.model.events import EventKind
 from lucos.model.host_port import at_port
 from lucos.model.migration_cost import move_cost
@@ -98,6 +100,16 @@ async def invite(context: Context, _: requests.Invite) -> Invitation:
     if me.transport_port != TRANSPORT_PORT:
         place = at_port(place, me.transport_port)
     return Invitation(me.node, place, token, VALID_S)
+
+
+@operation(requests.Keys, needs=Permission.LOOK)
+async def keys(context: Context, _: requests.Keys) -> KeyState:
+    return await context.agent.renewer.state()
+
+
+@operation(requests.RenewKeys, needs=Permission.GOVERN)
+async def renew_keys(context: Context, request: requests.RenewKeys) -> None:
+    await context.agent.renewer.ask(authority=request.authority)
 
 
 @operation(requests.Leave, needs=Permission.GOVERN, recorded=False)
@@ -186,7 +198,11 @@ async def remove(context: Context, request: requests.Remove) -> None:
             raise Refused(answer.error, hint=f"for a live host: luc node drain {node}, then luc leave on it")
     await context.agent.keeper.remove(node)
     await managed(context, partial(ForgetHost, node=node), {node})
-    await context.agent.roster.remove(node, context.agent.node, time.time())
+    now_s = time.time()
+    await context.agent.roster.remove(
+        node, context.agent.node, now_s, context.agent.renewer.notice(node, now_s)
+    )
+    context.agent.renewer.hurry()  # the record of the removal calls for new keys
     text, by = "was removed from the LUC", context.caller.name
     context.agent.events.record(
         Event(time.time(), context.agent.node, EventKind.NODE_REMOVED, node, text, {BY: by})
@@ -214,6 +230,8 @@ async def _snapshot_of(context: Context, node: str) -> Snapshot:
 @operation(requests.Drain, needs=Permission.GOVERN, interruptible=True)
 async def drain(context: Context, request: requests.Drain) -> DrainReport:
     before = await _snapshot_of(context, request.node)
+    if any(each.kind == ConditionKind.READ_ONLY and each.closes for each in before.node.conditions or ()):
+        await context.warn(request.node, f"{request.node} cannot write, so a reboot will end this drain")
     draining = asyncio.create_task(_drain(context, request, before))
     try:
         if not await until_abort(context, draining):

@@ -11,6 +11,7 @@ from functools import partial
 
 from msgspec.structs import replace
 
+from lucos.agent.cluster.older_hosts import check_upgraded, lost_on_older_hosts, older_hosts
 from lucos.agent.doctor.checks.replicas import examine_replicas
 from lucos.agent.operations.arguments.selection import for_each
 from lucos.agent.operations.arguments.ve_files import fleet_from, launched, ve_from
@@ -47,6 +48,7 @@ from lucos.environments.name_lookup import (
 from lucos.environments.ownership import select
 from lucos.environments.placement import SOLVE_TIMEOUT_S
 from lucos.environments.records.ves import PREFIX
+from lucos.environments.workflows.boot_order import checked_after
 from lucos.errors import InputError, LucError
 from lucos.hypervisors.ssh_host_keys import with_host_seed
 from lucos.model import VirtualEnvironment
@@ -139,6 +141,8 @@ async def suspend(context: Context, request: requests.Suspend) -> list[Outcome]:
 
 @operation(requests.TagVe, needs=Permission.OPERATE)
 async def tag_ve(context: Context, request: requests.TagVe) -> Outcome:
+    if request.add:
+        await check_upgraded(context.agent, f"{request.ve} cannot have tags")
     question = partial(TagVe, ve=request.ve, add=request.add, remove=request.remove)
     return (await managed(context, question, {request.ve}))[0]
 
@@ -152,6 +156,13 @@ async def _warn_of_cpus(context: Context, ve: VirtualEnvironment) -> None:
         if 0 < most < largest.cpu:
             text = f"{largest.id} asks for {largest.cpu} CPUs, and the largest host has {most}"
             await context.warn(largest.id, f"{text}; it runs more slowly than with cpu = {most}")
+
+
+async def _warn_of_older_hosts(context: Context, ve: VirtualEnvironment) -> None:
+    with suppress(LucError):
+        if older := await older_hosts(context.agent):
+            text = f"LUC OS on {listed(older, 3)} is older, and may drop the owner and newer settings"
+            await context.warn(ve.name, f"{text} of {ve.name}; repeat luc apply after luc upgrade")
 
 
 async def _warn_of_waiting(context: Context, ve: VirtualEnvironment) -> None:
@@ -171,12 +182,19 @@ async def _warn_of_waiting(context: Context, ve: VirtualEnvironment) -> None:
 
 
 async def checked(context: Context, ve: VirtualEnvironment, *, warn: bool = True) -> VirtualEnvironment:
-    """The VE with its VMs' memory. Raises if an image is missing, or a batch job has its name."""
+    """The VE with its VMs' memory. Raises if the LUC lacks what it names, or a batch job has its name."""
+    if lost := lost_on_older_hosts(ve):
+        await check_upgraded(context.agent, lost)
+    if ve.after:
+        ve = replace(
+            ve, after=checked_after(ve, await documents_of(context.agent, PREFIX, VirtualEnvironment))
+        )
     checking = check_images(context.agent, ve.vms)
     await (narrated(context, checking, {vm.image for vm in ve.vms}) if warn else checking)
     await check_name(context, ve.name)
     if warn:
         await _warn_of_cpus(context, ve)
+        await _warn_of_older_hosts(context, ve)
         await warn_of_firmware(context.agent, ve.vms, context.emit)
         for lack in examine_replicas(context.agent, ve.vms):
             await context.warn(ve.name, f"{lack.text} ({lack.fix})")

@@ -9,6 +9,7 @@ from functools import partial
 import msgspec
 
 from lucos.actors.ports import Reboot
+from lucos.agent.backups.health import troubles_of
 from lucos.agent.operations.arguments.selection import for_each
 from lucos.agent.operations.context import Context, Permission
 from lucos.agent.operations.jobs import check_name, vjobs_of
@@ -55,6 +56,12 @@ async def ps(context: Context, request: requests.Ps) -> list[VmRow]:
         vjobs = await vjobs_of(context)
         if ve not in vjobs:
             raise unknown("VE", ve, [*vjobs, *(v.name for v in survey.ves)])
+    if (
+        rows
+        and not (survey.error or request.quick)
+        and (late := await troubles_of(context.agent, survey.ves))
+    ):
+        rows = [msgspec.structs.replace(row, backup=late.get(row.ve, "")) for row in rows]
     if request.tags:
         if survey.error:
             raise Unreachable(

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from lucos.api.answers import NodeRow, VeRow, VmRow
 from lucos.environments.messages import Surveyed
 from lucos.environments.name_lookup import locations
+from lucos.environments.workflows.boot_order import waits_in
 from lucos.model import Detail, VeState, VirtualEnvironment, VmSpec, VmState
 from lucos.model.ve.network import port_name
 from lucos.overlay import Member
@@ -37,6 +38,9 @@ def vm_rows(survey: Surveyed, ve: str = "", *, stopped: bool = False) -> list[Vm
         rows.update({vm: _row(specs[vm], "running", node) for vm in snapshot.incoming if vm in specs})
     for node, snapshot in survey.snapshots.items():
         rows.update({view.instance.spec.id: _present_row(view, node) for view in snapshot.vms})
+    if waits := waits_in(survey):
+        down = (row for row in rows.values() if row.ve in waits and row.state != "stopped")
+        rows |= {row.id: replace(row, trouble=waits[row.ve]) for row in down}
     marked = {record.name: record for record in survey.ves if record.owner or record.tags}
     return [
         replace(row, owner=marked[row.ve].owner, tags=marked[row.ve].tags or ()) if row.ve in marked else row
@@ -114,6 +118,7 @@ def node_rows(survey: Surveyed, members: Iterable[Member]) -> list[NodeRow]:
                 partition=snapshot.partition,
                 cpu_others_pct=round(snapshot.others.cpu_pct, 1),
                 memory_others_mib=snapshot.others.memory_mib,
+                conditions=snapshot.node.conditions or (),
             )
         rows.append(row)
     return rows

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from lucos.api.requests.backups import *
 from lucos.api.requests.base import Request as Request
 from lucos.api.requests.checkpoints import *
 from lucos.api.requests.guests import *
@@ -16,6 +17,7 @@ from lucos.api.requests.jobs import *
 from lucos.api.requests.nodes import *
 from lucos.api.requests.operations import *
 from lucos.api.requests.rules import *
+from lucos.api.requests.upgrades import *
 from lucos.api.requests.ves import *
 from lucos.api.requests.vms import *
 from lucos.api.requests.volumes import *

@@ -56,6 +56,16 @@ class Invite(Request[answers.Invitation], frozen=True):
     """Let other hosts join, for an hour."""
 
 
+class Keys(Request[answers.KeyState], frozen=True):
+    """How the authority and the keys stand."""
+
+
+class RenewKeys(Request[None], frozen=True):
+    """Begin to change the key of membership, and with `authority` that too. `keys` says how it stands."""
+
+    authority: bool = False
+
+
 class Leave(Request[None], frozen=True):
     """Stop the asked agent."""
 

@@ -33,7 +33,7 @@ NETWORK_MAX = 2**24 - 1
 LAN_PREFIX = 16
 # Guests read the name table from a 4 KiB page. If a VE needs more rows, its VMs get no table.
 ROWS_MAX = 64
-_LAST = "network/last"
+LAST_NUMBER = "network/last"
 _POOL = IPv4Network("10.64.0.0/10")
 _UNIQUE_LOCAL = IPv6Network("fc00::/7")
 IpNetwork = IPv4Network | IPv6Network
@@ -180,6 +180,23 @@ async def give_addresses(luc: Luc, survey: Surveyed, ve: VirtualEnvironment) -> 
     return with_addresses(replace(ve, network=network), {})
 
 
+async def keep_network(luc: Luc, survey: Surveyed, ve: VirtualEnvironment) -> VirtualEnvironment:
+    """A VE from a backup, with the addresses that its guests know.
+
+    If its network gets another number, their cards keep their MAC addresses, too.
+    """
+    network, held = ve.network, {vm.id: vm.interface for vm in ve.vms if vm.interface}
+    assert network is not None
+    used = {other.network.number for other in survey.ves if other.network}
+    if (number := network.number) in {0, *used}:
+        macs = {vm: interface.card_mac for vm, interface in held.items()} if number else network.macs
+        network = replace(network, number=await _next_number(luc.calls, used), macs=macs)
+    else:
+        await amended(luc.calls, LAST_NUMBER, int, lambda last: max(last or 0, number))
+    network = replace(network, mtu=min(network.mtu, guest_mtu(luc.members)))
+    return with_addresses(replace(with_lans(survey, ve, luc.world.random), network=network), held)
+
+
 async def check_range(luc: Luc, survey: Surveyed, ve: VirtualEnvironment) -> None:
     """Raise `Refused` if hosts route the VE's subnet and it overlaps a host or another routed VE."""
     if ve.network and _is_known(ve) and ve.network.subnet:
@@ -285,4 +302,4 @@ async def _next_number(calls: Calls, used: Container[int]) -> int:
             number = number % NETWORK_MAX + 1
         return number
 
-    return await amended(calls, _LAST, int, count) or 0
+    return await amended(calls, LAST_NUMBER, int, count) or 0

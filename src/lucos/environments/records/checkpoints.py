@@ -22,6 +22,8 @@ from lucos.volumes.records import finish_tasks, read_named
 
 PREFIX = "checkpoint/"
 FORGET_TIMEOUT_S = 60.0
+FOR_BACKUP = "for the backup to "
+"""With the name of a target: the note of the checkpoint that a backup has made."""
 
 
 async def read(calls: Calls, ve: str) -> tuple[VeCheckpoint, ...]:
@@ -44,7 +46,9 @@ def choose(found: Sequence[VeCheckpoint], ve: str, number: int = 0) -> VeCheckpo
     counted = {checkpoint.number: checkpoint for checkpoint in found if not checkpoint.void}
     if not counted:
         raise UnknownObject(f"{ve} has no checkpoint", hint=f"luc checkpoint {ve} makes one while it runs")
-    number = number or max(counted)
+    # Who made a checkpoint before a change means that, and not the one of last night's backup.
+    own = [n for n, checkpoint in counted.items() if not checkpoint.note.startswith(FOR_BACKUP)]
+    number = number or max(own or counted)
     if number not in counted:
         raise UnknownObject(
             f"{ve} has no checkpoint {number}", hint=f"there are: {', '.join(map(str, counted))}"
@@ -159,7 +163,7 @@ async def newest(calls: Calls, ve: VirtualEnvironment) -> Origins:
             images = {vm: checkpoint.disks[vm] for vm, checkpoint in last.items()}
             whole = {vm.id: last[vm.id] for vm in ve.vms if vm.id in last and can_resume(last[vm.id], vm)}
             memory = frozenset(vm for vm, checkpoint in whole.items() if checkpoint.memory)
-            asleep = frozenset(vm for vm, checkpoint in whole.items() if _of_sleep(checkpoint, ve))
+            asleep = frozenset(vm for vm, checkpoint in whole.items() if of_sleep(checkpoint, ve))
             had = (
                 (disk.kept, now[last[vm.id].number]) for vm in ve.vms if vm.id in last for disk in vm.disks
             )
@@ -188,7 +192,7 @@ async def leave_out(calls: Calls, image: str) -> None:
             await records.amended(calls, record.key, VeCheckpoint, without)
 
 
-def _of_sleep(checkpoint: VeCheckpoint, ve: VirtualEnvironment) -> bool:
+def of_sleep(checkpoint: VeCheckpoint, ve: VirtualEnvironment) -> bool:
     """Whether the checkpoint was taken during the suspension from which `ve` is resuming."""
     then = checkpoint.ve
     return bool(ve.sleep) and then.sleep == ve.sleep and then.state is VeState.SLEEPING

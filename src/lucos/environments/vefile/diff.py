@@ -7,6 +7,7 @@ from collections.abc import Container, Iterator
 import msgspec
 from msgspec.structs import replace
 
+from lucos.environments.backups.schedules import schedule_in
 from lucos.environments.durability import may_go_back
 from lucos.environments.messages import Surveyed
 from lucos.environments.name_lookup import check_seen, check_sites, find_ve, instances_of
@@ -106,6 +107,10 @@ def _settings(
     ]
     if ve.tags is not None and ve.tags != (record.tags or ()):
         changed.append(f"tags: {_said(record.tags or ())} -> {_said(ve.tags)}")
+    if (backup := schedule_in(ve.source)) != (had := schedule_in(record.source)):
+        changed.append(f"backup: {had or 'none'} -> {backup or 'none'}")
+    if ve.after != record.after:
+        changed.append(f"after: {_said(record.after)} -> {_said(ve.after)}")
     changed += [f"unpublished: {entry}" for entry in record.published if entry not in ve.published]
     changed += [f"published: {entry}" for entry in ve.published if entry not in record.published]
     if record.network and ve.network:

@@ -45,6 +45,7 @@ from lucos.model.ready import ready
 from lucos.model.safe_strings import LanName, Uuid
 from lucos.model.tags import Tags, checked_tags
 from lucos.model.ve.allow_rules import Allow
+from lucos.model.ve.backup import Schedule
 from lucos.model.ve.fleet import Fleet, Rollout
 from lucos.model.ve.network import TCP, UDP, of_protocol
 from lucos.model.vefile import VeFile
@@ -76,6 +77,10 @@ Cd = Annotated[
         examples=["debian-iso"],
     ),
 ]
+After = Annotated[
+    list[VeName],
+    msgspec.Meta(max_length=64, description="a list of up to 64 names of VEs", examples=[["db"]]),
+]
 Count = Annotated[int, msgspec.Meta(ge=1, le=VMS_MAX)]
 CpuModel = Annotated[
     str,
@@ -101,6 +106,7 @@ class _Ve(Hardware, frozen=True, forbid_unknown_fields=True):
     durability: Durability | None = None
     replica: Replica | None = None
     tags: Tags | None = None
+    after: After = []
 
 
 class _Limits(Limits, frozen=True, forbid_unknown_fields=True):
@@ -152,6 +158,7 @@ class _File(msgspec.Struct, forbid_unknown_fields=True):
     vm: Annotated[list[_Group], msgspec.Meta(min_length=1)]
     constraints: _Constraints = msgspec.field(default_factory=_Constraints)
     reliability: _Reliability = _Reliability()
+    backup: Schedule | None = None
     job: JobTable = msgspec.field(default_factory=JobTable)
     fleet: Rollout = Rollout()
     network: NetworkTable | None = None
@@ -213,8 +220,12 @@ def parse_vjob(text: str, *, file: str = "", name: str = "", reading: ReadOption
         content.ve = replace(content.ve, name=name)
     if content.disk:
         raise places.error("VMs of jobs have no data disks", "disk")
+    if content.backup:
+        raise places.error("batch jobs have no backups", "backup", hint="take this table out")
     if content.ve.tags:
         raise places.error("batch jobs have no tags", "ve", 0, "tags", hint="take this line out")
+    if content.ve.after:
+        raise places.error("batch jobs have no after", "ve", 0, "after", hint="take this line out")
     ve = _described(content, places, text, file, reading or ReadOptions())
     for number, group in enumerate(content.vm):
         if group.lan or group.card:
@@ -249,6 +260,10 @@ def parse_fleet(text: str, *, file: str = "", reading: ReadOptions | None = None
 def _described(
     content: _File, places: Places, text: str, file: str, reading: ReadOptions
 ) -> VirtualEnvironment:
+    try:
+        (content.backup or Schedule()).check()
+    except InputError as error:
+        raise places.error(error.message, "backup", 0, "at", hint=error.hint) from None
     vms = _vm_names(content.vm, places)
     content.vm = [replace(group, near=_near(content, n, places)) for n, group in enumerate(content.vm)]
     ids = {f"{content.ve.name}.{vm}": number for vm, number in vms.items()}
@@ -318,6 +333,7 @@ def _described(
         publish=of_protocol(ports, TCP),
         publish_udp=of_protocol(ports, UDP),
         tags=content.ve.tags and checked_tags(content.ve.tags),
+        after=tuple(content.ve.after) or msgspec.UNSET,
     )
 
 

@@ -71,7 +71,7 @@ async def adopt(luc: Luc, request: AdoptVm) -> tuple[Outcome, ...]:
         hint = f"choose another name for the VE of {request.vm} with --ve NAME"
         if find_ve(survey, name):
             raise AlreadyExists(f"a VE called {name} exists already", hint=hint)
-        if why := survey.snapshots[node].node.refusal(name):
+        if why := survey.snapshots[node].node.rules_refusal(name):
             raise Refused(f"{request.vm} cannot be adopted: {why}", hint="luc rules show lists the rules")
         await create(luc.calls, replace(ve, owner=luc.user))
     async with luc.lock(name):

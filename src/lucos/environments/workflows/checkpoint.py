@@ -50,14 +50,14 @@ async def make_checkpoint(luc: Luc, request: CheckpointVe) -> tuple[Outcome, ...
     # Before the lock, under which no VM restarts: the disks of stopped VMs may take hours.
     if record := await find_record(luc.calls, PREFIX + name):
         ve = value_of(record, VirtualEnvironment)
-        await unstored(luc, [vm for vm in ve.vms if vm.id in ve.off and ve.on])
+        await unstored(luc, [vm for vm in ve.vms if vm.id in ve.off and (ve.on or request.time_s)])
     async with luc.lock(name):
         # Choose the number first. A restart of VMs takes the same number, which fails this checkpoint.
         found = await read(luc.calls, name)
         number, hold = next_number(found), luc.calls.number()
         survey = await luc.survey(name)
         ve = resolve_ve(survey, name)
-        if not ve.on:
+        if not (ve.on or (request.time_s and ve.off)):
             raise Refused(f"{name} has no VMs that run", hint=f"luc start {name}")
         ve, where = with_machines(survey, ve), locations(survey)
         off = tuple(vm for vm in ve.vms if vm.id in (*ve.off, *ve.stopping))
@@ -66,14 +66,16 @@ async def make_checkpoint(luc: Luc, request: CheckpointVe) -> tuple[Outcome, ...
             if vm.id not in where:
                 hint = "luc node ls shows which hosts are alive"
                 raise OperationFailed(f"{vm.id} is on no host that answers", hint=hint)
-        times_s, disks, notes = await _keep(luc, running, where, hold, request)
+        times_s, disks, notes = await _keep(luc, running, where, hold, request) if ve.on else ([0.0], {}, {})
         disks |= await _keep_stopped(luc, off)
         ve = replace(
             running,
             vms=tuple(vm for vm in ve.vms if vm.id in notes or vm in off),
             off=tuple(vm.id for vm in off),
         )
-        checkpoint = VeCheckpoint(number, ve, max(times_s), request.note, disks, memory=request.memory)
+        checkpoint = VeCheckpoint(
+            number, ve, max(times_s) or request.time_s, request.note, disks, memory=request.memory
+        )
         checkpoint = await with_ids(luc.calls, checkpoint)
         await _record(luc, checkpoint)
         if ve.state is VeState.SLEEPING:  # its hosts note that the store has all of its disks

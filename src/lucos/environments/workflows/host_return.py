@@ -6,18 +6,21 @@ other host has taken the VM over.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from functools import partial
 
-from lucos.actors import Calls, perform
+from lucos.actors import Calls, World, perform
 from lucos.actors.ports import HYPERVISOR, Sample, Sampled
 from lucos.environments.context import ACTION_TIMEOUT_S, Luc, outcome_of
 from lucos.environments.machine_state import record_boards
 from lucos.environments.messages import ENVIRONMENTS, Managed, WakeVms
 from lucos.environments.name_lookup import find_ve
+from lucos.environments.workflows.boot_order import held_back
+from lucos.environments.workflows.restart import WAITING
 from lucos.errors import Refused
-from lucos.model import AnyAction, Kill, Outcome, Pause, Resume, VeState, VmState
-from lucos.resources.messages import Execute
+from lucos.model import AnyAction, Kill, Outcome, Pause, Resume, VeState, VmSpec, VmState
+from lucos.model.events import EventKind
+from lucos.resources.messages import HOST, AskTurn, Execute, Turn
 from lucos.resources.plan_execution import AGAIN_S
 from lucos.resources.records import TIMEOUT_S, find_record
 from lucos.resources.schedulers.queue.records import VJOBS
@@ -25,9 +28,10 @@ from lucos.resources.schedulers.queue.records import VJOBS
 WAIT_FIRST_S, WAIT_MAX_S = 0.5, 20.0
 
 
-async def resume_own_vms(calls: Calls) -> None:
+async def resume_own_vms(world: World, calls: Calls, *, in_turn: bool) -> None:
     """When the agent starts: try until all VMs that went down with this host have resumed or ended."""
     wait_s = 0.0
+    said: dict[str, str] = {}
     while True:
         await calls.pause(wait_s)
         wait_s = min(2 * wait_s or WAIT_FIRST_S, WAIT_MAX_S)
@@ -35,14 +39,41 @@ async def resume_own_vms(calls: Calls) -> None:
         if reading is None or reading.error:
             continue
         perform(record_boards(calls, [sample.spec for sample in reading.vms]))
-        by_ve: dict[str, list[str]] = {}
-        for sample in reading.vms:
-            if sample.state is VmState.SLEEPING:
-                by_ve.setdefault(sample.spec.ve, []).append(sample.spec.id)
-        wakes = {ve: (ENVIRONMENTS, partial(WakeVms, ve=ve, vms=tuple(vms))) for ve, vms in by_ve.items()}
-        answers: dict[str, Managed | None] = await calls.replies(wakes, ACTION_TIMEOUT_S)
-        if all(a and not a.error and all(o.ok for o in a.outcomes) for a in answers.values()):
+        asleep = [sample.spec for sample in reading.vms if sample.state is VmState.SLEEPING]
+        answers = await _wake_in_turn(calls, asleep) if in_turn else [*(await _wake(calls, asleep)).values()]
+        for outcome in (outcome for answer in answers if answer for outcome in answer.outcomes):
+            if outcome.state == WAITING and said.get(outcome.vm) != outcome.error:
+                said[outcome.vm], wait_s = outcome.error, WAIT_FIRST_S
+                world.emit(EventKind.VE_WAITS, outcome.vm, outcome.error)
+        if all(map(_is_done, answers)):
             return
+
+
+def _is_done(answer: Managed | None) -> bool:
+    return answer is not None and not answer.error and all(outcome.ok for outcome in answer.outcomes)
+
+
+async def _wake(calls: Calls, vms: Iterable[VmSpec]) -> dict[str, Managed | None]:
+    by_ve: dict[str, list[str]] = {}
+    for vm in vms:
+        by_ve.setdefault(vm.ve, []).append(vm.id)
+    wakes = {ve: (ENVIRONMENTS, partial(WakeVms, ve=ve, vms=tuple(ids))) for ve, ids in by_ve.items()}
+    return await calls.replies(wakes, ACTION_TIMEOUT_S)
+
+
+async def _wake_in_turn(calls: Calls, vms: list[VmSpec]) -> list[Managed | None]:
+    """Wait for each turn here, and not with a VE's lock, which its other hosts need too."""
+    answers: list[Managed | None] = []
+    while vms:
+        turn: Turn | None = await calls.reply(HOST, AskTurn, ACTION_TIMEOUT_S)
+        count = turn.count if turn else 1
+        woken = await _wake(calls, vms[:count])
+        answers += woken.values()
+        later = {
+            ve for ve, a in woken.items() if not a or a.error or WAITING in {o.state for o in a.outcomes}
+        }
+        vms = [vm for vm in vms[count:] if vm.ve not in later]
+    return answers
 
 
 async def wake(luc: Luc, request: WakeVms) -> tuple[Outcome, ...]:
@@ -80,6 +111,8 @@ async def wake(luc: Luc, request: WakeVms) -> tuple[Outcome, ...]:
             return ()
         if any(view.frozen for view in suspended.values()):
             raise Refused(f"{here} has not renewed its ownership records yet")
+        if suspended and (waits := await held_back(luc, ve, survey)):
+            return waits
         wakes = {vm: (Resume(vm, here), f"{here} is back") for vm in suspended}
         woken = await _order(luc, wakes, VmState.RUNNING)
         pauses = {o.vm: (Pause(o.vm, here), "its VE is paused") for o in woken if o.ok}

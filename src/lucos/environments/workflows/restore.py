@@ -143,7 +143,9 @@ def _as_it_was(
     return replace(
         was,
         vms=tuple(
-            replace(vm, disks=tuple(disks[d.name] for d in vm.disks if d.name in disks))
+            replace(
+                vm, disks=tuple(replace(disks[d.name], serial=d.serial) for d in vm.disks if d.name in disks)
+            )
             for vm in was.vms
             if vm.id not in was.leaving
         ),

@@ -23,6 +23,7 @@ from lucos.environments.name_lookup import (
 )
 from lucos.environments.records.disk_claims import claim_unowned
 from lucos.environments.records.ves import amend, overwrite
+from lucos.environments.workflows.boot_order import held_back
 from lucos.environments.workflows.checkpoint import make_checkpoint
 from lucos.environments.workflows.remove import finish_endings
 from lucos.environments.workflows.restart import Restarter
@@ -77,6 +78,8 @@ async def switch(luc: Luc, request: SwitchVe) -> tuple[Outcome, ...]:
             ve = await _record_goal(luc, ve, request.event, here, survey)
         elif ve.state not in _WANTED:
             raise Refused(f"{ve.name} is {ve.state}")
+        elif (request.lost or here) and not ve.sleep and (waits := await held_back(luc, ve, survey)):
+            return (*endings, *waits)
         lost, whole = _missing(survey, ve, here, request)
         images: Mapping[str, str] = {}
         behind: Collection[str] = ()

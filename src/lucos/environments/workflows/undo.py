@@ -97,7 +97,8 @@ def _as_it_was(
         free = (
             each.disk for each in mine if each.vm in ("", vm.id) or (whole and ve_of(each.vm) == was.name)
         )
-        return replace(cold(vm), disks=tuple(free))
+        serials = {disk.name: disk.serial for disk in vm.disks}
+        return replace(cold(vm), disks=tuple(replace(disk, serial=serials[disk.name]) for disk in free))
 
     whole = undo.command is Why.RESTORE
     back = tuple(

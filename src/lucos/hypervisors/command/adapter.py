@@ -32,7 +32,6 @@ from lucos.images.service.qemu_user import QemuUser, admit
 from lucos.model import Boot, Migrate, Platform, Resume, Suspend, VmSpec, VmState
 
 _SETTLE_S = 1.0
-_LOGS_S = 10.0
 _MAKERS = {"AuthenticAMD": "AMD", "HygonGenuine": "Hygon"}
 
 log = logging.getLogger(__name__)
@@ -84,7 +83,6 @@ class CommandHypervisor(Adapter[Processes]):
         machines = self._machines = await self._in(self._quick, find)
         self._arrivals = Arrivals(config.arrivals_socket, machines.admit, machines.take)
         self._spawn(self._keep_settling(machines))
-        self._spawn(self._keep_logs_short(machines))
 
     async def _release(self) -> None:
         if self._arrivals:
@@ -180,11 +178,6 @@ class CommandHypervisor(Adapter[Processes]):
                     del self._reports[vm]
 
         self._reports[vm] = self._spawn(report())
-
-    async def _keep_logs_short(self, machines: Processes) -> None:
-        while True:
-            await self._in(self._actions, machines.shorten_logs)
-            await asyncio.sleep(_LOGS_S)
 
     async def _keep_settling(self, machines: Processes) -> None:
         """Each VM by itself, as one may wait for a host that is down."""

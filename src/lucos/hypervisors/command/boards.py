@@ -53,7 +53,7 @@ def board_of(spec: VmSpec, disk: str, program: Described) -> Board:
 
 def disks_of(spec: VmSpec, disk: str) -> tuple[Disk, ...]:
     seed = (Disk(disk + SEED, read_only=True),) if spec.cloud_init else ()
-    return (Disk(disk), *seed, *(Disk(data.life, data.name) for data in spec.disks))
+    return (Disk(disk), *seed, *(Disk(data.life, data.seen_as) for data in spec.disks))
 
 
 def _cards(spec: VmSpec) -> Iterator[Card]:

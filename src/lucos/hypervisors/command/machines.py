@@ -32,7 +32,6 @@ from lucos.images.service.qemu_user import QemuUser, open_way
 from lucos.model import AnyAction, Kill, VmSpec, VmState
 
 _PROGRESS_S = 4.0
-_LOG_BYTES_MAX = 2 * 1024 * 1024
 _ARRIVING = (Phase.INCOMING, Phase.TAKING)
 _ENDS = ("", "stopped", "crashed", "left", "suspended", "migration-failed")
 _IN_DOUBT = "it waits until the host that it moved to says whether it has taken over"
@@ -211,17 +210,6 @@ class Processes(Machines):
                 process.disk_failed = False
                 process.settle()
             self._retries.discard(process)
-
-    def shorten_logs(self) -> None:
-        """Move the end of each long log to VM.log.0. The process keeps its file open, and appends."""
-        for path in map(self._log, [*self._processes]):
-            with suppress(OSError), path.open("r+b") as file:
-                if file.seek(0, os.SEEK_END) > _LOG_BYTES_MAX:
-                    file.seek(-_LOG_BYTES_MAX, os.SEEK_END)
-                    tail, older = file.read(_LOG_BYTES_MAX), path.with_suffix(".log.0")
-                    file.truncate(0)
-                    older.touch(0o600)
-                    older.write_bytes(tail)
 
     def _log(self, vm: str) -> Path:
         return self._settings.console_dir / f"{vm}.log"

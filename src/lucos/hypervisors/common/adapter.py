@@ -14,6 +14,7 @@ from collections.abc import Callable, Coroutine
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
+from itertools import count
 from pathlib import Path
 from typing import Any, Generic, NamedTuple, TypeVar
 
@@ -65,6 +66,7 @@ from lucos.hypervisors.adapters import Deliver
 from lucos.hypervisors.cloud_init import seed_files
 from lucos.hypervisors.common import kvm_probe
 from lucos.hypervisors.common.checkpoints import Checkpoints
+from lucos.hypervisors.common.console_logs import prune_logs, shorten_logs
 from lucos.hypervisors.common.guest.agent import Guests
 from lucos.hypervisors.common.guest.channels import ask_guest
 from lucos.hypervisors.common.guest.commands import Commands
@@ -97,6 +99,7 @@ from lucos.model.vm.workload import parse_workload
 
 _TASKS_MAX = 256
 _ACTION_THREADS = 8
+_LOGS_S, _LOOKS_PER_PRUNING = 10.0, 6
 
 T = TypeVar("T")
 M = TypeVar("M", bound=Machines)
@@ -219,6 +222,17 @@ class Adapter(ABC, Generic[M]):
         self.savings.start()
         for _, spec in here:
             self._checkpoints.freezes.found(spec.id)
+        self._spawn(self._bound_logs())
+
+    async def _bound_logs(self) -> None:
+        folder = self._config.console_dir
+        for number in count(1):
+            await self._in(self._actions, lambda: shorten_logs(folder))
+            if number % _LOOKS_PER_PRUNING == 0:
+                with suppress(LucError):
+                    here = {spec.id for _, spec in await self._call("logs", lambda d: d.machines())}
+                    await self._in(self._actions, partial(prune_logs, folder, here))
+            await asyncio.sleep(_LOGS_S)
 
     async def close(self) -> None:
         """Disconnect; guests keep running. Migrations under way are aborted: their VMs stay here."""

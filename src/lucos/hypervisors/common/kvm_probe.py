@@ -9,6 +9,7 @@ import os
 import platform
 import pwd
 from base64 import b64decode
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -70,8 +71,9 @@ async def decide(wanted: str, cache: Path, user: QemuUser) -> Verdict:
     if failure := await run_firmware("kvm", user):
         return Verdict("tcg", f"KVM does not work here: {failure}", key)
     verdict = Verdict("kvm", "a test guest ran with KVM", key)
-    cache.parent.mkdir(parents=True, exist_ok=True)
-    write_durably(cache, msgspec.json.encode(verdict))
+    with suppress(OSError):
+        cache.parent.mkdir(parents=True, exist_ok=True)
+        write_durably(cache, msgspec.json.encode(verdict))
     return verdict
 
 

@@ -39,7 +39,8 @@ class Ledger:
     def take_stock(self, running: Mapping[str, VmSpec]) -> dict[str, Left]:
         """The VMs, by name, that went down with the host and have not run since. `running` is by disk."""
         for disk, spec in running.items():
-            self.note(disk, spec)
+            with suppress(OSError):  # an agent must start on a full or read-only drive, too
+                self.note(disk, spec)
         found: dict[str, Left] = {}
         names = {spec.id for spec in running.values()}
         files = [path for path in self._folder.iterdir() if path.name not in running]
@@ -52,7 +53,8 @@ class Ledger:
         kept = {left.disk for left in found.values()}
         for path in files:
             if path.name not in kept:
-                path.unlink(missing_ok=True)
+                with suppress(OSError):
+                    path.unlink()
         return found
 
     def note(self, disk: str, spec: VmSpec) -> None:

@@ -112,7 +112,7 @@ class Hotplug(SpecChanges):
                     disks[name] = await self._plug(vm, data, volumes[data.kept], spec)
                     await note()
             elif data.size_gib > disks[name].size_gib:
-                device = device_of((await self._devices(vm))[name])
+                device = device_of((await self._devices(vm))[disks[name].seen_as])
                 await self._grow(vm, disks[name].life, device, data.size_gib)
                 disks[name] = msgspec.structs.replace(disks[name], size_gib=data.size_gib)
         spec = msgspec.structs.replace(spec, disks=tuple(disks.values()), cdroms=known.cdroms)
@@ -163,11 +163,11 @@ class Hotplug(SpecChanges):
     async def _unplug(self, vm: str, disk: DataDisk) -> None:
         """Detach a data disk, wait until the guest releases it, and end it."""
         until_s = time.monotonic() + _LETS_GO_S
-        if (device := (await self._devices(vm)).get(disk.name)) is not None:
+        if (device := (await self._devices(vm)).get(disk.seen_as)) is not None:
             xml = ElementTree.tostring(device, "unicode")
             live = libvirt().VIR_DOMAIN_AFFECT_LIVE
             await self._call(vm, lambda d: d.find(vm).detachDeviceFlags(xml, live))
-        while disk.name in await self._devices(vm):  # libvirt waits for a moment only
+        while disk.seen_as in await self._devices(vm):  # libvirt waits for a moment only
             if time.monotonic() > until_s:
                 hint = f"unmount it in the guest, or luc stop {vm}"
                 raise Refused(f"the guest of {vm} does not release the disk {disk.name}", hint=hint)

@@ -115,7 +115,9 @@ class Blobs:
 
     def snapshot(self, version: Version) -> Snapshot:
         """A version to read, by what is known of it."""
-        return Snapshot(version, self.versions.tree(version), self.providers, self.threads)
+        return Snapshot(
+            version, self.versions.tree(version), self.providers, self.threads, self.versions.pending
+        )
 
     def read(self, blob: str, number: int, offset: int, size_bytes: int) -> bytes:
         """A range of a version; shorter where it ends."""
@@ -270,6 +272,8 @@ class Blobs:
         """End threads and the providers' connections."""
         self.threads.shutdown()
         self.providers.close()
+        if self.versions.pending:
+            self.versions.pending.close()
         if self.records.apart:
             self.records.home.close()
 

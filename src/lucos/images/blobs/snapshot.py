@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from concurrent.futures import Executor, wait
+from functools import partial
 
 from lucos.errors import InputError
 from lucos.images.blobs.chunks import ChunkRef
 from lucos.images.blobs.headers import Version
+from lucos.images.blobs.pending import Pending, or_pending
 from lucos.images.blobs.providers import Providers
 from lucos.images.blobs.tree import Tree
 
@@ -15,7 +17,14 @@ from lucos.images.blobs.tree import Tree
 class Snapshot:
     """An immutable version. Reads are checked against hashes and may come from any thread."""
 
-    def __init__(self, version: Version, tree: Tree, providers: Providers, threads: Executor) -> None:
+    def __init__(
+        self,
+        version: Version,
+        tree: Tree,
+        providers: Providers,
+        threads: Executor,
+        pending: Pending | None = None,
+    ) -> None:
         self.version = version
         self.blob = version.blob
         self.number = version.number
@@ -26,6 +35,7 @@ class Snapshot:
         self.tree = tree
         self._providers = providers
         self._threads = threads
+        self._pending = pending
 
     def refs(self, first: int, count: int) -> list[ChunkRef | None]:
         """The chunks from index `first` on; None where all is zeros."""
@@ -39,8 +49,15 @@ class Snapshot:
         """Chunk `index` into `into`, which has room for a whole one; how many bytes it has."""
         (ref,) = self.refs(index, 1)
         size_bytes = min(self.chunk_bytes, self.size_bytes - index * self.chunk_bytes)
-        self._fill(ref, into[:size_bytes])
+        self._fill(index, ref, into[:size_bytes])
         return size_bytes
+
+    def read_ref(self, index: int, ref: ChunkRef, buffer: memoryview) -> int:
+        """Chunk `index`, whose ref is known, as it was hashed; how many bytes it has."""
+        if self._pending is None:
+            return self._providers.read_into(ref, buffer)
+        stored = partial(self._providers.read_into, ref, buffer)
+        return or_pending(stored, partial(self._pending.read_into, index, ref, buffer))
 
     def read(self, offset: int, size_bytes: int) -> bytes:
         """A range; shorter where the version ends."""
@@ -82,14 +99,14 @@ class Snapshot:
             begin = at * size - offset % size
             end = min(begin + size, len(buffer))
             if begin >= 0 and (end - begin == size or offset + end == self.size_bytes):
-                self._fill(refs[at], buffer[begin:end])
+                self._fill(offset // size + at, refs[at], buffer[begin:end])
             else:
                 whole = memoryview(bytearray(size))
-                self._fill(refs[at], whole)
+                self._fill(offset // size + at, refs[at], whole)
                 buffer[max(begin, 0) : end] = whole[max(-begin, 0) : end - begin]
 
-    def _fill(self, ref: ChunkRef | None, buffer: memoryview) -> None:
-        came = self._providers.read_into(ref, buffer) if ref else 0
+    def _fill(self, index: int, ref: ChunkRef | None, buffer: memoryview) -> None:
+        came = self.read_ref(index, ref, buffer) if ref else 0
         # A chunk that was the last one, of a blob that has grown since, is short.
         if came < len(buffer):
             buffer[came:] = bytes(len(buffer) - came)

@@ -56,6 +56,10 @@ def place(pointer: bytes) -> Place:
     return Place(f"{blob:016x}", number, offset)
 
 
+def pointer_to(blob: str, number: int, offset: int) -> bytes:
+    return _POINTER.pack(int(blob, 16), number, offset)
+
+
 def node_bytes(level: int) -> int:
     return INNER_BYTES if level else LEAF_BYTES
 

@@ -12,7 +12,7 @@ import uuid
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
-from functools import lru_cache
+from functools import lru_cache, partial
 
 import msgspec
 
@@ -20,6 +20,7 @@ from lucos.errors import Refused, UnknownObject
 from lucos.images.blobs.chunks import ChunkRef, digest
 from lucos.images.blobs.headers import HEADER_BYTES, Version
 from lucos.images.blobs.intents import Intents
+from lucos.images.blobs.pending import Pending, or_pending
 from lucos.images.blobs.tree import FANOUT, Growth, Tree, height
 from lucos.images.blobs.version_formats import Shelf
 from lucos.images.stores.base import Data, NoObject, StoreFailed
@@ -42,7 +43,15 @@ class Versions:
     def __init__(self, shelf: Shelf, intents: Intents) -> None:
         self.shelf = shelf
         self._intents = intents
-        self._node = lru_cache(maxsize=NODES_CACHED)(shelf.node)
+        self._node = lru_cache(maxsize=NODES_CACHED)(self.load)
+        self.pending: Pending | None = None
+
+    def load(self, pointer: bytes, size_bytes: int) -> bytes:
+        """The node at a pointer, past the cache."""
+        stored = partial(self.shelf.node, pointer, size_bytes)
+        return (
+            or_pending(stored, partial(self.pending.node, pointer, size_bytes)) if self.pending else stored()
+        )
 
     def get(self, blob: str, number: int) -> Version:
         """Raises `UnknownObject` for what was never published, or was dropped."""

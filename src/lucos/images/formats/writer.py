@@ -54,11 +54,18 @@ def format_for(target: Path, format: str = "") -> str:
 
 
 def export_disk(
-    disk: Readable, target: Path, format: str = "", *, force: bool = False, progress: Progress
+    disk: Readable,
+    target: Path,
+    format: str = "",
+    *,
+    force: bool = False,
+    cached: bool = True,
+    progress: Progress,
 ) -> None:
     """Write `disk` as the new file `target`, whole or not at all; only with `force` in the place of another.
 
-    With `force` it is also written to a block device.
+    With `force` it is also written to a block device. Unless `cached`, a raw file goes to the drive while
+    it is written, and leaves the page cache.
     Needs room for the data once more while it writes another format than raw. Raises `InputError`,
     `AlreadyExists`, or `OperationFailed` when the file cannot be written.
     """
@@ -77,7 +84,7 @@ def export_disk(
             if format == "raw":
                 with made.open("xb") as file:
                     file.truncate(disk.size_bytes)
-                    _write_raw(disk, file.fileno(), progress)
+                    _write_raw(disk, file.fileno(), progress, cached=cached)
             else:
                 with tempfile.TemporaryFile(dir=work) as file:
                     fd = file.fileno()
@@ -153,9 +160,13 @@ def _zero(device: int, begin: int, end: int) -> None:
             write_all(device, offset, memoryview(bytes(size_bytes)))
 
 
-def _write_raw(disk: Readable, fd: int, progress: Progress) -> None:
+def _write_raw(disk: Readable, fd: int, progress: Progress, *, cached: bool = True) -> None:
+    unsent_bytes = 0
     for offset, block in blocks_of(disk, progress):
         write_all(fd, offset, block)
+        if not cached and (unsent_bytes := unsent_bytes + len(block)) >= 4 * _BLOCK_BYTES:
+            os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)
+            unsent_bytes = 0
 
 
 def blocks_of(disk: Readable, progress: Progress) -> Iterator[tuple[int, memoryview]]:

@@ -19,7 +19,6 @@ from lucos.jsonlines import LineReader, LineTooLong, defect, encode_line
 from lucos.model.ready import ready
 
 NAME = "control.sock"
-REQUEST_BYTES_MAX = 1024 * 1024
 
 log = logging.getLogger(__name__)
 
@@ -188,7 +187,7 @@ class _Handler(BaseRequestHandler):
 
     def handle(self) -> None:
         try:
-            line = LineReader(self.request, REQUEST_BYTES_MAX).read()
+            line = LineReader(self.request).read()
         except (EOFError, ConnectionError):
             return  # somebody looked whether this process is there
         except LineTooLong:

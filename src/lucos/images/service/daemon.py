@@ -18,12 +18,14 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from lucos.actors.process import asked_to_end, begin_process
+from lucos.images.backups.store.restores import with_restores
 from lucos.images.blobs import Blobs, BlobSettings
 from lucos.images.blobs.maintenance.repair import take_in
 from lucos.images.blobs.standby import Standby
 from lucos.images.mirrors.pins import renew_pins
 from lucos.images.peers import Peer, Peers
 from lucos.images.service import control, protocol
+from lucos.images.service.backups import BackupJobs
 from lucos.images.service.control import operation
 from lucos.images.service.disks.cds import Cds
 from lucos.images.service.disks.guest_disks import GuestDisks
@@ -110,7 +112,7 @@ class ServiceSettings(msgspec.Struct, frozen=True):
         if self.shared:
             keepers = self.find_keepers(self.registry)
             keepers.look()
-            return keepers.open()
+            return with_restores(keepers.open())
         # Of several hosts that keep chunks, this one is the nearest to itself.
         addresses = self.listen, self.migration, self.storage
         mine = tuple(f"luc://{at_port(each, self.port)}" for each in addresses)
@@ -118,9 +120,8 @@ class ServiceSettings(msgspec.Struct, frozen=True):
         near = tuple(store.name for store in stores if store.name in mine)
         if copies and isinstance(stores[0], RemoteStore):
             stores[0] = Standby(stores[0], FileStore(copies))
-        return Blobs(
-            stores, BlobSettings(replicas=self.replicas, placement="locality", near=near), node=self.node
-        )
+        settings = BlobSettings(replicas=self.replicas, placement="locality", near=near)
+        return with_restores(Blobs(stores, settings, node=self.node))
 
     def find_keepers(self, registry: Sequence[str], copies: Path | None = None) -> Keepers:
         """The hosts that keep images, where they are `shared`; `registry` may change later."""
@@ -167,7 +168,8 @@ def serve(settings: ServiceSettings, ended: Event) -> None:
         keepers = settings.find_keepers(registry, copies) if settings.shared else None
         if keepers:
             keepers.begin(settings.own_store)
-        blobs = stack.enter_context(closing(keepers.open() if keepers else settings.open_blobs(copies)))
+        blobs = with_restores(keepers.open()) if keepers else settings.open_blobs(copies)
+        stack.callback(blobs.close)
         if keepers:
             with suppress(StoreAway):
                 take_in(blobs)
@@ -206,6 +208,7 @@ def serve(settings: ServiceSettings, ended: Event) -> None:
         durability, tasks = Durability(disks, blobs), ImageTasks(blobs, disks.replication)
         uploads, inventory = Uploads(disks, blobs), Inventory(settings.folder, disks, blobs)
         memories = stack.enter_context(closing(Memories(settings.folder.with_name("memories"), blobs, peers)))
+        backups = stack.enter_context(closing(BackupJobs(blobs, partial(command, "backup"))))
         tunnel = None
         if certificates is not None:
             tunnel = Tunnel(
@@ -233,6 +236,9 @@ def serve(settings: ServiceSettings, ended: Event) -> None:
             peers.know(others, site)
             disks.replication.secondaries.leaves = leaves
 
+        def reloads() -> None:
+            """`Certificates.context` does."""
+
         def void(until: dict[str, float]) -> None:
             voided.replace(until)
             for server in servers:
@@ -240,6 +246,10 @@ def serve(settings: ServiceSettings, ended: Event) -> None:
 
         def reach_registry(endpoints: list[str]) -> None:
             registry[:] = endpoints
+
+        def forget_host(node: str) -> None:
+            upkeep.forget_host(node)
+            backups.adopt(node)
 
         def store_sites() -> list[str] | None:
             return mending.sites() if keepers else None
@@ -288,10 +298,12 @@ def serve(settings: ServiceSettings, ended: Event) -> None:
             operation(protocol.Hold)(upkeep.hold),
             operation(protocol.Know)(know),
             operation(protocol.Void)(void),
+            operation(protocol.Reloads)(reloads),
             operation(protocol.ReachRegistry)(reach_registry),
-            operation(protocol.ForgetHost)(upkeep.forget_host),
+            operation(protocol.ForgetHost)(forget_host),
             operation(protocol.StoreSites)(store_sites),
             operation(protocol.Last)(ended.wait),
+            *backups.operations,
         ]
         if isinstance(upkeep, SharedUpkeep):
             operations.append(operation(protocol.HandOver)(upkeep.hand_over))
@@ -317,10 +329,10 @@ def read_settings(text: str) -> ServiceSettings:
     return msgspec.json.decode(text, type=ServiceSettings, dec_hook=lambda _, path: Path(path))
 
 
-def begin_background(text: str) -> ServiceSettings:
+def begin_background(text: str, nice: int = 19) -> ServiceSettings:
     """Start up a process beside the service, which gives way to guests. Returns its settings."""
     _begin_log()
-    os.nice(19)
+    os.nice(nice)
     # Guests do not need it.
     Path("/proc/self/oom_score_adj").write_text("500")
     return read_settings(text)

@@ -6,10 +6,10 @@ import shutil
 from pathlib import Path
 from typing import NamedTuple
 
+from lucos.model.conditions import spare_bytes
+
 FULL_SHARE, FULL_BYTES = 0.05, 50 << 30
 """A drive is nearly full when less than both is free."""
-SPARE_BYTES = 1 << 30
-"""Placement and new replicas leave so much of a drive free, or `FULL_SHARE` of a small one."""
 
 
 class Drive(NamedTuple):
@@ -19,6 +19,5 @@ class Drive(NamedTuple):
 
 def measure_drive(folder: Path) -> Drive:
     usage = shutil.disk_usage(folder)
-    share_bytes = int(FULL_SHARE * usage.total)
-    room_bytes = max(usage.free - min(share_bytes, SPARE_BYTES), 0)
-    return Drive(room_bytes, usage.free < min(share_bytes, FULL_BYTES))
+    room_bytes = max(usage.free - spare_bytes(usage.total), 0)
+    return Drive(room_bytes, usage.free < min(FULL_SHARE * usage.total, FULL_BYTES))

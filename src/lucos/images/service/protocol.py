@@ -10,6 +10,8 @@ from collections.abc import Mapping
 from typing import Any
 
 from lucos.actors.keeping import ImageTask, LocalDisk, StoredImage
+from lucos.images.backups import Backup, Pruned, Target, Verified
+from lucos.images.backups.store.restores import Following
 from lucos.images.peers import Peer
 from lucos.images.service.control import Request, request
 from lucos.images.service.disks.folders import Label
@@ -371,6 +373,71 @@ class Hold(Request[None]):
     images: list[str]
 
 
+# --- Backups. A request with the `job` of one that still runs waits for that one -------------------------
+
+
+@request("back_up")
+class BackUp(Request[Backup]):
+    """Back up versions (`NAME@NUMBER`) with their UEFI variables and TPM, by the names in `disks`."""
+
+    job: str
+    target: Target
+    name: str
+    disks: dict[str, str]
+    documents: dict[str, bytes] = {}
+    labels: dict[str, str] = {}
+    time_s: float = 0.0
+
+
+@request("restore_disk")
+class RestoreDisk(Request[int]):
+    """Make a new image of a backup's disk. The answer is its version; if `lazy`, before its data is here."""
+
+    job: str
+    target: Target
+    backup: str
+    disk: str
+    image: str
+    of: str = "vm"
+    lazy: bool = True
+
+
+@request("restores")
+class Restores(Request[list[Following]]):
+    """The restored images of the whole LUC whose data is not all in the store."""
+
+
+@request("verify_backups")
+class VerifyBackups(Request[Verified]):
+    """Read these backups back, or all."""
+
+    job: str
+    target: Target
+    backups: list[str] = []
+
+
+@request("prune_backups")
+class PruneBackups(Request[Pruned]):
+    """Remove these backups, abandon these sessions, and free the room that nothing needs."""
+
+    job: str
+    target: Target
+    remove: list[str] = []
+    abandon: list[str] = []
+
+
+@request("backup_jobs")
+class BackupJobs(Request[dict[str, tuple[str, int, int]]]):
+    """For each job that runs: its step, the bytes done, and in all (0 if unknown)."""
+
+
+@request("cancel_backup_job")
+class CancelBackupJob(Request[None]):
+    """End a job if it runs."""
+
+    job: str
+
+
 # --- Hosts ----------------------------------------------------------------------------------------------
 
 
@@ -388,6 +455,11 @@ class Void(Request[None]):
     """Refuse the certificates of removed hosts that were made until these Unix times."""
 
     until: dict[str, float]
+
+
+@request("reloads")
+class Reloads(Request[None]):
+    """Does nothing. A service that knows it uses renewed certificates and authorities without a restart."""
 
 
 @request("reach_registry")

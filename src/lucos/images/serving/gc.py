@@ -11,6 +11,7 @@ from contextlib import closing
 
 from lucos.errors import LucError
 from lucos.images.blobs.maintenance.garbage_collection import collect
+from lucos.images.blobs.maintenance.hold import check_hold
 from lucos.images.blobs.maintenance.repair import take_in
 from lucos.images.service.daemon import begin_background
 
@@ -20,6 +21,7 @@ log = logging.getLogger("lucos.images")
 def main(text: str) -> None:
     settings = begin_background(text)
     try:
+        check_hold(settings.folder.parent)
         with closing(settings.open_blobs()) as blobs:
             if settings.shared:  # the images of a store that has just joined would count as unused
                 take_in(blobs)

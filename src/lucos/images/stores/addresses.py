@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from urllib.parse import SplitResult, parse_qsl, urlsplit
@@ -11,7 +11,7 @@ from lucos.errors import InputError
 from lucos.images.stores.base import ChunkStore
 from lucos.images.stores.files import FileStore
 from lucos.images.stores.remote import RemoteStore
-from lucos.images.stores.s3 import S3Store
+from lucos.images.stores.s3 import S3Settings, S3Store
 from lucos.images.stores.wire import Certificates
 from lucos.texts import parse_toml, read_text
 
@@ -26,17 +26,9 @@ FORMS = (
 
 def open_store(url: str) -> ChunkStore:
     """The store at `url`; raises `InputError`. Credentials for S3 come from the usual `AWS_*` variables."""
-    try:
-        parts = urlsplit(url)
-        port = parts.port
-    except ValueError as error:
-        raise _wrong(url, str(error)) from None
+    parts, port = _split(url)
     if parts.scheme == "s3":
-        options = _options(url, parts, {"endpoint", "region"})
-        if not parts.netloc:
-            raise _wrong(url, "the bucket is missing")
-        endpoint, region = options.get("endpoint", ""), options.get("region", "")
-        return S3Store(parts.netloc, parts.path.strip("/"), endpoint=endpoint, region=region)
+        return open_bucket(url, {}, S3Settings())
     if parts.scheme == "luc":
         options = _options(url, parts, {"tls"})
         if not parts.hostname or not port or parts.path.strip("/"):
@@ -47,6 +39,15 @@ def open_store(url: str) -> ChunkStore:
     if not (folder := folder_of(url)):
         raise _wrong(url, "the folder is missing")
     return FileStore(folder)
+
+
+def open_bucket(url: str, credentials: Mapping[str, str], settings: S3Settings) -> S3Store:
+    """The store at an `s3:` address; raises `InputError`."""
+    parts, _ = _split(url)
+    options = _options(url, parts, {"endpoint", "region"})
+    if not parts.netloc:
+        raise _wrong(url, "the bucket is missing")
+    return S3Store(parts.netloc, parts.path.strip("/"), **options, settings=settings, credentials=credentials)
 
 
 def folder_of(url: str) -> Path | None:
@@ -64,6 +65,14 @@ def open_stores(urls: Sequence[str], mine: Sequence[str], offered: Path | None) 
     if stores and isinstance(stores[0], S3Store):
         stores[0].home = True
     return [FileStore(offered, store.name) if offered and store.name in mine else store for store in stores]
+
+
+def _split(url: str) -> tuple[SplitResult, int | None]:
+    try:
+        parts = urlsplit(url)
+        return parts, parts.port
+    except ValueError as error:
+        raise _wrong(url, str(error)) from None
 
 
 def _options(url: str, parts: SplitResult, known: set[str]) -> dict[str, str]:

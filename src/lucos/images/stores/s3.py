@@ -6,14 +6,14 @@ import os
 import threading
 import time
 import uuid
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
 from datetime import timedelta
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING, Literal, TypeVar
 
 import msgspec
 
-from lucos.errors import EnvironmentMissing
+from lucos.errors import EnvironmentMissing, InputError
 from lucos.images.stores.base import Data, Entry, NoObject, StoreFailed
 
 if TYPE_CHECKING:
@@ -30,6 +30,12 @@ PROOF = ".created-once"
 """An object that the server is to refuse to create twice; `list` leaves it out."""
 MARK = "luc-creator"
 """Metadata of an object: by it who created it knows that, though the answer was lost."""
+
+CREDENTIALS: dict[str, Literal["access_key_id", "secret_access_key", "session_token"]] = {
+    "AWS_ACCESS_KEY_ID": "access_key_id",
+    "AWS_SECRET_ACCESS_KEY": "secret_access_key",
+    "AWS_SESSION_TOKEN": "session_token",
+}
 
 _S = TypeVar("_S")
 _T = TypeVar("_T")
@@ -65,15 +71,18 @@ class S3Store:
         endpoint: str = "",
         region: str = "",
         settings: S3Settings = S3Settings(),  # noqa: B008 - immutable
+        credentials: Mapping[str, str] | None = None,
     ) -> None:
+        """`credentials` replace the variables of their names, see `CREDENTIALS`."""
         query = "&".join(
             f"{name}={value}" for name, value in (("endpoint", endpoint), ("region", region)) if value
         )
         self.name = f"s3://{bucket}/{prefix}".rstrip("/") + (f"?{query}" if query else "")
         self._settings = settings
-        self._bucket = _open(bucket, prefix, endpoint, region, settings, settings.tries - 1)
+        config = _config(bucket, endpoint, region, credentials or {})
+        self._bucket = _open(config, prefix, endpoint, settings, settings.tries - 1)
         # Whoever creates must know of every try that failed: see `create`.
-        self._bucket_once = _open(bucket, prefix, endpoint, region, settings, 0)
+        self._bucket_once = _open(config, prefix, endpoint, settings, 0)
         self.home = False
         """Whether versions are published here: then nothing is sent before the server has proven itself."""
         self._proving = threading.Lock()
@@ -233,19 +242,27 @@ class S3Store:
         return StoreFailed(f"store {self.name}: {key}: {reason}")
 
 
-def _open(bucket: str, prefix: str, endpoint: str, region: str, settings: S3Settings, retries: int) -> Bucket:
-    try:
-        from obstore.store import S3Store as Bucket
-    except ImportError:
-        raise EnvironmentMissing(
-            "Python's obstore is not installed", hint="pip install 'lucos[s3]'"
-        ) from None
+def _config(bucket: str, endpoint: str, region: str, credentials: Mapping[str, str]) -> S3Config:
+    if unknown := credentials.keys() - CREDENTIALS.keys():
+        raise InputError(f"S3 has no credential {min(unknown)}", hint=f"it has {', '.join(CREDENTIALS)}")
     config: S3Config = {"bucket": bucket}
     if endpoint:
         # This variable counts more than `endpoint`, but not more than the setting of its own name.
         config["aws_endpoint_url_s3" if "AWS_ENDPOINT_URL_S3" in os.environ else "endpoint"] = endpoint
     if region:
         config["region"] = region
+    for name, value in credentials.items():
+        config[CREDENTIALS[name]] = value
+    return config
+
+
+def _open(config: S3Config, prefix: str, endpoint: str, settings: S3Settings, retries: int) -> Bucket:
+    try:
+        from obstore.store import S3Store as Bucket
+    except ImportError:
+        raise EnvironmentMissing(
+            "Python's obstore is not installed", hint="pip install 'lucos[s3]'"
+        ) from None
     return Bucket(
         prefix=prefix or None,
         config=config,

@@ -15,10 +15,10 @@ import struct
 import time
 from collections import deque
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from enum import IntEnum
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -92,17 +92,28 @@ class Certificates(msgspec.Struct, frozen=True):
     key: Path
 
     def context(self, purpose: ssl.Purpose) -> ssl.SSLContext:
-        """`Purpose.SERVER_AUTH` for clients, `CLIENT_AUTH` for servers, as in `ssl`."""
+        """`Purpose.SERVER_AUTH` for clients, `CLIENT_AUTH` for servers, as in `ssl`.
+
+        Each new connection uses the files as they are then.
+        """
+        return _Reloading(self, purpose)
+
+    def texts(self) -> list[bytes]:
+        texts = []
         for path, what in (
             (self.ca, "the authority's certificate"),
             (self.certificate, "this host's certificate"),
             (self.key, "this host's key"),
         ):
             try:
-                path.open("rb").close()
+                texts.append(path.read_bytes())
             except OSError as error:
                 hint = "luc init and luc join make certificates and keys"
                 raise InputError(f"cannot read {what}: {error.strerror}", file=str(path), hint=hint) from None
+        return texts
+
+    def load(self, purpose: ssl.Purpose) -> ssl.SSLContext:
+        """A context with the files as they are now."""
         try:
             context = ssl.create_default_context(purpose, cafile=str(self.ca))
             context.load_cert_chain(self.certificate, self.key)
@@ -115,6 +126,30 @@ class Certificates(msgspec.Struct, frozen=True):
         # One end may have said all while the other goes on; frames tell by themselves whether they are whole.
         context.options |= ssl.OP_IGNORE_UNEXPECTED_EOF
         return context
+
+
+class _Reloading(ssl.SSLContext):
+    """Hands each socket to a context of the present files, since a context cannot forget an authority."""
+
+    def __new__(cls, _files: Certificates, _purpose: ssl.Purpose) -> _Reloading:
+        return super().__new__(cls, ssl.PROTOCOL_TLS_CLIENT)
+
+    def __init__(self, files: Certificates, purpose: ssl.Purpose) -> None:
+        self._files, self._purpose = files, purpose
+        self._loaded = files.texts(), files.load(purpose)
+
+    def wrap_socket(self, *arguments: Any, **options: Any) -> ssl.SSLSocket:
+        return self._present().wrap_socket(*arguments, **options)
+
+    def wrap_bio(self, *arguments: Any, **options: Any) -> ssl.SSLObject:
+        """asyncio uses this."""
+        return self._present().wrap_bio(*arguments, **options)
+
+    def _present(self) -> ssl.SSLContext:
+        with suppress(InputError):  # the files are changing; the next connection tries again
+            if (texts := self._files.texts()) != self._loaded[0]:
+                self._loaded = texts, self._files.load(self._purpose)
+        return self._loaded[1]
 
 
 class Connection:

@@ -29,8 +29,10 @@ from lucos.lab.campaign.testbed import Ground
 from lucos.lab.host import STORE
 from lucos.lab.processes import wait_until
 from lucos.model import Event, VirtualEnvironment
+from lucos.model.conditions import ConditionKind
 from lucos.model.events import EventKind
 from lucos.simulator.campaign import Fault, Kind, Meanwhile, draw
+from lucos.simulator.campaign.faults import CONDITIONS
 from lucos.volumes.lineage import said
 
 HELD_S = 15.0
@@ -39,6 +41,8 @@ CALM_S = 180.0
 RESTART_S = 60.0
 """How long a killed or hung guest may take to be restarted, before the fault is injected again."""
 TRIES = 3
+CONDITION_S = 120.0
+"""How long a host may take to report a condition, to act on it, or to report its end."""
 LONG_S = 400.0
 
 _VE = """
@@ -96,7 +100,7 @@ def run_campaign(seed: int, count: int, report: Path | None = None, say: Say = p
 def run_on(ground: Ground, seed: int, count: int, report: Path | None = None, say: Say = print) -> Report:
     """Run a campaign on hosts that have the image `mini`, write the report and print its summary."""
     if missing := [kind for kind in Kind if kind not in ground.kinds]:
-        say(f"faults left out, as these hosts do not support them: {', '.join(missing)}")
+        say(f"faults left out: {', '.join(missing)}")
     campaign = Campaign(f"campaign-{seed}", seed, say, ground)
     try:
         for fault in draw(seed, count, ground.kinds):
@@ -175,10 +179,14 @@ class Campaign:
         time.sleep(fault.after_s)
         target = self._injection.target(fault)
         before = {vm: self._observer.last(vm) for vm in self.vms}
-        hit_s = self._hit(fault.kind, target, before.get(target) if target in meant else None)
+        noticed_s: list[float] = []
+        if fault.kind in CONDITIONS:
+            hit_s, *noticed_s = self._afflict(fault.kind, target)
+        else:
+            hit_s = self._hit(fault.kind, target, before.get(target) if target in meant else None)
         self._calm(f"{fault.kind} ({target}) during {fault.meanwhile}")
         events = self._events(hit_s)
-        noticed_s = [event.time_s for event in events if event.kind.startswith(_NOTICED)]
+        noticed_s += [event.time_s for event in events if event.kind.startswith(_NOTICED)]
         restarted_s = [0.0]
         for vm, stamp in before.items():
             last = self._observer.last(vm)
@@ -216,6 +224,36 @@ class Campaign:
                 return hit_s
         self.report.lost.append(f"{target} was not started again after {kind}")
         return hit_s
+
+    def _afflict(self, kind: Kind, host: str) -> tuple[float, float]:
+        """Keep a fault up until its host reports the condition. Return when both began.
+
+        Raises `LucError` if the host does not report it or its end, or no VM leaves a drive that fills up.
+        """
+        wanted, hit_s = CONDITIONS[kind], time.time()
+
+        def reports(there: bool) -> bool:
+            with suppress(LucError):
+                row = next(row for row in self._client().call(requests.Nodes()) if row.name == host)
+                answers = row.memory_capacity_mib > 0
+                return answers and there == any(each.kind == wanted for each in row.conditions)
+            return False
+
+        def running() -> set[str]:
+            return {row.id for row in self._ps() if row.node == host and row.state == "running"}
+
+        mend = self._injection.inflict(kind, host)
+        try:
+            wait_until(lambda: reports(True), CONDITION_S, f"the condition {wanted} of {host}", poll_s=1.0)
+            noticed_s = time.time()
+            if wanted is ConditionKind.DISK and (had := running()):
+                wait_until(lambda: bool(had - running()), CONDITION_S, f"a VM that leaves {host}", poll_s=1.0)
+            time.sleep(max(hit_s + HELD_S - time.time(), 0.0))
+        finally:
+            mend()
+        if wanted is not ConditionKind.LINK:  # which lasts for five minutes
+            wait_until(lambda: reports(False), CONDITION_S, f"the end of {wanted} on {host}", poll_s=1.0)
+        return hit_s, noticed_s
 
     def _restarts(self, vm: str, before: Stamp) -> bool:
         """Wait until the guest has a new boot id. A hung guest keeps ticking until the hang is detected."""

@@ -16,6 +16,8 @@ from lucos.simulator.campaign import Fault, Kind
 
 _BALLAST = f"{GUESTS}/ballast"
 _WRITES_MAX = 100
+# It leaves 8 MiB. That is less than the mark at which VMs leave a drive of `DISK_MIB`.
+_NEARLY_FILL = f"fallocate -l $(( $(df -m --output=avail {GUESTS} | tail -n 1) - 8 ))M {_BALLAST}"
 
 
 class Injection:
@@ -41,6 +43,9 @@ class Injection:
                 self._tell_guest(target, "hang")
             case Kind.DISK_FULL:
                 return self._fill_disk(target)
+            case Kind.DISK_NEARLY_FULL:
+                self._ground.run(target, "sh", "-c", _NEARLY_FILL)
+                return partial(self._ground.run, target, "rm", "-f", _BALLAST)
             case Kind.SLOW_LINK:
                 return self._slow_link(target)
             case _:

@@ -15,11 +15,12 @@ from lucos.errors import LucError
 from lucos.images.blobs.maintenance.verify import verify
 from lucos.images.library import Library
 from lucos.lab import cgroups, lab
-from lucos.lab.campaign.testbed import DISK_MIB, GUESTS, Mend
+from lucos.lab.campaign.testbed import DISK_MIB, DRIVE, ON_DRIVE, Mend
 from lucos.lab.host import STORE, agent_group, agent_pid, guests_group, inside
 from lucos.lab.processes import run
 from lucos.lab.record import Host, read_record, write_record
 from lucos.simulator.campaign import Kind
+from lucos.simulator.campaign.faults import ANYWHERE
 
 HOSTS, SITES, RTT_MS, CPUS = 4, 2, 10.0, 1.0
 
@@ -27,7 +28,7 @@ HOSTS, SITES, RTT_MS, CPUS = 4, 2, 10.0, 1.0
 class LabGround:
     """Makes the lab `name`; `lucos.lab.lab_down` removes it."""
 
-    kinds = tuple(Kind)
+    kinds = ANYWHERE
     link = "eth0"
 
     def __init__(self, name: str, say: Callable[[str], None]) -> None:
@@ -39,8 +40,9 @@ class LabGround:
         self._record = read_record(name)
         self.hosts = tuple(one.name for one in self._record.hosts)
         for one in self.hosts:
-            self.run(one, "mkdir", "-p", GUESTS)
-            self.run(one, "mount", "-t", "tmpfs", "-o", f"size={DISK_MIB}m", "luc", GUESTS)
+            self.run(one, "mkdir", "-p", DRIVE)
+            self.run(one, "mount", "-t", "tmpfs", "-o", f"size={DISK_MIB}m", "luc", DRIVE)
+            self.run(one, "sh", "-ec", f"cd {DRIVE}/..; {ON_DRIVE}")
             lab.lab_revive(name, one)
         lab.lab_together(lab.lab_state(name))
 

@@ -24,12 +24,19 @@ class DataDisk(msgspec.Struct, frozen=True, omit_defaults=True):
 
     `life` is the disk's name on the VM's host, and is new at each attachment. Before the attachment it may
     name the data to start from: `ports.LAST`, or a version of the disk's image (`NAME+disk@NUMBER`).
+    `serial`: the name by which the guest knows a copy from a backup; "" for any other disk.
     """
 
     name: DiskName
     size_gib: int = 0
     image: str = ""
     life: str = ""
+    serial: Annotated[str, msgspec.Meta(pattern=r"^[A-Za-z0-9_-]{0,20}\Z")] = ""
+
+    @property
+    def seen_as(self) -> str:
+        """The disk's name in the guest."""
+        return self.serial or self.name
 
     @property
     def kept(self) -> str:

@@ -53,12 +53,15 @@ from lucos.plain import amount
 from lucos.resources.cpu_models import Platforms
 from lucos.resources.host.actions_in_flight import Flight, Flights
 from lucos.resources.host.admission import Admission
+from lucos.resources.host.boots import Boots
+from lucos.resources.host.conditions import Conditions
 from lucos.resources.host.guest_heartbeat import Heartbeats, Pulse
 from lucos.resources.host.incidents import Risks, tell_change
 from lucos.resources.host.inventory import Inventory
 from lucos.resources.host.orders import Order, Orders
 from lucos.resources.host.settings import HostSettings
 from lucos.resources.host.snapshots import AskRoom, Snapshots
+from lucos.resources.host.symptoms import Probed
 from lucos.resources.host.terms import GraceOver, HostTerms
 from lucos.resources.host.volumes import Volumes
 from lucos.resources.leases import Beat, Leases
@@ -67,7 +70,9 @@ from lucos.resources.messages import (
     ENVIRONMENTS,
     HOST,
     SCHEDULER,
+    AskTurn,
     Cause,
+    CheckBoots,
     CheckClaim,
     DriveMeasured,
     Execute,
@@ -143,10 +148,18 @@ class Host(Actor):
         self._admission = Admission(
             world, self._calls, self._inventory, self._flights, self._leases, self._volumes, self._terms
         )
+        self._boots = Boots(world, self._calls, self._inventory, settings.boots_at_once)
         self._snapshots = Snapshots(
-            self._inventory, self._flights, self._monitor, self._leases, self._heartbeats, settings.volumes
+            self._inventory,
+            self._flights,
+            self._monitor,
+            self._leases,
+            self._heartbeats,
+            self._boots,
+            settings.volumes,
         )
         self._risks = Risks(world)
+        self._conditions = Conditions(world, moves=settings.evicts)
         self._asked = Sample(0)
         self._reading = False
         world.send(HYPERVISOR, Subscribe())
@@ -184,12 +197,18 @@ class Host(Actor):
             case DriveMeasured():
                 self._inventory.drive.measured(message, self._inventory.coming_mib())
                 self._risks.tell(message, self._inventory)
+            case Probed():
+                self._inventory.conditions = self._conditions.take(message)
             case NewTerms() | GraceOver():
                 self._terms.take(message)
                 if self._settings.notices:
                     self._ticks.after()
             case CheckClaim(vm=vm):
                 self._leases.check(vm)
+            case AskTurn(call_id=call_id):
+                self._boots.offer_turn(call_id, sender)
+            case CheckBoots(vms=vms):
+                self._boots.check(vms)
             case Pulse(vm=vm):
                 self._heartbeats.beat(vm)
             case TakeSnapshot(call_id=call_id):
@@ -246,6 +265,7 @@ class Host(Actor):
         self._leases.look()
         self._platforms.tell()
         self._heartbeats.look()
+        self._boots.look()
         self._look()
         self._tell_flights()
 
@@ -295,7 +315,14 @@ class Host(Actor):
             self._told = counts
             self.world.send(SCHEDULER, InFlight(counts))
 
-    def _execute(self, order: Execute, sender: str) -> None:
+    def _in_turn(self, order: Execute, sender: str) -> bool:
+        """Admit a start again, as others have taken room while it waited. Returns whether it has begun."""
+        del self._flights[order.action.vm]
+        self._execute(order, sender, waited=True)
+        self._tell_flights()
+        return order.action.vm in self._flights
+
+    def _execute(self, order: Execute, sender: str, *, waited: bool = False) -> None:
         vm, call = order.action.vm, (sender, order.call_id)
         if order.call_id and call in self._flights.answers:
             self.world.send(sender, self._flights.answers[call])
@@ -320,6 +347,8 @@ class Host(Actor):
             self._leases.lengthen()
         if isinstance(order.action, Migrate):
             self._migrate(order, order.action, sender)
+        elif not waited and actor_of(sender) == ENVIRONMENTS and self._boots.paces(order):
+            self._boots.take_turn(vm, partial(self._in_turn, order, sender))
         else:
             waking = isinstance(order.action, BootNode)
             timeout_s = self._settings.wake_timeout_s if waking else self._settings.action_timeout_s
@@ -574,6 +603,7 @@ class Host(Actor):
         self._flights.keep((sender, order.call_id), executed)
         self.world.send(sender, executed)
         self._tell_flights()
+        self._boots.finished(order, ok=answer.ok)
         if urgent := self._urgent.pop(vm, None):
             self._execute(*urgent)
 

@@ -131,7 +131,7 @@ class Admission:
         elif vm in inventory.reservations or inventory.get(vm) is not None:
             error = f"{vm} is already on its way to or on {self._world.node}"
         else:
-            error = no_room() or inventory.no_drive(vm, disk_mib)
+            error = no_room() or inventory.reported_node().closure or inventory.no_drive(vm, disk_mib)
         if error:
             then(error)
             return

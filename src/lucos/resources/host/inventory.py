@@ -12,6 +12,7 @@ import msgspec
 
 from lucos.actors.ports import Sampled, VmSample
 from lucos.model import Configuration, Constraint, Instance, Node, Resources, VmSpec, VmState
+from lucos.model.conditions import Condition
 from lucos.model.migration_cost import MoveCost, move_cost
 from lucos.model.rules.terms import Terms
 from lucos.model.vm.features import lacked_feature
@@ -51,6 +52,7 @@ class Inventory:
         self.others = Others(node, room)
         self.demands = DemandTracker()
         self.drive = Drive()
+        self.conditions: tuple[Condition, ...] = ()
         # The forecast demand of the local VMs, as a multiple of their current demand.
         self.outlook = 1.0
         self.overloaded_s = 0.0  # infinite if memory is short: that cannot wait
@@ -136,9 +138,11 @@ class Inventory:
         return sum((r.demand for r in self._coming().values()), Resources())
 
     def reported_node(self) -> Node:
-        """The node, with the room that the disks of incoming VMs leave on its drive."""
-        room_mib = self.drive.room_besides_mib(self.coming_mib())
-        return self.node if room_mib is None else msgspec.structs.replace(self.node, drive_mib=room_mib)
+        """The node, with its conditions and the room that the disks of incoming VMs leave on its drive."""
+        node, room_mib = self.node, self.drive.room_besides_mib(self.coming_mib())
+        if self.conditions:
+            node = msgspec.structs.replace(node, conditions=self.conditions)
+        return node if room_mib is None else msgspec.structs.replace(node, drive_mib=room_mib)
 
     def coming_mib(self) -> dict[str, int]:
         """What the moves of incoming VMs copy of disks."""

@@ -15,6 +15,8 @@ class HostSettings(msgspec.Struct, frozen=True):
     With `notices`, the hypervisor port reports changes by itself, and the host does not poll. The port may
     be silent about an action for `action_timeout_s`, and about a host that wakes for `wake_timeout_s`.
     With `volumes`, the node has a keeper of volumes, and with `rules` one of the LUC's rules.
+    After a power cut `boots_at_once` guests boot at a time. With 0 all do, and each counts as up at once.
+    With `evicts`, VMs leave a drive that is almost full.
     """
 
     capacity: Resources
@@ -34,3 +36,5 @@ class HostSettings(msgspec.Struct, frozen=True):
     platform: Platform = Platform()
     volumes: bool = False
     rules: bool = False
+    boots_at_once: int = 0
+    evicts: bool = True

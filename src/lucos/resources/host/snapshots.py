@@ -6,6 +6,7 @@ from msgspec import UNSET
 
 from lucos.actors import Message
 from lucos.resources.host.actions_in_flight import Flights
+from lucos.resources.host.boots import Boots
 from lucos.resources.host.guest_heartbeat import Heartbeats
 from lucos.resources.host.inventory import Inventory
 from lucos.resources.leases import Leases
@@ -37,8 +38,10 @@ class Snapshots:
         monitor: Monitor,
         leases: Leases,
         heartbeats: Heartbeats,
+        boots: Boots,
         tracks: bool,
     ) -> None:
+        self._boots = boots
         self._tracks = tracks
         self._inventory = inventory
         self._flights = flights
@@ -88,4 +91,5 @@ class Snapshots:
             inventory.others.vms,
             tuple(vm for vm, flight in flights.items() if flight.brings) if flights else (),
             self._tracks,
+            self._boots.booting() or UNSET,
         )

@@ -8,6 +8,8 @@ from random import Random
 
 import msgspec
 
+from lucos.model.conditions import ConditionKind
+
 
 class Kind(StrEnum):
     AGENT_KILLED = "agent killed"
@@ -23,6 +25,24 @@ class Kind(StrEnum):
     REGISTRY_KILLED = "registry member killed"
     DISK_FULL = "disk full"
     SLOW_LINK = "slow link"
+    DISK_NEARLY_FULL = "disk nearly full"
+    READ_ONLY = "root read-only"
+    SLOW_DRIVE = "slow registry drive"
+    WRONG_CLOCK = "wrong clock"
+    NO_MEMORY = "no memory"
+    LINK_FLAPS = "link flaps"
+
+
+CONDITIONS = {
+    Kind.DISK_NEARLY_FULL: ConditionKind.DISK,
+    Kind.READ_ONLY: ConditionKind.READ_ONLY,
+    Kind.SLOW_DRIVE: ConditionKind.SLOW_DRIVE,
+    Kind.WRONG_CLOCK: ConditionKind.CLOCK,
+    Kind.NO_MEMORY: ConditionKind.MEMORY,
+    Kind.LINK_FLAPS: ConditionKind.LINK,
+}
+"""The faults that need whole machines, and the condition that the host must then report."""
+ANYWHERE = tuple(kind for kind in Kind if kind not in CONDITIONS)
 
 
 class Meanwhile(StrEnum):
@@ -44,7 +64,7 @@ class Fault(msgspec.Struct, frozen=True):
     after_s: float
 
 
-def draw(seed: int, count: int, among: Collection[Kind] = tuple(Kind)) -> list[Fault]:
+def draw(seed: int, count: int, among: Collection[Kind] = ANYWHERE) -> list[Fault]:
     """`count` faults, each kind `among` them as often as any other, in an order by `seed`."""
     random = Random(f"{seed}/campaign")
     kinds: list[Kind] = []

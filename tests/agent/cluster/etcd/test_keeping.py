@@ -105,7 +105,7 @@ def test_a_host_that_goes_before_it_starts_its_member_holds_nobody_up(tmp_path: 
 
 async def revoke(host: Host, *serials: str) -> None:
     """As soon as its keeper is not at the member itself, which it asks to be called again for."""
-    await until(lambda: not host.keeper._changing.locked(), "a keeper that has time")
+    await until(lambda: not host.keeper.changing.locked(), "a keeper that has time")
     await host.keeper.revoke(serials)
 
 

@@ -271,7 +271,7 @@ def test_a_move_copies_what_the_guest_has_used_even_if_the_store_has_it(hosts: P
 
 
 @pytest.mark.parametrize(
-    ("total_gib", "free_gib", "room_gib"), [(1000, 40, 39), (1000, 0.5, 0), (10, 2, 1.5)]
+    ("total_gib", "free_gib", "room_gib"), [(1000, 40, 30), (1000, 0.5, 0), (10, 2, 1.5)]
 )
 def test_a_drive_keeps_some_room_spare(
     hosts: Pair, monkeypatch: pytest.MonkeyPatch, total_gib: int, free_gib: float, room_gib: float

@@ -27,6 +27,7 @@ from lucos.agent.cluster.etcd.identity import odd_one_out
 from lucos.agent.cluster.etcd.member_changes import Care
 from lucos.agent.cluster.etcd.messages import KEEPER, Keeping, KeepRegistry, ThisRegistry, WhichRegistry
 from lucos.agent.cluster.etcd.state_file import KnownRegistry, endpoints_of, known, nearest_first, remember
+from lucos.agent.cluster.etcd.survey import survey
 from lucos.agent.context import AgentContext
 from lucos.errors import LucError, Refused, Unreachable
 from lucos.resources.records import record_of
@@ -51,7 +52,10 @@ log = logging.getLogger("lucos.registry")
 
 
 class Keeper:
-    """`endpoints` lists etcd's URLs, nearest first, and changes in place. `note` emits an event."""
+    """`endpoints` lists etcd's URLs, nearest first, and changes in place. `note` emits an event.
+
+    Whoever changes this host's member or the authority's key holds `changing`.
+    """
 
     def __init__(self, agent: AgentContext, note: Note) -> None:
         self._agent = agent
@@ -66,7 +70,7 @@ class Keeper:
         self._followed_s = 0.0
         self._task: asyncio.Task[None] | None = None
         self._answers: set[asyncio.Task[None]] = set()
-        self._changing = asyncio.Lock()
+        self.changing = asyncio.Lock()
         self._closing = False
         self.endpoints = endpoints_of(self._config)
         if self._managed:
@@ -105,7 +109,7 @@ class Keeper:
             return
         await self._mark(node, gone=True)
         deadline_s = time.monotonic() + REMOVE_TIMEOUT_S
-        while any(one.name == node for one in await self._members()):
+        while node in await self.keepers():
             if time.monotonic() > deadline_s:
                 await self._mark(node, gone=False)
                 raise Refused(
@@ -123,9 +127,25 @@ class Keeper:
 
         Call it periodically: it does nothing while the member is starting or stopping.
         """
-        if self._managed and not self._closing and not self._changing.locked():
-            async with self._changing:
+        if self._managed and not self._closing and not self.changing.locked():
+            async with self.changing:
                 await self._attempt(asyncio.to_thread(member.revoke, self._config, serials))
+
+    async def answering(self) -> dict[str, bool]:
+        """Whether each member of the registry answers. Raises `EtcdFailed`."""
+        states = await asyncio.to_thread(survey, self._cluster, {})
+        return {state.host: state.seat.answers for state in states}
+
+    async def restart(self, authorities: Collection[str]) -> None:
+        """See `member.restart`."""
+        async with self.changing:
+            await asyncio.to_thread(member.restart, self._config, authorities)
+
+    async def keepers(self) -> set[str]:
+        """The members of a registry that the LUC keeps by itself. Raises `Unreachable`."""
+        if not self._managed:
+            return set()
+        return {one.name for one in await self._members()}
 
     async def _members(self) -> tuple[EtcdMember, ...]:
         try:
@@ -188,7 +208,7 @@ class Keeper:
     async def _follow(self, keeps: bool) -> None:
         """Refresh the list of members. If this host was removed from it, delete its data and the CA key."""
         try:
-            async with self._changing:
+            async with self.changing:
                 members = await asyncio.to_thread(self._cluster.members)
                 if keeps and not any(member.peer_url(self._address) in one.peer_urls for one in members):
                     log.info("this host does not keep the registry any more")
@@ -218,7 +238,7 @@ class Keeper:
 
     async def _go_over(self, to: ThisRegistry) -> None:
         """Switch to the registry that was recovered from this host's, and delete the old one's data."""
-        async with self._changing:
+        async with self.changing:
             await asyncio.to_thread(member.resign, self._config)
             remember(self._config, KnownRegistry(to.id, to.members))
             self._id = to.id
@@ -335,7 +355,7 @@ class Keeper:
         """Become a member of the registry. Returns an error text, or ""."""
         if not self._managed:
             return "its configuration names another registry"
-        async with self._changing:
+        async with self.changing:
             try:
                 await asyncio.to_thread(
                     member.become, self._config, order.member, order.peers, order.authority_key

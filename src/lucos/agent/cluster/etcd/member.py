@@ -109,6 +109,27 @@ def revoke(config: AgentConfig, serials: Collection[str]) -> None:
             write_durably(here.environment, (known_options + more).encode())
 
 
+def accepted(config: AgentConfig) -> frozenset[str]:
+    """The authorities that `restart` last gave this host's member. It reads them only when it starts."""
+    with suppress(FileNotFoundError):
+        return frozenset(_accepted_file(config).read_text().split())
+    return frozenset()
+
+
+def restart(config: AgentConfig, authorities: Collection[str]) -> None:
+    """Restart this host's member, if it has one, now that ca.pem has these authorities; blocks.
+
+    This also ends the connections that were open.
+    """
+    if keeps(config):
+        service(config).restart()
+        write_durably(_accepted_file(config), " ".join(authorities).encode())
+
+
+def _accepted_file(config: AgentConfig) -> Path:
+    return Path(config.agent.state_dir) / "etcd.authorities"
+
+
 def resign(config: AgentConfig) -> None:
     """Stop this host's member, if it has one, and delete its data and the authority's key; blocks."""
     if keeps(config):
@@ -155,7 +176,7 @@ def _start(config: AgentConfig, folder: str, peers: Mapping[str, str], more: Map
         revoked,
     )
     shutil.rmtree(here.data, ignore_errors=True)
-    here.data.mkdir(parents=True, mode=0o700)
+    here.data.mkdir(parents=True, exist_ok=True, mode=0o700)
     if revoked:
         write_revoked(revoked, authority_key(config).parent, ())
     write_durably(here.environment, _lines(as_environment(options | dict(more))).encode())

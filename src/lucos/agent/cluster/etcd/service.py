@@ -18,6 +18,8 @@ UNIT = "luc-registry.service"
 UNIT_STATE = Path("/var/lib/luc")
 SYSTEMD = Path("/run/systemd/system")
 STOP_TIMEOUT_S = 10.0
+# Enough for a leader to hand over. etcd would then wait 7 s for its clients' watches, and VMs would freeze.
+HAND_OVER_S = 0.5
 
 
 class Service:
@@ -52,6 +54,24 @@ class Service:
             with suppress(ValueError, ProcessLookupError):  # no pid written yet, or it just ended
                 os.kill(int(self._lock.read_text()), signal.SIGTERM)
             time.sleep(0.05)
+
+    def restart(self) -> None:
+        """End the process within `HAND_OVER_S`, which its log survives, and start it again."""
+        self._signal(signal.SIGTERM)
+        time.sleep(HAND_OVER_S)
+        self._signal(signal.SIGKILL)
+        if self._systemd:
+            _systemctl("restart", UNIT)
+        else:
+            self.stop()
+            self.start()
+
+    def _signal(self, number: signal.Signals) -> None:
+        with suppress(EnvironmentMissing, ValueError, ProcessLookupError):  # it has ended
+            if self._systemd:
+                _systemctl("kill", f"--signal={number.name}", UNIT)
+            elif self.runs():
+                os.kill(int(self._lock.read_text()), number)
 
     def runs(self) -> bool:
         if self._systemd:

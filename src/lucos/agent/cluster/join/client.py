@@ -13,6 +13,7 @@ import msgspec
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePrivateKey
 
+from lucos.agent.cluster.authorities import parse_authorities
 from lucos.agent.cluster.etcd.releases import installed_release
 from lucos.agent.cluster.join.protocol import (
     ANSWER_BYTES_MAX,
@@ -25,7 +26,7 @@ from lucos.agent.cluster.join.protocol import (
     accepted,
     signed_part,
 )
-from lucos.agent.cluster.join.token import Token, fingerprint
+from lucos.agent.cluster.join.token import Token
 from lucos.agent.cluster.pki import request_certificate
 from lucos.agent.config import TRANSPORT_PORT
 from lucos.errors import InputError, Refused, Unreachable
@@ -77,10 +78,15 @@ def meet(place: Place, token: Token) -> tuple[Greeting, str]:
         source = str(connection.getsockname()[0])
     now_s = (before_s + time.time()) / 2
     try:
-        authority = x509.load_pem_x509_certificate(greeting.ca.encode())
+        authorities = parse_authorities(greeting.ca.encode())
     except ValueError:
         raise _stranger(place) from None
-    if fingerprint(authority) != token.authority:
+    if authorities.used != token.authority.hex():
+        if authorities.has_or_had(token.authority):
+            raise Refused(
+                f"the LUC of {greeting.node} has changed its authority since the token was made",
+                hint=f"luc invite on {greeting.node} prints a new line",
+            )
         raise Refused(
             f"{greeting.node} at {place.host} belongs to another LUC than the token",
             hint="copy address and token from one line of luc init or luc invite",
@@ -98,6 +104,7 @@ def join(
     addresses: tuple[str, ...],
     *,
     nat: bool = False,
+    renews: bool = False,
 ) -> Membership:
     """Ask to join as `node`, reachable at `addresses`. Raises the inviting agent's errors."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
@@ -106,7 +113,7 @@ def join(
     context.check_hostname = False
     context.load_verify_locations(cadata=greeting.ca)
     request = request_certificate(node, key).decode()
-    application = msgspec.json.encode(Application(node, addresses, request, installed_release(), nat))
+    application = msgspec.json.encode(Application(node, addresses, request, installed_release(), nat, renews))
     with _connected(place, context) as connection:
         _read(connection, Greeting)
         server = connection.getpeercert(binary_form=True)

@@ -15,6 +15,8 @@ from lucos.errors import EnvironmentMissing
 CONFIG = "agent.toml"
 # The configuration comes last: with it this host is a member.
 OURS = ("ca.pem", "ca.key", "keyring", "host.pem", "host.key", CONFIG)
+PAIR = ".pair"
+"""Follows a dot and the key's name: the link and the folders that hold a renewed certificate with its key."""
 _DRAFT = ".new"
 
 
@@ -63,7 +65,11 @@ def erase(directory: Path, *more: str) -> None:
     (directory / CONFIG).unlink(missing_ok=True)
     for name in (*OURS, f"{CONFIG}.old", *more):
         (directory / name).unlink(missing_ok=True)
-    shutil.rmtree(directory / _DRAFT, ignore_errors=True)
+    for path in (directory / _DRAFT, *directory.glob(f".*{PAIR}*")):
+        if path.is_symlink():
+            path.unlink()
+        else:
+            shutil.rmtree(path, ignore_errors=True)
 
 
 def unwritable(error: OSError) -> EnvironmentMissing:

@@ -11,7 +11,7 @@ from lucos.images.service.disks.folders import DiskFolder
 from lucos.plain import counted
 
 FORMER = "former-luc"
-"""In the state folder: the fingerprint of that LUC's authority."""
+"""In the state folder: the fingerprint of that LUC's first authority."""
 
 
 def former_luc(state_dir: Path) -> bytes:

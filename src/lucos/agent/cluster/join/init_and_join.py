@@ -66,10 +66,13 @@ def join(directory: Path, options: SetupOptions, address: str, token: str, say: 
         config = setup.enter(directory, options, place, read)
         say(f"{config.agent.node} is a member now, at {config.agent.listen}")
     else:
-        setup.refuse_other(config, read)
         _refuse_removed(config)
+        setup.refuse_other(config, read)
         setup.refuse_other_driver(config, options)
         say(f"this host is a member already: {config.agent.node} at {config.agent.listen}")
+        if setup.needs_certificate(config):
+            setup.enter_again(config, place, read)
+            say("it has a new certificate now")
     _start(config)
     return config
 

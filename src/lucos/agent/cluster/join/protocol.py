@@ -40,13 +40,17 @@ class Greeting(msgspec.Struct, frozen=True):
 
 @ready
 class Application(msgspec.Struct, frozen=True):
-    """The new host's name, IP addresses (the agent's first), certificate request, and its release of etcd."""
+    """The new host's name, IP addresses (the agent's first), certificate request, and its release of etcd.
+
+    With `renews` it is a member, and wants only a new certificate.
+    """
 
     node: str
     addresses: tuple[str, ...]
     request: str
     etcd: str = ""
     nat: bool = False
+    renews: bool = False
 
 
 @ready

@@ -8,11 +8,14 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 
+import msgspec
 from cryptography import x509
-from cryptography.x509.oid import NameOID
 
+from lucos.agent.cluster.authorities import read_authorities
+from lucos.agent.cluster.join import removal_notice
+from lucos.agent.cluster.join.removal_notice import Notice, Question
 from lucos.agent.cluster.join.roster import Removal, Roster, named
-from lucos.agent.cluster.pki import CLOCK_SKEW, issued_s
+from lucos.agent.cluster.pki import CLOCK_SKEW, issued_s, name_of
 from lucos.api.errors import Removed
 from lucos.errors import LucError
 from lucos.model.events import EventKind
@@ -20,13 +23,18 @@ from lucos.model.events import EventKind
 LOOK_S = 10.0
 FIRST_LOOK_S = 2.0
 REPEAT_S = 600.0
+# Anybody can send a notice, and each costs two checks of a signature.
+NOTICE_PAUSE_S = 0.1
 RETURN = "luc leave there, then luc join again"
 
 log = logging.getLogger("lucos.joining")
 
 
 class Exclusion:
-    """Tracks removals. `refuse(error)` stops this agent; `note(kind, text, subject)` emits an event."""
+    """Tracks removals. `refuse(error)` stops this agent; `note(kind, text, subject)` emits an event.
+
+    While the registry does not answer, `inquire(datagram)` sends that to the hosts whose addresses are known.
+    """
 
     def __init__(
         self,
@@ -36,6 +44,7 @@ class Exclusion:
         roster: Roster,
         refuse: Callable[[LucError], None],
         note: Callable[[EventKind, str, str], None],
+        inquire: Callable[[bytes], None] = lambda _: None,
     ) -> None:
         self._node = node
         read = x509.load_pem_x509_certificate(certificate)
@@ -44,6 +53,8 @@ class Exclusion:
         self._roster = roster
         self._refuse = refuse
         self._note = note
+        self._inquire = inquire
+        self._noticed_s = float("-inf")
         self._removed: dict[str, Removal] = {}
         self._told_s: dict[str, float] = {}
         self._excluded: Removed | None = None
@@ -65,8 +76,7 @@ class Exclusion:
     def objection(self, certificate: bytes) -> str:
         """Why the host with that certificate (PEM) may not take part, "" when it may."""
         read = x509.load_pem_x509_certificate(certificate)
-        names = [str(name.value) for name in read.subject.get_attributes_for_oid(NameOID.COMMON_NAME)]
-        node = next(iter(names), "")
+        node = name_of(read)
         removal = self._removed.get(node)
         if removal is None or issued_s(read) > removal.time_s:
             return ""
@@ -90,6 +100,24 @@ class Exclusion:
             log.warning("another host turns this one away: %s", why)
             self._refuse(self._removal())
 
+    def hear(self, datagram: bytes, source: str, ca: str) -> bytes:
+        """The answer, if any, to a datagram in plain text from the IP address `source`. `ca` is a path."""
+        match removal_notice.decode(datagram):
+            case Question(node, since_s):
+                removal = self._removed.get(node)
+                if removal and removal.address == source and since_s <= removal.time_s:
+                    self._tell(node)
+                    return removal.notice
+            case Notice(node, time_s) as notice if node == self._node and self._issued_s <= time_s:
+                if time.monotonic() > self._noticed_s + NOTICE_PAUSE_S:
+                    self._noticed_s = time.monotonic()
+                    signer = removal_notice.signer_of(notice, read_authorities(ca))
+                    if signer and not self.objection(signer):
+                        self.told(f"{source} has the notice of its removal")
+            case _:
+                pass
+        return b""
+
     def _removal(self) -> Removed:
         return Removed(f"{self._node} was removed from its LUC", hint="luc leave, then luc join again")
 
@@ -100,6 +128,7 @@ class Exclusion:
                 self._looked.set()
             except LucError as error:
                 log.info("cannot tell who was removed: %s", error)
+                self._inquire(msgspec.msgpack.encode(Question(self._node, self._issued_s)))
             await asyncio.sleep(LOOK_S)
 
     async def _look(self) -> None:

@@ -26,6 +26,8 @@ NAMES = "member/"
 REMOVED = "removed/"
 KEPT_S = 24 * 3600.0
 """How long an expired invitation is kept, so that the error can say that it expired."""
+SERIALS_MAX = 32
+"""Earlier certificates of a name have ended, or their authority has."""
 _TRIES = 5
 
 Ask = Callable[[Callable[[int], Message]], Awaitable[Message]]
@@ -39,16 +41,25 @@ class Invitation(msgspec.Struct, frozen=True):
     node: str
 
 
+class Progress(msgspec.Struct, frozen=True):
+    """A host has done the step of a renewal with this number; 0 for none. `trouble` keeps it from that."""
+
+    step: int = 0
+    trouble: str = ""
+
+
 @ready
 class Named(msgspec.Struct, frozen=True):
     """The owner of a host name: the SHA-256 of its public key, and its agent's address.
 
-    `serials` are the numbers (hexadecimal) of all certificates that it had under the name.
+    `serials` are the numbers (hexadecimal) of the certificates that it had under the name. A host of an
+    earlier release reports no `progress`.
     """
 
     key: str
     address: str
     serials: tuple[str, ...] = ()
+    progress: Progress | None = None
 
 
 def named(public: CertificatePublicKeyTypes, address: str, *certificates: x509.Certificate) -> Named:
@@ -62,12 +73,15 @@ class Removal(msgspec.Struct, frozen=True):
     """Revokes the certificates issued for a name until `time_s` (Unix time); `serials` lists the known ones.
 
     `by` is the host that did the removal. `back_s` is when the removed host last tried to connect.
+    It gets the `notice` (see `removal_notice`) if it asks from its `address`.
     """
 
     time_s: float
     by: str
     back_s: float = 0.0
     serials: tuple[str, ...] = ()
+    address: str = ""
+    notice: bytes = b""
 
 
 class Roster:
@@ -80,11 +94,11 @@ class Roster:
         """Record an invitation, and delete those that expired over `KEPT_S` ago."""
         for record in await self._records(INVITATIONS):
             if value_of(record, Invitation).until_s + KEPT_S < now_s:
-                await self._put(record.key, None, record)
-        await self._put(INVITATIONS + public.hex(), invitation, None)
+                await self.put(record.key, None, record)
+        await self.put(INVITATIONS + public.hex(), invitation, None)
 
     async def invitation(self, public: bytes) -> Invitation | None:
-        record = await self._record(INVITATIONS + public.hex())
+        record = await self.record(INVITATIONS + public.hex())
         return value_of(record, Invitation) if record else None
 
     async def last_invitation(self, node: str) -> float:
@@ -95,21 +109,34 @@ class Roster:
     async def claim(self, node: str, named: Named) -> None:
         """Give the name to the holder of a key; raises `AlreadyExists` when another one has it."""
         for _ in range(_TRIES):
-            record = await self._record(NAMES + node)
+            record = await self.record(NAMES + node)
             if record is not None and (old := value_of(record, Named)).key != named.key:
                 raise taken(node, old.address)
-            if await self._put(NAMES + node, _with_serials_of(record, named), record):
+            if await self.put(NAMES + node, _with_serials_of(record, named), record):
                 return
         raise Refused(f"several hosts join as {node} at this moment", hint="give each a name: --node NAME")
 
     async def hold(self, node: str, named: Named) -> None:
         """Record the owner of a name. This also covers hosts whose certificate was made by hand."""
-        record = await self._record(NAMES + node)
-        named = _with_serials_of(record, named)
-        if record is None or value_of(record, Named) != named:
-            await self._put(NAMES + node, named, record)
+        record = await self.record(NAMES + node)
+        old, named = value_of(record, Named) if record else None, _with_serials_of(record, named)
+        if old is None or (old != named and old.progress is None):  # else the host itself will `report`
+            await self.put(NAMES + node, named, record)
 
-    async def remove(self, node: str, by: str, now_s: float) -> bool:
+    async def report(self, node: str, named: Named) -> bool:
+        """Record a member's present key and its progress. Returns whether they are on record."""
+        record = await self.record(NAMES + node)
+        if record is None:
+            return False
+        named = _with_serials_of(record, named)
+        return value_of(record, Named) == named or await self.put(record.key, named, record)
+
+    async def progress(self) -> dict[str, Progress | None]:
+        """Of each host that joined and was not removed, all at one instant."""
+        records = await self._records(NAMES)
+        return {record.key.removeprefix(NAMES): value_of(record, Named).progress for record in records}
+
+    async def remove(self, node: str, by: str, now_s: float, notice: bytes = b"") -> bool:
         """Void the host's certificate and free its name. Returns False if the name had no owner.
 
         Also deletes its platform and its note of VMs: new VMs need not be compatible with it, and its VMs
@@ -118,30 +145,31 @@ class Roster:
         # The loss of a host changes etcd's members, and one that goes drops the requests that it has.
         for _ in range(_TRIES - 1):
             with suppress(Unreachable):
-                return await self._remove(node, by, now_s)
-        return await self._remove(node, by, now_s)
+                return await self._remove(node, by, now_s, notice)
+        return await self._remove(node, by, now_s, notice)
 
-    async def _remove(self, node: str, by: str, now_s: float) -> bool:
+    async def _remove(self, node: str, by: str, now_s: float, notice: bytes) -> bool:
         """Each step may be repeated. The removal comes late: it ends the access of a host that leaves."""
-        if shows := await self._record(PLATFORMS + node):
-            await self._put(shows.key, None, shows)
-        if numbers := await self._record(NUMBERS):
+        if shows := await self.record(PLATFORMS + node):
+            await self.put(shows.key, None, shows)
+        if numbers := await self.record(NUMBERS):
             others = {host: mine for host, mine in value_of(numbers, Numbers).hosts.items() if host != node}
-            await self._put(NUMBERS, Numbers(others), numbers)
-        if note := await self._record(HOSTS + node):
-            await self._put(note.key, b"", note)
-        name = await self._record(NAMES + node)
-        serials = value_of(name, Named).serials if name else ()
+            await self.put(NUMBERS, Numbers(others), numbers)
+        if note := await self.record(HOSTS + node):
+            await self.put(note.key, b"", note)
+        name = await self.record(NAMES + node)
+        owner = value_of(name, Named) if name else Named("", "")
         for _ in range(_TRIES):
-            before = await self._record(REMOVED + node)
-            earlier = value_of(before, Removal).serials if before else ()
-            removal = Removal(now_s, by, serials=_joined(earlier, serials))
-            if await self._put(REMOVED + node, removal, before):
-                return name is not None and await self._put(name.key, None, name)
+            before = await self.record(REMOVED + node)
+            earlier = value_of(before, Removal) if before else Removal(0.0, "")
+            serials, address = _joined(earlier.serials, owner.serials), owner.address or earlier.address
+            removal = Removal(now_s, by, 0.0, serials, address, notice)
+            if await self.put(REMOVED + node, removal, before):
+                return name is not None and await self.put(name.key, None, name)
         raise Refused(f"{node} is being removed by others, too", hint="luc node ls shows whether it is gone")
 
     async def knows(self, node: str) -> bool:
-        return await self._record(NAMES + node) is not None
+        return await self.record(NAMES + node) is not None
 
     async def addresses(self) -> dict[str, str]:
         """The address of each host that joined and was not removed, whether it runs or not."""
@@ -155,18 +183,18 @@ class Roster:
 
     async def came_back(self, node: str, now_s: float) -> None:
         """Record that a removed host tried to connect."""
-        record = await self._record(REMOVED + node)
+        record = await self.record(REMOVED + node)
         if record is not None:
             removal = msgspec.structs.replace(value_of(record, Removal), back_s=now_s)
-            await self._put(record.key, removal, record)
+            await self.put(record.key, removal, record)
 
-    async def _record(self, key: str) -> Record | None:
+    async def record(self, key: str) -> Record | None:
         return record_of(await self._reply(lambda c: RegistryGet(c, key)), key)
 
     async def _records(self, prefix: str) -> tuple[Record, ...]:
         return (await self._reply(lambda c: RegistryGet(c, prefix))).records
 
-    async def _put(self, key: str, content: object, old: Record | None) -> bool:
+    async def put(self, key: str, content: object, old: Record | None) -> bool:
         """Replace `old`, or delete it if `content` is None. Returns False if it has changed meanwhile."""
         return (await self._reply(write(key, content, old.version if old else 0))).ok
 
@@ -191,4 +219,4 @@ def _with_serials_of(record: Record | None, named: Named) -> Named:
 
 
 def _joined(*serials: tuple[str, ...]) -> tuple[str, ...]:
-    return tuple(dict.fromkeys(itertools.chain(*serials)))
+    return tuple(dict.fromkeys(itertools.chain(*serials)))[-SERIALS_MAX:]

@@ -75,6 +75,9 @@ class JoinServer:
         self._closing: asyncio.TimerHandle | None = None
         self.opening: asyncio.Task[None] | None = None
         self._talks = 0
+        self._context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        self._context.minimum_version = ssl.TLSVersion.TLSv1_3
+        self._shown = b""
         self.port = config.agent.transport_port + JOINING_OFFSET
 
     @property
@@ -123,18 +126,23 @@ class JoinServer:
             self._server.close()
             self._server = None
 
+    def load_certificate(self) -> None:
+        """Show new hosts the certificate that this one has now."""
+        security = self._config.security
+        self._context.load_cert_chain(security.certificate, security.key)
+        shown = x509.load_pem_x509_certificate(Path(security.certificate).read_bytes())
+        self._shown = shown.public_bytes(Encoding.DER)
+
     async def _open(self, for_s: float) -> None:
         if self._server is None:
-            context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-            context.minimum_version = ssl.TLSVersion.TLSv1_3
-            context.load_cert_chain(self._config.security.certificate, self._config.security.key)
+            self.load_certificate()
             listen = self._config.agent.listen
             try:
                 self._server = await asyncio.start_server(
                     self._come,
                     listen,
                     self.port,
-                    ssl=context,
+                    ssl=self._context,
                     ssl_handshake_timeout=HANDSHAKE_S,
                     limit=PLEA_BYTES_MAX,
                 )
@@ -189,10 +197,16 @@ class JoinServer:
         _check_addresses(application)
         self._check_members(application)
         staying = releases_of(member for member in self._members() if member.status != "left")
-        if application.nat:
+        if application.renews:
+            if not await self._roster.knows(node):
+                raise Refused(
+                    f"{node} was removed from this LUC", hint="luc leave --force, then luc join again"
+                )
+        elif application.nat:
             self._check_relaying()
         else:
             refuse_too_old(node, application.etcd, staying, _keepers(self._config))
+        # Before the files of keys are read: from here on, the steps of a renewal wait for the new host.
         await self._roster.claim(node, named(public, application.addresses[0]))
         removal = (await self._roster.removals()).get(node)
         after_s = removal.time_s if removal else 0.0
@@ -219,8 +233,7 @@ class JoinServer:
             )
 
     async def _check_invitation(self, join_request: JoinRequest) -> None:
-        server = x509.load_pem_x509_certificate(Path(self._config.security.certificate).read_bytes())
-        signed = signed_part(server.public_bytes(Encoding.DER), join_request.application)
+        signed = signed_part(self._shown, join_request.application)
         hint = f"luc invite on {self._config.agent.node} prints a new line"
         try:
             Ed25519PublicKey.from_public_bytes(join_request.invitation).verify(join_request.signature, signed)

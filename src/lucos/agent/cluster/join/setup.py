@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import socket
+import time
 import zlib
 from collections.abc import Callable
 from contextlib import suppress
@@ -12,17 +13,18 @@ from itertools import count
 from pathlib import Path
 
 import msgspec
-from cryptography import x509
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from lucos.actors.durable import write_durably
 from lucos.agent.cluster import etcd, pki
+from lucos.agent.cluster.authorities import parse_authorities, read_authorities
 from lucos.agent.cluster.join import client, host_detection
 from lucos.agent.cluster.join.config_files import CONFIG, Draft, finish, unwritable
 from lucos.agent.cluster.join.former_luc import FORMER, check_heir
 from lucos.agent.cluster.join.protocol import Greeting, Membership
-from lucos.agent.cluster.join.token import Token, fingerprint
+from lucos.agent.cluster.join.token import Token
+from lucos.agent.cluster.renewal.key_files import KeyFiles
 from lucos.agent.config import (
     STATE_DIR,
     AgentConfig,
@@ -213,9 +215,10 @@ def enter(directory: Path, options: SetupOptions, place: client.Place, token: To
         # Assume that the address that reached one member works for all.
         options = msgspec.structs.replace(options, listen=source)
     options = complete(options)
-    refuse_copies(directory, token)
+    authorities = parse_authorities(greeting.ca.encode())
+    refuse_copies(directory, authorities.luc)
     state_dir = Path(options.state_dir)
-    heir = check_heir(state_dir, token.authority, greeting.former)
+    heir = check_heir(state_dir, token.authority, authorities.luc, greeting.former)
     draft = Draft(directory)
     # An earlier try may have got a certificate for this key, and with it the name.
     key = _own_key(draft)
@@ -231,6 +234,35 @@ def enter(directory: Path, options: SetupOptions, place: client.Place, token: To
         etcd.use(config, membership.members)
     draft.commit(dump_config(config))
     return config
+
+
+def needs_certificate(config: AgentConfig) -> bool:
+    """Whether a member's certificate ends soon, or is of no use. Its agent would have renewed it by now."""
+    files = KeyFiles(config.security)
+    try:
+        certificate = files.certificate()
+    except (OSError, ValueError):
+        return True
+    left_s = certificate.not_valid_after_utc.timestamp() - time.time()
+    return left_s < pki.LOW_DAYS * 24 * 3600 or not files.authorities().signer_of(certificate)
+
+
+def enter_again(config: AgentConfig, place: client.Place, token: Token) -> None:
+    """Get a member a new certificate for the key that it has. Nothing else of it changes."""
+    me = config.agent
+    try:
+        (key,) = pki.read_keys(Path(config.security.key).read_bytes())
+    except (OSError, ValueError):
+        raise Refused(
+            f"{config.security.key} is lost or damaged, so this host cannot prove that it is {me.node}",
+            hint=f"luc leave --force here, luc node remove {me.node} on another host, then luc join again",
+        ) from None
+    greeting, _ = client.meet(place, token)
+    more = (config.hypervisor.migration_address, config.images.address)
+    addresses = tuple(dict.fromkeys(filter(None, (me.listen, *more))))
+    membership = client.join(place, token, greeting, key, me.node, addresses, renews=True)
+    # The key stays, so one file changes: the one to which a link may lead.
+    write_durably(Path(config.security.certificate).resolve(), membership.certificate.encode())
 
 
 def _relay(options: SetupOptions, place: client.Place, greeting: Greeting) -> Relay:
@@ -266,13 +298,13 @@ def tunnel_address(node: str) -> str:
 
 
 def authority_of(config: AgentConfig) -> bytes:
-    """The fingerprint of a member's LUC."""
-    return fingerprint(x509.load_pem_x509_certificate(Path(config.security.ca).read_bytes()))
+    """The fingerprint of the first authority of a member's LUC, which identifies it for good."""
+    return read_authorities(config.security.ca).luc
 
 
 def refuse_other(config: AgentConfig, token: Token) -> None:
     """Raise `Refused` when this host is a member of another LUC than the token's."""
-    if authority_of(config) != token.authority:
+    if not read_authorities(config.security.ca).has_or_had(token.authority):
         raise Refused(
             f"this host is {config.agent.node} of another LUC than the one that the token invites to",
             hint="luc leave takes it out of that one; then type luc join again",
@@ -289,10 +321,10 @@ def refuse_other_driver(config: AgentConfig, options: SetupOptions) -> None:
         )
 
 
-def refuse_copies(directory: Path, token: Token) -> None:
+def refuse_copies(directory: Path, luc: bytes) -> None:
     """Raise `Refused` rather than overwrite another authority that was copied here by hand."""
     path = directory / "ca.pem"
-    if path.exists() and fingerprint(x509.load_pem_x509_certificate(path.read_bytes())) != token.authority:
+    if path.exists() and read_authorities(path).luc != luc:
         raise Refused(f"{path} is the authority of another LUC", hint="move it away, or luc leave")
 
 

@@ -9,14 +9,12 @@ from pathlib import Path
 from typing import NamedTuple
 
 from cryptography import x509
-from cryptography.exceptions import InvalidSignature
 
-from lucos.agent.cluster.pki import read_keyring
+from lucos.agent.cluster.authorities import Authorities, read_authorities
+from lucos.agent.cluster.pki import LOW_DAYS, read_keyring
 from lucos.agent.config import Identity, Security
 from lucos.agent.doctor.findings import error, ok, warning
 from lucos.api.answers import Finding
-
-DAYS_LOW = 60
 
 
 def check_configuration(me: Identity, file: Path) -> list[Finding]:
@@ -62,8 +60,8 @@ def check_certificates(me: Identity, security: Security) -> list[Finding]:
         except OSError as failure:
             return [_unreadable(file, failure)]
     read_keyring(Path(security.keyring))
-    authority, mine = certificates
-    return judge_certificates(me, _papers(authority, mine), datetime.datetime.now(datetime.UTC))
+    papers = _papers(read_authorities(security.ca), certificates[1])
+    return judge_certificates(me, papers, datetime.datetime.now(datetime.UTC))
 
 
 def _unreadable(file: str, failure: OSError) -> Finding:
@@ -72,7 +70,7 @@ def _unreadable(file: str, failure: OSError) -> Finding:
     return error(f"cannot read {file}: {failure.strerror}", "luc join gives this host new ones")
 
 
-def _papers(authority: x509.Certificate, mine: x509.Certificate) -> Papers:
+def _papers(authorities: Authorities, mine: x509.Certificate) -> Papers:
     try:
         names = mine.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
         told = [
@@ -81,13 +79,10 @@ def _papers(authority: x509.Certificate, mine: x509.Certificate) -> Papers:
         ]
     except x509.ExtensionNotFound:
         told = []
-    try:
-        mine.verify_directly_issued_by(authority)
-        signed = True
-    except (ValueError, TypeError, InvalidSignature):
-        signed = False
+    signer = authorities.signer_of(mine)
+    authority = authorities.certificates[signer or authorities.used]
     ends = min(mine.not_valid_after_utc, authority.not_valid_after_utc)
-    return Papers(told, mine.not_valid_before_utc, ends, signed)
+    return Papers(told, mine.not_valid_before_utc, ends, bool(signer))
 
 
 def judge_certificates(me: Identity, papers: Papers, now: datetime.datetime) -> list[Finding]:
@@ -103,6 +98,6 @@ def judge_certificates(me: Identity, papers: Papers, now: datetime.datetime) -> 
     if me.node not in papers.names:
         names = ", ".join(papers.names) or "nobody"
         return [error(f"the certificate is for {names}, not for {me.node}", renew)]
-    if days < DAYS_LOW:
+    if days < LOW_DAYS:
         return [warning(f"expires in {days} days", renew)]
     return [ok(f"valid until {papers.ends:%Y-%m-%d}, for {', '.join(papers.names)}")]

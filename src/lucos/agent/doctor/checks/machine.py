@@ -1,4 +1,4 @@
-"""Checks of the machine itself: rights, memory, disk, clock, ports."""
+"""Checks of the machine itself: rights, clock, ports."""
 
 from __future__ import annotations
 
@@ -13,10 +13,6 @@ from typing import NamedTuple
 from lucos.agent.doctor.findings import error, ok, warning
 from lucos.api.answers import Finding
 
-MEMORY_LOW_MIB = 512
-DISK_LOW_MIB = 5 * 1024
-DISK_FULL_MIB = 512
-
 # From adjtimex(2): the size of its structure, the offset of `status`, and the bit STA_UNSYNC.
 _TIMEX_BYTES, _STATUS_AT, _UNSYNCHRONISED = 208, 40, 0x40
 _LISTENING = "0A"
@@ -27,37 +23,6 @@ def check_root() -> list[Finding]:
     if os.geteuid() == 0:
         return [ok("luc doctor runs as root")]
     return [warning("not root: some checks see less", "sudo luc doctor")]
-
-
-def check_memory() -> list[Finding]:
-    lines = (line.split() for line in Path("/proc/meminfo").read_text().splitlines())
-    mib = {words[0].rstrip(":"): int(words[1]) // 1024 for words in lines}
-    return judge_memory(mib["MemAvailable"], mib["MemTotal"])
-
-
-def judge_memory(free_mib: int, total_mib: int) -> list[Finding]:
-    text = f"{free_mib} of {total_mib} MiB are free"
-    if free_mib < MEMORY_LOW_MIB:
-        return [warning(f"only {text}: starting a VM may get others killed", "luc node drain moves VMs away")]
-    return [ok(text)]
-
-
-def check_disk(folder: Path) -> list[Finding]:
-    while not folder.exists():
-        folder = folder.parent
-    state = os.statvfs(folder)
-    free_mib = state.f_bavail * state.f_frsize // 2**20
-    inodes = state.f_favail / state.f_files if state.f_files else 1.0
-    return judge_disk(str(folder), free_mib, inodes)
-
-
-def judge_disk(folder: str, free_mib: int, inodes_share: float) -> list[Finding]:
-    if inodes_share < 0.01:
-        return [error(f"{folder} has no room for more files", "luc image gc")]
-    text = f"{free_mib / 1024:.1f} GiB are free in {folder}"
-    if free_mib < DISK_FULL_MIB:
-        return [error(f"only {text}: disks of VMs cannot grow", "luc image gc")]
-    return [warning(f"only {text}", "luc image gc")] if free_mib < DISK_LOW_MIB else [ok(text)]
 
 
 def check_clock() -> list[Finding]:

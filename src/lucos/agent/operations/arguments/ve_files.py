@@ -29,12 +29,9 @@ from lucos.errors import ErrorKind, InputError, Refused
 from lucos.model import Constraint, VirtualEnvironment, Vjob, VmSpec
 from lucos.model.rules.script import LucRules
 from lucos.model.ve.fleet import Fleet, Rollout
-from lucos.model.ve.network import TCP, UDP, port_name
+from lucos.model.ve.network import TCP, UDP
 from lucos.model.vefile import VeFile
-from lucos.overlay.members import Status
-from lucos.plain import listed
 from lucos.resources.records import TIMEOUT_S
-from lucos.volumes.keeper import VOLUMES_TAG
 
 T = TypeVar("T")
 # A large file takes seconds. In the loop it would stall membership, and in the loop's own threads, disks.
@@ -145,11 +142,9 @@ async def launched(context: Context, request: requests.Launch) -> VirtualEnviron
         raise InputError(f"{str(name)[:40]!r} is not a public key", hint="take that line out of ~/.ssh")
 
     try:
-        ve = await _off_loop(context, lambda _: parse_ve(text, reading=ReadOptions(no_key)))
+        return await _off_loop(context, lambda _: parse_ve(text, reading=ReadOptions(no_key)))
     except InputError as error:  # there is no file in which to look for a line
         raise InputError(re.sub(r"^\d+:\d+: ", "", error.message), hint=error.hint) from None
-    _check_releases(context, ve)
-    return ve
 
 
 def _file_of(request: requests.Launch) -> str:
@@ -195,19 +190,7 @@ async def _off_loop(context: Context, read: Callable[[list[str]], T]) -> T:
 def _allowed(context: Context, ve: VirtualEnvironment) -> VirtualEnvironment:
     _room_after(ve.name, ve.vms)
     _check_reach(context, ve.constraints, ve.vms)
-    _check_releases(context, ve)
     return ve
-
-
-def _check_releases(context: Context, ve: VirtualEnvironment) -> None:
-    """Hosts of b20ff81 take no UDP or IPv6 port, and drop these ports from each record that they write."""
-    if entry := next((entry for entry in ve.published if entry.ipv6 or entry.protocol == UDP), None):
-        members = [member for member in context.agent.members() if member.status is not Status.LEFT]
-        older = sorted(member.node for member in members if VOLUMES_TAG not in member.tags)
-        if 0 < len(older) < len(members):
-            port = port_name(entry.port, entry.protocol) + " by IPv6" * entry.ipv6
-            why = f"{ve.name} cannot publish port {port}: LUC OS on {listed(older, 3)} is too old for that"
-            raise Refused(why, hint=f"upgrade {listed(older, 3)} first")
 
 
 def _room_after(what: str, vms: Iterable[VmSpec], room_bytes: int = REQUEST_BYTES_MAX) -> int:

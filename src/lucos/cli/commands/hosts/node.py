@@ -9,6 +9,7 @@ import typer
 from lucos.api import requests
 from lucos.api.answers import DrainReport
 from lucos.api.client import Client
+from lucos.cli.commands.hosts.keys import follow_change
 from lucos.cli.commands.hosts.rules import DryRun, change_rules
 from lucos.cli.commands.vms.lifecycle import act
 from lucos.cli.options import (
@@ -28,7 +29,7 @@ from lucos.cli.options import (
 )
 from lucos.cli.output.columns import NODE_COLUMNS, VE_COLUMNS, disks_copied
 from lucos.cli.output.render import say, show, show_rows, warn
-from lucos.errors import OperationFailed
+from lucos.errors import LucError, OperationFailed
 from lucos.model.rules.script import RulesChange
 from lucos.plain import one_line
 
@@ -143,11 +144,16 @@ def say_losses(client: Client, node: str, fate: str) -> bool:
 
 @node.command(epilog=examples("luc node remove h3 --yes"))
 def remove(name: Node, yes: Yes = False, socket: Socket = "") -> None:
-    """Remove a host that is gone for good. If it comes back it must join again."""
+    """Remove a host that is gone for good. All keys change, and if it comes back it must join again."""
     lost = say_losses(Client(socket), name, "goes with it, unless it joins again with its disks")
     confirm(
         f"is {name} off for good{', and is that given up' if lost else ''}? all hosts then forget it", yes
     )
     # Another host may have to take its part of the registry first.
     Client(socket).call(requests.Remove(name), answer_timeout_s=REMOVAL_TIMEOUT_S)
-    print(f"{name} is out of the LUC")
+    print(f"{name} is out of the LUC", flush=True)
+    try:
+        if follow_change(Client(socket)):
+            print(f"all keys have changed: those that {name} has open nothing")
+    except LucError as error:
+        say(f"warning: {error.message}" + (f"\nhint: {error.hint}" if error.hint else ""))

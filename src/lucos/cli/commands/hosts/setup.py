@@ -12,10 +12,13 @@ from lucos.agent import admin
 from lucos.api import requests
 from lucos.api.answers import Invitation
 from lucos.api.client import Client
+from lucos.cli.backup_access import KeyFile, access_to
 from lucos.cli.commands.hosts.driver import Driver, Program
 from lucos.cli.options import CONFIG, DIRECTORY, Format, Output, Socket, Yes, confirm, examples
+from lucos.cli.output.columns import moment
 from lucos.cli.output.render import say, show
-from lucos.errors import LucError, Refused
+from lucos.errors import InputError, LucError, Refused
+from lucos.plain import listed, one_line
 
 app = typer.Typer()
 
@@ -64,6 +67,11 @@ def init(
     directory: Annotated[
         Path | None, typer.Option(help="Only write the files, into this folder.", show_default=str(DIRECTORY))
     ] = None,
+    from_backup: Annotated[
+        str, typer.Option(metavar="ADDRESS", help="Begin the LUC that has a backup in this folder or bucket.")
+    ] = "",
+    backup: Annotated[str, typer.Option(help="The id of that backup.", show_default="the newest")] = "",
+    key_file: KeyFile = None,
 ) -> None:
     """Make this host the first of a new LUC, and print what to type on the others.
 
@@ -71,11 +79,19 @@ def init(
     --seed or --directory, it only writes keys and configuration.
     """
     options = _options(node, listen, site, migration_address, storage_address, lan, driver, program)
+    if (backup or key_file) and not from_backup:
+        raise InputError("--backup and --key-file go with --from-backup", hint="add --from-backup ADDRESS")
+    if from_backup and (seed or directory or not admin.has_systemd()):
+        raise InputError("--from-backup starts the services: it needs systemd, and no --seed or --directory")
     if seed or directory or not admin.has_systemd():
         target = admin.write_files(directory or DIRECTORY, options, seed or (), print)
         print(f"wrote {target}; start the agent with: luc agent --config {target}")
         return
-    socket = admin.init(DIRECTORY, options, print)
+    socket = (
+        _begin_from(from_backup, backup, key_file, options)
+        if from_backup
+        else admin.init(DIRECTORY, options, print)
+    )
     _check()
     try:
         print(_line(_invite(socket)))
@@ -140,6 +156,18 @@ def leave(
             say("its LUC does not answer: the disks on this host stay on its drive, and are lost to the LUC")
     confirm("take this host out of its LUC?", yes)
     admin.leave(DIRECTORY, print, force=force, images=images)
+
+
+def _begin_from(address: str, backup: str, key_file: Path | None, options: admin.HostOptions) -> str:
+    """Returns the socket of the new agent."""
+    access = access_to(address, key_file)
+    row = admin.put_authority(DIRECTORY, access, backup)
+    socket = admin.init(DIRECTORY, options, print)
+    ves = Client(socket).call(requests.RestoreLuc(access, row.id), answer_timeout_s=None)
+    print(f"it has the authority, rules, targets and schedules of {moment(row.time_s)}")
+    if ves:
+        print(one_line(f"it had the VEs {listed(ves, 50)}; luc backup restore VE brings each back"))
+    return socket
 
 
 def _options(

@@ -70,6 +70,8 @@ def ps(
             print(one_line(f"no heartbeat of {named([r.id for r in rows if r.no_heartbeat == why])}: {why}"))
         for why in sorted({row.at_risk for row in rows} - {""}):
             print(one_line(f"{named([r.id for r in rows if r.at_risk == why])} at risk: {why}"))
+        for name, why in sorted({(row.ve, row.backup) for row in rows if row.backup}):
+            print(one_line(f"{name}: {why}"))
 
 
 @app.command(epilog=examples("luc info shop.web1", "luc info shop --file > shop.luc", "luc info h2 -o yaml"))

@@ -97,7 +97,12 @@ async def _attach(luc: Luc, request: ManageDisk, record: DiskRecord) -> Outcome:
             raise Refused(f"{vm} was adopted from libvirt, which looks after its disks")
         if len(spec.disks) == DISKS_MAX:
             raise Refused(f"{vm} has the maximum of {DISKS_MAX} data disks", hint="luc disk detach frees one")
-        disk = await claim_one(luc, record.disk, vm)
+        for copy in (each.name for each in spec.disks if each.serial == name):
+            raise Refused(
+                f"the guest of {vm} knows its disk {copy} as {name}", hint=f"luc disk detach {copy}"
+            )
+        serial = next((each.serial for each in spec.disks if each.name == name), "")
+        disk = replace(await claim_one(luc, record.disk, vm), serial=serial)
         disks = (*(each for each in spec.disks if each.name != name), disk)
         await record_change(luc, ve, vm, disks=disks)
         if request.from_store:

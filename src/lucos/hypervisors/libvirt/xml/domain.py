@@ -164,7 +164,7 @@ def domain_xml(
 
 def data_disk_xml(disk: DataDisk, device: str, disks_socket: Path, bus: str | None = None) -> str:
     """The XML of a data disk. Guests find it at /dev/disk/by-id/virtio-NAME."""
-    return _disk_xml(disk.life, device, bus, disks_socket, f"<serial>{escape(disk.name)}</serial>")
+    return _disk_xml(disk.life, device, bus, disks_socket, f"<serial>{escape(disk.seen_as)}</serial>")
 
 
 def cdrom_xml(drive: int, image: str, disks_socket: Path) -> str:

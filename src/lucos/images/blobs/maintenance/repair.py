@@ -16,6 +16,7 @@ from lucos.images.blobs.chunks import ChunkRef, digest
 from lucos.images.blobs.headers import Version, pack_header, pack_tombstone, version_key
 from lucos.images.blobs.maintenance.reachability import Traversal
 from lucos.images.blobs.maintenance.verify import ASKED_MAX, Damage, check_object
+from lucos.images.blobs.pending import RESTORES
 from lucos.images.blobs.providers import PREFIXES, Provider
 from lucos.images.stores.base import ChunkStore, NoObject, StoreFailed, keys_in
 
@@ -30,6 +31,7 @@ RECORDS = (
     "verdicts/",
     "journals/",
     "nvram/",
+    RESTORES,
     "blobs/",
 )
 REFILLING = "refilling"

@@ -67,7 +67,7 @@ def _roots(blobs: Blobs, bits: dict[str, int]) -> dict[int, dict[int, Users]]:
 
 def _chunks(blobs: Blobs, levels: dict[int, Users]) -> Counter[int]:
     """Who has chunks, by the images that have the same, and how many they are."""
-    load = blobs.versions.shelf.node
+    load = blobs.versions.load
     for level in range(max(levels), -1, -1):
         below: Users = levels[level - 1] if level else defaultdict(int)
         for pointer, users in levels[level].items():

@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 from collections import defaultdict
+from contextlib import suppress
 from itertools import islice
 from threading import Lock
 
 import msgspec
 
+from lucos.errors import Refused
 from lucos.images.blobs.blobs import Blobs
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.blobs.chunks import ChunkRef, check_packed
 from lucos.images.blobs.headers import version_key, versions_in
 from lucos.images.blobs.maintenance.bloom import ChunkFilter
 from lucos.images.blobs.maintenance.reachability import Traversal
+from lucos.images.blobs.pending import RESTORES
 from lucos.images.blobs.providers import Provider
 from lucos.images.blobs.tree import NOTHING, Tree, children, place
 from lucos.images.stores.base import ChunkStore, NoObject, StoreFailed, keys_in
@@ -49,6 +52,10 @@ def verify(blobs: Blobs) -> Verified:
 
     It keeps no list of the chunks that are whole: stores list theirs, and a Bloom filter tells which to read.
     """
+    with suppress(StoreFailed):  # named below
+        if blobs.records.keys(RESTORES):
+            text = "a backup is being restored, and what it has yet to bring would count as lost"
+            raise Refused(text, hint="try again when its data is in the store")
     everywhere = blobs.records.everywhere
     lists = blobs.providers.each(everywhere, lambda provider: versions_in(keys_in(provider.store, "blobs/")))
     reach, used = Traversal(blobs, skip_broken=True), ChunkFilter()

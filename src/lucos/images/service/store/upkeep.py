@@ -83,7 +83,7 @@ class Upkeep:
                 self._disks.catch_up()
                 self._standby.settle()
                 self._copies.keep(self._images, self._disks.bases(), self._closing)
-            except (LucError, OSError) as error:
+            except (LucError, OSError, NoObject) as error:
                 log.warning("copies of images are not complete: %s", error)
 
 

@@ -70,7 +70,8 @@ class Survey:
         self._strays = strays
         # A host takes no VMs until its strays are gone: the new ones may have their names.
         self.nodes |= {n: replace(node, draining=True) for n, node in self.nodes.items() if n in strays}
-        self._ruled = self.nodes if any(node.kept_terms.revision for node in self.nodes.values()) else {}
+        bans = any(node.kept_terms.revision or node.conditions for node in self.nodes.values())
+        self._ruled = self.nodes if bans else {}
         views = [(name, view) for name in self.nodes for view in snapshots[name].vms]
         self.views = {
             v.instance.spec.id: v for node, v in views if v.instance.spec.id not in strays.get(node, ())

@@ -1,0 +1,106 @@
+"""What `luc ps` and `luc doctor` say about backups. Records tell it, so no target has to answer."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from typing import NamedTuple
+
+from lucos.agent.backups import registry
+from lucos.agent.context import AgentContext
+from lucos.agent.queries.trackers import documents_of
+from lucos.api.answers import Finding, Status
+from lucos.api.backups import OF_LUC
+from lucos.environments.backups.records import DAMAGE, PRUNE, State
+from lucos.environments.backups.retention import said
+from lucos.environments.backups.schedules import Duty, duties
+from lucos.environments.records.ves import PREFIX
+from lucos.errors import LucError
+from lucos.model import VirtualEnvironment
+from lucos.plain import counted
+
+CHECK = "backups"
+NAMED_MAX = 20
+
+
+class Overview(NamedTuple):
+    """`gone` has the states of VEs that do not exist."""
+
+    targets: list[registry.Known]
+    duties: list[Duty]
+    gone: list[State]
+
+    def trouble(self, duty: Duty, now_s: float) -> str:
+        idle = any(each.record.name == duty.state.target and not each.runner for each in self.targets)
+        if idle and duty.schedules and not duty.running and duty.due_s(now_s) <= now_s:
+            return f"a backup to {duty.state.target} is due, and no host reaches that target"
+        return duty.trouble(now_s)
+
+
+async def overview(agent: AgentContext, ves: Iterable[VirtualEnvironment] | None = None) -> Overview:
+    targets, tagged = await registry.targets(agent), await registry.tag_schedules(agent)
+    states = await registry.states(agent) if targets else []
+    if ves is None:  # after the states, or that of a new VE would seem to be left over
+        ves = await documents_of(agent, PREFIX, VirtualEnvironment)
+    found = duties(ves, [each.record for each in targets], tagged, states)
+    keys = {duty.state.key for duty in found}
+    return Overview(targets, found, [state for state, runs in states if not runs and state.key not in keys])
+
+
+async def troubles_of(agent: AgentContext, ves: Iterable[VirtualEnvironment]) -> dict[str, str]:
+    """Why the backups of VEs are old or have failed. Nothing without the registry."""
+    found: dict[str, list[str]] = {}
+    with suppress(LucError):
+        seen, now_s = await overview(agent, ves), time.time()
+        for duty in seen.duties:
+            if why := seen.trouble(duty, now_s):
+                found.setdefault(duty.state.name, []).append(why)
+    return {ve: "; ".join(whys) for ve, whys in found.items()}
+
+
+async def examine_backups(agent: AgentContext) -> list[Finding]:
+    """Nothing while the registry is away: another check says that."""
+    try:
+        seen = await overview(agent)
+    except LucError:
+        return []
+    found = [Finding(agent.node, CHECK, *each) for each in _judge(seen, time.time())]
+    if rest := found[NAMED_MAX:]:
+        more = Finding(agent.node, CHECK, Status.WARNING, f"{len(rest)} more", "luc backup schedule ls")
+        found[NAMED_MAX:] = [more]
+    if seen.targets and not found:
+        ves = {duty.state.name for duty in seen.duties if duty.schedules} - {OF_LUC, PRUNE}
+        return [
+            Finding(agent.node, CHECK, Status.OK, f"{counted(len(ves), 'VE')} with a schedule, none late")
+        ]
+    return found
+
+
+def _judge(seen: Overview, now_s: float) -> Iterator[tuple[Status, str, str]]:
+    names = {each.record.name for each in seen.targets}
+    idle = {each.record.name: each.record.access.address for each in seen.targets if not each.runner}
+    for name, where in idle.items():
+        fix = f"mount it, or start its server; luc backup ls --target {name} says why"
+        yield Status.WARNING, f"no host reaches the target {name} at {where}", fix
+    for duty in seen.duties:
+        name, target = duty.state.name, duty.state.target
+        if not (why := duty.trouble(now_s)):
+            continue
+        status = Status.ERROR if duty.state.error or duty.state.done_s else Status.WARNING
+        if target not in names:
+            yield status, f"{name}: {why}", "luc backup target add makes one"
+        elif name == DAMAGE:
+            yield (
+                status,
+                why,
+                f"luc backup run makes whole ones; luc backup rm --target {target} deletes these",
+            )
+        elif name == PRUNE:
+            fix = f"luc backup prune --target {target}; if it cannot delete, add it again with --append-only"
+            yield Status.WARNING, why, fix
+        elif name == OF_LUC:
+            fix = f"on a host that keeps the registry and reaches it: luc backup run --luc --target {target}"
+            yield status, f"{said(name)}: {why}", fix
+        else:
+            yield status, f"{name}: {why}", f"luc backup run {name} --target {target}"

@@ -1,0 +1,96 @@
+"""Which hosts still run b20ff81 or an earlier release, and the refusal of what they would lose.
+
+Such a host drops the fields that it does not know from each record that it writes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+
+from lucos.actors import Message
+from lucos.actors.ports import REGISTRY, Record, RegistryGet, RegistryReply
+from lucos.agent.context import AgentContext
+from lucos.errors import Refused, Unreachable
+from lucos.images.blobs.maintenance.hold import hold
+from lucos.model import VirtualEnvironment
+from lucos.model.ve.network import UDP, port_name
+from lucos.plain import listed
+from lucos.resources.records import TIMEOUT_S, failure, write
+from lucos.volumes.keeper import VOLUMES_TAG
+
+UPGRADED = "upgraded/"
+"""A record for each host of a later release, which speaks for it while it is off or out of view."""
+
+
+async def older_hosts(agent: AgentContext) -> list[str]:
+    """Also those that are off, as they may come back. Raises `Unreachable`."""
+    if not _is_real(agent):
+        return []
+    members = {member.node: member for member in agent.members()}
+    upgraded = {name for name, member in members.items() if VOLUMES_TAG in member.tags}
+    older = {name for name, member in members.items() if member.present} - upgraded
+    if unseen := (await agent.roster.addresses()).keys() - upgraded - older:
+        older |= unseen - (await _records(agent)).keys()
+    return sorted(older)
+
+
+async def check_upgraded(agent: AgentContext, what: str) -> None:
+    """Raise `Refused` while there are older hosts. `what` begins the message: `shop cannot have tags`."""
+    if older := await older_hosts(agent):
+        raise Refused(
+            f"{what}: LUC OS on {listed(older, 3)} is too old for that",
+            hint="luc upgrade FILE.deb upgrades all hosts; luc node remove forgets one that is gone for good",
+        )
+
+
+def lost_on_older_hosts(ve: VirtualEnvironment) -> str:
+    """What older hosts would drop of the VE, as `check_upgraded` takes it; "" if nothing."""
+    if entry := next((entry for entry in ve.published if entry.ipv6 or entry.protocol == UDP), None):
+        return (
+            f"{ve.name} cannot publish port {port_name(entry.port, entry.protocol)}" + " by IPv6" * entry.ipv6
+        )
+    asked = {
+        "tags": ve.tags,
+        "after": ve.after,
+        'replica = "other-site"': any(vm.other_site for vm in ve.vms),
+    }
+    return next((f"{ve.name} cannot have {field}" for field, value in asked.items() if value), "")
+
+
+async def hold_collections(agent: AgentContext) -> list[str]:
+    """Let this host collect the store only when there are no older hosts. Returns those."""
+    older = await older_hosts(agent)
+    if _is_real(agent):
+        hold(Path(agent.config.agent.state_dir), listed(older, 3))
+    return older
+
+
+def _is_real(agent: AgentContext) -> bool:
+    """Simulated hosts have no tags."""
+    return any(member.node == agent.node and VOLUMES_TAG in member.tags for member in agent.members())
+
+
+async def note_upgraded(agent: AgentContext) -> None:
+    """Write this host's record, and delete those of hosts that were removed. Raises `Unreachable`."""
+    records = await _records(agent)
+    if agent.node not in records:
+        await _ask(agent, write(UPGRADED + agent.node, b"1", 0))
+    for node in records.keys() - (await agent.roster.addresses()).keys() - {agent.node}:
+        with suppress(Unreachable):
+            await _ask(agent, write(UPGRADED + node, None, records[node].version))
+
+
+async def _records(agent: AgentContext) -> dict[str, Record]:
+    reply = await _ask(agent, partial(RegistryGet, prefix=UPGRADED))
+    return {record.key.removeprefix(UPGRADED): record for record in reply.records}
+
+
+async def _ask(agent: AgentContext, question: Callable[[int], Message]) -> RegistryReply:
+    reply = await agent.runtime.ask(REGISTRY, question, TIMEOUT_S)
+    assert isinstance(reply, RegistryReply)
+    if why := failure(reply):
+        raise Unreachable(why, hint="luc doctor says what is wrong with it")
+    return reply

@@ -1,0 +1,101 @@
+"""Has a request carried out where its target can be reached: here, or on another host."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from collections.abc import Callable, Coroutine
+from dataclasses import replace
+from functools import partial
+from typing import Any, TypeVar
+
+import msgspec
+
+from lucos.actors import address
+from lucos.agent.backups import registry
+from lucos.agent.backups.messages import BACKUPS, AbortBackups, AskBackups, BackupsTold
+from lucos.agent.backups.targets import hosts_without, in_repository, probe
+from lucos.agent.operations.context import Context
+from lucos.agent.operations.journal import Cancellation
+from lucos.agent.operations.trackers import narrated, until_abort
+from lucos.api import requests
+from lucos.api.backups import BackupRow
+from lucos.environments.backups.records import TargetRecord
+from lucos.errors import LucError, OperationFailed
+from lucos.images.backup_rows import rows_of
+
+RELAYED = (
+    requests.RunBackup,
+    requests.Backups,
+    requests.RestoreBackup,
+    requests.VerifyBackups,
+    requests.PlanPrune,
+    requests.PruneBackups,
+)
+UNDER_WAY_S = 10.0
+
+T = TypeVar("T")
+Work = Callable[[Context, TargetRecord], Coroutine[Any, Any, T]]
+
+
+async def at_target(context: Context, request: requests.Request[T], target: str, work: Work[T]) -> T:
+    """The result of `work`, or of the `request` on another host.
+
+    It may take hours, so it goes on when its client goes away. `luc operation cancel` ends it.
+    """
+    agent = context.agent
+    record, runner = await registry.find_target(agent, target)
+    own = replace(context, cancellation=Cancellation())
+    try:
+        await probe(record.access)
+    except LucError as error:
+        if runner in ("", agent.node):
+            runner = min(
+                {*agent.present()} - {agent.node, *await hosts_without(agent, record.name)}, default=""
+            )
+        if not runner:
+            # Not as it is: after `UnknownObject`, the agent would try other spellings.
+            raise OperationFailed(f"{agent.node}: {error.message}", hint=error.hint) from None
+        working = _relay(own, request, runner)
+    else:
+        working = work(own, record)
+    task = asyncio.create_task(narrated(context, working, {request.subject, record.name}))
+    try:
+        context.begin_step()
+        if await until_abort(context, task):
+            task.cancel()
+        result: T = await task
+    finally:
+        task.cancel()
+    return result
+
+
+async def _relay(context: Context, request: requests.Request[T], node: str) -> T:
+    runtime, to, name = context.agent.runtime, address(node, BACKUPS), secrets.token_hex(6)
+    asked = partial(
+        AskBackups, id=name, user=context.caller.name, op=request.op, request=msgspec.json.encode(request)
+    )
+    try:
+        told = await runtime.ask(to, asked, 4 * UNDER_WAY_S)
+    except asyncio.CancelledError:
+        runtime.deliver(to, AbortBackups(name), BACKUPS)
+        raise
+    assert isinstance(told, BackupsTold)
+    for warning in told.warnings:
+        await context.emit(warning)
+    if told.error:
+        raise told.error.error()
+    return msgspec.json.decode(told.result, type=request.result_type())
+
+
+async def rows_at(context: Context, target: TargetRecord) -> list[BackupRow]:
+    return await in_repository(target.access, partial(rows_of, luc=await registry.luc_id(context.agent)))
+
+
+def quiet(context: Context) -> Context:
+    """For steps of `work`, whose events `at_target` passes on already."""
+
+    async def emit(_event: object) -> None:
+        pass
+
+    return replace(context, emit=emit)

@@ -1,0 +1,165 @@
+"""Brings VEs back from backups, and the records of a LUC."""
+
+from __future__ import annotations
+
+import re
+from contextlib import suppress
+from functools import partial
+from hashlib import blake2b
+
+from msgspec.structs import replace
+
+from lucos.actors.ports import Record
+from lucos.agent.backups import of_luc, registry
+from lucos.agent.backups.targets import hosts_without, in_repository, job, note
+from lucos.agent.cluster.older_hosts import older_hosts
+from lucos.agent.operations.backups.relay import at_target, quiet, rows_at
+from lucos.agent.operations.context import Context, Permission
+from lucos.agent.operations.jobs import check_name
+from lucos.agent.operations.table import operation
+from lucos.agent.operations.trackers import managed
+from lucos.agent.queries.trackers import documents_of
+from lucos.api import requests
+from lucos.api.backups import OF_LUC, BackupRow
+from lucos.environments.backups import contents
+from lucos.environments.backups.records import TARGETS, TargetRecord
+from lucos.environments.backups.restore import CheckNewVe, CreateVe
+from lucos.environments.backups.retention import choose
+from lucos.environments.messages import ManageAside
+from lucos.environments.records.disk_claims import DISKS, DiskRecord
+from lucos.environments.records.ves import PREFIX as VES
+from lucos.errors import AlreadyExists, InputError, LucError, Refused, UnknownObject
+from lucos.images.backup_rows import target_of
+from lucos.images.service import protocol
+from lucos.model import Outcome, VirtualEnvironment, from_json
+from lucos.model.actions import BY
+from lucos.model.events import EventKind
+from lucos.model.names import VE_NAME_RULE, is_ve_name
+from lucos.model.vm.data_disk import OF_DISK
+from lucos.model.vm.volume import OF_ASIDE, may_be_volume
+from lucos.plain import listed
+from lucos.resources.records import value_of
+
+
+@operation(requests.RestoreBackup, needs=Permission.OPERATE)
+async def restore_backup(context: Context, request: requests.RestoreBackup) -> list[Outcome]:
+    if request.name and not is_ve_name(request.name):
+        raise InputError(f"{request.name!r} cannot be the name of a VE", hint=f"use {VE_NAME_RULE}")
+
+    async def work(context: Context, target: TargetRecord) -> list[Outcome]:
+        row = choose(await rows_at(context, target), request.ve, request.backup)
+        ve = await ve_in(target, row)
+        ve = ve if request.network else contents.without_network(ve)
+        ve = ve if request.rules else contents.without_rules(ve)
+        outcomes = await restore(context, target, row, ve, request.name or ve.name)
+        text = f"from the backup {row.id} of {row.name} on {target.name}"
+        by = {BY: context.caller.name}
+        note(context.agent, EventKind.BACKUP_RESTORED, request.name or ve.name, text, id=row.id, **by)
+        return outcomes
+
+    return await at_target(context, request, request.target, work)
+
+
+async def ve_in(target: TargetRecord, row: BackupRow) -> VirtualEnvironment:
+    if row.name == OF_LUC:
+        raise Refused(f"{row.id} is a backup of a LUC", hint="on a new server: luc init --from-backup")
+    document = await in_repository(
+        target.access, lambda it: it.document(it.backup(row.id), contents.DOCUMENT)
+    )
+    return contents.as_new(from_json(document, VirtualEnvironment))
+
+
+async def restore(
+    context: Context, target: TargetRecord, row: BackupRow, ve: VirtualEnvironment, name: str
+) -> list[Outcome]:
+    """Make the VE `name` of a backup. All that can be checked is, before any data is read."""
+    agent = context.agent
+    volumes = {volume: volume for volume in contents.kept_volumes(ve) if volume in row.disks}
+    ve, images = await _images_for(context, row, ve)
+    if name != ve.name:
+        taken = [record.disk.name for record in await documents_of(agent, DISKS, DiskRecord)]
+        ve, names = contents.copy_of(ve, name, taken)
+        volumes = {names[volume]: volume for volume in volumes}
+    if ve.after:
+        there = {each.name for each in await documents_of(agent, VES, VirtualEnvironment)}
+        if absent := [each for each in ve.after if each not in there]:
+            await context.warn(name, f"{name} usually starts after {listed(absent)}, which this LUC lacks")
+    await check_name(context, name)
+    await managed(quiet(context), partial(CheckNewVe, ve=ve), {name})
+    lacking = [*await older_hosts(agent)] or [*await hosts_without(agent, target.name)]
+    if lacking:
+        text = f"{listed(lacking, 3)} cannot read {target.name}, so the VMs start when all data has arrived"
+        await context.warn(name, text)
+
+    async def fetch(disk: str, image: str, of: str) -> str:
+        def request(job_id: str) -> protocol.RestoreDisk:
+            return protocol.RestoreDisk(
+                job_id, target_of(target.access), row.id, disk, image, of, not lacking
+            )
+
+        version: int = await job(agent, name, request)
+        return f"{image}@{version}"
+
+    for image, disk in images.items():
+        with suppress(AlreadyExists):  # another restore was quicker
+            await fetch(disk, image, "")
+    # The same names each time: a restore that is repeated finds what has arrived.
+    ids = {each: blake2b(f"{row.id} {each}".encode(), digest_size=6).hexdigest() for each in volumes}
+    try:
+        sources = {each: await fetch(disk, ids[each] + OF_ASIDE, "aside") for each, disk in volumes.items()}
+        outcomes = await managed(quiet(context), partial(CreateVe, ve=ve, sources=sources), {name})
+    finally:
+        for each in ids.values():
+            with suppress(LucError):
+                await managed(quiet(context), partial(ManageAside, verb="rm", id=each), {name})
+    disks = {new: old for new, old in volumes.items() if new != old and new.endswith(OF_DISK)}
+    for new, old in ((new.removesuffix(OF_DISK), old.removesuffix(OF_DISK)) for new, old in disks.items()):
+        outcomes.append(Outcome(new, True, note=f"a copy of the disk {old}"))
+    return outcomes
+
+
+async def _images_for(
+    context: Context, row: BackupRow, ve: VirtualEnvironment
+) -> tuple[VirtualEnvironment, dict[str, str]]:
+    """The VE with images that it will find, and for each that the LUC lacks its disk in the backup."""
+
+    async def exists(image: str) -> bool:
+        with suppress(UnknownObject):
+            await context.agent.check_image(image)
+            return True
+        return False
+
+    names, wanted = {}, {}
+    for image in contents.needed_images(ve, row.disks):
+        saved = contents.IMAGE + image in row.disks
+        # Versions and the disks of VMs have other data under the same name on another LUC.
+        if saved and ("@" in image or may_be_volume(image)) and (row.foreign or not await exists(image)):
+            names[image] = f"{re.sub('[@.+]', '-', image)[:100]}-{row.id[:6]}"
+        if await exists(names.get(image, image)):
+            continue
+        if saved:
+            wanted[names.get(image, image)] = contents.IMAGE + image
+        elif any(image in vm.cdroms for vm in ve.vms):
+            names[image] = ""
+            await context.warn(
+                ve.name, f"the CD {image} is neither here nor in the backup: its drive is empty"
+            )
+        else:
+            why = f"{ve.name} needs the image {image}, which is neither here nor in the backup"
+            raise Refused(why, hint="luc image import makes it")
+    return contents.with_images(ve, names), wanted
+
+
+@operation(requests.RestoreLuc, needs=Permission.GOVERN)
+async def restore_luc(context: Context, request: requests.RestoreLuc) -> list[str]:
+    access = request.access
+    saved = await in_repository(access, partial(of_luc.saved_in, backup=request.backup))
+    for key, value in saved.records.items():
+        if key.startswith(TARGETS):
+            target = value_of(Record(key, value, 0), TargetRecord)
+            # The target may be mounted elsewhere by now, or have other credentials.
+            moved = replace(target, access=access) if target.access.key == access.key else target
+            await registry.add(context.agent, key, moved)
+        else:
+            await registry.add(context.agent, key, value)
+    return saved.ves

@@ -1,0 +1,124 @@
+"""Lists, verifies and prunes backups."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+from functools import partial
+
+from msgspec.structs import replace
+
+from lucos.agent.backups import registry
+from lucos.agent.backups.health import overview
+from lucos.agent.backups.targets import in_repository, job, note
+from lucos.agent.operations.backups.boot_test import boot_test
+from lucos.agent.operations.backups.relay import at_target, rows_at
+from lucos.agent.operations.context import Context, Permission
+from lucos.agent.operations.table import operation
+from lucos.api import requests
+from lucos.api.backups import BackupRow, BackupsPruned, BackupVerification
+from lucos.environments.backups.records import DAMAGE, PRUNE, State, TargetRecord
+from lucos.environments.backups.retention import choose, of_name, plan_prune
+from lucos.errors import LucError
+from lucos.images.backup_rows import pruned_of, target_of, verification_of
+from lucos.images.backups import Repository
+from lucos.images.service import protocol
+from lucos.model.actions import BY
+from lucos.model.events import EventKind
+from lucos.model.ve.backup import Keep
+from lucos.plain import amount, counted, listed
+
+
+@operation(requests.Backups, needs=Permission.LOOK)
+async def backups(context: Context, request: requests.Backups) -> list[BackupRow]:
+    async def work(context: Context, target: TargetRecord) -> list[BackupRow]:
+        return of_name(await rows_at(context, target), request.ve)
+
+    return await at_target(context, request, request.target, work)
+
+
+@operation(requests.VerifyBackups, needs=Permission.OPERATE)
+async def verify_backups(context: Context, request: requests.VerifyBackups) -> BackupVerification:
+    async def work(context: Context, target: TargetRecord) -> BackupVerification:
+        rows = of_name(await rows_at(context, target), request.ve) if request.ve or request.backup else []
+        if request.backup or request.boot:
+            rows = [choose(rows, request.ve, request.backup)]
+        ids = [row.id for row in rows]
+        found = verification_of(
+            await job(
+                context.agent,
+                target.name,
+                lambda it: protocol.VerifyBackups(it, target_of(target.access), ids),
+            )
+        )
+        for backup, why in found.damaged.items():
+            note(context.agent, EventKind.BACKUP_DAMAGED, target.name, f"{backup}: {why}", id=backup)
+        await _note_damage(context, target)
+        if request.boot and not found.damaged:
+            return replace(
+                found, booted=tuple(await boot_test(context, target, rows[0], request.boot_timeout_s))
+            )
+        return found
+
+    return await at_target(context, request, request.target, work)
+
+
+async def _note_damage(context: Context, target: TargetRecord) -> None:
+    """For `luc doctor`, which asks no target."""
+    with suppress(LucError):
+        damaged = await in_repository(target.access, Repository.damaged)
+        state = State(target.name, DAMAGE, error=listed(sorted(damaged)))
+        await registry.amend(context.agent, state.key, State, lambda _: state if damaged else None)
+
+
+@operation(requests.PlanPrune, needs=Permission.LOOK)
+async def plan(context: Context, request: requests.PlanPrune) -> list[BackupRow]:
+    return await at_target(context, request, request.target, partial(_plan, ve=request.ve, keep=request.keep))
+
+
+async def _plan(context: Context, target: TargetRecord, ve: str, keep: Keep | None) -> list[BackupRow]:
+    """Schedules bind only the backups that this LUC has made, of VEs that it has."""
+    duties = (await overview(context.agent)).duties
+    rules = {d.state.name: [each for _, each in d.schedules] for d in duties if d.state.target == target.name}
+
+    def rules_of(row: BackupRow) -> Sequence[Keep]:
+        return [keep] if keep else () if row.foreign else rules.get(row.name, ())
+
+    return plan_prune(of_name(await rows_at(context, target), ve), rules_of)
+
+
+@operation(requests.PruneBackups, needs=Permission.GOVERN)
+async def prune_backups(context: Context, request: requests.PruneBackups) -> BackupsPruned:
+    return await at_target(context, request, request.target, partial(_prune, request=request))
+
+
+async def prune_by_schedules(context: Context, target: str) -> BackupsPruned:
+    return await at_target(context, requests.PruneBackups(target), target, partial(_prune, request=None))
+
+
+async def _prune(
+    context: Context, target: TargetRecord, request: requests.PruneBackups | None
+) -> BackupsPruned:
+    agent = context.agent
+    async with registry.attempt(agent, target.name, PRUNE, f"a prune of {target.name}"):
+        if request is None:
+            going = (row.id for row in await _plan(context, target, "", None) if not row.kept)
+            request = requests.PruneBackups(target.name, tuple(going))
+        remove, abandon = request.remove, request.abandon
+
+        def asked(name: str) -> protocol.PruneBackups:
+            return protocol.PruneBackups(name, target_of(target.access), [*remove], [*abandon])
+
+        pruned = pruned_of(remove, await job(agent, target.name, asked))
+    if remove or pruned.freed_bytes:
+        text = f"{counted(len(remove), 'backup')} deleted, {amount(pruned.freed_bytes)} freed"
+        note(
+            agent,
+            EventKind.BACKUP_PRUNED,
+            target.name,
+            text,
+            ids=[*remove[:100]],
+            **{BY: context.caller.name},
+        )
+    await _note_damage(context, target)
+    return pruned

@@ -1,0 +1,127 @@
+"""The operations that `luc upgrade` is made of."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+
+from msgspec.structs import replace
+
+from lucos.actors import Message, address
+from lucos.actors.ports import REGISTRY, RegistryLease, RegistryReply
+from lucos.agent.doctor.connectivity import EXAMINE_S
+from lucos.agent.doctor.messages import DOCTOR, Examine, Examined
+from lucos.agent.operations.context import Context, Permission
+from lucos.agent.operations.table import operation
+from lucos.agent.queries.description import AGENT, Describe, Description
+from lucos.agent.queries.trackers import member_of
+from lucos.agent.upgrade.messages import (
+    INSTALLER,
+    AskInstaller,
+    BeginInstall,
+    InstallerState,
+    PackagePiece,
+    PlanReboot,
+)
+from lucos.api import requests
+from lucos.api.answers import Finding
+from lucos.api.releases import HostRelease
+from lucos.environments.name_lookup import unknown
+from lucos.errors import InputError, Refused, Unreachable
+from lucos.resources.records import TIMEOUT_S, failure, write
+from lucos.volumes.keeper import VOLUMES_TAG
+
+LEADER = "upgrade"
+"""The record whose lease the leading host holds."""
+ASKED_MAX = 32
+DESCRIBE_S, STATE_S, ORDER_S = 3.0, 15.0, 100.0
+PIECE_BYTES_MAX = 1 << 20
+LEAD_MAX_S = 600.0
+
+
+@operation(requests.Releases, needs=Permission.LOOK)
+async def releases(context: Context, request: requests.Releases) -> list[HostRelease]:
+    agent, turns = context.agent, asyncio.Semaphore(ASKED_MAX)
+    hosts = await agent.roster.addresses() | {m.node: m.address for m in agent.members() if m.present}
+    if request.node not in ("", *hosts):
+        raise unknown("host", request.node, hosts)
+
+    async def ask(node: str) -> HostRelease:
+        async with turns:
+            with suppress(Unreachable):
+                return replace(await _release_of(context, node), address=hosts[node])
+        return HostRelease(node, hosts[node])
+
+    return await asyncio.gather(*map(ask, [request.node] if request.node else sorted(hosts)))
+
+
+async def _release_of(context: Context, node: str) -> HostRelease:
+    member = await member_of(context.agent, node)
+    if member is None or not member.present:
+        return HostRelease(node)
+    described = await context.agent.runtime.ask(address(node, AGENT), Describe, DESCRIBE_S)
+    assert isinstance(described, Description)
+    version, pid = str(described.facts["luc"]), int(str(described.facts["pid"]))
+    # Only packages with an installer have a commit in their version.
+    if "+" in version or VOLUMES_TAG in member.tags:
+        try:
+            state = await _order(context, node, AskInstaller, STATE_S)
+        except Unreachable:
+            if "+" in version:
+                raise
+        else:
+            assert state.release
+            return replace(state.release, pid=pid)
+    return HostRelease(node, version=version, pid=pid)
+
+
+@operation(requests.ExamineHost, needs=Permission.GOVERN, recorded=False)
+async def examine_host(context: Context, request: requests.ExamineHost) -> list[Finding]:
+    question = partial(Examine, others=tuple({context.agent.node} - {request.node}))
+    answer = await context.agent.runtime.ask(address(request.node, DOCTOR), question, EXAMINE_S)
+    assert isinstance(answer, Examined)
+    return [*answer.findings]
+
+
+@operation(requests.LeadUpgrade, needs=Permission.GOVERN, recorded=False)
+async def lead_upgrade(context: Context, request: requests.LeadUpgrade) -> None:
+    if not 0 <= request.for_s <= LEAD_MAX_S:
+        raise InputError(f"for_s is {request.for_s:g}, and must be from 0 to {LEAD_MAX_S:g}")
+    await context.agent.runtime.ask(REGISTRY, write(LEADER, b"", 0), TIMEOUT_S)
+    lease = partial(RegistryLease, key=LEADER, holder=context.agent.node, ttl_s=request.for_s)
+    reply = await context.agent.runtime.ask(REGISTRY, lease, TIMEOUT_S)
+    assert isinstance(reply, RegistryReply)
+    if why := failure(reply):
+        raise Unreachable(why, hint="luc doctor says what is wrong with it")
+    if request.for_s and not reply.ok:
+        leader = next((record.holder for record in reply.records), "another host")
+        raise Refused(f"luc upgrade runs on {leader}", hint="if it has ended there, try again in a minute")
+
+
+@operation(requests.SendPackage, needs=Permission.GOVERN, recorded=False)
+async def send_package(context: Context, request: requests.SendPackage) -> None:
+    if len(request.data) > PIECE_BYTES_MAX:
+        raise InputError(f"a piece of a package has at most {PIECE_BYTES_MAX} bytes")
+    await _order(context, request.node, partial(PackagePiece, offset=request.offset, data=request.data))
+
+
+@operation(requests.InstallPackage, needs=Permission.GOVERN)
+async def install_package(context: Context, request: requests.InstallPackage) -> None:
+    await _order(context, request.node, partial(BeginInstall, sha256=request.sha256))
+
+
+@operation(requests.RebootHost, needs=Permission.GOVERN)
+async def reboot_host(context: Context, request: requests.RebootHost) -> None:
+    await _order(context, request.node, partial(PlanReboot, now=request.now, ignore=request.ignore))
+
+
+async def _order(
+    context: Context, node: str, order: Callable[[int], Message], timeout_s: float = ORDER_S
+) -> InstallerState:
+    answer = await context.agent.runtime.ask(address(node, INSTALLER), order, timeout_s)
+    assert isinstance(answer, InstallerState)
+    if answer.failure:
+        raise answer.failure.error()
+    return answer

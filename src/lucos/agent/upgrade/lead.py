@@ -1,0 +1,43 @@
+"""Lets one upgrade run at a time. Two could take two hosts away at once."""
+
+from __future__ import annotations
+
+import fcntl
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+from lucos.api import requests
+from lucos.api.client import Client
+from lucos.errors import LucError, Refused
+
+LEAD_S = 60.0
+
+
+@contextmanager
+def leading(socket: str) -> Iterator[None]:
+    """Raises `Refused` while another upgrade runs, on this host or another."""
+    client, over = Client(socket), threading.Event()
+
+    def renew() -> None:
+        while not over.wait(LEAD_S / 6):
+            with suppress(LucError):  # this host's agent starts again
+                client.call(requests.LeadUpgrade(LEAD_S))
+
+    client.call(requests.Ping())
+    with Path(client.path).with_name("upgrade.lock").open("w") as lock:
+        try:
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            raise Refused("luc upgrade runs on this host already", hint="wait for it, or end it") from None
+        client.call(requests.LeadUpgrade(LEAD_S))
+        renewing = threading.Thread(target=renew, daemon=True)
+        renewing.start()
+        try:
+            yield
+        finally:
+            over.set()
+            renewing.join()
+            with suppress(LucError):
+                client.call(requests.LeadUpgrade(0.0))

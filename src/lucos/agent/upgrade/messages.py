@@ -1,0 +1,40 @@
+"""Messages to the installer of a host. Each is answered by `InstallerState`."""
+
+from __future__ import annotations
+
+from lucos.actors import Message
+from lucos.api.releases import HostRelease
+from lucos.jsonlines import Failure
+
+INSTALLER = "installer"
+
+
+class AskInstaller(Message, frozen=True):
+    call_id: int
+
+
+class PackagePiece(Message, frozen=True):
+    call_id: int
+    offset: int
+    data: bytes
+
+
+class BeginInstall(Message, frozen=True):
+    call_id: int
+    sha256: str
+
+
+class PlanReboot(Message, frozen=True):
+    """As the request `RebootHost`."""
+
+    call_id: int
+    now: bool = False
+    ignore: tuple[str, ...] = ()
+
+
+class InstallerState(Message, frozen=True):
+    """`release` answers `AskInstaller` alone."""
+
+    call_id: int
+    release: HostRelease | None = None
+    failure: Failure | None = None

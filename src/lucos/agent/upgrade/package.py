@@ -1,0 +1,84 @@
+"""Checks a .deb of LUC OS, and says how a host installs one."""
+
+from __future__ import annotations
+
+import hashlib
+import shlex
+import subprocess
+from pathlib import Path
+from typing import NamedTuple
+
+from lucos.errors import EnvironmentMissing, InputError
+
+NAME = "luc"
+UNIT = "luc-upgrade.service"
+FOLDER = Path("/var/lib/luc/upgrade")
+FILE, LOG = "luc.deb", "apt.log"
+_PROGRAM = "./opt/luc/bin/luc"
+_BUILD = "make deb builds the package, as dist/luc_VERSION_amd64.deb"
+
+
+class Package(NamedTuple):
+    path: Path
+    version: str
+    architecture: str
+    sha256: str
+
+
+def read_package(path: Path) -> Package:
+    """Raises `InputError` unless the file is a whole package of LUC OS."""
+    path = path.absolute()
+    try:
+        with path.open("rb") as file:
+            sha256 = hashlib.file_digest(file, "sha256").hexdigest()
+    except OSError as error:
+        raise InputError(f"cannot read {path}: {error.strerror}", hint=_BUILD) from None
+    head = run("dpkg-deb", "--showformat=${Package} ${Version} ${Architecture}", "--show", str(path))
+    if head.returncode or len(fields := head.stdout.split()) != 3:
+        raise InputError(f"{path} is no Debian package, or only the beginning of one", hint=_BUILD)
+    name, version, architecture = fields
+    if name != NAME:
+        raise InputError(f"{path} is the package {name}, and not {NAME}", hint=_BUILD)
+    files = run("dpkg-deb", "--contents", str(path))
+    if files.returncode:
+        raise InputError(f"{path} is damaged: {last_lines(files.stderr)}", hint="copy or build it again")
+    if _PROGRAM not in files.stdout.split():
+        raise InputError(f"{path} is not LUC OS: it lacks {_PROGRAM[1:]}", hint=_BUILD)
+    return Package(path, version, architecture, sha256)
+
+
+def misfit(package: Package, node: str, architecture: str, *versions: str) -> str:
+    """Why a host with these versions cannot take the package; "" if it can. Empty values are unknown."""
+    if architecture not in ("", package.architecture):
+        return f"the package is for {package.architecture}, and {node} is {architecture}"
+    for version in sorted({*versions} - {"", package.version}):
+        if not run("dpkg", "--compare-versions", version, "gt", package.version).returncode:
+            return f"the package is luc {package.version}, and {node} has {version}: a host cannot go back"
+    return ""
+
+
+def install_command(folder: Path, *options: str) -> list[str]:
+    """Installs the package in `folder`. As a unit of its own, apt outlives the agent and any login."""
+    apt = (
+        "apt-get install --yes --reinstall --no-remove --no-install-recommends "
+        "-o DPkg::Lock::Timeout=600 -o Dpkg::Options::=--force-confold"
+    )
+    # apt does not go on after a dpkg that was interrupted.
+    mend = "dpkg --configure --pending --force-confold"
+    script = f"cd {shlex.quote(str(folder))} || exit; exec >{LOG} 2>&1; {mend}; {apt} ./{FILE} && rm {FILE}"
+    quietly = ("--setenv=DEBIAN_FRONTEND=noninteractive", "--setenv=NEEDRESTART_SUSPEND=1")
+    return ["systemd-run", "--quiet", f"--unit={UNIT}", "--nice=10", *quietly, *options, "sh", "-c", script]
+
+
+def last_lines(text: str) -> str:
+    return " ".join(" ".join(text.strip().splitlines()[-4:]).split())[-600:]
+
+
+def run(*command: str) -> subprocess.CompletedProcess[str]:
+    try:
+        return subprocess.run(
+            command, stdin=subprocess.DEVNULL, capture_output=True, text=True, errors="replace", check=False
+        )
+    except FileNotFoundError:
+        hint = "luc upgrade is for hosts with Debian"
+        raise EnvironmentMissing(f"the command {command[0]} is absent", hint=hint) from None

@@ -1,0 +1,98 @@
+"""The results of operations on backups."""
+
+from __future__ import annotations
+
+import msgspec
+
+from lucos.model import Outcome
+from lucos.model.ve.backup import Schedule
+
+OF_LUC = "+luc"
+"""The name of the backups of a LUC itself. No VE can have it."""
+
+
+class BackupRow(msgspec.Struct, frozen=True):
+    """A backup.
+
+    `name`: its VE, or `+luc` for a backup of the LUC itself.
+    `time_s`: Unix time of the instant that it has.
+    `luc`: the id of the LUC that made it. `foreign`: that is another one than the asked LUC.
+    `disks`: the size in bytes of each: VMs by their ids, data disks as `NAME+disk`, images as `image:NAME`.
+    `data_bytes`: how much of them is not empty. `sent_bytes`: what the target did not have before.
+    `damaged`: the last verification has found damage.
+    `kept`: in the plan of a prune, why it stays; empty if it goes.
+    """
+
+    id: str
+    name: str
+    time_s: float
+    luc: str = ""
+    foreign: bool = False
+    note: str = ""
+    disks: dict[str, int] = {}
+    data_bytes: int = 0
+    sent_bytes: int = 0
+    damaged: bool = False
+    kept: tuple[str, ...] = ()
+
+
+class TargetRow(msgspec.Struct, frozen=True):
+    """A place for backups. It has no secret.
+
+    `address`: a folder, or `s3://BUCKET/PREFIX`.
+    `append_only`: the LUC deletes nothing there by itself.
+    `runner`: the host that makes the scheduled backups now.
+    """
+
+    name: str
+    address: str
+    append_only: bool = False
+    runner: str = ""
+
+
+class TargetAccess(msgspec.Struct, frozen=True):
+    """All that a program needs to open a target. `credentials` are those of S3, by their `AWS_*` names."""
+
+    address: str
+    key: str
+    credentials: dict[str, str] = {}
+
+
+class ScheduleRow(msgspec.Struct, frozen=True):
+    """A schedule, for one VE and one target. Without a `ve`, no VE has its `tag`.
+
+    `tag`: by which the VE has the schedule; empty if its file has it.
+    `last_s`, `due_s`: Unix times of the newest backup and of the next; 0 for none.
+    `trouble`: why the backup is old, or has failed.
+    """
+
+    ve: str
+    target: str
+    tag: str
+    schedule: Schedule
+    last_s: float = 0.0
+    due_s: float = 0.0
+    trouble: str = ""
+
+
+class BackupVerification(msgspec.Struct, frozen=True):
+    """How many `backups` were read back, with `size_bytes` of data.
+
+    `damaged`: the cause, by the backup's id. `booted`: an outcome for each VM that was started as a test.
+    """
+
+    backups: int
+    size_bytes: int
+    damaged: dict[str, str] = {}
+    booted: tuple[Outcome, ...] = ()
+
+
+class BackupsPruned(msgspec.Struct, frozen=True):
+    """The ids of the backups that were `removed`, and the `freed_bytes`.
+
+    `waiting_for`: by id, the backups and restores under way for which data stays until a later prune.
+    """
+
+    removed: tuple[str, ...]
+    freed_bytes: int
+    waiting_for: dict[str, str] = {}

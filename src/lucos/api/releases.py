@@ -1,0 +1,35 @@
+"""What the operation `releases` answers of each host."""
+
+from __future__ import annotations
+
+import msgspec
+
+from lucos.model.ready import ready
+
+
+@ready
+class HostRelease(msgspec.Struct, frozen=True):
+    """How far a host is in an upgrade. An agent of b20ff81 tells only `version` and `pid`.
+
+    `version`: of its agent; empty if that does not answer.
+    `installs`: whether its agent can install a package.
+    `obstacle`: why it does not do that on this host.
+    `installed`: the version of its package; empty while that is half installed.
+    `doing`: `install` or `reboot`.
+    `failure`: why its last installation failed, or the check that it fails after its reboot.
+    `rebooted`: whether `luc upgrade` has rebooted it with this version.
+    `needed`: why other hosts cannot do without it now.
+    """
+
+    node: str
+    address: str = ""
+    version: str = ""
+    pid: int = 0
+    installs: bool = False
+    obstacle: str = ""
+    installed: str = ""
+    architecture: str = ""
+    doing: str = ""
+    failure: str = ""
+    rebooted: bool = False
+    needed: str = ""

@@ -1,0 +1,60 @@
+"""How `luc` gets at a target by itself. Keys and secrets are never arguments, which all users can see."""
+
+from __future__ import annotations
+
+import os
+import sys
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from lucos.api.backups import TargetAccess
+from lucos.errors import InputError
+from lucos.texts import read_text
+
+KEY_VARIABLE = "LUC_BACKUP_KEY"
+_NEEDED = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY")
+
+KeyFile = Annotated[
+    Path | None,
+    typer.Option(help=f"A file with the target's key. Else {KEY_VARIABLE} has it, or you type it."),
+]
+
+
+def is_address(target: str) -> bool:
+    """Else it is the name of a target of the LUC."""
+    return any(mark in target for mark in "/\\:.")
+
+
+def full_address(address: str) -> str:
+    return address if ":" in address.partition("/")[0] else os.path.abspath(address)
+
+
+def key_from(key_file: Path | None) -> str:
+    from lucos.images.backups import check_key
+
+    if key_file:
+        return check_key(read_text(key_file))
+    if given := os.environ.get(KEY_VARIABLE):
+        return check_key(given)
+    if not sys.stdin.isatty():
+        raise InputError(
+            "the key of the target is needed", hint=f"add --key-file FILE, or set {KEY_VARIABLE}"
+        )
+    return check_key(typer.prompt("the key of the target", hide_input=True, err=True))
+
+
+def credentials_for(address: str) -> dict[str, str]:
+    if not address.startswith("s3:"):
+        return {}
+    if not all(map(os.environ.get, _NEEDED)):
+        raise InputError("a target on S3 needs credentials", hint=f"export {' and '.join(_NEEDED)}")
+    return {
+        name: os.environ[name].strip() for name in (*_NEEDED, "AWS_SESSION_TOKEN") if os.environ.get(name)
+    }
+
+
+def access_to(address: str, key_file: Path | None) -> TargetAccess:
+    credentials = credentials_for(address)
+    return TargetAccess(full_address(address), key_from(key_file), credentials)

@@ -1,0 +1,46 @@
+"""`luc upgrade`: installs a package on one host after the other."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from lucos.agent import admin
+from lucos.cli.options import Socket, examples
+from lucos.cli.output.render import say
+from lucos.plain import one_line
+
+app = typer.Typer()
+
+
+@app.command(
+    epilog=examples(
+        "luc upgrade ./luc_*.deb", "luc upgrade luc.deb --reboot", "luc upgrade luc.deb --ignore clock"
+    )
+)
+def upgrade(
+    file: Annotated[Path, typer.Argument(help="The package of LUC OS, a .deb.")],
+    reboot: Annotated[bool, typer.Option("--reboot", help="Afterwards drain and reboot each host.")] = False,
+    ignore: Annotated[
+        list[str] | None, typer.Option(metavar="CHECK", help="Go on although this check of luc doctor fails.")
+    ] = None,
+    timeout_s: Annotated[
+        float | None,
+        typer.Option(
+            "--timeout", min=1, help="Seconds in which a host must be healthy; 300, and 1800 after a reboot."
+        ),
+    ] = None,
+    socket: Socket = "",
+) -> None:
+    """Upgrade one host after the other, this one last, while the VMs run.
+
+    It stops at the first host that does not come back healthy. Type it again to go on.
+    """
+    checks = tuple(check.strip().lower() for each in ignore or () for check in each.split(","))
+    try:
+        print(admin.upgrade(file, socket, lambda line: say(one_line(line)), reboot, checks, timeout_s))
+    except KeyboardInterrupt:
+        say("interrupted; a host that has begun goes on, or stays drained. The same command does the rest")
+        raise

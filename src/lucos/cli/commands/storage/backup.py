@@ -1,0 +1,312 @@
+"""Commands on backups: luc backup ... With the address of a target, some of them need no agent."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from lucos.api import requests
+from lucos.api.backups import OF_LUC, BackupRow
+from lucos.api.client import Client
+from lucos.cli.backup_access import KeyFile, access_to, is_address
+from lucos.cli.commands.storage import backup_settings as settings
+from lucos.cli.commands.vms.lifecycle import act, report, selection
+from lucos.cli.options import Format, Output, Socket, Tagged, Watch, Yes, confirm, examples, group
+from lucos.cli.output.columns import OUTCOME_COLUMNS, moment, seconds, size
+from lucos.cli.output.render import Column, byte_bar, rows_for_people, say, show, show_rows
+from lucos.errors import InputError, OperationFailed
+from lucos.model.ve.backup import Keep
+from lucos.model.vm.data_disk import OF_DISK
+from lucos.plain import counted, listed, one_line
+
+if TYPE_CHECKING:
+    from lucos.images.backups import Repository
+
+app = typer.Typer()
+backup = group("Backups of VEs and of the LUC, in a folder or on S3.", "luc backup run shop")
+app.add_typer(backup, name="backup")
+
+Ve = Annotated[str, typer.Argument(help="The VE.", show_default=False)]
+Named = Annotated[str, typer.Option("--target", help="The target's name.", show_default="the only one")]
+Target = Annotated[
+    str, typer.Option("--target", help="The target's name, or its address.", show_default="the only one")
+]
+Id = Annotated[str, typer.Option("--backup", metavar="ID", help="This backup, from luc backup ls.")]
+
+_COLUMNS = (
+    Column("ID", lambda r: r.id, keep=True),
+    Column("VE", lambda r: settings.name_of(r.name), keep=True),
+    Column("TIME", lambda r: moment(r.time_s), keep=True),
+    Column("DATA", lambda r: size(r.data_bytes), right=True),
+    Column("SENT", lambda r: size(r.sent_bytes), right=True),
+    Column(
+        "NOTE",
+        lambda r: ", ".join(filter(None, ("damaged" * r.damaged, f"of the LUC {r.luc}" * r.foreign, r.note))),
+        lambda r: "red" * r.damaged,
+    ),
+)
+_FATE = Column("STAYS", lambda r: ", ".join(r.kept) or "no", lambda r: "" if r.kept else "red", keep=True)
+_MADE = (
+    Column("VE", lambda r: settings.name_of(r.vm), keep=True),
+    Column("BACKUP", lambda r: r.image or "failed", lambda r: "" if r.ok else "red", keep=True),
+    Column("TOOK", lambda r: seconds(r.duration_s) if r.ok else ""),
+    Column("NOTE", lambda r: r.error or r.note),
+)
+
+
+@contextmanager
+def _opened(target: str, key_file: Path | None, socket: str = "") -> Iterator[Repository]:
+    from lucos.images.backup_rows import target_of
+    from lucos.images.backups import Repository
+
+    given = is_address(target)
+    access = access_to(target, key_file) if given else Client(socket).call(requests.ShowTargetKey(target))
+    with Repository.open(target_of(access)) as repository:
+        yield repository
+
+
+def _rows(repository: Repository, ve: str = "") -> list[BackupRow]:
+    from lucos.environments.backups.retention import of_name
+    from lucos.images.backup_rows import rows_of
+
+    return of_name(rows_of(repository), ve)
+
+
+def _chosen(rows: Sequence[BackupRow], ve: str, backup_id: str) -> BackupRow:
+    from lucos.environments.backups.retention import choose
+
+    return choose(rows, ve, backup_id)
+
+
+def _name(target: str) -> str:
+    if is_address(target):
+        raise InputError("this command takes a target's name, not its address", hint="luc backup target add")
+    return target
+
+
+@backup.command(
+    "run", epilog=examples("luc backup run shop", 'luc backup run --tag prod --note "last of 2026"')
+)
+def run(
+    ve: Ve = "",
+    tag: Tagged = None,
+    luc: Annotated[bool, typer.Option("--luc", help="Back up the LUC itself, and no VE.")] = False,
+    note: Annotated[str, typer.Option(help="A remark. No prune deletes a backup that has one.")] = "",
+    target: Named = "",
+    watch: Watch = False,
+    output: Output = Format.TABLE,
+    socket: Socket = "",
+) -> None:
+    """Back up a VE as it is at one instant. Only what the target lacks is sent."""
+    if luc and (ve or tag):
+        raise InputError("--luc backs up no VE", hint="give one of them")
+    tags, what = ((), "the LUC") if luc else selection(ve, tag)
+    request = requests.RunBackup(OF_LUC if luc else ve, _name(target), note, tags)
+    outcomes = act(request, f"backing up {what}", watch, socket)
+    show_rows(outcomes, _MADE, output)
+    if failed := [each.vm for each in outcomes if not each.ok]:
+        raise OperationFailed(f"no backup was made of {listed(failed)}")
+
+
+@backup.command("ls", epilog=examples("luc backup ls shop", "luc backup ls --target /mnt/nas/luc"))
+def ls(
+    ve: Ve = "",
+    target: Target = "",
+    key_file: KeyFile = None,
+    output: Output = Format.TABLE,
+    socket: Socket = "",
+) -> None:
+    """List the backups that a target has, the newest last."""
+    if is_address(target):
+        with _opened(target, key_file) as repository:
+            rows = _rows(repository, ve)
+    else:
+        rows = act(requests.Backups(ve, target), "asking the target", False, socket)
+    show_rows(rows, _COLUMNS, output, empty="no backup; luc backup run VE makes one")
+
+
+@backup.command(
+    "restore", epilog=examples("luc backup restore shop", "luc backup restore shop --as shop-test")
+)
+def restore(
+    ve: Ve = "",
+    backup_id: Id = "",
+    name: Annotated[
+        str, typer.Option("--as", metavar="NAME", help="Make a copy, without ports, LANs and tags.")
+    ] = "",
+    no_network: Annotated[bool, typer.Option("--no-network", help="Its VMs reach only each other.")] = False,
+    no_rules: Annotated[bool, typer.Option("--no-rules", help="Leave its placement rules out.")] = False,
+    target: Named = "",
+    watch: Watch = False,
+    output: Output = Format.TABLE,
+    socket: Socket = "",
+) -> None:
+    """Make a new VE of a backup, the newest unless you name one. It overwrites nothing."""
+    request = requests.RestoreBackup(ve, _name(target), backup_id, name, not no_network, not no_rules)
+    report(act(request, f"restoring {request.subject}", watch, socket), output)
+
+
+@backup.command("export", epilog=examples("luc backup export shop.db db.qcow2 --target /mnt/nas/luc"))
+def export(
+    disk: Annotated[str, typer.Argument(help="A VM, such as shop.db, or a data disk.")],
+    file: Annotated[Path, typer.Argument(help="The new file. Its ending says the format, as in db.qcow2.")],
+    backup_id: Id = "",
+    format: Annotated[str, typer.Option(help="Such as raw or qcow2.", show_default="by the ending")] = "",
+    force: Annotated[bool, typer.Option("--force", help="Replace the file, or write to a device.")] = False,
+    target: Target = "",
+    key_file: KeyFile = None,
+    socket: Socket = "",
+) -> None:
+    """Write a disk of a backup to a file, from the newest that has it unless you name one."""
+    with _opened(target, key_file, socket) as repository:
+        rows = [_chosen(_rows(repository), "", backup_id)] if backup_id else _rows(repository)
+        known = sorted({name for row in rows for name in row.disks})
+        if not (name := next((each for each in (disk, disk + OF_DISK) if each in known), "")):
+            hint = f"there are: {listed(known, 20)}" if known else "luc backup ls lists the backups"
+            raise InputError(
+                f"no backup has a disk {disk}" if not backup_id else f"it has no disk {disk}", hint=hint
+            )
+        having = [row for row in rows if name in row.disks]
+        row = rows[0] if backup_id else _chosen(having, having[-1].name, "")
+        with byte_bar(disk) as progress:
+            repository.export(repository.backup(row.id), name, file, progress, format=format, force=force)
+    say(one_line(f"wrote {file}: {disk} as it was at {moment(row.time_s)}, from the backup {row.id}"))
+
+
+@backup.command("verify", epilog=examples("luc backup verify", "luc backup verify shop --boot"))
+def verify(
+    ve: Ve = "",
+    backup_id: Id = "",
+    boot: Annotated[
+        bool, typer.Option("--boot", help="Take the newest, and also start it, cut off from all networks.")
+    ] = False,
+    timeout_s: Annotated[
+        float, typer.Option("--timeout", min=1, help="With --boot: so many seconds has a guest to answer.")
+    ] = 300.0,
+    target: Target = "",
+    key_file: KeyFile = None,
+    watch: Watch = False,
+    output: Output = Format.TABLE,
+    socket: Socket = "",
+) -> None:
+    """Read backups back, and check every byte: all, those of a VE, or one."""
+    if is_address(target) and not boot:
+        from lucos.images.backup_rows import verification_of
+
+        with _opened(target, key_file) as repository, byte_bar("backups") as progress:
+            rows = _rows(repository, ve) if ve or backup_id else []
+            rows = [_chosen(rows, ve, backup_id)] if backup_id else rows
+            found = verification_of(repository.verify([row.id for row in rows], progress))
+    else:
+        found = act(
+            requests.VerifyBackups(ve, _name(target), backup_id, boot, timeout_s), "verifying", watch, socket
+        )
+    damaged = len(found.damaged) or "none"
+    lines = [
+        f"read {counted(found.backups, 'backup')}, {size(found.size_bytes)}: {damaged} damaged",
+        *(one_line(f"{each}: {why}") for each, why in found.damaged.items()),
+        *(rows_for_people(found.booted, OUTCOME_COLUMNS) if found.booted else ()),
+    ]
+    show(found, output, lambda: lines)
+    if found.damaged:
+        raise OperationFailed(f"damaged: {listed(found.damaged)}", hint="luc backup run makes a whole one")
+    if silent := [each.vm for each in found.booted if not each.ok]:
+        hint = "guests need qemu-guest-agent; to look at one: luc backup restore --as NAME --no-network"
+        raise OperationFailed(f"{listed(silent)} did not come up", hint=hint)
+
+
+@backup.command(
+    "prune", epilog=examples("luc backup prune --dry-run", "luc backup prune shop --keep-daily 7")
+)
+def prune(
+    ve: Ve = "",
+    keep_last: settings.KeepLast = 0,
+    keep_daily: settings.KeepDaily = 0,
+    keep_weekly: settings.KeepWeekly = 0,
+    keep_monthly: settings.KeepMonthly = 0,
+    keep_yearly: settings.KeepYearly = 0,
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Only show which backups would stay.")] = False,
+    abandon: Annotated[
+        list[str] | None, typer.Option(metavar="ID", help="End this session, whose host is gone for good.")
+    ] = None,
+    target: Target = "",
+    key_file: KeyFile = None,
+    yes: Yes = False,
+    output: Output = Format.TABLE,
+    socket: Socket = "",
+) -> None:
+    """Delete the backups that no rule keeps, and free their room. Without --keep-*, schedules decide."""
+    keep = Keep(keep_last, keep_daily, keep_weekly, keep_monthly, keep_yearly)
+
+    def going(plan: list[BackupRow]) -> tuple[str, ...] | None:
+        if dry_run or output is Format.TABLE:
+            show_rows(plan, (*_COLUMNS[:-1], _FATE, _COLUMNS[-1]), output, empty="no backup")
+        ids = tuple(row.id for row in plan if not row.kept)
+        if ids and not dry_run:
+            confirm(f"delete {counted(len(ids), 'backup')} for good?", yes)
+        return None if dry_run else ids
+
+    if is_address(target):
+        from lucos.environments.backups.retention import plan_prune
+
+        with _opened(target, key_file) as repository:
+            if (ids := going(plan_prune(_rows(repository, ve), lambda _: [keep]))) is not None:
+                _delete(repository, requests.PruneBackups(target, ids, tuple(abandon or ())), output, socket)
+        return
+    plan = act(
+        requests.PlanPrune(ve, target, keep if keep.counts else None), "asking the target", False, socket
+    )
+    if (ids := going(plan)) is not None:
+        _delete(None, requests.PruneBackups(target, ids, tuple(abandon or ())), output, socket)
+
+
+@backup.command("rm", epilog=examples("luc backup rm 3f9c01d27ab4"))
+def rm(
+    ids: Annotated[list[str], typer.Argument(help="The backups, from luc backup ls.")],
+    target: Target = "",
+    key_file: KeyFile = None,
+    yes: Yes = False,
+    output: Output = Format.TABLE,
+    socket: Socket = "",
+) -> None:
+    """Delete backups for good, and free their room."""
+
+    def request(rows: list[BackupRow]) -> requests.PruneBackups:
+        going = [_chosen(rows, "", each) for each in ids]
+        what = listed(f"{settings.name_of(row.name)} of {moment(row.time_s)}" for row in going)
+        confirm(one_line(f"delete for good: {what}?"), yes)
+        return requests.PruneBackups(target, tuple({row.id: None for row in going}))
+
+    if is_address(target):
+        with _opened(target, key_file) as repository:
+            _delete(repository, request(_rows(repository)), output, socket)
+    else:
+        rows = act(requests.Backups("", target), "asking the target", False, socket)
+        _delete(None, request(rows), output, socket)
+
+
+def _delete(
+    repository: Repository | None, request: requests.PruneBackups, output: Format, socket: str
+) -> None:
+    if repository is None:
+        pruned = act(request, "pruning", False, socket)
+    else:
+        from lucos.images.backup_rows import pruned_of
+
+        repository.remove(request.remove)
+        with byte_bar("backups") as progress:
+            pruned = pruned_of(request.remove, repository.prune(request.abandon, progress))
+    waits = [
+        one_line(f"some room stays taken for {what}; if that host is gone for good: --abandon {session}")
+        for session, what in pruned.waiting_for.items()
+    ]
+    done = f"deleted {counted(len(pruned.removed), 'backup')}, and freed {size(pruned.freed_bytes)}"
+    show(pruned, output, lambda: [done, *waits])
+
+
+backup.add_typer(settings.target, name="target")
+backup.add_typer(settings.schedule, name="schedule")

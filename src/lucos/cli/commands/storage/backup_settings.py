@@ -1,0 +1,168 @@
+"""Commands on where backups go, and when: luc backup target ..., luc backup schedule ..."""
+
+from __future__ import annotations
+
+import time
+from typing import Annotated, Any
+
+import msgspec
+import typer
+
+from lucos.api import requests
+from lucos.api.backups import OF_LUC, ScheduleRow
+from lucos.api.client import Client
+from lucos.cli.backup_access import KeyFile, credentials_for, full_address, key_from
+from lucos.cli.commands.vms.lifecycle import act
+from lucos.cli.options import Format, Output, Socket, Yes, confirm, examples, group, tags_of
+from lucos.cli.output.columns import moment
+from lucos.cli.output.render import Column, say, show_rows
+from lucos.errors import InputError
+from lucos.model.ve.backup import At, Every, Schedule, TargetName
+from lucos.plain import one_line
+
+target = group("Targets: the folders and buckets to which backups go.", "luc backup target ls")
+schedule = group("Schedules: those of VE files, and those by tag.", "luc backup schedule ls")
+
+Name = Annotated[str, typer.Argument(help="The target's name.")]
+Tag = Annotated[str, typer.Argument(help="The tag of the VEs.")]
+
+
+def _keep(text: str) -> Any:
+    return typer.Option(min=0, max=10_000, metavar="N", help=text, show_default=False)
+
+
+KeepLast = Annotated[int, _keep("Keep so many of the newest backups.")]
+KeepDaily = Annotated[int, _keep("Keep the newest of each of so many days.")]
+KeepWeekly = Annotated[int, _keep("The same for weeks.")]
+KeepMonthly = Annotated[int, _keep("The same for months.")]
+KeepYearly = Annotated[int, _keep("The same for years.")]
+
+_TARGETS = (
+    Column("TARGET", lambda r: r.name, keep=True),
+    Column("ADDRESS", lambda r: r.address),
+    Column("RUNNER", lambda r: r.runner or "none", lambda r: "" if r.runner else "red"),
+    Column("NOTE", lambda r: "append-only" * r.append_only),
+)
+
+
+def name_of(name: str) -> str:
+    return "(the LUC)" if name == OF_LUC else name
+
+
+def _next(row: ScheduleRow) -> str:
+    return "" if not row.ve else moment(row.due_s) if row.due_s > time.time() else "now"
+
+
+_SCHEDULES = (
+    Column("VE", lambda r: name_of(r.ve) or "-", keep=True),
+    Column("TAG", lambda r: r.tag),
+    Column("TARGET", lambda r: r.target or "all"),
+    Column("WHEN", lambda r: r.schedule.when),
+    Column("KEEPS", lambda r: r.schedule.keeps),
+    Column("LAST", lambda r: moment(r.last_s) if r.last_s else "-", keep=True),
+    Column("NEXT", _next),
+    Column("NOTE", lambda r: r.trouble if r.ve else "no VE has this tag", lambda r: "red" * bool(r.trouble)),
+)
+
+
+def _checked(value: str, kind: Any, what: str) -> str:
+    try:
+        msgspec.convert(value, kind)
+    except msgspec.ValidationError:
+        raise InputError(
+            f"{what} cannot be {value!r}", hint=f"write {kind.__metadata__[0].description}"
+        ) from None
+    return value
+
+
+@target.command(
+    "add",
+    epilog=examples(
+        "luc backup target add nas /mnt/nas/luc", "luc backup target add far s3://bucket/luc --key"
+    ),
+)
+def target_add(
+    name: Annotated[str, typer.Argument(help="A name for it.")],
+    address: Annotated[str, typer.Argument(help="A folder, or s3://BUCKET/PREFIX?endpoint=URL&region=NAME.")],
+    key: Annotated[bool, typer.Option("--key", help="It has a key already: ask for that.")] = False,
+    key_file: KeyFile = None,
+    append_only: Annotated[
+        bool, typer.Option("--append-only", help="The credentials cannot delete: do not prune each day.")
+    ] = False,
+    socket: Socket = "",
+) -> None:
+    """Add a place for backups, and print its key.
+
+    For S3 it takes AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY. Repeat the command to change these.
+    """
+    name, credentials = _checked(name.lower(), TargetName, "the name"), credentials_for(address)
+    given = key_from(key_file) if key or key_file else ""
+    request = requests.AddTarget(name, full_address(address), given, credentials, append_only)
+    new_key = act(request, f"adding {name}", False, socket)
+    say(one_line(f"{name} is a target at {request.address}"))
+    if new_key:
+        say("This is its key. Keep it away from these hosts: without it, nobody can read the backups.")
+        print(new_key)
+
+
+@target.command("ls", epilog=examples("luc backup target ls"))
+def target_ls(output: Output = Format.TABLE, socket: Socket = "") -> None:
+    """List the targets, each with the host that makes its scheduled backups."""
+    empty = "no target; luc backup target add makes one"
+    show_rows(Client(socket).call(requests.Targets()), _TARGETS, output, empty=empty)
+
+
+@target.command("key", epilog=examples("luc backup target key nas"))
+def target_key(name: Name, socket: Socket = "") -> None:
+    """Print the key of a target again."""
+    print(Client(socket).call(requests.ShowTargetKey(name)).key)
+
+
+@target.command("rm", epilog=examples("luc backup target rm nas"))
+def target_rm(name: Name, yes: Yes = False, socket: Socket = "") -> None:
+    """Forget a target and its key. Its backups stay where they are."""
+    confirm(one_line(f"forget {name} and its key? only a copy of the key opens its backups then"), yes)
+    Client(socket).call(requests.RemoveTarget(name))
+    say(one_line(f"{name} is no target any more"))
+
+
+@schedule.command("add", epilog=examples('luc backup schedule add prod --at "02:30 UTC" --keep-daily 7'))
+def schedule_add(
+    tag: Tag,
+    to: Annotated[str, typer.Option("--target", help="Where they go.", show_default="every target")] = "",
+    every: Annotated[str, typer.Option(help="The time between two backups, in min, h or days.")] = "1 day",
+    at: Annotated[str, typer.Option(help='When one begins, such as "02:30 UTC".', show_default=False)] = "",
+    keep_last: KeepLast = 0,
+    keep_daily: KeepDaily = 0,
+    keep_weekly: KeepWeekly = 0,
+    keep_monthly: KeepMonthly = 0,
+    keep_yearly: KeepYearly = 0,
+    socket: Socket = "",
+) -> None:
+    """Back up all VEs that have a tag, now and in future. Without a --keep option, all backups stay."""
+    asked = Schedule(
+        *(keep_last, keep_daily, keep_weekly, keep_monthly, keep_yearly),
+        target=_checked(to.lower(), TargetName, "--target") if to else None,
+        every=_checked(every, Every, "--every"),
+        at=_checked(at, At, "--at") if at else None,
+    )
+    Client(socket).call(requests.AddSchedule(tags_of([tag])[0], asked))
+    say(f"VEs with the tag {tag} get a backup {asked}")
+
+
+@schedule.command("ls", epilog=examples("luc backup schedule ls"))
+def schedule_ls(output: Output = Format.TABLE, socket: Socket = "") -> None:
+    """List the schedules, with the last backup and the next."""
+    empty = "no schedule; luc backup target add comes first"
+    show_rows(Client(socket).call(requests.Schedules()), _SCHEDULES, output, empty=empty)
+
+
+@schedule.command("rm", epilog=examples("luc backup schedule rm prod"))
+def schedule_rm(
+    tag: Tag,
+    to: Annotated[str, typer.Option("--target", help="Only that to this target.", show_default=False)] = "",
+    socket: Socket = "",
+) -> None:
+    """Remove the schedules of a tag. The backups stay."""
+    Client(socket).call(requests.RemoveSchedule(tags_of([tag])[0], to.lower()))
+    say(f"removed the schedule of the tag {tag}")

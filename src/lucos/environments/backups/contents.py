@@ -1,0 +1,172 @@
+"""What the backup of a VE has, and what a VE is like that is made of one."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping
+from itertools import count
+
+from msgspec import UNSET
+from msgspec.structs import replace
+
+from lucos.environments.machine_state import cold
+from lucos.environments.own_rules import own_rules
+from lucos.model import (
+    Constraint,
+    LanLink,
+    Network,
+    Reliability,
+    RestartFrom,
+    VeState,
+    VirtualEnvironment,
+    VmSpec,
+)
+from lucos.model.vm.data_disk import OF_DISK
+from lucos.model.vm.durability import HOST
+from lucos.model.vm.near import USERS
+
+DOCUMENT = "ve"
+"""Has the VE's record."""
+IMAGE = "image:"
+"""Begins the name of an image among the disks of a backup."""
+_DISK_NAME_MAX = 20
+
+
+def kept_volumes(ve: VirtualEnvironment) -> list[str]:
+    """The volumes whose data outlasts a stop."""
+    own = [vm.id for vm in ve.vms if not vm.fresh]
+    return [*own, *(disk.kept for vm in ve.vms for disk in vm.disks)]
+
+
+def needed_images(ve: VirtualEnvironment, volumes: Collection[str]) -> list[str]:
+    """The images without which the VE cannot run, if it has these `volumes`."""
+    again = ve.reliability.restart_from is RestartFrom.IMAGE
+    named = [
+        *(vm.image for vm in ve.vms if again or vm.id not in volumes),
+        *(disk.image for vm in ve.vms for disk in vm.disks if disk.kept not in volumes),
+        *(cd for vm in ve.vms for cd in vm.cdroms),
+    ]
+    return sorted({*named} - {""})
+
+
+def with_images(ve: VirtualEnvironment, names: Mapping[str, str]) -> VirtualEnvironment:
+    """The VE with other `names` for some of its images."""
+
+    def changed(vm: VmSpec) -> VmSpec:
+        disks = tuple(replace(disk, image=names.get(disk.image, disk.image)) for disk in vm.disks)
+        cdroms = tuple(names.get(cd, cd) for cd in vm.cdroms)
+        return replace(vm, image=names.get(vm.image, vm.image), disks=disks, cdroms=cdroms)
+
+    return replace(ve, vms=tuple(map(changed, ve.vms)))
+
+
+def as_new(ve: VirtualEnvironment) -> VirtualEnvironment:
+    """The record without what its LUC was doing with it. Its VMs boot; those that were `off` stay so."""
+
+    def booting(vm: VmSpec) -> VmSpec:
+        return replace(cold(vm), leases=(), disks=tuple(replace(disk, life="") for disk in vm.disks))
+
+    ve = replace(ve, vms=tuple(map(booting, ve.vms)), state=VeState.WAITING, settled=True)
+    return replace(ve, leaving=(), stopping=(), deleting=(), life=0, restored=0, sleep=0)
+
+
+def without_rules(ve: VirtualEnvironment) -> VirtualEnvironment:
+    """Without all that names hosts or sites."""
+    vms = tuple(replace(vm, constraints=(), near=UNSET, other_site=False) for vm in ve.vms)
+    return replace(ve, vms=vms, constraints=())
+
+
+def without_network(ve: VirtualEnvironment) -> VirtualEnvironment:
+    """Its VMs reach each other at their addresses, and nothing else."""
+    ve = _unplugged(ve)
+    vms = tuple(replace(vm, interface=vm.interface and replace(vm.interface, gateway="")) for vm in ve.vms)
+    return replace(ve, vms=vms, network=ve.network and replace(ve.network, uplink=False))
+
+
+def _unplugged(ve: VirtualEnvironment) -> VirtualEnvironment:
+    """Without ports and LANs. A guest may know its address by heart, so its cards get no cable."""
+
+    def changed(vm: VmSpec) -> VmSpec:
+        cards = tuple(LanLink("", mac=link.mac) for link in vm.links)
+        return replace(vm, lan=None, cards=cards, lan_allow=None, near=UNSET if vm.near == USERS else vm.near)
+
+    return replace(ve, vms=tuple(map(changed, ve.vms)), publish=(), publish_udp=())
+
+
+def as_test(ve: VirtualEnvironment) -> VirtualEnvironment:
+    """A VE that boots once: it needs no replicas, restarts or checkpoints."""
+    vms = tuple(
+        replace(vm, leased=False, waits_for_host=False, durability=HOST, heartbeat_s=0.0) for vm in ve.vms
+    )
+    reliability = Reliability()
+    return replace(without_rules(ve), vms=vms, reliability=reliability, off=ve.off if ve.on else ())
+
+
+def copy_of(
+    ve: VirtualEnvironment, name: str, disks_taken: Collection[str]
+) -> tuple[VirtualEnvironment, dict[str, str]]:
+    """A VE that can run beside the original, and the new name of each volume.
+
+    It has no file and no tags, so no command or schedule that means the original hits it.
+    """
+    ve = _unplugged(ve)
+    ids = {vm.id: f"{name}.{vm.id.partition('.')[2]}" for vm in ve.vms}
+    disks = _disk_names([disk.name for vm in ve.vms for disk in vm.disks], disks_taken)
+
+    def copied(vm: VmSpec) -> VmSpec:
+        # To cloud-init it is a new machine, for which it would run the user's scripts again.
+        told = vm.cloud_init and (vm.cloud_init if vm.fresh else replace(vm.cloud_init, user_data=""))
+        return replace(
+            vm,
+            id=ids[vm.id],
+            ve=name,
+            uuid="",
+            cloud_init=told,
+            constraints=(),
+            cards=tuple(LanLink("") for _ in vm.cards),
+            disks=tuple(replace(disk, name=disks[disk.name], serial=disk.seen_as) for disk in vm.disks),
+        )
+
+    copy = replace(
+        ve,
+        name=name,
+        vms=tuple(map(copied, ve.vms)),
+        constraints=tuple(_renamed(rule, ids) for rule in own_rules(ve.constraints, ids, [])),
+        source="",
+        tags=None,
+        owner="",
+        after=UNSET,
+        off=tuple(ids[vm] for vm in ve.off if vm in ids),
+        network=ve.network and _copied_network(ve.network, ve.name, name, ids),
+    )
+    if copy.network and copy.network.uplink:  # hosts route it, so it needs addresses of its own
+        copy = replace(copy, vms=tuple(replace(vm, interface=None) for vm in copy.vms))
+    return copy, ids | {old + OF_DISK: new + OF_DISK for old, new in disks.items()}
+
+
+def _copied_network(network: Network, was: str, name: str, ids: Mapping[str, str]) -> Network:
+    def own(rule: str) -> str:
+        return f"{rule.removesuffix(was)}{name}" if rule.endswith(f" from ve:{was}") else rule
+
+    allow = {ids.get(vm, vm): tuple(map(own, rules)) for vm, rules in network.allow.items()}
+    if network.uplink:
+        return Network(uplink=True, allow=allow)
+    fixed = {ids[vm]: address for vm, address in network.fixed.items() if vm in ids}
+    return replace(network, number=0, allow=allow, fixed=fixed, macs={})
+
+
+def _renamed(rule: Constraint, ids: Mapping[str, str]) -> Constraint:
+    def each(vms: Iterable[str]) -> tuple[str, ...]:
+        return tuple(ids[vm] for vm in vms if vm in ids)
+
+    return replace(rule, vms=each(rule.vms), sets=tuple(map(each, rule.sets)))
+
+
+def _disk_names(names: Collection[str], taken: Collection[str]) -> dict[str, str]:
+    """`data` becomes `data-2`, or the next that is free."""
+    found: dict[str, str] = {}
+    used = {name.lower() for name in (*taken, *names)}
+    for name in names:
+        numbered = (f"{name[: _DISK_NAME_MAX - 1 - len(str(n))]}-{n}" for n in count(2))
+        found[name] = next(each for each in numbered if each.lower() not in used)
+        used.add(found[name].lower())
+    return found

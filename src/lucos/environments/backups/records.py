@@ -1,0 +1,57 @@
+"""The registry's records about backups. The backups themselves are known only to their target."""
+
+from __future__ import annotations
+
+import msgspec
+
+from lucos.api.backups import TargetAccess
+from lucos.model.ve.backup import Schedule
+
+LUC_ID = "backup/luc"
+TARGETS = "backup/target/"
+"""The host that has the lease of a target's record makes the scheduled backups."""
+SCHEDULES = "backup/schedule/"
+STATES = "backup/state/"
+"""The host that has the lease of a state is at work."""
+TESTS = "backup/test/"
+"""The VEs of `luc backup verify --boot`. One whose record has no lease was left behind."""
+PRUNE, DAMAGE = "+prune", "+damage"
+"""In place of a VE's name: the daily prune of a target, and what its verification has found."""
+
+
+class TargetRecord(msgspec.Struct, frozen=True):
+    name: str
+    access: TargetAccess
+    append_only: bool = False
+
+    @property
+    def key(self) -> str:
+        return TARGETS + self.name
+
+
+class TagSchedule(msgspec.Struct, frozen=True):
+    tag: str
+    schedule: Schedule
+
+    @property
+    def key(self) -> str:
+        return f"{SCHEDULES}{self.schedule.target or ''}/{self.tag}"
+
+
+class State(msgspec.Struct, frozen=True):
+    """How the backups of one VE to one target stand. Times are Unix times.
+
+    `done_s`: when the last one began that has ended well. `tried_s`: when the last one began.
+    `failures`: how many have begun since `done_s`, and `error` why the last of them has failed.
+    """
+
+    target: str
+    name: str
+    done_s: float = 0.0
+    tried_s: float = 0.0
+    failures: int = 0
+    error: str = ""
+
+    @property
+    def key(self) -> str:
+        return f"{STATES}{self.target}/{self.name}/"

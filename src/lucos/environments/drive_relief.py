@@ -1,0 +1,131 @@
+"""Moves VMs off this host while its drive is almost full, one at a time and no more than it takes.
+
+It is no drain: it leaves that mark to the administrator. A VM goes only to a host that has no warning for its
+own drive and keeps its spare room afterwards, so hosts that are all nearly full pass nothing around.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+
+from msgspec import UNSET
+from msgspec.structs import replace
+
+from lucos.environments.context import Luc
+from lucos.environments.messages import Surveyed
+from lucos.environments.name_lookup import find_ve, instances_of
+from lucos.environments.placement import ask_solver, move_problem
+from lucos.errors import LucError, Refused
+from lucos.model import Instance, Migrate, VeState, VirtualEnvironment, VmState
+from lucos.model.conditions import ConditionKind
+from lucos.model.events import EventKind
+from lucos.model.migration_cost import favours_replica, move_cost
+from lucos.resources.messages import Snapshot
+from lucos.resources.repair_problem import why_not
+
+PAUSE_S = 20.0
+"""After a move, until the drive shows what it has freed."""
+STUCK_S = 60.0
+FAILED_S = 600.0
+"""A VM whose move has failed is left alone for so long, or for as long as that move took."""
+VMS_MAX, HOSTS_MAX = 16, 16
+
+
+class DriveRelief:
+    """Part of the environments tracker."""
+
+    def __init__(self, luc: Luc) -> None:
+        self._luc = luc
+        self._busy = False
+        self._next_s = 0.0
+        self._spared: dict[str, tuple[float, str]] = {}  # by VM: until when, and why
+        self._stuck_s: float | None = None  # when it last found that no VM can leave
+
+    async def make_room(self, lack_mib: int) -> None:
+        world = self._luc.world
+        if self._busy or world.now_s() < self._next_s:
+            return
+        self._busy = True
+        try:
+            await self._move_one(lack_mib)
+        except LucError as error:
+            if self._stuck_s is None or world.now_s() > self._stuck_s + FAILED_S:
+                text, kind = f"no VM can leave its full drive: {error.message}", str(ConditionKind.DISK)
+                world.emit(EventKind.CONDITION_UNRESOLVED, world.node, text, condition=kind)
+            self._stuck_s, self._next_s = world.now_s(), world.now_s() + STUCK_S
+        else:
+            self._stuck_s, self._next_s = None, world.now_s() + PAUSE_S
+        finally:
+            self._busy = False
+
+    async def _move_one(self, lack_mib: int) -> None:
+        luc, me = self._luc, self._luc.world.node
+        survey = await luc.survey()
+        here = survey.snapshots.get(me)
+        if here is None or here.node.draining or any(view.migrating_to for view in here.vms):
+            return
+        self._spared = {vm: spared for vm, spared in self._spared.items() if spared[0] > luc.world.now_s()}
+        vms = sorted(_movable(survey, here), key=lambda pair: _rank(pair[0], lack_mib))
+        takers = ((vm, ve, _takers(survey, vm)) for vm, ve in vms if vm.spec.id not in self._spared)
+        for vm, ve, hosts in [each for each in takers if each[2]][:VMS_MAX]:
+            try:
+                move = await self._plan(survey, ve, vm, hosts)
+            except Refused as error:
+                self._spared[vm.spec.id] = luc.world.now_s() + 2 * STUCK_S, error.message
+                continue
+            began_s, cause = luc.world.now_s(), f"the drive of {me} is almost full"
+            answer = (await luc.act({move.vm: move}, {move.vm: me}, cause, overbook=True))[move.vm]
+            if not (answer and answer.ok):
+                now_s, why = luc.world.now_s(), answer.error if answer else "its move got no answer"
+                self._spared[move.vm] = now_s + max(FAILED_S, now_s - began_s), why
+            return
+        if vms:
+            reasons = (f"{vm}: {why}" for vm, (_, why) in self._spared.items())
+            raise Refused(next(reasons, "no other host has room for one"))
+
+    async def _plan(
+        self, survey: Surveyed, ve: VirtualEnvironment, vm: Instance, hosts: list[str]
+    ) -> Migrate:
+        needed = {*hosts, *(each.node or "" for each in instances_of(survey, ve.name).values())}
+        part = replace(survey, snapshots={n: s for n, s in survey.snapshots.items() if n in needed})
+        pose = partial(move_problem, ve=ve, vm=vm.spec.id, hosts=tuple(hosts))
+        answer = (
+            await ask_solver(self._luc.calls, part, pose, None, 0.0, partial(pose, overload=True))
+        ).answer
+        actions = [step.action for step in answer.solution.plan.actions] if answer and answer.solution else []
+        if why_not(answer) or len(actions) != 1 or not isinstance(actions[0], Migrate):
+            raise Refused(why_not(answer) or "no single move takes it away")
+        return actions[0]
+
+
+def _movable(survey: Surveyed, here: Snapshot) -> list[tuple[Instance, VirtualEnvironment]]:
+    """Batch jobs are the queue's to move, and adopted VMs have their disks elsewhere."""
+    found = []
+    for view in here.vms:
+        vm = view.instance
+        ve = find_ve(survey, vm.spec.ve)
+        idle = not (view.doing or view.frozen or vm.spec.adopted or vm.state is VmState.SLEEPING)
+        if idle and ve and ve.settled and ve.state in (VeState.RUNNING, VeState.PAUSED):
+            found.append((vm, ve))
+    return found
+
+
+def _rank(vm: Instance, lack_mib: int) -> tuple[bool, int]:
+    """First the smallest disk that frees enough, as it leaves soonest. Of the others, the largest."""
+    return (False, vm.disk_mib) if vm.disk_mib >= lack_mib else (True, -vm.disk_mib)
+
+
+def _takers(survey: Surveyed, vm: Instance) -> list[str]:
+    """The hosts whose drives take the VM, first that of its replica, then those with most room."""
+    nodes = [
+        node
+        for node in (snapshot.node for snapshot in survey.snapshots.values())
+        if node.name != vm.node
+        and node.online
+        and not (node.draining or node.refusal(vm.spec.ve))
+        and not any(condition.kind == ConditionKind.DISK for condition in node.conditions or ())
+        and node.drive_mib is not UNSET
+        and node.drive_mib > move_cost(vm, node.name).drive_mib
+    ]
+    nodes.sort(key=lambda node: (not (favours_replica(vm) and node.name == vm.replica), -node.drive_room_mib))
+    return [node.name for node in (nodes if vm.spec.constraints else nodes[:HOSTS_MAX])]

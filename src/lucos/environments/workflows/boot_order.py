@@ -1,0 +1,120 @@
+"""The order in which VEs come back after a power cut: `after` in their files.
+
+A VE none of whose VMs runs waits until the guests of the VEs that it names are up. Commands never wait.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+
+from lucos.actors import address
+from lucos.environments.context import Luc
+from lucos.environments.messages import Surveyed
+from lucos.environments.name_lookup import find_ve
+from lucos.environments.records.ves import PREFIX, decode
+from lucos.environments.workflows.restart import WAITING
+from lucos.errors import InputError, RegistryFailed
+from lucos.model import Outcome, VeState, VirtualEnvironment, VmState
+from lucos.model.names import spelled
+from lucos.plain import listed
+from lucos.resources.messages import HOST, CheckBoots
+from lucos.resources.records import read_each
+
+Ves = Mapping[str, VirtualEnvironment]
+_AWAKE = (VmState.RUNNING, VmState.PAUSED)
+
+
+def checked_after(ve: VirtualEnvironment, known: Iterable[VirtualEnvironment]) -> tuple[str, ...]:
+    """Its `after`, spelled as on record. Raises `InputError` for an unknown name or a cycle."""
+    ves = {each.name: each for each in known if each.state is not VeState.TERMINATED} | {ve.name: ve}
+    names: dict[str, None] = {}
+    for typed in ve.after or ():
+        if not (name := typed if typed in ves else spelled(typed, ves)):
+            others = sorted(ves.keys() - {ve.name})
+            hint = (
+                f"run {typed} first, or take it out of after"
+                + bool(others) * f"; there are: {listed(others)}"
+            )
+            raise InputError(f"{ve.name} is to start after {typed}, and no VE has that name", hint=hint)
+        if way := _way(ves, name, ve.name):
+            cycle = " after ".join((ve.name, *way))
+            hint = "take one of them out of the other's after"
+            raise InputError(f"{ve.name} would wait for itself: {cycle}", hint=hint)
+        names[name] = None
+    return tuple(names)
+
+
+def _way(ves: Ves, start: str, goal: str) -> tuple[str, ...]:
+    """The shortest chain of `after` from `start` to `goal`, with both; empty if there is none."""
+    ways, seen = [(start,)], {start}
+    for way in ways:
+        if way[-1] == goal:
+            return way
+        for name in ves[way[-1]].after or () if way[-1] in ves else ():
+            if name not in seen:
+                seen.add(name)
+                ways.append((*way, name))  # type: ignore[arg-type]
+    return ()
+
+
+def _predecessors(ve: VirtualEnvironment, ves: Ves) -> list[VirtualEnvironment]:
+    """The VEs in its `after` that are to run. Two commands at one time can make a cycle, which holds none."""
+    named = (ves[name] for name in ve.after or () if name in ves)
+    running = (each for each in named if each.state in (VeState.RUNNING, VeState.WAITING))
+    return [each for each in running if not _way(ves, each.name, ve.name)]
+
+
+class Guests:
+    """What a survey shows of guests: which are `awake`, and the hosts of those that are still `booting`."""
+
+    def __init__(self, survey: Surveyed) -> None:
+        snapshots = survey.snapshots
+        self.awake = {vm for vm, (_, state) in survey.away.items() if state in _AWAKE}
+        for snapshot in snapshots.values():
+            self.awake.update(snapshot.incoming, (i.spec.id for i in snapshot.instances if i.state in _AWAKE))
+        self.booting = {vm: node for node, snapshot in snapshots.items() for vm in snapshot.booting or ()}
+
+    def is_down(self, ve: VirtualEnvironment) -> bool:
+        return ve.state is VeState.RUNNING and self.awake.isdisjoint(vm.id for vm in ve.vms)
+
+    def wait_for(self, ve: VirtualEnvironment, first: VirtualEnvironment) -> str:
+        """Why `ve` waits for the VE `first`; "" if it does not."""
+        vms = [vm.id for vm in first.on]
+        if absent := [vm for vm in vms if vm not in self.awake]:
+            why = f"{listed(absent, 3)} {'does' if len(absent) == 1 else 'do'} not run yet"
+        elif any(vm in self.booting for vm in vms):
+            why = "its guests boot"
+        else:
+            return ""
+        return f"waits for {first.name}: {why}; luc start {ve.name} does not wait"
+
+
+def waits_in(survey: Surveyed) -> dict[str, str]:
+    """The VEs that wait for others, each with the reason. The survey must be of all hosts."""
+    if not (ordered := [ve for ve in survey.ves if ve.after]):
+        return {}
+    guests, ves = Guests(survey), {ve.name: ve for ve in survey.ves}
+    down = (ve for ve in ordered if guests.is_down(ve))
+    reasons = ((ve, guests.wait_for(ve, first)) for ve in down for first in _predecessors(ve, ves)[::-1])
+    return {ve.name: why for ve, why in reasons if why}
+
+
+async def held_back(luc: Luc, ve: VirtualEnvironment, survey: Surveyed) -> tuple[Outcome, ...]:
+    """One outcome that says for what the VE waits; none if its VMs may start."""
+    if not ve.after or not Guests(survey).is_down(ve):
+        return ()
+    ves, error = (
+        decode((await read_each(luc.calls, [PREFIX]))[PREFIX]) if survey.partial else (survey.ves, "")
+    )
+    if error:
+        raise RegistryFailed(error)
+    reasons = []
+    for first in _predecessors(ve, {each.name: each for each in ves}):
+        seen = await luc.survey(first.name) if survey.partial else survey
+        guests = Guests(seen)
+        reasons.append(guests.wait_for(ve, find_ve(seen, first.name) or first))
+        booting = [vm.id for vm in first.on if vm.id in guests.booting]
+        for node in sorted({guests.booting[vm] for vm in booting}):
+            vms = tuple(vm for vm in booting if guests.booting[vm] == node)
+            luc.world.send(address(node, HOST), CheckBoots(vms))
+    return tuple(Outcome(ve.name, False, WAITING, error=why) for why in reasons if why)[:1]

@@ -1,0 +1,172 @@
+"""Pages: the tree that says which chunk of a stream is where. It has the shape of the image store's.
+
+A page is a chunk of 128 entries. An entry names a chunk of data (at level 0) or a page of the level below.
+So a reader needs no index of the repository, and an unchanged part of a disk has the same page again.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections import deque
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from functools import lru_cache
+from itertools import islice
+from typing import NamedTuple
+
+from lucos.images.backups.manifests import Stream
+from lucos.images.backups.packs import NAME_BYTES, Packs, Slots, Wanted, has_slot
+from lucos.images.backups.target import Damaged
+from lucos.images.blobs.tree import FANOUT
+
+_ENTRY = struct.Struct(f">32s{NAME_BYTES}sH")
+ZEROS = bytes(_ENTRY.size)
+"""The entry of a chunk or a subtree of zeros."""
+PAGES_CACHED = 64
+BATCH_BYTES = 8 << 20
+BATCHES = 4
+"""So many batches are read ahead."""
+
+
+class Entry(NamedTuple):
+    """`hash` is BLAKE3 of the plain bytes, as in the image store."""
+
+    hash: bytes
+    pack: bytes
+    slot: int
+
+    def packed(self) -> bytes:
+        return _ENTRY.pack(*self)
+
+
+def entries_of(page: bytes) -> dict[int, Entry]:
+    """Those that are not zeros, by their position."""
+    return {at: Entry(*fields) for at, fields in enumerate(_ENTRY.iter_unpack(page)) if any(fields[1])}
+
+
+def root_of(stream: Stream) -> Entry | None:
+    return entries_of(stream.root).get(0)
+
+
+def sound(data: bytes | Damaged) -> bytes:
+    if isinstance(data, Damaged):
+        raise data
+    return data
+
+
+def _raise(error: Damaged) -> None:
+    raise error
+
+
+class Pages:
+    """Reads streams, from any thread."""
+
+    def __init__(self, packs: Packs) -> None:
+        self.packs = packs
+        self.page = lru_cache(maxsize=PAGES_CACHED)(self._page)
+
+    def read(self, entries: Iterable[Entry], *, page: bool = False) -> list[bytes | Damaged]:
+        id_of = self.packs.objects.keys.id_of
+        return self.packs.read([Wanted(id_of(each.hash, page=page), *each[1:]) for each in entries])
+
+    def find(self, stream: Stream, index: int, level: int = -1) -> Entry | None:
+        """The entry of chunk `index`, or of the page with that index at a `level`. Raises `Damaged`."""
+        entry = root_of(stream) if index < FANOUT ** (stream.level - level) else None
+        for above in range(stream.level - level - 1, -1, -1):
+            entry = entry and self.page(entry).get(index // FANOUT**above % FANOUT)
+        return entry
+
+    def chunks(
+        self, stream: Stream, damaged: Callable[[Damaged], None] = _raise
+    ) -> Iterator[tuple[int, Entry]]:
+        """The index and entry of each chunk that is not zeros, in order."""
+
+        def below(entries: dict[int, Entry], level: int, first: int) -> Iterator[tuple[int, Entry]]:
+            if level < 0:
+                yield from ((first + at, entry) for at, entry in entries.items())
+                return
+            for at, page in zip(entries, self.read(entries.values(), page=True), strict=True):
+                if isinstance(page, Damaged):
+                    damaged(page)
+                else:
+                    yield from below(entries_of(page), level - 1, (first + at) * FANOUT)
+
+        return below(entries_of(stream.root), stream.level, 0)
+
+    def fetch(
+        self, chunks: Iterable[tuple[int, Entry]], chunk_bytes: int
+    ) -> Generator[tuple[int, Entry, bytes | Damaged]]:
+        """These chunks with their data, in order. Reads ahead."""
+
+        def read(batch: Sequence[tuple[int, Entry]]) -> list[tuple[int, Entry, bytes | Damaged]]:
+            found = self.read(entry for _, entry in batch)
+            return [(*chunk, data) for chunk, data in zip(batch, found, strict=True)]
+
+        source = iter(chunks)
+        waiting: deque[Future[list[tuple[int, Entry, bytes | Damaged]]]] = deque()
+        with ThreadPoolExecutor(BATCHES, thread_name_prefix="backup-batches") as threads:
+            while batch := [*islice(source, max(1, BATCH_BYTES // chunk_bytes))]:
+                if len(waiting) == BATCHES:
+                    yield from waiting.popleft().result()
+                waiting.append(threads.submit(read, batch))
+            while waiting:
+                yield from waiting.popleft().result()
+
+    def content(self, stream: Stream) -> bytes:
+        """All of a small stream. Raises `Damaged`."""
+        whole = bytearray(stream.size_bytes)
+        for index, _, data in self.fetch(self.chunks(stream), stream.chunk_bytes):
+            at = index * stream.chunk_bytes
+            whole[at : at + len(sound(data))] = sound(data)
+        return bytes(whole)
+
+    def mark(
+        self, stream: Stream, used: Slots, seen: Callable[[Entry, bool], None] | None = None
+    ) -> list[Damaged]:
+        """Add what a stream needs to `used`, and pass over pages that are there. Returns the damage to pages.
+
+        `seen` gets each new entry, and whether it is a page's.
+        """
+        damage = []
+
+        def visit(entries: Iterable[Entry], level: int) -> None:
+            new = []
+            for entry in entries:
+                if not has_slot(used, entry.pack, entry.slot):
+                    used[entry.pack] = used.get(entry.pack, 0) | 1 << entry.slot
+                    new.append(entry)
+                    if seen:
+                        seen(entry, level >= 0)
+            for page in self.read(new, page=True) if level >= 0 else ():
+                if isinstance(page, Damaged):
+                    damage.append(page)
+                else:
+                    visit(entries_of(page).values(), level - 1)
+
+        visit(entries_of(stream.root).values(), stream.level)
+        return damage
+
+    def _page(self, entry: Entry) -> dict[int, Entry]:
+        return entries_of(sound(self.read([entry], page=True)[0]))
+
+
+class Sequential:
+    """A stream as `export_disk` reads it: once, and in order."""
+
+    def __init__(self, pages: Pages, stream: Stream) -> None:
+        self.size_bytes = stream.size_bytes
+        self._chunk_bytes = stream.chunk_bytes
+        self._chunks = pages.fetch(pages.chunks(stream), stream.chunk_bytes)
+        self._offset, self._data = 0, memoryview(b"")
+
+    def extents(self) -> Iterator[tuple[int, int]]:
+        for index, _, data in self._chunks:
+            self._offset, self._data = index * self._chunk_bytes, memoryview(sound(data))
+            yield self._offset, len(self._data)
+
+    def read_into(self, offset: int, buffer: memoryview) -> None:
+        at = offset - self._offset
+        buffer[:] = self._data[at : at + len(buffer)]
+
+    def close(self) -> None:
+        self._chunks.close()

@@ -1,0 +1,204 @@
+"""A repository of backups: all that needs only its target and its key."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping, Sequence
+from contextlib import closing, suppress
+from pathlib import Path
+from typing import NamedTuple, Self
+
+import msgspec
+
+from lucos.errors import Refused, UnknownObject
+from lucos.images.backups.index import open_index
+from lucos.images.backups.manifests import BACKUPS, ID, Backup, Disk, backup_ids, read_manifests
+from lucos.images.backups.packs import Packs, add_slots
+from lucos.images.backups.pages import Pages, Sequential
+from lucos.images.backups.prune import Prune, Pruned
+from lucos.images.backups.sessions import Sessions
+from lucos.images.backups.target import Objects, Target, create, exists
+from lucos.images.backups.verify import Verified, damaged_backups, damaged_slots, read_notes, verify
+from lucos.images.backups.writer import Writer
+from lucos.images.blobs import Snapshot
+from lucos.images.formats.qemu import Progress
+from lucos.images.formats.writer import export_disk
+from lucos.images.stores.base import NoObject, StoreFailed
+
+
+class Source(NamedTuple):
+    """A disk to back up; see `Disk`."""
+
+    snapshot: Snapshot
+    about: Mapping[str, str] = {}
+    parts: Mapping[str, Snapshot] = {}
+    nvram: Mapping[str, bytes] = {}
+
+
+def quiet(_step: str, _done_bytes: int, _total_bytes: int) -> None:
+    """A `Progress` that shows nothing."""
+
+
+class Repository:
+    """Calls block. Any number of processes and hosts may use one repository at once."""
+
+    def __init__(self, objects: Objects, cache: Path | None) -> None:
+        self._objects = objects
+        self._cache = cache
+        self.id, self.address = objects.id, objects.address
+        self.pages = Pages(Packs(objects))
+        self.sessions = Sessions(objects)
+
+    @staticmethod
+    def exists(address: str, credentials: Mapping[str, str] | None = None) -> bool:
+        return exists(address, credentials or {})
+
+    @staticmethod
+    def create(target: Target) -> None:
+        """Raises `AlreadyExists`, and `Refused` for a folder on a file system that is not mounted."""
+        create(target)
+
+    @classmethod
+    def open(cls, target: Target, cache: Path | None = None) -> Self:
+        """Raises `UnknownObject` where no repository is, and `Refused` for a wrong key.
+
+        Without a folder for a `cache`, each backup of disks and each prune reads the indexes of all packs.
+        """
+        return cls(Objects(target), cache)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        self._objects.close()
+
+    def backups(self) -> list[Backup]:
+        """The oldest first. Those whose manifest is damaged are left out: `verify` names them."""
+        found = [each for each in read_manifests(self._objects).values() if isinstance(each, Backup)]
+        return sorted(found, key=lambda backup: (backup.time_s, backup.id))
+
+    def backup(self, backup_id: str) -> Backup:
+        with suppress(NoObject):
+            if ID.fullmatch(backup_id):
+                return self._objects.read(BACKUPS + backup_id, Backup)
+        raise self._unknown(backup_id)
+
+    def damaged(self) -> set[str]:
+        """The ids of the backups that were damaged when they were last verified."""
+        found = damaged_backups(read_notes(self._objects))
+        return found and found & {*backup_ids(self._objects)}
+
+    def disk(self, backup: Backup, name: str) -> Disk:
+        if name not in backup.disks:
+            hint = f"it has {', '.join(backup.disks) or 'none'}"
+            raise UnknownObject(f"the backup {backup.id} has no disk {name}", hint=hint)
+        return backup.disks[name]
+
+    def document(self, backup: Backup, name: str) -> bytes:
+        if name not in backup.documents:
+            raise UnknownObject(f"the backup {backup.id} has no document {name}")
+        return self.pages.content(backup.documents[name])
+
+    def export(
+        self,
+        backup: Backup,
+        disk: str,
+        path: Path,
+        progress: Progress | None = None,
+        *,
+        format: str = "raw",
+        force: bool = False,
+    ) -> None:
+        """Write a disk to a file or a device, as `export_disk` does."""
+        with closing(Sequential(self.pages, self.disk(backup, disk))) as stream:
+            export_disk(stream, path, format, force=force, cached=False, progress=progress or quiet)
+
+    def write(
+        self,
+        name: str,
+        disks: Mapping[str, Source] | None = None,
+        documents: Mapping[str, bytes] | None = None,
+        labels: Mapping[str, str] | None = None,
+        *,
+        time_s: float = 0.0,
+        progress: Progress | None = None,
+    ) -> Backup:
+        """Make a backup. If that fails, the next one uses the packs that arrived."""
+        disks, progress, time_s = disks or {}, progress or quiet, time_s or time.time()
+        self.sessions.open()  # for a prune on another host, which cannot see that a process here is dead
+        plans = {plan: slots for plan, slots in self.sessions.plans().items() if slots is not None}
+        with (
+            self.sessions.during("backup", name, plans) as session,
+            open_index(self.pages.packs, self._cache) as index,
+        ):
+            # In this order: once a plan has gone, the packs are as it left them.
+            avoided = damaged_slots(read_notes(self._objects))
+            for slots in (*plans.values(), *self.sessions.plans().values()):
+                add_slots(avoided, slots or {})
+            if disks:
+                index.refresh(progress)
+            with closing(Writer(self.pages.packs, index, avoided, session)) as writer:
+                written = _write_disks(writer, disks, progress)
+                streams = {key: writer.document(data) for key, data in (documents or {}).items()}
+                writer.flush()
+            backup = Backup(
+                id=session,
+                name=name,
+                time_s=time_s,
+                labels={**(labels or {})},
+                disks=written,
+                documents=streams,
+                read_bytes=writer.read_bytes,
+                sent_bytes=writer.sent_bytes,
+            )
+            self._publish(backup)
+            return backup
+
+    def remove(self, ids: Sequence[str]) -> None:
+        """Delete backups; those that are not there are fine. `prune` frees their room."""
+        if wrong := [each for each in ids if not ID.fullmatch(each)]:
+            raise self._unknown(wrong[0])
+        self._objects.delete(BACKUPS + each for each in ids)
+
+    def verify(self, ids: Sequence[str] = (), progress: Progress | None = None) -> Verified:
+        """Read these backups back, or all."""
+        if unknown := ids and {*ids} - {*backup_ids(self._objects)}:
+            raise self._unknown(min(unknown))
+        return verify(self.pages, ids, progress or quiet)
+
+    def prune(self, abandon: Sequence[str] = (), progress: Progress | None = None) -> Pruned:
+        """Free the room that no backup needs. `abandon` ends sessions, as of a host that is gone."""
+        with open_index(self.pages.packs, self._cache) as index:
+            return Prune(self.pages, index, progress or quiet).run(abandon)
+
+    def _publish(self, backup: Backup) -> None:
+        self.sessions.check(backup.id)
+        self._objects.write(BACKUPS + backup.id, backup)
+        try:
+            self.sessions.check(backup.id)
+        except Refused:
+            with suppress(StoreFailed):
+                self.remove([backup.id])
+            raise
+
+    def _unknown(self, backup_id: str) -> UnknownObject:
+        return UnknownObject(f"there is no backup {backup_id!r} in {self.address}", hint="luc backup ls")
+
+
+def _write_disks(writer: Writer, disks: Mapping[str, Source], progress: Progress) -> dict[str, Disk]:
+    written, done_bytes = {}, 0
+    total_bytes = sum(source.snapshot.size_bytes for source in disks.values())
+    for name, source in disks.items():
+        stream = writer.disk(source.snapshot, lambda at: progress("sending", done_bytes + at, total_bytes))  # noqa: B023
+        done_bytes += stream.size_bytes
+        written[name] = Disk(
+            **msgspec.structs.asdict(stream),
+            codec=source.snapshot.codec,
+            about={**source.about},
+            parts={key: writer.disk(part) for key, part in source.parts.items()},
+            nvram={key: writer.document(data) for key, data in source.nvram.items()},
+        )
+    return written

@@ -1,0 +1,1 @@
+"""Backups and the image store: images go into a backup, and come back before their data does."""

@@ -1,0 +1,173 @@
+"""Copies the data of a restored image into the store, while guests use it. It may begin again at any time."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections import deque
+from collections.abc import Collection, Iterator
+from concurrent.futures import Future, wait
+from contextlib import closing, suppress
+from itertools import islice
+
+import msgspec
+
+from lucos.errors import LucError
+from lucos.images.backups.pages import Entry
+from lucos.images.backups.repository import Repository, quiet
+from lucos.images.backups.store.grafts import Graft, ref_of
+from lucos.images.backups.store.restores import Restore, save
+from lucos.images.backups.target import Damaged
+from lucos.images.blobs import Blobs, ChunkRef
+from lucos.images.blobs.blobs import BATCH_BYTES, BATCHES
+from lucos.images.blobs.catalogue import Catalogue
+from lucos.images.blobs.headers import version_key
+from lucos.images.blobs.intents import intents_in
+from lucos.images.blobs.maintenance.reachability import Traversal
+from lucos.images.blobs.maintenance.verify import ASKED_MAX
+from lucos.images.formats.qemu import Progress
+from lucos.images.stores.base import StoreFailed
+
+REPORT_S = 5.0
+LOOK_PER_WORK = 20
+"""The pause between two looks for who needs the data is so many times as long as a look."""
+
+log = logging.getLogger("lucos.images")
+
+
+class _Unneeded(Exception):
+    pass
+
+
+class Follower:
+    def __init__(self, blobs: Blobs, restore: Restore, progress: Progress = quiet) -> None:
+        self._blobs = blobs
+        self._restore = restore
+        self._progress = progress
+        self._done_bytes = 0
+        self._damage: Damaged | None = None
+        self._report_s = self._look_s = 0.0
+        self._writers: set[str] | None = None
+
+    def run(self) -> None:
+        """Return once the store has all that anybody needs. Else the record stays, with the error."""
+        try:
+            with suppress(_Unneeded):
+                self._look()
+                with Repository.open(self._restore.target) as repository:
+                    self._copy(repository)
+        except LucError as error:
+            with suppress(StoreFailed):
+                self._save(error.in_full)
+            raise
+        self._blobs.records.delete([self._restore.key])
+        self._blobs.freed()
+        release(self._restore)
+
+    def _copy(self, repository: Repository) -> None:
+        blobs, disk, pages = self._blobs, self._restore.disk, repository.pages
+        graft = Graft(self._restore.graft, pages, disk)
+        # The tree first: collections wait for it.
+        for number in graft.numbers():
+            try:
+                if not blobs.records.home.has([version_key(self._restore.graft, number)]):
+                    blobs.versions.shelf.create(*graft.branch(number))
+            except Damaged as error:
+                self._note(error)
+        storing: deque[Future[list[ChunkRef]]] = deque()
+        try:
+            with closing(
+                pages.fetch(self._lacking(pages.chunks(disk, self._note)), disk.chunk_bytes)
+            ) as came:
+                while batch := [*islice(came, max(1, BATCH_BYTES // disk.chunk_bytes))]:
+                    whole = []
+                    for _, entry, data in batch:
+                        if isinstance(data, Damaged):
+                            self._note(data)
+                        else:
+                            whole.append((ref_of(entry), data))
+                    if len(storing) == BATCHES:
+                        storing.popleft().result()
+                    storing.append(blobs.threads.submit(blobs.providers.store, whole))
+                    self._advance(len(whole))
+        finally:
+            wait(storing)
+        for each in storing:
+            each.result()
+        # The guest may have overwritten what is damaged.
+        if self._damage and self._is_needed():
+            raise self._damage
+
+    def _lacking(self, chunks: Iterator[tuple[int, Entry]]) -> Iterator[tuple[int, Entry]]:
+        while lot := [*islice(chunks, ASKED_MAX)]:
+            keys = [ref_of(entry).key for _, entry in lot]
+            missing = self._missing(keys)
+            self._advance(len(lot) - len(missing))
+            for chunk, key in zip(lot, keys, strict=True):
+                if key in missing:
+                    missing.remove(key)
+                    yield chunk
+
+    def _missing(self, keys: Collection[str]) -> set[str]:
+        providers = self._blobs.providers
+        asked = [provider for provider in providers.all if not (provider.leaves or provider.silent)]
+        answers = providers.each(asked, lambda provider: provider.write(lambda store: store.has(keys)))
+        found = [there for there in answers.values() if isinstance(there, set)]
+        return {key for key in keys if sum(key in there for there in found) < providers.quorum}
+
+    def _note(self, damage: Damaged) -> None:
+        self._damage = self._damage or damage
+
+    def _advance(self, chunks: int) -> None:
+        disk = self._restore.disk
+        self._done_bytes = min(self._done_bytes + chunks * disk.chunk_bytes, disk.data_bytes)
+        self._progress("restoring", self._done_bytes, disk.data_bytes)
+        if time.monotonic() > self._report_s:
+            self._report_s = time.monotonic() + REPORT_S
+            self._save(self._damage.in_full if self._damage else "")
+            self._look()
+
+    def _save(self, error: str) -> None:
+        done_bytes = max(self._done_bytes, self._restore.state.done_bytes)
+        state = msgspec.structs.replace(self._restore.state, done_bytes=done_bytes, error=error)
+        save(self._blobs, msgspec.structs.replace(self._restore, state=state))
+
+    def _look(self) -> None:
+        """Raise `_Unneeded` once the image has lost its name, and no other lacks anything."""
+        began_s = time.monotonic()
+        if began_s < self._look_s:
+            return
+        if any(image.blob == self._restore.blob for image in Catalogue(self._blobs).all()):
+            self._writers = None
+        elif not self._is_needed():
+            raise _Unneeded
+        self._look_s = began_s + LOOK_PER_WORK * (time.monotonic() - began_s)
+
+    def _is_needed(self) -> bool:
+        """Whether any live version lacks a chunk, or somebody may be making one that does."""
+        blobs = self._blobs
+        intents = intents_in(blobs.records.home)
+        writers = {name for name, intent in intents.items() if intent.alive(blobs.node) is not False}
+        self._writers = writers if self._writers is None else self._writers & writers
+        if self._writers:
+            return True
+        reach = Traversal(blobs)
+        keys = (ChunkRef.unpack(entry).key for entries in reach.walk(compare=True) for entry in entries)
+        try:
+            while lot := {*islice(keys, ASKED_MAX)}:
+                if self._missing(lot):
+                    return True
+            branches = [key for key in reach.records if key.startswith(f"blobs/{self._restore.graft}/")]
+            return len(blobs.records.home.has(branches)) < len(branches)
+        except StoreFailed:
+            return True
+
+
+def release(restore: Restore) -> None:
+    """Let prunes delete what only this restore needed."""
+    try:
+        if restore.session:
+            with Repository.open(restore.target) as repository:
+                repository.sessions.end(restore.session)
+    except LucError as error:
+        log.warning("the target keeps data until a prune abandons %s: %s", restore.session, error.message)

@@ -1,0 +1,108 @@
+"""One job of `lucos.images.service.backups`. Its one argument is `ServiceSettings` as JSON."""
+
+from __future__ import annotations
+
+import logging
+import os
+import signal
+import sys
+import time
+from contextlib import closing
+from threading import Thread
+from typing import Any, NoReturn
+
+import msgspec
+
+from lucos.errors import LucError, OperationFailed
+from lucos.images.backups import Repository
+from lucos.images.backups.store.follower import Follower
+from lucos.images.backups.store.images import restore_disk, sources
+from lucos.images.backups.store.restores import restores_in
+from lucos.images.formats.qemu import Progress
+from lucos.images.service.backups import Follow, Report
+from lucos.images.service.control import Request
+from lucos.images.service.daemon import ServiceSettings, begin_background
+from lucos.images.service.protocol import BackUp, PruneBackups, RestoreDisk, VerifyBackups
+from lucos.jsonlines import Failure, defect, encode_line
+
+INDEXES = "backup-indexes"
+"""The folder, beside that of the disks, for this host's indexes of targets."""
+NICE = 5
+"""People wait for these jobs. At 19, a backup on a crowded host got nowhere in nine minutes."""
+REPORT_S = 0.2
+_KINDS = {kind.op: kind for kind in (BackUp, RestoreDisk, Follow, VerifyBackups, PruneBackups)}
+
+log = logging.getLogger("lucos.images")
+
+
+def perform(settings: ServiceSettings, asked: Request[Any], progress: Progress) -> object:
+    cache = settings.folder.with_name(INDEXES)
+    match asked:
+        case BackUp():
+            with Repository.open(asked.target, cache) as repository, closing(settings.open_blobs()) as blobs:
+                disks = sources(blobs, asked.disks)
+                return repository.write(
+                    asked.name, disks, asked.documents, asked.labels, time_s=asked.time_s, progress=progress
+                )
+        case RestoreDisk():
+            with closing(settings.open_blobs()) as blobs:
+                restore_disk(blobs, asked.target, asked.backup, asked.disk, asked.image, asked.of)
+            return 1
+        case Follow():
+            with closing(settings.open_blobs()) as blobs:
+                for restore in restores_in(blobs):
+                    if restore.blob == asked.blob:
+                        Follower(blobs, restore, progress).run()
+        case VerifyBackups():
+            with Repository.open(asked.target) as repository:
+                return repository.verify(asked.backups, progress)
+        case PruneBackups():
+            with Repository.open(asked.target, cache) as repository:
+                repository.remove(asked.remove)
+                return repository.prune(asked.abandon, progress)
+        case _:
+            raise AssertionError(asked.op)
+    return None
+
+
+def main(text: str) -> None:
+    settings = begin_background(text, NICE)
+    op, fields = msgspec.json.decode(sys.stdin.buffer.readline(), type=tuple[str, msgspec.Raw])
+    Thread(target=_end_with_service, daemon=True).start()
+    signal.signal(signal.SIGTERM, _cancel)
+    due_s = 0.0
+
+    def progress(step: str, done_bytes: int, total_bytes: int) -> None:
+        nonlocal due_s
+        if time.monotonic() > due_s:
+            due_s = time.monotonic() + REPORT_S
+            _report(Report(progress=(step, done_bytes, total_bytes)))
+
+    try:
+        result = perform(settings, msgspec.json.decode(fields, type=_KINDS[op]), progress)
+        _report(Report(result=msgspec.Raw(msgspec.json.encode(result))))
+    except LucError as error:
+        log.warning("%s failed: %s", op, error.in_full)
+        _report(Report(failure=Failure.of(error)))
+    except Exception as error:
+        log.exception("%s failed", op)
+        _report(Report(failure=Failure.of(defect(error, "the disk service's log"))))
+
+
+def _report(report: Report) -> None:
+    sys.stdout.buffer.write(encode_line(report))
+    sys.stdout.buffer.flush()
+
+
+def _cancel(*_: object) -> NoReturn:
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)
+    raise OperationFailed("it was cancelled")
+
+
+def _end_with_service() -> None:
+    os.read(sys.stdin.fileno(), 1)
+    os._exit(1)
+
+
+if __name__ == "__main__":
+    main(sys.argv[1])

@@ -1,0 +1,53 @@
+"""Conditions: the ways in which a host fails while it still runs."""
+
+from __future__ import annotations
+
+from enum import StrEnum
+
+import msgspec
+
+GIB = 1 << 30
+NO_NEW_VMS = "takes no new VMs"
+
+
+class ConditionKind(StrEnum):
+    """`Condition.kind` is a plain `str`: hosts of other releases may have other kinds."""
+
+    DISK = "disk"
+    READ_ONLY = "read-only"
+    SLOW_DRIVE = "slow-drive"
+    CLOCK = "clock"
+    MEMORY = "memory"
+    LINK = "link"
+
+
+class Condition(msgspec.Struct, frozen=True):
+    """Something that is wrong with a host that still runs.
+
+    `kind`: `disk`, `read-only`, `slow-drive`, `clock`, `memory` or `link`.
+    `text`: what is wrong.
+    `fix`: what to type on that host.
+    `closes`: the host takes no new VMs.
+    `evicts`: its VMs move to hosts that have room.
+    """
+
+    kind: str
+    text: str
+    fix: str
+    closes: bool = False
+    evicts: bool = False
+
+    def __str__(self) -> str:
+        if not self.closes:
+            return self.text
+        return f"{self.text}: it {NO_NEW_VMS}{', and its VMs move away' if self.evicts else ''}"
+
+
+def low_bytes(size_bytes: int) -> int:
+    """A drive of this size gets a warning when less is free."""
+    return min(max(size_bytes // 20, min(size_bytes // 10, 5 * GIB)), 500 * GIB)
+
+
+def spare_bytes(size_bytes: int) -> int:
+    """VMs and replicas that come leave so much of a drive free, for the guests that are there."""
+    return min(max(size_bytes // 100, min(size_bytes // 20, GIB)), 100 * GIB)

@@ -1,0 +1,111 @@
+"""Decides when a condition of this host begins and ends. One odd measurement does neither."""
+
+from __future__ import annotations
+
+from collections import Counter, deque
+from dataclasses import dataclass
+
+from msgspec.structs import replace
+
+from lucos.actors import Reminder, World
+from lucos.model.conditions import Condition, ConditionKind
+from lucos.model.events import EventKind
+from lucos.plain import lasted
+from lucos.resources.host import symptoms
+from lucos.resources.host.symptoms import FLAPS_S, Probed, severity
+from lucos.resources.messages import ENVIRONMENTS
+
+WORSE_READINGS = {
+    ConditionKind.DISK: 2,
+    ConditionKind.READ_ONLY: 2,
+    ConditionKind.SLOW_DRIVE: 6,
+    ConditionKind.CLOCK: 3,
+    ConditionKind.MEMORY: 3,
+    ConditionKind.LINK: 1,
+}
+"""A condition begins, or gets worse, when so many more readings were bad than good."""
+BETTER_READINGS = 6
+"""It ends, or eases, after so many good ones in a row."""
+EVICT_READINGS = 5
+"""So many more before VMs move: a large file may be there only for a moment."""
+
+
+class MakeRoom(Reminder, frozen=True):
+    """To the environments tracker, at each reading: VMs with so much of disks should leave this host."""
+
+    lack_mib: int
+
+
+@dataclass
+class _Course:
+    condition: Condition | None = None
+    since_s: float = 0.0
+    worse: int = 0
+    better: int = 0
+
+
+class Conditions:
+    """Part of the host actor. Without `moves`, no VM leaves for a condition."""
+
+    def __init__(self, world: World, *, moves: bool) -> None:
+        self._world = world
+        self._moves = moves
+        self._courses = {kind: _Course() for kind in ConditionKind}
+        self._losses: deque[tuple[float, Counter[str]]] = deque()
+        self._counted: dict[str, int] = {}
+        self._evicting = 0
+
+    def take(self, probed: Probed) -> tuple[Condition, ...]:
+        """The conditions that the host has after this reading."""
+        now = {kind: course.condition for kind, course in self._courses.items()}
+        drive = symptoms.judge_drives(probed.drives, now[ConditionKind.DISK])
+        if drive and not self._moves:
+            drive = replace(drive, evicts=False)
+        seen = {
+            ConditionKind.DISK: drive,
+            ConditionKind.READ_ONLY: symptoms.judge_writes(self._world.node, probed.unwritable),
+            ConditionKind.SLOW_DRIVE: symptoms.judge_flush(probed.flush, now[ConditionKind.SLOW_DRIVE]),
+            ConditionKind.CLOCK: symptoms.judge_clock(probed.ahead_s, now[ConditionKind.CLOCK]),
+            ConditionKind.MEMORY: symptoms.judge_memory(probed.memory, now[ConditionKind.MEMORY]),
+            ConditionKind.LINK: symptoms.judge_links(self._lost(probed.link_losses), now[ConditionKind.LINK]),
+        }
+        for kind, condition in seen.items():
+            self._follow(kind, condition)
+        self._evicting = self._evicting + 1 if drive and drive.evicts else 0
+        if self._evicting >= WORSE_READINGS[ConditionKind.DISK] + EVICT_READINGS:
+            self._world.send(ENVIRONMENTS, MakeRoom(symptoms.lack_bytes(probed.drives) >> 20))
+        return tuple(course.condition for course in self._courses.values() if course.condition)
+
+    def _lost(self, counted: dict[str, int]) -> Counter[str]:
+        """By device, how often it has lost its link in the last `FLAPS_S`."""
+        now_s = self._world.now_s()
+        if new := +Counter({name: count - self._counted.get(name, count) for name, count in counted.items()}):
+            self._losses.append((now_s, new))
+        self._counted = counted
+        while self._losses and self._losses[0][0] <= now_s - FLAPS_S:
+            self._losses.popleft()
+        return sum((losses for _, losses in self._losses), Counter[str]())
+
+    def _follow(self, kind: ConditionKind, seen: Condition | None) -> None:
+        course = self._courses[kind]
+        change = severity(seen) - severity(course.condition)
+        course.worse = course.worse + 1 if change > 0 else max(course.worse - 1, 0)
+        course.better = course.better + 1 if change < 0 else 0
+        if not change:
+            course.condition = seen
+        elif course.worse >= WORSE_READINGS[kind] or course.better >= BETTER_READINGS:
+            self._tell(course, seen)
+            course.condition, course.worse, course.better = seen, 0, 0
+
+    def _tell(self, course: _Course, new: Condition | None) -> None:
+        world, old = self._world, course.condition
+        if new:
+            course.since_s = course.since_s if old else world.now_s()
+            kind = EventKind.CONDITION_CHANGED if old else EventKind.CONDITION_START
+            world.emit(kind, world.node, str(new), condition=str(new.kind))
+        elif old:
+            lasted_s = world.now_s() - course.since_s
+            text = f"over after {lasted(lasted_s)} ({old.text})"
+            world.emit(
+                EventKind.CONDITION_END, world.node, text, condition=str(old.kind), duration_s=lasted_s
+            )

@@ -1,0 +1,154 @@
+"""What the agent's probes measure on a host, and which condition each measurement points to.
+
+A `judge_` function gets the condition that the host has `now`. That ends only well beyond the mark at which
+it began, so a value that stays near the mark does not make it come and go.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+
+import msgspec
+
+from lucos.actors import Reminder
+from lucos.model.conditions import Condition, ConditionKind, low_bytes, spare_bytes
+from lucos.plain import amount, lasted
+
+PROBE_S = 5.0
+RECOVERED = 1.25
+"""So many times its mark must be free again before a shortage ends."""
+INODES_LOW = 10_000
+MEMORY_LOW_BYTES, MEMORY_OUT_BYTES = 512 << 20, 128 << 20
+SLOW_S = 0.5
+"""Half of etcd's election timeout."""
+CLOCK_OFF_S = 10.0
+FLAPS, FLAPS_S = 3, 300.0
+
+
+class Space(msgspec.Struct, frozen=True):
+    """The drive with `folder`. `size_bytes` lacks what only root may use. `guests`: it has VMs' disks."""
+
+    folder: str
+    free_bytes: int
+    size_bytes: int
+    guests: bool = False
+    free_inodes: int = 0
+    inodes: int = 0  # 0 where the file system has no limit
+
+
+class Unwritable(msgspec.Struct, frozen=True):
+    """`vital`: no VM can start while it is so."""
+
+    folder: str
+    why: str
+    vital: bool
+
+
+class Memory(msgspec.Struct, frozen=True):
+    free_bytes: int
+    size_bytes: int
+
+
+class Flush(msgspec.Struct, frozen=True):
+    """A small write to the registry's `folder` took so long to reach the drive, or has taken so far."""
+
+    folder: str
+    took_s: float
+
+
+class Probed(Reminder, frozen=True):
+    """To the host actor, each `PROBE_S`.
+
+    `ahead_s`: by other host, how far this one's clock is ahead of its clock.
+    `link_losses`: by network device, how often it has lost its link since the boot.
+    """
+
+    drives: tuple[Space, ...] = ()
+    unwritable: tuple[Unwritable, ...] = ()
+    memory: Memory | None = None
+    flush: Flush | None = None
+    ahead_s: dict[str, float] = {}
+    link_losses: dict[str, int] = {}
+
+
+def severity(condition: Condition | None) -> int:
+    return 1 + condition.closes + condition.evicts if condition else 0
+
+
+def _worst(found: Iterable[Condition | None]) -> Condition | None:
+    return max(found, key=severity, default=None)
+
+
+def judge_drives(drives: Iterable[Space], now: Condition | None = None) -> Condition | None:
+    return _worst(_judge_drive(drive, severity(now)) for drive in drives)
+
+
+def _judge_drive(drive: Space, had: int) -> Condition | None:
+    folder, free, spare = drive.folder, drive.free_bytes, spare_bytes(drive.size_bytes)
+    closes = free < spare * (RECOVERED if had >= 2 else 1)
+    if not closes and drive.free_inodes < min(drive.inodes // 100, INODES_LOW) * (2 if had >= 2 else 1):
+        text, fix = f"{folder} has room for only {drive.free_inodes} more files", f"df -i {folder}"
+        return Condition(ConditionKind.DISK, text, f"{fix}; delete files on that drive", closes=True)
+    if free >= low_bytes(drive.size_bytes) * (RECOVERED if had else 1):
+        return None
+    text = f"only {amount(free)} of {amount(drive.size_bytes)} are free in {folder}"
+    fix = "luc image gc; luc disk ls --set-aside shows what else can go"
+    evicts = drive.guests and free < (spare if had >= 3 else spare / 2)
+    return Condition(ConditionKind.DISK, text, fix, closes, evicts)
+
+
+def lack_bytes(drives: Iterable[Space]) -> int:
+    """What must leave the drive of the VMs' disks so that the host takes VMs again."""
+    lacks = (RECOVERED * spare_bytes(each.size_bytes) - each.free_bytes for each in drives if each.guests)
+    return int(max((0, *lacks)))
+
+
+def judge_writes(node: str, unwritable: Iterable[Unwritable]) -> Condition | None:
+    fix = f"dmesg says why; luc node drain {node} before you repair the drive and reboot"
+    return _worst(
+        Condition(ConditionKind.READ_ONLY, f"{each.folder} takes no writes ({each.why})", fix, each.vital)
+        for each in unwritable
+    )
+
+
+def judge_memory(memory: Memory | None, now: Condition | None = None) -> Condition | None:
+    if memory is None:
+        return None
+    free, had = memory.free_bytes, severity(now)
+    closes = free < MEMORY_OUT_BYTES * (2 if had >= 2 else 1)
+    if not closes and free >= MEMORY_LOW_BYTES * (RECOVERED if had else 1):
+        return None
+    text = f"only {amount(free)} of {amount(memory.size_bytes)} of memory are free"
+    fix = "ps -eo rss,comm --sort=-rss shows what takes it; luc migrate moves a VM away"
+    return Condition(ConditionKind.MEMORY, text, fix, closes)
+
+
+def judge_flush(flush: Flush | None, now: Condition | None = None) -> Condition | None:
+    if flush is None or flush.took_s < (SLOW_S / 2 if now else SLOW_S):
+        return None
+    text = f"the registry's drive needs {flush.took_s:.1f} s for a write, so leases may end"
+    fix = f"vmstat -d 1 shows its load; move busy VMs away, or mount a faster drive at {flush.folder}"
+    return Condition(ConditionKind.SLOW_DRIVE, text, fix)
+
+
+def judge_clock(ahead_s: Mapping[str, float], now: Condition | None = None) -> Condition | None:
+    """The clock that differs from most others is the wrong one. Of two hosts, both say so."""
+    mark_s = CLOCK_OFF_S / 2 if now else CLOCK_OFF_S
+    for sign, word in ((1, "ahead of"), (-1, "behind")):
+        off = sorted((sign * by_s, host) for host, by_s in ahead_s.items() if sign * by_s >= mark_s)
+        if 2 * len(off) > len(ahead_s):
+            by_s, host = off[len(off) // 2]
+            whom = host if len(off) == 1 else f"{len(off)} other hosts"
+            text = f"its clock is {lasted(by_s)} {word} {whom}"
+            return Condition(ConditionKind.CLOCK, text, "date; timedatectl set-ntp true")
+    return None
+
+
+def judge_links(losses: Mapping[str, int], now: Condition | None = None) -> Condition | None:
+    """`losses`: by device, those of the last `FLAPS_S`."""
+    count, device = max(((count, device) for device, count in losses.items()), default=(0, ""))
+    if count < (1 if now else FLAPS):
+        return None
+    text = f"{device} has lost its link {'once' if count == 1 else f'{count} times'} in {lasted(FLAPS_S)}"
+    fix = f"journalctl -k -g {device}; check its cable, and its port of the switch"
+    return Condition(ConditionKind.LINK, text, fix)

@@ -1,0 +1,91 @@
+"""docs/backups.md: its example with a real guest, and the way back when the LUC is lost."""
+
+import json
+import os
+from pathlib import Path
+
+import pytest
+from reader import save, sh
+
+PAGE = "backups.md"
+DISK = f"orders{os.getpid()}"
+"""The labs of a machine share its store, in which an earlier one may have left a disk."""
+
+
+def write(vm, text):
+    sh(f"luc exec {vm} 'echo {text} >/disk/note; echo {text}-orders >/dev/vdb; sync'")
+
+
+def read(vm):
+    line = "cat /disk/note /sys/block/vdb/serial; echo; head -n1 /dev/vdb"
+    return sh(f"luc exec {vm} '{line}'").split()
+
+
+def on(host, line):
+    return sh(f"echo '{line}' | LUC_SOCKET=/run/luc-lab/$LUC_LAB/{host}/luc/agent.sock luc lab shell {host}")
+
+
+def delete_all(ves, disks):
+    sh(f"set -e; for ve in {ves}; do luc rm $ve --yes; done")
+    sh(f"set -e; for disk in {disks}; do luc disk rm $disk --yes; done; luc disk purge --yes")
+
+
+def wait_for(vm):
+    sh(f"for n in $(seq 120); do luc exec {vm} true 2>/dev/null && exit; sleep 1; done; exit 1")
+
+
+@pytest.mark.lab
+@pytest.mark.usefixtures("lab_name")
+def test_a_guest_comes_back_with_its_data():
+    nas = Path("nas").absolute()
+    save(PAGE, "toml ve", "[backup]", "shop.luc")
+    Path("shop.luc").write_text(Path("shop.luc").read_text().replace("orders", DISK))
+    sh("luc lab up --nodes 2")
+    sh("luc run shop.luc")
+    assert "the LUC has no target" in sh("luc ps")
+    wait_for("shop.db")
+    write("shop.db", "first")
+    sh(f"luc backup target add nas {nas} >key")
+    sh("for n in $(seq 120); do luc backup ls shop 2>/dev/null && exit; sleep 1; done; exit 1")
+
+    write("shop.db", "second")
+    sh('luc backup run shop --note "before the upgrade"')
+    write("shop.db", "third")
+    first, second = json.loads(sh("luc backup ls shop -o json"))
+    assert second["sent_bytes"] < first["sent_bytes"]
+    assert len(json.loads(sh("luc checkpoints shop -o json"))) == 1
+    assert "exists already" in sh("luc backup restore shop", 2)
+    sh("luc backup restore shop --as shop-test")
+    wait_for("shop-test.db")
+    assert read("shop-test.db") == ["second", DISK, "second-orders"]
+    assert read("shop.db") == ["third", DISK, "third-orders"]
+
+    disks = sh("luc disk ls --set-aside")
+    assert "its guest answers" in sh("luc backup verify shop --boot")
+    assert "verify" not in sh("luc ps -a; luc disk ls")
+    assert sh("luc disk ls --set-aside") == disks
+    told = sh("luc events; luc operation ls -o json; luc backup target ls -o json; luc backup schedule ls")
+    assert Path("key").read_text().strip() not in told
+    assert "none late" in sh("luc doctor | grep backups")
+
+    # A host that lacks the share has another do its work, and restored VMs wait for their data.
+    on("h2", f"mount -t tmpfs none {nas}")
+    assert second["id"] in on("h2", "luc backup ls")
+    sh("luc rm shop-test --yes")
+    assert "h2 cannot read nas" in on("h2", "luc backup restore shop --as far --no-network")
+    wait_for("far.db")
+    assert read("far.db") == ["second", DISK, "second-orders"]
+
+    delete_all("shop far", f"{DISK} {DISK}-2 {DISK}-3")
+    sh("luc lab down")
+    sh(f"luc backup export {DISK} orders.raw --target {nas} --key-file key")
+    with Path("orders.raw").open("rb") as disk:
+        assert disk.readline() == b"second-orders\n"
+    sh("luc lab up --nodes 1")
+    assert "has backups already" in sh(f"luc backup target add nas {nas}", 2)
+    sh(f"luc backup target add nas {nas} --key-file key")
+    sh(f"luc backup restore shop --backup {first['id']}")
+    wait_for("shop.db")
+    assert read("shop.db") == ["first", DISK, "first-orders"]
+    sh("luc apply shop.luc --yes")
+    delete_all("shop", DISK)

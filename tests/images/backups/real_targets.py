@@ -1,0 +1,254 @@
+"""Backups on a real S3 server and a real drive, killed backups, and a guest that boots from its target.
+
+Run by name, as root, with `minio` and `mc` in PATH: pytest tests/images/backups/real_targets.py
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import socket
+import subprocess
+import sys
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager
+from pathlib import Path
+
+import pytest
+
+from lucos.errors import OperationFailed, Refused, UnknownObject
+from lucos.images.backups import Damaged, Repository, Target, new_key
+from lucos.images.backups.store.images import restore_disk
+from lucos.images.blobs import CHUNK_BYTES, Blobs
+from lucos.images.blobs.catalogue import Catalogue
+from lucos.images.blobs.maintenance.verify import verify
+from lucos.images.service import control, protocol
+from lucos.images.service.daemon import ServiceSettings
+from lucos.images.stores import FileStore
+from lucos.lab.processes import wait_until
+from support.images.backups import noise
+
+sys.path.insert(0, str(Path(__file__).parents[1]))
+from test_boot import Guest
+
+OWNER = {"AWS_ACCESS_KEY_ID": "owner", "AWS_SECRET_ACCESS_KEY": "owner-secret"}
+HOSTS = {"AWS_ACCESS_KEY_ID": "hosts", "AWS_SECRET_ACCESS_KEY": "hosts-secret"}
+NO_DELETION = {
+    "Version": "2012-10-17",
+    "Statement": [
+        {
+            "Effect": "Allow",
+            "Action": ["s3:ListBucket", "s3:GetObject", "s3:PutObject"],
+            "Resource": ["arn:aws:s3:::backups", "arn:aws:s3:::backups/*"],
+        }
+    ],
+}
+
+
+def free_port() -> int:
+    with socket.create_server(("127.0.0.1", 0)) as probe:
+        return probe.getsockname()[1]
+
+
+class Minio:
+    def __init__(self, folder: Path) -> None:
+        self._folder, self._place = folder, f"127.0.0.1:{free_port()}"
+        self.address = f"s3://backups/luc?endpoint=http://{self._place}"
+        self._environment = os.environ | {
+            "HOME": str(folder),
+            "MINIO_ROOT_USER": "owner",
+            "MINIO_ROOT_PASSWORD": "owner-secret",
+            "MINIO_UPDATE": "off",
+            "MINIO_BROWSER": "off",
+            "MC_HOST_test": f"http://owner:owner-secret@{self._place}",
+        }
+
+    def start(self) -> None:
+        command = ["minio", "server", "--quiet", "--address", self._place, str(self._folder / "data")]
+        self._process = subprocess.Popen(command, env=self._environment)
+        wait_until(lambda: self.mc("mb", "-p", "test/backups", check=False) == 0, 120.0, "MinIO")
+
+    def stop(self) -> None:
+        with self._process:
+            self._process.kill()
+
+    def mc(self, *words: str | Path, check: bool = True, data: bytes = b"") -> int:
+        done = subprocess.run(
+            ["mc", *words], env=self._environment, input=data, check=check, capture_output=True
+        )
+        return done.returncode
+
+
+@pytest.fixture
+def minio(tmp_path: Path) -> Iterator[Minio]:
+    server = Minio(tmp_path)
+    try:
+        server.start()
+        (tmp_path / "policy").write_text(json.dumps(NO_DELETION))
+        server.mc("admin", "policy", "create", "test", "append", tmp_path / "policy")
+        server.mc("admin", "user", "add", "test", *HOSTS.values())
+        server.mc("admin", "policy", "attach", "test", "append", "--user", "hosts")
+        yield server
+    finally:
+        server.stop()
+
+
+class Host:
+    """A disk service as a process, with a store of its own."""
+
+    def __init__(self, folder: Path) -> None:
+        store = folder / "store"
+        store.mkdir(parents=True, exist_ok=True)
+        self.folder, self.socket = folder / "guests", folder / "disks.sock"
+        self.settings = ServiceSettings(
+            "h1", self.folder, self.socket, "127.0.0.1", free_port(), (str(store),)
+        )
+        self.blobs = Blobs([FileStore(store)])
+
+    def start(self) -> None:
+        self.process = subprocess.Popen(self.settings.command())
+        wait_until(lambda: control.answers(self.folder), 120.0, "the disk service")
+
+    def kill(self) -> None:
+        with self.process:
+            self.process.kill()
+
+    def jobs(self) -> list[int]:
+        tasks = Path(f"/proc/{self.process.pid}/task").glob("*/children")
+        return [int(pid) for children in tasks for pid in children.read_text().split()]
+
+    def image(self, name: str, size_mib: int) -> None:
+        chunks = ((index, noise((name, index), CHUNK_BYTES)) for index in range(size_mib * 4))
+        with self.blobs.keeping():
+            Catalogue(self.blobs).add(name, self.blobs.create(size_mib << 20, chunks=chunks))
+
+    def back_up(self, target: Target, name: str) -> protocol.Backup:
+        return control.ask(self.folder, protocol.BackUp(name, target, name, {"disk": name}))
+
+
+@contextmanager
+def hosting(folder: Path) -> Iterator[Host]:
+    host = Host(folder)
+    with closing(host.blobs):
+        try:
+            host.start()
+            yield host
+        finally:
+            host.kill()
+
+
+def test_on_s3_with_credentials_that_cannot_delete(minio: Minio, tmp_path: Path) -> None:
+    key = new_key()
+    target, owner = Target(minio.address, key, HOSTS), Target(minio.address, key, OWNER)
+    with pytest.raises(UnknownObject, match="no backups"):
+        Repository.open(target)
+    Repository.create(target)
+    with pytest.raises(Refused, match="wrong key"):
+        Repository.open(Target(minio.address, new_key(), HOSTS))
+    with pytest.raises(OperationFailed, match="credentials") as wrong:
+        Repository.open(Target(minio.address, key, HOSTS | {"AWS_SECRET_ACCESS_KEY": "mistyped"}))
+    print(wrong.value.in_full)
+    with hosting(tmp_path / "h1") as host, ThreadPoolExecutor() as threads, Repository.open(owner) as seen:
+        host.image("old", 20)
+        host.image("large", 600)
+        old = host.back_up(target, "old")
+        with pytest.raises(OperationFailed, match="credentials") as refused:
+            control.ask(host.folder, protocol.PruneBackups("prune", target, remove=[old.id]))
+        print(refused.value.in_full)
+
+        def packs() -> int:
+            return len(seen.pages.packs.objects.sizes("data/"))
+
+        for fault, why in (
+            (lambda: os.kill(*host.jobs(), signal.SIGKILL), "signal 9"),
+            (minio.stop, "does not answer|failed"),
+        ):
+            before = packs()
+            running = threads.submit(host.back_up, target, "large")
+            wait_until(lambda: packs() > before, 120.0, "a pack")  # noqa: B023
+            fault()
+            with pytest.raises(OperationFailed, match=why) as failed:
+                running.result()
+            print(failed.value.in_full)
+        minio.start()
+        assert seen.backups() == [old]
+        large = host.back_up(target, "large")
+        assert large.read_bytes < 600 << 20
+        assert not seen.sessions.open()
+
+        host.image("beside", 300)
+        running = threads.submit(host.back_up, target, "beside")
+        seen.remove([old.id])
+        while not running.done():
+            seen.prune()
+        seen.prune()
+        assert not control.ask(host.folder, protocol.VerifyBackups("verify", target)).damaged
+        assert seen.backups() == [large, running.result()]
+
+        name, _ = max(seen.pages.packs.objects.sizes("data/").items(), key=lambda pack: pack[1])
+        data = bytearray(seen.pages.packs.objects.get(f"data/{name}"))
+        data[-1] ^= 1
+        minio.mc("pipe", f"test/backups/luc/data/{name}", data=bytes(data))
+        ((hit, cause),) = control.ask(host.folder, protocol.VerifyBackups("verify", target)).damaged.items()
+        assert name in cause
+        with pytest.raises(Damaged):
+            seen.export(seen.backup(hit), "disk", tmp_path / "disk.raw")
+        healed = host.back_up(target, seen.backup(hit).name)
+        assert healed.read_bytes == CHUNK_BYTES
+
+    with hosting(tmp_path / "new") as host:
+        control.ask(host.folder, protocol.RestoreDisk("restore", target, healed.id, "disk", "copy"))
+        host.kill()
+        host.start()
+        assert control.ask(host.folder, protocol.Restores())
+        wait_until(lambda: not control.ask(host.folder, protocol.Restores()), 300.0, "the data")
+        copy = host.blobs.open(Catalogue(host.blobs).get("copy").blob)
+        for index in range(copy.version.chunks):
+            assert copy.read(index * CHUNK_BYTES, CHUNK_BYTES) == noise((healed.name, index), CHUNK_BYTES)
+
+
+def test_a_drive_that_fills_is_pruned_and_one_that_is_unmounted_stays_empty(tmp_path: Path) -> None:
+    drive = tmp_path / "nas"
+    drive.mkdir()
+    target = Target(str(drive / "luc"), new_key())
+    with hosting(tmp_path / "h1") as host:
+        host.image("small", 10)
+        host.image("large", 200)
+        subprocess.run(["mount", "-t", "tmpfs", "-o", "size=160m", "tmpfs", drive], check=True)
+        try:
+            Repository.create(target)
+            small = host.back_up(target, "small")
+            with pytest.raises(OperationFailed, match="is full"):
+                host.back_up(target, "large")
+            assert control.ask(host.folder, protocol.PruneBackups("prune", target)).freed_bytes > 16 << 20
+            verified = control.ask(host.folder, protocol.VerifyBackups("verify", target, [small.id]))
+            assert (verified.backups, verified.damaged) == (1, {})
+        finally:
+            subprocess.run(["umount", drive], check=True)
+        with pytest.raises(UnknownObject, match="no backups"):
+            host.back_up(target, "small")
+    assert not os.listdir(drive)
+
+
+def test_a_guest_boots_from_its_target(minio: Minio, store: Path, tmp_path: Path) -> None:
+    target = Target(minio.address, new_key(), HOSTS)
+    Repository.create(target)
+    subprocess.run(["cp", "-al", store, tmp_path / "store"], check=True)
+    with hosting(tmp_path) as host:
+        backup = host.back_up(target, "mini")
+    with hosting(tmp_path / "new") as host, closing(host.settings.open_blobs()) as blobs:
+        blobs.node = "h2"  # which is away, so no data follows
+        restore_disk(blobs, target, backup.id, "disk", "vm")
+        control.ask(host.folder, protocol.Attach("disk1", "vm", "vm"))
+        with Guest(f"nbd+unix:///disk1?socket={host.socket}", tmp_path) as guest:
+            assert guest.ask("write note restored") == "ok note"
+            assert control.ask(host.folder, protocol.Restores())[0].done_bytes == 0
+            control.ask(host.folder, protocol.Prepare("disk1", "vm", "vm"))
+            control.ask(host.folder, protocol.Mark("disk1"))
+            number = control.ask(host.folder, protocol.Kept("disk1"))
+            control.ask(host.folder, protocol.ForgetHost("h2"))
+            wait_until(lambda: not control.ask(host.folder, protocol.Restores()), 300.0, "the data")
+        assert Catalogue(blobs).resolve(f"vm@{number}")
+        assert not verify(blobs).damages

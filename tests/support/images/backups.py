@@ -1,0 +1,71 @@
+"""A store with disks, and a target for their backups."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Iterable
+from pathlib import Path
+
+from lucos.images.backups import Backup, Repository, Target, new_key
+from lucos.images.backups.repository import Source
+from lucos.images.blobs import Blobs, Snapshot
+from lucos.images.blobs.catalogue import Catalogue
+from lucos.images.formats.qemu import Progress
+
+CHUNK = 4096
+BRANCH = 128 * 128
+"""Chunks below one page of level 1."""
+
+
+def noise(seed: object, size_bytes: int = CHUNK) -> bytes:
+    return random.Random(str(seed)).randbytes(size_bytes)
+
+
+def content(snapshot: Snapshot) -> dict[int, bytes]:
+    """All that is not zeros, by its offset."""
+    return {offset: snapshot.read(offset, size_bytes) for offset, size_bytes in snapshot.extents()}
+
+
+class Site:
+    """The image `db` of `blobs`, whose disk has three levels of pages, and a new repository."""
+
+    def __init__(self, folder: Path, blobs: Blobs, target: Target | None = None) -> None:
+        self.folder, self.blobs = folder, blobs
+        self.target = target or Target(str(folder / "nas"), new_key())
+        self.nas = Path(self.target.address)
+        Repository.create(self.target)
+        with blobs.keeping():
+            self.blob = blobs.create(3 * BRANCH * CHUNK, chunk_bytes=CHUNK)
+            Catalogue(blobs).add("db", self.blob, about={"of": "vm", "firmware": "uefi"})
+
+    def open(self, host: str = "h1") -> Repository:
+        return Repository.open(self.target, self.folder / host)
+
+    def write(self, seed: object, indexes: Iterable[int]) -> Snapshot:
+        chunks = [(index, noise((seed, index))) for index in indexes]
+        return self.blobs.snapshot(
+            self.blobs.commit(self.blob, chunks, base=self.blobs.latest(self.blob).number)
+        )
+
+    def back_up(self, snapshot: Snapshot, host: str = "h1", progress: Progress | None = None) -> Backup:
+        with self.open(host) as repository:
+            return repository.write("shop", {"db": Source(snapshot)}, progress=progress)
+
+    def check(self, backup: Backup, snapshot: Snapshot) -> None:
+        """With the target and the key alone, the backup gives this disk."""
+        with Repository.open(self.target) as repository:
+            pages = repository.pages
+            disk = repository.backup(backup.id).disks["db"]
+            found = {index: data for index, _, data in pages.fetch(pages.chunks(disk), CHUNK)}
+        indexes = (first + at for first, count in snapshot.tree.runs() for at in range(count))
+        assert found == {index: snapshot.read(index * CHUNK, CHUNK) for index in indexes}
+
+    def packs(self) -> list[Path]:
+        """The largest first."""
+        return sorted(self.nas.glob("data/*/*"), key=lambda path: -path.stat().st_size)
+
+
+def flip(path: Path, offset: int) -> None:
+    data = bytearray(path.read_bytes())
+    data[offset] ^= 1
+    path.write_bytes(data)
