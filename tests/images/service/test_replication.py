@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
 from random import Random
+from tempfile import TemporaryDirectory
 from threading import Event, Thread
 
 import pytest
@@ -155,6 +156,18 @@ def test_fifty_lost_hosts_cost_no_flushed_write(vm: VmHistory) -> None:
         vm.write()
         vm.chance.choice((vm.crash, vm.crash_other_host, vm.write))()
         vm.lose_host(cut_off=False)
+
+
+def test_a_host_takes_no_replica_that_could_not_become_a_disk_there(vm: VmHistory) -> None:
+    h1, h2, h3 = vm.hosts
+    with TemporaryDirectory(dir="/dev/shm") as other_drive:
+        (h3.folder / "replicas").rmdir()
+        (h3.folder / "replicas").symlink_to(other_drive)
+        h2.stop()
+        pay(vm, 9)
+        primary_of(vm).look()
+        assert h1.durability.replicas([vm.names[ROOT]]).startswith("no host, so it is at risk")
+        assert not list(Path(other_drive).iterdir())
 
 
 def test_a_vm_runs_on_at_risk_and_gets_another_replica(vm: VmHistory) -> None:

@@ -48,6 +48,11 @@ _ID = re.compile(r"[0-9a-f]{16}")
 _DATA, _HOLE, _REBASE = int(Kind.DATA), int(Kind.HOLE), int(Kind.REBASE)
 
 
+def lie_apart(replicas: Path, disks: Path) -> bool:
+    """Whether two folders are on two file systems. One that is not there yet counts as its parent."""
+    return len({(each if each.exists() else each.parent).stat().st_dev for each in (replicas, disks)}) > 1
+
+
 class Session:
     """Applies batches in the order of their numbers. Calls raise `StoreFailed` once it has ended."""
 
@@ -142,11 +147,15 @@ class Session:
 
 
 class Secondaries:
-    """Replicas by id, each in a folder below `folder`. Calls raise `NoObject` for one that is not there."""
+    """Replicas by id, each in a folder below `folder`. Calls raise `NoObject` for one that is not there.
 
-    def __init__(self, folder: Path, blobs: Blobs) -> None:
+    A replica becomes a disk below `disks` by a rename, which Linux does only within one file system.
+    """
+
+    def __init__(self, folder: Path, disks: Path, blobs: Blobs) -> None:
         folder.mkdir(mode=0o700, exist_ok=True)
         self._root = folder
+        self._disks = disks
         self._blobs = blobs
         self._locks = DiskLocks()
         self._mirrors: dict[str, Secondary] = {}
@@ -274,6 +283,8 @@ class Secondaries:
     def _create(self, replica: str, base: Version, size_bytes: int) -> None:
         if self.leaves:
             raise Refused("it leaves the LUC")
+        if lie_apart(self._root, self._disks):
+            raise Refused(f"its {self._root} and {self._disks} are on two file systems")
         free_bytes = measure_drive(self._root).room_bytes
         if size_bytes >= free_bytes:
             raise Refused(f"its drive has room for {amount(free_bytes)}, not for {amount(size_bytes)}")

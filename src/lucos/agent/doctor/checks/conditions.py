@@ -11,6 +11,7 @@ from lucos.agent.disks import disks_dir
 from lucos.agent.doctor import probes
 from lucos.agent.doctor.findings import error, ok, warning
 from lucos.api.answers import Finding
+from lucos.images.replicas.secondaries import lie_apart
 from lucos.images.service.replication.roles import REPLICAS
 from lucos.model import Node
 from lucos.model.conditions import Condition
@@ -40,12 +41,11 @@ def check_disk(config: AgentConfig) -> list[Finding]:
 
 
 def check_layout(config: AgentConfig) -> list[Finding]:
-    """A replica becomes a disk by a rename, which Linux does only within one file system."""
     disks = disks_dir(config)
     replicas = disks.with_name(REPLICAS)
     with suppress(OSError):
-        if disks.stat().st_dev != (replicas if replicas.exists() else disks.parent).stat().st_dev:
-            text = f"{disks} and {replicas} are on two file systems: no VM can go on from a replica here"
+        if lie_apart(replicas, disks):
+            text = f"{disks} and {replicas} are on two file systems: this host takes no replicas"
             return [
                 error(text, f"luc node drain {config.agent.node}; then mount that drive at {disks.parent}")
             ]

@@ -51,7 +51,7 @@ class Replication:
         set_aside: Callable[[str], None],
     ) -> None:
         self.journals = Journals(folder.with_name(JOURNALS))
-        self.secondaries = Secondaries(folder.with_name(REPLICAS), blobs)
+        self.secondaries = Secondaries(folder.with_name(REPLICAS), folder, blobs)
         self.recovery = Recovery(blobs, self._reach_record, folder.with_name(REPLAYS))
         self.lives = Generations(blobs)
         self.primaries: dict[str, Primary] = {}
