@@ -21,7 +21,7 @@ _MEANT = {
     "luc apply FILE updates a VE to match its file": "update edit set change scale",
     "luc events shows what happened": "log logs history",
     "luc info NAME shows all that is known": "show describe inspect dominfo",
-    "luc checkpoint keeps the disks of VMs": "snapshot backup",
+    "luc checkpoint keeps the disks of VMs": "snapshot",
     "luc suspend saves the memory of a VE": "save sleep managedsave",
     "luc restore takes a VE back to a checkpoint": "rollback revert",
     "luc node drain HOST moves all VMs away": "drain evacuate maintenance cordon",
