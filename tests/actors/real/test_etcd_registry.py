@@ -4,20 +4,34 @@ from __future__ import annotations
 
 import asyncio
 import os
+import socket
 import ssl
 import time
 from base64 import b64encode
 from collections.abc import Awaitable, Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, suppress
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import pytest
 from conformance_registry import SCENARIOS, Client, Scenario
 from registry_drivers import RealDriver, use
 
-from lucos.actors.ports import RegistryGet, RegistryLease, RegistryPut, RegistryWatch
+from lucos.actors.ports import (
+    Record,
+    RegistryDelete,
+    RegistryGet,
+    RegistryLease,
+    RegistryPut,
+    RegistryReply,
+    RegistryWatch,
+)
 from lucos.actors.real import EtcdRegistry
-from lucos.actors.real.etcd.client import EtcdClient
+from lucos.actors.real.etcd.client import EtcdClient, LeaseUnknown
+from lucos.actors.real.etcd.registry import EtcdRecords
+from lucos.actors.records import Write
 from lucos.agent.cluster.pki import create_authority, issue_certificate
 from lucos.images.stores.wire import Certificates
 from support.etcd_members import EtcdMembers, address
@@ -86,6 +100,107 @@ def test_another_member_answers_for_one_that_died(etcd: EtcdMembers) -> None:
         etcd.start(asked)
 
     run(etcd.endpoints, scenario)
+
+
+class Unlucky(EtcdClient):
+    """Its next write runs, then `meanwhile`, and only the answer to a second copy of the write arrives."""
+
+    meanwhile: Callable[[], object] | None = None
+
+    def _exchange(self, path: str, content: bytes, until_s: float) -> bytes:
+        data = super()._exchange(path, content, until_s)
+        if self.meanwhile and b"request_put" in content:
+            meanwhile, self.meanwhile = self.meanwhile, None
+            meanwhile()
+            assert self._connection
+            self._connection.sock.shutdown(socket.SHUT_RDWR)
+            return super()._exchange(path, content, until_s)
+        return data
+
+
+@pytest.mark.parametrize(
+    ("write", "meanwhile", "ok", "answered", "left"),
+    [
+        (RegistryPut(1, "k", b"b", 1), [], True, [Record("k", b"b", 2)], [Record("k", b"b", 2)]),
+        (
+            RegistryPut(1, "k", b"b", 1),
+            [RegistryPut(1, "k", b"c", 2)],
+            True,
+            [Record("k", b"b", 2)],
+            [Record("k", b"c", 3)],
+        ),
+        (RegistryPut(1, "k", b"a", 0), [RegistryDelete(1, "k", 1)], False, [Record("k", b"a", 1)], []),
+        (RegistryDelete(1, "k", 1), [RegistryPut(1, "k", b"c", 0)], True, [], [Record("k", b"c", 1)]),
+        (
+            RegistryLease(1, "k", "h1", 600.0),
+            [RegistryLease(1, "k", "h1", 0.0)],
+            True,
+            [Record("k", b"a", 1, "h1", 1)],
+            [Record("k", b"a", 1, "", 1)],
+        ),
+        (
+            RegistryLease(1, "k", "h1", 0.0),
+            [RegistryLease(1, "k", "h2", 600.0)],
+            True,
+            [Record("k", b"a", 1)],
+            [Record("k", b"a", 1, "h2", 1)],
+        ),
+    ],
+)
+def test_a_write_that_is_sent_again_runs_once_and_gets_its_first_answer(
+    etcd: EtcdMembers,
+    write: Write,
+    meanwhile: list[Write],
+    ok: bool,
+    answered: list[Record],
+    left: list[Record],
+) -> None:
+    until_s, client = time.monotonic() + 120.0, Unlucky(etcd.endpoints, None)
+    with closing(EtcdRecords(client)) as one, closing(EtcdRecords(EtcdClient(etcd.endpoints, None))) as other:
+        assert other.answer(RegistryPut(1, "k", b"a", 0), until_s).ok
+        client.meanwhile = lambda: [other.answer(each, until_s) for each in meanwhile]
+        assert one.answer(write, until_s) == RegistryReply(1, ok, tuple(answered))
+        assert client.meanwhile is None
+        assert other.answer(RegistryGet(1, "k"), until_s).records == tuple(left)
+
+
+def test_writes_go_on_when_the_leader_dies_and_when_their_etcd_lease_has_ended(etcd: EtcdMembers) -> None:
+    """A follower passes a write on to the dead leader, and waits in vain."""
+    leader = etcd.leader()
+    client = EtcdClient(
+        [url for name, url in zip(etcd.names, etcd.endpoints, strict=True) if name != leader], None
+    )
+    with closing(EtcdRecords(client)) as records:
+        until_s = time.monotonic() + 120.0
+        assert records.answer(RegistryPut(1, "k", b"a", 0), until_s).ok
+        for lease in client.ask("/v3/lease/leases", {}, dict[str, Any], until_s, again=True)["leases"]:
+            with suppress(LeaseUnknown):
+                client.ask("/v3/lease/revoke", lease, object, until_s, again=True)
+        assert records.answer(RegistryPut(1, "k", b"b", 1), until_s).ok
+        etcd.kill(leader)
+        try:
+            reply = records.answer(RegistryPut(1, "k", b"c", 2), until_s)
+        finally:
+            etcd.start(leader)
+        assert reply == RegistryReply(1, True, (Record("k", b"c", 3),))
+
+
+def test_a_slow_answer_counts_although_the_next_member_was_asked(etcd: EtcdMembers) -> None:
+    """Only the first member works, and only once the second is asked."""
+    slow = next(name for name in etcd.names if name != etcd.leader())
+    with socket.create_server(("127.0.0.1", 0)) as silent, ThreadPoolExecutor(1) as thread:
+        urls = [etcd.endpoints[etcd.names.index(slow)], f"http://127.0.0.1:{silent.getsockname()[1]}"]
+        with closing(EtcdClient(urls, None)) as client:
+            etcd.hang(slow)
+            try:
+                asked = thread.submit(
+                    client.ask, "/v3/maintenance/status", {}, object, time.monotonic() + 8.0, again=True
+                )
+                second, _ = silent.accept()
+            finally:
+                etcd.go_on(slow)
+            with second:
+                assert asked.result()
 
 
 async def follow_writes(driver: RealDriver) -> None:

@@ -10,6 +10,7 @@ import select
 import ssl
 import time
 from collections.abc import Sequence
+from contextlib import suppress
 from http import HTTPStatus
 from http.client import HTTPConnection, HTTPException, HTTPSConnection
 from typing import TypeVar
@@ -20,16 +21,22 @@ import msgspec
 from lucos.model.ready import ready
 
 ROUND_PAUSE_S = 0.1
-# gRPC codes after which another member may succeed: deadline exceeded, unavailable.
-_MEMBER_AT_FAULT = (4, 14)
+# gRPC codes after which another member may succeed: cancelled, unknown (as for "raft proposal dropped"),
+# deadline exceeded, unavailable.
+_MEMBER_AT_FAULT = (1, 2, 4, 14)
 # A learner refuses a request before it acts on it (etcd's `v3rpc/interceptor.go`), so a retry is safe.
 _LEARNER = "etcdserver: rpc not supported for learner"
+_NO_LEASE = "etcdserver: requested lease not found"
 
 T = TypeVar("T")
 
 
 class EtcdFailed(Exception):
     """No member answered in time, or etcd refused: the message says which."""
+
+
+class LeaseUnknown(EtcdFailed):
+    """The request names an etcd lease that does not exist. It has had no effect."""
 
 
 class _MemberFailed(Exception):
@@ -66,28 +73,46 @@ class EtcdClient:
 
         With `again`, retry on the next member even if the failed request may have taken effect.
         """
-        content = msgspec.json.encode(body)
+        late: list[HTTPConnection] = []
+        try:
+            data = self._ask_in_turn(path, msgspec.json.encode(body), until_s, again, late)
+            return msgspec.json.decode(data, type=answer, strict=False)
+        except msgspec.MsgspecError as error:
+            raise EtcdFailed(f"{self._connected_to} does not answer as etcd: {error}") from None
+        finally:
+            for connection in late:
+                connection.close()
+
+    def _ask_in_turn(
+        self, path: str, content: bytes, until_s: float, again: bool, late: list[HTTPConnection]
+    ) -> bytes:
+        """`late` gets the connections whose answer is overdue. With a slow drive, it still comes first."""
         endpoints = tuple(self._endpoints)
         # Each member gets its share of the time, so that one that hangs does not use it all.
         share_s = (until_s - time.monotonic()) / len(endpoints)
-        why = ""
+        why, sent = "", False
         for number in itertools.count(1):
             endpoint = endpoints[self._at % len(endpoints)]
             share_until_s = min(time.monotonic() + share_s, until_s)
             try:
                 self._connect(endpoint, share_until_s)
-                data = self._exchange(path, content, share_until_s if again else until_s)
-                return msgspec.json.decode(data, type=answer, strict=False)
-            except msgspec.MsgspecError as error:
-                raise EtcdFailed(f"{endpoint} does not answer as etcd: {error}") from None
+                return self._exchange(path, content, share_until_s if again else until_s)
+            except LeaseUnknown as error:
+                raise (EtcdFailed(error) if sent else error) from None
             except _MemberFailed as failure:
+                if failure.sent and failure.timed_out and self._connection:
+                    late.append(self._connection)
+                    self._connection = None
                 self.close()
-                self._at = (self._at + 1) % len(endpoints)
+                self._at, sent = (self._at + 1) % len(endpoints), sent or failure.sent
                 # Prefer an earlier error to a timeout, as the last try may just have had no time left.
                 if not (why and failure.timed_out):
                     why = f"{endpoint}: {failure}"
-                if (failure.sent and not again) or time.monotonic() + ROUND_PAUSE_S > until_s:
-                    raise EtcdFailed(why) from None
+            for connection in late:
+                with suppress(_MemberFailed, EtcdFailed):
+                    return _answer(connection, 0.0)
+            if (sent and not again) or time.monotonic() + ROUND_PAUSE_S > until_s:
+                raise EtcdFailed(why)
             if number % len(endpoints) == 0:
                 time.sleep(ROUND_PAUSE_S)
         raise AssertionError
@@ -121,18 +146,29 @@ class EtcdClient:
         connection.sock.settimeout(_left_s(until_s))
         try:
             connection.request("POST", path, content)
-            response = connection.getresponse()
-            data = response.read()
         except (OSError, HTTPException) as error:
             raise _MemberFailed(error, sent=True) from None
-        if response.status == HTTPStatus.OK:
-            return data
-        refusal = msgspec.json.decode(data, type=_Refusal)
-        if refusal.message == _LEARNER:
-            raise _MemberFailed(refusal.message, sent=False)
-        if refusal.code in _MEMBER_AT_FAULT:
-            raise _MemberFailed(refusal.message, sent=True)
-        raise EtcdFailed(refusal.message)
+        return _answer(connection, until_s)
+
+
+def _answer(connection: HTTPConnection, until_s: float) -> bytes:
+    """The answer to the connection's request. It may be called again after a timeout."""
+    if connection.sock is None:
+        raise _MemberFailed("it has closed the connection", sent=True)
+    try:
+        connection.sock.settimeout(_left_s(until_s))
+        response = connection.getresponse()
+        data = response.read()
+    except (OSError, HTTPException) as error:
+        raise _MemberFailed(error, sent=True) from None
+    if response.status == HTTPStatus.OK:
+        return data
+    refusal = msgspec.json.decode(data, type=_Refusal)
+    if refusal.message == _LEARNER:
+        raise _MemberFailed(refusal.message, sent=False)
+    if refusal.code in _MEMBER_AT_FAULT:
+        raise _MemberFailed(refusal.message, sent=True)
+    raise (LeaseUnknown if refusal.message == _NO_LEASE else EtcdFailed)(refusal.message)
 
 
 def _left_s(until_s: float) -> float:

@@ -16,12 +16,21 @@ The keys are attached to an etcd lease, which expires later and only cleans up. 
 keep-alive reaches only the leader, and a leader that hung and was replaced then revokes leases that were
 renewed since (etcd issue 15247). Earlier releases granted an etcd lease of the exact length at each renewal,
 and wrote no `lasts` key. They wait for etcd to delete the keys.
+
+A write that gets no answer is sent again, and takes effect at most once. For that it leaves a receipt:
+
+    luc/receipt/R         the write with the random name R has run, at this key's revision
+    luc/receipt/R-        its conditions did not hold
+
+A copy of the write that finds the receipt does nothing. Its sender then reads the record as it was at that
+revision, which is the answer that was lost. Receipts end with an etcd lease, and etcd refuses later copies.
 """
 
 from __future__ import annotations
 
 import asyncio
 import math
+import secrets
 import ssl
 import time
 import zlib
@@ -44,7 +53,7 @@ from lucos.actors.ports import (
     RegistryReply,
     RegistryWatch,
 )
-from lucos.actors.real.etcd.client import EtcdClient, EtcdFailed
+from lucos.actors.real.etcd.client import EtcdClient, EtcdFailed, LeaseUnknown
 from lucos.actors.real.etcd.revisions import Revisions
 from lucos.actors.real.etcd.watch import watch
 from lucos.actors.real.threaded_registry import Deliver, ThreadedRegistry
@@ -62,6 +71,7 @@ DOUBT_S = 3.0
 ENDED_AT_ONCE = 100
 LASTS = b"\0lasts"
 RECORD, HOLDER, EPOCH = _SPACES = ("luc/record/", "luc/holder/", "luc/epoch/")
+RECEIPT = "luc/receipt/"
 
 
 # Of one request; etcd's own limit is 1.5 MiB.
@@ -89,7 +99,7 @@ class EtcdRegistry(ThreadedRegistry):
     The caller may change that list later, as members come and go.
 
     Reads see every write that was answered before, through any member. If a member does not answer, the next
-    one is asked. A write that may have taken effect is not repeated, and ends with an `error`.
+    one is asked. A write that no member answers in time ends with an `error`, and may have taken effect.
     """
 
     def __init__(self, endpoints: Sequence[str], tls: ssl.SSLContext | None, deliver: Deliver) -> None:
@@ -184,9 +194,11 @@ def _key(space: str, key: str) -> bytes:
     return (space + key).encode()
 
 
-def _read(key: str) -> list[Json]:
-    """The reads of a record's keys. The holder's range includes its `LASTS` key, and no other."""
-    reads: list[Json] = [{"request_range": {"key": _key(space, key)}} for space in _SPACES]
+def _read(key: str, revision: int = 0) -> list[Json]:
+    """The reads of a record's keys, by default as they are. The holder's range includes its `LASTS` key."""
+    reads: list[Json] = [
+        {"request_range": {"key": _key(space, key), "revision": revision}} for space in _SPACES
+    ]
     reads[_SPACES.index(HOLDER)]["request_range"]["range_end"] = _key(HOLDER, key) + b"\x01"
     return reads
 
@@ -207,6 +219,29 @@ def _delete(space: str, key: str) -> Json:
 
 def _unless(otherwise: Json) -> list[Json]:
     return [{"request_txn": otherwise}]
+
+
+def _with_receipt(txn: Json, name: str, grant: _Grant) -> Json:
+    """A transaction that runs `txn` unless the receipt exists, and else reads that."""
+
+    def noting_refusal(part: Json) -> Json:
+        if nested := part["failure"][0].get("request_txn"):
+            return part | {"failure": _unless(noting_refusal(nested))}
+        return part | {"failure": [_put(RECEIPT, f"{name}-", lease=grant.ID), *part["failure"]]}
+
+    return {
+        "compare": [_compare(RECEIPT, name, "VERSION", "version", 0)],
+        # etcd holds a transaction to its quota only if a put is not nested (`costTxn` in its `quota.go`).
+        "success": [_put(RECEIPT, name, lease=grant.ID), {"request_txn": noting_refusal(txn)}],
+        "failure": [{"request_range": _range(RECEIPT, name)}],
+    }
+
+
+def _outcome(done: _Txn) -> tuple[bool, _Reads]:
+    """Whether one of the conditions held, and what was read."""
+    while not done.succeeded and done.responses and done.responses[0].response_txn is not None:
+        done = done.responses[0].response_txn
+    return done.succeeded, [response.response_range.kvs for response in done.responses[-len(_SPACES) :]]
 
 
 def _records(read: _Reads) -> tuple[Record, ...]:
@@ -236,9 +271,9 @@ class EtcdRecords:
                 case RegistryGet():
                     ok, records = True, self._get(request, until_s)
                 case RegistryPut():
-                    ok, records = self._ask(_putting(request), until_s)
+                    ok, records = self._write(request.key, _putting(request), until_s)
                 case RegistryDelete():
-                    ok, records = self._ask(_deleting(request), until_s)
+                    ok, records = self._write(request.key, _deleting(request), until_s)
                 case RegistryLease():
                     ok, records = self._lease(request, until_s)
             return RegistryReply(request.call_id, ok, records)
@@ -255,26 +290,39 @@ class EtcdRecords:
     def close(self) -> None:
         self._client.close()
 
-    def _ask(self, txn: Json, until_s: float, *, again: bool = False) -> tuple[bool, tuple[Record, ...]]:
-        """Run `txn`. Return whether one of its conditions held, and the records that it read."""
-        ok, read = self._carry_out(txn, until_s, again=again)
+    def _write(self, key: str, txn: Json, until_s: float) -> tuple[bool, tuple[Record, ...]]:
+        """Run `txn` once. Return whether one of its conditions held, and the record after it."""
+        try:
+            ok, read = self._once(key, txn, self._granted(0.0, until_s), until_s)
+        except LeaseUnknown:  # this host was suspended, or the registry was recovered
+            self._grant = None
+            ok, read = self._once(key, txn, self._granted(0.0, until_s), until_s)
         return ok, _records(read)
 
-    def _carry_out(self, txn: Json, until_s: float, *, again: bool = False) -> tuple[bool, _Reads]:
+    def _once(self, key: str, txn: Json, grant: _Grant, until_s: float) -> tuple[bool, _Reads]:
+        done = self._send(_with_receipt(txn, secrets.token_hex(12), grant), until_s)
+        if ran := done.responses[-1].response_txn:
+            return _outcome(ran)
+        receipt, *refused = done.responses[-1].response_range.kvs
+        return not refused, self._carry_out({"success": _read(key, receipt.mod_revision)}, until_s)[1]
+
+    def _carry_out(self, txn: Json, until_s: float) -> tuple[bool, _Reads]:
+        return _outcome(self._send(txn, until_s))
+
+    def _send(self, txn: Json, until_s: float) -> _Txn:
+        """`txn` may run several times."""
         latest = self._revisions.latest
-        done = self._client.ask("/v3/kv/txn", txn, _Txn, until_s, again=again)
+        done = self._client.ask("/v3/kv/txn", txn, _Txn, until_s, again=True)
         self._revisions.heard(done.header.cluster_id, done.header.revision, time.monotonic(), latest)
-        while not done.succeeded and done.responses and done.responses[0].response_txn is not None:
-            done = done.responses[0].response_txn
-        return done.succeeded, [response.response_range.kvs for response in done.responses[-len(_SPACES) :]]
+        return done
 
     def _get(self, request: RegistryGet, until_s: float) -> tuple[Record, ...]:
         ranges = [{"request_range": _range(space, request.prefix)} for space in _SPACES]
         ranges[_SPACES.index(RECORD)]["request_range"]["keys_only"] = request.keys_only
         txn = {"success": ranges}
-        read = self._carry_out(txn, until_s, again=True)[1]
+        read = self._carry_out(txn, until_s)[1]
         if self._end(read, until_s):
-            read = self._carry_out(txn, until_s, again=True)[1]
+            read = self._carry_out(txn, until_s)[1]
         return _records(read)
 
     def _end(self, read: _Reads, until_s: float) -> bool:
@@ -301,7 +349,7 @@ class EtcdRecords:
                 ],
                 "success": [{"request_delete_range": {"key": held.key}} for held in some],
             }
-            self._carry_out(txn, until_s, again=True)
+            self._send(txn, until_s)
         return bool(over)
 
     def _granted_s(self, lease: int, until_s: float) -> float:
@@ -314,19 +362,21 @@ class EtcdRecords:
 
     def _lease(self, request: RegistryLease, until_s: float) -> tuple[bool, tuple[Record, ...]]:
         if request.ttl_s <= 0:
-            return self._ask(_releasing(request), until_s)
+            return self._write(request.key, _releasing(request), until_s)
         while True:
             grant = self._granted(request.ttl_s, until_s)
             try:
                 if request.key in self._hanging:
-                    # A renewal is idempotent, so it may be retried on other members.
-                    ok, read = self._carry_out(_renewing(request, grant), until_s, again=True)
+                    # A renewal is idempotent, so it needs no receipt.
+                    ok, read = self._carry_out(_renewing(request, grant), until_s)
                     if ok:
                         return ok, _records(read)
                     self._hanging.discard(request.key)
-                ok, read = self._carry_out(_leasing(request, grant), until_s)
-            except EtcdFailed:
+                ok, read = self._once(request.key, _leasing(request, grant), grant, until_s)
+            except EtcdFailed as error:
                 self._grant = None  # it may have expired while this host was suspended
+                if isinstance(error, LeaseUnknown) and time.monotonic() < until_s:
+                    continue
                 raise
             records = _records(read)
             if ok:

@@ -10,7 +10,8 @@ import itertools
 import logging
 import random
 import time
-from collections.abc import Awaitable, Collection
+from collections.abc import Awaitable, Callable, Collection
+from contextlib import suppress
 from typing import TypeVar
 
 import msgspec
@@ -108,19 +109,26 @@ class Keeper:
         if not self._managed:
             return
         await self._mark(node, gone=True)
-        deadline_s = time.monotonic() + REMOVE_TIMEOUT_S
-        while node in await self.keepers():
-            if time.monotonic() > deadline_s:
-                await self._mark(node, gone=False)
-                raise Refused(
-                    f"{node} keeps the registry, and the other hosts cannot go on without it now",
-                    hint="luc doctor shows which of them do not answer",
-                )
+        if not await self._members_become(lambda now: all(one.name != node for one in now), REMOVE_TIMEOUT_S):
+            await self._mark(node, gone=False)
+            raise Refused(
+                f"{node} keeps the registry, and the other hosts cannot go on without it now",
+                hint="luc doctor shows which of them do not answer",
+            )
+        # An even number of voters loses one more. Let that pass, so that it delays no command after this one.
+        await self._members_become(lambda now: sum(not one.learns for one in now) % 2 == 1, SETTLE_S)
+
+    async def _members_become(
+        self, wanted: Callable[[tuple[EtcdMember, ...]], bool], timeout_s: float
+    ) -> bool:
+        """Returns False if they are not as `wanted` in time."""
+        deadline_s = time.monotonic() + timeout_s
+        while time.monotonic() < deadline_s:
+            with suppress(Unreachable):  # the members that stay may have to elect a leader
+                if wanted(await self._members()):
+                    return True
             await asyncio.sleep(HURRY_S)
-        # An even number of voters loses one more. Let that pass, so that it breaks no command after this one.
-        deadline_s = time.monotonic() + SETTLE_S
-        while sum(not one.learns for one in await self._members()) % 2 == 0 and time.monotonic() < deadline_s:
-            await asyncio.sleep(HURRY_S)
+        return False
 
     async def revoke(self, serials: Collection[str]) -> None:
         """Make this host's etcd member refuse these certificates, by serial number.
@@ -132,9 +140,9 @@ class Keeper:
                 await self._attempt(asyncio.to_thread(member.revoke, self._config, serials))
 
     async def answering(self) -> dict[str, bool]:
-        """Whether each member of the registry answers. Raises `EtcdFailed`."""
+        """Whether each voting member of the registry answers. Raises `EtcdFailed`."""
         states = await asyncio.to_thread(survey, self._cluster, {})
-        return {state.host: state.seat.answers for state in states}
+        return {state.host: state.seat.answers for state in states if not state.member.learns}
 
     async def restart(self, authorities: Collection[str]) -> None:
         """See `member.restart`."""
