@@ -106,6 +106,7 @@ ANSWERS: dict[str, Any] = {
     "remove": None,
     "keys": KeyState(1_800_000_000.0, 1_900_000_000.0),
     "renewkeys": None,
+    "targets": [],
     "losses": [],
     "console": None,
     "connect": None,

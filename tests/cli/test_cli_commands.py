@@ -16,6 +16,7 @@ from typer.main import get_command
 
 from lucos.api import requests
 from lucos.api.answers import DrainReport, GuestRan, Info, Outcome
+from lucos.api.backups import TargetRow
 from lucos.cli.main import app
 from lucos.cli.output.columns import VM_COLUMNS
 from lucos.cli.output.render import event_printer, table
@@ -242,6 +243,14 @@ def test_kill_and_leave_ask_first(agent: FakeAgent, luc: Luc) -> None:
     assert agent.asked(requests.Leave)
     assert luc("node", "remove", "h3", "--yes").code == 0
     assert agent.asked(requests.Remove) == [requests.Remove("h3")]
+
+
+def test_node_remove_names_the_secrets_that_the_host_keeps(agent: FakeAgent, luc: Luc) -> None:
+    agent.answers["targets"] = [TargetRow("nas", "/mnt/nas/luc"), TargetRow("far", "s3://bucket/luc")]
+    said = luc("node", "remove", "h3", "--yes").err
+    assert "backup target nas: close /mnt/nas/luc to it" in said
+    assert "backup target far: revoke its S3 credentials" in said
+    assert "user_data" in said
 
 
 def test_drain_and_undrain(agent: FakeAgent, luc: Luc) -> None:

@@ -8,7 +8,7 @@ import re
 import socket
 import time
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager, closing
+from contextlib import asynccontextmanager, closing, suppress
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
@@ -397,7 +397,7 @@ def test_vms_of_a_stopped_host_that_is_removed_wait_for_it_no_more(tmp_path: Pat
 
 
 @pytest.mark.parametrize("applied", [False, True])
-def test_a_removal_is_whole_whichever_request_the_registry_drops(tmp_path: Path, applied: bool) -> None:
+def test_a_repeated_removal_is_whole_whichever_request_has_failed(tmp_path: Path, applied: bool) -> None:
     async def removal(path: Path, dropped: int) -> bool:
         """Whether the removal took so many requests that one was dropped."""
         registry, ask = registry_port(path)
@@ -413,8 +413,11 @@ def test_a_removal_is_whole_whichever_request_the_registry_drops(tmp_path: Path,
             return RegistryReply(0, False, error="etcd: Remote end closed connection without response")
 
         try:
-            await Roster(dropping).remove("h2", "h2", 7.0)
-            assert await Roster(ask).removals() == {"h2": Removal(7.0, "h2", serials=("1f",), address=H2)}
+            with suppress(Unreachable):
+                await Roster(dropping).remove("h2", "h1", 7.0, b"notice")
+            await Roster(ask).remove("h2", "h1", 7.0, b"notice")
+            await Roster(ask).remove("h2", "h1", 9.0, b"signed with later keys")
+            assert await Roster(ask).removals() == {"h2": Removal(7.0, "h1", 0.0, ("1f",), H2, b"notice")}
             assert not await Roster(ask).knows("h2")
             assert left_behind(await ask(lambda call: RegistryGet(call, "host/")), {"h2"}) == {}
         finally:
@@ -519,8 +522,10 @@ def test_a_host_with_disks_comes_back_to_a_luc_that_has_another_authority(tmp_pa
             earlier = await h1.join_server.invite()
             change_authority(h1.config)
             h1.join_server.load_certificate()
-            with pytest.raises(Refused, match="has changed its authority since the token was made"):
-                await h1.enter(tmp_path / "h2", earlier)
+            authority = fingerprint(pki.read_authority(tmp_path / "h1").certificate)
+            for token in (earlier, Token(authority, read_token(earlier).seed).text()):
+                with pytest.raises(Refused, match="has changed its authority since the token was made"):
+                    await h1.enter(tmp_path / "h2", token)
             h2 = await h1.enter(tmp_path / "h2", await h1.join_server.invite())
             assert former_luc(state) == setup.authority_of(h2) == luc
 

@@ -100,7 +100,7 @@ class Luc:
                 self.reported[me] = read.number
             case Duty.FETCH if self.anybody_has(key := plan.missing(change, has)[0]):
                 self.keep(host, change.kind, key)
-            case Duty.FETCH if plan.is_lost(change, me, has, self.hosts):
+            case Duty.FETCH if plan.is_lost(change, me, has, self.hosts, self.keepers()):
                 self.write(read, plan.ask(read, change.kind))
             case Duty.WRITE:
                 host.secrets -= {key for key in host.secrets if key[0] == change.wanted[0]} - {
@@ -192,6 +192,16 @@ def test_the_lives_find_a_step_that_does_not_wait_for_one_host(monkeypatch: pyte
     monkeypatch.setattr(plan, "awaited", lambda *state: awaited(*state)[1:])
     with pytest.raises(AssertionError, match=r"lock|dead"):
         [live(seed) for seed in range(40)]
+
+
+def test_a_change_begins_anew_if_its_maker_gives_up_its_seat_before_anybody_has_the_key() -> None:
+    luc = Luc(Random(0))
+    luc.record = plan.begin(Renewal(), AUTHORITY, ("a",), "a9", "h1")
+    luc.hosts["h1"], luc.reported["h1"] = Host({AUTHORITY: ("a",), MEMBERSHIP: ("m",)}, {"m"}, "a"), 0
+    luc.boot("h1")
+    for _ in range(1000):
+        luc.step()
+    assert not luc.record.change
 
 
 def test_keys_change_by_their_age_and_not_before() -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
 from hashlib import sha256
 
 import msgspec
@@ -35,10 +34,11 @@ Ask = Callable[[Callable[[int], Message]], Awaitable[Message]]
 
 @ready
 class Invitation(msgspec.Struct, frozen=True):
-    """Valid until `until_s` (Unix time); `node` made it."""
+    """Valid until `until_s` (Unix time), and while the LUC uses the `authority`; `node` made it."""
 
     until_s: float
     node: str
+    authority: str = ""
 
 
 class Progress(msgspec.Struct, frozen=True):
@@ -140,16 +140,9 @@ class Roster:
         """Void the host's certificate and free its name. Returns False if the name had no owner.
 
         Also deletes its platform and its note of VMs: new VMs need not be compatible with it, and its VMs
-        stop waiting for it.
+        stop waiting for it. Each step may be repeated. The removal comes late: it ends the access of a host
+        that leaves.
         """
-        # The loss of a host changes etcd's members, and one that goes drops the requests that it has.
-        for _ in range(_TRIES - 1):
-            with suppress(Unreachable):
-                return await self._remove(node, by, now_s, notice)
-        return await self._remove(node, by, now_s, notice)
-
-    async def _remove(self, node: str, by: str, now_s: float, notice: bytes) -> bool:
-        """Each step may be repeated. The removal comes late: it ends the access of a host that leaves."""
         if shows := await self.record(PLATFORMS + node):
             await self.put(shows.key, None, shows)
         if numbers := await self.record(NUMBERS):
@@ -162,6 +155,8 @@ class Roster:
         for _ in range(_TRIES):
             before = await self.record(REMOVED + node)
             earlier = value_of(before, Removal) if before else Removal(0.0, "")
+            if earlier.notice and name is None:  # the host could not check a notice signed with today's keys
+                return False
             serials, address = _joined(earlier.serials, owner.serials), owner.address or earlier.address
             removal = Removal(now_s, by, 0.0, serials, address, notice)
             if await self.put(REMOVED + node, removal, before):

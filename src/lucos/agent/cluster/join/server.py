@@ -20,6 +20,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 
 import lucos
 from lucos.agent.cluster import pki
+from lucos.agent.cluster.authorities import read_authorities
 from lucos.agent.cluster.etcd import known
 from lucos.agent.cluster.etcd.releases import refuse_too_old, releases_of
 from lucos.agent.cluster.join.former_luc import former_luc
@@ -98,7 +99,8 @@ class JoinServer:
             )
         token = make_token(pki.read_authority(self._folder).certificate)
         now_s = time.time()
-        await self._roster.invite(token.public, Invitation(now_s + VALID_S, self._config.agent.node), now_s)
+        invitation = Invitation(now_s + VALID_S, self._config.agent.node, token.authority.hex())
+        await self._roster.invite(token.public, invitation, now_s)
         await self._open(VALID_S)
         return token.text()
 
@@ -245,6 +247,9 @@ class JoinServer:
         late_s = time.time() - invitation.until_s
         if late_s > 0:
             raise Refused(f"the token expired {late_s / 60:.0f} minutes ago", hint=hint)
+        # A host that was removed may know the token, and could rewrite the part that names the authority.
+        if invitation.authority not in ("", read_authorities(self._config.security.ca).used):
+            raise Refused("the LUC has changed its authority since the token was made", hint=hint)
 
     def _check_members(self, application: Application) -> None:
         """Refuse a name or address that a member has. The roster lacks hosts that were set up by hand."""

@@ -170,11 +170,15 @@ def duty(change: Change, has: Holdings) -> Duty | None:
     return None
 
 
-def is_lost(change: Change, me: str, has: Holdings, hosts: Collection[str]) -> bool:
-    """Whether a host that could fetch a secret from nobody shall ask for the change anew."""
-    return bool(missing(change, has)) and (change.maker == me or change.maker not in hosts)
+def is_lost(change: Change, me: str, has: Holdings, hosts: Collection[str], keepers: Collection[str]) -> bool:
+    """Whether a host that could fetch a secret from nobody shall ask for the change anew.
+
+    A host deletes the authority's key when it no longer is one of the registry's `keepers`.
+    """
+    deleted = change.kind is Kind.AUTHORITY and change.maker not in keepers
+    return bool(missing(change, has)) and (change.maker == me or change.maker not in hosts or deleted)
 
 
 def may_restart(me: str, answers: Mapping[str, bool], waiting: Collection[str]) -> bool:
-    """Members of etcd restart in the order of their names, and only while all of them answer."""
+    """Members of etcd restart in the order of their names, and only while all that vote answer."""
     return all(answers.values()) and not any(member < me for member in answers if member in waiting)

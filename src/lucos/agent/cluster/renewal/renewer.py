@@ -222,7 +222,9 @@ class Renewer:
                     if change.kind is Kind.AUTHORITY and not await asyncio.to_thread(self._disks_reload):
                         return Progress(trouble=OLD_DISKS)
                     return Progress(read.renewal.number)
-                if not await self._do(duty, read, change, has):
+                done = await self._do(duty, read, change, has)
+                self._failing_s = None
+                if not done:
                     break
         except (LucError, EtcdFailed, OSError, ValueError) as error:
             log.info("keys: %s", error)
@@ -240,7 +242,8 @@ class Renewer:
                         plan.missing(change, has)[0], self._holders(change.maker)
                     )
                 except Unreachable:
-                    if not plan.is_lost(change, self._agent.node, has, await self._agent.roster.progress()):
+                    hosts, keepers = await self._agent.roster.progress(), await self._keeper.keepers()
+                    if not plan.is_lost(change, self._agent.node, has, hosts, keepers):
                         raise
                     await read.write(plan.ask(read.renewal, change.kind))
                     return False
@@ -251,7 +254,10 @@ class Renewer:
                 await self._certify(change.wanted, change.maker)
             case Duty.RESTART:
                 waiting = plan.awaited(read.renewal, await self._steps())
-                if not plan.may_restart(self._agent.node, await self._keeper.answering(), waiting):
+                answers = await self._keeper.answering()
+                if not plan.may_restart(self._agent.node, answers, waiting):
+                    if silent := [host for host, answered in answers.items() if not answered]:
+                        raise Unreachable(f"it waits for the registry's member on {', '.join(silent)}")
                     return False
                 await self._keeper.restart(change.accepted)
         return True

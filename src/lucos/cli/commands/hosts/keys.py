@@ -13,7 +13,7 @@ from lucos.api.client import Client
 from lucos.cli.options import Format, Output, Socket, examples, group
 from lucos.cli.output.columns import moment
 from lucos.cli.output.render import fact_lines, say, show
-from lucos.errors import OperationFailed, Unreachable
+from lucos.errors import LucError, OperationFailed, Unreachable
 from lucos.plain import counted, one_line
 
 app = typer.Typer()
@@ -84,3 +84,22 @@ def follow_change(client: Client) -> bool:
         say(f"interrupted; {GOES_ON}")
         raise
     raise OperationFailed("the old keys may still work: their change makes no progress", hint=GOES_ON)
+
+
+def say_what_it_knows(client: Client, host: str) -> None:
+    """Name the secrets of a removed host that the LUC cannot change, and what to do about each."""
+    say(f"{host} still knows secrets that the LUC cannot change. If others may get at its drives:")
+    try:
+        targets = client.call(requests.Targets())
+    except LucError:
+        targets = []
+        say("  backups: shut it out of each target in luc backup target ls")
+    for target in targets:
+        if target.address.startswith("s3://"):
+            how = "revoke its S3 credentials, and repeat luc backup target add with new ones"
+        else:
+            how = f"close {target.address} to it"
+        say(one_line(f"  backup target {target.name}: {how}"))
+    if targets:
+        say("  keys of backups: they also open later backups; a target added in an empty place has a new key")
+    say("  change the secrets in its VMs and in all user_data, and the credentials of image stores on S3")

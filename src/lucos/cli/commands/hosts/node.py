@@ -9,7 +9,7 @@ import typer
 from lucos.api import requests
 from lucos.api.answers import DrainReport
 from lucos.api.client import Client
-from lucos.cli.commands.hosts.keys import follow_change
+from lucos.cli.commands.hosts.keys import follow_change, say_what_it_knows
 from lucos.cli.commands.hosts.rules import DryRun, change_rules
 from lucos.cli.commands.vms.lifecycle import act
 from lucos.cli.options import (
@@ -157,3 +157,4 @@ def remove(name: Node, yes: Yes = False, socket: Socket = "") -> None:
             print(f"all keys have changed: those that {name} has open nothing")
     except LucError as error:
         say(f"warning: {error.message}" + (f"\nhint: {error.hint}" if error.hint else ""))
+    say_what_it_knows(Client(socket), name)
