@@ -22,7 +22,7 @@ from lucos.images.peers.presence import Held
 from lucos.images.peers.uploads import Uploads
 from lucos.images.service.store.chunk_server import Handler
 from lucos.images.stores.wire import Answer, Certificates, Connection, Frame, Op
-from support.images.peers import Site
+from support.images.peers import PATIENT, Site
 
 CHUNKS, CHUNK_BYTES = 24, 16 * 1024
 DATA = random.Random(1).randbytes(CHUNKS * CHUNK_BYTES - 1000)
@@ -51,7 +51,7 @@ def test_the_store_sends_each_chunk_about_once(site: Site) -> None:
 
 
 def test_one_chunk_wanted_by_all_at_once_is_read_once(site: Site) -> None:
-    site.start(12, settings=PeerSettings(uploads=1, deadline_s=120.0))
+    site.start(12, settings=msgspec.structs.replace(PATIENT, uploads=1))
     for copy in site.copies:  # everybody knows of everybody
         copy.fetch(0)
     with ThreadPoolExecutor(12) as threads:

@@ -17,6 +17,9 @@ from lucos.images.service.store.chunk_server import ChunkServer, Handler
 from lucos.images.stores.wire import Certificates
 from support.images.memory_store import MemoryStore
 
+# A host that gives up on a slow peer reads from the store, which is right, and spoils a count of reads.
+PATIENT = PeerSettings(deadline_s=120.0, news_s=120.0, connect_s=120.0)
+
 
 class CountingStore(MemoryStore):
     """Knows how often each chunk was read."""
@@ -80,7 +83,7 @@ class Site:
         self,
         hosts: int,
         odd: Mapping[str, Mapping[int, Handler]] | None = None,
-        settings: PeerSettings = PeerSettings(deadline_s=120.0, news_s=0.2),  # noqa: B008 - immutable
+        settings: PeerSettings = PATIENT,
         certificates: Certificates | None = None,
     ) -> None:
         """The distance of two hosts is that of their numbers, odd ones are nearest to all."""

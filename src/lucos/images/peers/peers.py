@@ -39,6 +39,7 @@ class PeerSettings(msgspec.Struct, frozen=True):
 
     A read that others have not served within `deadline_s` goes to the store. Who was late or wrong is left
     alone for `shun_s`. While chunks are missing, `news_peers` hosts are asked every `news_s` what they have.
+    An image's first read waits that long for their answers. A new connection may take `connect_s`.
     """
 
     uploads: int = 4
@@ -47,6 +48,7 @@ class PeerSettings(msgspec.Struct, frozen=True):
     shun_s: float = 30.0
     news_s: float = 1.0
     news_peers: int = 8
+    connect_s: float = 1.0
 
 
 @ready
@@ -97,7 +99,9 @@ class Peers:
         self._certificates = certificates
         self._settings = settings
         self._folder = folder
-        self._timeouts = Timeouts(connect_s=min(1.0, settings.deadline_s), stalled_s=settings.deadline_s)
+        self._timeouts = Timeouts(
+            connect_s=min(settings.connect_s, settings.deadline_s), stalled_s=settings.deadline_s
+        )
         self._links: dict[str, _Link] = {}
         self._images: dict[bytes, Image] = {}
         self._lock = Lock()
