@@ -5,7 +5,7 @@ DEBIAN ?= 13
 # On Debian 13, /tmp is memory, and the tests write gigabytes.
 export TMPDIR ?= /var/tmp
 
-.PHONY: help setup image demo deb check test fuzz test-examples test-guests test-servers test-servers-debian test-servers-mixed test-upgrade histories-servers test-kvm test-power-cuts test-readme campaign campaign-servers lint docs explore bench-placement bench-sim bench-images clean
+.PHONY: help setup image demo deb check test fuzz test-examples test-guests test-servers test-servers-debian test-servers-mixed test-upgrade test-keys histories-servers test-kvm test-power-cuts test-readme campaign campaign-servers lint docs explore bench-placement bench-sim bench-images clean
 
 help:  ## this list
 	@sed -n 's/^\([a-z-]*\):.*## /  make \1\t/p' Makefile
@@ -47,6 +47,9 @@ test-servers-mixed: deb  ## stock servers with Debian 12 and 13 in one LUC (as r
 
 test-upgrade: deb  ## three stock servers go from the previous release to this one while VMs run (as root)
 	@$(BIN)/pytest -q -x tests/servers/upgrade.py </dev/null
+
+test-keys: deb  ## certificates and keys change on stock servers while VMs run, and a host is shut out (as root)
+	@$(BIN)/pytest -q -x tests/servers/keys.py --debian $(DEBIAN) </dev/null
 
 histories-servers: deb  ## commands and faults on four stock servers, whose guests lose nothing (as root); HISTORIES=20, SEED=N
 	@$(BIN)/python tests/servers/histories.py --histories $(or $(HISTORIES),20) --seed $(or $(SEED),1) $(if $(ONLY),--only $(ONLY))
