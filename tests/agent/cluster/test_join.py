@@ -34,6 +34,7 @@ from lucos.agent.cluster.join.setup import SetupOptions
 from lucos.agent.cluster.join.token import LENGTH, Token, fingerprint, read_token
 from lucos.agent.cluster.pki import create_authority, read_keyring, sign_request
 from lucos.agent.cluster.renewal.key_files import KeyFiles
+from lucos.agent.cluster.renewal.record import is_settled
 from lucos.agent.config import AgentConfig, Relay, load_config
 from lucos.agent.disks import GUESTS
 from lucos.environments.name_lookup import left_behind
@@ -530,6 +531,18 @@ def test_a_host_with_disks_comes_back_to_a_luc_that_has_another_authority(tmp_pa
             assert former_luc(state) == setup.authority_of(h2) == luc
 
     asyncio.run(story())
+
+
+def test_a_removal_from_a_backup_calls_for_new_keys_only_if_the_backup_has_the_old_ones(
+    tmp_path: Path,
+) -> None:
+    config = setup.found(tmp_path, SetupOptions("h1", H1, state_dir=str(tmp_path / "state")))
+    files = KeyFiles(config.security)
+    removal = Removal(7.0, "h1", notice=make_notice(files.secrets(), "h2", 7.0))
+    assert not is_settled(removal, files.authorities(), registry_began_s=9.0)
+    change_authority(config)
+    assert is_settled(removal, files.authorities(), registry_began_s=9.0)
+    assert not is_settled(removal, files.authorities(), registry_began_s=5.0)
 
 
 def test_a_host_that_was_off_past_the_end_of_its_certificate_gets_a_new_one(

@@ -33,6 +33,11 @@ def new_identity(now_s: float) -> Identity:
     return Identity(f"{int(now_s):x}-{secrets.token_hex(4)}")
 
 
+def created_s(registry_id: str) -> float:
+    """In Unix time."""
+    return int(registry_id.partition("-")[0], 16)
+
+
 def decode(value: bytes) -> Identity:
     return msgspec.json.decode(value, type=Identity)
 

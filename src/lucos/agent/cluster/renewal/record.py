@@ -6,8 +6,11 @@ import time
 from typing import NamedTuple
 
 from lucos.actors.ports import Record
-from lucos.agent.cluster.authorities import read_authorities
-from lucos.agent.cluster.join.roster import Roster
+from lucos.agent.cluster.authorities import Authorities, read_authorities
+from lucos.agent.cluster.etcd import known
+from lucos.agent.cluster.etcd.identity import created_s
+from lucos.agent.cluster.join.removal_notice import Notice, decode, signer_of
+from lucos.agent.cluster.join.roster import Removal, Roster
 from lucos.agent.cluster.renewal import plan
 from lucos.agent.cluster.renewal.plan import Renewal
 from lucos.agent.context import AgentContext
@@ -40,10 +43,19 @@ async def with_due(agent: AgentContext, read: Read) -> Renewal:
     """The record with the changes that are due. None is where the administrator hands out the keys."""
     if not agent.config.registry.managed:
         return read.renewal
-    # A host that leaves deletes its keys.
-    removals = {host: one.time_s for host, one in (await agent.roster.removals()).items() if one.by != host}
-    ends_s = max(
-        authority.not_valid_after_utc.timestamp()
-        for authority in read_authorities(agent.config.security.ca).certificates.values()
-    )
+    authorities, began_s = read_authorities(agent.config.security.ca), created_s(known(agent.config).id)
+    removals = {
+        host: removal.time_s
+        for host, removal in (await agent.roster.removals()).items()
+        # A host that leaves deletes its keys.
+        if removal.by != host and not is_settled(removal, authorities, began_s)
+    }
+    ends_s = max(one.not_valid_after_utc.timestamp() for one in authorities.certificates.values())
     return plan.ask_what_is_due(read.renewal, removals, ends_s, time.time())
+
+
+def is_settled(removal: Removal, authorities: Authorities, registry_began_s: float) -> bool:
+    """Whether a removal came from a backup of the LUC, which had changed its authority since."""
+    notice = decode(removal.notice)
+    trusted = isinstance(notice, Notice) and signer_of(notice, authorities)
+    return removal.time_s < registry_began_s and not trusted
