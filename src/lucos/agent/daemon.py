@@ -7,6 +7,7 @@ import logging
 import os
 import resource
 import time
+from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -154,6 +155,7 @@ class Agent:
             self.refuse,
             self._note,
             self._inquire,
+            self.present,
         )
         self.transport = GrpcTransport(
             self.node,
@@ -314,12 +316,12 @@ class Agent:
         self._datagrams.renew(keyring)
         self.join_server.load_certificate()
 
-    def _inquire(self, question: bytes) -> None:
-        """See `Exclusion`. It goes to the hosts that keep the registry, and to the seeds."""
+    def _inquire(self, question: bytes, addresses: Sequence[str]) -> None:
+        """See `Exclusion`. By default it goes to the hosts that keep the registry, and to the seeds."""
         me = self.config.agent
-        for url in (*self.keeper.endpoints, *(f"//{seed}" for seed in me.seeds)):
-            if is_address(host := urlsplit(url).hostname or ""):
-                self._datagrams.send_plain(question, (host, me.membership_port))
+        urls = (*self.keeper.endpoints, *(f"//{seed}" for seed in me.seeds))
+        for host in filter(is_address, addresses or [urlsplit(url).hostname or "" for url in urls]):
+            self._datagrams.send_plain(question, (host, me.membership_port))
 
     def _hear_plain(self, datagram: bytes, source: tuple[str, int]) -> None:
         if answer := self.exclusion.hear(datagram, source[0], self.config.security.ca):

@@ -44,6 +44,7 @@ from lucos.images.stores import FileStore
 from lucos.images.stores.packs import begin_packs
 from lucos.networks.encryption import ENCRYPT_TAG
 from lucos.overlay import Member
+from support.registry_hosts import until
 
 H1 = "127.0.0.1"
 H2 = "127.0.0.2"
@@ -361,6 +362,7 @@ class Watching:
         self.certificate = (directory / "host.pem").read_bytes()
         self.refusals: list[LucError] = []
         self.events: list[str] = []
+        self.asked: list[str] = []
         self.exclusion = Exclusion(
             node,
             H1,
@@ -368,6 +370,7 @@ class Watching:
             h1.roster,
             self.refusals.append,
             lambda kind, *_: self.events.append(kind),
+            lambda _, addresses: self.asked.extend(addresses),
         )
 
 
@@ -379,6 +382,18 @@ async def watching(h1: Inviter, directory: Path, node: str) -> AsyncIterator[Wat
         yield watcher
     finally:
         watcher.exclusion.close()
+
+
+def test_a_host_whose_registry_answers_still_asks_those_that_it_does_not_see(tmp_path: Path) -> None:
+    """They may have recovered the registry without it, and removed it."""
+
+    async def story() -> None:
+        async with inviting(tmp_path) as h1:
+            await h1.enter(tmp_path / "h2", await h1.join_server.invite())
+            async with watching(h1, tmp_path / "h1", "h1") as back:
+                await until(lambda: back.asked[:1] == [H2], "a question to h2")
+
+    asyncio.run(story())
 
 
 def test_vms_of_a_stopped_host_that_is_removed_wait_for_it_no_more(tmp_path: Path) -> None:

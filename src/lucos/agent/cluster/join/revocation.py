@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import random
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 
 import msgspec
@@ -22,6 +23,8 @@ from lucos.model.events import EventKind
 
 LOOK_S = 10.0
 FIRST_LOOK_S = 2.0
+RETRY_S = 0.5
+ASKED_MAX = 16
 REPEAT_S = 600.0
 # Anybody can send a notice, and each costs two checks of a signature.
 NOTICE_PAUSE_S = 0.1
@@ -33,7 +36,9 @@ log = logging.getLogger("lucos.joining")
 class Exclusion:
     """Tracks removals. `refuse(error)` stops this agent; `note(kind, text, subject)` emits an event.
 
-    While the registry does not answer, `inquire(datagram)` sends that to the hosts whose addresses are known.
+    `inquire(datagram, addresses)` sends that to hosts which may know that this one was removed. It asks those
+    that are not `present()`, also while its registry answers: they may have gone on with `luc recover`.
+    Without addresses, as the registry does not answer, it goes to those of the configuration.
     """
 
     def __init__(
@@ -44,7 +49,8 @@ class Exclusion:
         roster: Roster,
         refuse: Callable[[LucError], None],
         note: Callable[[EventKind, str, str], None],
-        inquire: Callable[[bytes], None] = lambda _: None,
+        inquire: Callable[[bytes, Sequence[str]], None] = lambda *_: None,
+        present: Callable[[], Collection[str]] = tuple,
     ) -> None:
         self._node = node
         read = x509.load_pem_x509_certificate(certificate)
@@ -53,7 +59,8 @@ class Exclusion:
         self._roster = roster
         self._refuse = refuse
         self._note = note
-        self._inquire = inquire
+        self._inquire, self._present = inquire, present
+        self._addresses: dict[str, str] = {}
         self._noticed_s = float("-inf")
         self._removed: dict[str, Removal] = {}
         self._told_s: dict[str, float] = {}
@@ -122,14 +129,21 @@ class Exclusion:
         return Removed(f"{self._node} was removed from its LUC", hint="luc leave, then luc join again")
 
     async def _follow(self) -> None:
+        question = msgspec.msgpack.encode(Question(self._node, self._issued_s))
         while True:
             try:
+                if not self._looked.is_set():
+                    self._addresses = await self._roster.addresses()
+                away = self._addresses.keys() - {self._node, *self._present()}
+                if asked := random.sample(sorted(away), min(len(away), ASKED_MAX)):
+                    self._inquire(question, [self._addresses[host] for host in asked])
                 await self._look()
                 self._looked.set()
             except LucError as error:
                 log.info("cannot tell who was removed: %s", error)
-                self._inquire(msgspec.msgpack.encode(Question(self._node, self._issued_s)))
-            await asyncio.sleep(LOOK_S)
+                self._inquire(question, ())
+            # At first without delay: a removed host must stop before its registry starts VMs.
+            await asyncio.sleep(LOOK_S if self._looked.is_set() else min(LOOK_S, RETRY_S))
 
     async def _look(self) -> None:
         before, self._removed = self._removed, await self._roster.removals()
