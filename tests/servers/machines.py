@@ -28,13 +28,15 @@ NETWORK = "10.77.0"
 BOOT_S = 300.0
 
 # What udev does for /dev/kvm on a real machine, cgroups that the machine may write, and a mainboard of its
-# own: libvirt moves no guest between hosts with the same one.
+# own: libvirt moves no guest between hosts with the same one. With a /dev/kvm that has no driver, libvirt would
+# examine QEMU anew at each question, which takes seconds.
 _AT_BOOT = r"""[Unit]
 DefaultDependencies=no
 Before=sysinit.target
 [Service]
 Type=oneshot
-ExecStart=/bin/sh -c '[ -e /dev/kvm ] || mknod -m 660 /dev/kvm c 10 232; chgrp kvm /dev/kvm; \
+ExecStart=/bin/sh -c 'if grep -qw kvm /proc/misc; then \
+    [ -e /dev/kvm ] || mknod -m 660 /dev/kvm c 10 232; chgrp kvm /dev/kvm; fi; \
     for c in /sys/fs/cgroup/*/; do mount -o remount,bind,rw $$c; done; \
     b=/sys/devices/virtual/dmi/id/product_uuid; [ ! -e $$b ] || mount --bind /etc/product_uuid $$b'
 """
